@@ -240,9 +240,7 @@ impl WriteBuffer {
             let value = match page {
                 Ok(page) if page.iter().all(|byte| *byte == 0) => continue,
                 Ok(page) => Value::Whole(page),
-                Err(error) if error.reason == Reason::Unreadable => {
-                    keyspace::unreadable_copy(start, copy.from, block)
-                }
+                Err(error) if error.reason == Reason::Unreadable => keyspace::unreadable_copy(start, copy.from, block),
                 Err(error) => return Err(temporary(error)),
             };
             versions.push((Key::page(copy.to, block), end, value));
