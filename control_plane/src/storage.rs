@@ -198,7 +198,7 @@ impl Storage {
     pub async fn create_on_pageserver(&self, branch: &Branch) -> Result<(), ApiError> {
         let prev_record_lsn = branch.prev_record_lsn;
         let ancestor = branch.ancestor.map(|at| pageserver::Ancestor { timeline_id: at.timeline_id, lsn: at.lsn, prev_record_lsn });
-        let body = pageserver::NewTimeline { pg_timeline_id: branch.pg_timeline_id, ancestor };
+        let body = pageserver::NewTimeline { pg_timeline_id: branch.pg_timeline_id, ancestor, history_seconds: None };
         let path = format!("/v1/timelines/{}", branch.timeline_id);
         self.pageserver.put::<serde_json::Value>(&path, &body).await.map(|_| ()).map_err(relay)
     }

@@ -131,6 +131,7 @@ fn pageserver_config(cluster: &Cluster, node: Node, token_file: PathBuf) -> anyh
         data_dir: cluster.process_dir(PAGESERVER).join("data"),
         safekeepers_file: cluster.safekeepers_file(),
         object_store: cluster.settings.object_store.clone(),
+        history_seconds: wire::pageserver::HISTORY_SECONDS_DEFAULT,
         limits: pageserver::Limits::default(),
     })
 }

@@ -27,9 +27,16 @@ pub struct Config {
     pub object_store: String,
     /// File with the addresses of the safekeepers, see [`wire::nodes`].
     pub safekeepers_file: PathBuf,
+    /// How far back timelines without a window of their own can be read, in seconds for which the cluster has run.
+    #[serde(default = "default_history_seconds")]
+    pub history_seconds: u64,
     /// How much memory may be used.
     #[serde(default)]
     pub limits: Limits,
+}
+
+const fn default_history_seconds() -> u64 {
+    wire::pageserver::HISTORY_SECONDS_DEFAULT
 }
 
 /// How much memory caches and new WAL may use, in MiB. The defaults fit beside a Postgres and three safekeepers on a machine with 4 GiB.

@@ -9,6 +9,9 @@ use utoipa::ToSchema;
 
 use crate::problems::Problem;
 
+/// The window of history unless somebody sets another: seven days.
+pub const HISTORY_SECONDS_DEFAULT: u64 = 7 * 24 * 3600;
+
 /// `GET /v1/status`: everything that one pageserver holds.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Status {
@@ -106,6 +109,9 @@ pub struct NewTimeline {
     pub pg_timeline_id: PgTimelineId,
     /// Where it leaves another one. A timeline without ancestor comes from an import.
     pub ancestor: Option<Ancestor>,
+    /// Its window of history, in seconds; the cluster's if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_seconds: Option<u64>,
 }
 
 /// Where a timeline leaves another one.
@@ -163,4 +169,46 @@ pub struct AtLsn {
     /// The position.
     #[schema(value_type = String)]
     pub lsn: Lsn,
+}
+
+/// Body of `PUT /v1/timelines/{id}/history`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetHistory {
+    /// The timeline's window of history, in seconds; the cluster's if absent.
+    #[serde(default)]
+    pub seconds: Option<u64>,
+}
+
+/// `GET /v1/timelines/{id}/history`: how far back a timeline can be read, through its ancestors.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct History {
+    /// The window that applies, in seconds for which the cluster has run.
+    pub seconds: u64,
+    /// The oldest position that can be read.
+    #[schema(value_type = String)]
+    pub oldest_lsn: Lsn,
+    /// The oldest moment that can be read, in RFC 3339; absent if it is not known.
+    pub oldest_time: Option<String>,
+}
+
+/// `GET /v1/timelines/{id}/space`: what a timeline holds in the object store, without its ancestors.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Space {
+    /// Bytes of its layers. The next four are estimates that add up to this.
+    pub layer_bytes: u64,
+    /// Bytes of layers for the data as it is now.
+    pub present_bytes: u64,
+    /// Bytes of layers for earlier moments inside the window.
+    pub history_bytes: u64,
+    /// Bytes of layers that only its branches need.
+    pub branch_bytes: u64,
+    /// Bytes of layers that nobody needs: merges give them back.
+    pub reclaimable_bytes: u64,
+    /// Bytes of its archived WAL.
+    pub wal_bytes: u64,
+    /// Bytes of all files of pages as Postgres sees them now, inherited ones included.
+    pub logical_bytes: u64,
+    /// Why more than the window is kept, for people: a replica, a replication slot, an upload.
+    pub held_by: Vec<String>,
 }

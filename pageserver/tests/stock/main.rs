@@ -80,6 +80,7 @@ impl Pageserver {
             listen_http: free_address(),
             object_store: format!("file://{}", dir.join("objects").display()),
             safekeepers_file,
+            history_seconds: wire::pageserver::HISTORY_SECONDS_DEFAULT,
             limits: Limits::default(),
         }
     }
