@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use futures::future::join_all;
 use keyspace::FileSize;
-use layers::{Materialize, Version};
+use layers::{Materialize, Meaning, Version};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Key, KeyKind, Lsn};
 
 use crate::error::ReadError;
@@ -111,6 +111,17 @@ impl Materialize for PageMaterializer {
         match key.file() {
             Some(file) if key.kind == KeyKind::Page => redo(file, key.block, versions.to_vec()).map_err(|error| error.to_string()),
             _ => Err(format!("{key:?} is no page, and nothing else has changes")),
+        }
+    }
+
+    fn meaning(&self, key: &Key, value: &[u8]) -> Meaning {
+        match (key.kind, key.file()) {
+            (KeyKind::Time, _) => Meaning::Event,
+            (KeyKind::Meta, _) if value.is_empty() => Meaning::Absent { hides: None },
+            (KeyKind::Size, Some(file)) if FileSize::decode(value).is_some_and(|size| size.blocks.is_none()) => {
+                Meaning::Absent { hides: Some(Key::page(file, 0)..=Key::page(file, BlockNumber::MAX)) }
+            }
+            _ => Meaning::State,
         }
     }
 

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use lru::LruCache;
 use tokio::sync::OnceCell;
 
-/// Names a part: the layer's number in this process, then the part's number in that layer.
-pub type PartId = (u64, u32);
+/// Names a part: the layer's number in this process, then the byte at which the part begins.
+pub type PartId = (u64, u64);
 
 /// Keeps the parts that were used last. Readers that want one part at the same time load it once.
 pub struct Cache<T> {

@@ -1,93 +1,123 @@
-//! Makes few large runs out of many small ones, and leaves out the history that nobody may read any more.
+//! Keeps the number of runs small, and frees the history that nobody may read any more, in steps of a bounded size.
 //!
-//! Each merge has four steps, apart from each other: `plan` decides from a snapshot of the state what to merge; `merge` reads those runs as
-//! one stream; `write` turns the stream into new layers; and the result takes the place of what was merged, once it is uploaded.
+//! `plan` decides from a snapshot of the state what to do, `rewrite` makes new layers, and these take the place of the old ones in one
+//! edit. One step runs at a time in a timeline, so what it reads is not pruned under its feet.
 //!
-//! Only uploaded runs are merged, and only an uploaded result takes their place. So a manifest never has to name fewer versions than the
-//! one before. Dying at any point leaves objects that no manifest names; the next writer that attaches removes them.
+//! Only uploaded runs are merged here, and only an uploaded result takes their place. So a manifest never has to name fewer versions than
+//! the one before. Dying at any point loses one step, and leaves objects that no manifest names; the next writer that attaches removes them.
 
+mod inherit;
 mod merge;
 mod plan;
-mod retention;
+mod prune;
+pub mod rewrite;
+pub mod unsent;
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 
 use crate::StorageError;
-use crate::backoff::Backoff;
-use crate::run::Run;
+use crate::layer_meta::LayerName;
+use crate::place::Place;
+use crate::retention::Retention;
 use crate::timeline::Timeline;
-use crate::timeline::state::{Replaced, State};
-use crate::write::PIECE_BYTES;
-use merge::Merge;
-use plan::RunFacts;
-use retention::Retention;
-
-/// The name of this work in a timeline's status.
-pub const MERGING: &str = "merging layers";
-
-/// What is merged next.
-struct Plan {
-    /// Neighbours, newest first. Not empty.
-    runs: Vec<Arc<Run>>,
-    /// What must stay readable.
-    retention: Retention,
-}
-
-/// Whether there is something to merge.
-pub fn is_wanted(state: &State) -> bool {
-    next_runs(state).is_some()
-}
-
-fn next_runs(state: &State) -> Option<&[Arc<Run>]> {
-    let runs = state.uploaded_runs();
-    let facts = |run: &Arc<Run>| RunFacts { bytes: run.bytes(), end: run.end, cutoff: run.cutoff, is_paused: run.is_merge_paused() };
-    let facts: Vec<RunFacts> = runs.iter().map(facts).collect();
-    plan::next_merge(&facts, state.gc_cutoff).map(|range| &runs[range])
-}
-
-impl Plan {
-    /// The manifest that names the result will say at least this cutoff, so nobody can be promised what the merge drops; and a branch that
-    /// is made meanwhile begins at or after it.
-    fn of(state: &State) -> Option<Plan> {
-        let runs = next_runs(state)?.to_vec();
-        Some(Plan { runs, retention: Retention::new(state.gc_cutoff, state.pins.values().copied()) })
-    }
-}
+use crate::timeline::whole::WholeValues;
+use crate::tree::Tree;
+pub use plan::Survey;
+use plan::{Merge, Planner, Sizes, Unreadable};
+use rewrite::Rewrite;
 
 impl Timeline {
-    /// Makes one run out of several.
-    pub(crate) async fn merge_next(&self) -> Result<(), StorageError> {
-        let Some(Plan { runs, retention }) = Plan::of(&self.state()) else { return Ok(()) };
-        let (Some(newest), Some(oldest)) = (runs.first(), runs.last()) else { return Ok(()) };
-        let cutoff = retention.cutoff;
-        let mut merge = Merge::new(&runs, retention);
-        let layers = match self.write_layers(merge.pieces(PIECE_BYTES), None).await {
-            Ok(layers) => layers,
-            Err(error) => {
-                merge.unreadable().inspect(|run| run.pause_merges());
-                return Err(error);
-            }
+    /// Takes one step, or notes that there is none to take. `survey` is what the last call has left there.
+    pub(crate) async fn compact_next(&self, survey: &mut Option<Survey>) -> Result<(), StorageError> {
+        let asked = self.state().compaction.asked;
+        // The step before counts before this one begins.
+        self.publish().await?;
+        let (unreadable, retry_at) = self.unreadable();
+        let (tree, sent) = {
+            let files = self.files();
+            (files.tree.clone(), files.sent_runs())
         };
-        let mut backoff = Backoff::new();
-        while let Err(error) = self.upload(&layers).await {
-            // The work is done: an object store that is away for a while does not make us do it again.
-            self.report(MERGING, Some(&error));
-            backoff.wait().await;
+        let sizes = Sizes::new(self.context.config.merge_bytes, tree.bytes());
+        let planner = Planner { tree: &tree, sent, sizes, unreadable: &unreadable };
+        if let Some(reshape) = planner.reshape() {
+            self.change(|state| state.edit_tree(Vec::new(), |tree, _| reshape.apply(tree)));
+            return Ok(());
         }
-        let merged = (!layers.is_empty()).then(|| Arc::new(Run::new(oldest.start, newest.end, cutoff, layers)));
-        self.change(|state| replace_runs(state, &runs, merged));
+        if let Some(merge) = planner.for_depth().first() {
+            return self.merge(merge, sizes).await.map(drop);
+        }
+        let retention = self.state().retention();
+        let survey = match survey {
+            Some(survey) if survey.retention == retention => survey,
+            stale => stale.insert(self.survey(&tree, retention).await?),
+        };
+        if let Some(merge) = planner.for_garbage(survey) {
+            let written = self.merge(&merge, sizes).await?;
+            if let Merge::Cell { .. } = merge {
+                survey.rewritten.extend(written);
+            }
+            return Ok(());
+        }
+        if self.can_inherit() {
+            return self.inherit_next().await;
+        }
+        self.change(|state| {
+            state.compaction.done = asked;
+            state.compaction.retry_at = retry_at;
+        });
         Ok(())
     }
-}
 
-/// Puts the result of a merge, which is empty if nobody needs anything of it, in the place of the merged runs.
-fn replace_runs(state: &mut State, merged: &[Arc<Run>], result: Option<Arc<Run>>) {
-    let Some(at) = state.runs.iter().position(|run| Arc::ptr_eq(run, &merged[0])) else { return };
-    let mut runs = state.runs.to_vec();
-    runs.splice(at..at + merged.len(), result);
-    state.runs = Arc::new(runs);
-    let layers = merged.iter().flat_map(|run| &run.layers);
-    state.replaced.extend(layers.map(|layer| Replaced { since: Instant::now(), layer: layer.clone() }));
+    /// The known damage, and when the first of its pauses ends.
+    fn unreadable(&self) -> (Vec<Unreadable>, Option<Instant>) {
+        let now = Instant::now();
+        let mut unreadable = Vec::new();
+        let mut pauses = Vec::new();
+        for (name, layer) in &self.files().layers {
+            for damage in layer.damage() {
+                let is_paused = damage.retry_at > now;
+                pauses.extend(is_paused.then_some(damage.retry_at));
+                unreadable.push(Unreadable { layer: *name, span: damage.span, is_paused });
+            }
+        }
+        (unreadable, pauses.into_iter().min())
+    }
+
+    /// Finds the samples of dropped and truncated files: nothing in their own cells says that they have ended.
+    async fn survey(&self, tree: &Tree, retention: Retention) -> Result<Survey, StorageError> {
+        let mut whole_values = WholeValues::new(self, &retention, None);
+        let mut ended = BTreeSet::new();
+        let mut samples = plan::sorted_samples(tree, tree.runs_in(&Place::ALL));
+        samples.retain(|(place, _)| place.lsn() <= retention.cutoff);
+        for (place, _) in samples {
+            let (Some(key), Some(reader)) = (place.key(), retention.first_reader(place.lsn())) else { continue };
+            if prune::unless_damaged(whole_values.floor(&key, reader).await)?.is_some_and(|floor| place.lsn() <= floor) {
+                ended.insert(place);
+            }
+        }
+        Ok(Survey { retention, ended, rewritten: BTreeSet::new() })
+    }
+
+    /// Carries out a merge, and returns the names of the new layers. Meanwhile others only change shared runs that are newer than its
+    /// inputs.
+    async fn merge(&self, merge: &Merge, sizes: Sizes) -> Result<Vec<LayerName>, StorageError> {
+        let _permit = self.context.merges.acquire().await;
+        // The manifest that names the result says at least this cutoff, and a branch that is made meanwhile begins where this keeps all.
+        let retention = self.state().retention();
+        let files = self.files();
+        let rewrite = Rewrite {
+            inputs: merge.inputs(&files.tree).into_iter().map(|run| files.open(run, &Place::ALL)).collect(),
+            retention: &retention,
+            oldest_from: if let Merge::Cell { span, kept: 0 } = merge { Some(span.start) } else { None },
+            borders: merge.borders(&files.tree),
+            file_bytes: sizes.file(),
+        };
+        drop(files);
+        let layers = self.rewrite(rewrite).await?;
+        let names = layers.iter().map(|layer| layer.meta.name).collect();
+        self.change(|state| state.edit_tree(layers, |tree, output| merge.apply(tree, output, retention.cutoff)));
+        Ok(names)
+    }
 }

@@ -18,6 +18,10 @@ pub struct StorageConfig {
     pub cache_bytes: usize,
     /// Local disk for copies of layers that the object store has. Layers that are not uploaded yet come on top.
     pub disk_bytes: u64,
+    /// Local disk for layers that the object store does not have yet, over all timelines. Beyond it ingest waits.
+    pub unsent_bytes: u64,
+    /// The most that one merge reads. The sizes of cells follow from it.
+    pub merge_bytes: u64,
     /// The most that one timeline gathers in memory before it writes a layer.
     pub layer_bytes: usize,
     /// Size at which a run goes on in another file.
@@ -26,7 +30,7 @@ pub struct StorageConfig {
     pub flush_interval: Duration,
     /// Deltas of one key in a row before a whole value takes the place of the next.
     pub deltas_max: usize,
-    /// How long a replaced layer stays in the object store for readers that still know it.
+    /// How long a replaced layer stays in the object store at least. Readers in this process keep it for as long as they need it.
     pub grace: Duration,
 }
 
@@ -39,11 +43,13 @@ impl StorageConfig {
             memory_bytes: 512 << 20,
             cache_bytes: 256 << 20,
             disk_bytes: 10 << 30,
+            unsent_bytes: 2 << 30,
+            merge_bytes: 2 << 30,
             layer_bytes: 96 << 20,
             file_bytes: 128 << 20,
             flush_interval: Duration::from_secs(60),
             deltas_max: 64,
-            grace: Duration::from_secs(60),
+            grace: Duration::from_secs(2),
         }
     }
 }

@@ -2,16 +2,21 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bucket::Bucket;
+use tokio::sync::Semaphore;
 use types::TimelineId;
 
 use crate::cache::Cache;
 use crate::format::{Block, Index};
-use crate::manifest::LayerName;
+use crate::layer_meta::LayerName;
+use crate::pace::BusyClock;
 use crate::{Materialize, StorageConfig};
+
+/// Merges at a time, over all timelines. Each has one file on the local disk, and in memory while it is uploaded.
+const MERGES_MAX: usize = 2;
 
 /// Shared by all timelines of one storage.
 pub struct Context {
@@ -27,6 +32,16 @@ pub struct Context {
     pub blocks: Cache<Block>,
     /// Bytes that one timeline may gather in memory before it writes a layer: its share of the memory for all. Set anew each second.
     pub layer_bytes: AtomicUsize,
+    /// Bytes of all layers that wait for the object store. Set anew each second.
+    pub unsent_bytes: AtomicU64,
+    /// Permits for merges.
+    pub merges: Semaphore,
+    /// The permit for merges of layers that wait for the object store. Apart, since the others may be waiting for it, too.
+    pub unsent_merges: Semaphore,
+    /// How long merges have been computing.
+    pub merge_clock: BusyClock,
+    /// How often a timeline has left its ancestor. A read that failed meanwhile may have looked there too late.
+    pub ancestors_left: AtomicU64,
     /// Nonces of the manifests with which this process attached timelines, or tried to.
     attempts: Mutex<BTreeSet<u64>>,
 }
@@ -39,6 +54,11 @@ impl Context {
             indexes: Cache::new(quarter),
             blocks: Cache::new(quarter * 3),
             layer_bytes: AtomicUsize::new(config.layer_bytes),
+            unsent_bytes: AtomicU64::new(0),
+            merges: Semaphore::new(MERGES_MAX),
+            unsent_merges: Semaphore::new(1),
+            merge_clock: BusyClock::default(),
+            ancestors_left: AtomicU64::new(0),
             attempts: Mutex::default(),
             config,
             bucket,

@@ -1,7 +1,7 @@
 //! The bytes of a layer file, in both directions. Pure: no IO.
 //!
 //! ```text
-//! blocks | index | trailer                                                          all numbers little-endian unless said
+//! blocks | index, trailer | index, trailer | ..                                     all numbers little-endian unless said
 //!
 //! block    LZ4 of entries in the order of their places; an entry never crosses blocks, which end at about 32 KiB
 //! entry    0 place (26 bytes, big-endian: see Place) | 26 length u32, highest bit set if the value is whole | 30 value
@@ -10,21 +10,27 @@
 //!                 42 CRC-32C of the stored bytes u32
 //! trailer  0 offset of the index u64 | 8 CRC-32C of index and offset u32 | 12 "VRV1"
 //! ```
-//! Each block and the index carry their own checksum, so a damaged byte costs the reads that need it and no others. A stored length is
-//! checked against the bytes that are there before anything is allocated for it.
+//! Each index describes some neighbouring blocks, and the manifest says which: a cold read fetches one small index, not all of them
+//! (hazard H-S22). Each block and each index carries its own checksum, so a damaged byte costs the reads that need it and no others. A stored
+//! length is checked against the bytes that are there before anything is allocated for it.
+
+mod sampler;
 
 use bytes::Bytes;
 use types::{Key, Lsn};
 
 use crate::Value;
-use crate::manifest::{LayerMeta, LayerName};
-use crate::place::Place;
+use crate::layer_meta::{LayerMeta, LayerName};
+use crate::place::{Place, Span};
 use crate::search::Search;
+use sampler::Sampler;
 
 /// Longer values are refused. A WAL record has at most 1020 MiB, and what is stored of one adds some bytes.
 pub const VALUE_BYTES_MAX: usize = 1 << 30;
 /// A block is closed when its entries reach this. One read decompresses a block: four pages, or some hundred small records.
 const BLOCK_BYTES: usize = 32 << 10;
+/// An index is closed at this size: as much as a block, and some thirty of them for the largest files.
+const INDEX_BYTES: usize = 32 << 10;
 const TRAILER_BYTES: usize = 16;
 const INDEX_HEAD_BYTES: usize = Place::LEN + 8;
 const BLOCK_REF_BYTES: usize = Place::LEN + 20;
@@ -76,10 +82,13 @@ pub struct Encoder {
     taken: u64,
     /// Entries of the block that fills.
     block: Vec<u8>,
-    /// What the index says about the closed blocks, as it will be stored.
+    /// What the index that fills says about the closed blocks, as it will be stored.
     blocks: Vec<u8>,
-    /// One for each key.
+    /// One for each key of that index.
     hashes: Vec<u64>,
+    /// The closed indexes, without their trailers.
+    indexes: Vec<Vec<u8>>,
+    sampler: Sampler,
     first: Option<Place>,
     last: Place,
     min_lsn: Lsn,
@@ -95,8 +104,10 @@ impl Encoder {
             block: Vec::with_capacity(2 * BLOCK_BYTES),
             blocks: Vec::new(),
             hashes: Vec::new(),
+            indexes: Vec::new(),
+            sampler: Sampler::new(),
             first: None,
-            last: Place([0; Place::LEN]),
+            last: Place::MIN,
             min_lsn: Lsn::MAX,
             max_lsn: Lsn::INVALID,
         }
@@ -107,7 +118,7 @@ impl Encoder {
         let place = Place::new(key, lsn);
         debug_assert!(self.first.is_none() || place > self.last, "entries out of order: {place} after {}", self.last);
         let key_bytes = place.key_bytes();
-        if self.first.is_none() || self.last.key_bytes() != key_bytes {
+        if self.hashes.is_empty() || self.last.key_bytes() != key_bytes {
             self.hashes.push(hash(&key_bytes));
         }
         self.first.get_or_insert(place);
@@ -118,8 +129,12 @@ impl Encoder {
         self.block.extend_from_slice(&place.0);
         self.block.extend_from_slice(&(bytes.len() as u32 | if value.is_whole() { WHOLE } else { 0 }).to_le_bytes());
         self.block.extend_from_slice(bytes);
+        self.sampler.add_entry(place, value.is_whole(), ENTRY_HEAD_BYTES + bytes.len());
         if self.block.len() >= BLOCK_BYTES {
             self.close_block();
+            if self.blocks.len() + self.hashes.len() * FILTER_BITS / 8 >= INDEX_BYTES {
+                self.close_index();
+            }
         }
     }
 
@@ -138,6 +153,23 @@ impl Encoder {
         self.blocks.extend_from_slice(&(self.block.len() as u32).to_le_bytes());
         self.blocks.extend_from_slice(&crc32c::crc32c(&self.out[start..]).to_le_bytes());
         self.block.clear();
+        self.sampler.end_block(self.size());
+    }
+
+    fn close_index(&mut self) {
+        if self.blocks.is_empty() {
+            return;
+        }
+        let mut filter = vec![0_u64; (self.hashes.len() * FILTER_BITS).div_ceil(64)];
+        for hash in self.hashes.drain(..) {
+            probes(hash, filter.len()).for_each(|(word, bit)| filter[word] |= bit);
+        }
+        let mut index = self.last.0.to_vec();
+        index.extend_from_slice(&((self.blocks.len() / BLOCK_REF_BYTES) as u32).to_le_bytes());
+        index.extend_from_slice(&(filter.len() as u32).to_le_bytes());
+        index.append(&mut self.blocks);
+        index.extend(filter.into_iter().flat_map(u64::to_le_bytes));
+        self.indexes.push(index);
     }
 
     /// Bytes so far.
@@ -154,23 +186,29 @@ impl Encoder {
     /// The last bytes, and what a manifest says about the file if it is called `name`; `None` if it has no entries.
     pub fn finish(mut self, name: LayerName) -> Option<(Vec<u8>, LayerMeta)> {
         self.close_block();
+        self.close_index();
         let first = self.first?;
         let index_offset = self.size();
-        let start = self.out.len();
-        let mut filter = vec![0_u64; (self.hashes.len() * FILTER_BITS).div_ceil(64)];
-        for hash in &self.hashes {
-            probes(*hash, filter.len()).for_each(|(word, bit)| filter[word] |= bit);
+        let mut indexes = Vec::new();
+        for mut index in std::mem::take(&mut self.indexes) {
+            indexes.push((place_at(&index, INDEX_HEAD_BYTES), self.size()));
+            index.extend_from_slice(&self.size().to_le_bytes());
+            self.out.extend_from_slice(&index);
+            self.out.extend_from_slice(&crc32c::crc32c(&index).to_le_bytes());
+            self.out.extend_from_slice(MAGIC);
         }
-        self.out.extend_from_slice(&self.last.0);
-        self.out.extend_from_slice(&((self.blocks.len() / BLOCK_REF_BYTES) as u32).to_le_bytes());
-        self.out.extend_from_slice(&(filter.len() as u32).to_le_bytes());
-        self.out.extend_from_slice(&self.blocks);
-        filter.iter().for_each(|word| self.out.extend_from_slice(&word.to_le_bytes()));
-        self.out.extend_from_slice(&index_offset.to_le_bytes());
-        self.out.extend_from_slice(&crc32c::crc32c(&self.out[start..]).to_le_bytes());
-        self.out.extend_from_slice(MAGIC);
-        let size = self.size();
-        Some((self.out, LayerMeta { name, size, index_offset, first, last: self.last, min_lsn: self.min_lsn, max_lsn: self.max_lsn }))
+        let meta = LayerMeta {
+            name,
+            size: self.size(),
+            index_offset,
+            more_indexes: indexes.split_off(1),
+            first,
+            last: self.last,
+            min_lsn: self.min_lsn,
+            max_lsn: self.max_lsn,
+            samples: self.sampler.samples(),
+        };
+        Some((self.out, meta))
     }
 }
 
@@ -187,16 +225,18 @@ pub struct BlockRef {
     crc: u32,
 }
 
-/// A layer's index in memory.
+/// An index in memory.
 #[derive(Debug)]
 pub struct Index {
     /// In the order of their places.
     pub blocks: Vec<BlockRef>,
+    /// Place of the last entry of the last block.
+    last: Place,
     filter: Vec<u64>,
 }
 
 impl Index {
-    /// Reads everything from `index_offset` to the end of the file.
+    /// Reads an index with its trailer, which begins at byte `index_offset` of its file.
     pub fn decode(bytes: &[u8], index_offset: u64) -> Result<Index, String> {
         let Some(body) = bytes.len().checked_sub(TRAILER_BYTES).filter(|body| *body >= INDEX_HEAD_BYTES) else {
             return Err("the index is cut off".into());
@@ -225,10 +265,24 @@ impl Index {
             Ok(BlockRef { first: place_at(bytes, at), range: start..end, length, crc })
         };
         let filter = (0..words).map(|word| u64_at(bytes, filter_at + word * 8)).collect();
-        Ok(Index { blocks: (0..blocks).map(block).collect::<Result<_, String>>()?, filter })
+        Ok(Index { blocks: (0..blocks).map(block).collect::<Result<_, String>>()?, last: place_at(bytes, 0), filter })
     }
 
-    /// False only if the layer has no version of the key.
+    /// The numbers of the blocks that may have entries in `span`.
+    pub fn blocks_in(&self, span: &Span) -> std::ops::Range<usize> {
+        if span.start > self.last {
+            return 0..0;
+        }
+        let first = self.blocks.partition_point(|block| block.first <= span.start).saturating_sub(1);
+        first..self.blocks.partition_point(|block| block.first < span.end)
+    }
+
+    /// The places for which the block with this number is read.
+    pub fn block_span(&self, number: usize) -> Span {
+        self.blocks[number].first..self.blocks.get(number + 1).map_or_else(|| self.last.next(), |next| next.first)
+    }
+
+    /// False only if its blocks have no version of the key.
     pub fn may_contain(&self, key: &Key) -> bool {
         probes(hash(&key.encode()), self.filter.len()).all(|(word, bit)| self.filter[word] & bit != 0)
     }
@@ -273,11 +327,6 @@ impl Block {
         Ok(Block { entries: entries.into(), offsets })
     }
 
-    /// Number of entries.
-    pub fn len(&self) -> usize {
-        self.offsets.len()
-    }
-
     /// Place of an entry.
     pub fn place(&self, entry: usize) -> Place {
         place_at(&self.entries, self.offsets[entry] as usize)
@@ -292,25 +341,15 @@ impl Block {
         if length & WHOLE != 0 { Value::Whole(bytes) } else { Value::Delta(bytes) }
     }
 
-    /// Number of entries at or before `place`.
-    pub fn count_to(&self, place: &Place) -> usize {
-        self.offsets.partition_point(|at| self.entries[*at as usize..*at as usize + Place::LEN] <= place.0[..])
+    /// The numbers of the entries in `span`.
+    pub fn entries_in(&self, span: &Span) -> std::ops::Range<usize> {
+        let before = |place: Place| self.offsets.partition_point(|at| self.entries[*at as usize..][..Place::LEN] < place.0[..]);
+        before(span.start)..before(span.end)
     }
 
-    /// Adds versions up to `at` to a search. Returns whether it is done.
-    pub fn search(&self, search: &mut Search, at: Lsn) -> bool {
-        let newest = Place::new(&search.key, at);
-        let floor = Place::new(&search.key, search.floor);
-        for entry in (0..self.count_to(&newest)).rev() {
-            let place = self.place(entry);
-            if place <= floor {
-                break;
-            }
-            if search.add(place.lsn(), &self.value(entry)) {
-                return true;
-            }
-        }
-        false
+    /// Adds the versions in `span` to a search. Returns whether it is done.
+    pub fn search(&self, search: &mut Search, span: &Span) -> bool {
+        self.entries_in(span).rev().any(|entry| search.add(self.place(entry).lsn(), &self.value(entry)))
     }
 
     /// Memory in use.

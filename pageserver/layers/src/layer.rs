@@ -4,23 +4,32 @@
 //! removed with the last reader, unless the layer is part of its timeline (`keep`); so a half-written or replaced layer leaves nothing
 //! behind, whatever fails.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
-use types::{Lsn, TimelineId};
+use tokio::time::Instant;
+use types::{Key, Lsn, TimelineId};
 
 use crate::StorageError;
 use crate::context::Context;
 use crate::format::{Block, BlockRef, Index};
-use crate::manifest::LayerMeta;
-use crate::place::Place;
+use crate::layer_meta::LayerMeta;
+use crate::place::{Place, Span};
 use crate::search::Search;
+
+/// Blocks that a merge reads with one request: about two megabytes of entries.
+const BLOCKS_AT_ONCE: usize = 64;
+/// How long merges leave damaged bytes alone: the first time, and at most.
+const DAMAGE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
+/// With so many damaged parts, merges treat the whole file as damaged.
+const DAMAGED_PARTS_MAX: usize = 8;
 
 /// A file on the local disk that is removed with its owner, unless it is to be kept.
 pub struct LocalFile {
@@ -63,7 +72,7 @@ impl Drop for LocalFile {
 /// One immutable layer.
 pub struct Layer {
     /// What the manifest says about it.
-    pub meta: LayerMeta,
+    pub meta: Arc<LayerMeta>,
     /// Whether the object store has it.
     pub uploaded: AtomicBool,
     /// The local copy.
@@ -72,22 +81,29 @@ pub struct Layer {
     pub object: String,
     /// Counts up with each layer that this process writes or opens. Caches know the layer by it.
     pub number: u64,
-    /// The last part that the object store did not give as it was written, until it does.
-    damage: Mutex<Option<Damage>>,
+    /// The parts that the object store did not give as they were written, by their first byte.
+    damage: Mutex<BTreeMap<u64, Damage>>,
     context: Arc<Context>,
 }
 
 /// Bytes that are lost, as far as is known.
-struct Damage {
-    part: Range<u64>,
-    message: String,
+#[derive(Clone)]
+pub struct Damage {
+    /// The places that cannot be read.
+    pub span: Span,
+    /// What is wrong, for people.
+    pub message: String,
+    /// When a merge may try again.
+    pub retry_at: Instant,
+    /// The pause that ends then. Each is twice as long as the one before.
+    pause: Duration,
 }
 
 static NUMBERS: AtomicU64 = AtomicU64::new(0);
 
 impl Layer {
     /// A layer of `timeline` whose bytes are in the object store, in `local`, or both.
-    pub fn new(context: Arc<Context>, timeline: TimelineId, meta: LayerMeta, local: LocalFile, uploaded: bool) -> Layer {
+    pub fn new(context: Arc<Context>, timeline: TimelineId, meta: Arc<LayerMeta>, local: LocalFile, uploaded: bool) -> Layer {
         Layer {
             object: format!("{}{}", context.layers_prefix(timeline), meta.name),
             meta,
@@ -99,25 +115,35 @@ impl Layer {
         }
     }
 
-    /// What is wrong with it, if bytes of it are lost.
-    pub fn damage(&self) -> Option<String> {
-        self.damage.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|damage| damage.message.clone())
+    fn damaged_parts(&self) -> MutexGuard<'_, BTreeMap<u64, Damage>> {
+        self.damage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers whether the object store could give a part. Damage can end: somebody may put a good copy of the object in its place.
-    fn note_outcome(&self, part: &Range<u64>, error: Option<&StorageError>) {
-        let mut damage = self.damage.lock().unwrap_or_else(PoisonError::into_inner);
+    /// What is lost of it, as far as reads have met it.
+    pub fn damage(&self) -> Vec<Damage> {
+        self.damaged_parts().values().cloned().collect()
+    }
+
+    /// Remembers whether the object store could give the part at `offset`, which holds `span`. Damage can end: somebody may put a good copy
+    /// of the object in its place.
+    fn note_outcome(&self, offset: u64, span: Span, error: Option<&StorageError>) {
+        let mut parts = self.damaged_parts();
         match error {
             Some(StorageError::Corrupt(message)) => {
-                *damage = Some(Damage { part: part.clone(), message: message.clone() });
+                let is_too_much = parts.len() >= DAMAGED_PARTS_MAX && !parts.contains_key(&offset);
+                let earlier = if is_too_much { parts.pop_last().map(|(_, damage)| damage) } else { parts.remove(&offset) };
+                let pause = earlier.as_ref().map_or(DAMAGE_PAUSE.0, |earlier| (earlier.pause * 2).min(DAMAGE_PAUSE.1));
+                let span = if is_too_much { self.meta.span() } else { earlier.map_or(span, |earlier| earlier.span) };
+                parts.insert(offset, Damage { span, message: message.clone(), retry_at: Instant::now() + pause, pause });
             }
-            None if damage.as_ref().is_some_and(|damage| damage.part == *part) => *damage = None,
-            _ => {}
+            Some(_) => {}
+            None => drop(parts.remove(&offset)),
         }
     }
 
-    /// Reads and checks a part of the file. A damaged or missing local copy is given up if the object store has the layer.
-    async fn load<T>(&self, range: Range<u64>, decode: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, StorageError> {
+    /// Reads and checks a part of the file; if that fails, `span` is lost. A damaged or missing local copy is given up if the object store
+    /// has the layer.
+    async fn load<T>(&self, range: Range<u64>, span: Span, decode: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, StorageError> {
         if self.local.present.load(Relaxed) {
             let path = self.local.path().display();
             let read = read_local(self.local.path(), range.clone()).await;
@@ -135,27 +161,39 @@ impl Layer {
         }
         let read = self.context.bucket.get_range(&self.object, range.clone()).await.map_err(StorageError::from);
         let part = read.and_then(|bytes| decode(&bytes).map_err(|damage| StorageError::Corrupt(format!("{}: {damage}", self.object))));
-        self.note_outcome(&range, part.as_ref().err());
+        self.note_outcome(range.start, span, part.as_ref().err());
         part
     }
 
-    /// The index, kept in memory for others.
-    pub async fn index(&self) -> Result<Arc<Index>, StorageError> {
-        let offset = self.meta.index_offset;
-        let load = self.load(offset..self.meta.size, |bytes| Index::decode(bytes, offset));
-        self.context.indexes.get((self.number, 0), Index::bytes, load).await
+    /// One index, kept in memory for others.
+    async fn index(&self, number: usize) -> Result<Arc<Index>, StorageError> {
+        let (span, range) = self.meta.index(number);
+        let offset = range.start;
+        let first = span.start;
+        let decode = |bytes: &[u8]| {
+            let index = Index::decode(bytes, offset)?;
+            if index.blocks[0].first == first { Ok(index) } else { Err("it holds other keys than the manifest says".into()) }
+        };
+        self.context.indexes.get((self.number, offset), Index::bytes, self.load(range, span, decode)).await
     }
 
     /// One block, kept in memory for others.
     async fn block(&self, index: &Index, number: usize) -> Result<Arc<Block>, StorageError> {
         let block = &index.blocks[number];
-        let load = self.load(block.range.clone(), |bytes| Block::decode(bytes, block));
-        self.context.blocks.get((self.number, number as u32), Block::bytes, load).await
+        let load = self.load(block.range.clone(), index.block_span(number), |bytes| Block::decode(bytes, block));
+        self.context.blocks.get((self.number, block.range.start), Block::bytes, load).await
     }
 
-    /// Neighbouring blocks with one request, for a reader that goes through the whole layer once.
-    pub async fn read_blocks(&self, blocks: &[BlockRef]) -> Result<VecDeque<Block>, StorageError> {
-        let (Some(first), Some(last)) = (blocks.first(), blocks.last()) else { return Ok(VecDeque::new()) };
+    /// The first blocks with entries in `span`, with one request and for a reader that needs them once, and the place at which to go on.
+    /// They end before a damaged block, so an error is about the very first one.
+    pub async fn read_blocks(&self, span: &Span) -> Result<(Vec<Block>, Place), StorageError> {
+        let index_number = self.meta.indexes_in(span).start;
+        let index = self.index(index_number).await?;
+        let numbers = index.blocks_in(span);
+        let wanted = &index.blocks[numbers.start..numbers.end.min(numbers.start + BLOCKS_AT_ONCE)];
+        let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else {
+            return Ok((Vec::new(), self.meta.index(index_number).0.end));
+        };
         let start = first.range.start;
         let decode = |bytes: &[u8]| {
             let stored = |block: &BlockRef| {
@@ -164,9 +202,11 @@ impl Layer {
                 bytes.get(from..to)
             };
             let block = |block: &BlockRef| Block::decode(stored(block).ok_or("the index names its blocks out of order")?, block);
-            blocks.iter().map(block).collect()
+            Ok(std::iter::once(block(first)?).chain(wanted[1..].iter().map_while(|next| block(next).ok())).collect())
         };
-        self.load(start..last.range.end.max(start), decode).await
+        let blocks: Vec<Block> = self.load(start..last.range.end.max(start), index.block_span(numbers.start), decode).await?;
+        let next = index.block_span(numbers.start + blocks.len() - 1).end;
+        Ok((blocks, next))
     }
 
     /// Bytes of the local copy of a layer that the object store has, too.
@@ -174,47 +214,45 @@ impl Layer {
         if self.uploaded.load(Relaxed) && self.local.present.load(Relaxed) { self.meta.size } else { 0 }
     }
 
-    /// Adds its versions up to `at` to a search. Returns whether the search is done.
-    pub async fn search(&self, search: &mut Search, at: Lsn) -> Result<bool, StorageError> {
-        if self.meta.max_lsn <= search.floor || self.meta.min_lsn > at {
-            return Ok(false);
-        }
-        let index = self.index().await?;
-        if !index.may_contain(&search.key) {
-            return Ok(false);
-        }
-        let newest = Place::new(&search.key, at);
-        let floor = Place::new(&search.key, search.floor);
-        let end = index.blocks.partition_point(|block| block.first <= newest);
-        for number in (0..end).rev() {
-            if self.block(&index, number).await?.search(search, at) {
-                return Ok(true);
+    /// Adds the versions in `span`, all of which belong to its key, to a search. Returns whether the search is done.
+    pub async fn search(&self, search: &mut Search, span: &Span) -> Result<bool, StorageError> {
+        for number in self.meta.indexes_in(span).rev() {
+            let index = self.index(number).await?;
+            if !index.may_contain(&search.key) {
+                continue;
             }
-            if index.blocks[number].first <= floor {
-                break;
+            for number in index.blocks_in(span).rev() {
+                if self.block(&index, number).await?.search(search, span) {
+                    return Ok(true);
+                }
             }
         }
         Ok(false)
     }
 
-    /// The place of the first entry after `after`.
-    pub async fn next_place(&self, after: &Place) -> Result<Option<Place>, StorageError> {
-        if self.meta.first > *after {
-            return Ok(Some(self.meta.first));
-        }
-        if self.meta.last <= *after {
-            return Ok(None);
-        }
-        let index = self.index().await?;
-        let number = index.blocks.partition_point(|block| block.first <= *after);
-        if number > 0 {
-            let block = self.block(&index, number - 1).await?;
-            let entry = block.count_to(after);
-            if entry < block.len() {
-                return Ok(Some(block.place(entry)));
+    /// The first `limit` keys in `span` that have a version up to `at`. Blocks with nothing but further versions of one key are not read.
+    pub async fn keys(&self, mut span: Span, at: Lsn, limit: usize) -> Result<BTreeSet<Key>, StorageError> {
+        let mut keys = BTreeSet::new();
+        while !span.is_empty() && keys.len() < limit {
+            let index_number = self.meta.indexes_in(&span).start;
+            let index = self.index(index_number).await?;
+            let Some(number) = index.blocks_in(&span).next() else {
+                span.start = self.meta.index(index_number).0.end;
+                continue;
+            };
+            let block = self.block(&index, number).await?;
+            while keys.len() < limit
+                && let Some(entry) = block.entries_in(&span).next()
+            {
+                let oldest = block.place(entry);
+                if oldest.lsn() <= at {
+                    keys.insert(oldest.key().ok_or_else(|| StorageError::Corrupt(format!("{}: an entry has no valid key", self.object)))?);
+                }
+                span.start = oldest.key_span().end;
             }
+            span.start = span.start.max(index.block_span(number).end);
         }
-        Ok(index.blocks.get(number).map(|block| block.first))
+        Ok(keys)
     }
 }
 

@@ -10,25 +10,28 @@
 //! | file | what it does |
 //! |---|---|
 //! | `config`, `error`, `materialize` | settings; what can go wrong; what storage must know about values |
-//! | `backoff` | pauses between attempts of work that fails |
-//! | `place`, `search` | the order of entries; the versions that a read needs |
+//! | `backoff`, `pace` | pauses between attempts of work that fails; pauses of ingest while merges are behind |
+//! | `place`, `search`, `retention` | the order of entries; the versions that a read needs; where somebody may still read |
+//! | `layer_meta`, `tree` | what is known of a file; **how files lie on each other** |
 //! | `manifest` | what a manifest says |
 //! | `manifest/rules` | **who writes what first, and what may be deleted when** |
-//! | `manifest/sequence` | the manifests of one timeline in the object store |
+//! | `manifest/format_1`, `stored`, `sequence` | the bytes of manifests; those of one timeline in the object store |
 //! | `format`, `cache` | the bytes of a layer file; parts of such files in memory |
 //! | `context` | what all timelines share |
-//! | `layer`, `run` | a file where it lies; files that hold a stretch of history together |
+//! | `layer`, `files` | a file where it lies; all files of a timeline |
 //! | `memory` | versions that are in no file yet |
 //! | `timeline/state`, `timeline` | everything about a timeline that changes; waiting for changes |
 //! | `timeline/publish` | makes the state durable |
 //! | `timeline/lookup`, `timeline/whole` | finds versions, in ancestors too; builds whole values from deltas |
-//! | `timeline/read`, `timeline/put` | what readers and ingest call |
+//! | `timeline/read`, `put`, `space` | what readers, ingest and people call |
 //! | `write`, `upload` | memory to files; files to the object store |
-//! | `compaction/retention`, `plan`, `merge` | what must be kept; what to merge next; several runs as one stream |
-//! | `compaction` | carries out a merge |
+//! | `compaction/plan` | what to merge next |
+//! | `compaction/merge`, `prune`, `rewrite` | several runs as one stream; **what is dropped**; from runs to new layers |
+//! | `compaction/unsent`, `inherit` | merges without the object store; takes over from a hidden ancestor |
+//! | `compaction` | takes one step after the other |
 //! | `workers` | does all this in the background, and repeats what fails |
 //! | `storage/restore`, `storage/budget` | a timeline from its newest manifest; shares of memory and disk |
-//! | `storage`, `storage/delete` | all timelines of a tenant |
+//! | `storage`, `storage/delete`, `sleep` | all timelines of a tenant |
 
 mod backoff;
 mod cache;
@@ -36,16 +39,20 @@ mod compaction;
 mod config;
 mod context;
 mod error;
+mod files;
 mod format;
 mod layer;
+mod layer_meta;
 mod manifest;
 mod materialize;
 mod memory;
+mod pace;
 mod place;
-mod run;
+mod retention;
 mod search;
 mod storage;
 mod timeline;
+mod tree;
 mod upload;
 mod workers;
 mod write;
@@ -53,8 +60,9 @@ mod write;
 pub use config::StorageConfig;
 pub use error::StorageError;
 pub use manifest::Origin;
-pub use materialize::Materialize;
+pub use materialize::{Materialize, Meaning};
 pub use storage::Storage;
+pub use timeline::space::Space;
 pub use timeline::state::TimelineLsns;
 pub use timeline::{Timeline, TimelineStats};
 pub use types::{Value, Version};

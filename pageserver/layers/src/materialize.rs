@@ -1,9 +1,25 @@
 //! What storage must know about the values of its user: how deltas become a whole value, and which versions do not count.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use types::{Key, Lsn};
 
 use crate::Version;
+
+/// What a whole value says, as far as that decides how long it is kept.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Meaning {
+    /// How something is from then on. It is kept for as long as a reader can see it.
+    State,
+    /// That something happened, for example a commit. It is dropped once the cutoff has reached it.
+    Event,
+    /// That something does not exist any more, which is the same as a key without versions. It is dropped once it hides nothing.
+    Absent {
+        /// The keys whose guard it is.
+        hides: Option<RangeInclusive<Key>>,
+    },
+}
 
 /// Turns long chains of deltas into whole values, so that every read has a bound (hazard H-D25). Storage itself knows no format of values.
 ///
@@ -19,6 +35,11 @@ pub trait Materialize: Send + Sync {
 
     /// The whole value after `versions`, oldest first. The first is whole, unless nothing older counts.
     fn materialize(&self, key: &Key, versions: &[Version]) -> Result<Bytes, String>;
+
+    /// What this whole value of `key` says.
+    fn meaning(&self, _key: &Key, _value: &[u8]) -> Meaning {
+        Meaning::State
+    }
 
     /// Whether the first release may have stored wrong versions of `key`. They count for nobody, see [`crate::Timeline::trust_after`].
     fn is_distrusted(&self, key: &Key) -> bool;

@@ -90,14 +90,16 @@ impl MemoryLayer {
         }
     }
 
-    /// The first key from `from` on.
-    pub fn next_key(&self, from: Bound<Key>) -> Option<Key> {
+    /// The keys from `from` up to `to` that have a version up to `at`, in their order.
+    pub fn keys(&self, from: Bound<Key>, to: Key, at: Lsn) -> impl Iterator<Item = Key> {
         let from = match from {
             Included(key) => Included((key, Lsn::INVALID)),
             Excluded(key) => Excluded((key, Lsn::MAX)),
             Unbounded => Unbounded,
         };
-        self.versions.range((from, Unbounded)).next().map(|((key, _), _)| *key)
+        let first = |from: Bound<(Key, Lsn)>| self.versions.range((from, Unbounded)).next().map(|(place, _)| *place);
+        let oldest = std::iter::successors(first(from), move |(key, _)| first(Excluded((*key, Lsn::MAX))));
+        oldest.take_while(move |(key, _)| *key < to).filter(move |(_, lsn)| *lsn <= at).map(|(key, _)| key)
     }
 
     /// All entries in their order, in pieces of about `piece_bytes`.

@@ -1,12 +1,21 @@
 //! The order of everything that is stored: by key, then by LSN.
 
 use std::fmt;
+use std::ops::Range;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use types::{Key, Lsn, Value};
 
 /// A version of a key, as layers hold it.
 pub type Entry = (Key, Lsn, Value);
+
+/// A range of places.
+pub type Span = Range<Place>;
+
+/// The places that both have; `None` if there are none.
+pub fn overlap(a: &Span, b: &Span) -> Option<Span> {
+    Some(a.start.max(b.start)..a.end.min(b.end)).filter(|both| !both.is_empty())
+}
 
 /// A key and an LSN as bytes that sort as the pair does: 18 bytes of [`Key::encode`], then the LSN, big-endian.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,6 +24,12 @@ pub struct Place(pub [u8; Place::LEN]);
 impl Place {
     /// Bytes of a place.
     pub const LEN: usize = Key::LEN + 8;
+    /// Before every entry.
+    pub const MIN: Place = Place([0; Place::LEN]);
+    /// After every entry.
+    pub const END: Place = Place([u8::MAX; Place::LEN]);
+    /// All places.
+    pub const ALL: Span = Place::MIN..Place::END;
 
     /// The place of the version of `key` at `lsn`.
     pub fn new(key: &Key, lsn: Lsn) -> Place {
@@ -22,6 +37,23 @@ impl Place {
         bytes[..Key::LEN].copy_from_slice(&key.encode());
         bytes[Key::LEN..].copy_from_slice(&lsn.0.to_be_bytes());
         Place(bytes)
+    }
+
+    /// The place right after this one.
+    pub fn next(mut self) -> Place {
+        if let Some(last) = self.0.iter().rposition(|byte| *byte < u8::MAX) {
+            self.0[last] += 1;
+            self.0[last + 1..].fill(0);
+        }
+        self
+    }
+
+    /// The places of all versions of its key.
+    pub fn key_span(self) -> Span {
+        let (mut first, mut last) = (self, self);
+        first.0[Key::LEN..].fill(0);
+        last.0[Key::LEN..].fill(u8::MAX);
+        first..last.next()
     }
 
     /// The encoded key.

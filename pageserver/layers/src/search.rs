@@ -2,6 +2,7 @@
 
 use types::{Key, Lsn};
 
+use crate::place::{Place, Span};
 use crate::{Value, Version};
 
 /// One key of a read, and the versions found so far.
@@ -18,6 +19,11 @@ impl Search {
     /// A search that has found nothing yet.
     pub const fn new(key: Key, floor: Lsn) -> Search {
         Search { key, floor, found: Vec::new() }
+    }
+
+    /// The places of the versions that count for a reader at `at`.
+    pub fn span(&self, at: Lsn) -> Span {
+        Place::new(&self.key, self.floor).next()..Place::new(&self.key, at).next()
     }
 
     /// Whether a whole value was found, so that no older version is needed.

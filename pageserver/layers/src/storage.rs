@@ -3,6 +3,7 @@
 mod budget;
 mod delete;
 mod restore;
+mod sleep;
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -10,14 +11,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bucket::Bucket;
-use futures::future::{BoxFuture, join_all};
-use futures::{FutureExt, StreamExt, stream};
-use tokio::sync::OnceCell;
-use types::TimelineId;
+use futures::FutureExt;
+use futures::future::{BoxFuture, OptionFuture, join_all};
+use tokio::sync::{OnceCell, RwLock};
+use types::{Lsn, TimelineId};
 
 use crate::context::Context;
 use crate::manifest::sequence::{self, ManifestSequence};
-use crate::manifest::{Content, Manifest, Origin, rules};
+use crate::manifest::stored::Manifest;
+use crate::manifest::{Content, Origin, rules};
 use crate::timeline::Timeline;
 use crate::{Materialize, StorageConfig, StorageError};
 
@@ -27,8 +29,6 @@ const TICK: Duration = Duration::from_secs(1);
 const ATTACH_PATIENCE: Duration = Duration::from_secs(3);
 /// A sleeping writer can take the next number once or twice before it notices. More is a duel of two pageservers.
 const ATTACH_TRIES: usize = 4;
-/// Manifests that are read at the same time.
-const REQUESTS_AT_ONCE: usize = 32;
 /// How long closing waits for the object store.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(20);
 
@@ -40,6 +40,10 @@ pub struct Storage {
     context: Arc<Context>,
     /// The timelines that are open, or being opened.
     timelines: Mutex<BTreeMap<TimelineId, Slot>>,
+    /// The nonce of the last manifest of each timeline that this process has put to sleep.
+    sleepers: Mutex<BTreeMap<TimelineId, u64>>,
+    /// Shared by all who open, make or delete timelines: none falls asleep under their hands. Nobody ever waits to write.
+    opening: RwLock<()>,
 }
 
 impl Drop for Storage {
@@ -60,13 +64,22 @@ impl Storage {
         let made = tokio::fs::create_dir_all(&config.dir).await;
         made.map_err(|error| StorageError::Unavailable(format!("{}: {error}", config.dir.display())))?;
         let context = Arc::new(Context::new(config, bucket, materialize));
-        let storage = Arc::new(Storage { context, timelines: Mutex::default() });
+        let storage = Arc::new(Storage { context, timelines: Mutex::default(), sleepers: Mutex::default(), opening: RwLock::default() });
         tokio::spawn(tick(Arc::downgrade(&storage)));
         Ok(storage)
     }
 
     fn slots(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Slot>> {
         self.timelines.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn sleepers(&self) -> MutexGuard<'_, BTreeMap<TimelineId, u64>> {
+        self.sleepers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The timelines that are open: because somebody asked for them, or for one that stands on them.
+    pub fn open_ids(&self) -> Vec<TimelineId> {
+        self.open_timelines().iter().map(|timeline| timeline.id()).collect()
     }
 
     /// The timeline, if it is open.
@@ -82,18 +95,33 @@ impl Storage {
         sequence::read_newest(&*self.context.bucket, &self.context.prefix(id)).await
     }
 
-    /// The timelines that the object store knows, without deleted ones. One whose manifest cannot be read is among them: opening it says
-    /// what is wrong.
+    /// The timelines of which the object store has something, with one listing. Deleted ones are among them: opening them says so.
     pub async fn timelines(&self) -> Result<Vec<TimelineId>, StorageError> {
         let folder = format!("{}/timelines/", self.context.config.tenant_id);
-        let ids = self.context.bucket.folders(&folder).await?.into_iter().filter_map(|name| name.parse().ok());
-        let exists = |id| async move {
-            match self.newest_manifest(id).await {
-                Ok(newest) => newest.filter(|manifest| !manifest.content.deleted).map(|_| id),
-                Err(_) => Some(id),
-            }
+        Ok(self.context.bucket.folders(&folder).await?.into_iter().filter_map(|name| name.parse().ok()).collect())
+    }
+
+    /// Gives up what can be seen only before `cutoff`: reads there are refused from now on, and merges free the space. Branches keep what
+    /// they stand on. Returns the cutoff that is durable now. It never goes back, and never beyond `remote_consistent_lsn`, where ingest
+    /// goes on after a crash.
+    pub async fn advance_cutoff(&self, timeline: &Timeline, cutoff: Lsn) -> Result<Lsn, StorageError> {
+        let (cutoff, passed_pins) = {
+            let state = timeline.state();
+            state.check_running()?;
+            let cutoff = cutoff.min(state.lsns.remote_consistent_lsn).max(state.gc_cutoff);
+            (cutoff, state.pins.since(state.gc_cutoff).take_while(|(lsn, _)| *lsn < cutoff).map(|(_, child)| child).collect::<Vec<_>>())
         };
-        Ok(stream::iter(ids.map(exists)).buffered(REQUESTS_AT_ONCE).filter_map(async |id| id).collect().await)
+        // From here on these pins cost space.
+        for child in passed_pins {
+            self.unpin_if_orphan(timeline, child).await?;
+        }
+        timeline.change(|state| {
+            if cutoff > state.gc_cutoff {
+                state.gc_cutoff = cutoff;
+                state.compaction.ask();
+            }
+        });
+        timeline.publish().await.map(|()| cutoff)
     }
 
     /// Makes a timeline. If it exists with the same origin it is opened instead; with another origin this is a [`StorageError::Conflict`].
@@ -122,11 +150,12 @@ impl Storage {
         id: TimelineId,
         open: impl Future<Output = Result<Arc<Timeline>, StorageError>>,
     ) -> Result<Arc<Timeline>, StorageError> {
+        let _opening = self.opening.read().await;
         let slot = self.slots().entry(id).or_default().clone();
         match slot.get_or_try_init(|| open).await {
             Ok(timeline) => {
-                let is_abandoned = |timeline: &Timeline| matches!(timeline.state().halted, Some(StorageError::Unavailable(_)));
-                if timeline.lineage().skip(1).any(is_abandoned) {
+                let is_abandoned = |timeline: &Arc<Timeline>| matches!(timeline.state().halted, Some(StorageError::Unavailable(_)));
+                if timeline.lineage().iter().skip(1).any(is_abandoned) {
                     // Its ancestor was abandoned while this one was being opened on it.
                     self.abandon(timeline).await;
                 }
@@ -153,13 +182,20 @@ impl Storage {
             descendants.push(id);
             for _ in 0..ATTACH_TRIES {
                 let newest = self.newest_manifest(id).await?;
-                let newest = newest.filter(|manifest| !manifest.content.deleted).ok_or(StorageError::NotFound(id))?;
-                let ancestor = match newest.content.origin {
+                let newest = newest.filter(|manifest| !manifest.content.head.deleted).ok_or(StorageError::NotFound(id))?;
+                let open = |other| self.open_slot(other, self.load(other, descendants.clone()));
+                let ancestor = match newest.content.head.base {
                     Origin::Root { .. } => None,
-                    Origin::Branch { ancestor, .. } => Some(self.open_slot(ancestor, self.load(ancestor, descendants.clone())).await?),
+                    Origin::Branch { ancestor, .. } => Some(open(ancestor).await?),
                 };
-                let manifests = ManifestSequence::attach(self.context.bucket.clone(), self.context.prefix(id), newest);
+                let former_ancestor = match OptionFuture::from(newest.content.head.former_ancestor.map(open)).await {
+                    Some(Err(StorageError::NotFound(_))) => None,
+                    opened => opened.transpose()?,
+                };
+                let is_ours = self.sleepers().remove(&id) == Some(newest.stamp.nonce);
+                let manifests = ManifestSequence::resume(self.context.bucket.clone(), self.context.prefix(id), newest, is_ours);
                 let timeline = restore::restore(&self.context, id, ancestor, manifests).await?;
+                timeline.change(|state| state.former_ancestor = former_ancestor);
                 // Whoever wrote before may have been faster with one more manifest. Then that one counts: see rule 8 of `manifest::rules`.
                 if let Ok(Err(StorageError::Fenced { .. })) = tokio::time::timeout(ATTACH_PATIENCE, timeline.publish()).await {
                     continue;
@@ -174,7 +210,7 @@ impl Storage {
 
     /// Creates the first manifest, after the ancestor's pin is durable.
     ///
-    /// Dying between the two leaves a pin without a child, which costs nothing; repeating the call completes it.
+    /// Dying between the two leaves a pin without a child, which goes when the cutoff reaches it; repeating the call completes it.
     async fn create_new(&self, id: TimelineId, origin: Origin, attributes: serde_json::Value) -> Result<Arc<Timeline>, StorageError> {
         let ancestor = match origin {
             Origin::Root { .. } => None,
@@ -208,7 +244,8 @@ impl Storage {
     pub async fn close_overtaken(&self, id: TimelineId) -> Result<Vec<TimelineId>, StorageError> {
         let Some(overtaken) = self.open_one(id).filter(|timeline| timeline.is_fenced()) else { return Ok(Vec::new()) };
         let newest = self.newest_manifest(id).await?;
-        let is_overtaken = |newest: Manifest| rules::is_overtaken(&newest, overtaken.epoch, self.context.is_attempt(newest.nonce));
+        let is_overtaken =
+            |newest: Manifest| rules::is_overtaken(&newest.stamp, overtaken.epoch, self.context.is_attempt(newest.stamp.nonce));
         if !newest.is_some_and(is_overtaken) {
             return Ok(Vec::new());
         }
@@ -219,7 +256,7 @@ impl Storage {
         open.extend(self.open_timelines());
         let mut ids = vec![id];
         for timeline in open {
-            if !ids.contains(&timeline.id()) && timeline.lineage().any(|ancestor| std::ptr::eq(ancestor, Arc::as_ptr(&overtaken))) {
+            if !ids.contains(&timeline.id()) && timeline.lineage().iter().any(|ancestor| Arc::ptr_eq(ancestor, &overtaken)) {
                 self.abandon(&timeline).await;
                 ids.push(timeline.id());
             }

@@ -9,9 +9,12 @@ pub mod lookup;
 pub mod publish;
 pub mod put;
 pub mod read;
+pub mod space;
 pub mod state;
 pub mod whole;
 
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use tokio::sync::watch;
@@ -20,6 +23,7 @@ use types::{Key, Lsn, TimelineId};
 
 use crate::StorageError;
 use crate::context::Context;
+use crate::files::Files;
 use crate::manifest::Origin;
 use crate::manifest::sequence::ManifestSequence;
 use state::{State, TimelineLsns};
@@ -35,8 +39,10 @@ pub struct TimelineStats {
     pub layer_bytes: u64,
     /// Bytes of the files that are not uploaded yet.
     pub local_only_bytes: u64,
-    /// Sets of layers that a read may have to look through.
+    /// The most files of this timeline that a read looks through.
     pub runs: u64,
+    /// Why ingest is slowed down or waits, if it does.
+    pub slowed: Option<String>,
     /// Kinds of background work whose last attempt failed, and why.
     pub trouble: Vec<(&'static str, String)>,
     /// Layers of which bytes are lost, as far as reads have met them.
@@ -50,7 +56,8 @@ pub struct Timeline {
     origin: Origin,
     /// The writer epoch under which we write manifests and name layers.
     pub(crate) epoch: u32,
-    ancestor: Option<Arc<Timeline>>,
+    /// What the clock of merges showed at the last `put`.
+    merge_nanos: AtomicU64,
     /// The manifests in the object store.
     pub(crate) manifests: tokio::sync::Mutex<ManifestSequence>,
     state: RwLock<State>,
@@ -64,19 +71,13 @@ pub struct Timeline {
 
 impl Timeline {
     /// A timeline as its newest manifest describes it, without background work.
-    pub(crate) fn new(
-        context: Arc<Context>,
-        id: TimelineId,
-        ancestor: Option<Arc<Timeline>>,
-        manifests: ManifestSequence,
-        state: State,
-    ) -> Timeline {
+    pub(crate) fn new(context: Arc<Context>, id: TimelineId, manifests: ManifestSequence, state: State) -> Timeline {
         Timeline {
             context,
             id,
-            origin: manifests.content().origin,
+            origin: manifests.content().head.origin,
             epoch: manifests.epoch(),
-            ancestor,
+            merge_nanos: AtomicU64::new(0),
             manifests: tokio::sync::Mutex::new(manifests),
             state: RwLock::new(state),
             changes: watch::Sender::new(()),
@@ -105,19 +106,51 @@ impl Timeline {
         self.state().lsns
     }
 
+    /// The timeline on which it stands now, and where. That is its origin, until it has inherited from a hidden ancestor.
+    pub fn ancestor(&self) -> Option<(Arc<Timeline>, Lsn)> {
+        let state = self.state();
+        state.ancestor.clone().map(|ancestor| (ancestor, state.base.lsn()))
+    }
+
+    /// Where the history begins that is kept; zero while all of it is.
+    pub fn gc_cutoff(&self) -> Lsn {
+        self.state().gc_cutoff
+    }
+
+    /// The timelines that stand on this one, and where.
+    pub fn pins(&self) -> BTreeMap<TimelineId, Lsn> {
+        BTreeMap::clone(self.state().pins.by_child())
+    }
+
+    /// The last position on which another timeline stands.
+    pub fn highest_pin(&self) -> Option<Lsn> {
+        self.state().pins.highest()
+    }
+
+    /// Whether it only exists for its branches, see [`Timeline::hide`].
+    pub fn is_hidden(&self) -> bool {
+        self.state().hidden
+    }
+
+    /// What it has in files now.
+    pub(crate) fn files(&self) -> Arc<Files> {
+        self.state().files.clone()
+    }
+
     /// What it holds.
     pub fn stats(&self) -> TimelineStats {
+        let slowed = self.why_slowed();
         let state = self.state();
-        let layers = || state.runs.iter().flat_map(|run| &run.layers);
-        let local_only = state.runs.iter().filter(|run| !run.is_uploaded());
+        let files = &state.files;
         TimelineStats {
             memory_bytes: state.memory_bytes() as u64,
-            layers: layers().count() as u64,
-            layer_bytes: layers().map(|layer| layer.meta.size).sum(),
-            local_only_bytes: local_only.map(|run| run.bytes()).sum(),
-            runs: state.runs.len() as u64,
+            layers: files.layers.len() as u64,
+            layer_bytes: files.tree.bytes(),
+            local_only_bytes: files.unsent_bytes(),
+            runs: files.depth as u64,
+            slowed,
             trouble: state.trouble.iter().map(|(work, error)| (*work, error.clone())).collect(),
-            damage: layers().filter_map(|layer| layer.damage()).collect(),
+            damage: files.layers.values().filter_map(|layer| layer.damage().pop()).map(|damage| damage.message).collect(),
         }
     }
 
@@ -148,33 +181,14 @@ impl Timeline {
     }
 
     /// This timeline, then its ancestors.
-    pub(crate) fn lineage(&self) -> impl Iterator<Item = &Timeline> {
-        std::iter::successors(Some(self), |timeline| timeline.ancestor.as_deref())
+    pub(crate) fn lineage(self: &Arc<Timeline>) -> Vec<Arc<Timeline>> {
+        self.holders(Lsn::INVALID)
     }
 
-    /// The timelines that hold versions which a branch at `lsn` of this one sees: itself, and if `lsn` is before its beginning its
-    /// ancestors, too.
-    pub(crate) fn holders(&self, lsn: Lsn) -> impl Iterator<Item = &Timeline> {
-        std::iter::successors(Some(self), move |timeline| timeline.ancestor.as_deref().filter(|_| lsn < timeline.origin.lsn()))
-    }
-
-    /// Refuses a position that is not here yet, or before the cutoff, and everything once the timeline has stopped.
-    fn check_readable(&self, at: Lsn) -> Result<(), StorageError> {
-        let state = self.state();
-        match &state.halted {
-            Some(error) => Err(error.clone()),
-            None if at > state.lsns.ingest_lsn => Err(StorageError::Ahead { lsn: at, ingest_lsn: state.lsns.ingest_lsn }),
-            None if at < state.gc_cutoff => Err(StorageError::Expired { lsn: at, oldest: state.gc_cutoff }),
-            None => Ok(()),
-        }
-    }
-
-    /// Refuses a position before a root's first one: there is no history, and "nothing" would be a guess.
-    fn check_beginning(&self, at: Lsn) -> Result<(), StorageError> {
-        match self.origin {
-            Origin::Root { lsn } if at < lsn => Err(StorageError::Expired { lsn: at, oldest: lsn }),
-            _ => Ok(()),
-        }
+    /// The timelines in which a branch at `lsn` of this one needs a pin: itself, and if `lsn` is before its base its ancestors, too.
+    pub(crate) fn holders(self: &Arc<Timeline>, lsn: Lsn) -> Vec<Arc<Timeline>> {
+        let next = |timeline: &Arc<Timeline>| timeline.ancestor().filter(|(_, base)| lsn < *base).map(|(ancestor, _)| ancestor);
+        std::iter::successors(Some(self.clone()), next).collect()
     }
 
     /// The state as it is now. Do not hold it across IO.

@@ -4,7 +4,8 @@
 //!   else, so that it always makes room for ingest (hazard H-D21).
 //! - *upload*: new files to the object store, then the manifest that names them; then layers that no manifest names are deleted
 //!   ([`crate::upload`]).
-//! - *merge*: few large runs out of many small ones ([`crate::compaction`]).
+//! - *merge*: few large runs out of many small ones, without what nobody can read any more ([`crate::compaction`]).
+//! - *merge unsent*: the same for runs that wait for the object store, on the local disk.
 //!
 //! Each repeats its step after an error, waiting longer each time, and says in the timeline's status what is wrong; a panic is such an
 //! error. Dying at any point loses local files and leaves objects without a manifest, which the next writer that attaches removes.
@@ -13,17 +14,17 @@ use std::any::Any;
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-use crate::StorageError;
 use crate::backoff::Backoff;
-use crate::compaction;
-use crate::manifest::LayerName;
+use crate::compaction::{rewrite, unsent};
+use crate::layer_meta::LayerName;
 use crate::timeline::Timeline;
 use crate::timeline::state::State;
+use crate::{StorageConfig, StorageError};
 
 /// The name of attaching in a timeline's status.
 const ATTACHING: &str = "attaching";
@@ -33,6 +34,7 @@ enum Work {
     Write,
     Upload,
     Merge,
+    MergeUnsent,
 }
 
 impl Work {
@@ -41,20 +43,22 @@ impl Work {
         match self {
             Work::Write => "writing layers",
             Work::Upload => "uploading",
-            Work::Merge => compaction::MERGING,
+            Work::Merge => rewrite::MERGING,
+            Work::MergeUnsent => "merging layers that wait for the object store",
         }
     }
 
     /// Whether there is something to do.
-    fn is_wanted(self, state: &State, grace: Duration) -> bool {
+    fn is_wanted(self, state: &State, config: &StorageConfig) -> bool {
         match self {
             Work::Write => !state.frozen.is_empty(),
             Work::Upload => {
                 let is_behind = state.lsns.remote_consistent_lsn < state.lsns.disk_consistent_lsn;
-                let has_new_layers = state.runs.iter().any(|run| !run.is_uploaded());
-                is_behind || has_new_layers || state.replaced.iter().any(|replaced| replaced.is_unused(grace))
+                let has_new_layers = !state.files.unsent().is_empty();
+                is_behind || has_new_layers || state.replaced.iter().any(|replaced| replaced.is_unused(config.grace))
             }
-            Work::Merge => compaction::is_wanted(state),
+            Work::Merge => state.compaction.is_wanted(),
+            Work::MergeUnsent => unsent::next_runs(&state.files, config.merge_bytes).is_some(),
         }
     }
 }
@@ -67,11 +71,18 @@ impl Timeline {
     /// Starts the workers. They end when the timeline halts, or by [`Timeline::stop`] or [`Timeline::abort`].
     pub(crate) fn start(self: &Arc<Timeline>) {
         let mut workers = self.workers();
-        for work in [Work::Write, Work::Upload, Work::Merge] {
+        let state = self.state();
+        if !state.is_attached {
+            workers.spawn(self.clone().attach_in_background(state.files.layers.keys().copied().collect()));
+        }
+        for work in [Work::Write, Work::Upload, Work::Merge, Work::MergeUnsent] {
             workers.spawn(self.clone().work(work));
         }
-        let named = self.state().runs.iter().flat_map(|run| &run.layers).map(|layer| layer.meta.name).collect();
-        workers.spawn(self.clone().attach_in_background(named));
+    }
+
+    /// Whether the object store has everything, and no background work is left.
+    pub fn is_idle(&self) -> bool {
+        !self.can_inherit() && self.state().is_idle()
     }
 
     /// Ends all background work and waits until it has ended.
@@ -85,19 +96,25 @@ impl Timeline {
         self.workers().abort_all();
     }
 
-    /// To be called each second or so: writes what has been in memory for long, and wakes up the workers when a grace period or another
-    /// pause is over.
+    /// To be called each second or so: writes what has been in memory for long, and wakes up the workers when a pause is over or the
+    /// ancestor has changed.
     pub(crate) fn tick(&self) {
         let config = &self.context.config;
-        let (has_old_changes, is_pause_over) = {
-            let state = self.state();
-            let is_old = state.dirty_since.is_some_and(|since| since.elapsed() >= config.flush_interval);
-            let has_unused_layers = state.replaced.iter().any(|replaced| replaced.is_unused(config.grace));
-            (state.frozen.is_empty() && is_old, has_unused_layers || state.runs.iter().any(|run| run.is_merge_pause_over()))
-        };
-        if has_old_changes {
+        let can_inherit = self.can_inherit();
+        let state = self.state();
+        let is_old = state.dirty_since.is_some_and(|since| since.elapsed() >= config.flush_interval);
+        // A branch is only as durable as what it stands on (hazard H-S9).
+        let is_pinned = state.pins.highest().is_some_and(|pin| state.lsns.disk_consistent_lsn < pin && pin <= state.lsns.ingest_lsn);
+        let must_write = state.frozen.is_empty() && (is_old || is_pinned);
+        let must_merge = can_inherit || state.compaction.retry_at.is_some_and(|at| at <= Instant::now());
+        let must_delete = state.replaced.iter().any(|replaced| replaced.is_unused(config.grace));
+        drop(state);
+        if must_write {
             self.change(State::freeze);
-        } else if is_pause_over {
+        }
+        if must_merge {
+            self.change(|state| state.compaction.ask());
+        } else if must_delete {
             self.change(|_| ());
         }
     }
@@ -115,11 +132,12 @@ impl Timeline {
     }
 
     async fn work(self: Arc<Timeline>, work: Work) {
-        let grace = self.context.config.grace;
+        let config = &self.context.config;
+        let mut survey = None;
         let mut backoff = Backoff::new();
         loop {
             let is_halted =
-                self.wait(|state| if state.halted.is_some() { Some(true) } else { work.is_wanted(state, grace).then_some(false) }).await;
+                self.wait(|state| if state.halted.is_some() { Some(true) } else { work.is_wanted(state, config).then_some(false) }).await;
             if is_halted {
                 return;
             }
@@ -127,10 +145,12 @@ impl Timeline {
                 match work {
                     Work::Write => self.write_oldest().await,
                     Work::Upload => self.upload_next().await,
-                    Work::Merge => self.merge_next().await,
+                    Work::Merge => self.compact_next(&mut survey).await,
+                    Work::MergeUnsent => self.merge_unsent().await,
                 }
             };
-            let outcome = AssertUnwindSafe(step).catch_unwind().await.unwrap_or_else(|panic| Err(defect(&*panic)));
+            // Boxed, so that a worker that waits takes next to no memory.
+            let outcome = AssertUnwindSafe(Box::pin(step)).catch_unwind().await.unwrap_or_else(|panic| Err(defect(&*panic)));
             self.report(work.name(), outcome.as_ref().err());
             match outcome {
                 Ok(()) => backoff = Backoff::new(),

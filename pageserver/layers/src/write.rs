@@ -3,31 +3,26 @@
 //! Nothing is synced: a local file counts for nothing after a restart, and the object store syncs its own. Files of a write that fails
 //! half-way go away with their owners.
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Write};
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::{Stream, TryStreamExt, stream};
-use types::{Lsn, TimelineId};
+use types::TimelineId;
 
 use crate::StorageError;
 use crate::context::Context;
 use crate::format::Encoder;
 use crate::layer::{Layer, LocalFile};
-use crate::manifest::LayerName;
-use crate::place::Entry;
-use crate::run::Run;
+use crate::layer_meta::LayerName;
+use crate::place::{Entry, Place};
+use crate::retention::EVERYTHING;
 use crate::timeline::Timeline;
-use crate::timeline::whole::ChainShortener;
+use crate::timeline::whole::{ChainShortener, SHORT_PATIENCE};
+use crate::tree::SharedRun;
 
-/// Bytes of entries that are taken from a source, shortened and encoded at a time.
-pub const PIECE_BYTES: usize = 4 << 20;
-
-/// How long writing a memory layer may read older ones to make whole values. Ingest needs the memory, also while the object store hangs
-/// (hazard H-D21).
-const SHORTENING_PATIENCE: Duration = Duration::from_secs(2);
+/// Bytes of entries that are taken from memory, shortened and encoded at a time.
+const PIECE_BYTES: usize = 4 << 20;
 
 /// A file that is being written.
 struct Output {
@@ -38,17 +33,42 @@ struct Output {
 }
 
 /// Writes a run's files, one after the other.
-struct RunWriter {
+pub struct RunWriter {
     context: Arc<Context>,
     timeline: TimelineId,
     /// The writer epoch for the names of layers.
     epoch: u32,
-    output: Option<Output>,
+    /// Size at which a new file begins.
+    file_bytes: u64,
+    /// The places ahead at which a new file begins.
+    borders: VecDeque<Place>,
+    /// Whether its time counts as that of merges.
+    is_merge: bool,
+    output: Option<Box<Output>>,
     /// The finished layers.
     layers: Vec<Arc<Layer>>,
 }
 
 impl RunWriter {
+    /// For a new run of `timeline`.
+    pub fn new(timeline: &Timeline) -> RunWriter {
+        RunWriter {
+            context: timeline.context.clone(),
+            timeline: timeline.id(),
+            epoch: timeline.epoch,
+            file_bytes: timeline.context.config.file_bytes,
+            borders: VecDeque::new(),
+            is_merge: false,
+            output: None,
+            layers: Vec::new(),
+        }
+    }
+
+    /// For the output of a merge: a new file also begins after `file_bytes`, and at each of `borders`, which come in order.
+    pub fn for_merge(self, file_bytes: u64, borders: Vec<Place>) -> RunWriter {
+        RunWriter { file_bytes: self.file_bytes.min(file_bytes), borders: borders.into(), is_merge: true, ..self }
+    }
+
     fn begin_file(&self) -> io::Result<Output> {
         let name = LayerName { epoch: self.epoch, number: rand::random() };
         std::fs::create_dir_all(self.context.dir(self.timeline))?;
@@ -59,12 +79,16 @@ impl RunWriter {
 
     fn add(&mut self, entries: &[Entry]) -> io::Result<()> {
         for (key, lsn, value) in entries {
+            while self.borders.front().is_some_and(|border| *border <= Place::new(key, *lsn)) {
+                self.borders.pop_front();
+                self.end_file()?;
+            }
             let mut output = match self.output.take() {
                 Some(output) => output,
-                None => self.begin_file()?,
+                None => Box::new(self.begin_file()?),
             };
             output.encoder.push(key, *lsn, value);
-            let is_full = output.encoder.size() >= self.context.config.file_bytes;
+            let is_full = output.encoder.size() >= self.file_bytes;
             self.output = Some(output);
             if is_full {
                 self.end_file()?;
@@ -77,49 +101,50 @@ impl RunWriter {
     }
 
     fn end_file(&mut self) -> io::Result<()> {
-        let Some(Output { name, encoder, mut file, local }) = self.output.take() else { return Ok(()) };
+        let Some(Output { name, encoder, mut file, local }) = self.output.take().map(|output| *output) else { return Ok(()) };
         let Some((last_bytes, meta)) = encoder.finish(name) else { return Ok(()) };
         file.write_all(&last_bytes)?;
-        self.layers.push(Arc::new(Layer::new(self.context.clone(), self.timeline, meta, local, false)));
+        self.layers.push(Arc::new(Layer::new(self.context.clone(), self.timeline, Arc::new(meta), local, false)));
         Ok(())
     }
 
-    /// Does something with the writer on a thread that may block.
-    async fn blocking(mut self, work: impl FnOnce(&mut RunWriter) -> io::Result<()> + Send + 'static) -> Result<RunWriter, StorageError> {
-        let task = tokio::task::spawn_blocking(move || work(&mut self).map(|()| self));
+    /// Writes the next entries, on a thread that may block. After the last ones all layers are finished.
+    pub async fn write(mut self, entries: Vec<Entry>, are_last: bool) -> Result<RunWriter, StorageError> {
+        let context = self.context.clone();
+        let is_merge = self.is_merge;
+        let work = move || {
+            self.add(&entries)?;
+            if are_last {
+                self.end_file()?;
+            }
+            io::Result::Ok(self)
+        };
+        let task = tokio::task::spawn_blocking(move || if is_merge { context.merge_clock.count(work) } else { work() });
         let outcome = task.await.map_err(io::Error::other).and_then(|outcome| outcome);
         outcome.map_err(|error| StorageError::Unavailable(format!("cannot write a layer to the local disk: {error}")))
+    }
+
+    /// The layers that were finished since the last call.
+    pub fn take_finished(&mut self) -> Vec<Arc<Layer>> {
+        std::mem::take(&mut self.layers)
     }
 }
 
 impl Timeline {
-    /// Writes entries, which come in pieces and in their order, into new layers. Making whole values of long chains may read older layers
-    /// for as long as `patience`.
-    pub(crate) async fn write_layers(
-        &self,
-        entries: impl Stream<Item = Result<Vec<Entry>, StorageError>>,
-        patience: Option<Duration>,
-    ) -> Result<Vec<Arc<Layer>>, StorageError> {
-        let mut entries = pin!(entries);
-        let mut chains = ChainShortener::new(self, patience);
-        let mut writer =
-            RunWriter { context: self.context.clone(), timeline: self.id(), epoch: self.epoch, output: None, layers: Vec::new() };
-        while let Some(mut piece) = entries.try_next().await? {
-            chains.shorten(&mut piece).await;
-            writer = writer.blocking(move |writer| writer.add(&piece)).await?;
-        }
-        Ok(writer.blocking(RunWriter::end_file).await?.layers)
-    }
-
     /// Turns the oldest full memory layer into files.
     pub(crate) async fn write_oldest(&self) -> Result<(), StorageError> {
         let Some(frozen) = self.state().frozen.front().cloned() else { return Ok(()) };
-        let entries = stream::iter(frozen.layer.pieces(PIECE_BYTES).map(Ok));
-        let layers = self.write_layers(entries, Some(SHORTENING_PATIENCE)).await?;
+        // The cutoff does not reach what is not uploaded.
+        let mut chains = ChainShortener::new(self, &EVERYTHING, Some(SHORT_PATIENCE));
+        let mut writer = RunWriter::new(self);
+        for mut piece in frozen.layer.pieces(PIECE_BYTES) {
+            chains.shorten(&mut piece).await;
+            writer = writer.write(piece, false).await?;
+        }
+        let layers = writer.write(Vec::new(), true).await?.take_finished();
         self.change(|state| {
             if !layers.is_empty() {
-                let run = Arc::new(Run::new(frozen.start, frozen.end, Lsn::INVALID, layers));
-                state.runs = Arc::new(std::iter::once(run).chain(state.runs.iter().cloned()).collect());
+                state.edit_tree(layers, |tree, run| tree.shared.push(SharedRun { start: frozen.start, end: frozen.end, run }));
             }
             state.lsns.disk_consistent_lsn = frozen.end;
             state.frozen.pop_front();

@@ -1,132 +1,315 @@
-//! Decides which runs compaction merges next. Pure: values in, values out.
+//! Decides what compaction does next, and what the tree looks like afterwards. Pure: values in, values out.
+//!
+//! Two things are bounded here. *Depth*: there are at most four shared runs and six in a cell, and one more of each until its merge has
+//! ended, so a read meets twelve at most. *Garbage*: a cell is written anew when a quarter of it may be of no use to anybody.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use types::Lsn;
 
-/// Runs of one size class that are merged into one of the next.
-const WIDTH: usize = 4;
-/// The smallest size class: below this a merge costs next to nothing.
-const SMALL_BYTES: u64 = 64 << 10;
+use crate::layer_meta::{LayerName, Sample};
+use crate::place::{Place, Span, overlap};
+use crate::retention::Retention;
+use crate::tree::{Run, SharedRun, Slice, Tree, bytes_of};
 
-/// What is known of a run without looking inside.
+/// Most shared runs at rest.
+pub const SHARED_RUNS_MAX: usize = 4;
+/// Most runs of a cell at rest.
+const CELL_RUNS_MAX: usize = 6;
+/// A cell is written anew when one of so many bytes is garbage: at most three bytes are written for each that is freed.
+const CELL_GARBAGE_ONE_IN: u64 = 4;
+/// Shared runs are cut into cells when their garbage is one of so many bytes of the timeline.
+const SHARED_GARBAGE_ONE_IN: u64 = 16;
+
+/// How large things may grow, in bytes. Smaller for small timelines, so that no merge holds much of one twice.
 #[derive(Clone, Copy, Debug)]
-pub struct RunFacts {
-    /// Bytes of its files.
-    pub bytes: u64,
-    /// Its newest version is not after this.
-    pub end: Lsn,
-    /// The cutoff when it was written: versions that only older readers need are gone already.
-    pub cutoff: Lsn,
-    /// Merges leave it out for now, since one could not read it. Its neighbours are merged on either side.
+pub struct Sizes {
+    /// What one merge reads.
+    pub merge: u64,
+    /// All shared runs together.
+    shared: u64,
+    /// A cell.
+    pub cell: u64,
+}
+
+impl Sizes {
+    /// For a timeline of `bytes`, if a merge may read `merge`. The margins are for the next flush, and because slices are only estimated.
+    pub fn new(merge: u64, bytes: u64) -> Sizes {
+        let unit = (bytes / 6).clamp(merge / 128, merge);
+        Sizes { merge, shared: unit / 8 * 7, cell: unit / 4 * 3 }
+    }
+
+    /// Size of the files that a merge writes. A cell has several, so that little of it lies across the border when it is split.
+    pub const fn file(&self) -> u64 {
+        self.cell / 4
+    }
+}
+
+/// A step that reads and writes layers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Merge {
+    /// These shared runs become one.
+    Shared(Range<usize>),
+    /// So many of the oldest shared runs become one new run in each cell.
+    Cut(usize),
+    /// The newest runs of a cell become one.
+    Cell {
+        /// The cell's places.
+        span: Span,
+        /// How many of its oldest runs stay as they are.
+        kept: usize,
+    },
+}
+
+impl Merge {
+    /// The runs that it reads.
+    pub fn inputs<'a>(&self, tree: &'a Tree) -> Vec<&'a Run> {
+        match self {
+            Merge::Shared(range) => tree.shared[range.clone()].iter().map(|shared| &shared.run).collect(),
+            Merge::Cut(count) => Merge::Shared(0..*count).inputs(tree),
+            Merge::Cell { span, kept } => tree.cells[&span.start][*kept..].iter().collect(),
+        }
+    }
+
+    /// The places at which its output goes on in a new file.
+    pub fn borders(&self, tree: &Tree) -> Vec<Place> {
+        if let Merge::Cut(_) = self { tree.cells.keys().copied().collect() } else { Vec::new() }
+    }
+
+    /// Puts its output, which may be empty, in the place of its inputs. It was written with this `cutoff`.
+    pub fn apply(&self, tree: &mut Tree, output: Run, cutoff: Lsn) {
+        match self {
+            Merge::Shared(range) => {
+                let merged = SharedRun { start: tree.shared[range.start].start, end: tree.shared[range.end - 1].end, run: output };
+                tree.shared.splice(range.clone(), Some(merged).filter(|merged| !merged.run.is_empty()));
+                return;
+            }
+            Merge::Cut(count) => drop(tree.shared.drain(..count)),
+            Merge::Cell { span, kept } => tree.cells.entry(span.start).or_default().truncate(*kept),
+        }
+        tree.spread(&output, |runs, mut part| {
+            if runs.is_empty() {
+                part.iter_mut().for_each(|slice| slice.cutoff = cutoff);
+            }
+            runs.push(part);
+        });
+    }
+}
+
+/// A step that only changes the tree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reshape {
+    /// See [`Tree::split`].
+    Split(Place),
+    /// See [`Tree::join`].
+    Join(Place),
+    /// The oldest shared run goes into the cells as it is.
+    Lower,
+}
+
+impl Reshape {
+    /// Takes the step.
+    pub fn apply(self, tree: &mut Tree) {
+        match self {
+            Reshape::Split(place) => tree.split(place),
+            Reshape::Join(place) => tree.join(place),
+            Reshape::Lower => {
+                let oldest = tree.shared.remove(0);
+                tree.spread(&oldest.run, Vec::push);
+            }
+        }
+    }
+}
+
+/// Entries that could not be read.
+pub struct Unreadable {
+    /// Their layer.
+    pub layer: LayerName,
+    /// Their places.
+    pub span: Span,
+    /// Whether it is too early to try again.
     pub is_paused: bool,
 }
 
-/// The runs to merge next, as a range of `runs`, which are all that can be merged, newest first. `cutoff` is where history begins now.
-pub fn next_merge(runs: &[RunFacts], cutoff: Lsn) -> Option<Range<usize>> {
-    let mut start = 0;
-    runs.split(|run| run.is_paused).find_map(|neighbours| {
-        let found = runs_of_one_class(neighbours).or_else(|| run_with_old_history(neighbours, cutoff));
-        let found = found.map(|range| start + range.start..start + range.end);
-        start += neighbours.len() + 1;
-        found
-    })
+/// What is known about garbage under one retention.
+pub struct Survey {
+    /// That retention.
+    pub retention: Retention,
+    /// Samples that a truncation or a drop has ended before anybody can read them.
+    pub ended: BTreeSet<Place>,
+    /// Layers that were written for the sake of garbage under it. Doing so again would free nothing, whatever their samples say.
+    pub rewritten: BTreeSet<LayerName>,
 }
 
-/// Each class is four times as large as the one before.
-fn class(bytes: u64) -> u32 {
-    (bytes / SMALL_BYTES).checked_ilog(WIDTH as u64).map_or(0, |class| class + 1)
-}
-
-/// Four neighbours of a class, to become one run of the next.
-///
-/// So each byte is written once per class, and a read looks through at most three runs per class: about twenty for a terabyte. Small merges
-/// go first, since every read pays for many young runs.
-fn runs_of_one_class(runs: &[RunFacts]) -> Option<Range<usize>> {
-    // A small run behind larger ones counts as one of them, so that it does not stay alone for ever.
-    let classes = runs.iter().scan(0, |largest, run| {
-        *largest = class(run.bytes).max(*largest);
-        Some(*largest)
-    });
-    let classes: Vec<u32> = classes.collect();
-    let mut start = 0;
-    for same in classes.chunk_by(|a, b| a == b) {
-        if same.len() >= WIDTH {
-            return Some(start..start + same.len());
-        }
-        start += same.len();
+impl Survey {
+    /// Whether merging frees the bytes of a sample, or as many of what it replaces.
+    fn is_garbage(&self, slice: &Slice, sample: &Sample) -> bool {
+        let lsn = sample.place.lsn();
+        let Some(reader) = self.retention.first_reader(lsn) else { return true };
+        let has_left_the_window = slice.cutoff < lsn && lsn <= self.retention.cutoff;
+        has_left_the_window || sample.until.is_some_and(|until| until <= reader) || self.ended.contains(&sample.place)
     }
-    None
+
+    fn garbage(&self, tree: &Tree, slice: &Slice) -> u64 {
+        if self.rewritten.contains(&slice.layer) {
+            return 0;
+        }
+        tree.samples(slice).filter(|(sample, _)| self.is_garbage(slice, sample)).map(|(_, bytes)| bytes).sum()
+    }
 }
 
-/// A large run whose history nobody may read any more, to be written once more without it.
+/// Plans for one tree. The caller takes a [reshape](Planner::reshape) first, then merges [for depth](Planner::for_depth), then [for
+/// garbage](Planner::for_garbage).
+pub struct Planner<'a> {
+    /// The tree.
+    pub tree: &'a Tree,
+    /// How many of its shared runs the object store has. The others are left alone.
+    pub sent: usize,
+    /// Limits.
+    pub sizes: Sizes,
+    /// Known damage.
+    pub unreadable: &'a [Unreadable],
+}
+
+impl Planner<'_> {
+    fn cells(&self) -> impl Iterator<Item = (Span, &Vec<Run>)> {
+        let ends = self.tree.cells.keys().skip(1).chain([&Place::END]);
+        self.tree.cells.iter().zip(ends).map(|((start, runs), end)| (*start..*end, runs))
+    }
+
+    fn shared(&self) -> impl Iterator<Item = &Run> {
+        self.tree.shared[..self.sent].iter().map(|shared| &shared.run)
+    }
+
+    fn damage_in(&self, run: &Run) -> impl Iterator<Item = &Unreadable> {
+        let hits = |damage: &Unreadable, slice: &Slice| slice.layer == damage.layer && overlap(&slice.span, &damage.span).is_some();
+        self.unreadable.iter().filter(move |damage| run.iter().any(|slice| hits(damage, slice)))
+    }
+
+    /// How many of a cell's oldest runs cannot be merged now.
+    fn blocked(&self, runs: &[Run]) -> usize {
+        runs.iter().rposition(|run| self.damage_in(run).any(|damage| damage.is_paused)).map_or(0, |newest| newest + 1)
+    }
+
+    /// Keeps cells at their size, and gives damage a cell of its own, so that it holds up no other keys.
+    pub fn reshape(&self) -> Option<Reshape> {
+        if self.shared().any(|run| self.damage_in(run).next().is_some() || bytes_of(run) > self.sizes.merge) {
+            return Some(Reshape::Lower);
+        }
+        // The cell before this one, unless it is damaged: its bytes and its number of runs.
+        let mut before: Option<(u64, usize)> = None;
+        for (span, runs) in self.cells() {
+            let is_inside = |place: &Place| span.start < *place && *place < span.end;
+            let damage: Vec<&Unreadable> = runs.iter().flat_map(|run| self.damage_in(run)).collect();
+            if let Some(edge) = damage.iter().flat_map(|damage| [damage.span.start, damage.span.end]).find(is_inside) {
+                return Some(Reshape::Split(edge));
+            }
+            let bytes: u64 = runs.iter().map(bytes_of).sum();
+            if bytes > self.sizes.cell
+                && let Some(middle) = middle(self.tree, runs)
+            {
+                return Some(Reshape::Split(middle));
+            }
+            let is_between_keys = span.start.lsn() == Lsn::INVALID;
+            let is_small = |other: u64| other + bytes <= self.sizes.cell / 2;
+            if damage.is_empty() && before.is_some_and(|(other, runs)| is_small(other) && (is_between_keys || runs <= 1)) {
+                return Some(Reshape::Join(span.start));
+            }
+            before = damage.is_empty().then_some((bytes, runs.len()));
+        }
+        None
+    }
+
+    /// The merges that bring the number of runs back to its bounds. None of them changes the inputs of another.
+    pub fn for_depth(&self) -> Vec<Merge> {
+        let shared: Vec<u64> = self.shared().map(bytes_of).collect();
+        let is_full = shared.iter().sum::<u64>() > self.sizes.shared;
+        if !is_full && shared.len() > SHARED_RUNS_MAX {
+            return vec![Merge::Shared(runs_to_keep(&shared, SHARED_RUNS_MAX)..shared.len())];
+        }
+        let too_deep = self.cells().filter(|(_, runs)| runs.len() > CELL_RUNS_MAX).filter_map(|(span, runs)| {
+            let sizes: Vec<u64> = runs.iter().map(bytes_of).collect();
+            let kept = runs_to_keep(&sizes, CELL_RUNS_MAX).max(self.blocked(runs));
+            (kept + 1 < runs.len()).then_some(Merge::Cell { span, kept })
+        });
+        let merges: Vec<Merge> = too_deep.collect();
+        // Cells first: a cut adds a run to each of them.
+        if merges.is_empty() && is_full { vec![self.cut()] } else { merges }
+    }
+
+    fn cut(&self) -> Merge {
+        let sums = self.shared().scan(0, |sum, run| {
+            *sum += bytes_of(run);
+            Some(*sum)
+        });
+        Merge::Cut(sums.take_while(|sum| *sum <= self.sizes.merge).count().max(1))
+    }
+
+    /// The merge that frees the largest share of what it reads, if one is worth it.
+    pub fn for_garbage(&self, survey: &Survey) -> Option<Merge> {
+        let tree = self.tree;
+        let in_shared: u64 = self.shared().flatten().map(|slice| survey.garbage(tree, slice)).sum();
+        if in_shared * SHARED_GARBAGE_ONE_IN > tree.bytes() {
+            return Some(self.cut());
+        }
+        // A file stays whole until its last slice is replaced. What is replaced already counts as garbage of the others.
+        let mut named: BTreeMap<LayerName, (u64, u64)> = BTreeMap::new();
+        for slice in tree.slices() {
+            let (bytes, slices) = named.entry(slice.layer).or_default();
+            *bytes += slice.bytes;
+            *slices += 1;
+        }
+        let replaced_beside = |slice: &Slice| {
+            let (bytes, slices) = named[&slice.layer];
+            tree.layers[&slice.layer].size.saturating_sub(bytes) / slices
+        };
+        let shares = self.cells().filter(|(_, runs)| self.blocked(runs) == 0).filter_map(|(span, runs)| {
+            let garbage: u64 = runs.iter().flatten().map(|slice| survey.garbage(tree, slice) + replaced_beside(slice)).sum();
+            let bytes: u64 = runs.iter().flatten().map(|slice| slice.bytes + replaced_beside(slice)).sum();
+            (garbage > 0 && garbage * CELL_GARBAGE_ONE_IN >= bytes).then(|| (garbage * 100 / bytes.max(1), span))
+        });
+        shares.max_by_key(|(percent, _)| *percent).map(|(_, span)| Merge::Cell { span, kept: 0 })
+    }
+}
+
+/// How many of the oldest runs stay as they are when there are more than `runs_max`. `sizes` are their bytes, oldest first.
 ///
-/// Without this, old versions would wait for the next merge of their size class, which may never come when the database does not grow.
-fn run_with_old_history(runs: &[RunFacts], cutoff: Lsn) -> Option<Range<usize>> {
-    let all: u64 = runs.iter().map(|run| run.bytes).sum();
-    // Small runs are merged soon anyway.
-    let is_worth_it = |run: &RunFacts| run.end <= cutoff && run.cutoff < run.end && run.bytes >= all / 8;
-    runs.iter().rposition(is_worth_it).map(|at| at..at + 1)
+/// This is Bentley and Saxe's binomial transform, told by sizes so that runs need not arrive in equal portions. In it the run that is `i`th
+/// from the top has `d / i` times the bytes of all above it when its turn comes, and `d` grows by one with each merge that it has seen. The
+/// run with the lowest `d` is merged with all above it.
+pub fn runs_to_keep(sizes: &[u64], runs_max: usize) -> usize {
+    let merges_seen = |run: &usize| {
+        let above: u64 = sizes[run + 1..].iter().sum::<u64>().max(1);
+        ((runs_max - run) as u64 * sizes[*run] + above / 2) / above
+    };
+    (0..runs_max).min_by_key(merges_seen).unwrap_or(0)
+}
+
+/// The place that divides the bytes of a cell in two, between keys if that leaves something on both sides.
+fn middle(tree: &Tree, runs: &[Run]) -> Option<Place> {
+    let samples = sorted_samples(tree, runs.iter());
+    let first = samples.first()?.0;
+    let middle = place_after(&samples, samples.iter().map(|(_, bytes)| bytes).sum::<u64>() / 2)?;
+    [middle.key_span().start, middle].into_iter().find(|place| *place > first)
+}
+
+/// The places of the samples of `runs` in order, with the bytes that each stands for.
+pub fn sorted_samples<'a>(tree: &Tree, runs: impl Iterator<Item = &'a Run>) -> Vec<(Place, u64)> {
+    let mut samples: Vec<_> = runs.flatten().flat_map(|slice| tree.samples(slice)).map(|(sample, bytes)| (sample.place, bytes)).collect();
+    samples.sort_unstable();
+    samples
+}
+
+/// The first of the samples with which they stand for more than `bytes`.
+pub fn place_after(samples: &[(Place, u64)], bytes: u64) -> Option<Place> {
+    let mut sum = 0;
+    let found = samples.iter().find(|(_, more)| {
+        sum += more;
+        sum > bytes
+    });
+    found.map(|(place, _)| *place)
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: u64 = 1 << 20;
-
-    fn run(bytes: u64, end: u64, cutoff: u64) -> RunFacts {
-        RunFacts { bytes, end: Lsn(end), cutoff: Lsn(cutoff), is_paused: false }
-    }
-
-    /// What is merged for the sake of sizes alone.
-    fn by_size(sizes: &[u64]) -> Option<Range<usize>> {
-        let runs: Vec<RunFacts> = sizes.iter().map(|bytes| run(*bytes, 90, 0)).collect();
-        next_merge(&runs, Lsn(0))
-    }
-
-    #[test]
-    fn four_neighbours_of_a_class_are_merged() {
-        assert_eq!(by_size(&[]), None);
-        assert_eq!(by_size(&[MIB, MIB, MIB]), None);
-        assert_eq!(by_size(&[MIB, MIB, MIB, MIB, 100 * MIB]), Some(0..4));
-        assert_eq!(by_size(&[MIB, MIB, 16 * MIB, 16 * MIB]), None);
-        assert_eq!(by_size(&[1, 1, 1, 1, MIB, MIB, MIB, MIB]), Some(0..4), "small merges first");
-        assert_eq!(by_size(&[1, MIB, MIB, 1, MIB]), Some(1..5), "a small old run goes along");
-    }
-
-    /// 1 TB in layers of 100 MB: how much is written, and how many runs a read meets.
-    #[test]
-    fn work_and_runs_stay_few() {
-        let (mut runs, mut written, mut most) = (Vec::<u64>::new(), 0, 0);
-        for _ in 0..10_000 {
-            runs.insert(0, 100 * MIB);
-            while let Some(range) = by_size(&runs) {
-                let sum = runs[range.clone()].iter().sum();
-                written += sum;
-                runs.splice(range, [sum]);
-            }
-            most = most.max(runs.len());
-        }
-        assert!(most <= 24, "{most} runs");
-        let factor = written / runs.iter().sum::<u64>();
-        assert!(factor <= 7, "each byte is written {factor} times");
-    }
-
-    #[test]
-    fn a_run_is_written_again_once() {
-        assert_eq!(next_merge(&[run(1, 90, 0), run(100, 80, 0), run(100, 40, 0)], Lsn(50)), Some(2..3));
-        assert_eq!(next_merge(&[run(1, 90, 0), run(100, 80, 0), run(60, 40, 50)], Lsn(50)), None, "done, or still readable");
-        assert_eq!(next_merge(&[run(1, 90, 0), run(100, 80, 50)], Lsn(95)), Some(1..2));
-    }
-
-    #[test]
-    fn the_neighbours_of_a_run_that_cannot_be_read_are_merged() {
-        let mut runs = [run(MIB, 90, 0); 7];
-        runs[2].is_paused = true;
-        assert_eq!(next_merge(&runs, Lsn(0)), Some(3..7));
-        runs[5].is_paused = true;
-        assert_eq!(next_merge(&runs, Lsn(0)), None);
-        assert_eq!(next_merge(&runs, Lsn(90)), Some(1..2), "the oldest on its side");
-    }
-}
+mod tests;

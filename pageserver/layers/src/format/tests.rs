@@ -25,9 +25,10 @@ fn file() -> (Vec<u8>, LayerMeta) {
 fn versions(file: &[u8], meta: &LayerMeta, key: Key) -> Result<Vec<crate::Version>, String> {
     let index = Index::decode(&file[meta.index_offset as usize..], meta.index_offset)?;
     let mut search = Search::new(key, Lsn::INVALID);
+    let span = search.span(Lsn::MAX);
     if index.may_contain(&key) {
         for block in index.blocks.iter().rev() {
-            if Block::decode(&file[block.range.start as usize..block.range.end as usize], block)?.search(&mut search, Lsn::MAX) {
+            if Block::decode(&file[block.range.start as usize..block.range.end as usize], block)?.search(&mut search, &span) {
                 break;
             }
         }
@@ -69,6 +70,22 @@ fn damage_is_noticed() {
     for end in meta.index_offset as usize..file.len() {
         assert!(Index::decode(&file[meta.index_offset as usize..end], meta.index_offset).is_err());
     }
+}
+
+/// Half of the keys hold nearly all stored bytes, since the others' values are zeros.
+#[test]
+fn samples_follow_the_stored_bytes() {
+    let mut encoder = Encoder::new();
+    let noise = |seed: u32| (0..250).flat_map(|n| hash(&key(seed * 250 + n).encode()).to_le_bytes()).collect::<Vec<u8>>();
+    for block in 0..1000 {
+        let old = if block < 500 { vec![0; 2000] } else { noise(block) };
+        encoder.push(&key(block), Lsn(1), &Value::Whole(old.into()));
+        encoder.push(&key(block), Lsn(2), &Value::Whole(Bytes::new()));
+    }
+    let (_, meta) = encoder.finish(LayerName { epoch: 1, number: 7 }).unwrap();
+    let from = |block| meta.samples_in(&(Place::new(&key(block), Lsn(0))..Place::END)).len();
+    assert_eq!([0, 500, 750].map(from), [16, 16, 8]);
+    assert!(meta.samples.iter().all(|sample| sample.until == (sample.place.lsn() == Lsn(1)).then_some(Lsn(2))));
 }
 
 proptest::proptest! {

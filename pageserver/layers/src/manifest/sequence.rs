@@ -8,9 +8,14 @@ use std::sync::Arc;
 
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 
-use super::{Content, Manifest, rules};
+use super::stored::Manifest;
+use super::{Content, Stamp, rules};
 use crate::StorageError;
+
+/// Edits that are read at the same time.
+const REQUESTS_AT_ONCE: usize = 32;
 
 /// The end of one timeline's sequence, and the manifest that is to follow it.
 pub struct ManifestSequence {
@@ -27,11 +32,8 @@ pub struct ManifestSequence {
 
 /// What became of a manifest.
 pub enum Outcome {
-    /// It is the newest now. The manifests with these numbers are of no use any more.
-    Durable {
-        /// See [`ManifestSequence::delete`].
-        obsolete: Vec<u64>,
-    },
+    /// It is the newest now.
+    Durable,
     /// Another writer's manifest has its number: we have been fenced.
     Refused {
         /// That number.
@@ -42,14 +44,19 @@ pub enum Outcome {
 impl ManifestSequence {
     /// Puts the first manifest of a new timeline; `None` if somebody else has done so.
     pub async fn begin(bucket: Arc<dyn Bucket>, prefix: String, content: Content) -> Result<Option<ManifestSequence>, StorageError> {
-        let first = Manifest::first(content, rand::random());
-        let is_created = bucket::put_once(&*bucket, &key(&prefix, first.sequence), encode(&first)?).await?;
+        let (first, body) = encode(None, Stamp::first(rand::random()), content)?;
+        let is_created = bucket::put_once(&*bucket, &key(&prefix, first.stamp.sequence), body).await?;
         Ok(is_created.then_some(ManifestSequence { bucket, prefix, newest: first, is_ours: true, unresolved: None }))
     }
 
-    /// Goes on after `newest`, which another writer has put, or this process before it gave the timeline up.
-    pub const fn attach(bucket: Arc<dyn Bucket>, prefix: String, newest: Manifest) -> ManifestSequence {
-        ManifestSequence { bucket, prefix, newest, is_ours: false, unresolved: None }
+    /// Goes on after `newest`. `is_ours` says that this process has put it and left nothing unfinished; otherwise the next manifest attaches.
+    pub const fn resume(bucket: Arc<dyn Bucket>, prefix: String, newest: Manifest, is_ours: bool) -> ManifestSequence {
+        ManifestSequence { bucket, prefix, newest, is_ours, unresolved: None }
+    }
+
+    /// Number and writer of the newest durable manifest.
+    pub const fn stamp(&self) -> Stamp {
+        self.newest.stamp
     }
 
     /// What the newest durable manifest says.
@@ -59,7 +66,7 @@ impl ManifestSequence {
 
     /// The epoch under which we write.
     pub const fn epoch(&self) -> u32 {
-        if self.is_ours { self.newest.writer_epoch } else { self.newest.writer_epoch + 1 }
+        if self.is_ours { self.newest.stamp.writer_epoch } else { self.newest.stamp.writer_epoch + 1 }
     }
 
     /// Whether the newest manifest is ours and no put is unresolved.
@@ -71,64 +78,94 @@ impl ManifestSequence {
     ///
     /// If a put is unresolved, that manifest has to come first: nothing else is prepared, and the caller repeats this call after it.
     pub fn prepare(&mut self, content: Content) -> Result<bool, StorageError> {
-        if !rules::can_begin_put(self.unresolved.as_ref().map(|(manifest, _)| manifest)) {
+        if !rules::can_begin_put(self.unresolved.as_ref().map(|(manifest, _)| &manifest.stamp)) {
             return Ok(true);
         }
         if self.is_ours && self.newest.content == content {
             return Ok(false);
         }
         let nonce = rand::random();
-        let next = if self.is_ours { self.newest.next(content, nonce) } else { self.newest.attaching(content, nonce) };
-        if !rules::can_follow(&self.newest, &next, self.is_ours) {
+        let newest = self.newest.stamp;
+        let next = if self.is_ours { newest.next(nonce) } else { newest.attaching(nonce) };
+        if !rules::can_follow(&newest, &next, self.is_ours) {
             return Err(StorageError::Invalid(format!("manifest {} would break the order of writers", next.sequence)));
         }
-        let body = encode(&next)?;
-        self.unresolved = Some((next, body));
+        self.unresolved = Some(encode(Some(&self.newest), next, content)?);
         Ok(true)
     }
 
     /// The nonce of the manifest that is to be put, if we attach with it.
     pub fn attaching_nonce(&self) -> Option<u64> {
-        self.unresolved.as_ref().filter(|_| !self.is_ours).map(|(manifest, _)| manifest.nonce)
+        self.unresolved.as_ref().filter(|_| !self.is_ours).map(|(manifest, _)| manifest.stamp.nonce)
     }
 
     /// Puts the prepared manifest. After an error its outcome is unknown, and the next call repeats the same put.
     pub async fn put(&mut self) -> Result<Outcome, StorageError> {
         // It stays in its place while we wait: the caller may go away.
-        let Some((next, body)) = self.unresolved.clone() else { return Ok(Outcome::Durable { obsolete: Vec::new() }) };
-        if !bucket::put_once(&*self.bucket, &key(&self.prefix, next.sequence), body).await? {
-            return Ok(Outcome::Refused { number: next.sequence });
+        let Some((next, body)) = self.unresolved.clone() else { return Ok(Outcome::Durable) };
+        let number = next.stamp.sequence;
+        let key = key(&self.prefix, number);
+        let is_created = bucket::put_once(&*self.bucket, &key, body).await?;
+        // Rule 3: the writer before us may have gone on and deleted this number since we looked.
+        if !is_created || (!self.is_ours && newest_key(&*self.bucket, &self.prefix).await?.is_some_and(|newest| newest < key)) {
+            return Ok(Outcome::Refused { number });
         }
-        let obsolete = rules::obsolete_manifests(&self.newest, &next);
         self.newest = next;
         self.is_ours = true;
         self.unresolved = None;
-        Ok(Outcome::Durable { obsolete })
+        Ok(Outcome::Durable)
     }
 
-    /// Deletes obsolete manifests. If that fails, some kilobytes stay that nobody reads.
-    pub async fn delete(&self, obsolete: Vec<u64>) {
-        for number in obsolete {
-            let key = key(&self.prefix, number);
-            if let Err(error) = self.bucket.delete(&key).await {
-                tracing::warn!(key, %error, "cannot delete an old manifest");
-            }
+    /// Deletes the manifests that the newest has made obsolete. If that fails, some kilobytes stay that nobody reads.
+    pub async fn delete_obsolete(&self) {
+        let keys: Vec<String> = self.newest.obsolete().iter().map(|number| key(&self.prefix, *number)).collect();
+        if let Err(error) = self.bucket.delete_all(&keys).await {
+            tracing::warn!(prefix = self.prefix, %error, "cannot delete old manifests");
         }
     }
 }
 
 /// Reads the newest manifest of the timeline whose objects lie below `prefix`; `None` if there is none.
 pub async fn read_newest(bucket: &dyn Bucket, prefix: &str) -> Result<Option<Manifest>, StorageError> {
-    loop {
-        let keys = bucket.list(&format!("{prefix}manifests/"), 1).await?;
-        let Some(key) = keys.first() else { return Ok(None) };
-        match bucket.get(key).await {
-            Ok(bytes) => return Manifest::decode(&bytes).map(Some).map_err(|damage| StorageError::Corrupt(format!("{key}: {damage}"))),
-            // Its writer has gone on and deleted it since the listing.
-            Err(BucketError::NotFound(_)) => {}
-            Err(error) => return Err(error.into()),
+    let mut newest = newest_key(bucket, prefix).await?;
+    while let Some(key) = newest {
+        let damage = match read_chain(bucket, prefix, &key).await {
+            Err(damage @ StorageError::Corrupt(_)) => damage,
+            outcome => return outcome.map(Some),
+        };
+        // Nothing is wrong if its writer has gone on and deleted old manifests since the listing.
+        newest = newest_key(bucket, prefix).await?;
+        if newest == Some(key) {
+            return Err(damage);
         }
     }
+    Ok(None)
+}
+
+async fn newest_key(bucket: &dyn Bucket, prefix: &str) -> Result<Option<String>, BucketError> {
+    Ok(bucket.list(&format!("{prefix}manifests/"), 1).await?.pop())
+}
+
+/// Reads the manifest at `last_key` with the snapshot and the edits on which it builds.
+async fn read_chain(bucket: &dyn Bucket, prefix: &str, last_key: &str) -> Result<Manifest, StorageError> {
+    let damaged = |key: &str, damage: String| StorageError::Corrupt(format!("{key}: {damage}"));
+    let last = bucket.get(last_key).await?;
+    let numbers = Manifest::builds_on(&last).map_err(|damage| damaged(last_key, damage))?;
+    let read = |number| async move {
+        let key = key(prefix, number);
+        (bucket.get(&key).await, key)
+    };
+    let mut earlier = stream::iter(numbers).map(read).buffered(REQUESTS_AT_ONCE);
+    let mut before = None;
+    while let Some((bytes, key)) = earlier.next().await {
+        before = Some(Manifest::decode(before, &bytes?).map_err(|damage| damaged(&key, damage))?);
+    }
+    let manifest = Manifest::decode(before, &last).map_err(|damage| damaged(last_key, damage))?;
+    if key(prefix, manifest.stamp.sequence) != last_key {
+        return Err(damaged(last_key, format!("it is a copy of manifest {}", manifest.stamp.sequence)));
+    }
+    manifest.content.tree.check().map_err(|damage| damaged(last_key, damage))?;
+    Ok(manifest)
 }
 
 /// The key of a manifest. Numbers count down in it, so the newest sorts first and one listing of one key finds it.
@@ -136,7 +173,11 @@ fn key(prefix: &str, number: u64) -> String {
     format!("{prefix}manifests/{:016x}", u64::MAX - number)
 }
 
-fn encode(manifest: &Manifest) -> Result<Bytes, StorageError> {
-    let bytes = serde_json::to_vec(manifest).map_err(|error| StorageError::Invalid(format!("a manifest cannot be written: {error}")))?;
-    Ok(bytes.into())
+fn encode(before: Option<&Manifest>, stamp: Stamp, content: Content) -> Result<(Manifest, Bytes), StorageError> {
+    let refused = |reason: String| StorageError::Invalid(format!("a manifest cannot be written: {reason}"));
+    // What could not be read again must not be written.
+    if before.is_none_or(|before| before.content.tree != content.tree) {
+        content.tree.check().map_err(refused)?;
+    }
+    Manifest::encode(before, stamp, content).map_err(|error| refused(error.to_string()))
 }

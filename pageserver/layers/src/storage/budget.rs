@@ -17,12 +17,16 @@ pub fn share_out(context: &Context, timelines: &[Arc<Timeline>]) {
     let active = timelines.iter().filter(|timeline| timeline.state().memory_bytes() > 0).count().max(1);
     let share = (config.memory_bytes / 3 / active).clamp(LAYER_BYTES_MIN.min(config.layer_bytes), config.layer_bytes);
     context.layer_bytes.store(share, Relaxed);
+    context.unsent_bytes.store(timelines.iter().map(|timeline| timeline.files().unsent_bytes()).sum(), Relaxed);
     remove_copies(timelines, config.disk_bytes);
 }
 
 /// Removes local copies of uploaded layers until the others fit, those first that have been here longest.
 fn remove_copies(timelines: &[Arc<Timeline>], disk_bytes: u64) {
-    let layers = |timeline: &Arc<Timeline>| timeline.state().runs.iter().flat_map(|run| run.layers.clone()).collect::<Vec<_>>();
+    let layers = |timeline: &Arc<Timeline>| {
+        let state = timeline.state();
+        state.files.layers.values().chain(state.replaced.iter().map(|replaced| &replaced.layer)).cloned().collect::<Vec<_>>()
+    };
     let mut copies: Vec<Arc<Layer>> = timelines.iter().flat_map(layers).filter(|layer| layer.copy_bytes() > 0).collect();
     let mut bytes: u64 = copies.iter().map(|layer| layer.copy_bytes()).sum();
     if bytes > disk_bytes {

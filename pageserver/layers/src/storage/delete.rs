@@ -10,22 +10,26 @@ use types::TimelineId;
 use super::Storage;
 use crate::StorageError;
 use crate::manifest::sequence::{ManifestSequence, Outcome};
-use crate::manifest::{Content, Manifest, Origin, rules};
+use crate::manifest::stored::Manifest;
+use crate::manifest::{Content, Origin, rules};
 use crate::timeline::Timeline;
 
 impl Storage {
     /// Deletes a timeline. Refused while branches of it exist. After an error it can be repeated.
     pub async fn delete(&self, id: TimelineId) -> Result<(), StorageError> {
+        let _opening = self.opening.read().await;
         let last = self.write_last_manifest(id).await?;
         if !rules::can_delete_all_layers(&last) {
             return Err(StorageError::Conflict(format!("another pageserver works with timeline {id}")));
         }
         let layers = self.context.bucket.list(&self.context.layers_prefix(id), usize::MAX).await?;
         self.context.bucket.delete_all(&layers).await?;
-        if let Origin::Branch { ancestor, lsn } = last.origin {
+        let base = if let Origin::Branch { ancestor, .. } = last.head.base { Some(ancestor) } else { None };
+        for ancestor in [last.head.former_ancestor, base].into_iter().flatten() {
             match self.open_timeline(ancestor).await {
                 Ok(ancestor) => {
-                    for holder in ancestor.holders(lsn) {
+                    // The furthest first: once the nearest has lost its pin it may be deleted, and the way to the others with it.
+                    for holder in ancestor.lineage().into_iter().rev() {
                         holder.unpin(id).await?;
                     }
                 }
@@ -48,7 +52,11 @@ impl Storage {
     async fn write_last_manifest(&self, id: TimelineId) -> Result<Content, StorageError> {
         match self.open_timeline(id).await {
             Ok(timeline) => {
-                self.remove_orphan_pins(&timeline).await?;
+                for child in timeline.pins().into_keys() {
+                    if !self.unpin_if_orphan(&timeline, child).await? {
+                        break;
+                    }
+                }
                 timeline.close_for_deletion()?;
                 timeline.stop().await;
                 timeline.publish().await?;
@@ -60,7 +68,7 @@ impl Storage {
                     halted.publish().await?;
                 }
                 let newest = self.newest_manifest(id).await?.ok_or(StorageError::NotFound(id))?;
-                if newest.content.deleted { Ok(newest.content) } else { self.end_orphan(id, newest).await }
+                if newest.content.head.deleted { Ok(newest.content) } else { self.end_orphan(id, newest).await }
             }
             Err(error) => Err(error),
         }
@@ -71,26 +79,34 @@ impl Storage {
         if let Some(child) = newest.content.pins.keys().next() {
             return Err(StorageError::Conflict(format!("timeline {id} has branches, for example {child}: delete them first")));
         }
-        let last = Content { runs: Vec::new(), deleted: true, ..newest.content.clone() };
-        let mut manifests = ManifestSequence::attach(self.context.bucket.clone(), self.context.prefix(id), newest);
+        let last = Content::deleted(newest.content.head);
+        let mut manifests = ManifestSequence::resume(self.context.bucket.clone(), self.context.prefix(id), newest, false);
         manifests.prepare(last)?;
         match manifests.put().await? {
-            Outcome::Durable { .. } => Ok(manifests.content().clone()),
+            Outcome::Durable => Ok(manifests.content().clone()),
             Outcome::Refused { .. } => Err(StorageError::Conflict(format!("another pageserver works with timeline {id}"))),
         }
     }
 
-    /// Forgets pins of branches that were never completed, or not completely deleted.
-    async fn remove_orphan_pins(&self, timeline: &Timeline) -> Result<(), StorageError> {
-        let pins: Vec<TimelineId> = timeline.state().pins.keys().copied().collect();
-        for child in pins {
-            let newest = self.newest_manifest(child).await?;
-            // A timeline has a slot from when somebody begins to make it.
-            let is_opening = self.slots().contains_key(&child);
-            if rules::is_orphan_pin(newest.as_ref(), is_opening) {
-                timeline.change(|state| state.pins.remove(&child));
-            }
+    /// Forgets the pin of a branch that was never completed, or not completely deleted. Returns whether it did.
+    pub(super) async fn unpin_if_orphan(&self, timeline: &Timeline, child: TimelineId) -> Result<bool, StorageError> {
+        if self.sleepers().contains_key(&child) {
+            return Ok(false);
         }
-        Ok(())
+        let newest = match self.newest_manifest(child).await {
+            Err(StorageError::Corrupt(_)) => return Ok(false),
+            newest => newest?,
+        };
+        let is_orphan = {
+            // A timeline has a slot from when somebody begins to make it. Held, so that nobody begins before the pin is gone.
+            let slots = self.slots();
+            let is_opening = slots.contains_key(&child) || self.sleepers().contains_key(&child);
+            let is_orphan = rules::is_orphan_pin(newest.as_ref().map(|newest| &newest.content), is_opening);
+            if is_orphan {
+                timeline.change(|state| state.pins.remove(child));
+            }
+            is_orphan
+        };
+        Ok(is_orphan)
     }
 }

@@ -11,10 +11,11 @@ use types::TimelineId;
 
 use crate::StorageError;
 use crate::context::Context;
+use crate::files::Files;
 use crate::layer::{Layer, LocalFile};
+use crate::layer_meta::LayerMeta;
+use crate::manifest::Content;
 use crate::manifest::sequence::ManifestSequence;
-use crate::manifest::{Content, LayerMeta};
-use crate::run::Run;
 use crate::timeline::Timeline;
 use crate::timeline::state::State;
 
@@ -27,15 +28,15 @@ pub async fn restore(
 ) -> Result<Arc<Timeline>, StorageError> {
     let content = manifests.content();
     let copies = find_copies(context, id, content).await?;
-    let layer = |meta: &LayerMeta| {
+    let layer = |meta: &Arc<LayerMeta>| {
         let is_copied = copies.contains(&meta.name.to_string());
         let local = LocalFile::new(context.layer_path(id, meta.name), is_copied);
         local.keep.store(true, Relaxed);
         Arc::new(Layer::new(context.clone(), id, meta.clone(), local, true))
     };
-    let runs = content.runs.iter().map(|run| Arc::new(Run::new(run.start, run.end, run.cutoff, run.layers.iter().map(&layer).collect())));
-    let state = State::restored(content, runs.collect());
-    Ok(Arc::new(Timeline::new(context.clone(), id, ancestor, manifests, state)))
+    let files = Files::new(content.tree.clone(), content.tree.layers.values().map(layer));
+    let state = State::restored(content, files, ancestor, manifests.is_settled());
+    Ok(Arc::new(Timeline::new(context.clone(), id, manifests, state)))
 }
 
 /// Names of the layers of which the local disk has a copy. All other local files of the timeline are removed.
@@ -43,7 +44,7 @@ async fn find_copies(context: &Context, id: TimelineId, content: &Content) -> Re
     let mut sizes = BTreeMap::new();
     // Beside a local object store copies would gain nothing.
     if !context.bucket.is_local() {
-        sizes.extend(content.layers().map(|layer| (layer.name.to_string(), layer.size)));
+        sizes.extend(content.tree.layers.values().map(|layer| (layer.name.to_string(), layer.size)));
     }
     let dir = context.dir(id);
     let path = dir.clone();

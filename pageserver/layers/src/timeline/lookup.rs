@@ -1,67 +1,122 @@
 //! Looks for versions where a timeline has them: in memory, then in files from the newest run to the oldest, then in the ancestor as of the
 //! branch point.
+//!
+//! Whether a position is still kept is checked under the lock under which the files are taken. Those files stay for as long as the read
+//! needs them, wherever the cutoff goes meanwhile.
 
+use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, TryStreamExt};
-use types::Lsn;
+use types::{Key, Lsn};
 
 use super::Timeline;
-use crate::StorageError;
-use crate::run::Run;
+use super::state::State;
+use crate::place::Place;
 use crate::search::Search;
+use crate::{StorageError, Version};
 
 /// How long a branch waits for its ancestor to read WAL up to the branch point again after a restart.
 const ANCESTOR_PATIENCE: Duration = Duration::from_secs(10);
 
+/// Who looks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Looker {
+    /// A reader, who is refused where history has been given up.
+    Reader,
+    /// The timeline's own background work, which knows what has been dropped so far.
+    Owner,
+}
+
+/// Where a search goes on, and as of which LSN.
+type Below = Option<(Arc<Timeline>, Lsn)>;
+
 impl Timeline {
-    /// Gathers the versions up to `at` that `searches` need. `at` must be readable.
-    pub(crate) fn search<'a>(&'a self, searches: &'a mut [Search], at: Lsn) -> BoxFuture<'a, Result<(), StorageError>> {
+    /// Gathers the versions up to `at` that `searches` need.
+    pub(crate) fn search<'a>(&'a self, searches: &'a mut [Search], at: Lsn, looker: Looker) -> BoxFuture<'a, Result<(), StorageError>> {
         async move {
-            let mut timeline = self;
-            let mut at = at;
-            loop {
-                let runs = timeline.search_memory(searches, at);
-                let unfinished = searches.iter_mut().filter(|search| !search.is_done() && search.floor < at);
-                let reads: FuturesUnordered<_> = unfinished.map(|search| search_runs(&runs, search, at)).collect();
-                reads.try_collect::<()>().await?;
-                let is_done = searches.iter().all(Search::is_done);
-                let Some(ancestor) = timeline.ancestor.as_ref().filter(|_| !is_done) else { return timeline.check_beginning(at) };
-                at = at.min(timeline.origin.lsn());
+            let mut below = self.search_here(searches, at, looker).await?;
+            while let Some((ancestor, at)) = below.filter(|_| !searches.iter().all(Search::is_done)) {
                 ancestor.wait_for_lsn(at).await?;
-                ancestor.check_kept(at)?;
-                timeline = ancestor;
+                below = ancestor.search_here(searches, at, Looker::Reader).await?;
             }
+            Ok(())
         }
         .boxed()
     }
 
-    /// Looks through the memory layers, and returns the runs that hold everything older.
-    fn search_memory(&self, searches: &mut [Search], at: Lsn) -> Arc<Vec<Arc<Run>>> {
-        let state = self.state();
-        for search in searches.iter_mut().filter(|search| !search.is_done()) {
-            if state.distrusted_until > search.floor && self.context.materialize.is_distrusted(&search.key) {
-                // It also keeps out the versions of ancestors, which are older still.
-                search.floor = state.distrusted_until;
-            }
-            state.open.search(search, at);
-            for frozen in state.frozen.iter().rev() {
-                if search.is_done() {
-                    break;
-                }
-                frozen.layer.search(search, at);
-            }
-        }
-        state.runs.clone()
+    /// For background work: the versions of one key with `floor < lsn <= at`, from the newest whole one on.
+    pub(crate) async fn search_one(&self, key: Key, floor: Lsn, at: Lsn) -> Result<Vec<Version>, StorageError> {
+        let mut search = [Search::new(key, floor)];
+        self.wait_for_lsn(at).await?;
+        self.search(&mut search, at, Looker::Owner).await?;
+        let [search] = search;
+        Ok(search.into_versions())
     }
 
-    /// Refuses a branch point at which something was dropped.
-    fn check_kept(&self, at: Lsn) -> Result<(), StorageError> {
-        let state = self.state();
-        if state.is_kept(at) { Ok(()) } else { Err(StorageError::Expired { lsn: at, oldest: state.gc_cutoff }) }
+    async fn search_here(&self, searches: &mut [Search], at: Lsn, looker: Looker) -> Result<Below, StorageError> {
+        let (files, below) = {
+            let state = self.state();
+            if looker == Looker::Reader {
+                state.check_kept(at)?;
+            }
+            searches.iter_mut().filter(|search| !search.is_done()).for_each(|search| self.search_memory(&state, search, at));
+            (state.files.clone(), below(&state, at))
+        };
+        let unfinished = searches.iter_mut().filter(|search| !search.is_done() && search.floor < at);
+        let reads: FuturesUnordered<_> = unfinished.map(|search| files.search(search, at)).collect();
+        reads.try_collect::<()>().await?;
+        Ok(below)
+    }
+
+    fn search_memory(&self, state: &State, search: &mut Search, at: Lsn) {
+        if state.distrusted_until > search.floor && self.context.materialize.is_distrusted(&search.key) {
+            // It also keeps out the versions of ancestors, which are older still.
+            search.floor = state.distrusted_until;
+        }
+        for layer in state.memory_layers() {
+            if !search.is_done() {
+                layer.search(search, at);
+            }
+        }
+    }
+
+    /// The first `limit` keys in a range that have a version up to `at`, here or in an ancestor.
+    pub(crate) async fn keys(&self, from: Bound<Key>, to: Key, at: Lsn, limit: usize) -> Result<BTreeSet<Key>, StorageError> {
+        let mut keys = BTreeSet::new();
+        let mut below = self.add_keys_here(&mut keys, from, to, at, limit).await?;
+        while let Some((ancestor, at)) = below {
+            ancestor.wait_for_lsn(at).await?;
+            below = ancestor.add_keys_here(&mut keys, from, to, at, limit).await?;
+        }
+        Ok(keys)
+    }
+
+    async fn add_keys_here(
+        &self,
+        keys: &mut BTreeSet<Key>,
+        from: Bound<Key>,
+        to: Key,
+        at: Lsn,
+        limit: usize,
+    ) -> Result<Below, StorageError> {
+        let (files, below) = {
+            let state = self.state();
+            state.check_kept(at)?;
+            keys.extend(state.memory_layers().flat_map(|layer| layer.keys(from, to, at).take(limit)));
+            (state.files.clone(), below(&state, at))
+        };
+        let start = match from {
+            Bound::Included(key) => Place::new(&key, Lsn::INVALID),
+            Bound::Excluded(key) => Place::new(&key, Lsn::MAX).next(),
+            Bound::Unbounded => Place::MIN,
+        };
+        files.add_keys(keys, &(start..Place::new(&to, Lsn::INVALID)), at, limit).await?;
+        Ok(below)
     }
 
     /// After a restart an ancestor may have to read WAL again before it knows everything that its branches stand on.
@@ -76,11 +131,6 @@ impl Timeline {
     }
 }
 
-async fn search_runs(runs: &[Arc<Run>], search: &mut Search, at: Lsn) -> Result<(), StorageError> {
-    for run in runs {
-        if run.search(search, at).await? {
-            break;
-        }
-    }
-    Ok(())
+fn below(state: &State, at: Lsn) -> Below {
+    state.ancestor.clone().map(|ancestor| (ancestor, at.min(state.base.lsn())))
 }

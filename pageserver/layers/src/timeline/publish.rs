@@ -26,10 +26,10 @@ impl Timeline {
                 self.context.note_attempt(nonce);
             }
             match manifests.put().await? {
-                Outcome::Durable { obsolete } => {
-                    let durable = manifests.content().remote_consistent_lsn;
+                Outcome::Durable => {
+                    let durable = manifests.content().head.remote_consistent_lsn;
                     self.change(|state| state.lsns.remote_consistent_lsn = state.lsns.remote_consistent_lsn.max(durable));
-                    manifests.delete(obsolete).await;
+                    manifests.delete_obsolete().await;
                 }
                 Outcome::Refused { number } => {
                     let reason = format!("another pageserver wrote manifest {number}");
@@ -48,26 +48,26 @@ impl Timeline {
         self.publish().await
     }
 
-    /// Gives up what can be seen only before `cutoff`. Reads below it are refused from now on; space comes back as layers are merged.
-    /// Branches keep what they stand on. A cutoff never goes back.
-    pub async fn advance_gc_cutoff(&self, cutoff: Lsn) -> Result<(), StorageError> {
-        self.check_readable(cutoff)?;
-        self.change(|state| state.gc_cutoff = state.gc_cutoff.max(cutoff));
+    /// Keeps the timeline for its branches only: it takes no more versions, and drops those after its highest pin. It must have ingested up
+    /// to there. Durable when this returns; repeat it after an error.
+    ///
+    /// All that branches stand on is uploaded first, since no WAL is read for a hidden timeline after a crash (hazard H-S8).
+    pub async fn hide(&self) -> Result<(), StorageError> {
+        self.flush().await?;
+        self.change(|state| match state.pins.highest().filter(|pin| *pin > state.lsns.remote_consistent_lsn) {
+            Some(lsn) => Err(StorageError::Ahead { lsn, ingest_lsn: state.lsns.remote_consistent_lsn }),
+            None => {
+                state.hidden = true;
+                state.compaction.ask();
+                Ok(())
+            }
+        })?;
         self.publish().await
     }
 
     /// Promises a branch that everything it can see at `lsn` stays (hazard H-D8). Durable when this returns.
     pub(crate) async fn pin(&self, child: TimelineId, lsn: Lsn) -> Result<(), StorageError> {
-        self.check_readable(lsn)?;
-        self.check_beginning(lsn)?;
-        self.change(|state| match &state.halted {
-            Some(error) => Err(error.clone()),
-            None if lsn < state.gc_cutoff => Err(StorageError::Expired { lsn, oldest: state.gc_cutoff }),
-            None => {
-                state.pins.insert(child, lsn);
-                Ok(())
-            }
-        })?;
+        self.change(|state| state.check_readable(lsn).map(|()| state.pins.insert(child, lsn)))?;
         self.publish().await?;
         if !rules::is_pinned(self.manifests.lock().await.content(), child, lsn) {
             return Err(StorageError::Conflict(format!("timeline {child} is being deleted: use a new id")));
@@ -75,20 +75,24 @@ impl Timeline {
         Ok(())
     }
 
-    /// Takes back what was promised to a branch that is gone.
+    /// Takes back what was promised to a branch that is gone, and lets merges free what only that one saw.
     pub(crate) async fn unpin(&self, child: TimelineId) -> Result<(), StorageError> {
-        self.change(|state| state.pins.remove(&child));
+        self.change(|state| {
+            if state.pins.remove(child).is_some_and(|lsn| lsn < state.gc_cutoff || state.hidden) {
+                state.compaction.ask();
+            }
+        });
         self.publish().await
     }
 
     /// Halts the timeline unless branches depend on it. From then on its manifest says "deleted".
     pub(crate) fn close_for_deletion(&self) -> Result<(), StorageError> {
         self.change(|state| {
-            if let Some((child, lsn)) = state.pins.iter().next() {
+            if let Some((child, lsn)) = state.pins.by_child().iter().next() {
                 return Err(StorageError::Conflict(format!(
                     "timeline {} has {} branches, for example {child} at {lsn}: delete them first",
                     self.id,
-                    state.pins.len()
+                    state.pins.by_child().len()
                 )));
             }
             state.halted = Some(StorageError::NotFound(self.id));

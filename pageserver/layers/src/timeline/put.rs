@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use tokio::time::Instant;
 use types::{Key, Lsn, Value};
@@ -11,12 +12,15 @@ use super::state::State;
 use crate::StorageError;
 use crate::format::VALUE_BYTES_MAX;
 use crate::manifest::Origin;
+use crate::pace;
 use crate::place::Entry;
 
 /// Full layers that wait to be written. With the one that fills, a timeline holds at most three times its share of memory.
 const FROZEN_MAX: usize = 2;
 /// What is put ahead fills layers of a fraction of the usual size: a change larger than memory shall leave most of it to others.
 const AHEAD_FRACTION: usize = 4;
+/// How often a `put` that waits for room on the local disk looks again.
+const DISK_PAUSE: Duration = Duration::from_millis(100);
 
 impl Timeline {
     /// Adds versions with `ingest_lsn < lsn <= end`; they become visible together, and `ingest_lsn` becomes `end`. An empty batch only
@@ -25,7 +29,7 @@ impl Timeline {
     /// A key has one value at an LSN. A second one is refused, and nothing of its batch is stored.
     ///
     /// Waiting ends when a layer has been written to the local disk. That needs nothing that a waiting `put` holds, and no object store
-    /// (hazard H-D21).
+    /// (hazard H-D21), until the layers that wait for it have filled their share of the disk (hazard H-S15).
     pub async fn put(&self, end: Lsn, batch: Vec<(Key, Lsn, Value)>) -> Result<(), StorageError> {
         self.put_when_there_is_room(Some(end), end, &batch).await
     }
@@ -38,12 +42,42 @@ impl Timeline {
 
     /// Adds versions up to `last`. `ingest_lsn` becomes `end`, or stays if that is `None`.
     async fn put_when_there_is_room(&self, end: Option<Lsn>, last: Lsn, batch: &[Entry]) -> Result<(), StorageError> {
+        while self.is_disk_full() {
+            self.state().check_running()?;
+            tokio::time::sleep(DISK_PAUSE).await;
+        }
+        let now = self.context.merge_clock.nanos();
+        let merges_busy = Duration::from_nanos(now.saturating_sub(self.merge_nanos.swap(now, Relaxed)));
+        let pause = pace::pause(self.depth_to_merge(), merges_busy);
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
         loop {
             if let Some(outcome) = self.try_put(end, last, batch) {
                 return outcome;
             }
             self.wait(|state| (state.frozen.len() < FROZEN_MAX || state.halted.is_some()).then_some(())).await;
         }
+    }
+
+    /// Whether too many layers wait for the object store, and some of them are this timeline's.
+    fn is_disk_full(&self) -> bool {
+        self.context.unsent_bytes.load(Relaxed) >= self.context.config.unsent_bytes && !self.files().unsent().is_empty()
+    }
+
+    /// The uploaded layers that a read may meet; zero if merges can do nothing about it.
+    fn depth_to_merge(&self) -> usize {
+        let state = self.state();
+        if state.compaction.is_wanted() { state.files.depth - state.files.unsent().len() } else { 0 }
+    }
+
+    /// See [`crate::TimelineStats::slowed`]. The first step of slowing down belongs to ordinary work.
+    pub(super) fn why_slowed(&self) -> Option<String> {
+        if self.is_disk_full() {
+            return Some(format!("{} MiB of layers wait for the object store", self.context.unsent_bytes.load(Relaxed) >> 20));
+        }
+        let depth = self.depth_to_merge();
+        (depth > pace::SLOW_DEPTH).then(|| format!("merges are behind, and a read may have to look through {depth} layers"))
     }
 
     /// Returns `None` while there is no room.
@@ -53,6 +87,9 @@ impl Timeline {
         let mut state = self.state_mut();
         if let Some(error) = &state.halted {
             return Some(Err(error.clone()));
+        }
+        if state.hidden {
+            return Some(Err(StorageError::Conflict(format!("timeline {} is only kept for its branches", self.id))));
         }
         let ingest_lsn = state.lsns.ingest_lsn;
         let end = end.unwrap_or(ingest_lsn);
@@ -97,7 +134,7 @@ impl Timeline {
                 return Some(Err(error.clone()));
             }
             let is_written = last.as_ref().is_none_or(|last| !state.frozen.iter().any(|frozen| Arc::ptr_eq(frozen, last)));
-            let is_uploaded = || state.runs.iter().all(|run| run.end > end || run.is_uploaded());
+            let is_uploaded = || state.files.unsent().iter().all(|run| run.end > end);
             (is_written && is_uploaded() && state.lsns.remote_consistent_lsn >= end).then_some(Ok(()))
         })
         .await?;

@@ -1,13 +1,14 @@
 //! What readers of a timeline ask for: the versions of keys, and which keys there are.
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
+use std::sync::atomic::Ordering::SeqCst;
 
 use types::{Key, Lsn};
 
 use super::Timeline;
-use super::whole::WholeValues;
-use crate::place::Place;
+use super::lookup::Looker;
+use super::whole::{SHORT_PATIENCE, WholeValues};
+use crate::retention::EVERYTHING;
 use crate::search::Search;
 use crate::{StorageError, Version};
 
@@ -20,9 +21,24 @@ impl Timeline {
     /// For each `(key, floor)` its versions with `floor < lsn <= at`, oldest first, beginning with the newest whole one if there is one.
     /// Looks through ancestors. `at` must not be above `ingest_lsn`.
     pub async fn versions(&self, keys: &[(Key, Lsn)], at: Lsn) -> Result<Vec<Vec<Version>>, StorageError> {
-        self.check_readable(at)?;
+        self.read(at, || self.try_versions(keys, at)).await
+    }
+
+    /// Repeats a read that may have failed because it went on to an ancestor which was left meanwhile.
+    async fn read<T, F: Future<Output = Result<T, StorageError>>>(&self, at: Lsn, attempt: impl Fn() -> F) -> Result<T, StorageError> {
+        loop {
+            self.state().check_readable(at)?;
+            let ancestors_left = self.context.ancestors_left.load(SeqCst);
+            let outcome = attempt().await;
+            if outcome.is_ok() || self.context.ancestors_left.load(SeqCst) == ancestors_left {
+                return outcome;
+            }
+        }
+    }
+
+    async fn try_versions(&self, keys: &[(Key, Lsn)], at: Lsn) -> Result<Vec<Vec<Version>>, StorageError> {
         let mut searches: Vec<Search> = keys.iter().map(|(key, floor)| Search::new(*key, *floor)).collect();
-        self.search(&mut searches, at).await?;
+        self.search(&mut searches, at, Looker::Reader).await?;
         let found: Vec<Vec<Version>> = searches.into_iter().map(Search::into_versions).collect();
         for ((key, _), versions) in keys.iter().zip(&found) {
             if let Some(last) = versions.last()
@@ -40,7 +56,7 @@ impl Timeline {
         if !self.state().open.contains(key, lsn) {
             return;
         }
-        let mut whole_values = WholeValues::new(self, None);
+        let mut whole_values = WholeValues::new(self, &EVERYTHING, Some(SHORT_PATIENCE));
         match whole_values.build(&key, lsn, &[]).await {
             Ok(None) => {}
             Ok(Some(whole)) => self.change(|state| {
@@ -55,15 +71,18 @@ impl Timeline {
 
     /// The newest whole version at `at` of each key in `from..to`: the first `limit` of them, in the order of the keys.
     pub async fn scan(&self, from: Key, to: Key, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, StorageError> {
-        self.check_readable(at)?;
+        self.read(at, || self.try_scan(from, to, at, limit)).await
+    }
+
+    async fn try_scan(&self, from: Key, to: Key, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, StorageError> {
         let mut found = Vec::new();
         let mut from = Bound::Included(from);
         while found.len() < limit {
-            let keys = self.keys(from, to, (limit - found.len()).min(KEYS_AT_ONCE)).await?;
+            let keys = self.keys(from, to, at, (limit - found.len()).min(KEYS_AT_ONCE)).await?;
             let Some(last) = keys.last() else { break };
             from = Bound::Excluded(*last);
             let mut searches: Vec<Search> = keys.into_iter().map(|key| Search::new(key, Lsn::INVALID)).collect();
-            self.search(&mut searches, at).await?;
+            self.search(&mut searches, at, Looker::Reader).await?;
             for search in searches {
                 let key = search.key;
                 let oldest = search.into_versions().into_iter().next();
@@ -71,37 +90,5 @@ impl Timeline {
             }
         }
         Ok(found)
-    }
-
-    /// The first `limit` keys in a range that have a version anywhere, at any LSN.
-    async fn keys(&self, from: Bound<Key>, to: Key, limit: usize) -> Result<BTreeSet<Key>, StorageError> {
-        let mut keys = BTreeSet::new();
-        for timeline in self.lineage() {
-            let runs = {
-                let state = timeline.state();
-                for layer in std::iter::once(&state.open).chain(state.frozen.iter().map(|frozen| &frozen.layer)) {
-                    let next = |key: &Key| layer.next_key(Bound::Excluded(*key));
-                    keys.extend(std::iter::successors(layer.next_key(from), next).take_while(|key| *key < to).take(limit));
-                }
-                state.runs.clone()
-            };
-            for run in runs.iter() {
-                // The LSN of a version is never zero, so nothing stands at `(from, 0)` itself.
-                let mut after = match from {
-                    Bound::Included(key) => Place::new(&key, Lsn::INVALID),
-                    Bound::Excluded(key) => Place::new(&key, Lsn::MAX),
-                    Bound::Unbounded => Place::new(&Key::MIN, Lsn::INVALID),
-                };
-                for _ in 0..limit {
-                    let Some(key) = run.next_key(&after).await?.filter(|key| *key < to) else { break };
-                    keys.insert(key);
-                    after = Place::new(&key, Lsn::MAX);
-                }
-            }
-        }
-        while keys.len() > limit {
-            keys.pop_last();
-        }
-        Ok(keys)
     }
 }

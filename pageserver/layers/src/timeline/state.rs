@@ -4,16 +4,21 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use types::{Lsn, TimelineId};
+use types::Lsn;
 
+use super::Timeline;
 use crate::StorageError;
+use crate::files::Files;
 use crate::layer::Layer;
-use crate::manifest::{Content, Origin, rules};
+use crate::manifest::{Content, Head, Origin};
 use crate::memory::MemoryLayer;
-use crate::run::Run;
+use crate::place::Place;
+use crate::retention::{Pins, Retention};
+use crate::tree::{Run, Tree};
 
 /// How far a timeline has come. Each is the end of a `put`, and none is ahead of the one before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +42,7 @@ pub struct Frozen {
     pub end: Lsn,
 }
 
-/// A layer that a merge has replaced: no new reader needs it.
+/// A layer that the object store may have and the tree has not: a merge has replaced it, or has written it and is not finished.
 pub struct Replaced {
     /// When it was replaced.
     pub since: Instant,
@@ -46,9 +51,36 @@ pub struct Replaced {
 }
 
 impl Replaced {
+    /// From now on.
+    pub fn new(layer: Arc<Layer>) -> Replaced {
+        Replaced { since: Instant::now(), layer }
+    }
+
     /// Whether the grace period is over and no reader in this process is left.
     pub fn is_unused(&self, grace: Duration) -> bool {
         Arc::strong_count(&self.layer) == 1 && self.since.elapsed() >= grace
+    }
+}
+
+/// Whether compaction has to look at the timeline.
+pub struct CompactionRequests {
+    /// Counts up whenever there may be something new to do.
+    pub asked: u64,
+    /// What `asked` was when nothing was found to do.
+    pub done: u64,
+    /// When damaged layers may be tried again.
+    pub retry_at: Option<Instant>,
+}
+
+impl CompactionRequests {
+    /// There may be something new to do.
+    pub const fn ask(&mut self) {
+        self.asked += 1;
+    }
+
+    /// Whether compaction is at work, or has to begin.
+    pub const fn is_wanted(&self) -> bool {
+        self.asked != self.done
     }
 }
 
@@ -60,18 +92,32 @@ pub struct State {
     pub dirty_since: Option<Instant>,
     /// Full memory layers, oldest first.
     pub frozen: VecDeque<Arc<Frozen>>,
-    /// What is in files, newest first.
-    pub runs: Arc<Vec<Arc<Run>>>,
-    /// Layers that a merge has replaced and that are not deleted yet.
+    /// What is in files.
+    pub files: Arc<Files>,
+    /// Layers that are to be deleted.
     pub replaced: Vec<Replaced>,
+    /// Whether compaction has to look.
+    pub compaction: CompactionRequests,
+    /// Whether what earlier writers left behind has been removed.
+    pub is_attached: bool,
     /// How far it has come.
     pub lsns: TimelineLsns,
-    /// See [`Content::gc_cutoff`].
+    /// See [`Head::base`].
+    pub base: Origin,
+    /// The timeline that `base` names. Its state may be locked while this one is, never the other way round.
+    pub ancestor: Option<Arc<Timeline>>,
+    /// See [`Head::inherited_until`].
+    pub inherited_until: Option<Place>,
+    /// See [`Head::former_ancestor`].
+    pub former_ancestor: Option<Arc<Timeline>>,
+    /// See [`Head::gc_cutoff`].
     pub gc_cutoff: Lsn,
-    /// See [`Content::pins`].
-    pub pins: BTreeMap<TimelineId, Lsn>,
-    /// See [`Content::distrusted_until`].
+    /// See [`Head::distrusted_until`].
     pub distrusted_until: Lsn,
+    /// See [`Head::hidden`].
+    pub hidden: bool,
+    /// See [`Content::pins`].
+    pub pins: Pins,
     /// See [`Content::attributes`].
     pub attributes: serde_json::Value,
     /// Why the timeline has stopped for good.
@@ -81,28 +127,40 @@ pub struct State {
 }
 
 impl State {
-    /// The state of a timeline of which nothing is in memory: `content` is what its newest manifest says, and `runs` are the layers in it.
-    pub fn restored(content: &Content, runs: Vec<Arc<Run>>) -> State {
-        let lsn = content.remote_consistent_lsn;
+    /// The state of a timeline of which nothing is in memory: `content` is what its newest manifest says, and `files` are the layers in it.
+    pub fn restored(content: &Content, files: Files, ancestor: Option<Arc<Timeline>>, is_attached: bool) -> State {
+        let Head { base, remote_consistent_lsn: lsn, gc_cutoff, distrusted_until, inherited_until, hidden, .. } = content.head;
         State {
             open: MemoryLayer::default(),
             dirty_since: None,
             frozen: VecDeque::new(),
-            runs: Arc::new(runs),
+            compaction: CompactionRequests { asked: u64::from(!files.layers.is_empty()), done: 0, retry_at: None },
+            files: Arc::new(files),
             replaced: Vec::new(),
+            is_attached,
             lsns: TimelineLsns { ingest_lsn: lsn, disk_consistent_lsn: lsn, remote_consistent_lsn: lsn },
-            gc_cutoff: content.gc_cutoff,
-            pins: content.pins.clone(),
-            distrusted_until: content.distrusted_until,
+            base,
+            ancestor,
+            inherited_until,
+            former_ancestor: None,
+            gc_cutoff,
+            distrusted_until,
+            hidden,
+            pins: Pins::new(content.pins.clone()),
             attributes: content.attributes.clone(),
             halted: None,
             trouble: BTreeMap::new(),
         }
     }
 
+    /// The layers in memory, newest first.
+    pub fn memory_layers(&self) -> impl Iterator<Item = &MemoryLayer> {
+        std::iter::once(&self.open).chain(self.frozen.iter().rev().map(|frozen| &frozen.layer))
+    }
+
     /// Memory in use.
     pub fn memory_bytes(&self) -> usize {
-        self.open.bytes() + self.frozen.iter().map(|frozen| frozen.layer.bytes()).sum::<usize>()
+        self.memory_layers().map(MemoryLayer::bytes).sum()
     }
 
     /// Closes the open layer at the end of the last batch, so that it can be written.
@@ -115,32 +173,79 @@ impl State {
         self.dirty_since = None;
     }
 
-    /// The runs that a manifest can name: the oldest ones, up to the first of which the object store lacks something.
-    pub fn uploaded_runs(&self) -> &[Arc<Run>] {
-        let are_uploaded: Vec<bool> = self.runs.iter().map(|run| run.is_uploaded()).collect();
-        let newest = (0..self.runs.len()).find(|index| rules::can_name_run(*index, &are_uploaded));
-        &self.runs[newest.unwrap_or(self.runs.len())..]
+    /// Changes the tree: `edit` gets the `new` layers as a run, and puts it in its place. Layers that it leaves without a slice are deleted.
+    pub fn edit_tree(&mut self, new: Vec<Arc<Layer>>, edit: impl FnOnce(&mut Tree, Run)) {
+        let mut tree = Tree::clone(&self.files.tree);
+        let run = tree.add(new.iter().map(|layer| layer.meta.clone()));
+        edit(&mut tree, run);
+        tree.sweep();
+        let is_named = |layer: &Arc<Layer>| tree.layers.contains_key(&layer.meta.name);
+        let (named, others): (Vec<_>, Vec<_>) = self.files.layers.values().cloned().chain(new).partition(is_named);
+        self.replaced.retain(|replaced| !is_named(&replaced.layer));
+        self.replaced.extend(others.into_iter().filter(|layer| layer.uploaded.load(Relaxed)).map(Replaced::new));
+        self.files = Arc::new(Files::new(Arc::new(tree), named));
     }
 
     /// What a manifest may say now.
     pub fn content(&self, origin: Origin) -> Content {
-        let uploaded = self.uploaded_runs();
-        let missing = &self.runs[..self.runs.len() - uploaded.len()];
-        let deleted = matches!(self.halted, Some(StorageError::NotFound(_)));
-        Content {
+        let sent = self.files.sent_runs();
+        let mut tree = self.files.tree.clone();
+        let head = Head {
             origin,
-            attributes: self.attributes.clone(),
-            remote_consistent_lsn: missing.last().map_or(self.lsns.disk_consistent_lsn, |oldest| oldest.start),
+            base: self.base,
+            remote_consistent_lsn: tree.shared.get(sent).map_or(self.lsns.disk_consistent_lsn, |missing| missing.start),
             gc_cutoff: self.gc_cutoff,
-            pins: self.pins.clone(),
             distrusted_until: self.distrusted_until,
-            runs: if deleted { Vec::new() } else { uploaded.iter().map(|run| run.meta()).collect() },
-            deleted,
+            inherited_until: self.inherited_until,
+            former_ancestor: self.former_ancestor.as_ref().map(|former| former.id()),
+            hidden: self.hidden,
+            deleted: false,
+        };
+        if let Some(StorageError::NotFound(_)) = self.halted {
+            return Content::deleted(head);
         }
+        if sent < tree.shared.len() {
+            let tree = Arc::make_mut(&mut tree);
+            tree.shared.truncate(sent);
+            tree.sweep();
+        }
+        Content { head, attributes: self.attributes.clone(), pins: self.pins.by_child().clone(), tree }
     }
 
-    /// Whether everything that could be seen at `at` is still there: before the cutoff only where branches begin.
-    pub fn is_kept(&self, at: Lsn) -> bool {
-        at >= self.gc_cutoff || self.pins.values().any(|pin| *pin == at)
+    /// Whether the object store has everything, and no background work is left.
+    pub fn is_idle(&self) -> bool {
+        let is_written = self.open.is_empty() && self.frozen.is_empty();
+        let is_uploaded = self.files.unsent().is_empty() && self.lsns.remote_consistent_lsn == self.lsns.ingest_lsn;
+        let is_tidy = self.is_attached && self.replaced.is_empty() && !self.compaction.is_wanted();
+        is_written && is_uploaded && is_tidy && self.halted.is_none()
+    }
+
+    /// The last position at which somebody may read. It never rises.
+    fn ceiling(&self) -> Lsn {
+        if self.hidden { self.pins.highest().unwrap_or(Lsn::INVALID) } else { Lsn::MAX }
+    }
+
+    /// What must stay readable.
+    pub fn retention(&self) -> Retention {
+        Retention::new(self.gc_cutoff, self.ceiling(), self.pins.since(Lsn::INVALID).map(|(lsn, _)| lsn))
+    }
+
+    /// Refuses a position outside of [`State::retention`], and one before a root's first: "nothing" would be a guess there.
+    pub fn check_kept(&self, at: Lsn) -> Result<(), StorageError> {
+        let oldest = if let Origin::Root { lsn } = self.base { lsn.max(self.gc_cutoff) } else { self.gc_cutoff };
+        let is_kept = (oldest..=self.ceiling()).contains(&at) || self.pins.since(at).next().is_some_and(|(pin, _)| pin == at);
+        if is_kept { Ok(()) } else { Err(StorageError::Expired { lsn: at, oldest }) }
+    }
+
+    /// Refuses everything once the timeline has stopped.
+    pub fn check_running(&self) -> Result<(), StorageError> {
+        self.halted.clone().map_or(Ok(()), Err)
+    }
+
+    /// Refuses a position that is not here yet, or not any more, and everything once the timeline has stopped.
+    pub fn check_readable(&self, at: Lsn) -> Result<(), StorageError> {
+        self.check_running()?;
+        let ingest_lsn = self.lsns.ingest_lsn;
+        if at > ingest_lsn { Err(StorageError::Ahead { lsn: at, ingest_lsn }) } else { self.check_kept(at) }
     }
 }

@@ -1,35 +1,51 @@
 //! Builds whole values from deltas, so that no read has to go through a long chain of them (hazard H-D25).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use types::{Key, Lsn};
 
 use super::Timeline;
+use crate::backoff::retry;
 use crate::place::Entry;
-use crate::search::Search;
+use crate::retention::Retention;
 use crate::{StorageError, Value, Version};
+
+/// How long older layers may be read while ingest or a reader waits. Ingest needs its memory, also while the object store hangs
+/// (hazard H-D21).
+pub const SHORT_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Builds whole values of a timeline's keys.
 pub struct WholeValues<'a> {
     timeline: &'a Timeline,
+    retention: &'a Retention,
     /// How much longer reading older layers may take, if that has a limit.
     patience: Option<Duration>,
+    /// The values of the last guard at pins and at the cutoff. All pages of a file ask for the same ones.
+    guards: BTreeMap<(Key, Lsn), Option<Bytes>>,
 }
 
 impl<'a> WholeValues<'a> {
-    /// Reading older layers may take as long as `patience` in all.
-    pub const fn new(timeline: &'a Timeline, patience: Option<Duration>) -> WholeValues<'a> {
-        WholeValues { timeline, patience }
+    /// Nothing that `retention` keeps may have been dropped. Reading older layers may take as long as `patience` in all.
+    pub const fn new(timeline: &'a Timeline, retention: &'a Retention, patience: Option<Duration>) -> WholeValues<'a> {
+        WholeValues { timeline, retention, patience, guards: BTreeMap::new() }
     }
 
-    /// The whole value of `key` at `lsn`; `None` if it holds nothing there. `newest` are its newest versions up to then, oldest first; if
-    /// they do not begin with a whole value, the timeline is searched.
+    /// The whole value of `key` at `lsn`; `None` if it holds nothing there, or if that is not certain. `newest` are its newest versions up
+    /// to then, oldest first; if they do not begin with a whole value, the timeline is searched.
     pub async fn build(&mut self, key: &Key, lsn: Lsn, newest: &[Version]) -> Result<Option<Value>, StorageError> {
-        let Some(floor) = self.floor(key, lsn).await? else { return Ok(None) };
+        // Not the floor at `lsn`: before the cutoff the guard's version of that time may be gone, and an older one would bring back what
+        // was truncated.
+        let Some(reader) = self.retention.first_reader(lsn) else { return Ok(None) };
+        let Some(floor) = self.floor(key, reader).await? else { return Ok(None) };
         let found;
         let versions: &[Version] = if newest.first().is_some_and(|first| first.value.is_whole()) {
             newest
+        } else if lsn <= self.timeline.state().base.lsn() {
+            // An inherited version. The ancestor keeps only what is seen at the branch point.
+            return Ok(None);
         } else {
             found = self.search(*key, floor, lsn).await?;
             &found
@@ -40,34 +56,43 @@ impl<'a> WholeValues<'a> {
             return Ok(None);
         }
         let whole = self.timeline.context.materialize.materialize(key, counting).map_err(StorageError::Corrupt)?;
+        // A merge builds thousands in a row, on a thread that readers need, too.
+        tokio::task::consume_budget().await;
         Ok(Some(Value::Whole(whole)))
     }
 
-    /// The LSN above which versions of `key` count for a reader at `lsn`; `None` if the key holds nothing there.
-    async fn floor(&mut self, key: &Key, lsn: Lsn) -> Result<Option<Lsn>, StorageError> {
+    /// The LSN above which versions of `key` count for a reader at `at`; `None` if its guard has no value there, so that nothing is known.
+    pub async fn floor(&mut self, key: &Key, at: Lsn) -> Result<Option<Lsn>, StorageError> {
         let trusted_after = self.timeline.trusted_after(key);
-        let user = self.timeline.context.materialize.clone();
+        let user = &self.timeline.context.materialize;
         let Some(guard) = user.guard(key) else { return Ok(Some(trusted_after)) };
-        let versions = self.search(guard, Lsn::INVALID, lsn).await?;
-        let Some(Version { value: Value::Whole(guard), .. }) = versions.last() else { return Ok(None) };
-        let floor = user.floor(key, guard).map_err(StorageError::Corrupt)?;
-        Ok(floor.map(|floor| floor.max(trusted_after)))
+        let Some(guard) = self.guard(guard, at).await? else { return Ok(None) };
+        let floor = user.floor(key, &guard).map_err(StorageError::Corrupt)?;
+        Ok(Some(floor.unwrap_or(at).max(trusted_after)))
+    }
+
+    async fn guard(&mut self, key: Key, at: Lsn) -> Result<Option<Bytes>, StorageError> {
+        if let Some(known) = self.guards.get(&(key, at)) {
+            return Ok(known.clone());
+        }
+        let newest = self.search(key, Lsn::INVALID, at).await?.pop().filter(|newest| newest.value.is_whole());
+        let value = newest.map(|newest| Bytes::copy_from_slice(newest.value.bytes()));
+        if self.guards.first_key_value().is_some_and(|((other, _), _)| *other != key) {
+            self.guards.clear();
+        }
+        if at <= self.retention.cutoff {
+            self.guards.insert((key, at), value.clone());
+        }
+        Ok(value)
     }
 
     async fn search(&mut self, key: Key, floor: Lsn, at: Lsn) -> Result<Vec<Version>, StorageError> {
-        let mut search = [Search::new(key, floor)];
-        let reading = self.timeline.search(&mut search, at);
-        match &mut self.patience {
-            None => reading.await?,
-            Some(patience) => {
-                let begun = Instant::now();
-                let read = timeout(*patience, reading).await;
-                *patience = patience.saturating_sub(begun.elapsed());
-                read.map_err(|_| StorageError::Unavailable("reading older layers takes too long".into()))??;
-            }
-        }
-        let [search] = search;
-        Ok(search.into_versions())
+        let timeline = self.timeline;
+        let Some(patience) = &mut self.patience else { return retry(|| timeline.search_one(key, floor, at)).await };
+        let begun = Instant::now();
+        let read = timeout(*patience, timeline.search_one(key, floor, at)).await;
+        *patience = patience.saturating_sub(begun.elapsed());
+        read.map_err(|_| StorageError::Unavailable("reading older layers takes too long".into()))?
     }
 
     /// Reading goes on with the deltas if a whole value cannot be had.
@@ -91,8 +116,8 @@ pub struct ChainShortener<'a> {
 
 impl<'a> ChainShortener<'a> {
     /// For one layer. Reading older layers may take as long as `patience` in all; then chains stay long until a merge sees them.
-    pub const fn new(timeline: &'a Timeline, patience: Option<Duration>) -> ChainShortener<'a> {
-        let whole_values = WholeValues::new(timeline, patience);
+    pub const fn new(timeline: &'a Timeline, retention: &'a Retention, patience: Option<Duration>) -> ChainShortener<'a> {
+        let whole_values = WholeValues::new(timeline, retention, patience);
         ChainShortener { whole_values, key: None, chain: Vec::new(), skips_key: false, has_given_up: false }
     }
 

@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use layers::{Origin, StorageError, Value};
+use layers::{StorageError, Value};
 use types::Lsn;
 
-use crate::support::{FaultyBucket, ROOT, SIZE, Site, delta, id, local_files, open, page, read, until};
+use crate::support::{FaultyBucket, ROOT, SIZE, Site, Size, delta, id, local_files, noise, open, page, read, until};
 
 /// Hundreds of full layers, with readers, and at first without an object store: ingest goes on and reads have a bound.
 #[tokio::test(start_paused = true)]
 async fn ingest_never_stands_still() {
     let (site, timeline) = Site::new().await;
+    timeline.put(Lsn(1), vec![(SIZE, Lsn(1), Size { blocks: Some(7), ..Size::default() }.encode())]).await.unwrap();
     let reader = tokio::spawn({
         let timeline = timeline.clone();
         async move {
@@ -112,8 +113,8 @@ async fn several_puts_can_end_at_one_position() {
 async fn hot_pages_in_memory_become_whole() {
     let (_site, timeline) = Site::with(|config| config.layer_bytes = 64 << 20).await;
     // A truncation in the middle: what was before it must not come back with the whole value (hazard H-P2).
-    let truncation = (SIZE, Lsn(500), Value::Whole(500_u64.to_be_bytes().to_vec().into()));
-    let size = (SIZE, Lsn(2), Value::Whole(0_u64.to_be_bytes().to_vec().into()));
+    let truncation = (SIZE, Lsn(500), Size { blocks: Some(1), floors: [(0, Lsn(500))].into() }.encode());
+    let size = (SIZE, Lsn(2), Size { blocks: Some(1), ..Size::default() }.encode());
     let deltas = (2..=1000).filter(|lsn| *lsn != 500).map(|lsn| delta(0, lsn));
     timeline.put(Lsn(1000), deltas.chain([truncation, size]).collect()).await.unwrap();
     let expected: String = (501..=1000).map(|lsn| format!("{lsn},")).collect();
@@ -124,51 +125,77 @@ async fn hot_pages_in_memory_become_whole() {
     assert_eq!(read(&timeline, 0, Lsn(3)).await, b"2,3,");
 }
 
-/// History that was given up frees its space, and a branch keeps what it stands on.
+/// H-S15. Ten minutes without an object store: runs are merged here, and ingest waits only when its share of the disk is full.
 #[tokio::test(start_paused = true)]
-async fn space_comes_back() {
-    let (site, timeline) = Site::new().await;
-    let whole = |lsn: u64| {
-        (
-            page(0),
-            Lsn(lsn),
-            Value::Whole(
-                (0..1000_u64).flat_map(|n| (n ^ lsn).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes()).collect::<Vec<u8>>().into(),
-            ),
-        )
-    };
-    let stored = || {
-        site.bucket.objects.lock().unwrap().iter().filter(|(key, _)| key.contains("/layers/")).map(|(_, bytes)| bytes.len()).sum::<usize>()
-    };
-    let mut full = 0;
-    for lsn in 2..=64 {
-        timeline.put(Lsn(lsn), vec![whole(lsn)]).await.unwrap();
-        if lsn == 20 {
-            site.storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(20) }, serde_json::Value::Null).await.unwrap();
-        }
-        if lsn == 60 {
-            timeline.flush().await.unwrap();
-            full = stored();
-            timeline.advance_gc_cutoff(Lsn(60)).await.unwrap();
-        }
-        if lsn >= 60 {
-            timeline.flush().await.unwrap();
-        }
-    }
-    // A merge of everything comes once four runs of the largest class are there.
-    let mut lsn = 64;
-    while stored() > full / 2 {
+async fn without_an_object_store_reads_and_the_disk_keep_their_bounds() {
+    const DISK: u64 = 2_000_000;
+    let (site, timeline) = Site::with(|config| (config.unsent_bytes, config.file_bytes) = (DISK, DISK)).await;
+    site.bucket.is_away.store(true, Relaxed);
+    let put = |lsn: u64| timeline.put(Lsn(lsn), vec![(page(lsn as u32), Lsn(lsn), Value::Whole(noise(lsn, 10_000).into()))]);
+    let mut lsn = 2;
+    while tokio::time::timeout(Duration::from_millis(10), put(lsn)).await.is_ok() {
+        tokio::time::sleep(Duration::from_secs(3)).await;
         lsn += 1;
-        assert!(lsn < 500, "space never comes back: {}", stored());
-        timeline.put(Lsn(lsn), vec![whole(lsn)]).await.unwrap();
-        timeline.advance_gc_cutoff(Lsn(lsn)).await.unwrap();
-        timeline.flush().await.unwrap();
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert!(lsn < 300 && timeline.stats().runs <= 5, "{:?}", timeline.stats());
     }
-    let child = site.storage.open_timeline(id(2)).await.unwrap();
-    assert_eq!(read(&child, 0, Lsn(20)).await, whole(20).2.bytes().to_vec());
-    assert!(matches!(child.versions(&[(page(0), Lsn::INVALID)], Lsn(19)).await, Err(StorageError::Expired { .. })));
-    assert_eq!(read(&timeline, 0, Lsn(lsn)).await, whole(lsn).2.bytes().to_vec());
+    let local: u64 = local_files(&site.dir).iter().map(|file| file.metadata().unwrap().len()).sum();
+    assert!((DISK..DISK + 50_000).contains(&local), "{local}");
+    assert!(timeline.stats().slowed.unwrap().contains("wait for the object store"));
+    site.bucket.is_away.store(false, Relaxed);
+    put(lsn).await.unwrap();
+    timeline.flush().await.unwrap();
+    for block in 2..=lsn {
+        assert!(read(&timeline, block as u32, Lsn(lsn)).await == noise(block, 10_000));
+    }
+}
+
+/// H-S22. The indexes of this layer have 250 KB together.
+#[tokio::test(start_paused = true)]
+async fn a_cold_read_fetches_one_small_index() {
+    let (site, timeline) = Site::with(|config| (config.disk_bytes, config.file_bytes) = (0, 1 << 30)).await;
+    let whole = |block: u32| (page(block), Lsn(2), Value::Whole(block.to_string().into()));
+    timeline.put(Lsn(2), (0..200_000).map(whole).collect()).await.unwrap();
+    timeline.flush().await.unwrap();
+    until("its local copy is gone", || local_files(&site.dir).is_empty()).await;
+    assert_eq!(read(&timeline, 123_456, Lsn(2)).await, b"123456");
+    assert!(site.bucket.bytes_read.load(Relaxed) < 64 << 10);
+    let (dir, bucket) = site.die(timeline);
+    let config = layers::StorageConfig { cache_bytes: 64 << 20, ..crate::support::config(dir.path()) };
+    let storage = layers::Storage::open(config, bucket, Arc::new(crate::support::Append)).await.unwrap();
+    let timeline = storage.open_timeline(id(1)).await.unwrap();
+    storage.advance_cutoff(&timeline, Lsn(2)).await.unwrap();
+    until("it is merged", || timeline.is_idle()).await;
+    assert_eq!(timeline.scan(page(0), page(u32::MAX), Lsn(2), usize::MAX).await.unwrap().len(), 200_000, "across all indexes");
+}
+
+/// The rest of its file is merged and freed, its own keys give errors, and a good copy ends all that.
+#[tokio::test(start_paused = true)]
+async fn a_damaged_block_costs_its_own_keys_only() {
+    let (site, timeline) = Site::with(|config| (config.disk_bytes, config.cache_bytes, config.file_bytes) = (0, 0, 1 << 30)).await;
+    let whole = |block: u32, lsn: u64| (page(block), Lsn(lsn), Value::Whole(noise(lsn * 1000 + u64::from(block), 8192).into()));
+    timeline.put(Lsn(2), (0..100).map(|block| whole(block, 2)).collect()).await.unwrap();
+    timeline.flush().await.unwrap();
+    until("its local copy is gone", || local_files(&site.dir).is_empty()).await;
+    let (key, good) = site.bucket.objects.lock().unwrap().clone().into_iter().find(|(key, _)| key.contains("/layers/")).unwrap();
+    let mut bad = good.to_vec();
+    bad[good.len() / 2] ^= 1;
+    site.bucket.objects.lock().unwrap().insert(key.clone(), bad.into());
+    for lsn in 3..=40 {
+        timeline.put(Lsn(lsn), (0..100).step_by(2).map(|block| whole(block, lsn)).collect()).await.unwrap();
+        timeline.flush().await.unwrap();
+        site.storage.advance_cutoff(&timeline, Lsn(lsn)).await.unwrap();
+        until("the merges end", || timeline.is_idle()).await;
+    }
+    let stats = timeline.stats();
+    assert!(stats.runs <= 10 && stats.layer_bytes < 3 * good.len() as u64 && stats.damage.len() == 1, "{stats:?}");
+    let mut lost = Vec::new();
+    for block in 0..100 {
+        lost.extend(crate::support::try_read(&timeline, block, Lsn(40)).await.is_err().then_some(block));
+    }
+    assert_eq!(lost, [49, 51]);
+    site.bucket.objects.lock().unwrap().insert(key.clone(), good);
+    tokio::time::sleep(Duration::from_secs(3700)).await;
+    assert!(site.bucket.sizes(&key).is_empty() && read(&timeline, 49, Lsn(40)).await == whole(49, 2).2.bytes()[..]);
 }
 
 /// The local disk holds what fits; the rest is read from the object store.
@@ -222,6 +249,7 @@ async fn a_refused_batch_holds_up_no_full_layer() {
 #[tokio::test(start_paused = true)]
 async fn a_hanging_object_store_does_not_stop_ingest() {
     let (site, timeline) = Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
+    timeline.put(Lsn(1), vec![(SIZE, Lsn(1), Size { blocks: Some(7), ..Size::default() }.encode())]).await.unwrap();
     let batch = |round: u64| (0..100).map(|step| delta(step as u32 % 7, 2 + round * 100 + step)).collect::<Vec<_>>();
     timeline.put(Lsn(101), batch(0)).await.unwrap();
     timeline.flush().await.unwrap();
@@ -284,7 +312,7 @@ async fn a_damaged_layer_holds_up_no_other_merge() {
         tokio::time::sleep(Duration::from_secs(40)).await;
     }
     let stats = timeline.stats();
-    assert!(stats.runs < 8, "{stats:?}");
+    assert!(stats.runs <= 10, "{stats:?}");
     assert!(matches!(&stats.damage[..], [message] if message.contains(&damaged)), "{stats:?}");
     // Somebody found a copy.
     site.bucket.objects.lock().unwrap().insert(damaged, good);

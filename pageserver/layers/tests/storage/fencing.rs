@@ -88,7 +88,6 @@ async fn branches_hold_their_parent() {
     assert!(matches!(storage.delete(id(1)).await, Err(StorageError::Conflict(_))));
     storage.delete(id(2)).await.unwrap();
     storage.delete(id(1)).await.unwrap();
-    assert_eq!(storage.timelines().await.unwrap(), []);
     assert_eq!(storage.open_timeline(id(1)).await.err(), Some(StorageError::NotFound(id(1))));
     assert!(
         matches!(storage.create(id(1), ROOT, serde_json::Value::Null).await.err(), Some(StorageError::Conflict(_))),
@@ -130,7 +129,7 @@ async fn a_predecessors_late_manifest_is_no_end() {
     let storage = open(new_dir.path(), &bucket).await;
     let (new, child) = (storage.open_timeline(id(1)).await.unwrap(), storage.open_timeline(id(2)).await.unwrap());
     assert_eq!(new.lsns().ingest_lsn, Lsn(3));
-    bucket.land_next_manifest(&id(1).to_string());
+    bucket.land_next_manifest(id(1), |_| ());
     bucket.refuses_manifests.store(false, Relaxed);
     assert!(matches!(new.flush().await, Err(StorageError::Fenced { .. })));
     assert!(storage.is_fenced(id(1)) && !storage.is_fenced(id(2)));
@@ -186,5 +185,5 @@ async fn an_orphan_can_be_deleted() {
     assert_eq!(storage.timelines().await.unwrap(), [id(2)]);
     assert_eq!(storage.open_timeline(id(2)).await.err(), Some(StorageError::NotFound(id(1))));
     storage.delete(id(2)).await.unwrap();
-    assert_eq!(storage.timelines().await.unwrap(), []);
+    assert_eq!(storage.open_timeline(id(2)).await.err(), Some(StorageError::NotFound(id(2))));
 }

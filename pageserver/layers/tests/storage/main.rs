@@ -4,5 +4,7 @@
 
 mod faults;
 mod fencing;
+mod history;
+mod manifests;
 mod model;
 mod support;

@@ -1,109 +1,127 @@
-//! Random histories against the simplest model there is: a list of everything that was put.
+//! Random histories against the simplest model there is: a copy of everything after each change.
+//!
+//! The store holds one file that grows, shrinks and is dropped, and some notes that come and go as prepared transactions do. Cells and
+//! layers are so small that the file's size and its pages are merged apart from each other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
-use layers::{Origin, Storage, StorageError, Timeline, Value};
+use layers::{Origin, Storage, StorageConfig, StorageError, Timeline, Value};
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use types::{Key, Lsn, TimelineId};
 
-use crate::support::{DISTRUSTED, FaultyBucket, SIZE, delta, floor, id, open, page, try_read};
+use crate::support::{Append, DISTRUSTED, FaultyBucket, SIZE, Size, config, delta, id, note, page, read_size, try_read, until};
 
 const BLOCKS: u32 = 6;
+const NOTES: u32 = 3;
+const START: Lsn = Lsn(100);
 
+/// Most steps concern the current timeline. A percentage is a position in its history.
 #[derive(Clone, Debug)]
 enum Step {
-    /// Deltas of pages (one may come up several times), as one batch.
+    /// Deltas of pages (one may come up several times), as one batch. The file grows as needed.
     Put(Vec<u32>),
     /// A whole page.
     Whole(u32),
     /// Whole pages at one position, first those that are put ahead. The process may die between the two, and do all of it again.
     Ahead {
-        first: Vec<u32>,
+        first: BTreeSet<u32>,
         dies: bool,
     },
-    /// Empties every page.
-    Truncate,
+    /// The file shrinks to so many blocks, or is dropped.
+    Shrink(Option<u32>),
+    /// A note comes or goes.
+    Note(u32),
     Flush,
     /// Time for the background work.
     Rest,
-    /// The process dies. The next one ingests what storage says is missing.
+    /// All timelines that can are closed.
+    Sleep,
+    /// The process dies. The next one ingests what storage says is missing. If it was of the first release, what it stored for the page
+    /// [`DISTRUSTED`] does not count.
     Crash {
         lose_local_files: bool,
-        /// It was a process of the first release, so what it stored for the page [`DISTRUSTED`] does not count.
         first_release: bool,
     },
-    /// A new timeline from a position in the past, in percent of the history. Later steps go on there if `follow` is set, otherwise here.
+    /// A new timeline. If it is a restore, the old one is deleted and the new one is the current one.
     Branch {
         percent: u64,
-        follow: bool,
+        is_restore: bool,
     },
-    /// Gives up history before a position in the past, in percent.
+    /// Another timeline becomes the current one.
+    Switch(usize),
+    /// Another timeline is deleted, whether or not it has branches.
+    Delete(usize),
+    /// Gives up history.
     Forget {
         percent: u64,
     },
-    /// Reads all pages at a position in the past, in percent.
+    /// Reads everything.
     Read {
         percent: u64,
     },
 }
 
 fn step() -> impl Strategy<Value = Step> {
+    let recent = || prop_oneof![0..=100_u64, 80..=100_u64, Just(100)];
     prop_oneof![
-        12 => proptest::collection::vec(0..BLOCKS, 1..40).prop_map(Step::Put),
+        6 => proptest::collection::vec(0..BLOCKS, 1..40).prop_map(Step::Put),
+        4 => (0..BLOCKS, 1..5_usize).prop_map(|(block, count)| Step::Put(vec![block; count])),
         2 => (0..BLOCKS).prop_map(Step::Whole),
-        2 => (proptest::collection::btree_set(0..BLOCKS - 1, 0..5), any::<bool>())
-            .prop_map(|(first, dies)| Step::Ahead { first: first.into_iter().collect(), dies }),
-        1 => Just(Step::Truncate),
-        2 => Just(Step::Flush),
-        3 => Just(Step::Rest),
-        2 => (any::<bool>(), proptest::bool::weighted(0.2))
+        1 => (proptest::collection::btree_set(0..BLOCKS - 1, 0..5), any::<bool>()).prop_map(|(first, dies)| Step::Ahead { first, dies }),
+        4 => proptest::option::of(0..BLOCKS).prop_map(Step::Shrink),
+        4 => (0..NOTES).prop_map(Step::Note),
+        6 => Just(Step::Flush),
+        4 => Just(Step::Rest),
+        1 => Just(Step::Sleep),
+        2 => (any::<bool>(), proptest::bool::weighted(0.1))
             .prop_map(|(lose_local_files, first_release)| Step::Crash { lose_local_files, first_release }),
-        1 => (0..=100_u64, any::<bool>()).prop_map(|(percent, follow)| Step::Branch { percent, follow }),
-        1 => (0..=100_u64).prop_map(|percent| Step::Forget { percent }),
-        4 => (0..=100_u64).prop_map(|percent| Step::Read { percent }),
+        3 => (recent(), any::<bool>()).prop_map(|(percent, is_restore)| Step::Branch { percent, is_restore }),
+        1 => (0..8_usize).prop_map(Step::Switch),
+        2 => (0..8_usize).prop_map(Step::Delete),
+        5 => recent().prop_map(|percent| Step::Forget { percent }),
+        4 => recent().prop_map(|percent| Step::Read { percent }),
     ]
 }
 
-type Batch = (Lsn, Vec<(Key, Lsn, Value)>);
+type Entry = (Key, Lsn, Value);
+
+/// Everything at one moment.
+#[derive(Clone, Default)]
+struct Truth {
+    /// For each page what was written to it since it was last whole; `None` if there is no file.
+    file: Option<Vec<Vec<(Lsn, Value)>>>,
+    notes: BTreeSet<Key>,
+}
+
+#[derive(Clone)]
+struct Batch {
+    end: Lsn,
+    entries: Vec<Entry>,
+    after: Truth,
+}
 
 /// The WAL of one timeline: what a safekeeper would send again.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 struct Wal {
     batches: Vec<Batch>,
     /// Nothing before this is promised.
     cutoff: Lsn,
     /// Versions of the distrusted page count only after this.
     trusted: Lsn,
+    /// Deleted for its users.
+    is_hidden: bool,
 }
 
 impl Wal {
-    fn end(&self) -> Lsn {
-        self.batches.last().map_or(START, |(end, _)| *end)
-    }
-
-    /// The end of a batch at about `percent` of the history.
-    fn at(&self, percent: u64) -> Lsn {
-        let index = self.batches.len() as u64 * percent / 100;
-        index.checked_sub(1).map_or(START, |index| self.batches[index as usize].0)
-    }
-
-    fn page(&self, block: u32, at: Lsn) -> Vec<u8> {
-        let all = || self.batches.iter().flat_map(|(_, batch)| batch).filter(|(_, lsn, _)| *lsn <= at);
-        let floor = all().filter(|(key, ..)| *key == SIZE).last().map_or(Lsn::INVALID, |(_, _, size)| floor(size.bytes()));
-        let floor = if block == DISTRUSTED { floor.max(self.trusted) } else { floor };
-        let mut content = Vec::new();
-        for (_, _, value) in all().filter(|(key, lsn, _)| *key == page(block) && *lsn > floor) {
-            if value.is_whole() {
-                content.clear();
-            }
-            content.extend_from_slice(value.bytes());
-        }
-        content
+    /// The batch at about `percent` of the history.
+    fn at(&self, percent: u64) -> &Batch {
+        &self.batches[(self.batches.len() - 1) * percent as usize / 100]
     }
 }
-
-const START: Lsn = Lsn(100);
 
 struct World {
     dir: tempfile::TempDir,
@@ -111,178 +129,264 @@ struct World {
     storage: Arc<Storage>,
     wals: BTreeMap<TimelineId, Wal>,
     current: TimelineId,
+    timelines_made: u8,
+}
+
+async fn open(dir: &tempfile::TempDir, bucket: &Arc<FaultyBucket>) -> Arc<Storage> {
+    let config = StorageConfig { merge_bytes: 128 << 10, ..config(dir.path()) };
+    Storage::open(config, bucket.clone(), Arc::new(Append)).await.unwrap()
+}
+
+fn whole(block: u32, lsn: u64) -> Entry {
+    (page(block), Lsn(lsn), Value::Whole(format!("whole {lsn} of {block},").into_bytes().into()))
 }
 
 impl World {
     async fn new() -> World {
         let (dir, bucket) = (tempfile::tempdir().unwrap(), Arc::new(FaultyBucket::default()));
-        let storage = open(dir.path(), &bucket).await;
+        let storage = open(&dir, &bucket).await;
         storage.create(id(1), Origin::Root { lsn: START }, serde_json::Value::Null).await.unwrap();
-        World { dir, bucket, storage, wals: BTreeMap::from([(id(1), Wal::default())]), current: id(1) }
+        let batches = vec![Batch { end: START, entries: Vec::new(), after: Truth::default() }];
+        let wal = Wal { batches, cutoff: Lsn::INVALID, trusted: Lsn::INVALID, is_hidden: false };
+        World { dir, bucket, storage, wals: BTreeMap::from([(id(1), wal)]), current: id(1), timelines_made: 1 }
     }
 
     async fn timeline(&self) -> Arc<Timeline> {
         self.storage.open_timeline(self.current).await.unwrap()
     }
 
-    async fn put(&mut self, batch: impl FnOnce(u64) -> Vec<(Key, Lsn, Value)>) {
-        let timeline = self.timeline().await;
-        let wal = self.wals.get_mut(&self.current).unwrap();
-        let batch = batch(wal.end().0 + 1);
-        let end = batch.iter().map(|(_, lsn, _)| *lsn).max().unwrap();
-        wal.batches.push((end, batch.clone()));
-        timeline.put(end, batch).await.unwrap();
+    fn wal(&mut self) -> &mut Wal {
+        self.wals.get_mut(&self.current).unwrap()
     }
 
-    /// The process dies, and another one goes on.
+    fn visible(&self) -> Vec<TimelineId> {
+        self.wals.iter().filter(|(_, wal)| !wal.is_hidden).map(|(id, _)| *id).collect()
+    }
+
+    /// The batch that writes these pages. As ingest does, it takes the old size from storage, which may have forgotten a dropped file.
+    async fn writing(&mut self, pages: Vec<Entry>) -> Batch {
+        let Batch { mut end, mut after, .. } = self.wal().at(100).clone();
+        let mut size = read_size(&*self.timeline().await, end).await.unwrap();
+        let mut sizes = BTreeMap::new();
+        let file = after.file.get_or_insert_default();
+        for (key, lsn, value) in &pages {
+            if file.len() <= key.block as usize {
+                file.resize(key.block as usize + 1, Vec::new());
+                size.blocks = Some(key.block + 1);
+                sizes.insert(*lsn, (SIZE, *lsn, size.encode()));
+            }
+            let written = &mut file[key.block as usize];
+            written.retain(|_| !value.is_whole());
+            written.push((*lsn, value.clone()));
+            end = *lsn;
+        }
+        Batch { end, entries: pages.into_iter().chain(sizes.into_values()).collect(), after }
+    }
+
+    async fn put(&mut self, batch: Batch) {
+        self.timeline().await.put(batch.end, batch.entries.clone()).await.unwrap();
+        self.wal().batches.push(batch);
+    }
+
+    async fn put_ahead(&mut self, first: BTreeSet<u32>, lsn: u64, dies: bool) {
+        let batch = self.writing(first.iter().chain([&(BLOCKS - 1)]).map(|block| whole(*block, lsn)).collect()).await;
+        let (ahead, last) = batch.entries.split_at(first.len());
+        self.timeline().await.put_ahead(batch.end, ahead.to_vec()).await.unwrap();
+        self.check(100).await;
+        if dies {
+            tokio::time::sleep(Duration::from_secs(100)).await;
+            self.crash(false, false).await;
+            self.check(100).await;
+            self.timeline().await.put_ahead(batch.end, ahead.to_vec()).await.unwrap();
+        }
+        self.timeline().await.put(batch.end, last.to_vec()).await.unwrap();
+        self.wal().batches.push(batch);
+    }
+
+    async fn shrink(&mut self, blocks: Option<u32>) {
+        let Batch { end: last, mut after, .. } = self.wal().at(100).clone();
+        let mut size: Size = read_size(&*self.timeline().await, last).await.unwrap();
+        if blocks < size.blocks {
+            size.shrink(blocks, last);
+            after.file = after.file.zip(blocks).map(|(file, blocks)| file[..blocks as usize].to_vec());
+            let end = Lsn(last.0 + 1);
+            self.put(Batch { end, entries: vec![(SIZE, end, size.encode())], after }).await;
+        }
+    }
+
+    /// The process dies, and another one reads the WAL again from where storage ends.
     async fn crash(&mut self, lose_local_files: bool, first_release: bool) {
-        let old = std::mem::replace(&mut self.storage, open(&self.dir.path().join("none"), &Arc::default()).await);
-        drop(old);
-        if lose_local_files {
-            self.dir = tempfile::tempdir().unwrap();
+        let dir = if lose_local_files { Some(std::mem::replace(&mut self.dir, tempfile::tempdir().unwrap())) } else { None };
+        self.storage = open(&self.dir, &self.bucket).await;
+        drop(dir);
+        for id in self.wals.keys().filter(|_| first_release) {
+            self.bucket.land_next_manifest(*id, |head| head["distrusted_until"] = Lsn::MAX.to_string().into());
         }
-        if first_release {
-            self.bucket.make_manifests_of_first_release();
-        }
-        self.storage = open(self.dir.path(), &self.bucket).await;
-        self.catch_up().await;
         for (id, wal) in &mut self.wals {
             let timeline = self.storage.open_timeline(*id).await.unwrap();
+            let from = timeline.lsns().ingest_lsn;
+            assert!(wal.batches.iter().any(|batch| batch.end == from), "not the end of a put: {from}");
+            assert_eq!(timeline.is_hidden(), wal.is_hidden);
+            if !wal.is_hidden {
+                read_size(&timeline, from).await.expect("ingest reads where it goes on");
+                for batch in wal.batches.iter().filter(|batch| batch.end > from) {
+                    timeline.put(batch.end, batch.entries.clone()).await.unwrap();
+                }
+            }
             assert!(timeline.is_distrusted() || !first_release);
             // Also if the process died before it had written down that it trusts.
             if timeline.is_distrusted() {
-                wal.trusted = wal.end();
+                wal.trusted = wal.at(100).end;
                 timeline.trust_after(wal.trusted);
             }
         }
     }
 
-    /// What a pageserver does at start: read the WAL again from where storage ends.
-    async fn catch_up(&self) {
-        for (id, wal) in &self.wals {
-            let timeline = self.storage.open_timeline(*id).await.unwrap();
-            let from = timeline.lsns().ingest_lsn;
-            assert!(
-                from == START || from == timeline.origin().lsn() || wal.batches.iter().any(|(end, _)| *end == from),
-                "not the end of a put: {from}"
-            );
-            for (end, batch) in wal.batches.iter().filter(|(end, _)| *end > from) {
-                timeline.put(*end, batch.clone()).await.unwrap();
+    async fn branch(&mut self, percent: u64, is_restore: bool) {
+        self.timelines_made += 1;
+        let child = id(self.timelines_made);
+        let mut wal = self.wal().clone();
+        let lsn = wal.at(percent).end;
+        match self.storage.create(child, Origin::Branch { ancestor: self.current, lsn }, serde_json::json!({ "n": 1 })).await {
+            Err(StorageError::Expired { .. }) if lsn < wal.cutoff => return,
+            created => drop(created.unwrap()),
+        }
+        wal.batches.retain(|batch| batch.end <= lsn);
+        // Before its beginning a branch sees what its ancestors still have.
+        wal.cutoff = lsn;
+        wal.trusted = wal.trusted.min(lsn);
+        self.wals.insert(child, wal);
+        if is_restore {
+            let old = std::mem::replace(&mut self.current, child);
+            self.delete(old).await;
+        }
+    }
+
+    /// Hides a timeline, and deletes all hidden ones that storage lets go.
+    async fn delete(&mut self, id: TimelineId) {
+        self.storage.open_timeline(id).await.unwrap().hide().await.unwrap();
+        self.wals.get_mut(&id).unwrap().is_hidden = true;
+        for id in self.wals.iter().rev().filter(|(_, wal)| wal.is_hidden).map(|(id, _)| *id).collect::<Vec<_>>() {
+            match self.storage.delete(id).await {
+                Err(StorageError::Conflict(_)) => {}
+                outcome => outcome.map(|()| drop(self.wals.remove(&id))).unwrap(),
             }
         }
     }
 
-    /// All pages at a position. Where history was given up, it may say so instead.
-    async fn check(&self, at: Lsn) {
+    /// Everything at a position. Where history was given up, storage may say so instead.
+    async fn check(&self, percent: u64) {
         let (timeline, wal) = (self.timeline().await, &self.wals[&self.current]);
-        for block in 0..BLOCKS {
-            match try_read(&timeline, block, at).await {
-                Err(StorageError::Expired { .. }) if at < wal.cutoff => return,
-                found => {
-                    let (found, expected) = (found.unwrap(), wal.page(block, at));
-                    assert_eq!(String::from_utf8_lossy(&found), String::from_utf8_lossy(&expected), "block {block} at {at}");
-                }
+        let Batch { end: at, after, .. } = wal.at(percent);
+        let compare = async {
+            assert_eq!(read_size(&timeline, *at).await?.blocks, after.file.as_ref().map(|file| file.len() as u32), "size at {at}");
+            for (block, written) in (0..).zip(after.file.iter().flatten()) {
+                let counting = written.iter().filter(|(lsn, _)| block != DISTRUSTED || *lsn > wal.trusted);
+                let expected: String = counting.map(|(_, value)| String::from_utf8_lossy(value.bytes())).collect();
+                assert_eq!(String::from_utf8_lossy(&try_read(&timeline, block, *at).await?), expected, "block {block} at {at}");
             }
+            let notes = timeline.scan(note(0), note(NOTES), *at, usize::MAX).await?;
+            let present = notes.into_iter().filter(|(_, version)| !version.value.bytes().is_empty());
+            assert_eq!(present.map(|(key, _)| key).collect::<BTreeSet<Key>>(), after.notes, "notes at {at}");
+            Ok(())
+        };
+        match compare.await {
+            Err(StorageError::Expired { .. }) if *at < wal.cutoff => {}
+            outcome => outcome.unwrap(),
         }
-        let keys = timeline.scan(page(0), page(BLOCKS), at, usize::MAX).await.unwrap();
-        assert!(keys.iter().all(|(_, version)| version.value.is_whole() && version.lsn <= at));
-        assert!(keys.is_sorted_by_key(|(key, _)| *key));
     }
 
-    async fn take(&mut self, step: Step) {
+    async fn take(&mut self, step: Step, failing_percent: u32) {
+        let lsn = self.wal().at(100).end.0 + 1;
+        let visible = self.visible();
         match step {
-            Step::Put(blocks) => self.put(|lsn| blocks.iter().zip(lsn..).map(|(block, lsn)| delta(*block, lsn)).collect()).await,
+            Step::Put(blocks) => {
+                let batch = self.writing(blocks.iter().zip(lsn..).map(|(block, lsn)| delta(*block, lsn)).collect()).await;
+                self.put(batch).await;
+            }
             Step::Whole(block) => {
-                self.put(|lsn| vec![(page(block), Lsn(lsn), Value::Whole(format!("whole {lsn},").into_bytes().into()))]).await;
+                let batch = self.writing(vec![whole(block, lsn)]).await;
+                self.put(batch).await;
             }
-            Step::Ahead { first, dies } => {
-                let lsn = Lsn(self.wals[&self.current].end().0 + 1);
-                let whole = |block: u32| (page(block), lsn, Value::Whole(format!("whole {lsn} of {block},").into_bytes().into()));
-                let ahead: Vec<_> = first.into_iter().map(whole).collect();
-                self.timeline().await.put_ahead(lsn, ahead.clone()).await.unwrap();
-                self.check(self.wals[&self.current].end()).await;
-                if dies {
-                    tokio::time::sleep(std::time::Duration::from_secs(100)).await;
-                    self.bucket.failing_percent.store(0, std::sync::atomic::Ordering::Relaxed);
-                    self.crash(false, false).await;
-                    self.check(self.wals[&self.current].end()).await;
-                    self.timeline().await.put_ahead(lsn, ahead.clone()).await.unwrap();
-                }
-                let last = vec![whole(BLOCKS - 1)];
-                self.timeline().await.put(lsn, last.clone()).await.unwrap();
-                self.wals.get_mut(&self.current).unwrap().batches.push((lsn, [ahead, last].concat()));
+            Step::Ahead { first, dies } => self.put_ahead(first, lsn, dies).await,
+            Step::Shrink(blocks) => self.shrink(blocks).await,
+            Step::Note(number) => {
+                let mut after = self.wal().at(100).after.clone();
+                let is_present = !after.notes.remove(&note(number)) && after.notes.insert(note(number));
+                let value = Value::Whole(if is_present { "note" } else { "" }.into());
+                self.put(Batch { end: Lsn(lsn), entries: vec![(note(number), Lsn(lsn), value)], after }).await;
             }
-            Step::Truncate => self.put(|lsn| vec![(SIZE, Lsn(lsn), Value::Whole(lsn.to_be_bytes().to_vec().into()))]).await,
             Step::Flush => {
                 let timeline = self.timeline().await;
                 timeline.flush().await.unwrap();
-                assert_eq!(timeline.lsns().remote_consistent_lsn, self.wals[&self.current].end());
+                assert_eq!(timeline.lsns().remote_consistent_lsn, Lsn(lsn - 1));
             }
-            Step::Rest => tokio::time::sleep(std::time::Duration::from_secs(5)).await,
+            Step::Rest => {
+                // Only background work meets the failures: the other steps report them to their caller, and must succeed here.
+                self.bucket.failing_percent.store(failing_percent, Relaxed);
+                tokio::time::sleep(Duration::from_secs(5)).await;
+                self.bucket.failing_percent.store(0, Relaxed);
+            }
+            Step::Sleep => {
+                for id in self.wals.keys().rev() {
+                    self.storage.sleep(*id).await;
+                }
+            }
             Step::Crash { lose_local_files, first_release } => self.crash(lose_local_files, first_release).await,
-            Step::Branch { percent, follow } => {
-                let child = id(self.wals.len() as u8 + 1);
-                let mut wal = self.wals[&self.current].clone();
-                let lsn = wal.at(percent);
-                let origin = Origin::Branch { ancestor: self.current, lsn };
-                match self.storage.create(child, origin, serde_json::json!({ "n": 1 })).await {
-                    Err(StorageError::Expired { .. }) if lsn < wal.cutoff => return,
-                    created => drop(created.unwrap()),
-                }
-                wal.batches.retain(|(end, _)| *end <= lsn);
-                // Before its beginning a branch sees what its ancestors still have.
-                wal.cutoff = lsn;
-                wal.trusted = wal.trusted.min(lsn);
-                self.wals.insert(child, wal);
-                if follow {
-                    self.current = child;
-                }
-            }
+            Step::Branch { percent, is_restore } => self.branch(percent, is_restore).await,
+            Step::Switch(number) => self.current = visible[number % visible.len()],
+            Step::Delete(number) if visible[number % visible.len()] == self.current => {}
+            Step::Delete(number) => self.delete(visible[number % visible.len()]).await,
             Step::Forget { percent } => {
-                let (timeline, wal) = (self.timeline().await, self.wals.get_mut(&self.current).unwrap());
-                let cutoff = wal.at(percent).max(wal.cutoff).max(timeline.origin().lsn());
-                timeline.advance_gc_cutoff(cutoff).await.unwrap();
-                wal.cutoff = cutoff;
+                let cutoff = self.wal().at(percent).end.max(self.wal().cutoff);
+                self.wal().cutoff = self.storage.advance_cutoff(&*self.timeline().await, cutoff).await.unwrap();
+                // Time passes for hidden timelines, too.
+                for (id, _) in self.wals.iter().filter(|(_, wal)| wal.is_hidden) {
+                    self.storage.advance_cutoff(&self.storage.open_timeline(*id).await.unwrap(), cutoff).await.unwrap();
+                }
             }
-            Step::Read { percent } => self.check(self.wals[&self.current].at(percent)).await,
+            Step::Read { percent } => self.check(percent).await,
         }
     }
 }
 
-fn run(steps: Vec<Step>, failing: u32) {
+fn run(steps: Vec<Step>, failing_percent: u32) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let mut world = World::new().await;
-        world.bucket.failing_percent.store(failing, std::sync::atomic::Ordering::Relaxed);
         for step in steps {
-            // Opening and branching report passing trouble to their caller; here everything that is awaited must succeed.
-            let quiet = matches!(
-                step,
-                Step::Ahead { .. } | Step::Forget { .. } | Step::Crash { .. } | Step::Branch { .. } | Step::Read { .. } | Step::Flush
-            );
-            world.bucket.failing_percent.store(if quiet { 0 } else { failing }, std::sync::atomic::Ordering::Relaxed);
-            world.take(step).await;
+            world.take(step, failing_percent).await;
+            world.check(100).await;
         }
-        world.bucket.failing_percent.store(0, std::sync::atomic::Ordering::Relaxed);
-        for timeline in world.wals.keys().copied().collect::<Vec<_>>() {
-            world.current = timeline;
-            for percent in [0, 50, 100] {
-                world.check(world.wals[&timeline].at(percent)).await;
+        let mut layers = 0;
+        for id in world.wals.keys().rev() {
+            let timeline = world.storage.open_timeline(*id).await.unwrap();
+            timeline.flush().await.unwrap();
+            until("all work ends", || timeline.is_idle()).await;
+            layers += timeline.stats().layers;
+            assert_eq!(timeline.stats().trouble, []);
+        }
+        assert!(world.bucket.sizes("/layers/").len() as u64 <= layers, "layers are left behind");
+        for id in world.visible() {
+            world.current = id;
+            for percent in (0..=100).step_by(5) {
+                world.check(percent).await;
             }
         }
     });
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 400, ..ProptestConfig::default() })]
+    // For a longer search set `PROPTEST_CASES` and `PROPTEST_RNG_SEED`.
+    #![proptest_config(ProptestConfig { cases: 64, max_shrink_iters: 400, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn every_page_at_every_position(steps in proptest::collection::vec(step(), 1..60)) {
+    fn every_page_at_every_position(steps in proptest::collection::vec(step(), 1..150)) {
         run(steps, 0);
     }
 
     #[test]
-    fn also_on_a_failing_object_store(steps in proptest::collection::vec(step(), 1..60)) {
+    fn also_on_a_failing_object_store(steps in proptest::collection::vec(step(), 1..150)) {
         run(steps, 30);
     }
 }

@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bucket::{Bucket, BucketError, Put};
 use bytes::Bytes;
-use layers::{Materialize, Origin, Storage, StorageConfig, StorageError, Timeline, Value, Version};
+use layers::{Materialize, Meaning, Origin, Storage, StorageConfig, StorageError, Timeline, Value, Version};
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
 use tempfile::TempDir;
-use types::{FileTag, Fork, Key, Lsn, TenantId, TimelineId};
+use types::{FileTag, Fork, Key, KeyKind, Lsn, TenantId, TimelineId};
 
 /// An object store in memory. A request can fail before or after it took effect, and the answer is the same. Nothing that was stored is
 /// ever lost or changed.
@@ -31,6 +33,12 @@ pub struct FaultyBucket {
     pub refuses_manifests: AtomicBool,
     /// Reading parts of objects never ends.
     pub holds_reads: AtomicBool,
+    /// Reading parts of objects takes so many milliseconds.
+    pub delay_ms: AtomicU64,
+    /// Bytes of all parts of objects that were read.
+    pub bytes_read: AtomicU64,
+    /// Bytes of all layers that were stored.
+    pub layer_bytes_put: AtomicU64,
     dice: AtomicU32,
 }
 
@@ -40,25 +48,26 @@ impl FaultyBucket {
     }
 
     /// Stores one more manifest of a timeline's last writer, as if its put had been on the way for long.
-    pub fn land_next_manifest(&self, timeline: &str) {
+    pub fn land_next_manifest(&self, timeline: TimelineId, change_head: impl FnOnce(&mut serde_json::Value)) {
         let mut objects = self.objects.lock().unwrap();
         let folder = format!("/{timeline}/manifests/");
         let (key, newest) = objects.iter().find(|(key, _)| key.contains(&folder)).unwrap();
-        let mut manifest: serde_json::Value = serde_json::from_slice(newest).unwrap();
-        let sequence = manifest["sequence"].as_u64().unwrap() + 1;
-        (manifest["sequence"], manifest["nonce"]) = (sequence.into(), 7.into());
+        let newest: serde_json::Value = serde_json::from_slice(newest).unwrap();
+        let mut edit = newest["edit"].clone();
+        let sequence = edit["stamp"]["sequence"].as_u64().unwrap() + 1;
+        edit["stamp"]["sequence"] = sequence.into();
+        edit["stamp"]["nonce"] = 7.into();
+        edit["previous"] = newest["checksum"].clone();
+        change_head(&mut edit["head"]);
+        let manifest = serde_json::json!({ "format": 2, "checksum": crc32c::crc32c(edit.to_string().as_bytes()), "edit": edit });
         let (folder, _) = key.rsplit_once('/').unwrap();
         let next = format!("{folder}/{:016x}", u64::MAX - sequence);
-        assert!(objects.insert(next, serde_json::to_vec(&manifest).unwrap().into()).is_none());
+        assert!(objects.insert(next, manifest.to_string().into()).is_none());
     }
 
-    /// Makes all manifests look like those of the first release, which do not say which versions can be trusted.
-    pub fn make_manifests_of_first_release(&self) {
-        for (_, manifest) in self.objects.lock().unwrap().iter_mut().filter(|(key, _)| key.contains("/manifests/")) {
-            let mut fields: serde_json::Value = serde_json::from_slice(manifest).unwrap();
-            fields.as_object_mut().unwrap().remove("distrusted_until");
-            *manifest = serde_json::to_vec(&fields).unwrap().into();
-        }
+    /// The sizes of the objects whose keys contain `part`.
+    pub fn sizes(&self, part: &str) -> Vec<usize> {
+        self.objects.lock().unwrap().iter().filter(|(key, _)| key.contains(part)).map(|(_, bytes)| bytes.len()).collect()
     }
 
     /// Runs `request`, or fails before or after it.
@@ -85,6 +94,7 @@ impl Bucket for FaultyBucket {
             if objects.contains_key(key) {
                 return Ok(Put::Exists);
             }
+            self.layer_bytes_put.fetch_add(if key.contains("/layers/") { bytes.len() as u64 } else { 0 }, Relaxed);
             objects.insert(key.into(), bytes);
             Ok(Put::Created)
         });
@@ -102,6 +112,10 @@ impl Bucket for FaultyBucket {
         if self.holds_reads.load(Relaxed) {
             std::future::pending::<()>().await;
         }
+        if let delay @ 1.. = self.delay_ms.load(Relaxed) {
+            tokio::time::sleep(Duration::from_millis(delay)).await;
+        }
+        self.bytes_read.fetch_add(range.end - range.start, Relaxed);
         let object = self.get(key).await?;
         Ok(object.slice(range.start as usize..range.end as usize))
     }
@@ -129,16 +143,28 @@ impl Bucket for FaultyBucket {
     }
 }
 
-/// A delta appends its bytes to what was there. The size key's value is the LSN up to which a truncation has emptied all pages.
+/// A delta appends its bytes to what was there. One file has a [`Size`]; an empty value says that a note is gone.
 pub struct Append;
 
 impl Materialize for Append {
     fn guard(&self, key: &Key) -> Option<Key> {
-        key.file().filter(|_| *key != SIZE).map(|_| SIZE)
+        (*key == page(key.block)).then_some(SIZE)
     }
 
-    fn floor(&self, _key: &Key, guard: &[u8]) -> Result<Option<Lsn>, String> {
-        Ok(Some(floor(guard)))
+    fn floor(&self, key: &Key, guard: &[u8]) -> Result<Option<Lsn>, String> {
+        let size: Size = serde_json::from_slice(guard).unwrap();
+        Ok((Some(key.block) < size.blocks).then(|| size.floor(key.block)))
+    }
+
+    fn meaning(&self, key: &Key, value: &[u8]) -> Meaning {
+        if *key == SIZE && serde_json::from_slice::<Size>(value).unwrap().blocks.is_none() {
+            return Meaning::Absent { hides: Some(page(0)..=page(u32::MAX)) };
+        }
+        match key.kind {
+            KeyKind::Time => Meaning::Event,
+            KeyKind::Meta if value.is_empty() => Meaning::Absent { hides: None },
+            _ => Meaning::State,
+        }
     }
 
     fn materialize(&self, _key: &Key, versions: &[Version]) -> Result<Bytes, String> {
@@ -153,9 +179,36 @@ impl Materialize for Append {
 /// The page of which an earlier release may have stored wrong versions.
 pub const DISTRUSTED: u32 = 5;
 
-/// The floor in a value of the size key.
-pub fn floor(guard: &[u8]) -> Lsn {
-    Lsn(u64::from_be_bytes(guard.try_into().unwrap()))
+/// The size of the file, and what it has lost.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+pub struct Size {
+    /// `None` if there is no file.
+    pub blocks: Option<u32>,
+    /// From this block on, only versions after this LSN count.
+    pub floors: BTreeMap<u32, Lsn>,
+}
+
+impl Size {
+    pub fn floor(&self, block: u32) -> Lsn {
+        self.floors.range(..=block).map(|(_, lsn)| *lsn).max().unwrap_or_default()
+    }
+
+    /// Truncates or drops the file, whose last version is at `lsn` or before.
+    pub fn shrink(&mut self, blocks: Option<u32>, lsn: Lsn) {
+        self.blocks = blocks;
+        self.floors.insert(blocks.unwrap_or(0), lsn);
+    }
+
+    pub fn encode(&self) -> Value {
+        Value::Whole(serde_json::to_vec(self).unwrap().into())
+    }
+}
+
+/// Bytes that do not compress.
+pub fn noise(seed: u64, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    bytes
 }
 
 /// The whole value that the versions of one key give.
@@ -174,6 +227,10 @@ pub const SIZE: Key = Key::size(FILE);
 
 pub fn page(block: u32) -> Key {
     Key::page(FILE, block)
+}
+
+pub fn note(number: u32) -> Key {
+    Key { block: number, ..Key::MIN }
 }
 
 pub fn id(number: u8) -> TimelineId {
@@ -235,10 +292,14 @@ pub fn local_files(dir: &TempDir) -> Vec<PathBuf> {
     std::fs::read_dir(dir.path().join(id(1).to_string())).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
+pub async fn read_size(timeline: &Timeline, at: Lsn) -> Result<Size, StorageError> {
+    let versions = timeline.versions(&[(SIZE, Lsn::INVALID)], at).await?.remove(0);
+    Ok(versions.last().map(|size| serde_json::from_slice(size.value.bytes()).unwrap()).unwrap_or_default())
+}
+
 /// The content of a page as a pageserver reads it: first the floor, then what lies above.
 pub async fn try_read(timeline: &Timeline, block: u32, at: Lsn) -> Result<Vec<u8>, StorageError> {
-    let size = timeline.versions(&[(SIZE, Lsn::INVALID)], at).await?.remove(0);
-    let floor = size.last().map_or(Lsn::INVALID, |size| floor(size.value.bytes()));
+    let floor = read_size(timeline, at).await?.floor(block);
     Ok(content(&timeline.versions(&[(page(block), floor)], at).await?[0]))
 }
 

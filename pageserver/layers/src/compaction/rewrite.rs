@@ -1,0 +1,80 @@
+//! Turns runs into new layers: reads them as one stream, prunes it, shortens its chains and writes it.
+
+use std::sync::Arc;
+
+use super::merge::MergedRuns;
+use super::prune::Pruner;
+use crate::StorageError;
+use crate::backoff::Backoff;
+use crate::files::OpenRun;
+use crate::layer::Layer;
+use crate::place::Place;
+use crate::retention::Retention;
+use crate::timeline::Timeline;
+use crate::timeline::state::Replaced;
+use crate::timeline::whole::ChainShortener;
+use crate::write::RunWriter;
+
+/// The name of merging in a timeline's status.
+pub const MERGING: &str = "merging layers";
+
+/// What is written anew, and how.
+pub struct Rewrite<'a> {
+    /// The runs that are read.
+    pub inputs: Vec<OpenRun>,
+    /// What must stay readable.
+    pub retention: &'a Retention,
+    /// See [`Pruner::new`].
+    pub oldest_from: Option<Place>,
+    /// Places at which a new file begins, in order.
+    pub borders: Vec<Place>,
+    /// Size at which a new file begins.
+    pub file_bytes: u64,
+}
+
+impl Timeline {
+    /// Writes the new layers and uploads each when it is finished, so that the local disk holds one at a time. Layers that the caller does
+    /// not put into the tree are deleted again.
+    pub(crate) async fn rewrite(&self, rewrite: Rewrite<'_>) -> Result<Vec<Arc<Layer>>, StorageError> {
+        let Rewrite { inputs, retention, oldest_from, borders, file_bytes } = rewrite;
+        let work = async {
+            let mut entries = MergedRuns::new(inputs).await?;
+            let mut pruner = Pruner::new(self, retention, oldest_from);
+            let mut chains = ChainShortener::new(self, retention, None);
+            let mut writer = RunWriter::new(self).for_merge(file_bytes, borders);
+            let mut layers = Vec::new();
+            loop {
+                let piece = entries.piece().await?;
+                let is_last = piece.is_empty();
+                let mut kept = pruner.prune(piece).await?;
+                chains.shorten(&mut kept).await;
+                writer = writer.write(kept, is_last).await?;
+                for layer in writer.take_finished() {
+                    self.upload_output(&layer).await?;
+                    layers.push(layer);
+                }
+                if is_last {
+                    return Ok(layers);
+                }
+            }
+        };
+        self.context.merge_clock.count_polls(Box::pin(work)).await
+    }
+
+    async fn upload_output(&self, layer: &Arc<Layer>) -> Result<(), StorageError> {
+        // Until it is in the tree. However the merge ends, nothing is left behind.
+        self.change(|state| state.replaced.push(Replaced::new(layer.clone())));
+        let mut backoff = Backoff::new();
+        while let Err(error) = self.upload(layer).await {
+            self.state().check_running()?;
+            if !layer.local.path().exists() {
+                return Err(error);
+            }
+            // The work is done: an object store that is away for a while does not make us do it again.
+            self.report(MERGING, Some(&error));
+            backoff.wait().await;
+        }
+        self.report(MERGING, None);
+        Ok(())
+    }
+}

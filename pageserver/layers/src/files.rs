@@ -1,0 +1,87 @@
+//! What a timeline has in files at one moment: the tree, and the layers in it as they can be read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use types::{Key, Lsn};
+
+use crate::StorageError;
+use crate::layer::Layer;
+use crate::layer_meta::LayerName;
+use crate::manifest::rules;
+use crate::place::{Place, Span, overlap};
+use crate::search::Search;
+use crate::tree::{Run, SharedRun, Tree, bytes_of, slices_in};
+
+/// The slices of a run, ready to be read.
+pub type OpenRun = Vec<(Arc<Layer>, Span)>;
+
+/// Never changes. No layer is deleted while somebody holds a value that has it.
+pub struct Files {
+    /// How the layers lie on each other.
+    pub tree: Arc<Tree>,
+    /// The layers of `tree`.
+    pub layers: BTreeMap<LayerName, Arc<Layer>>,
+    /// [`Tree::depth`], which every batch of ingest asks for.
+    pub depth: usize,
+}
+
+impl Files {
+    /// `layers` are those that `tree` names.
+    pub fn new(tree: Arc<Tree>, layers: impl IntoIterator<Item = Arc<Layer>>) -> Files {
+        Files { depth: tree.depth(), tree, layers: layers.into_iter().map(|layer| (layer.meta.name, layer)).collect() }
+    }
+
+    /// How many of the shared runs a manifest can name. Cells hold nothing but uploaded layers.
+    pub fn sent_runs(&self) -> usize {
+        let is_uploaded = |shared: &SharedRun| shared.run.iter().all(|slice| self.layers[&slice.layer].uploaded.load(Relaxed));
+        rules::nameable_runs(self.tree.shared.iter().map(is_uploaded))
+    }
+
+    /// The runs that wait for the object store, oldest first.
+    pub fn unsent(&self) -> &[SharedRun] {
+        &self.tree.shared[self.sent_runs()..]
+    }
+
+    /// Bytes of these runs.
+    pub fn unsent_bytes(&self) -> u64 {
+        self.unsent().iter().map(|shared| bytes_of(&shared.run)).sum()
+    }
+
+    /// The part of a run in `span`.
+    pub fn open(&self, run: &Run, span: &Span) -> OpenRun {
+        slices_in(run, span.clone()).map(|(slice, span)| (self.layers[&slice.layer].clone(), span)).collect()
+    }
+
+    /// The layers with their parts in `span` that may have versions up to `at`. Older versions of a key come first.
+    fn parts(&self, span: &Span, at: Lsn) -> Vec<(&Layer, Span)> {
+        let slices = self.tree.runs_in(span).flat_map(|run| slices_in(run, span.clone()));
+        slices.map(|(slice, span)| (&*self.layers[&slice.layer], span)).filter(|(layer, _)| layer.meta.min_lsn <= at).collect()
+    }
+
+    /// Adds the versions up to `at` to a search, until it is done.
+    pub async fn search(&self, search: &mut Search, at: Lsn) -> Result<(), StorageError> {
+        for (layer, span) in self.parts(&search.span(at), at).into_iter().rev() {
+            if layer.meta.max_lsn > search.floor && layer.search(search, &span).await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the keys in `span` that have a version up to `at` to `keys`, and leaves the first `limit` of all.
+    pub async fn add_keys(&self, keys: &mut BTreeSet<Key>, span: &Span, at: Lsn, limit: usize) -> Result<(), StorageError> {
+        let mut parts = self.parts(span, at).into_iter();
+        loop {
+            while keys.len() > limit {
+                keys.pop_last();
+            }
+            let Some((layer, part)) = parts.next() else { return Ok(()) };
+            let end = keys.last().filter(|_| keys.len() == limit).map_or(span.end, |last| Place::new(last, Lsn::INVALID));
+            if let Some(part) = overlap(&part, &(span.start..end)) {
+                keys.extend(layer.keys(part, at, limit).await?);
+            }
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! At which LSNs somebody may still read, so that merges leave out what none of them sees. Pure: values in, values out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use types::{Lsn, TimelineId};
+
+/// Where the branches of a timeline begin.
+pub struct Pins {
+    by_child: Arc<BTreeMap<TimelineId, Lsn>>,
+    /// The same. Every read of a branch looks here.
+    by_lsn: BTreeSet<(Lsn, TimelineId)>,
+}
+
+impl Pins {
+    /// As a manifest has them.
+    pub fn new(by_child: Arc<BTreeMap<TimelineId, Lsn>>) -> Pins {
+        Pins { by_lsn: by_child.iter().map(|(child, lsn)| (*lsn, *child)).collect(), by_child }
+    }
+
+    /// For a manifest.
+    pub const fn by_child(&self) -> &Arc<BTreeMap<TimelineId, Lsn>> {
+        &self.by_child
+    }
+
+    /// Adds or moves the pin of `child`.
+    pub fn insert(&mut self, child: TimelineId, lsn: Lsn) {
+        self.remove(child);
+        Arc::make_mut(&mut self.by_child).insert(child, lsn);
+        self.by_lsn.insert((lsn, child));
+    }
+
+    /// Removes the pin of `child`, and returns where it was.
+    pub fn remove(&mut self, child: TimelineId) -> Option<Lsn> {
+        let lsn = *self.by_child.get(&child)?;
+        Arc::make_mut(&mut self.by_child).remove(&child);
+        self.by_lsn.remove(&(lsn, child));
+        Some(lsn)
+    }
+
+    /// The pins from `lsn` on, in the order of their LSNs.
+    pub fn since(&self, lsn: Lsn) -> impl Iterator<Item = (Lsn, TimelineId)> {
+        self.by_lsn.range((lsn, TimelineId([0; 16]))..).copied()
+    }
+
+    /// Where the latest branch begins.
+    pub fn highest(&self) -> Option<Lsn> {
+        self.by_lsn.last().map(|(lsn, _)| *lsn)
+    }
+}
+
+/// The positions that must stay readable: all from the cutoff to the ceiling, and those where branches begin.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Retention {
+    /// From here on everything stays readable.
+    pub cutoff: Lsn,
+    /// Nobody reads after this.
+    pub ceiling: Lsn,
+    /// Where branches begin before the cutoff, in order.
+    pins: Vec<Lsn>,
+}
+
+/// Keeps every version.
+pub static EVERYTHING: Retention = Retention { cutoff: Lsn::INVALID, ceiling: Lsn::MAX, pins: Vec::new() };
+
+impl Retention {
+    /// `pins` come in order.
+    pub fn new(cutoff: Lsn, ceiling: Lsn, pins: impl IntoIterator<Item = Lsn>) -> Retention {
+        let mut pins: Vec<Lsn> = pins.into_iter().take_while(|pin| *pin < cutoff).collect();
+        pins.dedup();
+        Retention { cutoff, ceiling, pins }
+    }
+
+    /// The first position from `lsn` on at which somebody may read. A version at `lsn` that does not count there counts for nobody.
+    pub fn first_reader(&self, lsn: Lsn) -> Option<Lsn> {
+        let pin = self.pins.get(self.pins.partition_point(|pin| *pin < lsn));
+        (lsn <= self.ceiling).then(|| pin.copied().unwrap_or(lsn.max(self.cutoff)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn before_the_cutoff_only_branches_read() {
+        let retention = Retention::new(Lsn(50), Lsn(70), [Lsn(20), Lsn(70)]);
+        let first_reader = |lsn| retention.first_reader(Lsn(lsn)).map(|reader| reader.0);
+        assert_eq!([10, 20, 21, 50, 51, 70].map(first_reader), [20, 20, 50, 50, 51, 70].map(Some));
+        assert_eq!(first_reader(71), None);
+    }
+}

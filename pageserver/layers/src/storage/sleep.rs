@@ -1,0 +1,54 @@
+//! Closes timelines that have nothing to do. Of a sleeping one a single number is left in memory, and nothing runs.
+//!
+//! Nothing is written for it, so a crash changes nothing. If its newest manifest is still ours when it is opened again, its epoch goes on:
+//! attaching each time would leave two manifests for ever (hazard H-S19).
+
+use types::TimelineId;
+
+use super::Storage;
+use crate::StorageError;
+use crate::timeline::Timeline;
+
+impl Storage {
+    /// Closes a timeline, unless it has work left or an open timeline stands on it. Returns whether it is closed now. Whoever still has it
+    /// gets [`StorageError::Unavailable`], and opens it again.
+    pub async fn sleep(&self, id: TimelineId) -> bool {
+        let timeline = {
+            let Ok(_nobody_opens) = self.opening.try_write() else { return false };
+            let Some(timeline) = self.open_one(id) else { return true };
+            let needs_it = |other: &Timeline| {
+                let state = other.state();
+                state.ancestor.iter().chain(&state.former_ancestor).any(|ancestor| ancestor.id() == id)
+            };
+            let has_open_branches = timeline.highest_pin().is_some() && self.open_timelines().iter().any(|other| needs_it(other));
+            if has_open_branches || !timeline.is_idle() {
+                return false;
+            }
+            let Some(nonce) = timeline.halt_if_idle() else { return false };
+            self.sleepers().insert(id, nonce);
+            self.slots().remove(&id);
+            timeline
+        };
+        timeline.stop().await;
+        // Nobody would count its local copies against their limit.
+        timeline.files().layers.values().for_each(|layer| layer.local.remove());
+        true
+    }
+}
+
+impl Timeline {
+    /// Halts the timeline if its newest manifest says all about it, and returns that manifest's nonce.
+    fn halt_if_idle(&self) -> Option<u64> {
+        let manifests = self.manifests.try_lock().ok().filter(|manifests| manifests.is_settled())?;
+        self.change(|state| {
+            if state.content(self.origin()) != *manifests.content() {
+                // Somebody has given up publishing a change. Each step of compaction does that first.
+                state.compaction.ask();
+            }
+            state.is_idle().then(|| {
+                state.halted = Some(StorageError::Unavailable(format!("timeline {} was idle and has been closed", self.id())));
+                manifests.stamp().nonce
+            })
+        })
+    }
+}

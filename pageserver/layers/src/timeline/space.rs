@@ -1,0 +1,84 @@
+//! What a timeline's bytes are kept for: finds out for some of them who can still see them.
+
+use futures::{StreamExt, TryStreamExt, stream};
+use types::Lsn;
+
+use super::Timeline;
+use super::whole::WholeValues;
+use crate::place::Place;
+use crate::retention::Retention;
+use crate::{Meaning, StorageError};
+
+/// Entries that are looked at, at equal distances: each share is right to some percent of the whole.
+const PROBES: u64 = 256;
+/// Entries that are looked at at the same time.
+const PROBES_AT_ONCE: usize = 16;
+
+/// Bytes of a timeline's layers, without its ancestors'. The first number is exact; the others are estimates that add up to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Space {
+    /// All of them.
+    pub stored_bytes: u64,
+    /// What its newest state consists of.
+    pub present_bytes: u64,
+    /// What else can be read from the cutoff on.
+    pub history_bytes: u64,
+    /// What else its branches see.
+    pub branch_bytes: u64,
+    /// What nobody can see. Merges free it once there is enough of it in one place.
+    pub reclaimable_bytes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Use {
+    Present,
+    History,
+    Branch,
+    None,
+}
+
+impl Timeline {
+    /// What its layers hold. Reads some hundred entries, however large it is.
+    pub async fn space(&self) -> Result<Space, StorageError> {
+        let tree = self.files().tree.clone();
+        let retention = self.state().retention();
+        let stored_bytes = tree.bytes();
+        let named_bytes: u64 = tree.slices().map(|slice| slice.bytes).sum();
+        let mut probes = Vec::new();
+        let mut sum = 0;
+        for (sample, bytes) in tree.slices().flat_map(|slice| tree.samples(slice)) {
+            sum += bytes;
+            probes.resize((sum * PROBES).div_ceil(named_bytes.max(1)) as usize, sample.place);
+        }
+        let uses = stream::iter(probes).map(|place| self.use_of(place, &retention)).buffer_unordered(PROBES_AT_ONCE);
+        let uses: Vec<Use> = uses.try_collect().await?;
+        let share = |wanted: Use| named_bytes * uses.iter().filter(|found| **found == wanted).count() as u64 / uses.len().max(1) as u64;
+        let [present_bytes, history_bytes, branch_bytes] = [Use::Present, Use::History, Use::Branch].map(share);
+        let reclaimable_bytes = stored_bytes.saturating_sub(present_bytes + history_bytes + branch_bytes);
+        Ok(Space { stored_bytes, present_bytes, history_bytes, branch_bytes, reclaimable_bytes })
+    }
+
+    async fn use_of(&self, place: Place, retention: &Retention) -> Result<Use, StorageError> {
+        let Some(reader) = retention.first_reader(place.lsn()) else { return Ok(Use::None) };
+        let newest = self.lsns().ingest_lsn.min(retention.ceiling);
+        Ok(if self.is_seen(place, newest, retention).await? {
+            if self.is_hidden() { Use::Branch } else { Use::Present }
+        } else if place.lsn() > retention.cutoff {
+            Use::History
+        } else if self.is_seen(place, reader, retention).await? {
+            if reader < retention.cutoff { Use::Branch } else { Use::History }
+        } else {
+            Use::None
+        })
+    }
+
+    /// Whether the state at `at` is built from the version at `place`.
+    async fn is_seen(&self, place: Place, at: Lsn, retention: &Retention) -> Result<bool, StorageError> {
+        let Some(key) = place.key() else { return Ok(false) };
+        let floor = WholeValues::new(self, retention, None).floor(&key, at).await?.unwrap_or(Lsn::INVALID);
+        let versions = self.search_one(key, floor, at).await?;
+        let found = versions.iter().find(|version| version.lsn == place.lsn());
+        Ok(found
+            .is_some_and(|found| !found.value.is_whole() || self.context.materialize.meaning(&key, found.value.bytes()) != Meaning::Event))
+    }
+}

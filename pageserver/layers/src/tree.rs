@@ -1,0 +1,187 @@
+//! How a timeline's layers lie on each other. Pure: manifests store this value, and merges are planned on it.
+//!
+//! ```text
+//!  newer  ┌────────────────────────────────────┐
+//!         ├────────────────────────────────────┤  shared runs: a stretch of history each, over all keys
+//!         ├───────────┬──────────┬─────────────┤
+//!         ├───────────┤          ├─────────────┤  cells: a range of places each, with their own stack of runs
+//!  older  └───────────┴──────────┴─────────────┘
+//! ```
+//! Of two versions of a key the older one lies further down, or in a cell further left. Cells end at places, not at keys, since the
+//! history of one key can be larger than a merge. A run consists of *slices* of files, so cells are split and joined without reading a byte.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use types::Lsn;
+
+use crate::layer_meta::{LayerMeta, LayerName, Sample};
+use crate::place::{Place, Span, overlap};
+
+/// The part of a layer that belongs to a run. The layer's other entries belong to other runs, or have been replaced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Slice {
+    /// The layer.
+    pub layer: LayerName,
+    /// The places of the entries that are meant.
+    pub span: Span,
+    /// About how many bytes these take.
+    pub bytes: u64,
+    /// Its versions up to this LSN have been merged with all that they replace. Zero unless a merge down to the oldest run wrote it.
+    pub cutoff: Lsn,
+}
+
+/// Slices in the order of their places, without overlap. Not empty.
+pub type Run = Vec<Slice>;
+
+/// About how many bytes a run has.
+pub fn bytes_of(run: &Run) -> u64 {
+    run.iter().map(|slice| slice.bytes).sum()
+}
+
+/// The slices of a run that reach into `span`, each with the part of it that does.
+pub fn slices_in(run: &Run, span: Span) -> impl DoubleEndedIterator<Item = (&Slice, Span)> {
+    let from = &run[run.partition_point(|slice| slice.span.end <= span.start)..];
+    let inside = &from[..from.partition_point(|slice| slice.span.start < span.end)];
+    inside.iter().filter_map(move |slice| Some((slice, overlap(&slice.span, &span)?)))
+}
+
+/// A run that holds every version of a stretch of history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedRun {
+    /// The stretch begins after this LSN.
+    pub start: Lsn,
+    /// The stretch ends at this LSN, which belongs to it.
+    pub end: Lsn,
+    /// Its files.
+    pub run: Run,
+}
+
+/// The layers of one timeline.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tree {
+    /// The layers that slices name.
+    pub layers: BTreeMap<LayerName, Arc<LayerMeta>>,
+    /// Oldest first.
+    pub shared: Vec<SharedRun>,
+    /// The runs of each cell, oldest first, by the cell's first place. A cell ends where the next begins; the first begins at
+    /// [`Place::MIN`].
+    pub cells: BTreeMap<Place, Vec<Run>>,
+}
+
+impl Default for Tree {
+    fn default() -> Tree {
+        Tree { layers: BTreeMap::new(), shared: Vec::new(), cells: BTreeMap::from([(Place::MIN, Vec::new())]) }
+    }
+}
+
+impl Tree {
+    /// The places of the cell in which `place` lies.
+    pub fn cell_at(&self, place: Place) -> Span {
+        let start = self.cells.range(..=place).next_back().map_or(Place::MIN, |(start, _)| *start);
+        start..self.cells.range((Excluded(place), Unbounded)).next().map_or(Place::END, |(end, _)| *end)
+    }
+
+    /// The runs that may have entries in `span`. Older versions of a key come first.
+    pub fn runs_in(&self, span: &Span) -> impl DoubleEndedIterator<Item = &Run> + use<'_> {
+        let start = self.cell_at(span.start).start;
+        let in_cells = self.cells.range(start..span.end.max(start)).flat_map(|(_, runs)| runs);
+        in_cells.chain(self.shared.iter().map(|shared| &shared.run))
+    }
+
+    /// All slices.
+    pub fn slices(&self) -> impl Iterator<Item = &Slice> {
+        self.runs_in(&Place::ALL).flatten()
+    }
+
+    /// The samples of a slice, each with the bytes that it stands for.
+    pub fn samples(&self, slice: &Slice) -> impl Iterator<Item = (Sample, u64)> + use<'_> {
+        let layer = &self.layers[&slice.layer];
+        layer.samples_in(&slice.span).iter().map(|sample| (*sample, layer.bytes_of_samples(1)))
+    }
+
+    /// Bytes of all layers.
+    pub fn bytes(&self) -> u64 {
+        self.layers.values().map(|layer| layer.size).sum()
+    }
+
+    /// The most runs that lie on each other anywhere.
+    pub fn depth(&self) -> usize {
+        self.shared.len() + self.cells.values().map(Vec::len).max().unwrap_or(0)
+    }
+
+    /// Takes in new layers, which come in the order of their places. Returns them as a run that the caller puts in its place.
+    pub fn add(&mut self, layers: impl IntoIterator<Item = Arc<LayerMeta>>) -> Run {
+        let slice = |layer: Arc<LayerMeta>| {
+            let slice = Slice { layer: layer.name, span: layer.span(), bytes: layer.size, cutoff: Lsn::INVALID };
+            self.layers.insert(layer.name, layer);
+            slice
+        };
+        layers.into_iter().map(slice).collect()
+    }
+
+    /// Forgets the layers that no slice names any more.
+    pub fn sweep(&mut self) {
+        let named: BTreeSet<LayerName> = self.slices().map(|slice| slice.layer).collect();
+        self.layers.retain(|name, _| named.contains(name));
+    }
+
+    /// The part of a run in `span`; `None` if there is none.
+    pub fn clip(&self, run: &Run, span: &Span) -> Option<Run> {
+        let clipped = slices_in(run, span.clone()).map(|(slice, span)| {
+            let layer = &self.layers[&slice.layer];
+            Slice { bytes: layer.bytes_of_samples(layer.samples_in(&span).len()), span, ..*slice }
+        });
+        Some(clipped.collect::<Run>()).filter(|run| !run.is_empty())
+    }
+
+    /// Gives each cell its part of a run: `add` gets the cell's runs and that part.
+    pub fn spread(&mut self, run: &Run, mut add: impl FnMut(&mut Vec<Run>, Run)) {
+        let (Some(first), Some(last)) = (run.first(), run.last()) else { return };
+        let mut place = first.span.start;
+        while place < last.span.end {
+            let cell = self.cell_at(place);
+            if let Some(part) = self.clip(run, &cell) {
+                add(self.cells.entry(cell.start).or_default(), part);
+            }
+            place = cell.end;
+        }
+    }
+
+    /// Lets a cell begin at `place`.
+    pub fn split(&mut self, place: Place) {
+        let cell = self.cell_at(place);
+        let runs = self.cells.remove(&cell.start).unwrap_or_default();
+        for half in [cell.start..place, place..cell.end].into_iter().filter(|half| !half.is_empty()) {
+            self.cells.insert(half.start, runs.iter().filter_map(|run| self.clip(run, &half)).collect());
+        }
+    }
+
+    /// Adds the cell that begins at `place` to the one before it. No key may have versions on both sides, unless that one has a single
+    /// run: an older version could come to lie above a newer one.
+    pub fn join(&mut self, place: Place) {
+        let right = self.cells.remove(&place).unwrap_or_default();
+        let start = self.cell_at(place).start;
+        let left = self.cells.entry(start).or_default();
+        left.resize(left.len().max(right.len()), Run::new());
+        left.iter_mut().zip(right).for_each(|(left, right)| left.extend(right));
+    }
+
+    /// Refuses a stored tree that this program cannot have written.
+    pub fn check(&self) -> Result<(), String> {
+        let fits = |run: &Run, bounds: &Span| {
+            let is_inside = |slice: &Slice, bounds: &Span| overlap(&slice.span, bounds).as_ref() == Some(&slice.span);
+            let has_layer = |slice: &Slice| self.layers.get(&slice.layer).is_some_and(|layer| is_inside(slice, &layer.span()));
+            let is_in_order = run.is_sorted_by(|a, b| a.span.end <= b.span.start);
+            !run.is_empty() && is_in_order && run.iter().all(|slice| has_layer(slice) && is_inside(slice, bounds))
+        };
+        let is_possible = self.layers.values().all(|layer| layer.is_possible())
+            && self.cells.contains_key(&Place::MIN)
+            && self.cells.iter().all(|(start, runs)| runs.iter().all(|run| fits(run, &self.cell_at(*start))))
+            && self.shared.iter().all(|shared| fits(&shared.run, &Place::ALL))
+            && self.shared.is_sorted_by(|older, newer| older.end <= newer.start);
+        if is_possible { Ok(()) } else { Err("it names impossible layers".into()) }
+    }
+}

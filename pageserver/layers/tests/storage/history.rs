@@ -1,0 +1,217 @@
+//! Space that comes back, and what must stay while it does.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use layers::{Origin, StorageError, Timeline, Value};
+use types::{Key, KeyKind, Lsn};
+
+use crate::support::{SIZE, Site, Size, delta, id, noise, note, open, page, read, until};
+
+const PAGE: usize = 4000;
+
+async fn site() -> (Site, Arc<Timeline>) {
+    Site::with(|config| (config.layer_bytes, config.file_bytes, config.merge_bytes) = (64 << 10, 64 << 10, 8 << 20)).await
+}
+
+/// Puts values at the next position, and returns that.
+async fn put(timeline: &Timeline, values: impl IntoIterator<Item = (Key, Value)>) -> Lsn {
+    let lsn = Lsn(timeline.lsns().ingest_lsn.0 + 1);
+    timeline.put(lsn, values.into_iter().map(|(key, value)| (key, lsn, value)).collect()).await.unwrap();
+    lsn
+}
+
+fn content(block: u32, round: u64) -> Vec<u8> {
+    noise(round << 32 | u64::from(block), PAGE)
+}
+
+async fn write(timeline: &Timeline, blocks: Range<u32>, round: u64) -> Lsn {
+    put(timeline, blocks.map(|block| (page(block), Value::Whole(content(block, round).into())))).await
+}
+
+async fn assert_content(timeline: &Timeline, blocks: Range<u32>, round: u64) {
+    for block in blocks {
+        assert!(read(timeline, block, timeline.lsns().ingest_lsn).await == content(block, round), "block {block} of round {round}");
+    }
+}
+
+impl Site {
+    /// Gives up all history, and waits for the merges.
+    async fn forget(&self, timeline: &Timeline) {
+        timeline.flush().await.unwrap();
+        self.storage.advance_cutoff(timeline, Lsn::MAX).await.unwrap();
+        until("the merges end", || timeline.is_idle()).await;
+    }
+
+    /// The object store holds so many pages, and at most 40 percent more.
+    #[track_caller]
+    fn assert_pages(&self, pages: usize) {
+        let stored = self.bucket.sizes("/layers/").iter().sum::<usize>() / PAGE;
+        assert!((pages..=pages * 14 / 10).contains(&stored), "{stored} pages are stored for {pages}");
+    }
+
+    async fn branch(&self, number: u8, parent: &Timeline, lsn: Lsn) -> Arc<Timeline> {
+        self.storage.create(id(number), Origin::Branch { ancestor: parent.id(), lsn }, serde_json::Value::Null).await.unwrap()
+    }
+}
+
+/// Also without any further write: a cutoff that moves, or a pin that goes, is reason enough.
+#[tokio::test(start_paused = true)]
+async fn space_comes_back() {
+    let (site, timeline) = site().await;
+    let mut ends = Vec::new();
+    for round in 0..8 {
+        ends.push(write(&timeline, 10..110, round).await);
+    }
+    let child = site.branch(2, &timeline, ends[2]).await;
+    timeline.flush().await.unwrap();
+    site.storage.advance_cutoff(&timeline, ends[5]).await.unwrap();
+    until("the merges end", || timeline.is_idle()).await;
+    site.assert_pages(400);
+    let space = timeline.space().await.unwrap();
+    let rounds = [space.present_bytes, space.history_bytes, space.branch_bytes].map(|bytes| (bytes as usize / PAGE + 50) / 100);
+    assert_eq!(rounds, [1, 2, 1], "{space:?}");
+
+    site.forget(&timeline).await;
+    site.assert_pages(200);
+    assert_content(&child, 10..110, 2).await;
+    assert!(matches!(child.versions(&[(page(10), Lsn::INVALID)], ends[1]).await, Err(StorageError::Expired { .. })));
+    site.storage.delete(id(2)).await.unwrap();
+    until("the merges end", || timeline.is_idle()).await;
+    site.assert_pages(100);
+    assert_content(&timeline, 10..110, 7).await;
+}
+
+/// Nothing is written to the cells of a dropped file, and no newer version replaces a commit's time or a finished transaction.
+#[tokio::test(start_paused = true)]
+async fn nothing_is_left_of_what_has_ended() {
+    let (site, timeline) = site().await;
+    let event = |number| (Key { kind: KeyKind::Time, ..note(number) }, Value::Whole(noise(1, 100).into()));
+    let mut size = Size { blocks: Some(200), ..Size::default() };
+    put(&timeline, [(SIZE, size.encode()), (note(0), Value::Whole("note".into())), event(0)]).await;
+    let written = write(&timeline, 0..200, 0).await;
+    site.forget(&timeline).await;
+    size.shrink(None, written);
+    put(&timeline, [(SIZE, size.encode()), (note(0), Value::Whole("".into()))]).await;
+    site.forget(&timeline).await;
+    site.assert_pages(0);
+    let end = put(&timeline, [event(1), (note(1), Value::Whole(noise(1, 1000).into()))]).await;
+    site.forget(&timeline).await;
+    let keys: Vec<Key> = timeline.scan(Key::MIN, Key::MAX, end, 1000).await.unwrap().into_iter().map(|(key, _)| key).collect();
+    assert_eq!(keys, [note(1)]);
+}
+
+/// H-S11. The pages of the dropped file lie in a cell that is not worth a merge, while the cell with its size is merged again and again.
+#[tokio::test(start_paused = true)]
+async fn a_drop_is_remembered_while_its_pages_are_stored() {
+    let (site, timeline) = site().await;
+    let others = |rel: u32| (0..100).map(move |block| (Key { rel, ..page(block) }, Value::Whole(content(block, 0).into())));
+    let mut size = Size { blocks: Some(1), ..Size::default() };
+    let file = [(SIZE, size.encode()), (page(0), Value::Whole("old rows".into()))];
+    size.shrink(None, put(&timeline, others(1).chain(others(u32::MAX)).chain(file)).await);
+    site.forget(&timeline).await;
+    put(&timeline, [(SIZE, size.encode())]).await;
+    for round in 0..4 {
+        put(&timeline, [(Key { rel: 0, ..SIZE }, Value::Whole(noise(round, 30_000).into()))]).await;
+        site.forget(&timeline).await;
+    }
+    let end = timeline.lsns().ingest_lsn;
+    assert_eq!(timeline.versions(&[(page(0), Lsn::INVALID)], end).await.unwrap()[0].len(), 1, "this test needs the page to stay");
+    assert_eq!(read(&timeline, 0, end).await, b"");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_that_the_cutoff_overtakes_is_refused() {
+    let (site, timeline) = Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
+    let first = put(&timeline, (0..10).map(|number| (note(number), Value::Whole("note".into())))).await;
+    put(&timeline, (0..10).map(|number| (note(number), Value::Whole("".into())))).await;
+    timeline.flush().await.unwrap();
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    site.bucket.delay_ms.store(10, Relaxed);
+    let mut scan = Box::pin(timeline.scan(note(0), note(10), first, 100));
+    assert!(futures::poll!(&mut scan).is_pending());
+    site.storage.advance_cutoff(&timeline, Lsn::MAX).await.unwrap();
+    assert!(matches!(scan.await, Err(StorageError::Expired { .. })));
+}
+
+/// H-S8.
+#[tokio::test(start_paused = true)]
+async fn a_hidden_timeline_keeps_what_its_branches_see_and_no_more() {
+    let (site, main) = site().await;
+    let dev = site.branch(2, &main, write(&main, 10..60, 0).await).await;
+    let test = site.branch(3, &dev, write(&dev, 60..110, 1).await).await;
+    write(&dev, 10..400, 2).await;
+    write(&main, 10..60, 3).await;
+    dev.hide().await.unwrap();
+    assert!(matches!(site.storage.delete(id(2)).await, Err(StorageError::Conflict(_))));
+    site.forget(&main).await;
+    until("the merges end", || dev.is_idle()).await;
+    site.assert_pages(150);
+    drop((dev, test));
+    let (dir, bucket) = site.die(main);
+    let storage = open(dir.path(), &bucket).await;
+    let test = storage.open_timeline(id(3)).await.unwrap();
+    assert_content(&test, 10..60, 0).await;
+    assert_content(&test, 60..110, 1).await;
+}
+
+/// H-S9.
+#[tokio::test(start_paused = true)]
+async fn what_a_branch_stands_on_is_uploaded_at_once() {
+    let (site, main) = site().await;
+    main.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
+    site.branch(2, &main, Lsn(2)).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(main.lsns().remote_consistent_lsn, Lsn(2));
+}
+
+/// H-S20.
+#[tokio::test(start_paused = true)]
+async fn ten_restores_leave_one_copy() {
+    let (site, mut timeline) = site().await;
+    write(&timeline, 10..110, 0).await;
+    for round in 1..=10 {
+        let good = write(&timeline, 10..90, round).await;
+        write(&timeline, 10..110, 99).await;
+        let restored = site.branch(round as u8 + 1, &timeline, good).await;
+        std::mem::replace(&mut timeline, restored).hide().await.unwrap();
+    }
+    for number in (1..=10).rev() {
+        site.forget(&timeline).await;
+        site.storage.delete(id(number)).await.unwrap();
+    }
+    assert!(timeline.ancestor().is_none());
+    site.assert_pages(100);
+    assert_content(&timeline, 10..90, 10).await;
+    assert_content(&timeline, 90..110, 0).await;
+}
+
+/// A database that changes without growing. Prints the figures of `docs/performance.md`.
+#[tokio::test(start_paused = true)]
+async fn steady_changes_cost_bounded_space_and_writes() {
+    const PAGES: u32 = 2000;
+    const ROUNDS: u64 = 400;
+    const WINDOW: u64 = 50;
+    const CHANGED: u32 = 20;
+    let (site, timeline) = site().await;
+    write(&timeline, 10..10 + PAGES, 0).await;
+    site.forget(&timeline).await;
+    site.bucket.layer_bytes_put.store(0, Relaxed);
+    let (mut stored_max, mut runs_max) = (0, 0);
+    for round in 1..=ROUNDS {
+        let blocks = (0..CHANGED).map(|n| 10 + (round as u32 * CHANGED + n) * 773 % PAGES);
+        let lsn = put(&timeline, blocks.map(|block| (page(block), Value::Whole(content(block, round).into())))).await;
+        timeline.flush().await.unwrap();
+        site.storage.advance_cutoff(&timeline, Lsn(lsn.0.saturating_sub(WINDOW))).await.unwrap();
+        until("the merges end", || timeline.is_idle()).await;
+        stored_max = stored_max.max(timeline.stats().layer_bytes);
+        runs_max = runs_max.max(timeline.stats().runs);
+    }
+    let pages = |count: u64| (count * PAGE as u64) as f64;
+    let space = stored_max as f64 / pages(u64::from(PAGES) + WINDOW * u64::from(CHANGED));
+    let written = site.bucket.layer_bytes_put.load(Relaxed) as f64 / pages(ROUNDS * u64::from(CHANGED));
+    println!("{space:.2} bytes stored a byte needed, {written:.2} written a byte ingested, {runs_max} layers a read");
+    assert!(space <= 1.45 && written <= 10.0 && runs_max <= 10);
+}

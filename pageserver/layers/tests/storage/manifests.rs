@@ -1,0 +1,134 @@
+//! Manifests as snapshots and edits: what they cost, and what is refused.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use layers::{Origin, StorageError};
+use serde_json::{Value, json};
+use types::{Lsn, TimelineId};
+
+use crate::support::{FaultyBucket, Site, delta, id, open, read, until};
+
+fn manifests(bucket: &FaultyBucket) -> Vec<(String, Bytes)> {
+    let folder = format!("{}/manifests/", id(1));
+    bucket.objects.lock().unwrap().clone().into_iter().filter(|(key, _)| key.contains(&folder)).rev().collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_branch_costs_a_small_edit_however_many_there_are() {
+    let (site, parent) = Site::new().await;
+    for number in 0..1000_u128 {
+        let child = TimelineId(number.to_be_bytes());
+        site.storage.create(child, Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, Value::Null).await.unwrap();
+        assert!(site.storage.sleep(child).await);
+    }
+    let stored = manifests(&site.bucket);
+    assert!(stored.len() <= 130, "{} manifests", stored.len());
+    assert!(stored.len() > 2 && stored[2..].iter().all(|(_, edit)| edit.len() < 600));
+    let (dir, bucket) = site.die(parent);
+    assert_eq!(open(dir.path(), &bucket).await.open_timeline(id(1)).await.unwrap().pins().len(), 1000);
+}
+
+/// H-S12.
+#[tokio::test(start_paused = true)]
+async fn a_lost_or_changed_edit_is_refused() {
+    let (site, timeline) = Site::new().await;
+    for lsn in 2..5 {
+        timeline.put(Lsn(lsn), vec![delta(0, lsn)]).await.unwrap();
+        timeline.flush().await.unwrap();
+    }
+    let (dir, bucket) = site.die(timeline);
+    let storage = open(dir.path(), &bucket).await;
+    let stored = manifests(&bucket);
+    assert_eq!(stored.len(), 4);
+    for (number, (key, good)) in stored.iter().enumerate() {
+        let changed = |from: &str, to: &str| Some(Bytes::from(String::from_utf8_lossy(good).replace(from, to)));
+        let mut faults = vec![(changed("0/1", "0/2"), "checksum"), (changed("\"format\":2", "\"format\":3"), "it has format 3")];
+        faults.extend(number.checked_sub(1).map(|before| (Some(stored[before].1.clone()), "manifest")));
+        faults.extend((number + 1 < stored.len()).then_some((None, "has lost")));
+        for (bad, reason) in faults {
+            bucket.objects.lock().unwrap().remove(key);
+            bucket.objects.lock().unwrap().extend(bad.map(|bad| (key.clone(), bad)));
+            let error = storage.open_timeline(id(1)).await.err();
+            assert!(matches!(&error, Some(StorageError::Corrupt(message)) if message.contains(reason)), "{number}, {reason}: {error:?}");
+        }
+        bucket.objects.lock().unwrap().insert(key.clone(), good.clone());
+    }
+    assert_eq!(read(&storage.open_timeline(id(1)).await.unwrap(), 0, Lsn(4)).await, b"2,3,4,");
+}
+
+/// H-S6. Layers of format 1 are read by the tests of `tests/released`.
+#[tokio::test(start_paused = true)]
+async fn the_number_after_a_manifest_of_format_1_stays_taken() {
+    let (site, timeline) = Site::new().await;
+    let (dir, bucket) = site.die(timeline);
+    let old = json!({
+        "format": 1, "sequence": 1, "writer_epoch": 1, "attached_at": 1, "nonce": 7, "origin": { "root": { "lsn": "0/1" } },
+        "attributes": 5, "remote_consistent_lsn": "0/9", "gc_cutoff": "0/0", "pins": {}, "runs": [], "deleted": false
+    });
+    let (key, _) = manifests(&bucket).remove(0);
+    bucket.objects.lock().unwrap().insert(key, old.to_string().into());
+    let storage = open(dir.path(), &bucket).await;
+    let timeline = storage.open_timeline(id(1)).await.unwrap();
+    assert!(timeline.is_distrusted() && timeline.attributes() == 5 && timeline.lsns().ingest_lsn == Lsn(9));
+    for number in 0..200 {
+        timeline.set_attributes(number.into()).await.unwrap();
+    }
+    let second: Value = serde_json::from_slice(&manifests(&bucket)[1].1).unwrap();
+    assert!(second["format"] == 2 && second["edit"]["stamp"]["sequence"] == 2, "{second}");
+}
+
+/// H-S19.
+#[tokio::test(start_paused = true)]
+async fn waking_a_timeline_writes_nothing() {
+    let (site, parent) = Site::new().await;
+    parent.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
+    assert!(!site.storage.sleep(id(1)).await, "it has something in memory");
+    site.storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(2) }, Value::Null).await.unwrap();
+    until("it is uploaded", || parent.is_idle()).await;
+    let objects = site.bucket.sizes("");
+    for _ in 0..1000 {
+        let child = site.storage.open_timeline(id(2)).await.unwrap();
+        assert_eq!(read(&child, 0, Lsn(2)).await, b"2,");
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        assert!(!site.storage.sleep(id(1)).await, "an open timeline stands on it");
+        assert!(site.storage.sleep(id(2)).await && site.storage.sleep(id(1)).await);
+        assert_eq!(Arc::strong_count(&child), 1, "nothing is left of it");
+    }
+    assert_eq!((site.bucket.sizes(""), site.storage.open_ids()), (objects, Vec::new()));
+}
+
+/// H-S7.
+#[tokio::test(start_paused = true)]
+async fn a_former_owner_makes_no_branch_behind_the_cutoff() {
+    let (old_site, old) = Site::new().await;
+    old.put(Lsn(3), vec![delta(0, 2), delta(0, 3)]).await.unwrap();
+    old.flush().await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path(), &old_site.bucket).await;
+    storage.advance_cutoff(&storage.open_timeline(id(1)).await.unwrap(), Lsn(3)).await.unwrap();
+    let made = old_site.storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(2) }, Value::Null).await;
+    assert!(matches!(made, Err(StorageError::Fenced { .. })));
+}
+
+/// H-D1. It read the newest manifest and slept before its put. The owner has gone on, and has deleted the number that it wants.
+#[tokio::test(start_paused = true)]
+async fn a_writer_that_slept_while_attaching_is_fenced() {
+    let (site, owner) = Site::new().await;
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path(), &site.bucket).await;
+    site.bucket.refuses_manifests.store(true, Relaxed);
+    let late = storage.open_timeline(id(1)).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    site.bucket.refuses_manifests.store(false, Relaxed);
+    owner.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
+    owner.flush().await.unwrap();
+    for number in 0..200 {
+        owner.set_attributes(number.into()).await.unwrap();
+    }
+    assert!(matches!(late.flush().await, Err(StorageError::Fenced { .. })));
+    tokio::time::sleep(Duration::from_secs(100)).await;
+    assert_eq!(site.bucket.sizes("/layers/").len(), 1, "the owner's layer is no leftover");
+}
