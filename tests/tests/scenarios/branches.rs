@@ -24,7 +24,7 @@ fn branches_diverge_and_remember() {
     cluster.sql("child", "INSERT INTO t VALUES ('child')");
     let before_drops = jiff::Timestamp::now();
     std::thread::sleep(std::time::Duration::from_millis(5));
-    for drop in ["DROP TABLE t", "DROP DATABASE other", "DROP DATABASE copied"] {
+    for drop in ["DROP DATABASE copied", "DROP DATABASE other", "DROP TABLE t"] {
         cluster.sql("main", drop);
     }
     assert_eq!(

@@ -75,3 +75,13 @@ fn free_space_and_statistics_survive_a_clean_stop() {
     assert_eq!(cluster.sql("main", "SELECT pg_relation_size('t')"), size, "freed space is used again after a restart");
     assert_ne!(cluster.sql("main", "SELECT n_tup_del FROM pg_stat_user_tables WHERE relname = 't'"), "0", "statistics are kept");
 }
+
+/// The record is larger than all WAL that a compute keeps in memory while it waits for the quorum.
+#[test]
+fn a_huge_record_stops_no_commit() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "SELECT pg_logical_emit_message(true, 'huge', repeat('x', 70000000))");
+    cluster.sql("main", "CREATE TABLE later AS SELECT 7");
+    cluster.lose("endpoint-main");
+    assert_eq!(cluster.sql("main", "TABLE later"), "7");
+}

@@ -27,6 +27,11 @@ fn what_was_stored_opens_whole() {
         assert_eq!(cluster.varve(&[&["psql", branch], &past[..], &psql].concat()), answer, "{line}");
     }
     cluster.sql("main", "INSERT INTO t VALUES (2000, 'it goes on')");
+    // `initdb` marks every page of this catalog as visible to all, but the first release may have stored wrong marks.
+    let marked = "CREATE EXTENSION pg_visibility; SELECT all_visible FROM pg_visibility_map_summary('pg_operator')";
+    for branch in ["main", "early"] {
+        assert_eq!(cluster.sql(branch, marked), "0", "{branch}");
+    }
 
     let answers: BTreeMap<String, Value> = serde_json::from_str(&text("commands.json")).expect("JSON");
     let mut gone = Vec::new();
