@@ -298,7 +298,7 @@ async fn get_wal(
 /// Last term and end of the newest log that this safekeeper has of a timeline; null if it has none.
 ///
 /// If its disk went back in time, that is the log from before.
-#[utoipa::path(get, path = "/v1/timelines/{id}/recovery", responses((status = 200, body = Object), (status = 403, body = ErrorBody)))]
+#[utoipa::path(get, path = "/v1/timelines/{id}/recovery", responses((status = 200, body = Option<Object>), (status = 403, body = ErrorBody)))]
 async fn get_remains(_: Admin, State(state): State<AppState>, Path(id): Path<TimelineId>) -> Answer<Option<(Term, Lsn)>> {
     on_disk(move || Ok(lost_quorum::newest_log_here(&state.timelines, id))).await.map(Json)
 }

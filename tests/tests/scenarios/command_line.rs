@@ -176,6 +176,28 @@ async fn malformed_requests_get_documented_errors() {
     assert_eq!(cluster.sql("main", "SELECT 1"), "1");
 }
 
+/// Schemathesis makes requests from each API's description, and holds the answers against it.
+#[test]
+fn generated_requests_get_described_answers() {
+    const OPTIONS: &str = "--phases=coverage,fuzzing --max-examples=10 --generation-deterministic --suppress-health-check=all \
+        --request-timeout=120 --checks=not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance";
+    let program = std::env::var_os("VARVE_TEST_SCHEMATHESIS")
+        .expect("VARVE_TEST_SCHEMATHESIS is not set: run ./test, or set it to what 'vendor/schemathesis/install' prints");
+    let cluster = Cluster::start(&[]);
+    let scratch = tempfile::tempdir().expect("a directory");
+    let authorization = format!("Authorization: Bearer {}", cluster.varve(&["token"]));
+    // The control plane comes last, since it is asked to stop endpoints.
+    for id in ["endpoint-main", "safekeeper-1", "pageserver", "control-plane"] {
+        // No process is added to the quorum, and no role is given an invented address to connect to.
+        let operations = if id == "control-plane" { "--exclude-path=/v1/safekeepers" } else { "--include-method=GET" };
+        let url = format!("http://{}", cluster.process(id)["listen_http"].as_str().expect("an address"));
+        let mut command = std::process::Command::new(&program);
+        command.args(["run", &format!("{url}/v1/openapi.json"), "--url", &url, "--header", &authorization, operations]);
+        let output = command.args(OPTIONS.split(' ')).current_dir(&scratch).output().expect("Schemathesis runs");
+        assert!(output.status.success(), "{id}: {}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    }
+}
+
 /// Requests for an operation that are wrong in one place each: path, parameters after `?`, body. None of them may change anything.
 fn malformed(path: &str, operation: &Value) -> Vec<(String, &'static str, Option<&'static str>)> {
     const BODIES: [&str; 4] = ["", "{", "[1]", "{\"name\": 5, \"nonsense\": {}}"];
