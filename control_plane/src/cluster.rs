@@ -254,7 +254,8 @@ impl Cluster {
     }
 }
 
-fn read_settings(dir: &Path) -> anyhow::Result<Settings> {
+/// `cluster.toml` of the cluster in `dir`.
+pub fn read_settings(dir: &Path) -> anyhow::Result<Settings> {
     let file = dir.join(SETTINGS_FILE);
     let text = match std::fs::read_to_string(&file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {

@@ -161,7 +161,7 @@ fn main() -> ExitCode {
     let Arguments { options, command } = Arguments::parse_from(cli::role::with_current_spelling(std::env::args_os()));
     let outcome = match command {
         Command::Safekeeper(safekeeper) => safekeeper.run(&options),
-        Command::Archive(archive) => archive.run(&options),
+        Command::Archive(archive) => return archive.run(&options),
         Command::Role(role) => return role.run(&options),
         Command::Openapi { role } => cli::print(cli::role::openapi(role)),
         Command::Completion { shell } => completion(shell),

@@ -117,6 +117,7 @@ fn safekeeper_config(cluster: &Cluster, node: Node, token_file: PathBuf) -> anyh
         object_store: Some(cluster.settings.object_store.clone()),
         wal_keep_bytes: safekeeper::Config::default_wal_keep_bytes(),
         disk_reserve_bytes: safekeeper::Config::default_disk_reserve_bytes(),
+        idle_seconds: safekeeper::Config::default_idle_seconds(),
     })
 }
 

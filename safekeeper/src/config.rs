@@ -34,12 +34,20 @@ pub struct Config {
     /// Bytes of the disk that are left free: WAL that would need them is refused, so that the disk never fills up.
     #[serde(default = "Config::default_disk_reserve_bytes")]
     pub disk_reserve_bytes: u64,
+    /// Seconds without a commit after which a timeline's archived WAL leaves this disk, all but its very end. Then the timeline can sleep.
+    #[serde(default = "Config::default_idle_seconds")]
+    pub idle_seconds: u64,
 }
 
 impl Config {
     /// Sixteen segments of the usual size.
     pub const fn default_wal_keep_bytes() -> u64 {
         256 << 20
+    }
+
+    /// After ten minutes no reader is just a little behind.
+    pub const fn default_idle_seconds() -> u64 {
+        600
     }
 
     /// Room for a few hundred control files and for what the system itself needs to stay alive.

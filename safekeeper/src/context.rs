@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use consensus::{Member, Standing};
 use prometheus::{Histogram, HistogramOpts, IntCounter};
@@ -26,9 +26,6 @@ pub struct Context {
     pub counters: WriteCounters,
     /// Where committed WAL is that has left this disk.
     pub archive: Option<Arc<WalArchive>>,
-    /// Grows with each change of a timeline's published state. Whoever looks for something in all timelines can skip that while it stands
-    /// still.
-    pub change_count: Arc<AtomicU64>,
     /// What needs somebody's attention.
     pub problems: Problems,
     /// Whether the object store has confirmed, since this process began, that the disk is in its newest state.
@@ -44,7 +41,6 @@ impl Context {
             free_bytes: disk::free_bytes,
             counters: WriteCounters::new()?,
             archive,
-            change_count: Arc::default(),
             problems: Problems::default(),
             is_listed: Arc::default(),
         })

@@ -12,7 +12,7 @@
 //! 2. `storage`: the files of the data directory, and the WAL archive in the object store
 //! 3. `context`: what all timelines share, such as counters and the list of problems
 //! 4. `timeline`: one timeline, a state machine with its disk
-//! 5. `timelines`: all timelines, and what became of lost and deleted ones
+//! 5. `timelines`: all timelines, awake or asleep, and what became of lost and deleted ones
 //! 6. `jobs`: what is done with them in the background or for the control plane: archiving, changes of the quorum, recovery after its loss
 //! 7. `listeners`: the WAL server, for proposers and readers, and the management API
 //! 8. [`run`], here: starts all of it and stops it again
@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use wire::auth::Verifier;
 
 use jobs::peers::Peers;
-use jobs::{archiver, heartbeat, leaderless_commit};
+use jobs::{archiver, heartbeat, leaderless_commit, skip_ahead, sleep};
 use listeners::{http, wal_server};
 use storage::registration;
 
@@ -52,7 +52,7 @@ pub const WORKERS_MIN: usize = 16;
 /// How long a stopping safekeeper waits for calls of its management API to end.
 const CALL_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Runs a safekeeper until `shutdown`. Connections are accepted once every timeline has been opened.
+/// Runs a safekeeper until `shutdown`. Connections are accepted once every timeline has been checked.
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key is not a public key")?;
     let pg = TcpListener::bind(&config.listen_pg).await.with_context(|| format!("cannot listen on {}", config.listen_pg))?;
@@ -63,18 +63,21 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
 async fn run_on(config: Config, verifier: Verifier, pg: TcpListener, http: TcpListener, shutdown: CancellationToken) -> anyhow::Result<()> {
     let registration::Admitted { data_dir, registration, verdict } = registration::admit(&config).await?;
     let peers = Peers::new(&config)?;
-    let wal_keep_bytes = config.wal_keep_bytes;
+    let archiver_config = config.clone();
     let standing = verdict.standing();
     let timelines = Arc::new(tokio::task::spawn_blocking(move || Timelines::open(&config, data_dir, standing)).await??);
     tracing::info!(node_id = %timelines.member().node_id, incarnation = %timelines.member().incarnation, "ready");
 
     let router = http::router(timelines.clone(), peers.clone(), verifier.clone());
     let mut management = tokio::spawn(wire::http::serve(http, router, shutdown.clone().cancelled_owned()));
-    let leaderless_commit = tokio::spawn(leaderless_commit::run(timelines.clone(), peers, shutdown.clone()));
-    let archiver = timelines.context.archive.clone().map(|archive| {
-        let archiver = archiver::run(timelines.clone(), archive, wal_keep_bytes, shutdown.clone());
-        tokio::spawn(archiver)
-    });
+    let mut jobs = vec![
+        tokio::spawn(leaderless_commit::run(timelines.clone(), peers.clone(), shutdown.clone())),
+        tokio::spawn(sleep::run(timelines.clone(), shutdown.clone())),
+    ];
+    if let Some(archive) = &timelines.context.archive {
+        jobs.push(tokio::spawn(archiver::run(timelines.clone(), archive.clone(), archiver_config, shutdown.clone())));
+        jobs.push(tokio::spawn(skip_ahead::run(timelines.clone(), archive.clone(), peers, shutdown.clone())));
+    }
     let heartbeat = tokio::spawn(heartbeat::run(timelines.clone(), registration, verdict, shutdown.clone()));
     let mut wal_server = std::pin::pin!(wal_server::run(pg, timelines.clone(), verifier, shutdown));
     tokio::select! {
@@ -87,10 +90,7 @@ async fn run_on(config: Config, verifier: Verifier, pg: TcpListener, http: TcpLi
         }
     }
 
-    leaderless_commit.await?;
-    if let Some(archiver) = archiver {
-        archiver.await?;
-    }
+    futures::future::try_join_all(jobs).await?;
     if tokio::time::timeout(CALL_PATIENCE, &mut management).await.is_err() {
         management.abort();
     }

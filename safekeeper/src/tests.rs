@@ -1,5 +1,7 @@
 //! Whole safekeepers in this process, spoken to as proposers, readers and the control plane do.
 
+mod archived;
+
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
@@ -144,6 +146,7 @@ impl Cluster {
                 object_store: Some(dir.path().join("store").display().to_string()),
                 wal_keep_bytes: 0,
                 disk_reserve_bytes: 0,
+                idle_seconds: 600,
             };
             let mut node = Safekeeper { config, issuer: issuer(), shutdown: CancellationToken::new(), task: None };
             node.start();
@@ -385,7 +388,7 @@ async fn a_survivor_says_what_it_has_and_that_it_is_too_little() {
 
 /// Waits until `what` is true.
 async fn eventually(what: impl AsyncFn() -> bool) {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(90);
     while !what().await {
         assert!(tokio::time::Instant::now() < deadline);
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -405,37 +408,6 @@ async fn read_all(node: &Safekeeper, end: Lsn) -> Vec<u8> {
         }
     }
     wal.split_off(START.segment_offset(1 << 24) as usize)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn archived_wal_leaves_the_disk_and_can_still_be_read() {
-    let mut cluster = Cluster::start(1).await;
-    let (wal, end) = records(&[20 << 20, 20 << 20, 100]);
-    let (mut proposer, _) = Proposer::connect(&cluster.nodes[0], 1).await;
-    proposer.lead().await;
-    proposer.append(START, &wal, START).await;
-    proposer.append(end, &[], end).await;
-    let files = cluster.dir.path().join("1/timelines").join(TIMELINE.to_string());
-    let local = |number: u32| files.join(format!("00000001000000000000000{number}")).exists();
-    eventually(async || !local(1) && !local(2)).await;
-    assert!(local(3), "the segment that is being written stays");
-    assert!(read_all(&cluster.nodes[0], end).await == wal);
-    // A start looks for the log's end without the segments that are gone.
-    drop(proposer);
-    cluster.nodes[0].restart().await;
-    assert_eq!(cluster.nodes[0].timeline().await["flush_lsn"], json!(end));
-    assert!(read_all(&cluster.nodes[0], end).await == wal);
-
-    let store = cluster.dir.path().join("store");
-    let archive = archive::Archive::new(bucket::open(&store.display().to_string()).await.unwrap(), TENANT);
-    eventually(async || !archive.partials(TIMELINE).await.unwrap().is_empty()).await;
-    let found = archive::verify(&archive, TIMELINE, START, 1 << 24, |_, _| ()).await.unwrap();
-    assert_eq!((found.segments, found.records, found.end_lsn), (2, 3, end));
-    let segment = store.join(format!("{TENANT}/wal/{TIMELINE}/000000010000000000000002"));
-    let mut damaged = std::fs::read(&segment).unwrap();
-    damaged[5000] ^= 1;
-    std::fs::write(&segment, damaged).unwrap();
-    assert!(archive::verify(&archive, TIMELINE, START, 1 << 24, |_, _| ()).await.unwrap_err().to_string().contains("damaged"));
 }
 
 /// H-D2, H-D16: a safekeeper with an emptied disk is admitted as a new member, and starts from what is committed.

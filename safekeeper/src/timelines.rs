@@ -2,17 +2,22 @@
 //!
 //! The list and the data directory change together, under a lock for each timeline. A deleted timeline is stopped first, so that whoever
 //! still holds it gets an error instead of writing into files that are about to go.
+//!
+//! A timeline that nobody holds and that has no work left *sleeps*: only what the API says of it stays in memory, and jobs do not see it.
+//! [`Timelines::get`] wakes it. Nothing on the disk says who sleeps: a start looks at each control file and at the end of each log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Duration;
 
 use axum::http::StatusCode;
-use consensus::{Configuration, Event, Member, Standing};
+use consensus::{Configuration, Event, Member, Refusal, Standing};
 use types::{Generation, TimelineId};
 use wire::http::ApiError;
-use wire::safekeeper::NewTimeline;
+use wire::safekeeper::{NewTimeline, Quarantined, TimelineState};
 
 use crate::config::Config;
 use crate::context::Context;
@@ -31,9 +36,11 @@ const CHANGE_LOCKS: usize = 64;
 
 /// What this safekeeper has of one timeline.
 #[derive(Clone)]
-pub enum Entry {
+enum Entry {
     /// In use.
     Open(Arc<Timeline>),
+    /// Closed until somebody asks for it, in this state.
+    Asleep(Box<TimelineState>),
     /// Its files are damaged or lost, for the reason in the text. It has no vote until somebody repairs or replaces this member.
     Quarantined(String),
     /// Deleted for ever.
@@ -51,12 +58,32 @@ impl Entry {
             Found::Present => Timeline::open(id, &data_dir.timeline_dir(id), context).map_err(|error| error.to_string()),
         };
         match opened {
+            Ok(timeline) if timeline.may_sleep(Duration::ZERO) => Entry::Asleep(Box::new(timeline.state())),
             Ok(timeline) => Entry::Open(Arc::new(timeline)),
             Err(reason) => {
                 tracing::error!(timeline = %id, "quarantined: {reason}");
                 Entry::Quarantined(reason)
             }
         }
+    }
+}
+
+/// All timelines that this disk ever had.
+#[derive(Default)]
+struct Entries {
+    all: BTreeMap<TimelineId, Entry>,
+    /// Those that are [`Entry::Open`], so that jobs need not look at the others.
+    open: BTreeSet<TimelineId>,
+}
+
+impl Entries {
+    fn set(&mut self, id: TimelineId, entry: Entry) {
+        if matches!(entry, Entry::Open(_)) {
+            self.open.insert(id);
+        } else {
+            self.open.remove(&id);
+        }
+        self.all.insert(id, entry);
     }
 }
 
@@ -67,9 +94,11 @@ pub struct Timelines {
     /// Held while files of a timeline are copied or put together that is not in use yet. One at a time is enough.
     pub copying: tokio::sync::Mutex<()>,
     data_dir: DataDir,
-    entries: RwLock<BTreeMap<TimelineId, Entry>>,
-    /// One of them is held while a timeline is created or deleted, always the same one for the same timeline. Others need not wait for its
-    /// fsyncs.
+    entries: RwLock<Entries>,
+    /// See [`Timelines::stop_all`].
+    is_stopped: AtomicBool,
+    /// One of them is held while a timeline is created, woken or deleted, always the same one for the same timeline. Others need not wait
+    /// for its fsyncs.
     change_locks: [Mutex<()>; CHANGE_LOCKS],
 }
 
@@ -92,15 +121,18 @@ impl Timelines {
             let entries = std::iter::from_fn(next).map(|(id, found)| (id, Entry::open(id, found, &data_dir, &context)));
             entries.collect::<Vec<_>>()
         };
-        let entries = std::thread::scope(|scope| {
+        let mut entries = Entries::default();
+        std::thread::scope(|scope| {
             let threads = [(); OPENING_THREADS].map(|()| scope.spawn(open_some));
-            threads.into_iter().flat_map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+            let opened = threads.into_iter().flat_map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+            opened.for_each(|(id, entry)| entries.set(id, entry));
         });
         Ok(Timelines {
             context,
             copying: tokio::sync::Mutex::new(()),
             data_dir,
             entries: RwLock::new(entries),
+            is_stopped: AtomicBool::new(false),
             change_locks: [(); CHANGE_LOCKS].map(Mutex::new),
         })
     }
@@ -115,22 +147,105 @@ impl Timelines {
         disk::free_bytes(self.data_dir.path()).unwrap_or_default()
     }
 
-    /// All timelines that this disk ever had.
-    pub fn entries(&self) -> BTreeMap<TimelineId, Entry> {
-        self.entries.read().unwrap_or_else(PoisonError::into_inner).clone()
+    /// How many timelines can be used, and those that cannot.
+    pub fn census(&self) -> (usize, Vec<Quarantined>) {
+        let (mut usable, mut quarantined) = (0, Vec::new());
+        for (id, entry) in &self.entries.read().unwrap_or_else(PoisonError::into_inner).all {
+            match entry {
+                Entry::Open(_) | Entry::Asleep(_) => usable += 1,
+                Entry::Quarantined(reason) => quarantined.push(Quarantined { timeline_id: *id, reason: reason.clone() }),
+                Entry::Deleted | Entry::Retired(_) => {}
+            }
+        }
+        (usable, quarantined)
     }
 
-    /// All timelines in use for which `is_wanted` holds.
+    /// How all timelines stand that can be used. Wakes none.
+    pub fn states(&self) -> Vec<TimelineState> {
+        let entries: Vec<Entry> = self.entries.read().unwrap_or_else(PoisonError::into_inner).all.values().cloned().collect();
+        let free_bytes = self.disk_free_bytes();
+        entries.into_iter().filter_map(|entry| self.state_of(entry, free_bytes)).collect()
+    }
+
+    /// How a timeline stands. Does not wake it.
+    pub fn state(&self, id: TimelineId) -> Result<TimelineState, ApiError> {
+        let state = self.entry(id).and_then(|entry| self.state_of(entry, self.disk_free_bytes()));
+        state.map_or_else(|| Ok(self.get(id)?.state()), Ok)
+    }
+
+    fn state_of(&self, entry: Entry, disk_free_bytes: u64) -> Option<TimelineState> {
+        match entry {
+            Entry::Open(timeline) => Some(timeline.state()),
+            Entry::Asleep(state) => {
+                let refusing = (disk_free_bytes <= self.context.disk_reserve_bytes).then(|| Refusal::DiskFull.to_string());
+                Some(TimelineState { standing: state.standing.max(self.context.standing()), refusing, ..*state })
+            }
+            Entry::Quarantined(_) | Entry::Deleted | Entry::Retired(_) => None,
+        }
+    }
+
+    /// All timelines that are awake and for which `is_wanted` holds.
     pub fn open_timelines(&self, is_wanted: impl Fn(&Timeline) -> bool) -> Vec<Arc<Timeline>> {
         let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
-        let open = entries.values().filter_map(|entry| if let Entry::Open(timeline) = entry { Some(timeline) } else { None });
+        let open =
+            entries.open.iter().filter_map(|id| if let Entry::Open(timeline) = entries.all.get(id)? { Some(timeline) } else { None });
         open.filter(|timeline| is_wanted(timeline)).cloned().collect()
     }
 
-    /// A timeline in use. The error says why there is none.
+    /// Closes the timelines that nobody holds, that have no work left, and that nobody has asked for in the time `unused`. Blocks on the
+    /// disk.
+    pub fn put_to_sleep(&self, unused: Duration) {
+        // One reference is the list's, one is ours. Others can get one only from the list, under its lock.
+        let is_free = |timeline: &Arc<Timeline>| Arc::strong_count(timeline) == 2 && timeline.may_sleep(unused);
+        for timeline in self.open_timelines(|timeline| timeline.may_sleep(unused)).into_iter().filter(is_free) {
+            let published = timeline.published();
+            timeline.go_idle();
+            let state = timeline.state();
+            let mut entries = self.entries.write().unwrap_or_else(PoisonError::into_inner);
+            // One that has left the list was stopped before, and is not free.
+            if is_free(&timeline) && timeline.published() == published {
+                entries.set(timeline.id, Entry::Asleep(Box::new(state)));
+            }
+        }
+    }
+
+    /// Opens a timeline that fell asleep in `state`. If its files have less than that, they have no vote (hazard H-D2).
+    fn wake(&self, state: &TimelineState) -> Result<Entry, ApiError> {
+        let id = state.timeline_id;
+        let is_damage = |error: &io::Error| matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::UnexpectedEof);
+        let reason = match Timeline::reopen(id, &self.timeline_dir(id), &self.context, state.standing) {
+            Ok(timeline) if timeline.state().report() == state.report() => return Ok(Entry::Open(Arc::new(timeline))),
+            Ok(_) => "its files were changed while it was not in use".to_owned(),
+            Err(error) if is_damage(&error) => error.to_string(),
+            Err(error) => return Err(ApiError::unavailable("timeline_stopped", format!("cannot open timeline {id} now: {error}"))),
+        };
+        tracing::error!(timeline = %id, "quarantined: {reason}");
+        Ok(Entry::Quarantined(reason))
+    }
+
+    /// A timeline, which stays awake while it is held. The error says why there is none. Waking it blocks on the disk for a few reads.
     pub fn get(&self, id: TimelineId) -> Result<Arc<Timeline>, ApiError> {
-        match self.entry(id) {
+        let timeline = match self.entry(id) {
+            Some(Entry::Open(timeline)) => timeline,
+            _ => self.get_locked(id, &self.lock_for_change(id))?,
+        };
+        if self.is_stopped.load(Ordering::SeqCst) {
+            timeline.stop();
+        }
+        timeline.touch();
+        Ok(timeline)
+    }
+
+    fn get_locked(&self, id: TimelineId, _lock: &MutexGuard<'_, ()>) -> Result<Arc<Timeline>, ApiError> {
+        let mut entry = self.entry(id);
+        if let Some(Entry::Asleep(state)) = &entry {
+            let woken = self.wake(state)?;
+            self.set_entry(id, woken.clone());
+            entry = Some(woken);
+        }
+        match entry {
             Some(Entry::Open(timeline)) => Ok(timeline),
+            Some(Entry::Asleep(_)) => unreachable!("it has just been woken"),
             Some(Entry::Quarantined(reason)) => {
                 let message = format!(
                     "timeline {id} is quarantined on safekeeper {}: {reason}. The other members go on without it",
@@ -146,11 +261,11 @@ impl Timelines {
     }
 
     fn entry(&self, id: TimelineId) -> Option<Entry> {
-        self.entries.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.entries.read().unwrap_or_else(PoisonError::into_inner).all.get(&id).cloned()
     }
 
     fn set_entry(&self, id: TimelineId, entry: Entry) {
-        self.entries.write().unwrap_or_else(PoisonError::into_inner).insert(id, entry);
+        self.entries.write().unwrap_or_else(PoisonError::into_inner).set(id, entry);
     }
 
     fn lock_for_change(&self, id: TimelineId) -> MutexGuard<'_, ()> {
@@ -174,7 +289,7 @@ impl Timelines {
 
     /// Makes a timeline. Repeating it changes nothing. Blocks on the disk.
     pub fn create(&self, id: TimelineId, new: NewTimeline) -> Result<Arc<Timeline>, ApiError> {
-        let _lock = self.lock_for_change(id);
+        let lock = self.lock_for_change(id);
         let control = ControlFile::for_new_timeline(new).map_err(|message| ApiError::bad_request("invalid_timeline", message))?;
         let member = self.member();
         if !control.configuration.contains(member) {
@@ -185,7 +300,7 @@ impl Timelines {
             return Err(ApiError::conflict("not_a_member", message));
         }
         self.refuse_old_quorum(id, &control.configuration)?;
-        match self.get(id) {
+        match self.get_locked(id, &lock) {
             // Its quorum may have changed since, or be about to. That is the business of another request: see `jobs::membership`.
             Ok(timeline) if timeline.identity == control.identity => return Ok(timeline),
             Ok(_) => return Err(ApiError::conflict("timeline_differs", format!("timeline {id} exists with another beginning"))),
@@ -199,7 +314,7 @@ impl Timelines {
     }
 
     /// Takes a timeline into use whose files are complete. Blocks on the disk.
-    pub fn adopt(&self, id: TimelineId) -> std::io::Result<Arc<Timeline>> {
+    pub fn adopt(&self, id: TimelineId) -> io::Result<Arc<Timeline>> {
         let timeline = Arc::new(Timeline::open(id, &self.timeline_dir(id), &self.context)?);
         self.data_dir.mark_as_known(id)?;
         self.set_entry(id, Entry::Open(timeline.clone()));
@@ -222,7 +337,7 @@ impl Timelines {
     }
 
     /// Removes files of a timeline that is not in use. Blocks on the disk.
-    pub fn remove_unused_files(&self, id: TimelineId) -> std::io::Result<()> {
+    pub fn remove_unused_files(&self, id: TimelineId) -> io::Result<()> {
         self.data_dir.remove_files(id)
     }
 
@@ -247,6 +362,7 @@ impl Timelines {
         let generation = match self.entry(id) {
             None | Some(Entry::Deleted | Entry::Retired(_)) => return Ok(()),
             Some(Entry::Open(timeline)) => timeline.published().peer_state.generation,
+            Some(Entry::Asleep(state)) => state.generation,
             // Without a readable control file the generation is not known, and no later quorum is refused.
             Some(Entry::Quarantined(_)) => {
                 ControlFile::read(&self.timeline_dir(id)).map(|control| control.configuration.generation).unwrap_or_default()
@@ -256,6 +372,7 @@ impl Timelines {
         let retired = self.data_dir.retire(id, generation);
         retired.map_err(|error| ApiError::internal(format!("cannot remove the copy of timeline {id}: {error}")))?;
         self.set_entry(id, Entry::Retired(generation));
+        self.context.archive.iter().for_each(|archive| archive.clear_cache());
         tracing::info!(timeline = %id, "retired");
         Ok(())
     }
@@ -265,6 +382,12 @@ impl Timelines {
         if let Some(Entry::Open(timeline)) = self.entry(id) {
             timeline.stop();
         }
+    }
+
+    /// Lets no timeline take anything from now on, also none that is woken later.
+    pub fn stop_all(&self) {
+        self.is_stopped.store(true, Ordering::SeqCst);
+        self.open_timelines(|_| true).iter().for_each(|timeline| timeline.stop());
     }
 
     /// Saves what is known to be committed in every timeline and closes all files, before the process ends. Blocks on the disk.

@@ -1,16 +1,26 @@
-//! `varve archive`
+//! `varve archive`. It reads catalog and WAL in the object store itself, so the cluster need not run.
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow, ensure};
+use archive::{Lineage, Stretch};
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
+use pgformat::segment;
 use serde::Serialize;
 use types::Lsn;
 
-use crate::catalog::Branch;
-use crate::cli::{Options, Session, print, print_json};
-use crate::status::ClusterStatus;
+use crate::catalog_store::CatalogStore;
+use crate::cli::{Options, exit_with, print, print_json, warn};
+use crate::cluster::read_settings;
+
+/// The file is not archived. For Postgres that is the end of the WAL.
+const EXIT_NOT_ARCHIVED: u8 = 3;
+/// Any other failure of `fetch`. Only a code above 125 keeps Postgres from taking it for the end of the WAL, and opening for writes.
+const EXIT_STOP_RECOVERY: u8 = 200;
 
 /// Subcommands of `varve archive`.
 #[derive(Subcommand)]
@@ -20,6 +30,17 @@ pub enum Archive {
         /// The branch.
         #[arg(default_value = "main")]
         branch: String,
+    },
+    /// Write one file of a branch's WAL archive as stock Postgres reads it: restore_command = 'varve archive fetch main %f %p'.
+    ///
+    /// The exit code is 3 if the file is not archived, and 200 after any other failure, which stops a recovery.
+    Fetch {
+        /// The branch.
+        branch: String,
+        /// Postgres's name of a WAL segment or a timeline history file, of the branch or of an ancestor.
+        file: String,
+        /// Where to write it [default: FILE].
+        path: Option<PathBuf>,
     },
 }
 
@@ -33,41 +54,91 @@ struct Verified {
     records: u64,
 }
 
+/// What `varve archive fetch --json` prints.
+#[derive(Serialize)]
+struct Fetched<'a> {
+    file: &'a str,
+    path: &'a Path,
+    /// Where the WAL in it ends; `None` for a history file.
+    end_lsn: Option<Lsn>,
+    /// Whether nothing more will be archived for this file.
+    whole: bool,
+}
+
 impl Archive {
-    /// Runs the subcommand. It asks the control plane about the branch, and reads the object store itself.
-    pub fn run(self, options: &Options) -> anyhow::Result<()> {
-        let Archive::Verify { branch: name } = self;
-        let session = Session::open(options)?;
-        let branches: Vec<Branch> = session.wait(session.api.get("/v1/branches", &[]))?;
-        let branch = branches.into_iter().find(|branch| branch.name == name);
-        let branch = branch.with_context(|| format!("there is no branch '{name}': 'varve branch list' shows all"))?;
-        let status: ClusterStatus = session.wait(session.api.get("/v1/status", &[]))?;
-        let settings = &session.cluster.settings;
-        let bar = if std::io::stderr().is_terminal() { ProgressBar::new(0) } else { ProgressBar::hidden() };
-        bar.set_style(ProgressStyle::with_template("{bar:40} {pos}/{len} segments, {eta} left")?);
-        let show_progress = |done: usize, all: usize| {
-            bar.set_length(all as u64);
-            bar.set_position(done as u64);
-        };
-        let findings = session.block_on(async {
-            let archive = archive::Archive::new(bucket::open(&settings.object_store).await?, settings.tenant_id);
-            let verifying = archive::verify(&archive, branch.timeline_id, branch.start_lsn, status.wal_segment_size, show_progress);
-            anyhow::Ok(verifying.await?)
-        })?;
-        bar.finish_and_clear();
-        let verified = Verified {
-            branch: name,
-            start_lsn: branch.start_lsn,
-            end_lsn: findings.end_lsn,
-            segments: findings.segments,
-            records: findings.records,
-        };
-        if options.json {
-            return print_json(&verified);
+    /// Runs the subcommand.
+    pub fn run(self, options: &Options) -> ExitCode {
+        match self {
+            Archive::Verify { branch } => exit_with(block_on(verify(options, branch)).map(|()| ExitCode::SUCCESS)),
+            Archive::Fetch { branch, file, path } => block_on(fetch(options, &branch, &file, path.as_deref().unwrap_or(file.as_ref())))
+                .unwrap_or_else(|error| {
+                    warn(format_args!("{error:#}"));
+                    ExitCode::from(EXIT_STOP_RECOVERY)
+                }),
         }
-        let Verified { branch, start_lsn, end_lsn, segments, records } = verified;
-        print(format_args!(
-            "The archive of '{branch}' is whole from {start_lsn} to {end_lsn}: {segments} full segments, {records} records."
-        ))
     }
+}
+
+fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
+}
+
+/// The cluster's archive, and the timelines that hold the WAL of the branch `name`.
+async fn open(options: &Options, name: &str) -> anyhow::Result<(archive::Archive, Lineage)> {
+    let settings = read_settings(&options.dir)?;
+    let bucket = bucket::open(&settings.object_store).await?;
+    // No version is remembered: an older copy of the object store may be just what people want to read.
+    let store = CatalogStore::open(bucket.clone(), settings.tenant_id, "/dev/null".into()).await;
+    let catalog = store.get().await.map_err(|error| anyhow!(error.message))?;
+    let with_id = |id| catalog.branches.values().find(|branch| branch.timeline_id == id);
+    let mut stretches: Vec<Stretch> =
+        std::iter::successors(Some(catalog.live_branch(name)?), |branch| with_id(branch.ancestor?.timeline_id))
+            .map(|branch| Stretch { timeline_id: branch.timeline_id, pg_timeline_id: branch.pg_timeline_id, start_lsn: branch.start_lsn })
+            .collect();
+    stretches.reverse();
+    Ok((archive::Archive::new(bucket, settings.tenant_id), Lineage { stretches, segment_size: catalog.wal_segment_size }))
+}
+
+async fn verify(options: &Options, branch: String) -> anyhow::Result<()> {
+    let (archive, lineage) = open(options, &branch).await?;
+    let Some(own) = lineage.stretches.last() else { unreachable!("a lineage ends with its branch") };
+    let bar = if std::io::stderr().is_terminal() { ProgressBar::new(0) } else { ProgressBar::hidden() };
+    bar.set_style(ProgressStyle::with_template("{bar:40} {pos}/{len} segments, {eta} left")?);
+    let show_progress = |done: usize, all: usize| {
+        bar.set_length(all as u64);
+        bar.set_position(done as u64);
+    };
+    let archive::Findings { start_lsn, segments, records, end_lsn } =
+        archive::verify(&archive, own.timeline_id, own.start_lsn, lineage.segment_size, show_progress).await?;
+    bar.finish_and_clear();
+    if options.json {
+        return print_json(&Verified { branch, start_lsn, end_lsn, segments, records });
+    }
+    print(format_args!("The archive of '{branch}' is whole from {start_lsn} to {end_lsn}: {segments} full segments, {records} records."))
+}
+
+async fn fetch(options: &Options, branch: &str, file: &str, path: &Path) -> anyhow::Result<ExitCode> {
+    let (archive, lineage) = open(options, branch).await?;
+    ensure!(
+        file.ends_with(".history") || segment::parse_file_name(file, lineage.segment_size).is_some(),
+        "'{file}' is neither a WAL segment like 0000000100000000000000A3 nor a history file like 00000002.history"
+    );
+    let (content, end_lsn, whole) = if let Some(history) = lineage.history(file) {
+        (history.into_bytes(), None, true)
+    } else if let Some(restored) = lineage.segment(&archive, file).await? {
+        if let Some(lsn) = restored.missing_before {
+            warn(format_args!("{file} begins at {lsn}: the parent's WAL before that has expired, or is not archived yet"));
+        }
+        (restored.content, Some(restored.end_lsn), restored.is_whole)
+    } else {
+        warn(format_args!("{file} is not in the archive of '{branch}'"));
+        return Ok(ExitCode::from(EXIT_NOT_ARCHIVED));
+    };
+    // All data passes through the WAL, so it is for nobody else to read.
+    let target = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+    target.and_then(|mut target| target.write_all(&content)).with_context(|| format!("cannot write {}", path.display()))?;
+    if options.json {
+        print_json(&Fetched { file, path, end_lsn, whole })?;
+    }
+    Ok(ExitCode::SUCCESS)
 }

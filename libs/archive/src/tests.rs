@@ -1,28 +1,189 @@
+//! The archive in a folder, with small segments of real records.
+
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
+use types::{Lsn, PgTimelineId, TenantId, TimelineId};
+
 use super::*;
 
 const ID: TimelineId = TimelineId([2; 16]);
-const NAME: &str = "000000010000000000000003";
+const SIZE: u32 = 1 << 20;
+
+fn segment(number: u64) -> Segment {
+    Segment { timeline_id: ID, pg_timeline_id: PgTimelineId(1), number, size: SIZE }
+}
+
+/// Segments 1 to 4 and the beginning of the fifth: 15 records.
+fn wal() -> Vec<Bytes> {
+    let mut writer =
+        WalWriter::new(WalIdentity { system_id: 7, timeline: PgTimelineId(1), segment_size: SIZE }, segment(1).start(), Lsn(8));
+    for fill in 1..=15 {
+        writer.append(&NewRecord::message("test", &vec![fill; 300_000])).unwrap();
+    }
+    writer.into_bytes().chunks(SIZE as usize).map(Bytes::copy_from_slice).collect()
+}
+
+struct Store {
+    dir: tempfile::TempDir,
+    archive: Archive,
+}
+
+impl Store {
+    async fn new() -> Store {
+        let dir = tempfile::tempdir().unwrap();
+        Store { archive: Archive::new(bucket::open(dir.path().to_str().unwrap()).await.unwrap(), TenantId([1; 16])), dir }
+    }
+
+    /// With all of [`wal`], the first two segments as earlier versions archived them.
+    async fn filled() -> Store {
+        let (store, wal) = (Store::new().await, wal());
+        for (number, wal) in (1..).zip(&wal[..2]) {
+            let name = segment(number).name();
+            store.put(&name, wal).await;
+            store.put(&format!("checksums/{name}.{:08x}", crc32c::crc32c(wal)), &[]).await;
+        }
+        store.archive.put(segment(3), wal[2].clone()).await.unwrap();
+        store.archive.put(segment(4), wal[3].clone()).await.unwrap();
+        store.archive.extend_beginning(segment(5), wal[4].clone()).await.unwrap();
+        store
+    }
+
+    async fn put(&self, name: &str, content: &[u8]) {
+        self.archive.bucket.put_if_absent(&format!("{}{name}", self.archive.folder(ID)), Bytes::copy_from_slice(content)).await.unwrap();
+    }
+
+    async fn files(&self, prefix: &str) -> Vec<PathBuf> {
+        let keys = self.archive.bucket.list(&format!("{}{prefix}", self.archive.folder(ID)), usize::MAX).await.unwrap();
+        keys.iter().map(|key| self.dir.path().join(key)).collect()
+    }
+
+    async fn flip_a_byte(&self, prefix: &str) {
+        let file = self.files(prefix).await.remove(0);
+        let mut content = std::fs::read(&file).unwrap();
+        *content.last_mut().unwrap() ^= 1;
+        std::fs::write(file, content).unwrap();
+    }
+
+    async fn assert_bytes_are_exact(&self) {
+        let on_disk: u64 = self.files("").await.iter().map(|file| file.metadata().unwrap().len()).sum();
+        assert_eq!(self.archive.bytes(ID).await.unwrap(), on_disk);
+    }
+
+    async fn verify(&self) -> Result<Findings, ArchiveError> {
+        verify(&self.archive, ID, segment(1).start(), SIZE, |_, _| ()).await
+    }
+}
 
 #[tokio::test]
-async fn a_beginning_is_checked_and_makes_way_for_a_longer_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
-    let archive = Archive::new(bucket.clone(), TenantId([1; 16]));
-    let folder = format!("{}partial/", archive.folder(ID));
-    // As the first archives had it.
-    bucket.put_if_absent(&format!("{folder}{NAME}.0000000003000010"), Bytes::from_static(b"first")).await.unwrap();
-    let [first] = &archive.partials(ID).await.unwrap()[..] else { panic!("one") };
-    assert_eq!((first.end_lsn, archive.get_partial(ID, first).await.unwrap()), (Lsn(0x300_0010), Bytes::from_static(b"first")));
+async fn copies_lie_side_by_side_and_the_first_right_one_counts() {
+    let (store, wal) = (Store::new().await, wal().remove(0));
+    let other = zstd::encode_all(&wal[..], 9).unwrap();
+    store.put(&format!("segments/{}.{:08x}.0{}.0.zst", segment(1).name(), crc32c::crc32c(&wal), other.len()), &other).await;
+    assert!(store.archive.read(segment(1)).await.unwrap() == wal, "another encoder's");
+    store.flip_a_byte("segments/").await;
+    assert!(matches!(store.archive.read(segment(1)).await, Err(ArchiveError::Damaged { .. })));
+    store.archive.put(segment(1), wal.clone()).await.unwrap();
+    assert!(store.archive.read(segment(1)).await.unwrap() == wal);
+    assert!(zstd::decode_all(std::fs::File::open(&store.files("").await[1]).unwrap()).unwrap() == wal, "a standard frame");
 
-    for _ in 0..2 {
-        archive.put_partial(ID, NAME, Lsn(0x300_0020), Bytes::from_static(b"second")).await.unwrap();
+    store.archive.put(segment(1), vec![0; SIZE as usize].into()).await.unwrap();
+    assert!(matches!(store.archive.read(segment(1)).await, Err(ArchiveError::Differs { .. })));
+    store.archive.forget(segment(1)).await.unwrap();
+    assert!(store.files("").await.is_empty());
+}
+
+#[tokio::test]
+async fn a_beginning_grows_by_pieces_that_stay_few() {
+    let store = Store::new().await;
+    let wal: Bytes = (0..160_000).map(|_| rand::random::<u8>()).collect();
+    let mut sent = std::collections::BTreeMap::new();
+    for len in (1000..=wal.len()).step_by(1000) {
+        store.archive.extend_beginning(segment(1), wal.slice(..len)).await.unwrap();
+        let files = store.files("").await;
+        assert!(files.len() <= 20, "{} pieces", files.len());
+        sent.extend(files.into_iter().map(|file| (file.clone(), file.metadata().unwrap().len())));
     }
-    let [second] = &archive.partials(ID).await.unwrap()[..] else { panic!("the longer one holds the same") };
-    assert_eq!((second.name.as_str(), archive.get_partial(ID, second).await.unwrap()), (NAME, Bytes::from_static(b"second")));
-    std::fs::write(dir.path().join(archive.partial_key(ID, second)), "sekond").unwrap();
-    assert!(matches!(archive.get_partial(ID, second).await, Err(ArchiveError::Damaged { .. })));
+    let sent: u64 = sent.values().sum();
+    assert!(sent < 5 * wal.len() as u64, "{sent} bytes; whole beginnings would be 80 times the WAL");
+    assert!(store.archive.read(segment(1)).await.unwrap() == wal);
+}
 
-    archive.put(ID, NAME, Bytes::from_static(b"all")).await.unwrap();
-    archive.delete(ID).await.unwrap();
-    assert_eq!(bucket.list("", 10).await.unwrap(), Vec::<String>::new());
+#[tokio::test]
+async fn pieces_are_checked_and_can_be_repaired() {
+    let (store, wal) = (Store::new().await, wal().remove(0));
+    let archive = &store.archive;
+    // As the first release had it.
+    store.put(&format!("partial/{}.0000000000100010", segment(1).name()), &wal[..16]).await;
+    assert_eq!(archive.read(segment(1)).await.unwrap(), wal[..16]);
+    store.assert_bytes_are_exact().await;
+    for len in [100, 200, 200, 150] {
+        archive.extend_beginning(segment(1), wal.slice(..len)).await.unwrap();
+    }
+    assert_eq!(store.files("").await.len(), 2);
+    // Two members at once.
+    tokio::try_join!(archive.extend_beginning(segment(1), wal.slice(..300)), archive.extend_beginning(segment(1), wal.slice(..400)))
+        .unwrap();
+    assert_eq!(archive.read(segment(1)).await.unwrap(), wal[..400]);
+    store.flip_a_byte("pieces/").await;
+    assert!(matches!(archive.read(segment(1)).await, Err(ArchiveError::Damaged { .. })));
+    std::fs::remove_file(&store.files("").await[0]).unwrap();
+    assert!(matches!(archive.read(segment(1)).await, Err(ArchiveError::Damaged { .. })));
+    archive.repair_beginning(segment(1), wal.slice(..400)).await.unwrap();
+    assert_eq!(archive.read(segment(1)).await.unwrap(), wal[..400]);
+    // WAL that began anew does not build on what was there.
+    archive.extend_beginning(segment(1), wal.slice(8..508)).await.unwrap();
+    assert_eq!(archive.read(segment(1)).await.unwrap(), wal[8..508]);
+}
+
+#[tokio::test]
+async fn trimmed_wal_is_expired_and_missing_wal_is_not() {
+    let store = Store::filled().await;
+    let all = store.verify().await.unwrap();
+    assert_eq!((all.segments, all.records), (4, 15));
+    store.assert_bytes_are_exact().await;
+    store.archive.trim(ID, Lsn(segment(2).end().0 - 8), SIZE).await.unwrap();
+    assert_eq!(store.verify().await.unwrap(), Findings { start_lsn: segment(2).start(), segments: 3, records: 11, ..all });
+
+    // A crash right after the mark, then a call with an earlier position.
+    store.put("begin/0000000000400000", &[]).await;
+    assert_eq!(store.verify().await.unwrap().segments, 1);
+    store.archive.trim(ID, segment(2).start(), SIZE).await.unwrap();
+    assert_eq!(store.files("").await.len(), 3, "a mark, a segment and a piece");
+    let expired = ArchiveError::Expired { name: segment(3).name(), begin_lsn: segment(4).start() };
+    assert_eq!(store.archive.read(segment(3)).await, Err(expired));
+
+    store.archive.forget(segment(4)).await.unwrap();
+    assert!(store.verify().await.unwrap_err().to_string().contains("missing"));
+    store.archive.trim(ID, Lsn::MAX, SIZE).await.unwrap();
+    assert_eq!(store.archive.bytes(ID).await.unwrap(), 0);
+    store.archive.delete(ID).await.unwrap();
+    assert!(store.files("").await.is_empty());
+}
+
+#[tokio::test]
+async fn a_branch_is_restored_through_its_ancestors() {
+    let (store, wal) = (Store::filled().await, wal());
+    let fork = Lsn(segment(3).start().0 + 1000);
+    let stretch = |id: u8, pg, start_lsn| Stretch { timeline_id: TimelineId([id; 16]), pg_timeline_id: PgTimelineId(pg), start_lsn };
+    // The one in the middle has written nothing.
+    let lineage =
+        Lineage { stretches: vec![stretch(2, 1, segment(1).start()), stretch(3, 4, fork), stretch(4, 7, fork)], segment_size: SIZE };
+    let own = Segment { timeline_id: TimelineId([4; 16]), pg_timeline_id: PgTimelineId(7), ..segment(3) };
+    let fetch = async |segment: Segment| lineage.segment(&store.archive, &segment.name()).await;
+    assert_eq!(lineage.history("00000007.history").unwrap(), "1\t0/3003E8\tbranch\n4\t0/3003E8\tbranch\n");
+    assert_eq!((lineage.history("00000001.history"), lineage.history("00000002.history")), (None, None));
+    assert!(fetch(own).await.unwrap().is_none() && fetch(segment(4)).await.unwrap().is_none());
+    let parents = fetch(segment(3)).await.unwrap().unwrap();
+    assert!(parents.is_whole && parents.content == [&wal[2][..1000], &vec![0; SIZE as usize - 1000]].concat());
+
+    store.archive.extend_beginning(own, vec![99; 1500].into()).await.unwrap();
+    let first = fetch(own).await.unwrap().unwrap();
+    assert!(!first.is_whole && first.content[..1501] == [&wal[2][..1000], &[99; 500], &[0]].concat());
+    store.archive.forget(segment(2)).await.unwrap();
+    assert!(matches!(fetch(segment(2)).await, Err(ArchiveError::Damaged { .. })), "a gap is not the end");
+    store.archive.trim(ID, segment(4).start(), SIZE).await.unwrap();
+    assert!(matches!(fetch(segment(2)).await, Err(ArchiveError::Expired { .. })));
+    assert_eq!(fetch(own).await.unwrap().unwrap().missing_before, Some(fork));
 }

@@ -1,11 +1,12 @@
 //! Brings committed WAL to the object store, and deletes local segments that are there (`docs/rfcs/0003-wal-archive.md`).
 //!
-//! It keeps no state on the disk: the archive itself shows what is archived, so after a crash this looks again. Each timeline is worked on
-//! by a task of its own, so a fault in one does not stop the others. Only a few tasks work with the object store at a time, because each
-//! needs memory ([`UploadSlots`]).
+//! This decides what is due; `archive_steps` does it. The archive itself shows what is archived, so after a crash this looks again, except
+//! at timelines that had come to rest. Each timeline is worked on by a task of its own, so a fault in one does not stop the others. Only a
+//! few tasks work with the object store at a time, because each needs memory ([`UploadSlots`]).
 //!
 //! All members could archive the same WAL. To spare the work they take turns: each waits for a while whether the ones before it do it.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -13,17 +14,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use archive::ArchiveError;
-use bytes::Bytes;
 use consensus::{Configuration, Member};
 use futures::FutureExt as _;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use types::{Lsn, Term, TimelineId};
+use types::{Lsn, TimelineId};
 
+use crate::config::Config;
+use crate::jobs::archive_steps::{Due, Progress, Steps, local_error};
 use crate::storage::wal_archive::WalArchive;
 use crate::timeline::Timeline;
-use crate::timelines::{Entry, Timelines};
+use crate::timelines::Timelines;
 
 /// How often timelines are looked at.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -41,9 +43,8 @@ const SLOW: Duration = Duration::from_secs(10);
 const SLOW_SLOTS: usize = 12;
 /// A timeline that has committed nothing for this long has paused: the beginning of its newest segment is archived as it is.
 const PAUSE: Duration = Duration::from_secs(5);
-/// A timeline that has committed nothing for this long is idle: no reader is just a little behind, so all that is archived can leave this
-/// disk.
-const IDLE: Duration = Duration::from_secs(600);
+/// If writing never pauses and yet does not fill the segment, WAL that was committed this long ago is archived as a piece.
+const LINGER: Duration = Duration::from_secs(30);
 
 /// Limits how many tasks work with the object store at a time. Those that hang soon leave their slot to others.
 struct UploadSlots {
@@ -105,6 +106,8 @@ struct Archiver {
     slots: UploadSlots,
     /// See [`crate::Config::wal_keep_bytes`].
     wal_keep_bytes: u64,
+    /// See [`crate::Config::idle_seconds`].
+    idle_after: Duration,
 }
 
 /// A timeline as it is looked at every second, also while a task works on it.
@@ -121,37 +124,13 @@ struct Watched {
     trouble: Option<String>,
 }
 
-/// How far a timeline is archived, as far as this member has seen.
-struct Progress {
-    /// All WAL before this position, a segment's start, is in the archive.
-    archived_lsn: Lsn,
-    /// Start of the oldest segment on this disk.
-    first_local_lsn: Lsn,
-    /// End of the last partial segment that is known to be archived.
-    partial_lsn: Lsn,
-    /// The newest term that is noted in the archive; `None` if nobody has looked yet.
-    noted_term: Option<Term>,
-}
-
-/// What a task is to do.
-#[derive(Clone, Copy)]
-struct Due {
-    /// How far WAL is committed.
-    commit_lsn: Lsn,
-    /// This member uploads whole segments up to here: the members before it have had their turns.
-    upload_to: Lsn,
-    /// How long nothing has been committed.
-    pause: Duration,
-    /// How long this member waits for those before it.
-    turn_delay: Duration,
-}
-
 /// What a task gives back.
 type Done = (Arc<Timeline>, Progress, Result<(), ArchiveError>);
 
 /// Archives all timelines until `shutdown`.
-pub async fn run(timelines: Arc<Timelines>, archive: Arc<WalArchive>, wal_keep_bytes: u64, shutdown: CancellationToken) {
-    let archiver = Arc::new(Archiver { timelines, archive, slots: UploadSlots::new(SLOW), wal_keep_bytes });
+pub async fn run(timelines: Arc<Timelines>, archive: Arc<WalArchive>, config: Config, shutdown: CancellationToken) {
+    let (wal_keep_bytes, idle_after) = (config.wal_keep_bytes, Duration::from_secs(config.idle_seconds));
+    let archiver = Arc::new(Archiver { timelines, archive, slots: UploadSlots::new(SLOW), wal_keep_bytes, idle_after });
     let mut watched: BTreeMap<TimelineId, Watched> = BTreeMap::new();
     let mut tasks = JoinSet::<Done>::new();
     let mut interval = tokio::time::interval(INTERVAL);
@@ -169,7 +148,7 @@ pub async fn run(timelines: Arc<Timelines>, archive: Arc<WalArchive>, wal_keep_b
             _ = interval.tick() => {
                 update_watched(&archiver.timelines, &mut watched);
                 for watched in watched.values_mut() {
-                    if let Some((progress, due)) = watched.look(&archiver.timelines) {
+                    if let Some((progress, due)) = watched.look(&archiver) {
                         tasks.spawn(archiver.clone().work(watched.timeline.clone(), progress, due));
                     }
                 }
@@ -178,21 +157,23 @@ pub async fn run(timelines: Arc<Timelines>, archive: Arc<WalArchive>, wal_keep_b
     }
 }
 
-/// Begins to watch timelines that are new, and forgets those that are gone.
+/// Begins to watch timelines that have work, and forgets those that are gone or at rest.
 fn update_watched(timelines: &Timelines, watched: &mut BTreeMap<TimelineId, Watched>) {
-    let entries = timelines.entries();
+    let busy = timelines.open_timelines(|timeline| !timeline.is_resting());
+    let busy: BTreeMap<TimelineId, Arc<Timeline>> = busy.into_iter().map(|timeline| (timeline.id, timeline)).collect();
     watched.retain(|id, watched| {
-        let is_same = matches!(entries.get(id), Some(Entry::Open(timeline)) if Arc::ptr_eq(timeline, &watched.timeline));
+        let is_same = busy.get(id).is_some_and(|timeline| Arc::ptr_eq(timeline, &watched.timeline));
         if !is_same {
             timelines.context.problems.clear(PROBLEM, &id.to_string());
+            watched.timeline.set_archive_trouble(None);
         }
         is_same
     });
-    for (id, entry) in entries {
-        if let (Entry::Open(timeline), false) = (entry, watched.contains_key(&id)) {
+    for (id, timeline) in busy {
+        if let Entry::Vacant(vacant) = watched.entry(id) {
             match Watched::new(timeline) {
                 Ok(new) => {
-                    watched.insert(id, new);
+                    vacant.insert(new);
                 }
                 Err(error) => tracing::error!(timeline = %id, "WAL is not archived: {error}"),
             }
@@ -203,25 +184,31 @@ fn update_watched(timelines: &Timelines, watched: &mut BTreeMap<TimelineId, Watc
 impl Watched {
     fn new(timeline: Arc<Timeline>) -> Result<Watched, ArchiveError> {
         let begin_lsn = timeline.first_local_lsn().map_err(local_error)?;
-        let progress = Progress { archived_lsn: begin_lsn, first_local_lsn: begin_lsn, partial_lsn: Lsn::INVALID, noted_term: None };
+        let progress = Progress::new(&timeline, begin_lsn);
         Ok(Watched { timeline, commit_times: CommitTimes::default(), begin_lsn, progress: Some(progress), error: None, trouble: None })
     }
 
     /// Notes what is committed now. Returns what there is to do, unless that is nothing or a task is still busy.
-    fn look(&mut self, timelines: &Timelines) -> Option<(Progress, Due)> {
+    fn look(&mut self, archiver: &Archiver) -> Option<(Progress, Due)> {
+        let timelines = &archiver.timelines;
         let now = Instant::now();
         let commit_lsn = self.timeline.commit_lsn();
         self.commit_times.note(now, commit_lsn);
         self.report(timelines, now);
-        let progress = self.progress.as_ref()?;
-        if progress.archived_lsn == progress.first_local_lsn && !progress.has_more(&self.timeline, commit_lsn) {
+        let pause = self.commit_times.pause(now);
+        let is_idle = pause >= archiver.idle_after;
+        if self.progress.as_ref()?.is_done(commit_lsn) && !is_idle {
             return None;
         }
         // A timeline that was stopped meanwhile has no configuration any more.
         let configuration = self.timeline.configuration().ok()?;
         let turn_delay = TURN * members_before(timelines.member(), self.timeline.id, &configuration);
         let upload_to = self.commit_times.commit_lsn_before(now, turn_delay);
-        let due = Due { commit_lsn, upload_to, pause: self.commit_times.pause(now), turn_delay };
+        let pieces_to =
+            if pause >= PAUSE + turn_delay { commit_lsn } else { self.commit_times.commit_lsn_before(now, LINGER + turn_delay) };
+        let is_disk_short = timelines.disk_free_bytes() / 2 < timelines.context.disk_reserve_bytes || self.timeline.refusal().is_some();
+        let keep_bytes = if is_disk_short || is_idle { 0 } else { archiver.wal_keep_bytes };
+        let due = Due { commit_lsn, upload_to, pieces_to, keep_bytes, is_idle };
         Some((self.progress.take()?, due))
     }
 
@@ -262,126 +249,15 @@ fn members_before(member: Member, id: TimelineId, configuration: &Configuration)
     configuration.voters().into_iter().filter(|other| order(*other) < order(member)).count() as u32
 }
 
-/// An error of a local file. As with an object store that does not answer, the next look tries again.
-fn local_error(error: io::Error) -> ArchiveError {
-    ArchiveError::Bucket(bucket::BucketError::Unavailable(format!("local WAL: {error}")))
-}
-
-impl Progress {
-    /// Whether WAL is committed that is not known to be archived.
-    fn has_more(&self, timeline: &Timeline, commit_lsn: Lsn) -> bool {
-        commit_lsn > self.partial_lsn.max(self.archived_lsn).max(timeline.identity.start_lsn)
-    }
-}
-
 impl Archiver {
     /// Does for one timeline what is due, as soon as a slot is free. A panic is that timeline's trouble only.
     async fn work(self: Arc<Self>, timeline: Arc<Timeline>, mut progress: Progress, due: Due) -> Done {
-        let work = AssertUnwindSafe(self.advance(&timeline, &mut progress, due)).catch_unwind();
+        let work = async { Steps { archive: self.archive.open().await?, timeline: &timeline, progress: &mut progress, due }.run().await };
+        let work = AssertUnwindSafe(Box::pin(work)).catch_unwind();
         let outcome = self.slots.run(work).await;
         let outcome = outcome.unwrap_or_else(|_| Err(local_error(io::Error::other("a fault in Varve: its log says where"))));
         (timeline, progress, outcome)
     }
-
-    async fn advance(&self, timeline: &Arc<Timeline>, progress: &mut Progress, due: Due) -> Result<(), ArchiveError> {
-        self.note_terms(timeline, progress, due.commit_lsn).await?;
-        self.archive_segments(timeline, progress, due).await?;
-        if due.pause >= PAUSE + due.turn_delay {
-            self.archive_beginning(timeline, progress, due.commit_lsn).await?;
-        }
-        if progress.archived_lsn != progress.first_local_lsn {
-            progress.first_local_lsn = self.trim(timeline, progress.archived_lsn, due.pause).await?;
-        }
-        Ok(())
-    }
-
-    /// Notes who wrote what is about to be archived: a log that differs from it must never be built upon (hazard H-N3).
-    async fn note_terms(&self, timeline: &Timeline, progress: &mut Progress, commit_lsn: Lsn) -> Result<(), ArchiveError> {
-        let history = timeline.published().history;
-        let archive = self.archive.open().await?;
-        let mut noted_term = match progress.noted_term {
-            Some(term) => term,
-            // They come in their order.
-            None => archive.terms(timeline.id).await?.last().map_or(Term(0), |(term, _)| *term),
-        };
-        for reign in history.reigns().iter().filter(|reign| reign.start_lsn < commit_lsn) {
-            if reign.term > noted_term {
-                archive.put_term(timeline.id, reign.term, reign.start_lsn).await?;
-                noted_term = reign.term;
-            }
-        }
-        progress.noted_term = Some(noted_term);
-        Ok(())
-    }
-
-    /// Archives whole segments, or sees that others have done it, up to the first one that is another member's turn.
-    async fn archive_segments(&self, timeline: &Timeline, progress: &mut Progress, due: Due) -> Result<(), ArchiveError> {
-        let before = progress.archived_lsn;
-        loop {
-            let segment_end = Lsn(progress.archived_lsn.0 + u64::from(timeline.identity.wal_segment_size));
-            let is_our_turn = segment_end <= due.upload_to;
-            if segment_end > due.commit_lsn || !self.archive_segment(timeline, progress.archived_lsn, is_our_turn).await? {
-                break;
-            }
-            progress.archived_lsn = segment_end;
-            timeline.set_archived(segment_end);
-        }
-        if progress.archived_lsn > before {
-            self.archive.open().await?.remove_partials(timeline.id, progress.archived_lsn).await?;
-        }
-        Ok(())
-    }
-
-    /// Makes sure that the segment at `start` is in the archive; `false` if it is another member's turn to put it there.
-    async fn archive_segment(&self, timeline: &Timeline, start: Lsn, is_our_turn: bool) -> Result<bool, ArchiveError> {
-        let name = timeline.identity.segment_name(timeline.identity.segment_number(start));
-        let archive = self.archive.open().await?;
-        let archived_checksum = archive.checksum(timeline.id, &name).await?;
-        if archived_checksum.is_none() && !is_our_turn {
-            return Ok(false);
-        }
-        let wal = read_local(timeline, start, timeline.identity.wal_segment_size as usize).await?;
-        match archived_checksum {
-            None => archive.put(timeline.id, &name, wal).await?,
-            Some(checksum) if checksum == crc32c::crc32c(&wal) => {}
-            Some(_) => return Err(ArchiveError::Differs { name }),
-        }
-        Ok(true)
-    }
-
-    /// Archives the beginning of the newest segment while nothing is written, so that the object store has all that was committed.
-    async fn archive_beginning(&self, timeline: &Timeline, progress: &mut Progress, commit_lsn: Lsn) -> Result<(), ArchiveError> {
-        let number = timeline.identity.segment_number(commit_lsn);
-        let is_newest = timeline.identity.segment_number(progress.archived_lsn) == number;
-        if !is_newest || !progress.has_more(timeline, commit_lsn) {
-            return Ok(());
-        }
-        let archive = self.archive.open().await?;
-        let is_archived = archive.partials(timeline.id).await?.iter().any(|partial| partial.end_lsn >= commit_lsn);
-        if !is_archived {
-            let start = timeline.identity.segment_start(number);
-            let wal = read_local(timeline, start, commit_lsn.bytes_since(start) as usize).await?;
-            archive.put_partial(timeline.id, &timeline.identity.segment_name(number), commit_lsn, wal).await?;
-        }
-        progress.partial_lsn = commit_lsn;
-        Ok(())
-    }
-
-    /// Deletes archived segments from this disk. Returns the start of the oldest one that is left.
-    async fn trim(&self, timeline: &Arc<Timeline>, archived_lsn: Lsn, pause: Duration) -> Result<Lsn, ArchiveError> {
-        let is_disk_short = self.timelines.disk_free_bytes() / 2 < self.timelines.context.disk_reserve_bytes;
-        let keep_nothing = is_disk_short || timeline.refusal().is_some() || pause >= IDLE;
-        let keep_bytes = if keep_nothing { 0 } else { self.wal_keep_bytes };
-        let timeline = timeline.clone();
-        let trimmed = tokio::task::spawn_blocking(move || timeline.trim(archived_lsn, keep_bytes)).await;
-        trimmed.map_err(|error| local_error(io::Error::other(error)))?.map_err(local_error)
-    }
-}
-
-async fn read_local(timeline: &Timeline, from: Lsn, len: usize) -> Result<Bytes, ArchiveError> {
-    let reader = timeline.local_reader();
-    let read = tokio::task::spawn_blocking(move || reader.read(from, len)).await;
-    read.map_err(|error| local_error(io::Error::other(error)))?.map_err(local_error)
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ pub async fn run(
             _ => registration.renew().await.unwrap_or_else(|error| Verdict::Unknown(error.to_string())),
         };
         if let Verdict::Stranger { newest } = &latest {
-            timelines.open_timelines(|_| true).iter().for_each(|timeline| timeline.stop());
+            timelines.stop_all();
             anyhow::bail!(
                 "this disk is no longer the newest of safekeeper {}, or another copy of it is running: number {newest} has been taken. The next start makes it a member without a vote, which 'varve safekeeper replace' admits",
                 timelines.member().node_id

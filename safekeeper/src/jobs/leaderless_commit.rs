@@ -3,12 +3,12 @@
 //! A compute that is killed right after a commit leaves WAL that a majority has, although no safekeeper knows that it is committed. The
 //! state machine can conclude it from the states of all members (hazard H-D18). This asks the others for theirs.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use consensus::{Event, PeerState};
-use futures::future::join_all;
+use consensus::{Event, PeerState, Standing};
+use futures::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 use types::TimelineId;
 use wire::safekeeper::TimelineState;
@@ -19,42 +19,59 @@ use crate::timelines::Timelines;
 
 /// How often timelines are looked at. A leader announces commits far sooner, so a timeline that has not moved in this time has no leader.
 const INTERVAL: Duration = Duration::from_millis(100);
+/// Longest pause between two questions about one timeline. A member that comes back asks at once by itself.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// After this time nothing of a dead leader is under way any more. What all members together cannot tell then, only the next leader can.
+const SETTLED: Duration = Duration::from_secs(10);
+/// Timelines that are asked about at a time, each over a connection to every other member.
+const QUESTIONS_MAX: usize = 64;
+
+/// A timeline whose end is not known to be committed.
+struct Undecided {
+    state: PeerState,
+    /// Since when it has been in that state.
+    since: Instant,
+    /// When the others are asked next.
+    due: Instant,
+}
 
 /// Looks for WAL that is not known to be committed, and asks the other members about it, until `shutdown`.
 pub async fn run(timelines: Arc<Timelines>, peers: Peers, shutdown: CancellationToken) {
-    let mut last_states: Vec<(TimelineId, PeerState)> = Vec::new();
-    // The change count at which all WAL was last known to be committed.
-    let mut settled_at = None;
-    loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(INTERVAL) => {}
+    let mut undecided: BTreeMap<TimelineId, Undecided> = BTreeMap::new();
+    while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
+        let now = Instant::now();
+        let mut before = std::mem::take(&mut undecided);
+        let mut questions = Vec::new();
+        for timeline in timelines.open_timelines(Timeline::is_undecided) {
+            let (id, state) = (timeline.id, timeline.published().peer_state);
+            let unmoved = before.remove(&id).filter(|known| known.state == state);
+            let mut known = unmoved.unwrap_or(Undecided { state, since: now, due: now + INTERVAL });
+            if known.due <= now {
+                let (peers, age) = (&peers, now - known.since);
+                known.due = now + (age / 4).min(PAUSE_MAX);
+                questions.push(async move {
+                    if learn_commit_lsn(peers, &timeline).await && age >= SETTLED {
+                        timeline.set_undecidable(state);
+                    }
+                });
+            }
+            undecided.insert(id, known);
         }
-        let change_count = timelines.context.change_count.load(Ordering::Acquire);
-        // Only a change can have left something open: thousands of idle timelines cost nothing.
-        if settled_at == Some(change_count) {
-            continue;
-        }
-        let uncommitted = timelines.open_timelines(Timeline::has_uncommitted_wal);
-        if uncommitted.is_empty() {
-            settled_at = Some(change_count);
-        }
-        let states: Vec<_> = uncommitted.iter().map(|timeline| (timeline.id, timeline.published().peer_state)).collect();
-        let unmoved = uncommitted.iter().zip(&states).filter(|(_, state)| last_states.contains(state));
-        join_all(unmoved.map(|(timeline, _)| learn_commit_lsn(&peers, timeline))).await;
-        last_states = states;
+        shutdown.run_until_cancelled(futures::stream::iter(questions).buffer_unordered(QUESTIONS_MAX).count()).await;
     }
 }
 
-/// Asks all other members how the timeline stands there, and lets the state machine conclude what is committed.
-pub async fn learn_commit_lsn(peers: &Peers, timeline: &Timeline) {
-    let states = match peers.states(timeline.id).await {
-        Ok(states) => states.iter().map(TimelineState::peer_state).collect(),
-        Err(error) => return tracing::error!("{error}"),
-    };
-    let before = timeline.commit_lsn();
+/// Asks all other members how the timeline stands there, and lets the state machine conclude what is committed. Returns whether the
+/// answers of all members counted.
+pub async fn learn_commit_lsn(peers: &Peers, timeline: &Timeline) -> bool {
+    let Ok(states) = peers.states(timeline.id).await.inspect_err(|error| tracing::error!("{error}")) else { return false };
+    let states: Vec<PeerState> = states.iter().map(TimelineState::peer_state).collect();
+    let own = timeline.published().peer_state;
     // A stopped timeline has nothing to learn.
-    if timeline.step(Event::Peers(states)).is_ok() && timeline.commit_lsn() > before {
+    if timeline.step(Event::Peers(states.clone())).is_ok() && timeline.commit_lsn() > own.commit_lsn {
         tracing::info!(timeline = %timeline.id, "committed up to {} without a leader", timeline.commit_lsn());
     }
+    let counts = |state: &&PeerState| state.generation == own.generation && state.standing > Standing::Unknown;
+    let has_answered = |member| states.iter().chain([&own]).filter(counts).any(|state| state.member == member);
+    timeline.configuration().is_ok_and(|configuration| configuration.voters().into_iter().all(has_answered))
 }

@@ -20,14 +20,13 @@ use archive::{Archive, ArchiveError};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use consensus::{Event, HISTORY_LEN_MAX, History, HistoryError, Reign};
-use pgformat::segment;
 use types::{Lsn, Term, TimelineId};
 use wire::http::ApiError;
 use wire::pageserver::Applied;
 use wire::safekeeper::LostTimeline;
 
 use crate::storage::control_file::{CONTROL_FILE, ControlFile, Identity};
-use crate::storage::wal_archive::WalArchive;
+use crate::storage::wal_archive::{WalArchive, expired_before};
 use crate::storage::wal_reader::WalReader;
 use crate::storage::wal_segments::WalSegments;
 use crate::storage::{disk, record_boundary};
@@ -44,10 +43,10 @@ struct SurvivingLog {
 
 /// Where the last segment of a log can be had. Those before it are in the archive.
 enum Source {
-    /// In the directory of an earlier member on this disk, perhaps with segments before it.
-    Disk(PathBuf),
-    /// In the archive: all of this segment, or its beginning.
-    Archive { segment_name: String, wal: Bytes },
+    /// In the directory of an earlier member on this disk, perhaps with segments before it. See [`ControlFile::local_from_lsn`].
+    Disk { dir: PathBuf, local_from_lsn: Lsn },
+    /// In the archive: all of the segment with this number, or its beginning.
+    Archive { number: u64, wal: Bytes },
 }
 
 /// What the archive has of a timeline.
@@ -80,7 +79,7 @@ fn newest_earlier_copy(timelines: &Timelines, id: TimelineId) -> Option<Survivin
     let read = |dir: PathBuf| {
         let control = ControlFile::read(&dir).ok()?;
         let end = WalSegments::new(&dir, &control.identity).recover(control.commit_lsn).ok()?;
-        Some(SurvivingLog { history: control.history, end, source: Source::Disk(dir) })
+        Some(SurvivingLog { history: control.history, end, source: Source::Disk { dir, local_from_lsn: control.local_from_lsn } })
     };
     timelines.earlier_copies(id).into_iter().filter_map(read).max_by_key(SurvivingLog::position)
 }
@@ -88,20 +87,13 @@ fn newest_earlier_copy(timelines: &Timelines, id: TimelineId) -> Option<Survivin
 /// The archived log. If nobody noted who wrote it, the leader of `applied_term` is taken for its writer: the pageserver has followed that
 /// one.
 async fn find_in_archive(archive: &Archive, id: TimelineId, identity: &Identity, applied_term: Term) -> Result<FromArchive, ArchiveError> {
-    let (terms, segments, partials) = futures::future::try_join3(archive.terms(id), archive.segments(id), archive.partials(id)).await?;
-    let end_of = |name: &str| Some(identity.segment_start(segment::parse_file_name(name, identity.wal_segment_size)?.1 + 1));
-    let last_whole = segments.last().and_then(|(name, _)| Some((name, end_of(name)?)));
-    let longest_partial = partials.iter().max_by_key(|partial| partial.end_lsn);
-    let (segment_name, end, wal) = match (last_whole, longest_partial) {
-        (whole, Some(partial)) if whole.is_none_or(|(_, end)| partial.end_lsn > end) => {
-            (partial.name.clone(), partial.end_lsn, archive.get_partial(id, partial).await?)
-        }
-        (Some((name, end)), _) => (name.clone(), end, archive.get(id, name).await?),
-        (None, _) => return Ok(FromArchive { terms, log: None }),
-    };
+    let (terms, mut segments) = futures::future::try_join(archive.terms(id), archive.segments(id, identity.wal_segment_size)).await?;
+    let Some(last) = segments.pop() else { return Ok(FromArchive { terms, log: None }) };
+    let wal = archive.read(last).await?;
+    let end = Lsn(last.start().0 + wal.len() as u64);
     let first_writer = [(applied_term, identity.start_lsn)];
     let history = history_from_terms(identity.start_lsn, if terms.is_empty() { &first_writer[..] } else { &terms[..] }, end);
-    let log = history.map(|history| SurvivingLog { history, end, source: Source::Archive { segment_name, wal } });
+    let log = history.map(|history| SurvivingLog { history, end, source: Source::Archive { number: last.number, wal } });
     Ok(FromArchive { terms, log })
 }
 
@@ -194,17 +186,19 @@ fn rebuild(
         segments: WalSegments::new(&dir, &control.identity),
         reader: timelines.reader_before_use(id, &control.identity),
     };
+    let mut local_from = Lsn::INVALID;
     let Restored { mut history, mut end, torn_segment } = match newest {
         None => {
             unused.segments.create_first()?;
             Restored { history: control.history.clone(), end: control.identity.start_lsn, torn_segment: None }
         }
-        Some(SurvivingLog { history, end, source: Source::Disk(earlier) }) => {
+        Some(SurvivingLog { history, end, source: Source::Disk { dir: earlier, local_from_lsn } }) => {
+            local_from = local_from_lsn;
             copy_files(&earlier, &dir)?;
             Restored { history, end, torn_segment: None }
         }
-        Some(SurvivingLog { history, end, source: Source::Archive { segment_name, wal } }) => {
-            let (end, torn_segment) = unused.restore_last_segment(&segment_name, &wal, end)?;
+        Some(SurvivingLog { history, end, source: Source::Archive { number, wal } }) => {
+            let (end, torn_segment) = unused.restore_last_segment(number, &wal, end)?;
             Restored { history, end, torn_segment }
         }
     };
@@ -213,14 +207,16 @@ fn rebuild(
         unused.segments.remove_all()?;
         WalSegments::new(&dir, &Identity { start_lsn: applied.lsn, ..control.identity.clone() }).create_first()?;
         history = resumed_history(&history, &from_archive.terms, applied).map_err(io::Error::other)?;
-        end = applied.lsn;
+        (end, local_from) = (applied.lsn, Lsn::INVALID);
     }
     if let (Some(last), Some(archive)) = (torn_segment, &timelines.context.archive) {
         unused.cut_archive(archive, last, end)?;
     }
     let term = control.term.max(history.newest().term);
     disk::sync_dir(&dir)?;
-    ControlFile { term, history, commit_lsn: end, flush_lsn_min: end, ..control }.write(&dir)?;
+    let mut control = ControlFile { term, history, commit_lsn: end, flush_lsn_min: end, ..control };
+    control.give_up_before(local_from);
+    control.write(&dir)?;
     let timeline = timelines.adopt(id)?;
     tracing::warn!(timeline = %id, %end, "recovered from what was left");
     Ok(timeline)
@@ -247,11 +243,13 @@ struct UnusedWal<'a> {
 impl UnusedWal<'_> {
     /// Writes the last archived segment, or its beginning up to `archived_end`, to the disk. Returns the end of its last whole record, and
     /// the segment's number if another record follows that is cut off: that one is lost as a whole.
-    fn restore_last_segment(&self, name: &str, wal: &[u8], archived_end: Lsn) -> io::Result<(Lsn, Option<u64>)> {
-        let parsed = segment::parse_file_name(name, self.identity.wal_segment_size);
-        let (_, number) = parsed.ok_or_else(|| io::Error::other(format!("'{name}' is no segment")))?;
+    fn restore_last_segment(&self, number: u64, wal: &[u8], archived_end: Lsn) -> io::Result<(Lsn, Option<u64>)> {
         self.segments.write_copy(self.identity.segment_start(number), wal)?;
-        let end = record_boundary::find(&self.reader, self.identity, archived_end)?.lsn;
+        let end = match record_boundary::find(&self.reader, self.identity, archived_end) {
+            // No record is whole in what has not expired. The pageserver, which let the rest expire, is further.
+            Err(error) if expired_before(&error).is_some() => return Ok((self.identity.start_lsn, Some(number))),
+            found => found?.lsn,
+        };
         if end == archived_end {
             return Ok((end, None));
         }
@@ -269,7 +267,7 @@ impl UnusedWal<'_> {
     /// Takes the segments from `end` to `last` out of the archive: they will be archived again, with other WAL. Those before stay as they
     /// are.
     ///
-    /// The beginning up to `end` stays as a partial segment, and the last segment is removed first: after a crash in the middle, the same
+    /// The beginning up to `end` stays as a piece, and the last segment is removed first: after a crash in the middle, the same
     /// log is made from what is left.
     fn cut_archive(&self, archive: &WalArchive, last: u64, end: Lsn) -> io::Result<()> {
         let first = self.identity.segment_number(end);
@@ -279,13 +277,14 @@ impl UnusedWal<'_> {
         let start = self.identity.segment_start(first);
         let wal = self.reader.read(start, end.bytes_since(start) as usize)?;
         let cut = async {
-            archive.open().await?.put_partial(self.id, &self.identity.segment_name(first), end, wal).await?;
+            archive.open().await?.extend_beginning(self.identity.segment_at(self.id, start), wal).await?;
             for number in (first..=last).rev() {
-                archive.forget(self.id, &self.identity.segment_name(number)).await?;
+                archive.open().await?.forget(self.identity.segment_at(self.id, self.identity.segment_start(number))).await?;
             }
             Ok::<(), ArchiveError>(())
         };
         let cut = tokio::runtime::Handle::current().block_on(cut);
+        archive.clear_cache();
         cut.map_err(|error| io::Error::other(format!("the archive: {error}")))
     }
 }
@@ -294,7 +293,7 @@ impl UnusedWal<'_> {
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
-        if entry.file_name() != CONTROL_FILE {
+        if entry.file_name() != CONTROL_FILE && entry.file_type()?.is_file() {
             let copy = to.join(entry.file_name());
             std::fs::copy(entry.path(), &copy)?;
             std::fs::File::open(copy)?.sync_all()?;

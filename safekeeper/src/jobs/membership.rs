@@ -9,6 +9,7 @@
 //! `storage::data_dir`. Either way the request can be repeated.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
@@ -37,22 +38,69 @@ pub struct Snapshot {
     pub history: History,
     /// How far WAL can be copied.
     pub commit_lsn: Lsn,
-    /// Where to begin, a segment's start: everything before is in the archive, or was never written.
+    /// Where to begin, a segment's start: everything before is in the archive, has expired, or was never written.
     pub wal_lsn: Lsn,
+    /// If this is later, the same holds up to here: see [`ControlFile::local_from_lsn`].
+    #[serde(default)]
+    pub local_from_lsn: Lsn,
 }
 
 impl Snapshot {
     /// What `timeline` is like now.
     pub fn of(timeline: &Timeline) -> io::Result<Snapshot> {
+        // First, so that they are not beyond what is committed.
+        let wal_lsn = timeline.first_local_lsn()?.max(timeline.archived().lsn);
+        let local_from_lsn = timeline.local_from_lsn();
         let published = timeline.published();
         Ok(Snapshot {
             identity: timeline.identity.clone(),
             term: published.term,
             history: published.history,
             commit_lsn: published.peer_state.commit_lsn,
-            wal_lsn: timeline.first_local_lsn()?.max(timeline.archived().lsn),
+            wal_lsn,
+            local_from_lsn,
         })
     }
+
+    /// What the timeline `id` is like on `donor`.
+    pub async fn fetch(peers: &Peers, donor: NodeId, id: TimelineId) -> Result<Snapshot, ApiError> {
+        let snapshot = peers.get(donor, id, "snapshot").await?;
+        let snapshot: Snapshot = serde_json::from_slice(&snapshot).map_err(|error| malformed(donor, &error))?;
+        let segment_size = snapshot.identity.wal_segment_size;
+        if !segment::is_valid_size(segment_size)
+            || snapshot.wal_lsn.segment_offset(segment_size) != 0
+            || snapshot.wal().start > snapshot.commit_lsn
+        {
+            return Err(malformed(donor, &"positions that fit no segment"));
+        }
+        Ok(snapshot)
+    }
+
+    /// The WAL that is to be copied.
+    pub fn wal(&self) -> Range<Lsn> {
+        self.wal_lsn.max(self.local_from_lsn)..self.commit_lsn
+    }
+
+    /// Copies that WAL into `segments`, durably.
+    pub async fn copy_wal(&self, peers: &Peers, donor: NodeId, id: TimelineId, segments: &WalSegments) -> Result<(), ApiError> {
+        let mut at = self.wal().start;
+        while at < self.commit_lsn {
+            let next_segment = self.identity.segment_start(self.identity.segment_number(at) + 1);
+            let end = next_segment.min(self.commit_lsn);
+            let wal = peers.get(donor, id, &format!("wal?from={at}&to={end}")).await?;
+            if wal.len() as u64 != end.bytes_since(at) {
+                return Err(malformed(donor, &format!("{} bytes of WAL from {at} to {end}", wal.len())));
+            }
+            let segments = segments.clone();
+            write_copy(move || segments.write_copy(at, &wal)).await?;
+            at = end;
+        }
+        Ok(())
+    }
+}
+
+fn malformed(donor: NodeId, error: &dyn std::fmt::Display) -> ApiError {
+    ApiError::internal(format!("safekeeper {donor} gave a strange answer: {error}"))
 }
 
 /// Takes over a decided configuration. If the timeline is not here, it is copied from the donor first. Repeating it changes nothing.
@@ -102,34 +150,16 @@ async fn copy(
     configuration: Configuration,
     term: Term,
 ) -> Result<Arc<Timeline>, ApiError> {
-    let malformed = |error: &dyn std::fmt::Display| ApiError::internal(format!("safekeeper {donor} gave a strange answer: {error}"));
-    let snapshot = peers.get(donor, id, "snapshot").await?;
-    let snapshot: Snapshot = serde_json::from_slice(&snapshot).map_err(|error| malformed(&error))?;
-    let segment_size = snapshot.identity.wal_segment_size;
-    if !segment::is_valid_size(segment_size) || snapshot.wal_lsn.segment_offset(segment_size) != 0 || snapshot.wal_lsn > snapshot.commit_lsn
-    {
-        return Err(malformed(&"positions that fit no segment"));
-    }
+    let snapshot = Snapshot::fetch(peers, donor, id).await?;
     // Segments of an earlier attempt would be taken for the log's beginning.
     let unused = timelines.clone();
     write_copy(move || unused.remove_unused_files(id)).await?;
     let dir = timelines.timeline_dir(id);
     let segments = WalSegments::new(&dir, &snapshot.identity);
-    let mut at = snapshot.wal_lsn;
-    while at < snapshot.commit_lsn {
-        let next_segment = snapshot.identity.segment_start(snapshot.identity.segment_number(at) + 1);
-        let end = next_segment.min(snapshot.commit_lsn);
-        let wal = peers.get(donor, id, &format!("wal?from={at}&to={end}")).await?;
-        if wal.len() as u64 != end.bytes_since(at) {
-            return Err(malformed(&format!("{} bytes of WAL from {at} to {end}", wal.len())));
-        }
-        let segments = segments.clone();
-        write_copy(move || segments.write_copy(at, &wal)).await?;
-        at = end;
-    }
+    snapshot.copy_wal(peers, donor, id, &segments).await?;
     // A timeline that begins with a segment and has no WAL yet: there was nothing to copy, but its first segment has to exist.
     let is_new = snapshot.wal_lsn == snapshot.commit_lsn && snapshot.identity.start_lsn >= snapshot.wal_lsn;
-    let control = ControlFile {
+    let mut control = ControlFile {
         version: 1,
         identity: snapshot.identity,
         configuration,
@@ -137,7 +167,10 @@ async fn copy(
         history: snapshot.history,
         commit_lsn: snapshot.commit_lsn,
         flush_lsn_min: snapshot.commit_lsn,
+        resting_lsn: Lsn::INVALID,
+        local_from_lsn: Lsn::INVALID,
     };
+    control.give_up_before(snapshot.local_from_lsn);
     let timelines = timelines.clone();
     let adopted = write_copy(move || {
         std::fs::create_dir_all(&dir)?;
@@ -152,6 +185,7 @@ async fn copy(
     Ok(timeline)
 }
 
-async fn write_copy<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, ApiError> {
+/// Does a step of copying that blocks on the disk.
+pub async fn write_copy<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, ApiError> {
     on_disk(move || work().map_err(|error| ApiError::internal(format!("cannot copy a timeline: {error}")))).await
 }

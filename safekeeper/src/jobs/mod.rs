@@ -1,7 +1,9 @@
 //! What a safekeeper does with its timelines besides taking and giving WAL. Jobs know nothing of connections and requests that come in.
 //!
 //! In the background, until the safekeeper ends:
-//! - [`archiver`]: brings committed WAL to the object store, and deletes it here
+//! - [`archiver`]: brings committed WAL to the object store, and deletes it here, by [`archive_steps`]
+//! - [`skip_ahead`]: brings this member back when the WAL that it lacks has expired
+//! - [`sleep`]: closes timelines that nobody uses
 //! - [`leaderless_commit`]: finds out what is committed after a compute was killed
 //! - [`heartbeat`]: proves every minute that no other copy of this disk is in use
 //!
@@ -11,9 +13,12 @@
 //!
 //! [`peers`] lets them ask the other safekeepers.
 
+pub mod archive_steps;
 pub mod archiver;
 pub mod heartbeat;
 pub mod leaderless_commit;
 pub mod lost_quorum;
 pub mod membership;
 pub mod peers;
+pub mod skip_ahead;
+pub mod sleep;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{FromRef, State};
+use axum::http::StatusCode;
 use axum::routing::{get, put};
 use consensus::Committed;
 use serde::Deserialize;
@@ -11,15 +12,16 @@ use types::{Lsn, Term, TimelineId};
 use utoipa::{IntoParams, OpenApi};
 use wire::auth::Verifier;
 use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors};
-use wire::safekeeper::{Boundary, LostTimeline, Membership, NewTimeline, Quarantined, Status, TimelineState};
+use wire::safekeeper::{Boundary, LostTimeline, Membership, NewTimeline, Status, TimelineState};
 
 use crate::jobs::membership::{self, Snapshot};
 use crate::jobs::peers::Peers;
 use crate::jobs::{leaderless_commit, lost_quorum};
 use crate::listeners::metrics;
 use crate::storage::record_boundary;
+use crate::storage::wal_archive::expired_before;
 use crate::timeline::Timeline;
-use crate::timelines::{Entry, Timelines, on_disk};
+use crate::timelines::{Timelines, on_disk};
 
 #[derive(Clone)]
 struct AppState {
@@ -35,30 +37,6 @@ impl FromRef<AppState> for Verifier {
 }
 
 type Answer<T> = Result<Json<T>, ApiError>;
-
-/// What `GET /v1/timelines/{id}` says of a timeline.
-fn state_of(timeline: &Timeline) -> TimelineState {
-    let published = timeline.published();
-    let state = published.peer_state;
-    let archived = timeline.archived();
-    TimelineState {
-        timeline_id: timeline.id,
-        node_id: state.member.node_id,
-        incarnation: state.member.incarnation,
-        generation: state.generation,
-        pg_timeline_id: timeline.identity.pg_timeline_id,
-        term: published.term,
-        last_log_term: state.last_log_term,
-        history_term: state.history_term,
-        start_lsn: timeline.identity.start_lsn,
-        flush_lsn: state.flush_lsn,
-        commit_lsn: state.commit_lsn,
-        archived_lsn: archived.lsn,
-        archive_trouble: archived.trouble,
-        refusing: timeline.refusal().map(|refusal| refusal.to_string()),
-        standing: state.standing,
-    }
-}
 
 /// Parameter of `GET /v1/timelines/{id}/boundary`.
 #[derive(Deserialize, IntoParams)]
@@ -127,7 +105,17 @@ pub fn router(timelines: Arc<Timelines>, peers: Peers, verifier: Verifier) -> Ro
 /// Carries a change of a timeline through, even if the client goes away.
 async fn carry_through(change: impl Future<Output = Result<Arc<Timeline>, ApiError>> + Send + 'static) -> Answer<TimelineState> {
     let timeline = tokio::spawn(change).await.map_err(|error| ApiError::internal(error.to_string()))??;
-    Ok(Json(state_of(&timeline)))
+    Ok(Json(timeline.state()))
+}
+
+/// The answer if the WAL before `lsn` could not be read.
+fn unreadable(lsn: Lsn, error: &std::io::Error) -> ApiError {
+    match expired_before(error) {
+        Some(_) => {
+            ApiError::new(StatusCode::GONE, "lsn_expired", format!("{lsn} is older than the branch's history: choose a later moment"))
+        }
+        None => ApiError::internal(format!("cannot read WAL before {lsn}: {error}")),
+    }
 }
 
 async fn get_metrics(state: AppState) -> Result<String, ApiError> {
@@ -138,11 +126,7 @@ async fn get_metrics(state: AppState) -> Result<String, ApiError> {
 #[utoipa::path(get, path = "/v1/status", responses((status = 200, body = Status), (status = 401, body = ErrorBody)))]
 async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status> {
     let timelines = &state.timelines;
-    let entries = timelines.entries();
-    let quarantined = entries.iter().filter_map(|(id, entry)| match entry {
-        Entry::Quarantined(reason) => Some(Quarantined { timeline_id: *id, reason: reason.clone() }),
-        _ => None,
-    });
+    let (count, quarantined) = timelines.census();
     let disk_free_bytes = timelines.disk_free_bytes();
     let reserve = timelines.context.disk_reserve_bytes;
     let refusing = (disk_free_bytes <= reserve)
@@ -150,8 +134,8 @@ async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status>
     Json(Status {
         node_id: timelines.member().node_id,
         incarnation: timelines.member().incarnation,
-        timelines: entries.values().filter(|entry| matches!(entry, Entry::Open(_))).count(),
-        quarantined: quarantined.collect(),
+        timelines: count,
+        quarantined,
         disk_free_bytes,
         refusing,
         problems: timelines.context.problems.list(),
@@ -161,7 +145,7 @@ async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status>
 /// All timelines in use.
 #[utoipa::path(get, path = "/v1/timelines", responses((status = 200, body = Vec<TimelineState>), (status = 403, body = ErrorBody)))]
 async fn list_timelines(_: Admin, State(state): State<AppState>) -> Json<Vec<TimelineState>> {
-    Json(state.timelines.open_timelines(|_| true).iter().map(|timeline| state_of(timeline)).collect())
+    Json(state.timelines.states())
 }
 
 /// One timeline.
@@ -172,7 +156,7 @@ async fn get_timeline(
     Path(id): Path<TimelineId>,
 ) -> Answer<TimelineState> {
     claims.require_timeline(id)?;
-    Ok(Json(state_of(&*state.timelines.get(id)?)))
+    Ok(Json(state.timelines.state(id)?))
 }
 
 /// Makes a timeline. Repeating it changes nothing.
@@ -187,7 +171,7 @@ async fn create_timeline(
     Json(new): Json<NewTimeline>,
 ) -> Answer<TimelineState> {
     let timeline = on_disk(move || state.timelines.create(id, new)).await?;
-    Ok(Json(state_of(&timeline)))
+    Ok(Json(timeline.state()))
 }
 
 /// Deletes a timeline for ever. Repeating it changes nothing.
@@ -200,7 +184,7 @@ async fn delete_timeline(_: Admin, State(state): State<AppState>, Path(id): Path
 /// The last record boundary at or below a position.
 #[utoipa::path(
     get, path = "/v1/timelines/{id}/boundary", params(At),
-    responses((status = 200, body = Boundary), (status = 404, body = ErrorBody, description = "`lsn_before_start` or `lsn_not_committed`"))
+    responses((status = 200, body = Boundary), (status = 404, body = ErrorBody, description = "`lsn_before_start` or `lsn_not_committed`"), (status = 410, body = ErrorBody, description = "`lsn_expired`"))
 )]
 async fn get_boundary(
     Authenticated(claims): Authenticated,
@@ -226,10 +210,8 @@ async fn get_boundary(
         );
         return Err(ApiError::not_found("lsn_not_committed", message));
     }
-    let found = on_disk(move || {
-        record_boundary::find(&timeline.reader(), &timeline.identity, at.lsn)
-            .map_err(|error| ApiError::internal(format!("cannot read WAL before {}: {error}", at.lsn)))
-    });
+    let found =
+        on_disk(move || record_boundary::find(&timeline.reader(), &timeline.identity, at.lsn).map_err(|error| unreadable(at.lsn, &error)));
     found.await.map(Json)
 }
 
@@ -290,7 +272,7 @@ async fn get_wal(
     }
     on_disk(move || {
         let read = timeline.reader().read(part.from, part.to.bytes_since(part.from) as usize);
-        read.map_err(|error| ApiError::internal(format!("cannot read WAL: {error}")))
+        read.map_err(|error| unreadable(part.to, &error))
     })
     .await
 }
@@ -328,15 +310,15 @@ async fn get_archived(
     Path(id): Path<TimelineId>,
 ) -> Answer<Committed> {
     claims.require_timeline(id)?;
-    let whole_segments_lsn = state.timelines.get(id)?.archived().lsn;
+    let whole_segments_lsn = state.timelines.state(id)?.archived_lsn;
     let unavailable = |error: archive::ArchiveError| ApiError::unavailable("object_store", error.to_string());
     let archive = state.timelines.context.archive.as_ref().ok_or_else(|| ApiError::not_found("no_archive", "WAL is not archived"))?;
     let archive = archive.open().await.map_err(unavailable)?;
-    let (terms, partials) = futures::future::try_join(archive.terms(id), archive.partials(id)).await.map_err(unavailable)?;
+    let (terms, pieces) = futures::future::try_join(archive.terms(id), archive.pieces(id)).await.map_err(unavailable)?;
     // The first release archived WAL without its terms. Until they have been added, the end of such WAL would be taken for an earlier
     // leader's.
-    let partials = partials.iter().filter(|partial| partial.has_known_writer());
-    let lsn = partials.map(|partial| partial.end_lsn).max().unwrap_or_default().max(whole_segments_lsn);
+    let pieces = pieces.iter().filter(|piece| piece.has_known_writer());
+    let lsn = pieces.map(|piece| piece.end_lsn).max().unwrap_or_default().max(whole_segments_lsn);
     let writer = terms.iter().rev().find(|(_, start_lsn)| *start_lsn < lsn);
     let (term, _) =
         writer.ok_or_else(|| ApiError::not_found("not_archived", "no WAL is archived, as far as anybody noted who wrote it"))?;

@@ -2,7 +2,7 @@
 
 use prometheus::{Encoder as _, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
-use crate::timelines::{Entry, Timelines};
+use crate::timelines::Timelines;
 
 fn gauge(registry: &Registry, name: &str, help: &str, value: u64) -> prometheus::Result<()> {
     let gauge = IntGauge::new(name, help)?;
@@ -20,19 +20,14 @@ pub fn render(timelines: &Timelines) -> prometheus::Result<String> {
     let labels = &["timeline_id"];
     let flush_lsn = IntGaugeVec::new(Opts::new("varve_safekeeper_flush_lsn", "End of the WAL that is durable here"), labels)?;
     let commit_lsn = IntGaugeVec::new(Opts::new("varve_safekeeper_commit_lsn", "End of the WAL that is known to be committed"), labels)?;
-    let mut quarantined = 0;
-    for (id, entry) in timelines.entries() {
-        match entry {
-            Entry::Open(timeline) => {
-                let state = timeline.published().peer_state;
-                let id = id.to_string();
-                flush_lsn.with_label_values(&[&id]).set(state.flush_lsn.0 as i64);
-                commit_lsn.with_label_values(&[&id]).set(state.commit_lsn.0 as i64);
-            }
-            Entry::Quarantined(_) => quarantined += 1,
-            Entry::Deleted | Entry::Retired(_) => {}
-        }
+    for state in timelines.states() {
+        let id = state.timeline_id.to_string();
+        flush_lsn.with_label_values(&[&id]).set(state.flush_lsn.0 as i64);
+        commit_lsn.with_label_values(&[&id]).set(state.commit_lsn.0 as i64);
     }
+    let awake = timelines.open_timelines(|_| true).len() as u64;
+    gauge(&registry, "varve_safekeeper_awake_timelines", "Timelines that are in use or have work left; the others sleep", awake)?;
+    let quarantined = timelines.census().1.len() as u64;
     registry.register(Box::new(flush_lsn))?;
     registry.register(Box::new(commit_lsn))?;
     gauge(

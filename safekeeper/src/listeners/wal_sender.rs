@@ -10,6 +10,7 @@ use wire::frame::{MessageWriter, WireError};
 use wire::replication::{FromSender, StandbyStatus};
 use wire::server::{ClientMessage, CopyReader, Server, put_error};
 
+use crate::storage::wal_archive::expired_before;
 use crate::storage::wal_reader::WalReader;
 use crate::timeline::Timeline;
 use crate::timeline::readers::Reader;
@@ -68,7 +69,12 @@ impl<'a> WalSender<'a> {
             let keepalive = FromSender::Keepalive { end_lsn: commit_lsn, reply: false };
             let has_more = self.sent_lsn < commit_lsn;
             if has_more {
-                self.send_chunk(&wal, commit_lsn, &mut writer)?;
+                if let Err(error) = self.send_chunk(&wal, commit_lsn, &mut writer) {
+                    // As in Postgres: `undefined_file` and `io_error`.
+                    put_error(&mut writer, "FATAL", if expired_before(&error).is_some() { "58P01" } else { "58030" }, &error.to_string());
+                    writer.flush().await?;
+                    return Err(error.into());
+                }
                 writer.flush().await?;
                 sent_at = Instant::now();
             }
@@ -115,7 +121,7 @@ impl<'a> WalSender<'a> {
         reader: &WalReader,
         commit_lsn: Lsn,
         writer: &mut MessageWriter<W>,
-    ) -> Result<(), WireError> {
+    ) -> std::io::Result<()> {
         let start = self.sent_lsn;
         let limit = Lsn(start.0.saturating_add(CHUNK_LEN_MAX));
         let end = if commit_lsn <= limit { commit_lsn } else { Lsn(limit.0 - limit.0 % WAL_PAGE_SIZE) };

@@ -9,11 +9,12 @@
 use std::path::Path;
 use std::{fs, io};
 
+use archive::Segment;
 use consensus::{Configuration, History, Saved};
 use pgformat::encode::WalIdentity;
 use pgformat::segment;
 use serde::{Deserialize, Serialize};
-use types::{Lsn, PgTimelineId, Term};
+use types::{Lsn, PgTimelineId, Term, TimelineId};
 use wire::safekeeper::{Ancestor, NewTimeline};
 
 use crate::storage::disk;
@@ -55,6 +56,11 @@ impl Identity {
         segment::start(number, self.wal_segment_size)
     }
 
+    /// The segment of the timeline `id` that holds the byte at `lsn`.
+    pub const fn segment_at(&self, id: TimelineId, lsn: Lsn) -> Segment {
+        Segment { timeline_id: id, pg_timeline_id: self.pg_timeline_id, number: self.segment_number(lsn), size: self.wal_segment_size }
+    }
+
     /// File name of a segment, as in Postgres's `pg_wal`.
     pub fn segment_name(&self, number: u64) -> String {
         segment::file_name(self.pg_timeline_id, number, self.wal_segment_size)
@@ -64,7 +70,7 @@ impl Identity {
 /// Content of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlFile {
-    /// Version of this format: 1.
+    /// Version of this format: 1, or 2 with a `local_from_lsn`. A program that does not know that field would take holes for WAL.
     pub version: u32,
     /// What never changes.
     pub identity: Identity,
@@ -78,6 +84,12 @@ pub struct ControlFile {
     pub commit_lsn: Lsn,
     /// WAL up to here was durable when this was written. If a start finds less, the disk has lost WAL that others count on.
     pub flush_lsn_min: Lsn,
+    /// While `commit_lsn` is not beyond this, nothing is left to archive or to delete here, and a start need not ask the object store.
+    #[serde(default)]
+    pub resting_lsn: Lsn,
+    /// WAL before this position is archived or has expired. Whatever this disk has there does not count.
+    #[serde(default)]
+    pub local_from_lsn: Lsn,
 }
 
 impl ControlFile {
@@ -106,7 +118,16 @@ impl ControlFile {
             history: History::new(new.start_lsn),
             commit_lsn: new.start_lsn,
             flush_lsn_min: new.start_lsn,
+            resting_lsn: Lsn::INVALID,
+            local_from_lsn: Lsn::INVALID,
         })
+    }
+
+    /// Notes that this disk has no WAL before `lsn`.
+    pub fn give_up_before(&mut self, lsn: Lsn) {
+        if lsn > self.local_from_lsn {
+            (self.version, self.local_from_lsn) = (2, lsn);
+        }
     }
 
     /// Reads the file in a timeline's directory.
@@ -118,7 +139,7 @@ impl ControlFile {
             return Err(damaged("wrong checksum".into()));
         }
         let control: ControlFile = serde_json::from_str(json).map_err(|error| damaged(error.to_string()))?;
-        if control.version != 1 {
+        if !(1..=2).contains(&control.version) {
             return Err(damaged(format!("version {} is newer than this program", control.version)));
         }
         // The checksum is right, but a person may have edited the file, and the state machine relies on the order of reigns.

@@ -47,7 +47,7 @@ pub fn next_hole(file: &File, offset: u64) -> io::Result<u64> {
     Ok(seek(file, offset, libc::SEEK_HOLE)?.unwrap_or(offset))
 }
 
-/// Gives back the space of whole blocks between two offsets, which must hold only zeros. Does nothing where the file system has no holes.
+/// Gives back the space of whole blocks between two offsets, whose content nobody needs. Does nothing where the file system has no holes.
 pub fn punch_hole(file: &File, from: u64, to: u64) -> io::Result<()> {
     let from = from.next_multiple_of(BLOCK_BYTES);
     if from >= to {

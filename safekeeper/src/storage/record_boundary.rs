@@ -7,6 +7,7 @@ use types::Lsn;
 use wire::safekeeper::Boundary;
 
 use crate::storage::control_file::Identity;
+use crate::storage::wal_archive::expired_before;
 use crate::storage::wal_reader::WalReader;
 
 /// Most WAL that is read at a time.
@@ -16,20 +17,30 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 ///
 /// A record names the start of the one before it, but not every position is the start of a record, so nothing can be followed backwards
 /// from `lsn`. Instead this begins at an earlier page, whose header says where the first record begins, and reads forwards. If no record
-/// ends on the way, it begins again twice as far back.
+/// ends on the way, it begins again twice as far back, but not before the oldest WAL that has not expired.
 pub fn find(reader: &WalReader, identity: &Identity, lsn: Lsn) -> io::Result<Boundary> {
     let page_size = PAGE_SIZE as u64;
     let mut pages = 1;
+    let (mut begin_lsn, mut expired) = (Lsn::INVALID, None);
     loop {
-        let first_page = Lsn((lsn.0 - lsn.0 % page_size).saturating_sub((pages - 1) * page_size));
+        let first_page = Lsn((lsn.0 - lsn.0 % page_size).saturating_sub((pages - 1) * page_size)).max(begin_lsn);
         let is_at_start = first_page <= identity.start_lsn;
         let decoder = if is_at_start {
             StreamDecoder::boundaries(identity.start_lsn, identity.wal_segment_size)
         } else {
             StreamDecoder::from_page(first_page, identity.wal_segment_size)
         };
-        if let Some(boundary) = last_boundary(reader, decoder, lsn)? {
-            return Ok(boundary);
+        match last_boundary(reader, decoder, identity.start_lsn, lsn) {
+            Ok(Some(boundary)) => return Ok(boundary),
+            Ok(None) => {}
+            Err(error) => {
+                let Some(later) = expired_before(&error).filter(|later| first_page < *later && *later < lsn) else { return Err(error) };
+                (begin_lsn, expired) = (later, Some(error));
+                continue;
+            }
+        }
+        if let Some(error) = expired {
+            return Err(error);
         }
         if is_at_start {
             return Ok(Boundary { lsn: identity.start_lsn, prev_record_lsn: identity.prev_record_lsn });
@@ -38,8 +49,9 @@ pub fn find(reader: &WalReader, identity: &Identity, lsn: Lsn) -> io::Result<Bou
     }
 }
 
-/// End of the last record that `decoder` finds up to `lsn`.
-fn last_boundary(reader: &WalReader, mut decoder: StreamDecoder, lsn: Lsn) -> io::Result<Option<Boundary>> {
+/// End of the last record that `decoder` finds up to `lsn`, in a timeline that begins at `start_lsn`.
+fn last_boundary(reader: &WalReader, mut decoder: StreamDecoder, start_lsn: Lsn, lsn: Lsn) -> io::Result<Option<Boundary>> {
+    let first_lsn = decoder.position();
     let mut last = None;
     loop {
         match decoder.next() {
@@ -50,6 +62,8 @@ fn last_boundary(reader: &WalReader, mut decoder: StreamDecoder, lsn: Lsn) -> io
                 let wal = reader.read(at, lsn.bytes_since(at).min(READ_BYTES_MAX) as usize)?;
                 decoder.feed_bytes(at, wal).map_err(invalid_data)?;
             }
+            // Pages behind a segment switch have no headers: the record lies further back.
+            Err(WalError::Zeros { at }) if at == first_lsn && at > start_lsn => return Ok(None),
             Err(error) => return Err(invalid_data(error)),
         }
     }

@@ -4,11 +4,11 @@ use std::io;
 use std::num::NonZeroUsize;
 use std::sync::{Mutex, PoisonError};
 
-use archive::{Archive, ArchiveError};
+use archive::{Archive, ArchiveError, Segment};
 use bytes::Bytes;
 use lru::LruCache;
 use tokio::sync::OnceCell;
-use types::{TenantId, TimelineId};
+use types::{Lsn, TenantId, TimelineId};
 
 /// Archived segments in memory: 64 MiB with Postgres's usual segments.
 const CACHED_SEGMENTS: NonZeroUsize = NonZeroUsize::new(4).unwrap();
@@ -18,8 +18,8 @@ pub struct WalArchive {
     object_store: String,
     tenant_id: TenantId,
     archive: OnceCell<Archive>,
-    /// Whole segments by timeline and file name.
-    cache: Mutex<LruCache<(TimelineId, String), Bytes>>,
+    /// Segments, or as much of their beginnings as was archived.
+    cache: Mutex<LruCache<Segment, Bytes>>,
 }
 
 impl WalArchive {
@@ -36,34 +36,42 @@ impl WalArchive {
         self.archive.get_or_try_init(|| open).await
     }
 
-    /// An archived segment. Blocks on the object store, but lets tokio move other tasks to other threads meanwhile.
-    pub fn read(&self, id: TimelineId, segment_name: &str) -> io::Result<Bytes> {
-        let key = (id, segment_name.to_owned());
+    /// What is archived of a segment, which must be more than `offset` bytes. Blocks on the object store, but lets tokio move other tasks
+    /// to other threads meanwhile.
+    pub fn read(&self, segment: Segment, offset: usize) -> io::Result<Bytes> {
         let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(wal) = cache().get(&key) {
+        if let Some(wal) = cache().get(&segment).filter(|wal| wal.len() > offset) {
             return Ok(wal.clone());
         }
-        let fetch = async { self.open().await?.get(id, segment_name).await };
-        let fetched = tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(fetch));
-        let wal = fetched.map_err(|error| match error {
-            ArchiveError::Bucket(bucket::BucketError::NotFound(_)) => {
-                io::Error::new(io::ErrorKind::NotFound, format!("WAL segment {segment_name} is neither on this disk nor in the archive"))
+        let fetch = async { self.open().await?.read(segment).await };
+        match tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(fetch)) {
+            Ok(wal) if wal.len() > offset => {
+                cache().put(segment, wal.clone());
+                Ok(wal)
             }
-            other => io::Error::other(other),
-        })?;
-        cache().put(key, wal.clone());
-        Ok(wal)
+            Err(error) if !error.is_not_found() => Err(io::Error::other(error)),
+            _ => Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("WAL segment {} is neither on this disk nor in the archive", segment.name()),
+            )),
+        }
     }
 
-    /// Takes a segment out of the archive and the cache, because its end will be written anew. Repeating it is harmless.
-    pub async fn forget(&self, id: TimelineId, segment_name: &str) -> Result<(), ArchiveError> {
-        self.open().await?.forget(id, segment_name).await?;
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner).pop(&(id, segment_name.to_owned()));
-        Ok(())
+    /// Forgets what was read, because the end of a timeline's archive may be written anew after the loss of its quorum.
+    pub fn clear_cache(&self) {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
     /// Removes everything of a deleted timeline. Blocks on the object store: not for threads that run tokio's tasks.
     pub fn delete(&self, id: TimelineId) -> Result<(), ArchiveError> {
         tokio::runtime::Handle::current().block_on(async { self.open().await?.delete(id).await })
+    }
+}
+
+/// Where WAL begins, if `error` says that older WAL was asked for, which has expired.
+pub fn expired_before(error: &io::Error) -> Option<Lsn> {
+    match error.get_ref()?.downcast_ref()? {
+        ArchiveError::Expired { begin_lsn, .. } => Some(*begin_lsn),
+        _ => None,
     }
 }

@@ -27,9 +27,15 @@ impl WalReader {
     pub fn read(&self, at: Lsn, len: usize) -> io::Result<Bytes> {
         match (self.segments.read(at, len), &self.archive) {
             (Err(error), Some(archive)) if error.kind() == io::ErrorKind::NotFound => {
-                let identity = self.segments.identity();
-                let segment = archive.read(self.id, &identity.segment_name(identity.segment_number(at)))?;
-                Ok(segment.slice(self.segments.range_in_file(at, len)))
+                let range = self.segments.range_in_file(at, len);
+                let segment = self.segments.identity().segment_at(self.id, at);
+                let archived = archive.read(segment, range.start)?;
+                if range.end <= archived.len() {
+                    return Ok(archived.slice(range));
+                }
+                // The segment's beginning left this disk while the timeline was idle.
+                let rest = self.read(Lsn(segment.start().0 + archived.len() as u64), range.end - archived.len())?;
+                Ok([&archived[range.start..], &rest].concat().into())
             }
             (local, _) => local,
         }

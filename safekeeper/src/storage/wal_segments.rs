@@ -14,9 +14,11 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use pgformat::wal::{StreamDecoder, WalError};
+use pgformat::wal::{PAGE_SIZE, StreamDecoder, WalError};
 use pgformat::{boot, segment};
 use types::Lsn;
 
@@ -33,12 +35,14 @@ const FIRST_READ_BYTES: usize = 8 << 10;
 pub struct WalSegments {
     dir: PathBuf,
     identity: Identity,
+    /// Nothing before this position is read here. Clones share it.
+    local_from_lsn: Arc<AtomicU64>,
 }
 
 impl WalSegments {
     /// The files of the timeline `identity` in `dir`.
     pub fn new(dir: &Path, identity: &Identity) -> WalSegments {
-        WalSegments { dir: dir.into(), identity: identity.clone() }
+        WalSegments { dir: dir.into(), identity: identity.clone(), local_from_lsn: Arc::default() }
     }
 
     /// What never changes about the timeline.
@@ -106,6 +110,10 @@ impl WalSegments {
         let range = self.range_in_file(at, len);
         let mut wal = vec![0; range.len()];
         file.read_exact_at(&mut wal, range.start as u64)?;
+        // After reading: the hole may have been made meanwhile.
+        if at < self.local_from_lsn() {
+            return Err(io::Error::new(io::ErrorKind::NotFound, format!("WAL at {at} has left this disk")));
+        }
         Ok(wal.into())
     }
 
@@ -166,13 +174,17 @@ impl WalSegments {
         if has_changed { file.sync_data() } else { Ok(()) }
     }
 
-    /// Writes a part of one segment that was copied from elsewhere. The rest of the segment is a hole.
+    /// Writes a part of one segment that was copied from elsewhere. The rest of the segment is a hole, and so are pages of zeros,
+    /// such as those before the start of a branch (hazard H-D27).
     pub fn write_copy(&self, at: Lsn, wal: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         let path = self.path(self.identity.segment_number(at));
         let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         file.set_len(u64::from(self.identity.wal_segment_size))?;
-        file.write_all_at(wal, u64::from(at.segment_offset(self.identity.wal_segment_size)))?;
+        let offsets = (u64::from(at.segment_offset(self.identity.wal_segment_size))..).step_by(PAGE_SIZE);
+        for (page, offset) in wal.chunks(PAGE_SIZE).zip(offsets).filter(|(page, _)| **page != [0; PAGE_SIZE]) {
+            file.write_all_at(page, offset)?;
+        }
         file.sync_all()?;
         disk::sync_dir(&self.dir)
     }
@@ -182,6 +194,33 @@ impl WalSegments {
         let first_kept = self.identity.segment_number(lsn);
         let old: Vec<u64> = self.numbers()?.into_iter().filter(|number| *number < first_kept).collect();
         self.remove(&old)
+    }
+
+    /// Gives back the space of all WAL before `lsn`, a page's start. The control file must say so first, and each start repeats it.
+    pub fn give_up_before(&self, lsn: Lsn) -> io::Result<()> {
+        if self.local_from_lsn.fetch_max(lsn.0, Ordering::SeqCst) >= lsn.0 {
+            return Ok(());
+        }
+        self.remove_before(lsn)?;
+        let file = match OpenOptions::new().write(true).open(self.path(self.identity.segment_number(lsn))) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            other => other?,
+        };
+        let offset = u64::from(lsn.segment_offset(self.identity.wal_segment_size));
+        disk::punch_hole(&file, disk::next_data(&file, 0)?.unwrap_or(offset), offset)
+    }
+
+    /// The highest position that [`WalSegments::give_up_before`] was given.
+    pub fn local_from_lsn(&self) -> Lsn {
+        Lsn(self.local_from_lsn.load(Ordering::SeqCst))
+    }
+
+    /// Moves all of `others` here.
+    pub fn take_over(&self, others: &WalSegments) -> io::Result<()> {
+        for number in others.numbers()? {
+            fs::rename(others.path(number), self.path(number))?;
+        }
+        disk::sync_dir(&self.dir)
     }
 
     /// Deletes all segments.

@@ -13,11 +13,12 @@
 //! promises anything to another proposer, and by the next start.
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
-use consensus::{Acceptor, Change, Effect, Event, Refusal, Reply, Request, WriteId};
+use consensus::{Acceptor, Change, Effect, Event, Refusal, Reign, Reply, Request, Standing, WriteId};
 use types::{Lsn, Term, TimelineId};
 
 use crate::context::{Context, WriteCounters};
@@ -66,7 +67,7 @@ pub fn wal_len(request: &Request) -> usize {
 
 impl DurableAcceptor {
     /// Opens what the disk holds: finds the log's end, and refuses a disk that has less than this member once acknowledged.
-    pub fn open(id: TimelineId, dir: &Path, context: &Context) -> io::Result<DurableAcceptor> {
+    pub fn open(id: TimelineId, dir: &Path, context: &Context, standing: Standing) -> io::Result<DurableAcceptor> {
         let control = ControlFile::read(dir)?;
         if !control.configuration.contains(context.member) {
             return Err(io::Error::new(
@@ -74,7 +75,9 @@ impl DurableAcceptor {
                 "this disk is no member of the timeline's quorum: was the directory copied from another safekeeper?",
             ));
         }
-        let segments = WalSegments::new(dir, &control.identity);
+        let local_wal = Arc::new(LocalWal::new(id, dir, &control.identity, context));
+        local_wal.give_up_before(control.local_from_lsn)?;
+        let segments = local_wal.segments().clone();
         let log_end = segments.recover(control.commit_lsn)?;
         if log_end < control.flush_lsn_min {
             let message = format!("WAL has been lost: it reached {} once, and now ends at {log_end}", control.flush_lsn_min);
@@ -83,9 +86,9 @@ impl DurableAcceptor {
         Ok(DurableAcceptor {
             id,
             dir: dir.into(),
-            acceptor: Acceptor::new(context.member, control.saved_state(log_end), context.standing()),
+            acceptor: Acceptor::new(context.member, control.saved_state(log_end), standing),
             wal: WalAppender::new(segments),
-            local_wal: Arc::new(LocalWal::new(id, dir, &control.identity, context)),
+            local_wal,
             control,
             counters: context.counters.clone(),
             staged: None,
@@ -156,6 +159,36 @@ impl DurableAcceptor {
         let log_end = self.acceptor.written_lsn();
         let idle = self.wipe_staged(log_end).and_then(|()| self.wal.go_idle(log_end));
         idle.unwrap_or_else(|error| disk::exit_after_failed_write("WAL", &error));
+    }
+
+    /// Notes that WAL is archived up to `resting_lsn`, and gives back the space before `local_from_lsn`. A crash before the control file
+    /// is written changes nothing; after that, the next start gives the space back.
+    pub fn rest(&mut self, resting_lsn: Lsn, local_from_lsn: Lsn) -> io::Result<()> {
+        assert!(local_from_lsn <= self.control.commit_lsn, "a start reads from {} on, before {local_from_lsn}", self.control.commit_lsn);
+        self.control.resting_lsn = resting_lsn;
+        self.control.give_up_before(local_from_lsn);
+        self.control.write(&self.dir).unwrap_or_else(|error| disk::exit_after_failed_write("the control file", &error));
+        self.local_wal.give_up_before(local_from_lsn)
+    }
+
+    /// Lets the log go on with `copied`, which holds the committed `wal` of the leader of `reign`, in later segments than this log's
+    /// end. That is what the leader's appends would do, and it is refused when they would be: then the answer is `false`.
+    ///
+    /// The control file decides. After a crash before it is written, the next start finds the old end, and wipes the new segments behind
+    /// it. After that, the next start removes the old ones.
+    pub fn skip_ahead(&mut self, reign: Reign, copied: &WalSegments, wal: Range<Lsn>) -> bool {
+        let is_later = self.acceptor.written_lsn() < self.control.identity.segment_at(self.id, wal.start).start();
+        if self.control.history.newest() != reign || self.control.term != reign.term || !is_later {
+            return false;
+        }
+        self.go_idle();
+        (self.control.commit_lsn, self.control.flush_lsn_min) = (wal.end, wal.end);
+        self.control.give_up_before(wal.start);
+        let written = self.local_wal.segments().take_over(copied).and_then(|()| self.control.write(&self.dir));
+        let written = written.and_then(|()| self.local_wal.give_up_before(wal.start));
+        written.unwrap_or_else(|error| disk::exit_after_failed_write("copied WAL", &error));
+        self.acceptor = Acceptor::new(self.acceptor.peer_state().member, self.control.saved_state(wal.end), self.acceptor.standing());
+        true
     }
 
     fn step_with_wal(&mut self, event: Event, wal_start: Lsn, wal: &Bytes) {

@@ -6,7 +6,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use consensus::Refusal;
@@ -29,8 +28,8 @@ pub struct LocalWal {
     segments: WalSegments,
     disk_reserve_bytes: u64,
     free_bytes: fn(&Path) -> io::Result<u64>,
-    /// Start of the oldest segment; zero if it has to be looked up.
-    first_lsn: AtomicU64,
+    /// Start of the oldest segment; `None` if it has to be looked up.
+    first_lsn: Mutex<Option<Lsn>>,
     /// Where the log ended when there was no room for it any more; `None` while there is room.
     full_since: Mutex<Option<Lsn>>,
 }
@@ -44,7 +43,7 @@ impl LocalWal {
             segments: WalSegments::new(dir, identity),
             disk_reserve_bytes: context.disk_reserve_bytes,
             free_bytes: context.free_bytes,
-            first_lsn: AtomicU64::new(0),
+            first_lsn: Mutex::new(None),
             full_since: Mutex::new(None),
         }
     }
@@ -56,21 +55,26 @@ impl LocalWal {
 
     /// Start of the oldest segment. If there is none, the log ends where the next segment begins: `log_end`.
     pub fn first_lsn(&self, log_end: Lsn) -> io::Result<Lsn> {
-        let known = Lsn(self.first_lsn.load(Ordering::Relaxed));
-        if known.is_valid() {
-            return Ok(known);
+        let mut known = self.first_lsn.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(first_lsn) = *known {
+            return Ok(first_lsn);
         }
         let identity = self.segments.identity();
         let first = self.segments.numbers()?.first().copied().unwrap_or_else(|| identity.segment_number(log_end));
-        let first_lsn = identity.segment_start(first);
-        self.first_lsn.store(first_lsn.0, Ordering::Relaxed);
-        Ok(first_lsn)
+        Ok(*known.insert(identity.segment_start(first)))
     }
 
     /// Deletes the segments that end at or before `lsn`.
     pub fn remove_before(&self, lsn: Lsn) -> io::Result<()> {
         let removed = self.segments.remove_before(lsn);
-        self.first_lsn.store(0, Ordering::Relaxed);
+        *self.first_lsn.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        removed
+    }
+
+    /// See [`WalSegments::give_up_before`].
+    pub fn give_up_before(&self, lsn: Lsn) -> io::Result<()> {
+        let removed = self.segments.give_up_before(lsn);
+        *self.first_lsn.lock().unwrap_or_else(PoisonError::into_inner) = None;
         removed
     }
 

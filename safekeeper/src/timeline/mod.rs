@@ -10,14 +10,17 @@ mod local_wal;
 pub mod readers;
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use consensus::{Acceptor, Configuration, Event, History, PeerState, Refusal, Reply, Request};
+use consensus::{Acceptor, Configuration, Event, History, PeerState, Refusal, Reign, Reply, Request, Standing};
 use tokio::sync::watch;
 use types::{Lsn, Term, TimelineId};
+use wire::safekeeper::TimelineState;
 
 use crate::context::Context;
 use crate::storage::control_file::{ControlFile, Identity};
@@ -56,8 +59,10 @@ pub struct Stopped;
 /// How far WAL is in the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Archived {
-    /// All WAL before this position, a segment's start, is there; zero if that is not known yet.
+    /// All WAL before this position, a segment's start, is there or has expired; zero if that is not known yet.
     pub lsn: Lsn,
+    /// See [`ControlFile::resting_lsn`].
+    pub resting_lsn: Lsn,
     /// Why archiving does not get further, if something is wrong.
     pub trouble: Option<String>,
 }
@@ -80,6 +85,12 @@ pub struct Timeline {
     published: watch::Sender<Published>,
     /// Whether something has changed that subscribers wait for, and they have not been woken yet.
     must_wake_subscribers: AtomicBool,
+    /// Whether a leader has shown its history and sent nothing since. It may look for WAL that nobody has any more.
+    waits_for_leader: AtomicBool,
+    /// The state in which no member could tell whether the end of the log is committed. Only the next leader can.
+    undecidable: Mutex<Option<PeerState>>,
+    /// When somebody last asked for it.
+    used_at: Mutex<Instant>,
 }
 
 impl Timeline {
@@ -93,18 +104,28 @@ impl Timeline {
 
     /// Opens a timeline's directory. An error says what is damaged or lost.
     pub fn open(id: TimelineId, dir: &Path, context: &Context) -> io::Result<Timeline> {
-        let acceptor = DurableAcceptor::open(id, dir, context)?;
+        Timeline::reopen(id, dir, context, Standing::Unknown)
+    }
+
+    /// Opens a timeline that this process had open before, with the `standing` that it had then.
+    pub fn reopen(id: TimelineId, dir: &Path, context: &Context, standing: Standing) -> io::Result<Timeline> {
+        let acceptor = DurableAcceptor::open(id, dir, context, standing.max(context.standing()))?;
+        let ControlFile { identity, resting_lsn, .. } = acceptor.control_file();
+        let archived = Archived { lsn: identity.segment_at(id, *resting_lsn).start(), resting_lsn: *resting_lsn, trouble: None };
         Ok(Timeline {
             id,
-            identity: acceptor.control_file().identity.clone(),
+            identity: identity.clone(),
             readers: Arc::default(),
             context: context.clone(),
             local_wal: acceptor.local_wal().clone(),
-            archived: Mutex::default(),
+            archived: Mutex::new(archived),
             published: watch::Sender::new(Published::of(acceptor.acceptor())),
             acceptor: Mutex::new(acceptor),
             is_stopped: AtomicBool::new(false),
             must_wake_subscribers: AtomicBool::new(false),
+            waits_for_leader: AtomicBool::new(false),
+            undecidable: Mutex::new(None),
+            used_at: Mutex::new(Instant::now()),
         })
     }
 
@@ -126,6 +147,7 @@ impl Timeline {
     pub fn handle(&self, requests: Vec<(Request, Bytes)>) -> Result<Vec<Reply>, Stopped> {
         let mut acceptor = self.lock()?;
         for (request, wal) in requests {
+            self.waits_for_leader.store(matches!(request, Request::Elected { .. }), Ordering::Relaxed);
             acceptor.handle(request, &wal);
         }
         let replies = acceptor.sync();
@@ -163,9 +185,7 @@ impl Timeline {
     fn publish(&self, acceptor: &Acceptor) {
         let saved = acceptor.saved();
         let peer_state = acceptor.peer_state();
-        let mut has_changed = false;
         self.published.send_if_modified(|published| {
-            has_changed = (published.term, published.peer_state) != (saved.term, peer_state);
             // No subscriber waits for `flush_lsn`: it grows with every write, and says nothing about the quorum.
             let without_flush_lsn = |state: PeerState| PeerState { flush_lsn: Lsn::INVALID, ..state };
             let old = (published.term, without_flush_lsn(published.peer_state));
@@ -180,9 +200,6 @@ impl Timeline {
             }
             false
         });
-        if has_changed {
-            self.context.change_count.fetch_add(1, Ordering::Release);
-        }
     }
 
     /// Wakes subscribers if something has changed that they wait for. This is apart from [`Timeline::handle`] so that it does not delay the
@@ -214,6 +231,63 @@ impl Timeline {
         state.commit_lsn < state.flush_lsn
     }
 
+    /// Whether there is such WAL, and the other members may know more about it.
+    pub fn is_undecided(&self) -> bool {
+        let state = self.published.borrow().peer_state;
+        state.commit_lsn < state.flush_lsn && *self.undecidable.lock().unwrap_or_else(PoisonError::into_inner) != Some(state)
+    }
+
+    /// Notes that asking the others is of no use for as long as this member stays in `state`.
+    pub fn set_undecidable(&self, state: PeerState) {
+        *self.undecidable.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
+    }
+
+    /// Whether a leader has shown its history since the last call, and sent nothing after it.
+    pub fn take_waits_for_leader(&self) -> bool {
+        self.waits_for_leader.swap(false, Ordering::Relaxed)
+    }
+
+    /// Whether nothing is left to archive, or to delete from this disk.
+    pub fn is_resting(&self) -> bool {
+        self.context.archive.is_none() || self.commit_lsn() <= self.lock_archived().resting_lsn.max(self.identity.start_lsn)
+    }
+
+    /// Notes that somebody has asked for it.
+    pub fn touch(&self) {
+        *self.used_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+
+    /// Whether no job has work here, and nobody has asked for it for so long. A stopped one never may: waking would undo the stop.
+    pub fn may_sleep(&self, unused: Duration) -> bool {
+        let is_stopped = self.is_stopped.load(Ordering::Relaxed) || self.acceptor.is_poisoned();
+        let used_at = *self.used_at.lock().unwrap_or_else(PoisonError::into_inner);
+        !is_stopped && used_at.elapsed() >= unused && self.is_resting() && !self.is_undecided()
+    }
+
+    /// What `GET /v1/timelines/{id}` says of it.
+    pub fn state(&self) -> TimelineState {
+        let published = self.published();
+        let state = published.peer_state;
+        let archived = self.archived();
+        TimelineState {
+            timeline_id: self.id,
+            node_id: state.member.node_id,
+            incarnation: state.member.incarnation,
+            generation: state.generation,
+            pg_timeline_id: self.identity.pg_timeline_id,
+            term: published.term,
+            last_log_term: state.last_log_term,
+            history_term: state.history_term,
+            start_lsn: self.identity.start_lsn,
+            flush_lsn: state.flush_lsn,
+            commit_lsn: state.commit_lsn,
+            archived_lsn: archived.lsn,
+            archive_trouble: archived.trouble,
+            refusing: self.refusal().map(|refusal| refusal.to_string()),
+            standing: state.standing,
+        }
+    }
+
     /// The quorum that this member belongs to.
     pub fn configuration(&self) -> Result<Configuration, Stopped> {
         Ok(self.lock()?.acceptor().saved().configuration.clone())
@@ -228,11 +302,6 @@ impl Timeline {
     /// Reads WAL, also what has left this disk. The caller stops at a position that it took from [`Timeline::published`].
     pub fn reader(&self) -> WalReader {
         WalReader::new(self.id, self.local_wal.segments().clone(), self.context.archive.clone())
-    }
-
-    /// Reads WAL that is on this disk.
-    pub fn local_reader(&self) -> WalReader {
-        WalReader::new(self.id, self.local_wal.segments().clone(), None)
     }
 
     /// Reads WAL for the leader of `term`, whose log is the same as this one up to there; `None` if a higher term has been promised, so
@@ -270,13 +339,37 @@ impl Timeline {
         self.local_wal.first_lsn(self.commit_lsn())
     }
 
-    /// Deletes local segments that end at or before `archived_lsn`, except for the last `keep_bytes` of committed WAL and what connected
-    /// readers still need. If `keep_bytes` is zero, readers do not count: they can get it from the archive. Returns the start of the oldest
-    /// segment that is left.
-    pub fn trim(&self, archived_lsn: Lsn, keep_bytes: u64) -> io::Result<Lsn> {
+    /// See [`ControlFile::local_from_lsn`].
+    pub fn local_from_lsn(&self) -> Lsn {
+        self.local_wal.segments().local_from_lsn()
+    }
+
+    /// From where on WAL is worth keeping here: the last `keep_bytes` of committed WAL, and what connected readers still need. If
+    /// `keep_bytes` is zero, readers do not count: they can get it from the archive.
+    pub fn kept_from(&self, keep_bytes: u64) -> Lsn {
         let needed_from = self.readers.slowest().filter(|_| keep_bytes > 0).unwrap_or(Lsn::MAX);
-        let kept_from = Lsn(self.commit_lsn().0.saturating_sub(keep_bytes));
-        let limit = archived_lsn.min(kept_from).min(needed_from);
+        Lsn(self.commit_lsn().0.saturating_sub(keep_bytes)).min(needed_from)
+    }
+
+    /// See [`DurableAcceptor::rest`]. Blocks on the disk.
+    pub fn rest(&self, resting_lsn: Lsn, local_from_lsn: Lsn) -> io::Result<()> {
+        self.step(Event::Checkpoint).map_err(io::Error::other)?;
+        self.lock().map_err(io::Error::other)?.rest(resting_lsn, local_from_lsn)?;
+        self.lock_archived().resting_lsn = resting_lsn;
+        Ok(())
+    }
+
+    /// See [`DurableAcceptor::skip_ahead`]. Blocks on the disk.
+    pub fn skip_ahead(&self, reign: Reign, copied: &WalSegments, wal: Range<Lsn>) -> Result<bool, Stopped> {
+        let mut acceptor = self.lock()?;
+        let is_done = acceptor.skip_ahead(reign, copied, wal);
+        self.publish(acceptor.acceptor());
+        self.wake_subscribers();
+        Ok(is_done)
+    }
+
+    /// Deletes local segments that end at or before `limit`. Returns the start of the oldest one that is left.
+    pub fn trim(&self, limit: Lsn) -> io::Result<Lsn> {
         let first_lsn = self.first_local_lsn()?;
         let has_whole_segment = first_lsn.0 + u64::from(self.identity.wal_segment_size) <= limit.0;
         // A start looks for the end of the log from the committed position in the control file on. So that comes first, and limits what is

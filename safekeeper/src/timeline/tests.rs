@@ -36,7 +36,17 @@ impl Fixture {
         };
         let configuration = Configuration::new(GENERATION, vec![MEMBER]).unwrap();
         let history = History::new(START);
-        let control = ControlFile { version: 1, identity, configuration, term: Term(0), history, commit_lsn: START, flush_lsn_min: START };
+        let control = ControlFile {
+            version: 1,
+            identity,
+            configuration,
+            term: Term(0),
+            history,
+            commit_lsn: START,
+            flush_lsn_min: START,
+            resting_lsn: Lsn::INVALID,
+            local_from_lsn: Lsn::INVALID,
+        };
         Timeline::create(dir.path(), &control).unwrap();
         let timeline = Timeline::open(TimelineId([1; 16]), dir.path(), &context).unwrap();
         let mut fixture = Fixture { dir, timeline };
@@ -116,7 +126,7 @@ fn nothing_is_left_of_a_record_that_never_became_whole() {
     };
     let end = Lsn(START.0 + small.len() as u64);
     let is_clean = |fixture: &Fixture, end: Lsn| {
-        let behind = fixture.timeline.local_reader().read(end, 1 << 20).unwrap();
+        let behind = fixture.timeline.reader().read(end, 1 << 20).unwrap();
         fixture.segments() == 1 && behind.iter().all(|byte| *byte == 0)
     };
     // The next leader's WAL, longer or shorter, comes to the same place.
@@ -160,4 +170,22 @@ fn a_timeline_that_fills_the_disk_waits_for_space() {
     assert_eq!(write(end, &wal[..100_000]), flushed(small_end), "a compute can still start");
     FREE_BYTES.store(9 << 20, Ordering::Relaxed);
     assert_eq!(write(small_end, &wal), flushed(Lsn(small_end.0 + wal.len() as u64)));
+}
+
+/// Hazard H-S40.
+#[test]
+fn a_log_skips_ahead_only_where_its_leader_could_append() {
+    let mut fixture = Fixture::new();
+    let dir = tempfile::tempdir().unwrap();
+    let copied = WalSegments::new(dir.path(), &fixture.timeline.identity);
+    let skip =
+        |fixture: &Fixture, term, to: Lsn| fixture.timeline.skip_ahead(Reign { term: Term(term), start_lsn: START }, &copied, to..to);
+    let far = Lsn(1 << 30);
+    assert_eq!(skip(&fixture, 1, Lsn(START.0 + 8)), Ok(false), "within its own segment");
+    fixture.handle(Request::Vote { generation: GENERATION, term: Term(2) }, &[]);
+    assert_eq!(skip(&fixture, 1, far), Ok(false), "it has promised to take nothing more from that leader");
+    assert_eq!(skip(&fixture, 2, far), Ok(false), "it does not have the history of this one");
+    fixture.lead(2, START);
+    assert_eq!(skip(&fixture, 2, far), Ok(true));
+    assert_eq!(fixture.restart().timeline.commit_lsn(), far);
 }

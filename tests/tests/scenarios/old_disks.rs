@@ -31,16 +31,8 @@ async fn restored_disks_lose_no_commit() {
     assert_eq!(cluster.problems(), "[]");
 
     cluster.sql("main", "INSERT INTO t SELECT generate_series(2, 100)");
-    let archived = || {
-        nodes[0].with_file_name("wal").read_dir().into_iter().flatten().flatten().any(|timeline| {
-            let partial = timeline.path().join("partial").read_dir().into_iter().flatten().flatten().last();
-            let commit_lsn =
-                cluster.json(&["status"])["timelines"][0]["safekeepers"][0]["commit_lsn"].as_str().expect("a position").to_owned();
-            let end =
-                commit_lsn.split('/').map(|half| u64::from_str_radix(half, 16).expect("a number")).fold(0, |high, low| (high << 32) + low);
-            partial.is_some_and(|partial| partial.file_name().to_string_lossy().contains(&format!(".{end:016X}")))
-        })
-    };
+    let archived =
+        || cluster.json(&["archive", "verify"])["end_lsn"] == cluster.json(&["status"])["timelines"][0]["safekeepers"][0]["commit_lsn"];
     eventually("all WAL is archived", archived);
     cluster.varve(&["down"]);
     copy(&old(1), &disk(1));

@@ -51,7 +51,7 @@ async fn report(node: &mut Node, what: &str, count: usize, empty: u64, size: Siz
     let start = Instant::now();
     let window = Duration::from_secs(u64::from(size.seconds));
     let mut cpu = f64::MAX;
-    // At first it asks the object store once for each timeline whether all is archived.
+    // At first it asks the object store about each timeline that was not idle yet, whether all is archived.
     while cpu > 0.02 && start.elapsed() < 30 * window {
         let before = usage(node.pid()).1;
         tokio::time::sleep(window).await;

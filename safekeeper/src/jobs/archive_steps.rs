@@ -1,0 +1,230 @@
+//! One round of work on one timeline's archive: upload what is due, then delete from this disk what the archive gives back intact.
+//!
+//! WAL that has expired counts as archived: it is neither uploaded nor waited for. Every step can be repeated after a crash or an error.
+
+use std::io;
+use std::sync::Arc;
+
+use archive::{Archive, ArchiveError, Segment};
+use bytes::Bytes;
+use pgformat::wal::PAGE_SIZE;
+use types::{Lsn, Term};
+
+use crate::timeline::Timeline;
+
+/// WAL that an idle timeline keeps on this disk, so that its last records are found without the object store. Less than twice as much is
+/// not worth giving up.
+const RESTING_BYTES: u64 = 64 << 10;
+
+/// How far a timeline is archived, as far as this member has seen.
+pub struct Progress {
+    /// All WAL before this position, a segment's start, is in the archive or has expired.
+    archived_lsn: Lsn,
+    /// Start of the oldest segment on this disk.
+    first_local_lsn: Lsn,
+    /// Up to here no piece has to be uploaded.
+    pieces_lsn: Lsn,
+    /// The newest term that is noted in the archive; `None` if nobody has looked yet.
+    noted_term: Option<Term>,
+}
+
+impl Progress {
+    /// Before anybody has looked into the archive.
+    pub fn new(timeline: &Timeline, first_local_lsn: Lsn) -> Progress {
+        let pieces_lsn = timeline.archived().resting_lsn.max(timeline.identity.start_lsn);
+        Progress { archived_lsn: first_local_lsn, first_local_lsn, pieces_lsn, noted_term: None }
+    }
+
+    /// Whether all is archived up to `commit_lsn`, and no whole segment is left on this disk.
+    pub fn is_done(&self, commit_lsn: Lsn) -> bool {
+        self.archived_lsn == self.first_local_lsn && commit_lsn <= self.pieces_lsn.max(self.archived_lsn)
+    }
+}
+
+/// What is to be done.
+#[derive(Clone, Copy)]
+pub struct Due {
+    /// How far WAL is committed.
+    pub commit_lsn: Lsn,
+    /// This member uploads whole segments up to here: the members before it have had their turns.
+    pub upload_to: Lsn,
+    /// This member uploads a piece if the archive ends before this position.
+    pub pieces_to: Lsn,
+    /// Bytes of committed WAL that stay on this disk.
+    pub keep_bytes: u64,
+    /// Whether nothing has been committed for so long that the timeline should come to rest.
+    pub is_idle: bool,
+}
+
+/// An error of a local file. As with an object store that does not answer, the next round tries again.
+pub fn local_error(error: io::Error) -> ArchiveError {
+    error.downcast().unwrap_or_else(|error| ArchiveError::Bucket(bucket::BucketError::Unavailable(format!("local WAL: {error}"))))
+}
+
+/// One round.
+pub struct Steps<'a> {
+    /// Where WAL goes.
+    pub archive: &'a Archive,
+    /// Whose WAL it is.
+    pub timeline: &'a Arc<Timeline>,
+    /// Moves with each step, so that an error loses only that one.
+    pub progress: &'a mut Progress,
+    /// What is to be done.
+    pub due: Due,
+}
+
+impl Steps<'_> {
+    /// Does all that is due.
+    pub async fn run(mut self) -> Result<(), ArchiveError> {
+        // The log may have skipped ahead.
+        self.progress.first_local_lsn = self.timeline.first_local_lsn().map_err(local_error)?;
+        self.note_terms().await?;
+        self.archive_segments().await?;
+        self.archive_beginning().await?;
+        self.trim().await?;
+        if self.due.is_idle && self.progress.is_done(self.due.commit_lsn) {
+            self.rest().await?;
+        }
+        Ok(())
+    }
+
+    fn segment_at(&self, lsn: Lsn) -> Segment {
+        self.timeline.identity.segment_at(self.timeline.id, lsn)
+    }
+
+    /// Notes who wrote what is about to be archived: a log that differs from it must never be built upon (hazard H-N3).
+    async fn note_terms(&mut self) -> Result<(), ArchiveError> {
+        let history = self.timeline.published().history;
+        let mut noted_term = match self.progress.noted_term {
+            Some(term) => term,
+            // They come in their order.
+            None => self.archive.terms(self.timeline.id).await?.last().map_or(Term(0), |(term, _)| *term),
+        };
+        for reign in history.reigns() {
+            if reign.start_lsn < self.due.commit_lsn && reign.term > noted_term {
+                self.archive.put_term(self.timeline.id, reign.term, reign.start_lsn).await?;
+                noted_term = reign.term;
+            }
+        }
+        self.progress.noted_term = Some(noted_term);
+        Ok(())
+    }
+
+    /// Archives whole segments, or sees that others have done it, up to the first one that is another member's turn.
+    async fn archive_segments(&mut self) -> Result<(), ArchiveError> {
+        let before = self.progress.archived_lsn;
+        let finished_lsn = self.segment_at(self.due.commit_lsn).start();
+        while self.progress.archived_lsn < finished_lsn {
+            let Some(reached) = self.archive_segment(self.segment_at(self.progress.archived_lsn)).await? else { break };
+            self.progress.archived_lsn = reached.min(finished_lsn);
+            self.timeline.set_archived(self.progress.archived_lsn);
+        }
+        if self.progress.archived_lsn > before {
+            self.archive.remove_pieces(self.timeline.id, self.progress.archived_lsn).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes sure that a segment is archived or has expired. Returns where to go on; `None` if it is another member's turn.
+    async fn archive_segment(&self, segment: Segment) -> Result<Option<Lsn>, ArchiveError> {
+        // In this order: a segment that is missing because it has expired is below the mark by now.
+        let checksum = self.archive.checksum(segment).await;
+        let needed_from = self.archive.begin_lsn(self.timeline.id).await?.max(self.progress.first_local_lsn);
+        if segment.start() < needed_from {
+            return Ok(Some(needed_from));
+        }
+        match checksum? {
+            None if segment.end() > self.due.upload_to => return Ok(None),
+            None => self.archive.put(segment, self.own_wal(segment).await?).await?,
+            Some(checksum) if checksum == crc32c::crc32c(&self.own_wal(segment).await?) => {}
+            Some(_) => return Err(ArchiveError::Differs { name: segment.name() }),
+        }
+        Ok(Some(segment.end()))
+    }
+
+    /// Archives what is new of the newest segment, so that the object store has all that was committed.
+    async fn archive_beginning(&mut self) -> Result<(), ArchiveError> {
+        let (id, commit_lsn) = (self.timeline.id, self.due.commit_lsn);
+        let segment = self.segment_at(commit_lsn);
+        if self.progress.archived_lsn != segment.start() || self.due.pieces_to <= self.progress.pieces_lsn.max(segment.start()) {
+            return Ok(());
+        }
+        if let Some(piece) = self.archive.pieces(id).await?.first().filter(|piece| piece.end_lsn >= self.due.pieces_to) {
+            self.progress.pieces_lsn = piece.end_lsn.min(commit_lsn);
+            return Ok(());
+        }
+        // If this member is behind, the segment may be finished, or even have expired.
+        if self.archive.checksum(segment).await?.is_none() && segment.start() >= self.archive.begin_lsn(id).await? {
+            self.archive.extend_beginning(segment, self.own_wal(segment).await?).await?;
+        }
+        self.progress.pieces_lsn = commit_lsn;
+        Ok(())
+    }
+
+    /// Deletes archived segments from this disk. Each is read back first: this is the last moment to repair it (hazard H-S16).
+    async fn trim(&mut self) -> Result<(), ArchiveError> {
+        let limit = self.progress.archived_lsn.min(self.timeline.kept_from(self.due.keep_bytes));
+        for number in self.segment_at(self.progress.first_local_lsn).number..self.segment_at(limit).number {
+            let segment = Segment { number, ..self.segment_at(limit) };
+            if let Err(error) = self.archive.get(segment).await
+                && segment.start() >= self.archive.begin_lsn(self.timeline.id).await?
+            {
+                self.announce_repair(error)?;
+                self.archive.put(segment, self.own_wal(segment).await?).await?;
+            }
+            self.progress.first_local_lsn = self.on_disk(move |timeline| timeline.trim(segment.end())).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives up most of the newest segment too, and notes that nothing is left to do.
+    async fn rest(&self) -> Result<(), ArchiveError> {
+        let commit_lsn = self.due.commit_lsn;
+        let segment = self.segment_at(commit_lsn);
+        let mut local_from_lsn = Lsn::INVALID;
+        if commit_lsn.bytes_since(segment.start().max(self.timeline.identity.start_lsn)) >= 2 * RESTING_BYTES {
+            match self.read_beginning_back(segment).await {
+                Ok(()) | Err(ArchiveError::Expired { .. }) => {}
+                Err(error) => return Err(error),
+            }
+            local_from_lsn = Lsn((commit_lsn.0 - RESTING_BYTES).next_multiple_of(PAGE_SIZE as u64));
+        }
+        self.on_disk(move |timeline| timeline.rest(commit_lsn, local_from_lsn)).await
+    }
+
+    /// Makes sure that the archive gives what is committed of the newest segment.
+    async fn read_beginning_back(&self, segment: Segment) -> Result<(), ArchiveError> {
+        let wal = self.own_wal(segment).await?;
+        let compare = async || match self.archive.read(segment).await? {
+            archived if archived.starts_with(&wal) => Ok(()),
+            archived if wal.starts_with(&archived) => {
+                Err(ArchiveError::Damaged { name: segment.name(), what: "its end is missing".into() })
+            }
+            _ => Err(ArchiveError::Differs { name: segment.name() }),
+        };
+        let Err(error) = compare().await else { return Ok(()) };
+        self.announce_repair(error)?;
+        self.archive.repair_beginning(segment, wal.clone()).await?;
+        compare().await
+    }
+
+    /// Gives the error back unless this member's copy would mend it.
+    fn announce_repair(&self, error: ArchiveError) -> Result<(), ArchiveError> {
+        if !error.needs_another_copy() {
+            return Err(error);
+        }
+        tracing::warn!(timeline = %self.timeline.id, "{error}: archiving this member's copy");
+        Ok(())
+    }
+
+    /// What is committed of a segment.
+    async fn own_wal(&self, segment: Segment) -> Result<Bytes, ArchiveError> {
+        let len = segment.bytes_before(self.due.commit_lsn);
+        self.on_disk(move |timeline| timeline.reader().read(segment.start(), len)).await
+    }
+
+    async fn on_disk<T: Send + 'static>(&self, work: impl FnOnce(&Timeline) -> io::Result<T> + Send + 'static) -> Result<T, ArchiveError> {
+        let timeline = self.timeline.clone();
+        tokio::task::spawn_blocking(move || work(&timeline)).await.map_err(io::Error::other).flatten().map_err(local_error)
+    }
+}
