@@ -132,3 +132,16 @@ fn boundaries_are_found_from_any_position() {
     let last = boundaries[boundaries.len() - 1];
     assert_eq!(find(last.lsn), last);
 }
+
+#[test]
+fn a_boundary_is_found_behind_a_segment_switch() {
+    use pgformat::v17::{rmgr, xlog};
+    let mut log = Log::new();
+    let mut writer = WalWriter::new(identity().wal(), START, PREV);
+    writer.append(&NewRecord { xid: 0, rmid: rmgr::XLOG, info: xlog::SWITCH, main: vec![], images: vec![] }).unwrap();
+    log.appender.write(START, &writer.into_bytes()).unwrap();
+    let reader = WalReader::new(TimelineId([1; 16]), log.segments.clone(), None);
+    let find = |lsn| record_boundary::find(&reader, &identity(), Lsn(lsn)).unwrap();
+    assert_eq!(find(0x60_0000), Boundary { lsn: Lsn(0x60_0000), prev_record_lsn: START });
+    assert_eq!(find(0x58_0100).lsn, START);
+}

@@ -239,3 +239,27 @@ async fn undecided_wal_is_asked_about_after_a_start_but_not_for_ever() {
     cluster.nodes[0].restart().await;
     eventually(async || cluster.nodes[0].timeline().await["commit_lsn"] == json!(end)).await;
 }
+
+/// As for a deleted branch whose pages others still need.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_joins_a_timeline_whose_wal_has_all_expired() {
+    let mut cluster = Cluster::start(2).await;
+    let members = cluster.members().await;
+    let path = format!("timelines/{TIMELINE}/membership");
+    let (wal, end) = records(&[4 << 20, 100]);
+    cluster.archive().await.trim(TIMELINE, Lsn::MAX, SIZE).await.unwrap();
+    let [donor, node] = &mut cluster.nodes[..] else { panic!("two") };
+    donor.commit(&wal).await;
+    node.call(reqwest::Method::DELETE, &path, None).await;
+    donor
+        .call(reqwest::Method::PUT, &path, Some(&json!({ "configuration": { "generation": 2, "members": members[..1] }, "term": 1 })))
+        .await;
+    donor.config.idle_seconds = 0;
+    donor.restart().await;
+    eventually(async || donor.sleeps().await).await;
+    let join = json!({ "configuration": { "generation": 3, "members": members }, "term": 1, "donor": 1 });
+    let (_, state) = node.call(reqwest::Method::PUT, &path, Some(&join)).await;
+    assert_eq!(state["commit_lsn"], json!(end), "{state}");
+    assert_eq!(node.boundary(Lsn(START.0 + 8)).await["code"], "lsn_expired", "holes are not taken for WAL");
+    assert!(cluster.objects("pieces").is_empty());
+}
