@@ -23,6 +23,9 @@ ALTER ROLE varve_compute SUPERUSER LOGIN REPLICATION CONNECTION LIMIT -1;
 pub const OPTIONS: &str =
     "-c statement_timeout=0 -c transaction_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 -c default_transaction_read_only=off";
 
+/// Databases in which compute_ctl runs SQL. Any will do, and these exist unless somebody dropped them.
+const DATABASES: [&str; 2] = ["postgres", "template1"];
+
 /// SQLSTATEs of a role that does not exist, may not log in, or may not replicate.
 const LOCKED_OUT: [&str; 3] = ["28000", "28P01", "42501"];
 
@@ -57,6 +60,21 @@ pub fn own_login() -> Option<String> {
 pub async fn connect(socket: &Address, role: &str) -> Result<Client, WireError> {
     let parameters = [("user", role), ("replication", "true"), ("application_name", "compute_ctl"), ("options", OPTIONS)];
     Client::connect(socket, &parameters, "").await
+}
+
+/// Connects to some database, with further `options`.
+pub async fn connect_for_sql(socket: &Address, role: &str, options: &str) -> Result<Client, WireError> {
+    // Event triggers and libraries that users attach to every connection do not belong here.
+    let options = format!("{OPTIONS} {options} -c event_triggers=off -c session_preload_libraries= -c local_preload_libraries=");
+    let mut last_error = WireError::Protocol("there is no database".into());
+    for database in DATABASES {
+        let parameters = [("user", role), ("database", database), ("application_name", "compute_ctl"), ("options", options.as_str())];
+        match Client::connect(socket, &parameters, "").await {
+            Ok(client) => return Ok(client),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 /// The role as which compute_ctl can connect, or `None` if the cluster's owner has locked it out.

@@ -59,7 +59,7 @@ pub struct Launch<'a> {
 /// What came of a start.
 #[derive(Debug)]
 pub struct Launched {
-    /// The role as which compute_ctl can connect. A replica may have none, and needs none.
+    /// The role as which compute_ctl can connect. A replica may have none, and can do without.
     pub role: Option<String>,
     /// Settings that Postgres runs without.
     pub left_out: Vec<LeftOut>,

@@ -6,7 +6,7 @@
 //!
 //! Every question carries the proposer's term and the interval `[not_modified_since, read_lsn]` (see [`wire::pages`]). `read_lsn` is this
 //! compute's own commit LSN at the moment of sending, so a compute that has lost an election without noticing never sees its successor's
-//! pages (hazards H-P11, H-D6).
+//! pages (hazards H-P11, H-D6). A replica's is the LSN that it has replayed.
 //!
 //! Nothing here knows files, FUSE or what a page means. [`connection`] lies below this file.
 
@@ -110,6 +110,11 @@ impl PageClient {
                 unreachable!("the answer was checked against the question when it came")
             }
         }
+    }
+
+    /// Has the WAL from `lsn` on kept for replication slots whose files the pageserver does not get.
+    pub fn hold_wal(&self, lsn: Option<Lsn>) {
+        self.pageserver.slots_lsn.send_replace(lsn);
     }
 
     /// Returns when `question` has to be given up.

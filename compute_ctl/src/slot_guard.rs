@@ -13,7 +13,7 @@
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
-use wire::client::{Address, Client};
+use wire::client::Address;
 use wire::frame::WireError;
 use wire::problems::Problems;
 
@@ -30,8 +30,6 @@ pub const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_secs(30);
 /// Problem: a slot that could not be protected.
 pub const UNPROTECTED: &str = "slot-unprotected";
-/// Databases in which the module can be loaded. Any will do, and these exist unless somebody dropped them.
-const DATABASES: [&str; 2] = ["postgres", "template1"];
 
 /// Asks for the protection of a slot.
 #[derive(Debug)]
@@ -72,21 +70,8 @@ pub async fn run(requests: &mut mpsc::Receiver<Request>, socket: &Address, super
 }
 
 async fn protect(slot: &str, socket: &Address, superuser: &str) -> Result<bool, WireError> {
-    // Event triggers and libraries that users attach to every connection do not belong here.
-    let options =
-        format!("{} -c varve.slot={slot} -c event_triggers=off -c session_preload_libraries= -c local_preload_libraries=", access::OPTIONS);
-    let mut last_error = None;
-    for database in DATABASES {
-        let parameters = [("user", superuser), ("database", database), ("application_name", "compute_ctl"), ("options", options.as_str())];
-        match Client::connect(socket, &parameters, "").await {
-            Ok(mut client) => {
-                client.query(&format!("LOAD '{MODULE_PATH}'")).await?;
-                let query =
-                    "SELECT failover FROM pg_catalog.pg_replication_slots WHERE slot_name = pg_catalog.current_setting('varve.slot')";
-                return Ok(client.query(query).await? == [[Some("t".to_owned())]]);
-            }
-            Err(error) => last_error = Some(error),
-        }
-    }
-    Err(last_error.unwrap_or_else(|| WireError::Protocol("there is no database".into())))
+    let mut client = access::connect_for_sql(socket, superuser, &format!("-c varve.slot={slot}")).await?;
+    client.query(&format!("LOAD '{MODULE_PATH}'")).await?;
+    let query = "SELECT failover FROM pg_catalog.pg_replication_slots WHERE slot_name = pg_catalog.current_setting('varve.slot')";
+    Ok(client.query(query).await? == [[Some("t".to_owned())]])
 }

@@ -2,6 +2,8 @@
 //!
 //! Questions about single pages of one file that wait to be sent go out as one request. A question that was under way when the connection
 //! broke gets no answer: its sender asks again.
+//!
+//! The connection is also the compute's lease on history, and keeps its timeline awake: it says where the compute reads, asked or not.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,8 +13,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout};
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Term, TimelineId};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Term, TimelineId};
 use wire::client::{Address, Client, CopyReader, CopyWriter};
 use wire::frame::WireError;
 use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Request, RequestBody, Response, ResponseBody, Snapshot};
@@ -25,6 +27,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Questions that may wait to be sent on one connection: as many as FUSE's `max_background`. More wait at their senders.
 const QUEUE_MAX: usize = 256;
+/// Between two looks whether the lease can move.
+const LEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Problem: there is no connection to the pageserver.
 const AWAY: &str = "pageserver-away";
@@ -37,6 +41,8 @@ pub struct Destination {
     timeline_id: TimelineId,
     term: watch::Receiver<Term>,
     commit_lsn: watch::Receiver<Lsn>,
+    /// The oldest WAL that slots need which the pageserver does not know of.
+    pub slots_lsn: watch::Sender<Option<Lsn>>,
     last_error: Mutex<String>,
     /// Since when there is no connection.
     lost_at: Mutex<Option<Instant>>,
@@ -148,7 +154,18 @@ impl Destination {
         problems: Problems,
     ) -> Arc<Destination> {
         let last_error = Mutex::new("none".into());
-        Arc::new(Destination { address, token_file, timeline_id, term, commit_lsn, last_error, lost_at: Mutex::new(None), problems })
+        let slots_lsn = watch::Sender::new(None);
+        Arc::new(Destination {
+            address,
+            token_file,
+            timeline_id,
+            term,
+            commit_lsn,
+            slots_lsn,
+            last_error,
+            lost_at: Mutex::new(None),
+            problems,
+        })
     }
 
     /// The term in which this compute writes.
@@ -226,8 +243,26 @@ async fn send_calls(
     pending: &Pending,
 ) -> Result<(), WireError> {
     let (mut id, mut new_calls, mut body) = (0, Vec::new(), BytesMut::new());
-    while calls.recv_many(&mut new_calls, QUEUE_MAX).await > 0 {
-        for (question, waiting) in merge(new_calls.drain(..).filter(|call| !call.answer.is_closed())) {
+    let mut looks = interval(LEASE_INTERVAL);
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut lease = None;
+    loop {
+        let groups = tokio::select! {
+            count = calls.recv_many(&mut new_calls, QUEUE_MAX) => {
+                if count == 0 {
+                    return Ok(());
+                }
+                merge(new_calls.drain(..).filter(|call| !call.answer.is_closed()))
+            }
+            _ = looks.tick() => {
+                let (read_lsn, slots_lsn) = (*pageserver.commit_lsn.borrow(), *pageserver.slots_lsn.borrow());
+                if lease.replace((read_lsn, slots_lsn)) == Some((read_lsn, slots_lsn)) {
+                    continue;
+                }
+                vec![(lease_question(slots_lsn.unwrap_or_default().min(read_lsn)), Waiting::new())]
+            }
+        };
+        for (question, waiting) in groups {
             id += 1;
             // Read before the request is encoded: while the commit LSN is borrowed, the proposer waits.
             let (term, commit_lsn) = (pageserver.term(), *pageserver.commit_lsn.borrow());
@@ -238,7 +273,11 @@ async fn send_calls(
         }
         writer.flush().await?;
     }
-    Ok(())
+}
+
+/// Asks for nothing, and so only moves the lease (see [`wire::pages`]).
+fn lease_question(slots_lsn: Lsn) -> Question {
+    Question::Pages { file: FileTag::new(0, 0, 0, Fork::Main), blocks: Vec::new(), not_modified_since: slots_lsn }
 }
 
 /// A question as the pageserver gets it, with the interval of LSNs in which the answer is right.
@@ -309,6 +348,8 @@ async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<()
 fn deliver(mut waiting: Waiting, body: ResponseBody) -> Result<(), WireError> {
     let count: usize = waiting.iter().map(|(count, _)| count).sum();
     match body {
+        // The lease was moved.
+        _ if waiting.is_empty() => {}
         ResponseBody::Pages { mut pages, .. } if count > 0 && pages.len() == count * BLOCK_SIZE => {
             for (count, answer) in waiting {
                 let _ = answer.send(Answer::Pages(pages.split_to(count * BLOCK_SIZE)));

@@ -48,7 +48,8 @@ async fn answer(stream: tokio::net::TcpStream, verifier: Verifier, behaviour: Ar
     let (mut reader, mut writer) = server.copy_both().await.unwrap();
     while let Ok(Some(ClientMessage::CopyData(body))) = reader.next().await {
         let request = Request::decode(body).unwrap();
-        let Some(body) = behaviour(&request) else { return };
+        let is_lease = matches!(&request.body, RequestBody::GetPages { blocks, .. } if blocks.is_empty());
+        let Some(body) = (if is_lease { pages(&request) } else { behaviour(&request) }) else { return };
         let mut out = BytesMut::new();
         Response { id: request.id, body }.encode(&mut out);
         writer.copy_data(&out);

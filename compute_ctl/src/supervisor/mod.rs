@@ -10,6 +10,7 @@
 //! outcome  how a compute ended: exit codes
 //! compute  one compute: what it was told, and what of it runs
 //! report   what people are told about a start that could not do everything
+//! lease    how much history the compute still needs
 //! start    the start of a primary, step by step
 //! primary  the life of a primary: election, start, stop, epilogue
 //! replica  the life of a read replica
@@ -19,6 +20,7 @@
 //! Of everything local only `notes` are looked at again, so a crash at any point needs no care.
 
 mod compute;
+mod lease;
 mod outcome;
 mod primary;
 mod replica;

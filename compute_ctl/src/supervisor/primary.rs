@@ -16,6 +16,7 @@ use wire::compute::State;
 use wire::nodes::Nodes;
 
 use super::compute::Compute;
+use super::lease;
 use super::outcome::Fenced;
 use super::start::{Started, start};
 use crate::local_dir::LocalDir;
@@ -109,6 +110,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         () = compute.count_pages() => unreachable!("counting never ends"),
         () = forget_early_crashes(&compute.config) => unreachable!("it forgets once and stays"),
         () = compute.guard_slots(&started.socket, &started.role) => unreachable!("slots may always come"),
+        () = lease::follow_slots(&started.page_client, &started.local), if compute.mount.is_none() => unreachable!("slots may always come"),
         reason = compute.mount_failed() => bail!("the page file system failed: {reason}"),
         () = compute.mount_full() => Some("the local disk is full: postgres was stopped; make room, or delete what is not needed"),
         () = disk_full(&wal_dir) => Some("the disk that holds pg_wal is full: postgres was stopped"),

@@ -1,8 +1,8 @@
 //! A read replica: stock Postgres as a hot standby that streams committed WAL from the safekeepers.
 //!
-//! Its pages are fetched as of exactly the LSN at which it began. That stays right for as long as it lives: if WAL has changed a page
-//! since, recovery has read the page to apply the change, and it is local from then on. This needs the pageserver to keep that LSN
-//! readable. Nothing gives up history today; whoever makes it do so must let replicas hold it (hazard H-P16).
+//! Its pages are fetched as of an LSN between the one at which it began and one that it has replayed, never a later one (hazard H-P16). All
+//! of these are right: if WAL has changed a page in between, recovery has applied the change, and the page is local from then on. So the
+//! pageserver keeps only the history that the replica has not replayed (`lease`).
 //!
 //! # Settings
 //! A standby must have room for whatever its primary may do: with a smaller `max_connections`, say, its recovery stands still, and its
@@ -26,8 +26,8 @@ use wire::compute::State;
 use wire::nodes::{Node, Nodes};
 
 use super::compute::Compute;
-use super::report;
 use super::start::auto_conf;
+use super::{lease, report};
 use crate::command_line::Requirements;
 use crate::data_directory::DataDirectory;
 use crate::hydrate::hydrate;
@@ -66,7 +66,7 @@ async fn follow(compute: &mut Compute, local: &LocalDir) -> anyhow::Result<Optio
     let stop = compute.stop.clone();
     let nodes = Nodes::open(&compute.config.safekeepers_file)?;
     let (data, owner) = (local.data(), local.owner());
-    let primary = tokio::select! {
+    let started = tokio::select! {
         started = start(compute, &nodes, local) => started?,
         () = stop.cancelled() => return Ok(None),
     };
@@ -78,7 +78,8 @@ async fn follow(compute: &mut Compute, local: &LocalDir) -> anyhow::Result<Optio
         status = postmaster.exited() => bail!("the replica's postgres ended by itself ({status}): see its log"),
         () = compute.count_pages() => unreachable!("counting never ends"),
         Err(error) = keep_informed(&compute.config, &nodes, &data, owner, postmaster) => return Err(error),
-        setting = outgrown(&data, owner, &primary) => return Ok(Some(setting)),
+        setting = outgrown(&data, owner, &started.primary) => return Ok(Some(setting)),
+        () = lease::follow_replay(&started.read_lsn, &started.socket, started.role.as_deref(), local) => unreachable!("replay never ends"),
         reason = compute.mount_failed() => bail!("the page file system failed: {reason}"),
     }
     compute.board.update(|status| status.state = State::Stopping);
@@ -88,15 +89,30 @@ async fn follow(compute: &mut Compute, local: &LocalDir) -> anyhow::Result<Optio
     Ok(None)
 }
 
-/// The start of a replica: a snapshot, a data directory that looks like a stopped standby's, and Postgres. Returns the settings that the
-/// primary had where the replica begins.
-async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow::Result<control::Settings> {
+/// What a start leaves for the time after it.
+struct Started {
+    /// The settings that the primary had where the replica begins.
+    primary: control::Settings,
+    /// The newest LSN as of which pages may be fetched.
+    read_lsn: watch::Sender<Lsn>,
+    /// Where compute_ctl connects to Postgres.
+    socket: Address,
+    /// The role as which it does, if it may.
+    role: Option<String>,
+    /// Its connections are the lease. A replica that has all its pages still needs one, for the WAL that it has not replayed.
+    _pages: Arc<dyn PageSource>,
+}
+
+/// The start of a replica: a snapshot, a data directory that looks like a stopped standby's, and Postgres.
+async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow::Result<Started> {
     let (config, board) = (&compute.config, &*compute.board);
     let token = read_token(&config.token_file).with_context(|| format!("cannot read {}", config.token_file.display()))?;
-    let base = find_base(config, nodes, &token).await?;
-    board.update(|status| status.base_lsn = base.lsn);
-    let page_client = PageClient::new(config, base.term, base.read_lsn, board.problems.clone());
-    let snapshot = page_client.get_snapshot(base.lsn).await?;
+    let base_lsn = find_base(config, nodes, &token).await?;
+    board.update(|status| status.base_lsn = base_lsn);
+    let read_lsn = watch::Sender::new(base_lsn);
+    // A replica writes in no term.
+    let page_client = PageClient::new(config, watch::channel(Term(0)).1, read_lsn.subscribe(), board.problems.clone());
+    let snapshot = page_client.get_snapshot(base_lsn).await?;
     let pages: Arc<dyn PageSource> = page_client;
     board.step("snapshot");
 
@@ -112,27 +128,18 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
 
     let launched = launch.start(&mut compute.postmaster).await?;
     board.step("postgres");
+    let socket = launch.socket();
     // `keep_informed` writes the configuration's settings again. With one unknown name among them, Postgres would take over nothing.
     let left_out = launched.left_out.iter().map(|left_out| &left_out.setting);
     let refused: Vec<&str> =
         left_out.filter(|setting| setting.source == Source::Configuration).map(|setting| setting.name.as_str()).collect();
     compute.config.settings.retain(|name, _| !refused.iter().any(|refused| refused.eq_ignore_ascii_case(name)));
     report::left_out_settings(&compute.board, launched.left_out);
-    Ok(control.settings)
-}
-
-/// What the page client of a replica needs: a replica writes in no term, and reads at one LSN for ever.
-struct Base {
-    /// That LSN: committed, a record boundary.
-    lsn: Lsn,
-    /// No term.
-    term: watch::Receiver<Term>,
-    /// Always `lsn`.
-    read_lsn: watch::Receiver<Lsn>,
+    Ok(Started { primary: control.settings, read_lsn, socket, role: launched.role, _pages: pages })
 }
 
 /// The committed end of the branch's WAL, as the best informed safekeeper knows it.
-async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Result<Base> {
+async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Result<Lsn> {
     let options = format!("timeline_id={}", config.timeline_id);
     let mut lsn = Lsn::INVALID;
     let mut errors = Vec::new();
@@ -154,7 +161,7 @@ async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Resul
     if !lsn.is_valid() {
         bail!("no safekeeper has this branch's WAL: {}", errors.join("; "));
     }
-    Ok(Base { lsn, term: watch::channel(Term(0)).1, read_lsn: watch::channel(lsn).1 })
+    Ok(lsn)
 }
 
 /// `postgresql.conf`, with the user's `settings`. What it says of the safekeepers may not go onto the command line, which everybody on the

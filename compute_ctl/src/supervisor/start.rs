@@ -46,6 +46,8 @@ pub struct Started {
     pub local: LocalDir,
     /// Where pages come from.
     pub pages: Arc<dyn PageSource>,
+    /// The same, for its lease.
+    pub page_client: Arc<PageClient>,
     /// Where compute_ctl connects to Postgres.
     pub socket: Address,
     /// The role as which it does.
@@ -65,7 +67,7 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     // 1. Snapshot
     let page_client = PageClient::new(config, leader.term(), leader.commit_lsn(), board.problems.clone());
     let mut snapshot = page_client.get_snapshot(leader.start_lsn()).await?;
-    let pages: Arc<dyn PageSource> = page_client;
+    let pages: Arc<dyn PageSource> = page_client.clone();
     board.step("snapshot");
 
     // 2. What the last compute left
@@ -119,7 +121,7 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     board.step("postgres");
     report::left_out_settings(board, launched.left_out);
     let (socket, role) = (launch.socket(), launched.role.unwrap_or_default());
-    Ok(Started { local, pages, socket, role, standby_name, since, has_kept_slots: !snapshot.slots.is_empty() })
+    Ok(Started { local, pages, page_client, socket, role, standby_name, since, has_kept_slots: !snapshot.slots.is_empty() })
 }
 
 /// `ALTER SYSTEM`'s file.

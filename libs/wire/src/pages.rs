@@ -8,6 +8,11 @@
 //! `read_lsn` is its own commit LSN, so it never sees a successor's pages, and it never waits for ingest (hazards H-P11, H-D6). `term` is
 //! the proposer's; the server refuses one that has been superseded. Zero means a reader that is no compute.
 //!
+//! # Leases
+//! The server keeps history from the `read_lsn` of a connection's last request on, and all of it before the first. A client that has nothing
+//! to ask moves that lease with `GetPages` for no blocks, which every version of the server answers. In such a request `not_modified_since`
+//! is the oldest WAL that replication slots need of which the server has no files, or zero.
+//!
 //! # Layout
 //! All integers are big-endian. A *file* is `spc u32, db u32, rel u32, fork u8`.
 //!
@@ -66,8 +71,8 @@ pub enum RequestBody {
     },
     /// Everything that a compute needs to start, but for the pages themselves.
     GetSnapshot,
-    /// Keeps the files of the branch's replication slots for the next compute, in place of those kept before. Only a compute may ask this,
-    /// and the server does not look into them.
+    /// Keeps the files of the branch's replication slots for the next compute, in place of those kept before. Only a compute may ask this.
+    /// They are a tar archive, and the server keeps the WAL that the slots in it need.
     KeepSlots(Bytes),
 }
 

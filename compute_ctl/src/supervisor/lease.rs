@@ -1,0 +1,80 @@
+//! Finds out how much history a compute still needs. The page client tells the pageserver, which gives up the rest.
+//!
+//! A look that fails changes nothing: the pageserver keeps more, and says so if that lasts.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use pgformat::control::ControlFile;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use types::Lsn;
+use wire::client::{Address, Client};
+
+use crate::access;
+use crate::local_dir::LocalDir;
+use crate::page_client::PageClient;
+use crate::slots::SLOTS_DIRECTORY;
+
+/// Between two looks.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// For one answer of Postgres, and the pause after none: each attempt that it refuses is a line in its log.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Keeps `read_lsn` at what a replica has replayed (hazard H-S17). Never returns.
+///
+/// Where compute_ctl may not log in, the last restartpoint stands for that: it is some minutes older.
+pub async fn follow_replay(read_lsn: &watch::Sender<Lsn>, socket: &Address, role: Option<&str>, local: &LocalDir) {
+    let advance = |replayed: Lsn| read_lsn.send_modify(|lsn| *lsn = replayed.max(*lsn));
+    loop {
+        if let Some(role) = role
+            && let Ok(Ok(mut client)) = timeout(PATIENCE, access::connect_for_sql(socket, role, "-c log_statement=none")).await
+        {
+            while let Some(replayed) = replay_lsn(&mut client).await {
+                advance(replayed);
+                sleep(INTERVAL).await;
+            }
+        }
+        let (path, owner) = (local.data().join("global/pg_control"), local.owner());
+        if let Ok(Ok(file)) = spawn_blocking(move || owner.impersonate(|| fs::read(path))).await
+            && let Ok(control) = ControlFile::decode(&file)
+        {
+            advance(control.check_point.redo);
+        }
+        sleep(PATIENCE).await;
+    }
+}
+
+async fn replay_lsn(client: &mut Client) -> Option<Lsn> {
+    let rows = timeout(PATIENCE, client.query("SELECT pg_catalog.pg_last_wal_replay_lsn()")).await.ok()?.ok()?;
+    rows.first()?.first()?.as_deref()?.parse().ok()
+}
+
+/// Has the WAL kept that the slots of a primary without FUSE need, whose files the pageserver gets only at a clean stop (hazard H-S5).
+/// Never returns.
+pub async fn follow_slots(page_client: &PageClient, local: &LocalDir) {
+    loop {
+        let (directory, owner) = (local.data().join(SLOTS_DIRECTORY), local.owner());
+        if let Ok(Ok(lsn)) = spawn_blocking(move || owner.impersonate(|| oldest_restart_lsn(&directory))).await {
+            page_client.hold_wal(lsn);
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// The oldest WAL that a logical slot in `directory` needs.
+fn oldest_restart_lsn(directory: &Path) -> io::Result<Option<Lsn>> {
+    let mut slots = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        match fs::read(entry?.path().join("state")) {
+            // It is being made or dropped.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            state => slots.extend(pgformat::slot::decode(&state?).ok()),
+        }
+    }
+    let logical = slots.iter().filter(|slot| slot.database != 0 && !slot.is_invalidated);
+    Ok(logical.map(|slot| slot.restart_lsn).filter(|lsn| lsn.is_valid()).min())
+}
