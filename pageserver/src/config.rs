@@ -30,7 +30,7 @@ pub struct Config {
     /// How far back timelines without a window of their own can be read, in seconds for which the cluster has run.
     #[serde(default = "default_history_seconds")]
     pub history_seconds: u64,
-    /// How much memory may be used.
+    /// How much memory and local disk may be used.
     #[serde(default)]
     pub limits: Limits,
 }
@@ -39,7 +39,7 @@ const fn default_history_seconds() -> u64 {
     wire::pageserver::HISTORY_SECONDS_DEFAULT
 }
 
-/// How much memory caches and new WAL may use, in MiB. The defaults fit beside a Postgres and three safekeepers on a machine with 4 GiB.
+/// How much memory and local disk may be used. The defaults fit beside a Postgres and three safekeepers on a machine with 4 GiB of memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
@@ -51,11 +51,25 @@ pub struct Limits {
     pub open_layers_mib: u32,
     /// For WAL of one timeline that is in no layer file yet. At this size it is written to one.
     pub layer_mib: u32,
+    /// Local disk for copies of layers that the object store has.
+    pub copies_mib: u32,
+    /// Local disk for layers that wait for the object store. When it is used up, ingest waits.
+    pub unsent_mib: u32,
+    /// How long a timeline that nobody uses stays awake.
+    pub idle_seconds: u32,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { pages_mib: 64, blocks_mib: 128, open_layers_mib: 256, layer_mib: 96 }
+        Limits {
+            pages_mib: 64,
+            blocks_mib: 128,
+            open_layers_mib: 256,
+            layer_mib: 96,
+            copies_mib: 10 << 10,
+            unsent_mib: 2 << 10,
+            idle_seconds: 30,
+        }
     }
 }
 

@@ -7,22 +7,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use archive::Archive;
 use bucket::{Bucket, BucketError};
+use jiff::Timestamp;
 use layers::{Storage, StorageConfig};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use types::NodeId;
+use types::{Lsn, NodeId};
 use wire::auth::Verifier;
 use wire::nodes::Nodes;
 use wire::problems::Problems;
 
+use crate::agenda::Agenda;
 use crate::backoff::Backoff;
+use crate::cluster_age::ClusterAge;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::page_builder::PageMaterializer;
 use crate::page_cache::PageCache;
 use crate::replication_slots::ReplicationSlots;
 use crate::safekeepers::Safekeepers;
+use crate::window::{Mark, work_interval};
 
 /// Pauses between attempts to reach an object store that does not answer.
 pub const OBJECT_STORE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
@@ -35,6 +40,16 @@ pub struct Context {
     pub verifier: Verifier,
     /// All versions of all keys of all timelines.
     pub storage: Arc<Storage>,
+    /// The archived WAL of all timelines.
+    pub archive: Archive,
+    /// For how long the cluster has run.
+    pub age: ClusterAge,
+    /// Which timelines have work due.
+    pub agenda: Agenda,
+    /// The window of timelines that have none of their own, in seconds.
+    pub history_seconds: u64,
+    /// How long a timeline that nobody uses stays awake.
+    pub idle_time: Duration,
     /// The computes' files of replication slots.
     pub replication_slots: ReplicationSlots,
     /// Where WAL comes from.
@@ -60,12 +75,17 @@ impl Context {
         // Archives that a killed process was unpacking.
         let _ = std::fs::remove_dir_all(&scratch_dir);
         std::fs::create_dir_all(&scratch_dir).with_context(|| format!("cannot make {}", scratch_dir.display()))?;
-        let bucket = open_bucket(&config.object_store).await?;
+        let (bucket, age, agenda) = open_bucket(&config).await?;
         let storage = Storage::open(storage_config(&config), bucket.clone(), Arc::new(PageMaterializer)).await?;
         Ok(Arc::new(Context {
             node_id: config.node_id,
             verifier: Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key")?,
             storage,
+            archive: Archive::new(bucket.clone(), config.tenant_id),
+            age,
+            agenda,
+            history_seconds: config.history_seconds,
+            idle_time: Duration::from_secs(config.limits.idle_seconds.into()),
             replication_slots: ReplicationSlots::new(bucket, config.tenant_id),
             safekeepers: Safekeepers::new(Nodes::open(&config.safekeepers_file)?, config.token_file)?,
             page_cache: PageCache::new(config.limits.pages_mib),
@@ -76,6 +96,16 @@ impl Context {
             stopping,
         }))
     }
+
+    /// Runs `work` until it is done or the process stops.
+    pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(self.stopping.clone().run_until_cancelled_owned(work));
+    }
+
+    /// A mark that says that `lsn` is written by now.
+    pub fn mark(&self, lsn: Lsn) -> Mark {
+        Mark { age: self.age.seconds(), lsn, time: Timestamp::now() }
+    }
 }
 
 fn storage_config(config: &Config) -> StorageConfig {
@@ -84,19 +114,27 @@ fn storage_config(config: &Config) -> StorageConfig {
         memory_bytes: bytes(config.limits.open_layers_mib),
         cache_bytes: bytes(config.limits.blocks_mib),
         layer_bytes: bytes(config.limits.layer_mib),
+        disk_bytes: u64::from(config.limits.copies_mib) << 20,
+        unsent_bytes: u64::from(config.limits.unsent_mib) << 20,
+        // Upkeep uploads as often as each timeline's window needs it. This is for the time in which that waits for the object store.
+        flush_interval: 2 * work_interval(u64::MAX),
         ..StorageConfig::new(config.data_dir.join("layers"), config.tenant_id)
     }
 }
 
-async fn open_bucket(url: &str) -> anyhow::Result<Arc<dyn Bucket>> {
+async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, ClusterAge, Agenda)> {
+    let url = &config.object_store;
     let mut backoff = OBJECT_STORE_BACKOFF;
     loop {
         let probed = async {
             let bucket = bucket::open(url).await?;
-            bucket::probe(&*bucket).await.map(|()| bucket)
+            bucket::probe(&*bucket).await?;
+            let agenda = Agenda::load(bucket.clone(), config.tenant_id, config.history_seconds);
+            let (age, agenda) = tokio::try_join!(ClusterAge::load(bucket.clone(), config.tenant_id), agenda)?;
+            Ok((bucket, age, agenda))
         };
         match probed.await {
-            Ok(bucket) => return Ok(bucket),
+            Ok(opened) => return Ok(opened),
             Err(error @ BucketError::Unavailable(_)) => tracing::warn!(%error, "waiting for the object store"),
             Err(error) => return Err(error).with_context(|| format!("object store {url}")),
         }

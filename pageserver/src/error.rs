@@ -1,5 +1,6 @@
 //! Why a read failed, and what its sender should do about it. The page stream and the HTTP API give the same reasons.
 
+use archive::ArchiveError;
 use axum::http::StatusCode;
 use bucket::BucketError;
 use layers::StorageError;
@@ -59,6 +60,15 @@ impl From<StorageError> for ReadError {
 impl From<BucketError> for ReadError {
     fn from(error: BucketError) -> ReadError {
         StorageError::from(error).into()
+    }
+}
+
+impl From<ArchiveError> for ReadError {
+    fn from(error: ArchiveError) -> ReadError {
+        match error {
+            ArchiveError::Bucket(error) => error.into(),
+            error => ReadError::unreadable(error.to_string()),
+        }
     }
 }
 

@@ -16,9 +16,10 @@ use types::{BlockNumber, FileTag, Lsn, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
 use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors};
-use wire::pageserver::{Applied, AtLsn, Imported, NewTimeline, Status, TimelineStatus};
+use wire::pageserver::{Applied, AtLsn, History, Imported, NewTimeline, SetHistory, Space, Status, TimelineStatus};
 
-use crate::error::ReadError;
+use crate::error::{ReadError, change_failed};
+use crate::point_in_time;
 use crate::resume_point::ResumePoint;
 use crate::status::status_of;
 use crate::timelines::Timelines;
@@ -80,7 +81,7 @@ pub struct FileEntry {
         title = "Varve pageserver",
         description = "Timelines and their pages at any LSN. Every call under /v1 needs a token: `Authorization: Bearer ...`."
     ),
-    paths(status, get_timeline, put_timeline, delete_timeline, import, lsn_at, page, files, position),
+    paths(status, get_timeline, put_timeline, delete_timeline, import, lsn_at, page, files, position, get_history, put_history, hide, space),
     components(schemas(ErrorBody)),
     modifiers(&Conventions)
 )]
@@ -97,6 +98,9 @@ pub fn router(timelines: Arc<Timelines>) -> Router {
         .route("/v1/status", get(status))
         .route("/v1/timelines/{id}", get(get_timeline).put(put_timeline).delete(delete_timeline))
         .route("/v1/timelines/{id}/import", put(import).layer(DefaultBodyLimit::disable()))
+        .route("/v1/timelines/{id}/history", get(get_history).put(put_history))
+        .route("/v1/timelines/{id}/hidden", put(hide))
+        .route("/v1/timelines/{id}/space", get(space))
         .route("/v1/timelines/{id}/lsn", get(lsn_at))
         .route("/v1/timelines/{id}/page", get(page))
         .route("/v1/timelines/{id}/files", get(files))
@@ -105,31 +109,34 @@ pub fn router(timelines: Arc<Timelines>) -> Router {
 }
 
 async fn metrics(AppState(timelines): AppState) -> Result<String, ApiError> {
-    timelines.context.metrics.render(&timelines.status()).map_err(|error| ApiError::internal(error.to_string()))
+    let awake = timelines.awake();
+    let stores: Vec<&layers::Timeline> = awake.iter().filter_map(|entry| Some(&*entry.timeline.get()?.store)).collect();
+    timelines.context.metrics.render(&timelines.status(), &stores).map_err(|error| ApiError::internal(error.to_string()))
 }
 
-/// All timelines, how far each has come, and what needs somebody's attention.
+/// The timelines that are awake, how far each has come, and what needs somebody's attention. Wakes none.
 #[utoipa::path(get, path = "/v1/status", responses((status = 200, body = Status), (status = 401, body = ErrorBody)))]
 async fn status(_: Admin, State(AppState(timelines)): State<AppState>) -> Json<Status> {
     Json(timelines.status())
 }
 
-/// One timeline.
+/// One timeline. Wakes it if it sleeps.
 #[utoipa::path(get, path = "/v1/timelines/{id}", params(("id" = String, Path)), responses((status = 200, body = TimelineStatus), (status = 404, body = ErrorBody)))]
 async fn get_timeline(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<TimelineStatus> {
-    Ok(Json(status_of(&*timelines.get(id).await?)))
+    let timeline = timelines.follow(id).await?;
+    Ok(Json(status_of(&timeline)))
 }
 
 /// Makes a branch. Waits until its ancestor has ingested the WAL that it begins with. Repeating it changes nothing.
 #[utoipa::path(put, path = "/v1/timelines/{id}", params(("id" = String, Path)), request_body = NewTimeline,
-    responses((status = 200, body = TimelineStatus), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody), (status = 503, body = ErrorBody)))]
+    responses((status = 200, body = TimelineStatus), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody), (status = 410, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn put_timeline(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
     Path(id): Path<TimelineId>,
     Json(new): Json<NewTimeline>,
 ) -> Answer<TimelineStatus> {
-    let timeline = run_to_the_end(async move { timelines.create(id, new.pg_timeline_id, new.ancestor).await }).await?;
+    let timeline = run_to_the_end(async move { timelines.create(id, new).await }).await?;
     Ok(Json(status_of(&timeline)))
 }
 
@@ -138,6 +145,46 @@ async fn put_timeline(
 async fn delete_timeline(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<serde_json::Value> {
     run_to_the_end(async move { timelines.delete(id).await }).await?;
     Ok(Json(serde_json::json!({ "deleted": id })))
+}
+
+/// Takes a timeline away from its users. It keeps what its branches need, and is deleted once it has none. Succeeds if it is gone.
+#[utoipa::path(put, path = "/v1/timelines/{id}/hidden", params(("id" = String, Path)), responses((status = 200), (status = 503, body = ErrorBody)))]
+async fn hide(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<serde_json::Value> {
+    run_to_the_end(async move { timelines.hide(id).await }).await?;
+    Ok(Json(serde_json::json!({ "hidden": id })))
+}
+
+/// The window of history, and the oldest moment that can be read.
+#[utoipa::path(get, path = "/v1/timelines/{id}/history", params(("id" = String, Path)), responses((status = 200, body = History), (status = 404, body = ErrorBody)))]
+async fn get_history(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<History> {
+    Ok(Json(point_in_time::history(&timelines.lineage(id).await?, &timelines.context).await?))
+}
+
+/// Sets the window of history. A shorter one gives up history at once, and a longer one brings none back.
+#[utoipa::path(put, path = "/v1/timelines/{id}/history", params(("id" = String, Path)), request_body = SetHistory,
+    responses((status = 200, body = History), (status = 404, body = ErrorBody)))]
+async fn put_history(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+    Json(SetHistory { seconds }): Json<SetHistory>,
+) -> Answer<History> {
+    run_to_the_end(async move {
+        let (lineage, context) = (timelines.lineage(id).await?, &timelines.context);
+        let changed = lineage[0].change_window(context, |window| {
+            window.seconds = seconds;
+            window.move_to(context.age.seconds(), seconds.unwrap_or(context.history_seconds));
+        });
+        changed.await.map_err(change_failed)?;
+        Ok(Json(point_in_time::history(&lineage, context).await?))
+    })
+    .await
+}
+
+/// What a timeline holds in the object store, and why.
+#[utoipa::path(get, path = "/v1/timelines/{id}/space", params(("id" = String, Path)), responses((status = 200, body = Space), (status = 404, body = ErrorBody)))]
+async fn space(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<Space> {
+    Ok(Json(timelines.get(id).await?.space(&timelines.context).await?))
 }
 
 /// Makes a timeline from a cleanly stopped data directory, given as a tar archive. Answers once everything is in the object store.
@@ -157,8 +204,8 @@ async fn lsn_at(
     Path(id): Path<TimelineId>,
     Query(AtTime { at }): Query<AtTime>,
 ) -> Answer<AtLsn> {
-    let timeline = timelines.get(id).await?;
-    Ok(Json(AtLsn { lsn: timeline.lsn_at(at, &timelines.context.safekeepers).await? }))
+    let lineage = timelines.lineage(id).await?;
+    Ok(Json(AtLsn { lsn: point_in_time::lsn_at(&lineage, at, &timelines.context.safekeepers).await? }))
 }
 
 /// One page: 8192 bytes. The header `x-varve-lsn` names the LSN at which it was read.
@@ -172,8 +219,9 @@ async fn page(
 ) -> Result<(HeaderMap, Bytes), ApiError> {
     claims.require_timeline(id)?;
     let file: FileTag = query.file.parse().map_err(|error: types::FileTagError| ReadError::invalid(error.to_string()))?;
-    let timeline = timelines.get(id).await?;
+    let timeline = timelines.follow(id).await?;
     let lsn = timeline.wait_for_or_newest(query.lsn).await?;
+    let _lease = timeline.leases.take(lsn);
     let mut pages = timeline.pages(&[(file, query.block)], lsn, Some(&timelines.context.page_cache)).await?;
     let page = pages.pop().unwrap_or_else(|| Err(ReadError::busy("no answer")))?;
     let mut headers = HeaderMap::new();
@@ -194,8 +242,9 @@ async fn files(
     Query(query): Query<LsnQuery>,
 ) -> Answer<Vec<FileEntry>> {
     claims.require_timeline(id)?;
-    let timeline = timelines.get(id).await?;
+    let timeline = timelines.follow(id).await?;
     let lsn = timeline.wait_for_or_newest(query.lsn).await?;
+    let _lease = timeline.leases.take(lsn);
     let files = timeline.files(lsn).await?;
     Ok(Json(files.into_iter().map(|(file, blocks)| FileEntry { file: file.to_string(), blocks }).collect()))
 }
@@ -208,7 +257,8 @@ async fn position(
     Path(id): Path<TimelineId>,
 ) -> Answer<Applied> {
     claims.require_timeline(id)?;
-    let timeline = timelines.get(id).await?;
+    let timeline = timelines.follow(id).await?;
+    timeline.check_visible()?;
     let lsn = timeline.ingest_lsn();
     let ResumePoint { prev_record_lsn, term } = ResumePoint::load(&timeline, lsn).await?;
     Ok(Json(Applied { lsn, prev_record_lsn, term }))

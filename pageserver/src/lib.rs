@@ -15,26 +15,37 @@
 //! 2. [`ingester`]: the record becomes new versions of pages and other values, and `layers` stores them
 //! 3. [`timeline`]: readers who wait for that LSN are woken
 //!
+//! # The end of history
+//! 1. [`watcher`]: a timeline is awake, or the [`agenda`] says that it has work due
+//! 2. [`upkeep`]: each second its window moves on, until it falls asleep
+//! 3. [`window`]: where the cutoff is, by the [`cluster_age`] and by [`leases`]
+//! 4. [`retention`]: storage and the WAL archive give up what is before it
+//!
 //! # All files, from the bottom up
 //! A file uses only files of its own line and of lines above it in this list.
-//! - basics: [`error`], [`config`], [`backoff`]
-//! - shared by all timelines: [`metrics`], [`safekeepers`], [`replication_slots`], [`page_cache`], [`page_builder`]. All of it is in the
-//!   [`context`]
-//! - one timeline: [`timeline`] is its state and [`reading`] its content at an LSN. [`resume_point`] says where its WAL continues,
-//!   [`snapshot`] what a starting compute gets, and [`point_in_time`] which LSN a moment means
+//! - basics: [`error`], [`config`], [`backoff`], [`window`], [`leases`]
+//! - shared by all timelines: [`metrics`], [`safekeepers`], [`replication_slots`], [`page_cache`], [`page_builder`], [`cluster_age`],
+//!   [`agenda`]. All of it is in the [`context`]
+//! - one timeline: [`timeline`] is its state, [`entry`] who uses it, and [`reading`] its content at an LSN. [`resume_point`] says where its
+//!   WAL continues, [`snapshot`] what a starting compute gets, [`retention`] what it keeps, and [`point_in_time`] which LSN a moment means
 //! - ingest: [`ingester`], [`receiver`]
 //! - all timelines: [`data_directory`], [`import`], [`status`], [`monitor`]. [`timelines`] opens, creates and deletes them
+//! - in the background: [`upkeep`], [`watcher`]
 //! - listeners: [`interval`], [`page_stream`] and [`page_service`] for computes, [`http`] for management. [`run`] starts them
 
+mod agenda;
 mod backoff;
+mod cluster_age;
 mod config;
 mod context;
 mod data_directory;
+mod entry;
 mod error;
 mod http;
 mod import;
 mod ingester;
 mod interval;
+mod leases;
 mod metrics;
 mod monitor;
 mod page_builder;
@@ -46,11 +57,15 @@ mod reading;
 mod receiver;
 mod replication_slots;
 mod resume_point;
+mod retention;
 mod safekeepers;
 mod snapshot;
 mod status;
 mod timeline;
 mod timelines;
+mod upkeep;
+mod watcher;
+mod window;
 
 use std::time::Duration;
 
@@ -71,8 +86,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let pg = TcpListener::bind(&config.listen_pg).await.with_context(|| format!("cannot listen on {}", config.listen_pg))?;
     let http = TcpListener::bind(&config.listen_http).await.with_context(|| format!("cannot listen on {}", config.listen_http))?;
-    let context = Context::open(config, shutdown).await?;
-    let timelines = Timelines::open(context.clone()).await;
+    let Some(context) = shutdown.run_until_cancelled(Context::open(config, shutdown.clone())).await.transpose()? else { return Ok(()) };
+    let timelines = Timelines::new(context.clone());
+    watcher::start(&timelines);
     tracing::info!(pg = %pg.local_addr()?, http = %http.local_addr()?, "serving");
     context.tasks.spawn(page_service::serve(timelines.clone(), pg));
     let serving = wire::http::serve(http, http::router(timelines), context.stopping.clone().cancelled_owned());
@@ -91,7 +107,8 @@ async fn stop(context: &Context) {
     context.tasks.close();
     let saved = tokio::time::timeout(STOP_TIMEOUT, async {
         context.tasks.wait().await;
-        context.storage.close().await
+        let (closed, saved) = tokio::join!(context.storage.close(), context.age.save());
+        closed.and(saved.map_err(Into::into))
     });
     match saved.await {
         Ok(Ok(())) => {}

@@ -9,6 +9,10 @@ pub struct Metrics {
     registry: Registry,
     positions: IntGaugeVec,
     healthy: IntGaugeVec,
+    layer_bytes: IntGaugeVec,
+    layers_per_read: IntGaugeVec,
+    /// Timelines opened.
+    pub wakings: IntCounter,
     /// Pages sent to computes.
     pub pages_sent: IntCounter,
     /// WAL records ingested.
@@ -45,6 +49,9 @@ impl Metrics {
                 "1 while a timeline is attached, ingests, and can be read as a whole",
                 &["timeline_id"],
             )?,
+            layer_bytes: gauge("varve_pageserver_layer_bytes", "Bytes of layers: all, and those not uploaded", &["timeline_id", "kind"])?,
+            layers_per_read: gauge("varve_pageserver_layers_per_read", "Most layers that a read looks through", &["timeline_id"])?,
+            wakings: counter("varve_pageserver_wakings_total", "Timelines opened")?,
             pages_sent: counter("varve_pageserver_pages_total", "Pages sent to computes")?,
             wal_records: counter("varve_pageserver_wal_records_total", "WAL records ingested")?,
             wal_bytes: counter("varve_pageserver_wal_bytes_total", "Bytes of WAL ingested")?,
@@ -53,10 +60,20 @@ impl Metrics {
         })
     }
 
-    /// All metrics as text. `status` gives the LSNs, so deleted timelines do not appear.
-    pub fn render(&self, status: &Status) -> prometheus::Result<String> {
+    /// All metrics as text. Only the timelines in `status` and `stores` appear: those that are awake.
+    pub fn render(&self, status: &Status, stores: &[&layers::Timeline]) -> prometheus::Result<String> {
         self.positions.reset();
         self.healthy.reset();
+        self.layer_bytes.reset();
+        self.layers_per_read.reset();
+        let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        for store in stores {
+            let (id, stats) = (store.id().to_string(), store.stats());
+            self.positions.with_label_values(&[id.as_str(), "cutoff"]).set(number(store.gc_cutoff().0));
+            self.layer_bytes.with_label_values(&[id.as_str(), "all"]).set(number(stats.layer_bytes));
+            self.layer_bytes.with_label_values(&[id.as_str(), "unsent"]).set(number(stats.local_only_bytes));
+            self.layers_per_read.with_label_values(&[&id]).set(number(stats.runs));
+        }
         for timeline in &status.timelines {
             let id = timeline.timeline_id.to_string();
             self.healthy.with_label_values(&[&id]).set(i64::from(timeline.state.is_healthy() && timeline.unreadable.is_none()));
@@ -67,7 +84,7 @@ impl Metrics {
                 ("remote_consistent", positions.remote_consistent_lsn),
             ];
             for (kind, lsn) in lsns {
-                self.positions.with_label_values(&[id.as_str(), kind]).set(i64::try_from(lsn.0).unwrap_or(i64::MAX));
+                self.positions.with_label_values(&[id.as_str(), kind]).set(number(lsn.0));
             }
         }
         let mut text = Vec::new();

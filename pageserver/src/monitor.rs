@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use types::{Lsn, TimelineId};
 use wire::problems::Problems;
 
-use crate::timeline::{CopyProgress, StopReason, Timeline};
+use crate::entry::{Entry, EntryState};
+use crate::timeline::{CopyProgress, StopReason};
 
 /// How long trouble may last that mostly passes.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -18,6 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const INGEST_LAG_MAX: Duration = Duration::from_secs(30);
 /// How long ingested WAL may be missing in the object store. It is written there every minute.
 const UPLOAD_LAG_MAX: Duration = Duration::from_secs(300);
+/// How long somebody may need more than the window. Slots and replicas are some seconds behind even when all is well.
+const HOLD_MAX: Duration = Duration::from_secs(60);
 
 /// The state of a timeline at one moment.
 #[derive(Clone, Debug, Default)]
@@ -42,23 +45,37 @@ pub struct Observation {
     pub damaged_layers: Vec<String>,
     /// Pages that cannot be read because an extension writes its own kind of WAL.
     pub unreadable_pages: Option<String>,
+    /// Why storage slows ingest down.
+    pub slowed: Option<String>,
+    /// Who keeps history from before the window, with what to do about it.
+    pub held_by: Vec<String>,
+    /// Why its upkeep fails.
+    pub upkeep_trouble: Option<String>,
 }
 
 impl Observation {
-    /// The state of an open timeline now.
-    pub fn of(timeline: &Timeline) -> Observation {
+    /// The state of a timeline now.
+    pub fn of(entry: &Entry) -> Observation {
+        let EntryState { trouble, lagging_slots, .. } = entry.state().clone();
+        let Some(timeline) = entry.timeline.get() else { return Observation { cannot_open: trouble, ..Observation::default() } };
+        let remote_consistent_lsn = timeline.uploaded_lsn();
+        // A hidden timeline is to get no further.
+        let end = if timeline.store.is_hidden() { remote_consistent_lsn } else { Lsn::MAX };
         let stats = timeline.store.stats();
         Observation {
             cannot_open: None,
             stop_reason: timeline.stop_reason().as_deref().cloned(),
             receiver_trouble: timeline.receiver_status().trouble,
             copy_progress: timeline.copy_progress(),
-            commit_lsn: timeline.commit_lsn(),
-            ingest_lsn: timeline.ingest_lsn(),
-            remote_consistent_lsn: timeline.store.lsns().remote_consistent_lsn,
+            commit_lsn: timeline.commit_lsn().min(end),
+            ingest_lsn: timeline.ingest_lsn().min(end),
+            remote_consistent_lsn,
             failing_work: stats.trouble,
             damaged_layers: stats.damage,
             unreadable_pages: timeline.unreadable_pages(),
+            slowed: stats.slowed,
+            held_by: timeline.lagging_compute().into_iter().chain(lagging_slots).collect(),
+            upkeep_trouble: trouble,
         }
     }
 }
@@ -141,6 +158,18 @@ impl Monitor {
         for (work, error) in &observation.failing_work {
             let message = format!("{work} fails and is tried again: {error}");
             found.push(Symptom { code: "storage-work-failing", tolerance: PATIENCE, message });
+        }
+        if let Some(why) = &observation.slowed {
+            let message = format!("WAL is applied more slowly on purpose: {why}. Check the object store, or give the pageserver more CPU");
+            found.push(Symptom { code: "ingest-slowed", tolerance: INGEST_LAG_MAX, message });
+        }
+        if !observation.held_by.is_empty() {
+            let message = format!("more history is kept than the window asks for: {}", observation.held_by.join("; "));
+            found.push(Symptom { code: "history-held", tolerance: HOLD_MAX, message });
+        }
+        if let Some(error) = &observation.upkeep_trouble {
+            let message = format!("no space is given back: {error}. It is tried again: check that the object store answers");
+            found.push(Symptom { code: "history-stuck", tolerance: HOLD_MAX, message });
         }
         if let Some(damage) = observation.damaged_layers.first() {
             let count = observation.damaged_layers.len();
@@ -254,6 +283,20 @@ mod tests {
         assert_eq!(story.after(1, &stuck), ["ingest-stuck", "layer-damaged"]);
         assert_eq!(story.after(11, &Observation { cannot_open: Some("damaged".into()), ..Observation::default() }), Vec::<String>::new());
         assert_eq!(story.after(10, &Observation { cannot_open: Some("damaged".into()), ..Observation::default() }), ["timeline-not-open"]);
+    }
+
+    #[test]
+    fn what_holds_history_back_for_long_is_named() {
+        let mut story = Story { monitor: Monitor::default(), problems: Problems::default(), now: Instant::now() };
+        let held = Observation {
+            held_by: vec!["a slot".into()],
+            upkeep_trouble: Some("away".into()),
+            slowed: Some("merges lag".into()),
+            ..Observation::default()
+        };
+        assert!(story.after(0, &held).is_empty());
+        assert_eq!(story.after(59, &held), ["ingest-slowed"]);
+        assert_eq!(story.after(1, &held), ["history-held", "history-stuck", "ingest-slowed"]);
     }
 
     #[test]

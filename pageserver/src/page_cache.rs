@@ -1,8 +1,10 @@
 //! Pages that took WAL redo to build, kept in memory so that the next read continues from them.
 //!
-//! An entry says: this is the page with everything up to its LSN applied. That stays true for ever, so entries are never invalidated; a
-//! reader asks storage for versions above that LSN and applies what comes. Pages that are stored whole are not kept: storage has them as
-//! quickly.
+//! An entry says: this is the page with everything up to its LSN applied. A reader asks storage for versions above that LSN and applies
+//! what comes. Pages that are stored whole are not kept: storage has them as quickly.
+//!
+//! An entry that was read before the cutoff does not count: storage may have forgotten that the file was dropped since, and a new file of
+//! the same name would get the old one's page.
 
 use std::num::NonZeroUsize;
 use std::sync::{Mutex, PoisonError};
@@ -13,7 +15,8 @@ use types::{BLOCK_SIZE, Key, Lsn, TimelineId};
 
 /// The least recently used page goes first.
 pub struct PageCache {
-    pages: Mutex<LruCache<(TimelineId, Key), CachedPage>>,
+    /// Each page with the LSN at which it was read.
+    pages: Mutex<LruCache<(TimelineId, Key), (Lsn, CachedPage)>>,
 }
 
 /// A page as of one of its changes.
@@ -32,17 +35,18 @@ impl PageCache {
         PageCache { pages: Mutex::new(LruCache::new(NonZeroUsize::new(pages).unwrap_or(NonZeroUsize::MIN))) }
     }
 
-    /// The page that `key` names, if the cache has it as of an LSN in `(floor, at]`.
-    pub fn get(&self, timeline: TimelineId, key: Key, floor: Lsn, at: Lsn) -> Option<CachedPage> {
+    /// The page that `key` names, if the cache has it as of an LSN in `(floor, at]` and it was read at `cutoff` or later.
+    pub fn get(&self, timeline: TimelineId, key: Key, floor: Lsn, at: Lsn, cutoff: Lsn) -> Option<CachedPage> {
         let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        pages.get(&(timeline, key)).filter(|cached| floor < cached.lsn && cached.lsn <= at).cloned()
+        let (read_at, cached) = pages.get(&(timeline, key))?;
+        (*read_at >= cutoff && floor < cached.lsn && cached.lsn <= at).then(|| cached.clone())
     }
 
-    /// Keeps a page, unless the cache has a newer version of it: readers of the past do not push out what the present needs.
-    pub fn put(&self, timeline: TimelineId, key: Key, cached: CachedPage) {
+    /// Keeps a page, unless the cache has it from a later read: readers of the past do not push out what the present needs.
+    pub fn put(&self, timeline: TimelineId, key: Key, read_at: Lsn, cached: CachedPage) {
         let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        if pages.peek(&(timeline, key)).is_none_or(|kept| kept.lsn < cached.lsn) {
-            pages.put((timeline, key), cached);
+        if pages.peek(&(timeline, key)).is_none_or(|(kept_read_at, _)| *kept_read_at < read_at) {
+            pages.put((timeline, key), (read_at, cached));
         }
     }
 }
@@ -62,19 +66,20 @@ mod tests {
     #[test]
     fn only_pages_inside_the_readers_range_count() {
         let (cache, key) = (PageCache::new(1), Key::page(FileTag::new(1663, 5, 1, Fork::Main), 7));
-        cache.put(TIMELINE, key, page(50));
-        cache.put(TIMELINE, key, page(40));
-        assert_eq!(cache.get(TIMELINE, key, Lsn(49), Lsn(50)), Some(page(50)));
-        assert_eq!(cache.get(TIMELINE, key, Lsn(10), Lsn(49)), None, "it holds changes that this reader must not see");
-        assert_eq!(cache.get(TIMELINE, key, Lsn(50), Lsn(90)), None, "the file was truncated after it");
-        assert_eq!(cache.get(TimelineId([2; 16]), key, Lsn(10), Lsn(90)), None);
+        cache.put(TIMELINE, key, Lsn(50), page(50));
+        cache.put(TIMELINE, key, Lsn(40), page(40));
+        assert_eq!(cache.get(TIMELINE, key, Lsn(49), Lsn(50), Lsn(50)), Some(page(50)));
+        assert_eq!(cache.get(TIMELINE, key, Lsn(10), Lsn(49), Lsn(50)), None, "it holds changes that this reader must not see");
+        assert_eq!(cache.get(TIMELINE, key, Lsn(50), Lsn(90), Lsn(50)), None, "the file was truncated after it");
+        assert_eq!(cache.get(TIMELINE, key, Lsn(0), Lsn(90), Lsn(51)), None, "the file may have been dropped and made anew");
+        assert_eq!(cache.get(TimelineId([2; 16]), key, Lsn(10), Lsn(90), Lsn(50)), None);
     }
 
     #[test]
     fn memory_is_bounded() {
         let cache = PageCache::new(1);
         for block in 0..200 {
-            cache.put(TIMELINE, Key::page(FileTag::new(1663, 5, 1, Fork::Main), block), page(50));
+            cache.put(TIMELINE, Key::page(FileTag::new(1663, 5, 1, Fork::Main), block), Lsn(50), page(50));
         }
         assert_eq!(cache.pages.lock().unwrap().len(), 128);
     }

@@ -94,12 +94,11 @@ async fn serve_connection(timelines: &Timelines, stream: TcpStream) -> Result<()
             None => server.error(SYNTAX_ERROR, HELP).await?,
             Some(Command::PageStream(id)) => match startup.claims.require_timeline(id) {
                 Err(error) => server.error(NOT_ALLOWED, &error.to_string()).await?,
-                Ok(()) => match timelines.get(id).await {
+                Ok(()) => match timelines.follow(id).await {
                     Err(error) => server.error(FAILED, &error.message).await?,
                     Ok(timeline) => {
                         let (reader, writer) = server.copy_both().await?;
-                        let can_write = startup.claims.can_write();
-                        return page_stream::serve(timelines.context.clone(), timeline, can_write, reader, writer).await;
+                        return page_stream::serve(timelines.context.clone(), Arc::clone(&timeline), &startup.claims, reader, writer).await;
                     }
                 },
             },
@@ -159,7 +158,7 @@ async fn show_versions(
     block: BlockNumber,
     lsn: Option<Lsn>,
 ) -> Result<Table, ReadError> {
-    let timeline = timelines.get(id).await?;
+    let timeline = timelines.follow(id).await?;
     let at = lsn.unwrap_or(Lsn::MAX).min(timeline.ingest_lsn());
     let rows = timeline.page_versions(file, block, at).await?.into_iter().map(|Version { lsn, value }| {
         let content = if value.is_whole() { "whole page" } else { "change" };

@@ -13,6 +13,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
@@ -21,6 +22,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Term};
+use wire::auth::Claims;
 use wire::frame::{MessageWriter, WireError};
 use wire::pages::{Request, RequestBody, Response, ResponseBody};
 use wire::server::{ClientMessage, CopyReader};
@@ -28,6 +30,7 @@ use wire::server::{ClientMessage, CopyReader};
 use crate::context::Context;
 use crate::error::ReadError;
 use crate::interval::{Interval, group_by_lsn};
+use crate::leases::Lease;
 use crate::timeline::Timeline;
 
 /// Most requests that are answered together. FUSE sends at most 256 at a time; more would only delay the first.
@@ -48,20 +51,26 @@ const UNSENT_BYTES_MAX: usize = 16 << 20;
 const PAGES_MAX: usize = 8192;
 /// A snapshot counts as so many pages: it lists every file.
 const SNAPSHOT_PAGES: usize = 1024;
+/// Longest that a new connection waits for its timeline to get onto the agenda. Without the object store computes must still read.
+const AGENDA_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Serves `reader` until the peer is gone, or the timeline is closed here. `can_write`: the peer's token is that of the timeline's compute.
+/// Serves `reader` until the peer is gone, or the timeline is closed here. `claims` are those of the peer's token.
 pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     context: Arc<Context>,
     timeline: Arc<Timeline>,
-    can_write: bool,
+    claims: &Claims,
     mut reader: CopyReader<S>,
     mut writer: MessageWriter<WriteHalf<S>>,
 ) -> Result<(), WireError> {
     let closing = timeline.closing.clone();
+    let lease = timeline.leases.take_for_compute(claims.sub.clone());
+    // After a crash the next start is to look for this compute's WAL, and to wait for its lease. If this fails, upkeep repeats it.
+    let _ = tokio::time::timeout(AGENDA_PATIENCE, context.agenda.begin_work(timeline.id)).await;
     let mut session = Session {
         context,
         timeline,
-        can_write,
+        lease,
+        can_write: claims.can_write(),
         page_memory: Arc::new(Semaphore::new(PAGES_MAX)),
         unsent: Vec::new(),
         running: FuturesUnordered::new(),
@@ -151,6 +160,9 @@ enum Finished {
 struct Session {
     context: Arc<Context>,
     timeline: Arc<Timeline>,
+    /// Follows the `read_lsn` of the requests.
+    lease: Lease,
+    /// The peer's token is that of the timeline's compute.
     can_write: bool,
     /// One permit for each of [`PAGES_MAX`] pages.
     page_memory: Arc<Semaphore>,
@@ -179,34 +191,44 @@ impl Session {
         responses
     }
 
-    /// Starts to answer `requests`, and returns the answers to those that are refused at once.
+    /// Starts to answer `requests`, and returns the answers that need no work.
     fn begin(&mut self, requests: Vec<Request>) -> Vec<Response> {
-        let mut refused = Vec::new();
+        let mut answers = Vec::new();
         let mut batch = Vec::new();
         let newest_term = self.timeline.newest_term();
         let ingest_lsn = self.timeline.ingest_lsn();
+        let oldest_read = requests.iter().map(|request| request.read_lsn).fold(ingest_lsn, Lsn::min);
+        let lease = Arc::new(self.timeline.leases.take(oldest_read));
         for Request { id, term, not_modified_since, read_lsn, body } in requests {
             let Some(interval) = Interval::new(not_modified_since, read_lsn) else {
                 let message = format!("not_modified_since {not_modified_since} is after read_lsn {read_lsn}");
-                refused.push(refusal(id, ReadError::invalid(message)));
+                answers.push(refusal(id, ReadError::invalid(message)));
                 continue;
             };
             // Any other term is one that safekeepers have to be asked about. Zero is a reader that is no compute.
             let is_term_known = term == Term(0) || term == newest_term;
+            self.lease.move_to(read_lsn);
             match body {
+                RequestBody::GetPages { blocks, .. } if blocks.is_empty() => {
+                    let slots_lsn = Some(not_modified_since).filter(|lsn| lsn.is_valid() && self.can_write);
+                    self.lease.set_slots_lsn(slots_lsn);
+                    // A primary that comes back reads at the end of the log, which is always kept.
+                    self.lease.set_lingering(term == Term(0) || slots_lsn.is_some());
+                    answers.push(Response { id, body: ResponseBody::Pages { lsn: read_lsn, pages: Bytes::new() } });
+                }
                 RequestBody::GetPages { file, blocks } if is_term_known && interval.is_answerable(ingest_lsn) => {
                     batch.push(PageRequest { id, interval, file, blocks });
                 }
                 body => match self.check_waiting(term, &body) {
-                    Ok(()) => self.begin_single(id, term, interval, body),
-                    Err(error) => refused.push(refusal(id, error)),
+                    Ok(()) => self.begin_single(id, term, interval, body, lease.clone()),
+                    Err(error) => answers.push(refusal(id, error)),
                 },
             }
         }
         if !batch.is_empty() {
-            self.begin_batch(batch);
+            self.begin_batch(batch, lease);
         }
-        refused
+        answers
     }
 
     /// Refuses a request that may have to wait if too many of this connection do already, or if it may not keep files.
@@ -221,24 +243,26 @@ impl Session {
         Ok(())
     }
 
-    fn begin_single(&mut self, id: u64, term: Term, interval: Interval, body: RequestBody) {
+    fn begin_single(&mut self, id: u64, term: Term, interval: Interval, body: RequestBody, lease: Arc<Lease>) {
         self.waiting += 1;
         let context = self.context.clone();
         let timeline = self.timeline.clone();
         let page_memory = self.page_memory.clone();
         self.running.push(Box::pin(async move {
+            let _lease = lease;
             let answer = answer_late(&context, &timeline, id, term, interval, body, page_memory).await;
             let (response, memory) = answer.unwrap_or_else(|error| (refusal(id, error), None));
             Finished::Single(response, memory)
         }));
     }
 
-    fn begin_batch(&mut self, requests: Vec<PageRequest>) {
+    fn begin_batch(&mut self, requests: Vec<PageRequest>, lease: Arc<Lease>) {
         self.batches += 1;
         let context = self.context.clone();
         let timeline = self.timeline.clone();
         let page_memory = self.page_memory.clone();
         self.running.push(Box::pin(async move {
+            let _lease = lease;
             let memory = reserve(page_memory, requests.iter().map(|request| request.blocks.len()).sum()).await;
             Finished::Batch(answer_batch(&context, &timeline, requests).await, memory)
         }));

@@ -1,39 +1,101 @@
-//! Which LSN a moment means, for branches that begin in the past.
+//! Which LSN a moment means, for branches that begin in the past, and which moment is the oldest.
 //!
 //! `keyspace` has the rule and its reasons (`pageserver/keyspace/src/commit_times.rs`); this file reads what the rule needs and says why a
-//! moment has no answer.
+//! moment has no answer. Commit times from before the window are gone, so an earlier moment would be taken for the oldest that is left:
+//! it is refused (hazard H-S14).
 
 use jiff::{SignedDuration, Timestamp};
 use layers::{Value, Version};
 use types::{Key, Lsn};
 use wire::http::ApiError;
+use wire::pageserver::History;
 
+use crate::context::Context;
+use crate::entry::InUse;
 use crate::error::ReadError;
+use crate::leases::Lease;
 use crate::safekeepers::Safekeepers;
 use crate::timeline::Timeline;
+use crate::window::{self, Edge};
 
 /// Clocks of two hosts differ by less, so a moment that is "now" for one of them is not the future.
 const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_secs(2);
 
-impl Timeline {
-    /// The place right after the last commit, in the order of WAL, that no commit later than `time` precedes. Everything that is committed
-    /// when this is called counts, ingested or not.
-    pub async fn lsn_at(&self, time: Timestamp, safekeepers: &Safekeepers) -> Result<Lsn, ApiError> {
-        let now = Timestamp::now();
-        if time.duration_since(now) > CLOCK_TOLERANCE {
-            let message = format!("{time} is in the future: transactions may still commit before it. It is {now} now");
-            return Err(ApiError::bad_request("time_in_future", message));
+/// The place right after the last commit, in the order of WAL, that no commit later than `time` precedes. Everything that is committed when
+/// this is called counts, ingested or not. `lineage` is the timeline, then its ancestors.
+///
+/// If that commit is older than the window, the answer is the window's edge, where the same rows are. Either stays readable for a while, so
+/// that a branch can be made there.
+pub async fn lsn_at(lineage: &[InUse], time: Timestamp, safekeepers: &Safekeepers) -> Result<Lsn, ApiError> {
+    let timeline = &lineage[0];
+    timeline.check_visible()?;
+    let now = Timestamp::now();
+    if time.duration_since(now) > CLOCK_TOLERANCE {
+        let message = format!("{time} is in the future: transactions may still commit before it. It is {now} now");
+        return Err(ApiError::bad_request("time_in_future", message));
+    }
+    timeline.wait_for(timeline.ask_for_commit_lsn(safekeepers).await?).await?;
+    let (oldest, _leases) = hold_oldest(lineage).await?;
+    if oldest.time.is_none_or(|oldest| time < oldest) {
+        let beginning = oldest.time.map_or_else(|| "later".to_owned(), |oldest| format!("at {oldest}"));
+        let message =
+            format!("{time} is before the oldest moment that is kept: this history begins {beginning}, at the LSN {}", oldest.lsn);
+        return Err(ApiError::bad_request("time_before_history", message));
+    }
+    let lsn = timeline.last_commit_until(time).await?.max(oldest.lsn);
+    for holder in lineage {
+        holder.leases.expect_reader(lsn);
+        if holder.store.origin().lsn() <= lsn {
+            break;
         }
-        self.wait_for(self.ask_for_commit_lsn(safekeepers).await?).await?;
+    }
+    Ok(lsn)
+}
+
+/// How far back the first timeline of `lineage` can be read.
+pub async fn history(lineage: &[InUse], context: &Context) -> Result<History, ReadError> {
+    let (oldest, _leases) = hold_oldest(lineage).await?;
+    let oldest_time = oldest.time.map(|time| time.to_string());
+    Ok(History { seconds: lineage[0].history_seconds(context), oldest_lsn: oldest.lsn, oldest_time })
+}
+
+/// Where the history begins, with leases that keep it so.
+async fn hold_oldest(lineage: &[InUse]) -> Result<(Edge, Vec<Lease>), ReadError> {
+    let timeline = &lineage[0];
+    let leases: Vec<Lease> = lineage.iter().map(|timeline| timeline.leases.take(Lsn::INVALID)).collect();
+    let windows: Vec<_> = lineage.iter().map(|timeline| (timeline.store.origin().lsn(), timeline.window.borrow().clone())).collect();
+    let Some(edge) = window::edge(&windows) else {
+        let lsn = windows.last().map_or(Lsn::INVALID, |(origin, _)| *origin);
+        return Ok((Edge { lsn, time: timeline.first_moment().await? }, leases));
+    };
+    for (lease, (_, window)) in leases.iter().zip(&windows) {
+        lease.move_to(window.oldest.map_or(Lsn::INVALID, |oldest| oldest.lsn));
+    }
+    if timeline.store.is_hidden() {
+        return Ok((edge, leases));
+    }
+    // Commits have the time of the compute's clock, which may be ahead of this one.
+    let last_commit =
+        timeline.cluster_state(edge.lsn).await?.latest_commit_time().and_then(|micros| Timestamp::from_microsecond(micros).ok());
+    let time = match (edge.time.filter(|time| *time <= Timestamp::now()), last_commit) {
+        (Some(time), _) => last_commit.max(Some(time)),
+        // This clock tells nothing, or was wrong then. The last commit is known to the second.
+        (None, Some(last_commit)) => Timestamp::from_second(last_commit.as_second() + 1).ok(),
+        (None, None) => timeline.first_moment().await?,
+    };
+    Ok((Edge { lsn: edge.lsn, time }, leases))
+}
+
+impl Timeline {
+    /// The end of the last commit that no commit later than `time` precedes. The first release did not store the last commit of all: then
+    /// the end of the WAL stands for it.
+    async fn last_commit_until(&self, time: Timestamp) -> Result<Lsn, ReadError> {
         let head = self.ingest_lsn();
         let first_later = self.first_version(keyspace::commits_after(time.as_microsecond()), head).await?;
-        if self.first_version(keyspace::commits_until(time.as_microsecond()), head).await?.is_none() {
-            self.check_is_in_history(time, first_later.as_ref().map(|(key, _)| key), head).await?;
-        }
         match first_later {
             None => Ok(self.newest_value(keyspace::LAST_COMMIT, head).await?.map_or(head, |(lsn, _)| lsn)),
             Some((_, Version { value: Value::Whole(value), .. })) if let Some(lsn) = keyspace::boundary_before(&value) => Ok(lsn),
-            Some((key, _)) => Err(ReadError::unreadable(format!("the commit time stored as {key:?} is damaged")).into()),
+            Some((key, _)) => Err(ReadError::unreadable(format!("the commit time stored as {key:?} is damaged"))),
         }
     }
 
@@ -48,16 +110,12 @@ impl Timeline {
         Ok(self.store.scan(from, to, at, 1).await?.into_iter().next())
     }
 
-    /// Refuses a time before the beginning of the history: the moment at which an imported cluster had been stopped, or the first commit.
-    /// `first_commit` is that commit's key.
-    async fn check_is_in_history(&self, time: Timestamp, first_commit: Option<&Key>, head: Lsn) -> Result<(), ApiError> {
-        let control_file = self.newest_value(keyspace::CONTROL_FILE, head).await?;
-        let imported_at = control_file.and_then(|(_, value)| keyspace::imported_at(&value));
-        if imported_at.is_some_and(|imported_at| time.as_microsecond() >= imported_at) {
-            return Ok(());
-        }
-        let beginning = imported_at.or(first_commit.map(keyspace::commit_time)).and_then(|micros| Timestamp::from_microsecond(micros).ok());
-        let beginning = beginning.map_or_else(|| "later".to_owned(), |beginning| format!("at {beginning}"));
-        Err(ApiError::bad_request("time_before_history", format!("{time} is before all that is known: this history begins {beginning}")))
+    /// The moment at which the imported cluster had been stopped, or that of the first commit if that is earlier.
+    async fn first_moment(&self) -> Result<Option<Timestamp>, ReadError> {
+        let head = self.ingest_lsn().min(self.hidden_end());
+        let imported_at = self.newest_value(keyspace::CONTROL_FILE, head).await?.and_then(|(_, value)| keyspace::imported_at(&value));
+        let earlier = self.first_version(keyspace::commits_until(imported_at.unwrap_or(i64::MAX)), head).await?;
+        let micros = earlier.map(|(key, _)| keyspace::commit_time(&key)).or(imported_at);
+        Ok(micros.and_then(|micros| Timestamp::from_microsecond(micros).ok()))
     }
 }

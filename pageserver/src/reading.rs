@@ -30,6 +30,8 @@ impl Timeline {
         let files: BTreeSet<FileTag> = wanted.iter().map(|(file, _)| *file).collect();
         let files: Vec<FileTag> = files.into_iter().collect();
         let sizes: BTreeMap<FileTag, Option<FileSize>> = files.iter().copied().zip(self.sizes(&files, at).await?).collect();
+        // After the sizes: what storage had forgotten when they were read is at or before this.
+        let cutoff = self.store.gc_cutoff().max(self.store.origin().lsn());
 
         let mut answers: Vec<Result<Bytes, ReadError>> = Vec::with_capacity(wanted.len());
         // For each page that exists: its place among the answers with what the cache has, and from which LSN on storage is to be searched.
@@ -41,7 +43,7 @@ impl Timeline {
                 Err(error) => answers.push(Err(error)),
                 Ok(floor) => {
                     let key = Key::page(*file, *block);
-                    let cached = cache.and_then(|cache| cache.get(self.id, key, floor, at));
+                    let cached = cache.and_then(|cache| cache.get(self.id, key, floor, at, cutoff));
                     searches.push((key, cached.as_ref().map_or(floor, |cached| cached.lsn)));
                     existing.push((index, cached));
                     // Replaced below.
@@ -65,7 +67,7 @@ impl Timeline {
         for ((index, _), BuiltPage { page, needed_redo }) in existing.into_iter().zip(built) {
             if let (Ok(page), Some(cache), true) = (&page, cache, needed_redo) {
                 let (file, block) = wanted[index];
-                cache.put(self.id, Key::page(file, block), page.clone());
+                cache.put(self.id, Key::page(file, block), at, page.clone());
             }
             answers[index] = page.map(|cached| cached.page);
         }

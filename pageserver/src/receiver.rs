@@ -1,4 +1,4 @@
-//! Receives a timeline's committed WAL from a safekeeper, for as long as the timeline is open. The ingester makes it readable.
+//! Receives a timeline's committed WAL from a safekeeper, for as long as somebody wants it. The ingester makes it readable.
 //!
 //! One task per timeline. While no WAL comes it waits on its socket; a reader that waits for WAL makes it look for a safekeeper that has
 //! more. Safekeepers are interchangeable: after any trouble another one is taken, and the stream goes on from the end of what storage has.
@@ -68,15 +68,37 @@ pub fn start(context: Arc<Context>, timeline: Arc<Timeline>) {
 }
 
 async fn run(context: Arc<Context>, timeline: Arc<Timeline>) {
+    while timeline.stop_reason().is_none() {
+        tokio::select! {
+            biased;
+            () = timeline.closing.cancelled() => return,
+            () = following_becomes(&timeline, true) => {}
+        }
+        let _receiving = timeline.receiving.lock().await;
+        // Boxed, so that a timeline which does not follow takes little memory.
+        Box::pin(follow(&context, &timeline)).await;
+        timeline.set_receiver_status(ReceiverStatus::default());
+    }
+}
+
+async fn following_becomes(timeline: &Timeline, wanted: bool) {
+    // It fails only if the sender is gone, and that lives in the timeline.
+    let _ = timeline.following.subscribe().wait_for(|is_following| *is_following == wanted).await;
+}
+
+/// Receives one stream after the other, until the timeline stops following, is closed, or cannot go on.
+async fn follow(context: &Context, timeline: &Arc<Timeline>) {
     let mut backoff = RETRY_BACKOFF;
     let mut avoid = None;
-    loop {
+    while *timeline.following.borrow() {
         let ingest_lsn_before = timeline.ingest_lsn();
         let end = tokio::select! {
             () = timeline.closing.cancelled() => return,
-            end = receive(&context, &timeline, avoid) => end,
+            end = receive(context, timeline, avoid) => end,
         };
         match end {
+            // Storage has refused what came after that.
+            _ if timeline.store.is_hidden() => return timeline.set_following(false),
             Err(StreamEnd::Stop(reason)) => return timeline.stop_ingest(reason),
             Err(StreamEnd::Retry { safekeeper, message }) => {
                 tracing::info!(timeline = %timeline.id, %message, "WAL stream ended");
@@ -90,6 +112,7 @@ async fn run(context: Arc<Context>, timeline: Arc<Timeline>) {
         }
         tokio::select! {
             () = timeline.closing.cancelled() => return,
+            () = following_becomes(timeline, false) => return,
             () = timeline.wal_wanted.notified() => {}
             () = tokio::time::sleep(backoff.next_pause()) => {}
         }
@@ -171,6 +194,7 @@ impl WalStream<'_> {
                 message = timeout(SILENCE_MAX, self.reader.next()) => {
                     message.map_err(|_| WireError::Protocol(format!("the safekeeper was silent for {} seconds", SILENCE_MAX.as_secs())))??
                 }
+                () = following_becomes(self.timeline, false) => return Ok(()),
                 // While WAL is coming, no other safekeeper would serve the waiting reader faster.
                 () = self.timeline.wal_wanted.notified() => if last_wal_at.elapsed() < QUIET_AFTER { continue } else { return Ok(()) },
             };

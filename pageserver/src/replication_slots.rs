@@ -1,8 +1,8 @@
 //! The files of replication slots, kept in the object store for the next compute of a timeline.
 //!
 //! Postgres has its slots in files, not in WAL. A compute sends all of these files as one piece whenever one of them changes, and Postgres
-//! goes on only once they are stored (hazards H-P5, H-D12). Nothing here looks into them. `docs/rfcs/0004-replication-slots.md` has the
-//! reasons.
+//! goes on only once they are stored (hazards H-P5, H-D12). They are looked into only to learn which WAL they need.
+//! `docs/rfcs/0004-replication-slots.md` has the reasons.
 //!
 //! ```text
 //! TENANT/slots/TIMELINE/TERM-NUMBER     16 hexadecimal digits each; the object with the highest name counts
@@ -13,11 +13,12 @@
 //! A crash between storing a new object and deleting the older ones leaves older ones, which the next change deletes. A request that is
 //! repeated stores the same files twice.
 
+use std::io::Read as _;
 use std::sync::Arc;
 
 use bucket::{Bucket, BucketError, Put};
 use bytes::Bytes;
-use types::{TenantId, Term, TimelineId};
+use types::{Lsn, TenantId, Term, TimelineId};
 
 /// The kept files of all timelines' slots.
 pub struct ReplicationSlots {
@@ -50,6 +51,18 @@ impl ReplicationSlots {
                 other => return other,
             }
         }
+    }
+
+    /// The name of each kept slot, and the oldest WAL that it needs. A slot that cannot be read needs none: no compute can restore it.
+    pub async fn restart_lsns(&self, timeline_id: TimelineId) -> Result<Vec<(String, Lsn)>, BucketError> {
+        let files = self.newest(timeline_id).await?;
+        let mut archive = tar::Archive::new(&files[..]);
+        let slots = archive.entries().into_iter().flatten().map_while(Result::ok).filter_map(|mut file| {
+            let mut state = Vec::new();
+            file.path_bytes().starts_with(b"pg_replslot/").then(|| file.read_to_end(&mut state))?.ok()?;
+            pgformat::slot::decode(&state).ok()
+        });
+        Ok(slots.filter(|slot| !slot.is_invalidated && slot.restart_lsn.is_valid()).map(|slot| (slot.name, slot.restart_lsn)).collect())
     }
 
     /// Keeps `files` in place of what was kept before in this term and earlier ones.

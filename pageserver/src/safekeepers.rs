@@ -108,6 +108,17 @@ impl Safekeepers {
         .await
     }
 
+    /// The highest commit LSN that safekeepers know, zero if none has the timeline; `None` unless most of them answer.
+    pub async fn commit_lsn_of_most(&self, id: TimelineId) -> Option<Lsn> {
+        let answers = self.ask_all(id).await;
+        let known = answers.iter().filter_map(|answer| match answer {
+            Ok(candidate) => Some(candidate.status.commit_lsn),
+            Err((_, AskError::NoTimeline)) => Some(Lsn::INVALID),
+            Err(_) => None,
+        });
+        if known.clone().count() > answers.len() / 2 { known.max() } else { None }
+    }
+
     async fn ask(&self, node: &Node, id: TimelineId) -> Result<Candidate, AskError> {
         let token = wire::auth::read_token(&self.token_file).map_err(WireError::from)?;
         let options = format!("timeline_id={id}");

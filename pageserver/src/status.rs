@@ -36,7 +36,7 @@ pub fn status_of(timeline: &Timeline) -> TimelineStatus {
         positions: Some(Positions {
             ingest_lsn: timeline.ingest_lsn(),
             disk_consistent_lsn: lsns.disk_consistent_lsn,
-            remote_consistent_lsn: lsns.remote_consistent_lsn,
+            remote_consistent_lsn: timeline.uploaded_lsn(),
         }),
         safekeeper: receiver.safekeeper,
         trouble: stop_reason.map(|reason| reason.message().to_owned()).or(receiver.trouble),

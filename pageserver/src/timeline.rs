@@ -16,12 +16,16 @@ use types::{Lsn, NodeId, PgTimelineId, Term, TimelineId};
 use wire::pages::Reason;
 
 use crate::error::ReadError;
+use crate::leases::Leases;
 use crate::safekeepers::Safekeepers;
+use crate::window::Window;
 
 /// Longest that a reader waits for WAL. Clients ask again after "busy", and take a connection for dead after 20 seconds.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// A reader that has waited this long makes the receiver look for a safekeeper that has more WAL.
 const WAL_WANTED_AFTER: Duration = Duration::from_millis(500);
+/// The name of the [`Window`] among a manifest's attributes.
+const WINDOW: &str = "window";
 
 /// What never changes about a timeline. The manifest in the object store keeps it as the timeline's `attributes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,9 +50,11 @@ impl Attributes {
         attributes.map_err(|error| ReadError::unreadable(format!("the manifest of {} lacks attributes: {error}", store.id())))
     }
 
-    /// As the manifest keeps them.
-    pub fn to_json(self) -> serde_json::Value {
-        serde_json::to_value(self).unwrap_or_else(|error| unreachable!("attributes are plain data: {error}"))
+    /// As the manifest keeps them, with the timeline's window beside them.
+    pub fn to_json(self, window: &Window) -> serde_json::Value {
+        let mut json = serde_json::json!(self);
+        json[WINDOW] = serde_json::json!(window);
+        json
     }
 }
 
@@ -114,6 +120,16 @@ pub struct Timeline {
     pub closing: CancellationToken,
     /// Notified when a reader waits for WAL that does not come: the receiver then looks for a safekeeper that has more.
     pub wal_wanted: Notify,
+    /// Whether the receiver is to receive WAL. Otherwise it has no connection.
+    pub following: watch::Sender<bool>,
+    /// Held by the receiver for as long as it may store something.
+    pub receiving: tokio::sync::Mutex<()>,
+    /// Who still reads its past.
+    pub leases: Leases,
+    /// Its window of history, as far as that is durable.
+    pub window: watch::Sender<Window>,
+    /// Held while a change of the window is made durable.
+    pub changing_window: tokio::sync::Mutex<()>,
     progress: watch::Sender<IngestProgress>,
     receiver_status: Mutex<ReceiverStatus>,
     copy_progress: Mutex<Option<CopyProgress>>,
@@ -129,14 +145,22 @@ pub struct Timeline {
 
 impl Timeline {
     /// Nothing is received yet. `closing` ends the timeline in this process.
-    pub fn new(id: TimelineId, attributes: Attributes, store: Arc<layers::Timeline>, closing: CancellationToken) -> Timeline {
+    pub fn new(store: Arc<layers::Timeline>, closing: CancellationToken) -> Result<Timeline, ReadError> {
+        let id = store.id();
+        let window = store.attributes().get(WINDOW).map(Window::deserialize).transpose();
+        let window = window.map_err(|error| ReadError::unreadable(format!("the manifest of {id} has a damaged window: {error}")))?;
         let ingest_lsn = store.lsns().ingest_lsn;
-        Timeline {
+        Ok(Timeline {
             id,
-            attributes,
+            attributes: Attributes::of(&store)?,
             store,
             closing,
             wal_wanted: Notify::new(),
+            following: watch::Sender::new(false),
+            receiving: tokio::sync::Mutex::default(),
+            leases: Leases::default(),
+            window: watch::Sender::new(window.unwrap_or_default()),
+            changing_window: tokio::sync::Mutex::default(),
             progress: watch::Sender::new(IngestProgress { ingest_lsn, stop_reason: None }),
             receiver_status: Mutex::default(),
             copy_progress: Mutex::default(),
@@ -144,7 +168,36 @@ impl Timeline {
             newest_term: AtomicU64::new(0),
             asking_for_terms: tokio::sync::Mutex::default(),
             unreadable_pages: OnceLock::new(),
+        })
+    }
+
+    /// Starts or stops the receiver. That of a hidden timeline never starts.
+    pub fn set_following(&self, is_following: bool) {
+        self.following.send_replace(is_following && !self.store.is_hidden());
+    }
+
+    /// Up to where the object store alone could rebuild it. That is before its beginning while an ancestor is not uploaded up to the branch
+    /// point (hazard H-S9).
+    pub fn uploaded_lsn(&self) -> Lsn {
+        let mut uploaded = self.store.lsns().remote_consistent_lsn;
+        for (ancestor, branch_point) in std::iter::successors(self.store.ancestor(), |(ancestor, _)| ancestor.ancestor()) {
+            let theirs = ancestor.lsns().remote_consistent_lsn;
+            if theirs < branch_point {
+                uploaded = uploaded.min(theirs);
+            }
         }
+        uploaded
+    }
+
+    /// Refuses to look at the end of a hidden timeline, which has none.
+    pub fn check_visible(&self) -> Result<(), ReadError> {
+        if self.store.is_hidden() {
+            return Err(ReadError::new(
+                Reason::Expired,
+                format!("timeline {} was deleted, and keeps only what its branches need", self.id),
+            ));
+        }
+        Ok(())
     }
 
     /// Everything up to here can be read.
@@ -260,6 +313,10 @@ impl Timeline {
 
     /// Returns once everything up to `lsn` can be read. Holds nothing meanwhile.
     pub async fn wait_for(&self, lsn: Lsn) -> Result<(), ReadError> {
+        if self.ingest_lsn() < lsn {
+            self.check_visible()?;
+            self.set_following(true);
+        }
         let mut progress = self.progress.subscribe();
         let deadline = Instant::now() + WAIT_MAX;
         loop {

@@ -1,95 +1,69 @@
-//! All timelines of this pageserver: how they are opened, created, imported and deleted.
+//! All timelines of this pageserver: how they are opened, created, imported, hidden and deleted.
 //!
-//! The object store knows which timelines exist; here is only which of them are open. One that cannot be opened is tried again for ever and
-//! disturbs no other. Nothing here has to survive a crash: the next start finds the same timelines in the object store.
+//! The object store knows which timelines exist; here is only which of them are awake. A timeline is opened when somebody wants it, and
+//! `upkeep.rs` puts it to sleep again. Nothing here has to survive a crash: the agenda tells the next start which timelines have work left.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
 use layers::{Origin, StorageError};
-use tokio::sync::{OnceCell, Semaphore};
-use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
-use types::{PgTimelineId, TimelineId};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::timeout;
+use types::{Lsn, TimelineId};
 use wire::http::ApiError;
 use wire::pages::Reason;
-use wire::pageserver::{Ancestor, Imported, Status};
+use wire::pageserver::{Imported, NewTimeline, Status};
 
-use crate::context::{Context, OBJECT_STORE_BACKOFF};
+use crate::context::Context;
+use crate::entry::{Entry, InUse};
 use crate::error::{ReadError, change_failed};
 use crate::import;
-use crate::monitor::{Monitor, Observation};
 use crate::receiver;
 use crate::status::{attaching_status, status_of};
-use crate::timeline::{Attributes, StopReason, Timeline};
+use crate::timeline::{Attributes, Timeline};
+use crate::window::Window;
 
-/// Timelines that are opened at the same time after a start. One that a request waits for does not queue here.
-const BACKGROUND_OPENS_MAX: usize = 16;
 /// Longest that a request waits for its timeline to be opened.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often all timelines are looked at for problems.
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// All timelines of this pageserver.
 pub struct Timelines {
     /// What they share.
     pub context: Arc<Context>,
     entries: Mutex<BTreeMap<TimelineId, Arc<Entry>>>,
-    /// Permits for opening timelines that no request waits for.
-    background_opens: Semaphore,
-}
-
-/// A timeline that exists, open or not.
-struct Entry {
-    id: TimelineId,
-    /// Empty until it is open.
-    timeline: OnceCell<Arc<Timeline>>,
-    /// Why the last attempt to open it failed.
-    trouble: Mutex<Option<String>>,
-    /// Cancelled when the timeline is closed in this process.
-    closing: CancellationToken,
-    /// Somebody else has written its manifest, and a task finds out who that was.
-    is_fenced: AtomicBool,
-}
-
-impl Entry {
-    fn trouble(&self) -> Option<String> {
-        self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn set_trouble(&self, trouble: Option<String>) {
-        *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
-    }
-
-    fn observe(&self) -> Observation {
-        match self.timeline.get() {
-            Some(timeline) => Observation::of(timeline),
-            None => Observation { cannot_open: self.trouble(), ..Observation::default() },
-        }
-    }
 }
 
 impl Timelines {
-    /// Starts to open every timeline that the object store has, and to watch them. Waits for an object store that does not say which there
-    /// are.
-    pub async fn open(context: Arc<Context>) -> Arc<Timelines> {
-        let entries = Mutex::default();
-        let timelines = Arc::new(Timelines { context, entries, background_opens: Semaphore::new(BACKGROUND_OPENS_MAX) });
-        timelines.open_all().await;
-        timelines.context.tasks.spawn(timelines.clone().watch());
-        timelines
+    /// All of them asleep.
+    pub fn new(context: Arc<Context>) -> Arc<Timelines> {
+        Arc::new(Timelines { context, entries: Mutex::default() })
     }
 
-    /// An open timeline. One that is being opened is waited for.
-    pub async fn get(&self, id: TimelineId) -> Result<Arc<Timeline>, ReadError> {
-        let entry = self.entries().get(&id).cloned();
-        let entry = entry.ok_or_else(|| ReadError::not_found(format!("there is no timeline {id} here")))?;
-        let opened = timeout(OPEN_TIMEOUT, self.open_entry(&entry)).await;
-        opened.unwrap_or_else(|_| Err(ReadError::busy(format!("timeline {id} is still being opened"))))
+    /// A timeline, which is woken if it sleeps. It receives WAL only once somebody waits for some.
+    pub async fn get(&self, id: TimelineId) -> Result<InUse, ReadError> {
+        let opening = async {
+            let (entry, _gate) = self.enter(id).await?;
+            let timeline = self.open_or_forget(&entry).await?;
+            Ok(InUse::new(entry, timeline))
+        };
+        timeout(OPEN_TIMEOUT, opening).await.unwrap_or_else(|_| Err(ReadError::busy(format!("timeline {id} is still being opened"))))
+    }
+
+    /// As [`Timelines::get`], for those who want to see new WAL, too.
+    pub async fn follow(&self, id: TimelineId) -> Result<InUse, ReadError> {
+        self.get(id).await.inspect(|timeline| timeline.set_following(true))
+    }
+
+    /// A timeline, then the ancestors on which it stands.
+    pub async fn lineage(&self, id: TimelineId) -> Result<Vec<InUse>, ReadError> {
+        let mut lineage = vec![self.get(id).await?];
+        while let Some((ancestor, _)) = lineage.last().and_then(|last| last.store.ancestor()) {
+            lineage.push(self.get(ancestor.id()).await?);
+        }
+        Ok(lineage)
     }
 
     /// Makes a branch, or finds it made.
@@ -97,14 +71,9 @@ impl Timelines {
     /// The ancestor must be open here, since only its owner may pin its history for the branch; storage does that first (hazard H-D8). The
     /// call waits until the ancestor has ingested the WAL up to the branch point. As only committed WAL is ingested, no election can take
     /// that WAL back any more.
-    pub async fn create(
-        &self,
-        id: TimelineId,
-        pg_timeline_id: PgTimelineId,
-        ancestor: Option<Ancestor>,
-    ) -> Result<Arc<Timeline>, ApiError> {
-        if self.entries().contains_key(&id) {
-            let timeline = self.get(id).await?;
+    pub async fn create(&self, id: TimelineId, new: NewTimeline) -> Result<InUse, ApiError> {
+        let NewTimeline { pg_timeline_id, ancestor, history_seconds } = new;
+        if let Some(timeline) = if_found(self.get(id).await)? {
             let begins_there = match (ancestor, timeline.store.origin()) {
                 (None, Origin::Root { .. }) => true,
                 (Some(at), Origin::Branch { ancestor, lsn }) => ancestor == at.timeline_id && lsn == at.lsn,
@@ -122,12 +91,14 @@ impl Timelines {
             ));
         };
         let parent = self.get(at.timeline_id).await?;
+        let _lease = parent.leases.take(at.lsn);
         parent.check_readable()?;
         parent.wait_for(at.lsn).await?;
         let attributes = Attributes { pg_timeline_id, prev_record_lsn: at.prev_record_lsn, ..parent.attributes };
+        let window = Window::of_branch(history_seconds, self.context.mark(at.lsn));
         let origin = Origin::Branch { ancestor: at.timeline_id, lsn: at.lsn };
-        self.context.storage.create(id, origin, attributes.to_json()).await.map_err(change_failed)?;
-        Ok(self.open_entry(&self.entry(id)).await?)
+        self.context.storage.create(id, origin, attributes.to_json(&window)).await.map_err(change_failed)?;
+        Ok(self.get(id).await?)
     }
 
     /// Makes a timeline from a data directory, given as a tar archive.
@@ -139,32 +110,64 @@ impl Timelines {
     where
         E: std::error::Error + Send + Sync + 'static,
     {
-        if self.entries().contains_key(&id) {
-            return Err(ApiError::conflict("timeline_exists", format!("timeline {id} exists already: import into a new one")));
+        let exists = || ApiError::conflict("timeline_exists", format!("timeline {id} exists already: import into a new one"));
+        // The gate keeps out whoever would open the timeline, and take the import for an interrupted one.
+        let (entry, gate) = timeout(OPEN_TIMEOUT, self.enter(id)).await.map_err(|_| exists())??;
+        if if_found(self.open(&entry).await)?.is_some() {
+            return Err(exists());
         }
+        self.context.agenda.begin_work(id).await.map_err(ReadError::from)?;
         let imported = import::import(&self.context, id, tar).await?;
-        self.open_entry(&self.entry(id)).await?;
+        drop(gate);
+        self.get(id).await?;
         Ok(imported)
+    }
+
+    /// Takes a timeline away from its users: it keeps what its branches need, and goes with the last of them (hazard H-S8).
+    pub async fn hide(&self, id: TimelineId) -> Result<(), ApiError> {
+        let Some(timeline) = if_found(self.get(id).await)? else { return Ok(()) };
+        let Some(highest_pin) = timeline.store.highest_pin() else { return self.delete(id).await };
+        self.context.agenda.begin_work(id).await.map_err(ReadError::from)?;
+        timeline.wait_for(highest_pin).await?;
+        timeline.store.hide().await.map_err(change_failed)?;
+        timeline.set_following(false);
+        Ok(())
     }
 
     /// Deletes a timeline. Storage refuses while others depend on it; then everything goes on.
     pub async fn delete(&self, id: TimelineId) -> Result<(), ApiError> {
-        match self.context.storage.delete(id).await {
-            Ok(()) | Err(StorageError::NotFound(_)) => {}
-            Err(error) => return Err(change_failed(error)),
+        let lineage = match self.lineage(id).await {
+            Err(error) if error.reason == Reason::Busy => return Err(error.into()),
+            // One that is damaged, or half deleted, must still be able to go.
+            lineage => lineage.unwrap_or_default(),
+        };
+        // Ancestors that lose a pin have space to give back, also if this process dies now.
+        let branch_point = lineage.first().map_or(Lsn::MAX, |timeline| timeline.store.origin().lsn());
+        for ancestor in lineage.iter().skip(1) {
+            self.context.agenda.begin_work(ancestor.id).await.map_err(ReadError::from)?;
+            if ancestor.store.origin().lsn() <= branch_point {
+                break;
+            }
         }
-        self.context.replication_slots.delete(id).await.map_err(|error| change_failed(error.into()))?;
-        if let Some(entry) = self.entries().remove(&id) {
-            entry.closing.cancel();
-        }
+        self.delete_layers(id).await.map_err(change_failed)?;
+        self.context.replication_slots.delete(id).await.map_err(ReadError::from)?;
+        self.close(id);
         Ok(())
     }
 
-    /// The status of this process and all its timelines.
+    /// Deletes a timeline from storage, then from the agenda. Repeating it does what is left.
+    async fn delete_layers(&self, id: TimelineId) -> Result<(), StorageError> {
+        match self.context.storage.delete(id).await {
+            Ok(()) | Err(StorageError::NotFound(_)) => Ok(self.context.agenda.set(id, None).await?),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The status of this process and the timelines that are awake.
     pub fn status(&self) -> Status {
-        let timelines = self.all_entries().into_iter().map(|entry| match entry.timeline.get() {
+        let timelines = self.awake().into_iter().map(|entry| match entry.timeline.get() {
             Some(timeline) => status_of(timeline),
-            None => attaching_status(entry.id, entry.trouble()),
+            None => attaching_status(entry.id, entry.state().trouble.clone()),
         });
         Status { node_id: self.context.node_id, timelines: timelines.collect(), problems: self.context.problems.list() }
     }
@@ -173,143 +176,113 @@ impl Timelines {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn all_entries(&self) -> Vec<Arc<Entry>> {
+    /// The timelines that are awake or being woken.
+    pub fn awake(&self) -> Vec<Arc<Entry>> {
         self.entries().values().cloned().collect()
     }
 
-    fn new_entry(&self, id: TimelineId) -> Arc<Entry> {
-        Arc::new(Entry {
-            id,
-            timeline: OnceCell::new(),
-            trouble: Mutex::default(),
-            closing: self.context.stopping.child_token(),
-            is_fenced: AtomicBool::new(false),
-        })
+    /// How many these are.
+    pub fn awake_count(&self) -> usize {
+        self.entries().len()
     }
 
-    /// The entry of a timeline that exists.
-    fn entry(&self, id: TimelineId) -> Arc<Entry> {
-        self.entries().entry(id).or_insert_with(|| self.new_entry(id)).clone()
+    /// The entry of a timeline. If nobody else opens the timeline, its upkeep does.
+    pub fn wake(&self, id: TimelineId) -> Arc<Entry> {
+        self.entries().entry(id).or_insert_with(|| Arc::new(Entry::new(id, self.context.stopping.child_token()))).clone()
     }
 
-    async fn open_all(self: &Arc<Self>) {
-        let mut backoff = OBJECT_STORE_BACKOFF;
-        loop {
-            match self.context.storage.timelines().await {
-                Ok(ids) => return ids.into_iter().for_each(|id| self.open_in_background(id)),
-                Err(error) => tracing::warn!(%error, "waiting for the object store"),
+    /// The entry of a timeline, with its gate.
+    async fn enter(&self, id: TimelineId) -> Result<(Arc<Entry>, OwnedMutexGuard<()>), ReadError> {
+        while !self.context.stopping.is_cancelled() {
+            let entry = self.wake(id);
+            let gate = entry.gate.clone().lock_owned().await;
+            // Else it fell asleep meanwhile.
+            if !entry.closing.is_cancelled() {
+                return Ok((entry, gate));
             }
-            tokio::select! { () = self.context.stopping.cancelled() => return, () = sleep(backoff.next_pause()) => {} }
+        }
+        Err(ReadError::busy("the pageserver is stopping"))
+    }
+
+    /// Ends the tasks and connections of a timeline that storage has closed.
+    pub fn close(&self, id: TimelineId) {
+        if let Some(entry) = self.entries().remove(&id) {
+            entry.closing.cancel();
         }
     }
 
-    /// Opens a timeline, however many attempts that takes.
-    fn open_in_background(self: &Arc<Self>, id: TimelineId) {
-        let timelines = self.clone();
-        let entry = self.entry(id);
-        self.context.tasks.spawn(async move {
-            let mut backoff = OBJECT_STORE_BACKOFF;
-            loop {
-                let permit = timelines.background_opens.acquire().await;
-                match timelines.open_entry(&entry).await {
-                    Ok(_) => return,
-                    // Its manifest could not be read when timelines were listed, and says "deleted".
-                    Err(error) if error.reason == Reason::NotFound => return timelines.forget(&entry),
-                    Err(_) => drop(permit),
-                }
-                tokio::select! { () = entry.closing.cancelled() => return, () = sleep(backoff.next_pause()) => {} }
-            }
-        });
-    }
-
-    /// Closes a timeline that does not exist any more.
-    fn forget(&self, entry: &Arc<Entry>) {
-        entry.closing.cancel();
+    /// As [`Timelines::close`], unless another entry has taken the place of this one.
+    pub fn forget(&self, entry: &Arc<Entry>) {
         let mut entries = self.entries();
         if entries.get(&entry.id).is_some_and(|current| Arc::ptr_eq(current, entry)) {
             entries.remove(&entry.id);
         }
+        entry.closing.cancel();
     }
 
-    /// The entry's timeline, which is opened if it is not open yet.
-    async fn open_entry(&self, entry: &Entry) -> Result<Arc<Timeline>, ReadError> {
-        let opened = entry.timeline.get_or_try_init(|| self.open_timeline(entry)).await.cloned();
-        if let Err(error) = &opened {
-            tracing::warn!(timeline = %entry.id, %error, "cannot open a timeline");
-        }
-        entry.set_trouble(opened.as_ref().err().map(|error| error.message.clone()));
-        opened
-    }
-
-    /// Opens a timeline from the object store and starts its receiver. Deletes it instead if its import was interrupted.
-    async fn open_timeline(&self, entry: &Entry) -> Result<Arc<Timeline>, ReadError> {
-        let id = entry.id;
-        let store = self.context.storage.open_timeline(id).await.map_err(|error| match error {
-            // This must not look as if the timeline itself had been deleted.
-            StorageError::NotFound(ancestor) if ancestor != id => {
-                ReadError::unreadable(format!("it stands on timeline {ancestor}, which the object store does not have"))
+    /// The entry's timeline, which is opened if it is not open yet. Without such a timeline the entry ends. Needs the gate.
+    pub async fn open_or_forget(&self, entry: &Arc<Entry>) -> Result<Arc<Timeline>, ReadError> {
+        self.open(entry).await.inspect_err(|error| {
+            if error.reason == Reason::NotFound {
+                self.forget(entry);
+            } else {
+                tracing::warn!(timeline = %entry.id, %error, "cannot open a timeline");
+                entry.state().trouble = Some(error.message.clone());
             }
-            error => ReadError::from(error),
-        })?;
-        let attributes = Attributes::of(&store)?;
-        if attributes.unfinished {
-            // Writes a manifest: from here on storage refuses whoever may still be importing it.
-            store.flush().await?;
-            self.context.storage.delete(id).await?;
-            return Err(ReadError::not_found(format!("the import of timeline {id} was interrupted: repeat it as a new one")));
+        })
+    }
+
+    async fn open(&self, entry: &Entry) -> Result<Arc<Timeline>, ReadError> {
+        if let Some(timeline) = entry.timeline.get() {
+            return Ok(timeline.clone());
         }
-        let timeline = Arc::new(Timeline::new(id, attributes, store, entry.closing.clone()));
-        if !import::is_complete(&timeline).await? {
+        let context = &self.context;
+        let timeline = Arc::new(Timeline::new(self.open_store(entry.id).await?, entry.closing.clone())?);
+        if !timeline.store.is_hidden() && !import::is_complete(&timeline).await? {
             let message =
                 "its first data cannot be found, so it is not opened. Nothing was deleted: look for objects that the bucket has lost";
             return Err(ReadError::unreadable(message));
         }
-        receiver::start(self.context.clone(), timeline.clone());
-        Ok(timeline)
+        if context.agenda.is_at_work(entry.id) {
+            // It did not fall asleep, so computes may have had leases.
+            timeline.leases.expect_reader(Lsn::INVALID);
+        }
+        // WAL that was only in memory at a crash is read again (hazard H-S5). Branches may stand on it.
+        let is_behind_pin = timeline.store.highest_pin().is_some_and(|pin| pin > timeline.ingest_lsn());
+        timeline.set_following(is_behind_pin || context.agenda.is_due(entry.id, context.age.seconds()));
+        receiver::start(context.clone(), timeline.clone());
+        context.metrics.wakings.inc();
+        entry.state().trouble = None;
+        Ok(entry.timeline.get_or_init(|| timeline).clone())
     }
 
-    /// Keeps the list of problems up to date, and looks after timelines whose manifest somebody else has written.
-    async fn watch(self: Arc<Self>) {
-        let mut monitor = Monitor::default();
-        loop {
-            tokio::select! { () = self.context.stopping.cancelled() => return, () = sleep(WATCH_INTERVAL) => {} }
-            let entries = self.all_entries();
-            for entry in &entries {
-                // Storage is asked, not the timeline: this may also happen while the timeline is still being opened.
-                if self.context.storage.is_fenced(entry.id) && !entry.is_fenced.swap(true, Ordering::Relaxed) {
-                    if let Some(timeline) = entry.timeline.get() {
-                        timeline.stop_ingest(StopReason::Moved("somebody else has written its manifest".into()));
-                    }
-                    self.context.tasks.spawn(self.clone().reopen_if_ours(entry.id));
-                }
+    /// Opens a timeline in storage. Deletes it instead if its import or its deletion was interrupted.
+    async fn open_store(&self, id: TimelineId) -> Result<Arc<layers::Timeline>, ReadError> {
+        let store = match self.context.storage.open_timeline(id).await {
+            // This must not look as if the timeline itself had been deleted.
+            Err(StorageError::NotFound(ancestor)) if ancestor != id => {
+                return Err(ReadError::unreadable(format!("it stands on timeline {ancestor}, which the object store does not have")));
             }
-            let observations = entries.iter().map(|entry| (entry.id, entry.observe())).collect();
-            monitor.update(Instant::now(), &observations, &self.context.problems);
-        }
-    }
-
-    /// Opens a timeline and its branches again if the manifest that somebody else has written comes from the process before this one, whose
-    /// last put landed late. Connections to these timelines end, and computes make new ones. If another pageserver has written it, the
-    /// timeline stays as it is: moved.
-    async fn reopen_if_ours(self: Arc<Self>, id: TimelineId) {
-        let mut backoff = OBJECT_STORE_BACKOFF;
-        loop {
-            match self.context.storage.close_overtaken(id).await {
-                Ok(ids) => return ids.into_iter().for_each(|id| self.reopen(id)),
-                Err(error) => tracing::warn!(timeline = %id, %error, "cannot find out who has taken the timeline over"),
+            Err(error @ StorageError::NotFound(_)) if self.context.agenda.is_due(id, self.context.age.seconds()) => {
+                self.delete_layers(id).await?;
+                return Err(error.into());
             }
-            tokio::select! { () = self.context.stopping.cancelled() => return, () = sleep(backoff.next_pause()) => {} }
+            opened => opened?,
+        };
+        if Attributes::of(&store)?.unfinished {
+            // Writes a manifest: from here on storage refuses whoever may still be importing it.
+            store.flush().await?;
+            self.delete_layers(id).await?;
+            return Err(ReadError::not_found(format!("the import of timeline {id} was interrupted: repeat it as a new one")));
         }
+        Ok(store)
     }
+}
 
-    fn reopen(self: &Arc<Self>, id: TimelineId) {
-        let new = self.new_entry(id);
-        // Replaced in one step, so that no request finds the timeline missing.
-        let old = self.entries().get_mut(&id).map(|entry| std::mem::replace(entry, new));
-        if let Some(old) = old {
-            tracing::info!(timeline = %id, "the process before this one wrote later than it seemed: opening again");
-            old.closing.cancel();
-            self.open_in_background(id);
-        }
+/// `None` in place of the error that there is no such timeline.
+pub fn if_found<T>(opened: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
+    match opened {
+        Err(error) if error.reason == Reason::NotFound => Ok(None),
+        opened => opened.map(Some),
     }
 }

@@ -18,7 +18,7 @@ pub struct Status {
     /// The pageserver's configured number.
     #[schema(value_type = u32)]
     pub node_id: NodeId,
-    /// All timelines, open or not.
+    /// The timelines that are awake or being woken. One that sleeps has all its WAL in the object store, as pages.
     pub timelines: Vec<TimelineStatus>,
     /// What needs somebody's attention, with the next step.
     #[serde(default)]

@@ -76,7 +76,7 @@ impl ClusterState {
     }
 
     /// Reads the state from the store's small values.
-    pub(crate) fn read(entries: &[(Key, Bytes)]) -> Result<ClusterState, ViewError> {
+    pub fn read(entries: &[(Key, Bytes)]) -> Result<ClusterState, ViewError> {
         let error = |what: &str| ViewError(format!("the timeline has no valid {what}: was a cluster imported?"));
         let find = |key: Key| entries.iter().find(|(other, _)| *other == key).and_then(|(_, value)| keys::content(value));
         let control = find(keys::CONTROL_FILE).and_then(|bytes| ControlFile::decode(&bytes).ok()).ok_or_else(|| error("control file"))?;
@@ -174,6 +174,11 @@ impl ClusterState {
         control.backup_end = Lsn::INVALID;
         control.backup_end_required = false;
         control
+    }
+
+    /// The highest time of a commit so far, in microseconds since 1970. After [`ClusterState::read`] only its second is exact.
+    pub fn latest_commit_time(&self) -> Option<i64> {
+        (self.latest_time > i64::MIN).then(|| commit_times::commit_time(&commit_times::key(self.latest_time)))
     }
 
     /// How far each replication origin has been replayed.

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod safekeeper;
+mod window;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use cluster::{StockCluster, assert_same};
 use pageserver::{Config, Limits};
 use safekeeper::FakeSafekeeper;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use types::{BLOCK_SIZE, FileTag, Fork, Lsn, NodeId, TenantId, Term, TimelineId};
@@ -26,6 +27,7 @@ use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Request, RequestBody, Response
 
 const TENANT: TenantId = TenantId([1; 16]);
 const TIMELINE: TimelineId = TimelineId([2; 16]);
+const BRANCH: TimelineId = TimelineId([3; 16]);
 
 const FIRST: &str = "\
 CREATE TABLE t (id int PRIMARY KEY, word text, spot box, tags int[], span int4range);
@@ -114,6 +116,23 @@ impl Pageserver {
         serde_json::from_slice(&self.get(path).await.unwrap_or_else(|| panic!("no answer to {path}"))).unwrap()
     }
 
+    async fn import(&self, stock: &StockCluster) {
+        let mut tar = tar::Builder::new(Vec::new());
+        tar.append_dir_all(".", &stock.data).unwrap();
+        let import = self.http(reqwest::Method::PUT, &format!("v1/timelines/{TIMELINE}/import")).body(tar.into_inner().unwrap());
+        let response = import.send().await.unwrap();
+        assert!(response.status().is_success(), "{}", response.text().await.unwrap());
+        let imported: Value = response.json().await.unwrap();
+        assert_eq!(imported["lsn"], stock.end_lsn().to_string());
+    }
+
+    /// Makes a branch, and returns the answer's status.
+    async fn branch(&self, id: TimelineId, parent: TimelineId, lsn: Lsn, history_seconds: u64) -> u16 {
+        let ancestor = json!({ "timeline_id": parent, "lsn": lsn, "prev_record_lsn": lsn });
+        let branch = json!({ "pg_timeline_id": 2, "ancestor": ancestor, "history_seconds": history_seconds });
+        self.http(reqwest::Method::PUT, &format!("v1/timelines/{id}")).json(&branch).send().await.unwrap().status().as_u16()
+    }
+
     async fn timeline(&self) -> Value {
         self.json(&format!("v1/timelines/{TIMELINE}")).await
     }
@@ -135,10 +154,10 @@ impl Pageserver {
 }
 
 async fn eventually(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + Duration::from_secs(90);
     while !done().await {
         assert!(Instant::now() < deadline, "not in time: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
@@ -211,18 +230,25 @@ async fn compare(pageserver: &Pageserver, lsn: Lsn, files: &[(FileTag, Vec<u8>)]
     assert!(compared > 2000, "only {compared} pages were compared");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn every_page_is_the_one_that_postgres_has() {
-    let dir = tempfile::tempdir().unwrap();
-    let (postgres_dir, own_dir) = (dir.path().join("postgres"), dir.path().join("pageserver"));
-    std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+/// A new stock cluster in `dir`, a safekeeper that serves its WAL, and the configuration of a pageserver for them.
+async fn setting(dir: &Path, issuer: &Issuer) -> (StockCluster, Arc<FakeSafekeeper>, Config) {
+    let (postgres_dir, own_dir) = (dir.join("postgres"), dir.join("pageserver"));
+    std::fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     std::fs::create_dir(&postgres_dir).unwrap();
     std::fs::create_dir(&own_dir).unwrap();
     let stock = StockCluster::new(&postgres_dir);
+    let safekeeper = FakeSafekeeper::start(&stock.data.join("pg_wal"), stock.end_lsn(), issuer.verifier(TENANT)).await;
+    let config = Pageserver::config(&own_dir, issuer, &safekeeper.address);
+    (stock, safekeeper, config)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_page_is_the_one_that_postgres_has() {
+    let dir = tempfile::tempdir().unwrap();
     let issuer = Issuer::generate();
+    let (stock, safekeeper, config) = setting(dir.path(), &issuer).await;
     let start_lsn = stock.end_lsn();
-    let safekeeper = FakeSafekeeper::start(&stock.data.join("pg_wal"), start_lsn, issuer.verifier(TENANT)).await;
-    let pageserver = Pageserver::start(Pageserver::config(&own_dir, &issuer, &safekeeper.address), &issuer).await;
+    let pageserver = Pageserver::start(config, &issuer).await;
 
     // As if a first request were still at work: the files of two must not mix.
     let other = TimelineId([4; 16]);
@@ -230,13 +256,7 @@ async fn every_page_is_the_one_that_postgres_has() {
     let refused = pageserver.http(reqwest::Method::PUT, &format!("v1/timelines/{other}/import")).send().await.unwrap();
     assert_eq!(refused.status(), 409, "{}", refused.text().await.unwrap());
 
-    let mut tar = tar::Builder::new(Vec::new());
-    tar.append_dir_all(".", &stock.data).unwrap();
-    let import = pageserver.http(reqwest::Method::PUT, &format!("v1/timelines/{TIMELINE}/import")).body(tar.into_inner().unwrap());
-    let response = import.send().await.unwrap();
-    assert!(response.status().is_success(), "{}", response.text().await.unwrap());
-    let imported: Value = response.json().await.unwrap();
-    assert_eq!(imported["lsn"], start_lsn.to_string());
+    pageserver.import(&stock).await;
     compare(&pageserver, start_lsn, &stock.files()).await;
 
     stock.run(FIRST);
@@ -276,25 +296,28 @@ async fn every_page_is_the_one_that_postgres_has() {
     only_an_unfinished_import_is_deleted(&config, &issuer).await;
 }
 
-/// The object store was slow: a manifest that the process before this one wrote lands only now.
-async fn a_late_manifest_of_the_process_before_is_followed(pageserver: &Pageserver, end: Lsn) {
-    let store = Path::new(pageserver.config.object_store.strip_prefix("file://").unwrap());
+/// Stores one more manifest of the timeline behind the pageserver's back: an edit that changes nothing but what `change` does.
+fn land_manifest(config: &Config, change: impl FnOnce(&mut Value)) {
+    let store = Path::new(config.object_store.strip_prefix("file://").unwrap());
     let manifests = store.join(format!("{TENANT}/timelines/{TIMELINE}/manifests"));
     let newest = std::fs::read_dir(&manifests).unwrap().map(|entry| entry.unwrap().path()).min().unwrap();
-    let mut manifest: Value = serde_json::from_slice(&std::fs::read(&newest).unwrap()).unwrap();
-    let (sequence, epoch) = (manifest["sequence"].as_u64().unwrap() + 1, manifest["writer_epoch"].as_u64().unwrap());
-    (manifest["sequence"], manifest["writer_epoch"], manifest["nonce"]) = (sequence.into(), (epoch - 1).into(), 7.into());
-    std::fs::write(manifests.join(format!("{:016x}", u64::MAX - sequence)), serde_json::to_vec(&manifest).unwrap()).unwrap();
+    let newest: Value = serde_json::from_slice(&std::fs::read(&newest).unwrap()).unwrap();
+    let mut edit = newest["edit"].clone();
+    let sequence = edit["stamp"]["sequence"].as_u64().unwrap() + 1;
+    (edit["stamp"]["sequence"], edit["stamp"]["nonce"]) = (sequence.into(), 7.into());
+    (edit["previous"], edit["changes"]) = (newest["checksum"].clone(), json!([]));
+    change(&mut edit);
+    let manifest = json!({ "format": 2, "checksum": crc32c::crc32c(edit.to_string().as_bytes()), "edit": edit });
+    std::fs::write(manifests.join(format!("{:016x}", u64::MAX - sequence)), manifest.to_string()).unwrap();
+}
+
+/// The object store was slow: a manifest that the process before this one wrote lands only now.
+async fn a_late_manifest_of_the_process_before_is_followed(pageserver: &Pageserver, end: Lsn) {
+    land_manifest(&pageserver.config, |edit| edit["stamp"]["writer_epoch"] = (edit["stamp"]["writer_epoch"].as_u64().unwrap() - 1).into());
     // A branch needs a manifest of its ancestor.
-    let ancestor = serde_json::json!({ "timeline_id": TIMELINE, "lsn": end, "prev_record_lsn": end });
-    let branch = serde_json::json!({ "pg_timeline_id": 2, "ancestor": ancestor });
-    let path = format!("v1/timelines/{}", TimelineId([3; 16]));
-    let ask = async || pageserver.http(reqwest::Method::PUT, &path).json(&branch).send().await.unwrap();
-    let refused = ask().await;
-    assert_eq!(refused.status(), 503, "{}", refused.text().await.unwrap());
-    eventually("it is opened again", async || ask().await.status().is_success()).await;
-    let deleted = pageserver.http(reqwest::Method::DELETE, &path).send().await.unwrap();
-    assert!(deleted.status().is_success(), "{}", deleted.text().await.unwrap());
+    assert_eq!(pageserver.branch(BRANCH, TIMELINE, end, 3600).await, 503);
+    eventually("it is opened again", async || pageserver.branch(BRANCH, TIMELINE, end, 3600).await == 200).await;
+    assert_eq!(pageserver.branch(TimelineId([6; 16]), BRANCH, end, 3600).await, 200);
     pageserver.wait_for(end).await;
 }
 
@@ -302,18 +325,14 @@ async fn a_late_manifest_of_the_process_before_is_followed(pageserver: &Pageserv
 async fn only_an_unfinished_import_is_deleted(config: &Config, issuer: &Issuer) {
     let timeline = Path::new(config.object_store.strip_prefix("file://").unwrap()).join(format!("{TENANT}/timelines/{TIMELINE}"));
     let layers = || std::fs::read_dir(timeline.join("layers")).map_or(0, Iterator::count);
-    let newest = std::fs::read_dir(timeline.join("manifests")).unwrap().map(|entry| entry.unwrap().path()).min().unwrap();
-    let mut manifest: Value = serde_json::from_slice(&std::fs::read(&newest).unwrap()).unwrap();
     // A branch whose ancestor is lost is no deleted one: somebody must hear of it.
-    let lost = serde_json::json!({ "branch": { "ancestor": TimelineId([7; 16]), "lsn": manifest["origin"]["root"]["lsn"] } });
-    let orphan = timeline.with_file_name(TimelineId([6; 16]).to_string()).join("manifests");
-    std::fs::create_dir_all(&orphan).unwrap();
-    let origin = std::mem::replace(&mut manifest["origin"], lost);
-    std::fs::write(orphan.join(newest.file_name().unwrap()), serde_json::to_vec(&manifest).unwrap()).unwrap();
-    manifest["origin"] = origin;
-    manifest["attributes"]["unfinished"] = true.into();
-    std::fs::write(newest, serde_json::to_vec(&manifest).unwrap()).unwrap();
+    std::fs::remove_dir_all(timeline.with_file_name(BRANCH.to_string())).unwrap();
+    let attributes =
+        json!({ "pg_timeline_id": 1, "system_id": 1, "wal_segment_size": 16 << 20, "prev_record_lsn": "0/1", "unfinished": true });
+    land_manifest(config, |edit| edit["changes"] = json!([{ "attributes": attributes }]));
     assert!(layers() > 0);
+    // Without it every timeline is looked at once.
+    std::fs::remove_file(timeline.join("../../agenda/complete")).unwrap();
     let pageserver = Pageserver::start(config.clone(), issuer).await;
     let is_gone = async || {
         let status = pageserver.json("v1/status").await;

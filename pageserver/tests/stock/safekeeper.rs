@@ -53,8 +53,11 @@ impl FakeSafekeeper {
     }
 
     async fn serve(&self, stream: TcpStream, verifier: Verifier) {
-        let Ok(Some((mut server, _))) = Server::accept(stream, &verifier).await else { return };
+        let Ok(Some((mut server, startup))) = Server::accept(stream, &verifier).await else { return };
         while let Ok(Some(ClientMessage::Query(query))) = server.next().await {
+            if !startup.parameter("options").unwrap().contains(&crate::TIMELINE.to_string()) {
+                return drop(server.error("42704", "there is no such timeline").await);
+            }
             if query == "TIMELINE_STATUS" {
                 let (commit, history) = {
                     let state = self.state.borrow();

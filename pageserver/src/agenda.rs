@@ -1,0 +1,160 @@
+//! Which timelines have work due, and when: all that a start has to read, however many timelines sleep (hazard H-S19).
+//!
+//! ```text
+//! TENANT/agenda/TIMELINE.AGE.WINDOW.NONCE   empty: wake the timeline when the cluster has this age. WINDOW was the cluster's, in seconds
+//! TENANT/agenda/complete                    empty: timelines of the first release, which had no agenda, are on it
+//! ```
+//! Names say everything, so one listing reads a thousand notes, and a change costs the same however many there are. A branch that nobody
+//! has used has no note.
+//!
+//! Crash story: a note is written before work is made, and a new note before the old ones are deleted. The earliest counts, so a crash
+//! wakes a timeline once too often at worst. No name is used twice, so a late deletion hits no newer note. A lost note loses no data: its
+//! work waits for the timeline's next use.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bucket::{Bucket, BucketError};
+use bytes::Bytes;
+use types::{TenantId, TimelineId};
+
+/// The age in the note of a timeline that is at work.
+const AT_WORK: u64 = 0;
+/// The age in the note of a sleeping timeline that is to be looked at as soon as possible.
+const SOON: u64 = 1;
+const COMPLETE: &str = "complete";
+
+struct Note {
+    key: String,
+    age: u64,
+    /// This process wrote it, so no earlier one can still be deleting it.
+    is_ours: bool,
+}
+
+/// See the module's text.
+pub struct Agenda {
+    bucket: Arc<dyn Bucket>,
+    folder: String,
+    /// The cluster's window.
+    history_seconds: u64,
+    notes: Mutex<BTreeMap<TimelineId, Vec<Note>>>,
+    /// Whether timelines of the first release were on the agenda when it was loaded.
+    pub was_complete: bool,
+}
+
+impl Agenda {
+    /// Reads all notes. Those that reckoned with a longer window than the cluster's `history_seconds` are due.
+    pub async fn load(bucket: Arc<dyn Bucket>, tenant_id: TenantId, history_seconds: u64) -> Result<Agenda, BucketError> {
+        let folder = format!("{tenant_id}/agenda/");
+        let keys = bucket.list(&folder, usize::MAX).await?;
+        let parse = |key: &String| {
+            let mut parts = key.strip_prefix(&folder)?.split('.');
+            let id: TimelineId = parts.next()?.parse().ok()?;
+            let age: u64 = parts.next()?.parse().ok()?;
+            let window: u64 = parts.next()?.parse().ok()?;
+            let age = if window > history_seconds { age.min(SOON) } else { age };
+            Some((id, Note { key: key.clone(), age, is_ours: false }))
+        };
+        let mut notes: BTreeMap<TimelineId, Vec<Note>> = BTreeMap::new();
+        for (id, note) in keys.iter().filter_map(parse) {
+            notes.entry(id).or_default().push(note);
+        }
+        let was_complete = keys.contains(&format!("{folder}{COMPLETE}"));
+        Ok(Agenda { bucket, folder, history_seconds, notes: Mutex::new(notes), was_complete })
+    }
+
+    fn notes(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Vec<Note>>> {
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn has_note(&self, id: TimelineId, fits: impl Fn(&Note) -> bool) -> bool {
+        self.notes().get(&id).is_some_and(|notes| notes.iter().any(fits))
+    }
+
+    /// The timelines that have work due at `age`.
+    pub fn due(&self, age: u64) -> Vec<TimelineId> {
+        self.notes().iter().filter(|(_, notes)| notes.iter().any(|note| note.age <= age)).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether a timeline has work due at `age`.
+    pub fn is_due(&self, id: TimelineId, age: u64) -> bool {
+        self.has_note(id, |note| note.age <= age)
+    }
+
+    /// Whether a timeline has not fallen asleep since [`Agenda::begin_work`], in this process or an earlier one.
+    pub fn is_at_work(&self, id: TimelineId) -> bool {
+        self.is_due(id, AT_WORK)
+    }
+
+    /// Sees to it that the next start wakes a timeline. The caller keeps it from falling asleep. Repeating it costs nothing.
+    pub async fn begin_work(&self, id: TimelineId) -> Result<(), BucketError> {
+        if self.has_note(id, |note| note.is_ours && note.age == AT_WORK) { Ok(()) } else { self.set(id, Some(AT_WORK)).await }
+    }
+
+    /// Says at which age a timeline has work next, if ever.
+    pub async fn set(&self, id: TimelineId, age: Option<u64>) -> Result<(), BucketError> {
+        let mut old = Vec::new();
+        for note in self.notes().get_mut(&id).into_iter().flatten() {
+            // Should its deletion fail, nobody knows whether it is there.
+            note.is_ours = false;
+            old.push(note.key.clone());
+        }
+        if let Some(age) = age {
+            self.add(id, age).await?;
+        }
+        self.bucket.delete_all(&old).await?;
+        let mut notes = self.notes();
+        let left = notes.entry(id).or_default();
+        left.retain(|note| !old.contains(&note.key));
+        if left.is_empty() {
+            notes.remove(&id);
+        }
+        Ok(())
+    }
+
+    async fn add(&self, id: TimelineId, age: u64) -> Result<(), BucketError> {
+        let key = format!("{}{id}.{age}.{}.{:016x}", self.folder, self.history_seconds, rand::random::<u64>());
+        self.bucket.put_if_absent(&key, Bytes::new()).await?;
+        self.notes().entry(id).or_default().push(Note { key, age, is_ours: true });
+        Ok(())
+    }
+
+    /// Has `all` timelines looked at once. After an error or a crash it is repeated.
+    pub async fn complete(&self, all: Vec<TimelineId>) -> Result<(), BucketError> {
+        for id in all {
+            if !self.has_note(id, |_| true) {
+                self.add(id, SOON).await?;
+            }
+        }
+        self.bucket.put_if_absent(&format!("{}{COMPLETE}", self.folder), Bytes::new()).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_next_start_knows_what_is_due() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
+        let load = async |window| Agenda::load(bucket.clone(), TenantId([1; 16]), window).await.unwrap();
+        let [working, sleeping, done, upgraded] = [1, 2, 3, 4].map(|byte| TimelineId([byte; 16]));
+        let agenda = load(60).await;
+        for id in [working, working, sleeping, done] {
+            agenda.begin_work(id).await.unwrap();
+        }
+        agenda.set(sleeping, Some(90)).await.unwrap();
+        agenda.set(done, None).await.unwrap();
+        assert_eq!(bucket.list("", usize::MAX).await.unwrap().len(), 2);
+
+        let agenda = load(60).await;
+        assert_eq!((agenda.due(89), agenda.due(90)), (vec![working], vec![working, sleeping]));
+        assert_eq!(load(30).await.due(50), [working, sleeping], "the window was shortened");
+        assert!(!agenda.was_complete);
+        agenda.complete(vec![sleeping, upgraded]).await.unwrap();
+        let agenda = load(60).await;
+        assert!(agenda.was_complete && agenda.is_at_work(working) && !agenda.is_at_work(upgraded));
+        assert_eq!(agenda.due(50), [working, upgraded]);
+    }
+}

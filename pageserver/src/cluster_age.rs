@@ -1,0 +1,79 @@
+//! For how many seconds the cluster has run: the one clock by which history grows old (hazard H-S18).
+//!
+//! ```text
+//! TENANT/age/SECONDS     empty; the highest number counts
+//! ```
+//! A crash loses the seconds since the last save, so history is kept that much longer. One between storing a number and deleting the lower
+//! ones leaves those to the next save.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bucket::{Bucket, BucketError};
+use bytes::Bytes;
+use types::TenantId;
+
+/// Most that one step counts for. A longer one means that the machine slept, and nobody could look at history meanwhile.
+const STEP_MAX: Duration = Duration::from_secs(5);
+
+/// See the module's text.
+pub struct ClusterAge {
+    bucket: Arc<dyn Bucket>,
+    folder: String,
+    milliseconds: AtomicU64,
+}
+
+impl ClusterAge {
+    /// Goes on from what was saved last.
+    pub async fn load(bucket: Arc<dyn Bucket>, tenant_id: TenantId) -> Result<ClusterAge, BucketError> {
+        let age = ClusterAge { bucket, folder: format!("{tenant_id}/age/"), milliseconds: AtomicU64::new(0) };
+        let saved = age.saved().await?.into_iter().max().unwrap_or(0);
+        age.milliseconds.store(saved.saturating_mul(1000), Ordering::Relaxed);
+        Ok(age)
+    }
+
+    async fn saved(&self) -> Result<Vec<u64>, BucketError> {
+        let keys = self.bucket.list(&self.folder, usize::MAX).await?;
+        Ok(keys.iter().filter_map(|key| key.strip_prefix(&self.folder)?.parse().ok()).collect())
+    }
+
+    /// The age in whole seconds.
+    pub fn seconds(&self) -> u64 {
+        self.milliseconds.load(Ordering::Relaxed) / 1000
+    }
+
+    /// Counts the time since the last call, which is to be about a second.
+    pub fn advance(&self, elapsed: Duration) {
+        self.milliseconds.fetch_add(elapsed.min(STEP_MAX).as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Makes the age durable.
+    pub async fn save(&self) -> Result<(), BucketError> {
+        let key = |seconds: u64| format!("{}{seconds}", self.folder);
+        let seconds = self.seconds();
+        self.bucket.put_if_absent(&key(seconds), Bytes::new()).await?;
+        let lower: Vec<String> = self.saved().await?.into_iter().filter(|saved| *saved < seconds).map(key).collect();
+        self.bucket.delete_all(&lower).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_time_in_which_the_cluster_runs_counts() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
+        let load = async || ClusterAge::load(bucket.clone(), TenantId([1; 16])).await.unwrap();
+        let age = load().await;
+        for elapsed in [4, 365 * 24 * 3600, 2] {
+            age.advance(Duration::from_secs(elapsed));
+            age.save().await.unwrap();
+        }
+        age.advance(Duration::from_secs(3));
+        assert_eq!((age.seconds(), load().await.seconds()), (14, 11));
+        assert_eq!(age.saved().await.unwrap(), [11]);
+    }
+}

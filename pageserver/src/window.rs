@@ -1,0 +1,232 @@
+//! The window of history: the one place that decides what a timeline gives up. Pure rules, without clock or IO.
+//!
+//! Age is counted in seconds for which the cluster has run (`cluster_age.rs`), never by dates, so no step of a clock erases or freezes
+//! history (hazard H-S18). Now and then a timeline notes a [`Mark`]: at this age the object store had everything up to this LSN.
+//!
+//! ```text
+//!  --- given up ---|--- kept for leases ---|------- inside the window -------|--- not uploaded ---|
+//!                cutoff               oldest mark    later marks    remote_consistent_lsn     ingest_lsn
+//! ```
+//! The newest mark that is older than the window is the *oldest* one: users are promised everything from there on. The cutoff follows it as
+//! far as leases allow. What branches stand on is kept by storage itself.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use types::Lsn;
+
+/// Marks in one window: half a percent of it is kept too long, for some 15 KB of attributes.
+const MARKS: u64 = 200;
+/// A sleeping timeline is woken at most so often in one window.
+const WAKINGS: u64 = 10;
+
+/// At `age` the object store had everything up to `lsn`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    /// Whole seconds for which the cluster had run.
+    pub age: u64,
+    /// A `remote_consistent_lsn`: no crash takes it back.
+    pub lsn: Lsn,
+    /// What the clock showed. It names the oldest moment to people, and never decides what is kept.
+    pub time: Timestamp,
+}
+
+/// What a timeline's manifest says about its history. A timeline of the first release begins with the default, so all that it has gets one
+/// full window.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Window {
+    /// Its length in seconds; `None` for the cluster's.
+    pub seconds: Option<u64>,
+    /// When the branch was made; `None` for imports and branches of the first release.
+    pub born_at: Option<Timestamp>,
+    /// The newest mark that has left the window; `None` while the window reaches back to the timeline's beginning.
+    pub oldest: Option<Mark>,
+    /// The marks inside the window, oldest first.
+    marks: Vec<Mark>,
+    /// Archived WAL before this LSN is given up.
+    pub wal_cutoff: Lsn,
+}
+
+impl Window {
+    /// The window of a new branch.
+    pub fn of_branch(seconds: Option<u64>, birth: Mark) -> Window {
+        Window { seconds, born_at: Some(birth.time), marks: vec![birth], ..Window::default() }
+    }
+
+    /// Whether it is time to [add](Window::add) a mark, in a window of `seconds`.
+    pub fn wants_mark(&self, age: u64, seconds: u64) -> bool {
+        self.marks.last().is_none_or(|last| age >= last.age.saturating_add(mark_spacing(seconds)))
+    }
+
+    /// Adds a mark, unless nothing was uploaded since the last one. A mark that came early gives way to it, so marks stay few.
+    pub fn add(&mut self, mark: Mark, seconds: u64) {
+        if self.marks.last().or(self.oldest.as_ref()).is_some_and(|last| last.lsn >= mark.lsn) {
+            return;
+        }
+        if let [.., before, last] = self.marks[..]
+            && last.age < before.age.saturating_add(mark_spacing(seconds))
+        {
+            self.marks.pop();
+        }
+        self.marks.push(mark);
+    }
+
+    /// Moves a window of `seconds` on to `age`.
+    pub fn move_to(&mut self, age: u64, seconds: u64) {
+        // A crash takes the cluster's age back to what was saved last. Whatever a mark says, it was made by now.
+        self.marks.iter_mut().for_each(|mark| mark.age = mark.age.min(age));
+        let outside = self.marks.partition_point(|mark| leaves_at(mark, seconds) <= age);
+        self.oldest = self.marks.drain(..outside).next_back().or(self.oldest);
+    }
+
+    /// The age at which a timeline that falls asleep at `age` has history to give up; `None` if it never will.
+    pub fn next_due(&self, age: u64, seconds: u64) -> Option<u64> {
+        let (first, last) = (leaves_at(self.marks.first()?, seconds), leaves_at(self.marks.last()?, seconds));
+        Some(first.max(age.saturating_add(seconds / WAKINGS)).min(last))
+    }
+
+    /// The LSN before which pages are given up; `None` while everything stays.
+    ///
+    /// Never beyond `remote_consistent_lsn`, where the timeline goes on after a crash. Never before `origin`: a branch with a cutoff does
+    /// not look into its ancestor's past any more.
+    pub fn cutoff(&self, origin: Lsn, remote_consistent_lsn: Lsn, leases: impl IntoIterator<Item = Lsn>) -> Option<Lsn> {
+        let cutoff = leases.into_iter().fold(self.oldest?.lsn.min(remote_consistent_lsn), Lsn::min);
+        (cutoff >= origin).then_some(cutoff)
+    }
+}
+
+fn mark_spacing(seconds: u64) -> u64 {
+    seconds.div_ceil(MARKS).max(1)
+}
+
+/// Ages are rounded down, so a mark may be up to a second younger than it says.
+fn leaves_at(mark: &Mark, seconds: u64) -> u64 {
+    mark.age.saturating_add(seconds).saturating_add(1)
+}
+
+/// How often work is done that a window of `seconds` waits for: uploads, deletions. Each keeps a sixteenth of a short window too long.
+pub fn work_interval(seconds: u64) -> Duration {
+    Duration::from_secs((seconds / 16).clamp(1, 60))
+}
+
+/// How long history waits for a reader that is to come back. Computes try to connect once a second.
+pub fn lease_grace(seconds: u64) -> Duration {
+    Duration::from_secs((seconds / 16).clamp(10, 600))
+}
+
+/// Where a history begins of which a part was given up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Edge {
+    /// The oldest position that is promised.
+    pub lsn: Lsn,
+    /// A moment by which that position had been written, if one is known.
+    pub time: Option<Timestamp>,
+}
+
+/// The edge of a timeline's history; `None` if all is there back to the import (hazard H-S14).
+///
+/// `lineage` is the origin and window of the timeline, then of its ancestors. An ancestor whose window has passed a branch point keeps that
+/// point and nothing before it.
+pub fn edge(lineage: &[(Lsn, Window)]) -> Option<Edge> {
+    let mut branch_point = Edge { lsn: Lsn::MAX, time: None };
+    for (origin, window) in lineage {
+        if let Some(oldest) = window.oldest {
+            let time = branch_point.time.map(|born_at| born_at.min(oldest.time));
+            return Some(if oldest.lsn <= branch_point.lsn {
+                Edge { lsn: oldest.lsn, time: time.or(Some(oldest.time)) }
+            } else {
+                Edge { lsn: branch_point.lsn, time }
+            });
+        }
+        branch_point = Edge { lsn: branch_point.lsn.min(*origin), time: window.born_at };
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn mark(age: u64, lsn: u64) -> Mark {
+        Mark { age, lsn: Lsn(lsn), time: Timestamp::from_second(age as i64).unwrap() }
+    }
+
+    fn passed(oldest: Mark) -> Window {
+        Window { oldest: Some(oldest), ..Window::default() }
+    }
+
+    #[test]
+    fn the_cutoff_waits_for_age_leases_and_the_upload() {
+        let mut window = Window::of_branch(None, mark(10, 100));
+        window.add(mark(20, 200), 60);
+        let cutoff = |window: &Window, remote, leases: &[u64]| window.cutoff(Lsn(100), Lsn(remote), leases.iter().copied().map(Lsn));
+        window.move_to(70, 60);
+        assert_eq!((cutoff(&window, 900, &[]), window.next_due(20, 60)), (None, Some(71)));
+        window.move_to(71, 60);
+        assert_eq!(cutoff(&window, 900, &[]), Some(Lsn(100)));
+        window.move_to(81, 60);
+        assert_eq!((cutoff(&window, 900, &[300]), window.next_due(81, 60)), (Some(Lsn(200)), None));
+        assert_eq!(cutoff(&window, 900, &[300, 150]), Some(Lsn(150)));
+        assert_eq!(cutoff(&window, 120, &[]), Some(Lsn(120)));
+        assert_eq!(cutoff(&window, 900, &[99]), None, "somebody reads the ancestor's past");
+        window.move_to(82, u64::MAX);
+        assert_eq!(window.oldest, Some(mark(20, 200)), "a longer window brings nothing back");
+    }
+
+    #[test]
+    fn an_upgraded_timeline_keeps_all_for_one_window() {
+        let mut window: Window = serde_json::from_str("{}").unwrap();
+        window.add(mark(5000, 700), 60);
+        window.move_to(5060, 60);
+        assert_eq!(window.oldest, None);
+        window.move_to(5061, 60);
+        assert_eq!(window.oldest, Some(mark(5000, 700)));
+    }
+
+    #[test]
+    fn a_lost_age_does_not_freeze_history() {
+        let mut window = Window::of_branch(None, mark(1_000_000, 100));
+        window.move_to(0, 60);
+        window.move_to(61, 60);
+        assert!(window.oldest.is_some());
+    }
+
+    #[test]
+    fn a_branch_reaches_back_as_far_as_its_ancestors_do() {
+        let branch = Window::of_branch(None, mark(50, 500));
+        let edge_of = |own: &Window, parent: Window| {
+            let edge = edge(&[(Lsn(500), own.clone()), (Lsn(1), parent)])?;
+            Some((edge.lsn.0, edge.time.map(Timestamp::as_second)))
+        };
+        assert_eq!(edge_of(&branch, Window::default()), None);
+        assert_eq!(edge_of(&branch, passed(mark(30, 300))), Some((300, Some(30))));
+        assert_eq!(edge_of(&branch, passed(mark(90, 900))), Some((500, Some(50))));
+        assert_eq!(edge_of(&Window::default(), passed(mark(90, 900))), Some((500, None)));
+        assert_eq!(edge_of(&passed(mark(60, 600)), Window::default()), Some((600, Some(60))));
+    }
+
+    proptest! {
+        /// The LSN is the age at which it was written, and the clock shows any year (hazard H-S18).
+        #[test]
+        fn what_is_kept_depends_on_age_alone(
+            seconds in 0u64..1500,
+            steps in prop::collection::vec((any::<bool>(), 0i64..4_000_000_000), 2000),
+        ) {
+            let mut window = Window::default();
+            for (age, (falls_asleep, clock)) in (1u64..).zip(steps) {
+                if falls_asleep || window.wants_mark(age, seconds) {
+                    window.add(Mark { time: Timestamp::from_second(clock).unwrap(), ..mark(age, age) }, seconds);
+                }
+                window.move_to(age, seconds);
+                let cutoff = window.cutoff(Lsn(1), Lsn(age), []);
+                prop_assert!(cutoff.is_none_or(|cutoff| age - cutoff.0 > seconds));
+                prop_assert!(age - cutoff.unwrap_or_default().0 <= seconds + 2 * mark_spacing(seconds) + 1);
+                prop_assert!(window.marks.len() as u64 <= MARKS + 2);
+            }
+        }
+    }
+}
