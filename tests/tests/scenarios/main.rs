@@ -12,3 +12,4 @@ mod released;
 mod standbys;
 mod suites;
 mod supervision;
+mod window;
