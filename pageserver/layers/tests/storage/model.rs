@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures::future::maybe_done;
 use layers::{Origin, Storage, StorageConfig, StorageError, Timeline, Value};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -133,12 +134,17 @@ struct World {
 }
 
 async fn open(dir: &tempfile::TempDir, bucket: &Arc<FaultyBucket>) -> Arc<Storage> {
-    let config = StorageConfig { merge_bytes: 128 << 10, ..config(dir.path()) };
+    let config = StorageConfig { merge_bytes: 128 << 10, cache_bytes: 0, disk_bytes: 0, ..config(dir.path()) };
     Storage::open(config, bucket.clone(), Arc::new(Append)).await.unwrap()
 }
 
 fn whole(block: u32, lsn: u64) -> Entry {
     (page(block), Lsn(lsn), Value::Whole(format!("whole {lsn} of {block},").into_bytes().into()))
+}
+
+async fn notes(timeline: &Timeline, at: Lsn) -> Result<BTreeSet<Key>, StorageError> {
+    let notes = timeline.scan(note(0), note(NOTES), at, usize::MAX).await?;
+    Ok(notes.into_iter().filter(|(_, version)| !version.value.bytes().is_empty()).map(|(key, _)| key).collect())
 }
 
 impl World {
@@ -262,16 +268,62 @@ impl World {
         }
     }
 
-    /// Hides a timeline, and deletes all hidden ones that storage lets go.
     async fn delete(&mut self, id: TimelineId) {
         self.storage.open_timeline(id).await.unwrap().hide().await.unwrap();
         self.wals.get_mut(&id).unwrap().is_hidden = true;
+        self.delete_hidden().await;
+    }
+
+    /// Deletes all hidden timelines that storage lets go.
+    async fn delete_hidden(&mut self) {
         for id in self.wals.iter().rev().filter(|(_, wal)| wal.is_hidden).map(|(id, _)| *id).collect::<Vec<_>>() {
             match self.storage.delete(id).await {
                 Err(StorageError::Conflict(_)) => {}
                 outcome => outcome.map(|()| drop(self.wals.remove(&id))).unwrap(),
             }
         }
+    }
+
+    /// Gives up history, while a scan right before the new cutoff has begun and takes long.
+    async fn forget(&mut self, percent: u64) {
+        let timeline = self.timeline().await;
+        let cutoff = self.wal().at(percent).end.max(self.wal().cutoff);
+        let before = self.wal().at(percent * 3 / 4).clone();
+        self.bucket.delay_ms.store(3000, Relaxed);
+        let mut scan = Box::pin(maybe_done(notes(&timeline, before.end)));
+        let _ = futures::poll!(&mut scan);
+        self.bucket.delay_ms.store(0, Relaxed);
+        self.wal().cutoff = self.storage.advance_cutoff(&timeline, cutoff).await.unwrap();
+        // Time passes for hidden timelines, too.
+        for (id, _) in self.wals.iter().filter(|(_, wal)| wal.is_hidden) {
+            self.storage.advance_cutoff(&self.storage.open_timeline(*id).await.unwrap(), cutoff).await.unwrap();
+        }
+        scan.as_mut().await;
+        match scan.as_mut().take_output().unwrap() {
+            Err(StorageError::Expired { .. }) if before.end < self.wal().cutoff => {}
+            found => assert_eq!(found.unwrap(), before.after.notes, "notes at {}", before.end),
+        }
+    }
+
+    /// The oldest timeline drops its file and its history, and only then the others go. Next to nothing may be left.
+    async fn clear(&mut self) {
+        let visible = self.visible();
+        self.current = visible[0];
+        self.shrink(None).await;
+        let timeline = self.timeline().await;
+        timeline.flush().await.unwrap();
+        self.forget(100).await;
+        for other in visible[1..].iter().rev() {
+            until("all work ends", || timeline.is_idle()).await;
+            self.delete(*other).await;
+        }
+        for _ in 0..self.wals.len() {
+            until("all work ends", || timeline.is_idle()).await;
+            self.delete_hidden().await;
+        }
+        self.check(100).await;
+        let sizes = self.bucket.sizes("/layers/");
+        assert!(self.wals.len() == 1 && sizes.iter().sum::<usize>() < 1000, "{sizes:?} are left in {} timelines", self.wals.len());
     }
 
     /// Everything at a position. Where history was given up, storage may say so instead.
@@ -285,9 +337,7 @@ impl World {
                 let expected: String = counting.map(|(_, value)| String::from_utf8_lossy(value.bytes())).collect();
                 assert_eq!(String::from_utf8_lossy(&try_read(&timeline, block, *at).await?), expected, "block {block} at {at}");
             }
-            let notes = timeline.scan(note(0), note(NOTES), *at, usize::MAX).await?;
-            let present = notes.into_iter().filter(|(_, version)| !version.value.bytes().is_empty());
-            assert_eq!(present.map(|(key, _)| key).collect::<BTreeSet<Key>>(), after.notes, "notes at {at}");
+            assert_eq!(notes(&timeline, *at).await?, after.notes, "notes at {at}");
             Ok(())
         };
         match compare.await {
@@ -337,14 +387,7 @@ impl World {
             Step::Switch(number) => self.current = visible[number % visible.len()],
             Step::Delete(number) if visible[number % visible.len()] == self.current => {}
             Step::Delete(number) => self.delete(visible[number % visible.len()]).await,
-            Step::Forget { percent } => {
-                let cutoff = self.wal().at(percent).end.max(self.wal().cutoff);
-                self.wal().cutoff = self.storage.advance_cutoff(&*self.timeline().await, cutoff).await.unwrap();
-                // Time passes for hidden timelines, too.
-                for (id, _) in self.wals.iter().filter(|(_, wal)| wal.is_hidden) {
-                    self.storage.advance_cutoff(&self.storage.open_timeline(*id).await.unwrap(), cutoff).await.unwrap();
-                }
-            }
+            Step::Forget { percent } => self.forget(percent).await,
             Step::Read { percent } => self.check(percent).await,
         }
     }
@@ -358,27 +401,25 @@ fn run(steps: Vec<Step>, failing_percent: u32) {
             world.take(step, failing_percent).await;
             world.check(100).await;
         }
-        let mut layers = 0;
         for id in world.wals.keys().rev() {
             let timeline = world.storage.open_timeline(*id).await.unwrap();
             timeline.flush().await.unwrap();
             until("all work ends", || timeline.is_idle()).await;
-            layers += timeline.stats().layers;
             assert_eq!(timeline.stats().trouble, []);
         }
-        assert!(world.bucket.sizes("/layers/").len() as u64 <= layers, "layers are left behind");
         for id in world.visible() {
             world.current = id;
             for percent in (0..=100).step_by(5) {
                 world.check(percent).await;
             }
         }
+        world.clear().await;
     });
 }
 
 proptest! {
     // For a longer search set `PROPTEST_CASES` and `PROPTEST_RNG_SEED`.
-    #![proptest_config(ProptestConfig { cases: 64, max_shrink_iters: 400, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 128, max_shrink_iters: 400, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
     fn every_page_at_every_position(steps in proptest::collection::vec(step(), 1..150)) {
