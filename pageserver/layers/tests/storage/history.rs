@@ -8,7 +8,7 @@ use std::time::Duration;
 use layers::{Origin, StorageError, Timeline, Value};
 use types::{Key, KeyKind, Lsn};
 
-use crate::support::{SIZE, Site, Size, delta, id, noise, note, open, page, read, until};
+use crate::support::{DISTRUSTED, SIZE, Site, Size, delta, id, noise, note, open, page, read, until};
 
 const PAGE: usize = 4000;
 
@@ -186,6 +186,21 @@ async fn ten_restores_leave_one_copy() {
     site.assert_pages(100);
     assert_content(&timeline, 10..90, 10).await;
     assert_content(&timeline, 90..110, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_versions_of_the_first_release_are_not_inherited() {
+    let (site, old) = site().await;
+    let lsn = write(&old, 0..10, 0).await;
+    old.flush().await.unwrap();
+    let (dir, bucket) = site.die(old);
+    bucket.land_next_manifest(id(1), |head| head["distrusted_until"] = Lsn::MAX.to_string().into());
+    let site = Site { storage: open(dir.path(), &bucket).await, dir, bucket };
+    let old = site.storage.open_timeline(id(1)).await.unwrap();
+    let heir = site.branch(2, &old, lsn).await;
+    old.hide().await.unwrap();
+    site.forget(&heir).await;
+    assert!(heir.ancestor().is_none() && read(&heir, DISTRUSTED, lsn).await.is_empty());
 }
 
 /// A database that changes without growing. Prints the figures of `docs/performance.md`.

@@ -418,7 +418,7 @@ fn run(steps: Vec<Step>, failing_percent: u32) {
 }
 
 proptest! {
-    // For a longer search set `PROPTEST_CASES` and `PROPTEST_RNG_SEED`.
+    // For a longer search set `PROPTEST_CASES`.
     #![proptest_config(ProptestConfig { cases: 128, max_shrink_iters: 400, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
