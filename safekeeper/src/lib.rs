@@ -61,6 +61,9 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
 }
 
 async fn run_on(config: Config, verifier: Verifier, pg: TcpListener, http: TcpListener, shutdown: CancellationToken) -> anyhow::Result<()> {
+    if let Some(url) = &config.object_store {
+        bucket::format::check_if_reachable(url, &config.tenant_id.to_string()).await?;
+    }
     let registration::Admitted { data_dir, registration, verdict } = registration::admit(&config).await?;
     let peers = Peers::new(&config)?;
     let archiver_config = config.clone();

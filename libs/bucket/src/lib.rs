@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 mod folder;
+pub mod format;
 mod probe;
 #[cfg(feature = "s3")]
 mod s3;
