@@ -7,11 +7,12 @@ use std::net::SocketAddr;
 
 use axum::Router;
 use axum::extract::rejection::{JsonRejection, PathRejection, QueryRejection};
-use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, State};
+use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use utoipa::PartialSchema as _;
@@ -89,9 +90,19 @@ impl IntoResponse for ApiError {
 }
 
 /// A JSON body, in requests and in answers.
-#[derive(Clone, Copy, Debug, FromRequest)]
-#[from_request(via(axum::Json), rejection(ApiError))]
+#[derive(Clone, Copy, Debug)]
 pub struct Json<T>(pub T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        // Only objects: serde would also take a list of the fields' values, and so `[1]` for `{"seconds": 1}`.
+        let axum::Json(fields) = axum::Json::<serde_json::Map<String, serde_json::Value>>::from_request(request, state).await?;
+        // Read by axum again, whose errors name the field.
+        Ok(Json(axum::Json::from_bytes(serde_json::Value::Object(fields).to_string().as_bytes())?.0))
+    }
+}
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
