@@ -5,23 +5,27 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{FromRef, State};
 use axum::http::{HeaderMap, HeaderValue, header};
-use axum::routing::{get, post};
+use axum::routing::{get, post, put};
 use serde::{Deserialize, Serialize};
 use types::{FileTag, FileTagError, Lsn, NodeId, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
 use wire::http::{Admin, ApiError, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors};
+use wire::pageserver::{History, SetHistory};
 
-use crate::branches::{self, Deleted, NewBranch};
-use crate::catalog::{Branch, Position};
+use crate::branch::{Branch, Position};
+use crate::branches::{self, Deleted, Expiry, NewBranch};
 use crate::endpoints::{self, Endpoint};
 use crate::history::{self, Moment};
 use crate::lost_quorum::{self, Recovered};
 use crate::membership::{self, Safekeeper};
+use crate::restore::{self, Rename, Reset, Restore, Switched};
 use crate::roles::EndpointKind;
+use crate::space::{self, BranchSpace};
 use crate::state::SharedState;
 use crate::status::{self, ClusterStatus};
 use crate::up;
+use crate::window::{self, Period};
 
 #[derive(Clone)]
 struct AppState {
@@ -72,6 +76,14 @@ struct At {
     at: Option<String>,
 }
 
+/// How a branch is deleted.
+#[derive(Deserialize, IntoParams)]
+struct DeleteQuery {
+    /// Also if other branches stand on it: they stay, with what they need of its data. Without this, such a branch is refused.
+    #[serde(default)]
+    keep_children: bool,
+}
+
 /// One of a branch's computes.
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -111,6 +123,18 @@ struct PageQuery {
         list_branches,
         create_branch,
         delete_branch,
+        get_branch,
+        restore_branch,
+        reset_branch,
+        rename_branch,
+        set_expiry,
+        renew_branch,
+        branch_history,
+        set_branch_history,
+        branch_space,
+        cluster_space,
+        cluster_history,
+        set_cluster_history,
         branch_lsn,
         branch_page,
         list_endpoints,
@@ -140,7 +164,16 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/status", get(status))
         .route("/v1/up", post(up))
         .route("/v1/branches", get(list_branches).post(create_branch))
-        .route("/v1/branches/{name}", axum::routing::delete(delete_branch))
+        .route("/v1/branches/{name}", get(get_branch).delete(delete_branch))
+        .route("/v1/branches/{name}/restore", post(restore_branch))
+        .route("/v1/branches/{name}/reset", post(reset_branch))
+        .route("/v1/branches/{name}/rename", post(rename_branch))
+        .route("/v1/branches/{name}/expiry", put(set_expiry))
+        .route("/v1/branches/{name}/renew", post(renew_branch))
+        .route("/v1/branches/{name}/history", get(branch_history).put(set_branch_history))
+        .route("/v1/branches/{name}/space", get(branch_space))
+        .route("/v1/space", get(cluster_space))
+        .route("/v1/history", get(cluster_history).put(set_cluster_history))
         .route("/v1/branches/{name}/lsn", get(branch_lsn))
         .route("/v1/branches/{name}/page", get(branch_page))
         .route("/v1/endpoints", get(list_endpoints))
@@ -186,10 +219,94 @@ async fn create_branch(_: Admin, State(state): Shared, Json(new): Json<NewBranch
 }
 
 /// Deletes a branch and its data.
-#[utoipa::path(delete, path = "/v1/branches/{name}", params(("name" = String, Path)),
+#[utoipa::path(delete, path = "/v1/branches/{name}", params(("name" = String, Path), DeleteQuery),
     responses((status = 200, body = Deleted), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
-async fn delete_branch(_: Admin, State(state): Shared, Path(name): Path<String>) -> Answer<Deleted> {
-    to_the_end(async move { branches::delete(&state, &name).await }).await.map(Json)
+async fn delete_branch(_: Admin, State(state): Shared, Path(name): Path<String>, Query(query): Query<DeleteQuery>) -> Answer<Deleted> {
+    to_the_end(async move { branches::delete(&state, &name, query.keep_children).await }).await.map(Json)
+}
+
+/// One branch.
+#[utoipa::path(get, path = "/v1/branches/{name}", params(("name" = String, Path)),
+    responses((status = 200, body = Branch)))]
+async fn get_branch(_: Admin, State(state): Shared, Path(name): Path<String>) -> Answer<Branch> {
+    Ok(Json(state.catalog.get().await?.live_branch(&name)?.clone()))
+}
+
+/// Puts a branch back to a moment. It keeps its name and ports; endpoints that ran are running again when this answers.
+#[utoipa::path(post, path = "/v1/branches/{name}/restore", params(("name" = String, Path)), request_body = Restore,
+    responses((status = 200, body = Switched), (status = 409, body = ErrorBody), (status = 410, body = ErrorBody)))]
+async fn restore_branch(_: Admin, State(state): Shared, Path(name): Path<String>, Json(body): Json<Restore>) -> Answer<Switched> {
+    to_the_end(async move { restore::restore(&state, &name, &body).await }).await.map(Json)
+}
+
+/// Makes a branch what its parent is now, in the same way.
+#[utoipa::path(post, path = "/v1/branches/{name}/reset", params(("name" = String, Path)), request_body = Reset,
+    responses((status = 200, body = Switched), (status = 409, body = ErrorBody)))]
+async fn reset_branch(_: Admin, State(state): Shared, Path(name): Path<String>, Json(body): Json<Reset>) -> Answer<Switched> {
+    to_the_end(async move { restore::reset(&state, &name, &body).await }).await.map(Json)
+}
+
+/// Gives a branch another name. Endpoints that run are restarted on the same ports.
+#[utoipa::path(post, path = "/v1/branches/{name}/rename", params(("name" = String, Path)), request_body = Rename,
+    responses((status = 200, body = Switched), (status = 409, body = ErrorBody)))]
+async fn rename_branch(_: Admin, State(state): Shared, Path(name): Path<String>, Json(new): Json<Rename>) -> Answer<Switched> {
+    to_the_end(async move { restore::rename(&state, &name, &new.name).await }).await.map(Json)
+}
+
+/// Says when a branch is deleted by itself.
+#[utoipa::path(put, path = "/v1/branches/{name}/expiry", params(("name" = String, Path)), request_body = Expiry,
+    responses((status = 200, body = Branch), (status = 409, body = ErrorBody)))]
+async fn set_expiry(_: Admin, State(state): Shared, Path(name): Path<String>, Json(expiry): Json<Expiry>) -> Answer<Branch> {
+    to_the_end(async move { branches::set_expiry(&state, &name, expiry).await }).await.map(Json)
+}
+
+/// Keeps an ephemeral branch for a while. From the first call on, it is deleted unless the next one comes in time.
+#[utoipa::path(post, path = "/v1/branches/{name}/renew", params(("name" = String, Path)), request_body = Period,
+    responses((status = 200, body = Branch), (status = 409, body = ErrorBody)))]
+async fn renew_branch(_: Admin, State(state): Shared, Path(name): Path<String>, Json(lease): Json<Period>) -> Answer<Branch> {
+    to_the_end(async move { branches::renew(&state, &name, lease.seconds).await }).await.map(Json)
+}
+
+/// A branch's window of history, and its oldest moment.
+#[utoipa::path(get, path = "/v1/branches/{name}/history", params(("name" = String, Path)),
+    responses((status = 200, body = History)))]
+async fn branch_history(_: Admin, State(state): Shared, Path(name): Path<String>) -> Answer<History> {
+    window::of_branch(&state, &name).await.map(Json)
+}
+
+/// Sets a branch's window of history; answers once it counts. A longer one brings nothing back.
+#[utoipa::path(put, path = "/v1/branches/{name}/history", params(("name" = String, Path)), request_body = SetHistory,
+    responses((status = 200, body = History)))]
+async fn set_branch_history(_: Admin, State(state): Shared, Path(name): Path<String>, Json(new): Json<SetHistory>) -> Answer<History> {
+    to_the_end(async move { window::set_for_branch(&state, &name, new.seconds).await }).await.map(Json)
+}
+
+/// What a branch holds in the object store, followed by its deleted ancestors.
+#[utoipa::path(get, path = "/v1/branches/{name}/space", params(("name" = String, Path)),
+    responses((status = 200, body = Vec<BranchSpace>)))]
+async fn branch_space(_: Admin, State(state): Shared, Path(name): Path<String>) -> Answer<Vec<BranchSpace>> {
+    space::collect(&state, Some(&name)).await.map(Json)
+}
+
+/// What each branch holds in the object store, deleted parents included. Wakes all of them.
+#[utoipa::path(get, path = "/v1/space",
+    responses((status = 200, body = Vec<BranchSpace>)))]
+async fn cluster_space(_: Admin, State(state): Shared) -> Answer<Vec<BranchSpace>> {
+    space::collect(&state, None).await.map(Json)
+}
+
+/// The window of history of branches that have none of their own.
+#[utoipa::path(get, path = "/v1/history",
+    responses((status = 200, body = Period)))]
+async fn cluster_history(_: Admin, State(state): Shared) -> Answer<Period> {
+    window::of_cluster(&state).map(Json)
+}
+
+/// Sets the cluster's window of history, which restarts the pageserver; answers once it counts.
+#[utoipa::path(put, path = "/v1/history", request_body = Period,
+    responses((status = 200, body = Period)))]
+async fn set_cluster_history(_: Admin, State(state): Shared, Json(new): Json<Period>) -> Answer<Period> {
+    to_the_end(async move { window::set_for_cluster(&state, new).await }).await.map(Json)
 }
 
 /// The end of a branch's WAL, or where it was at a moment.
@@ -200,7 +317,7 @@ async fn branch_lsn(_: Admin, State(state): Shared, Path(name): Path<String>, Qu
 }
 
 async fn find_position(state: &SharedState, branch: &str, at: Option<&str>) -> Result<Position, ApiError> {
-    let branch = state.catalog.get().await?.branch(branch)?.clone();
+    let branch = state.catalog.get().await?.live_branch(branch)?.clone();
     let moment: Option<Moment> = at.map(str::parse).transpose()?;
     history::position_at(state, &branch, moment).await
 }

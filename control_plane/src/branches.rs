@@ -1,41 +1,38 @@
-//! Making and deleting branches.
+//! Making and deleting branches, and saying when they expire.
 //!
 //! The catalog is written before storage is made, and forgets a branch after its data is gone: so nothing is left in storage that the
 //! catalog does not know.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use futures::future::join_all;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
-use types::{PgTimelineId, TimelineId};
+use types::TimelineId;
 use wire::http::ApiError;
 
-use crate::catalog::{Branch, CatalogError, MAIN, Position};
+use crate::branch::{Branch, Stage};
+use crate::catalog::{Catalog, CatalogError, MAIN};
 use crate::history::Moment;
-use crate::roles::EndpointKind;
 use crate::state::SharedState;
-use crate::{endpoints, history};
-
-/// Longest that whoever deletes a branch waits for the end of its data.
-const DELETION_PATIENCE: Duration = Duration::from_secs(5);
-/// Between two attempts to delete data.
-const DELETION_PAUSE: Duration = Duration::from_secs(10);
+use crate::window::check_seconds;
+use crate::{chores, endpoint_files, expiry, history};
 
 /// What became of a deletion.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Deleted {
     /// The branch that is gone.
     pub deleted: String,
-    /// Whether its data is gone too. If not, that goes on in the background, and the cluster's problems name it.
+    /// Whether its data is gone too, as far as no other branch needs it. If not, that goes on in the background, and the cluster's problems
+    /// name it.
     pub finished: bool,
+    /// Up to ten of the branches for which some of its data stays.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_for: Vec<String>,
 }
 
 /// What a new branch should be.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewBranch {
     /// Its name.
@@ -46,139 +43,124 @@ pub struct NewBranch {
     /// Where it leaves: an LSN or an RFC 3339 time; the present if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// For one look at the past: `varve up` deletes it if its endpoint no longer runs.
+    /// For one look at the past. It is deleted when its client stops renewing it. If that never renews it, it is deleted once its endpoint
+    /// does not run: by `varve up`, or after an hour without use.
     #[serde(default)]
     pub ephemeral: bool,
+    /// How far back its history reaches, in seconds; as far as the cluster's if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_seconds: Option<u64>,
+    /// It is deleted after so many seconds; never if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_seconds: Option<u64>,
+}
+
+/// When a branch is to expire.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Expiry {
+    /// In so many seconds from now; never if absent.
+    #[serde(default)]
+    pub seconds: Option<u64>,
 }
 
 /// Makes a branch.
 ///
 /// After a failure it is deleted again. If the control plane dies before its storage is there, or if the object store is away, the catalog may
-/// have a branch without storage, now or once the store is back: [`crate::status`] names it, and `varve up` completes it.
+/// have an incomplete branch, now or once the store is back: [`chores`] completes it.
 pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiError> {
+    check_seconds(new.history_seconds)?;
+    check_seconds(new.expires_seconds)?;
     let _changing = state.change_lock.lock().await;
     let catalog = state.catalog.get().await?;
     catalog.check_new_name(&new.name)?;
-    let parent = new.from.as_deref().unwrap_or(MAIN);
     let moment: Option<Moment> = new.at.as_deref().map(str::parse).transpose()?;
-    let position = history::position_at(state, catalog.live_branch(parent)?, moment).await?;
-    let start = state.storage.boundary(position.timeline_id, position.lsn).await?;
-    let branch = state
-        .catalog
-        .update(|catalog| {
-            catalog.check_new_name(&new.name)?;
-            // Another control plane may have begun to delete it.
-            catalog.live_branch(parent)?;
-            catalog.pg_timeline_id_last = PgTimelineId(catalog.pg_timeline_id_last.0 + 1);
-            let branch = Branch {
-                ancestor: Some(Position { timeline_id: position.timeline_id, lsn: start.lsn }),
-                ephemeral: new.ephemeral,
-                ..Branch::new(new.name.clone(), TimelineId(rand::random()), catalog.pg_timeline_id_last, start, Timestamp::now())
-            };
-            catalog.branches.insert(branch.name.clone(), branch.clone());
-            Ok(branch)
-        })
-        .await
-        .map_err(|error| if error.status == StatusCode::SERVICE_UNAVAILABLE { may_remain(error, &new.name) } else { error })?;
+    let parent = catalog.live_branch(new.from.as_deref().unwrap_or(MAIN))?;
+    chores::complete(state, parent.timeline_id).await?;
+    let (ancestor, start) = history::branch_point(state, parent, moment).await?;
+    endpoint_files::delete_leftovers(state, &new.name).await?;
+    let add = |catalog: &mut Catalog| {
+        catalog.check_new_name(&new.name)?;
+        let branch = Branch {
+            // Another control plane may have deleted or restored it.
+            parent_id: Some(catalog.same_branch(parent)?.branch_id),
+            ephemeral: new.ephemeral,
+            history_seconds: new.history_seconds,
+            expires_at: new.expires_seconds.map(from_now),
+            ..catalog.next_branch(&new.name, TimelineId(rand::random()), ancestor, start, Timestamp::now())
+        };
+        catalog.branches.put(branch.clone());
+        Ok(branch)
+    };
+    let not_stored = |error: ApiError| if error.status == StatusCode::SERVICE_UNAVAILABLE { may_remain(error, &new.name) } else { error };
+    let branch = state.catalog.update(add).await.map_err(not_stored)?;
     // The quorum may have changed until the branch was in the catalog.
-    let catalog = state.catalog.get().await?;
-    let voters = catalog.quorum.voters();
-    let (pages, wal) =
-        tokio::join!(state.storage.create_on_pageserver(&branch), state.storage.create_on_safekeepers(&catalog, &branch, &voters));
-    if let Err(error) = pages.and(wal) {
+    if let Err(error) = state.storage.create_timeline(&*state.catalog.get().await?, &branch).await {
         // The first failure is what the user should see.
-        return Err(if hide(state, &branch.name).await.is_ok() { error } else { may_remain(error, &branch.name) });
+        return Err(if chores::begin_deletion(state, &branch).await.is_ok() { error } else { may_remain(error, &branch.name) });
     }
-    Ok(branch)
+    chores::advance(state, branch.timeline_id, Stage::Incomplete, Stage::Complete).await.map_err(not_stored)?;
+    state.deadlines().set(&branch, expiry::now());
+    Ok(Branch { stage: Stage::Complete, ..branch })
+}
+
+fn from_now(seconds: u64) -> Timestamp {
+    Timestamp::now().checked_add(Duration::from_secs(seconds)).unwrap_or(Timestamp::MAX)
 }
 
 /// Adds to an error that nobody can tell yet whether the branch is in the catalog.
 fn may_remain(error: ApiError, name: &str) -> ApiError {
-    let message = format!("{}. If '{name}' is in 'varve branch list' later, 'varve status' says what to do with it", error.message);
+    let message = format!("{}. If '{name}' is in 'varve branch list' later, it is completed by itself", error.message);
     ApiError { message, ..error }
 }
 
 /// Stops a branch's endpoints and deletes its data, the latter in the background if it takes long.
 ///
-/// [`hide`] does not refuse `main`: a deletion that an earlier version began must come to its end.
-pub async fn delete(state: &SharedState, name: &str) -> Result<Deleted, ApiError> {
+/// One that other branches stand on is refused without `keep_children`: callers of earlier versions count on that.
+pub async fn delete(state: &SharedState, name: &str, keep_children: bool) -> Result<Deleted, ApiError> {
     if name == MAIN {
         return Err(CatalogError::MainStays.into());
     }
     let changing = state.change_lock.lock().await;
-    let hidden_name = hide(state, name).await?;
+    let catalog = state.catalog.get().await?;
+    let branch = catalog.branch(name).and_then(|branch| if branch.is_hidden() { catalog.live_branch(name) } else { Ok(branch) })?;
+    let children = catalog.branches.heirs(branch.timeline_id);
+    if !children.is_empty() && !keep_children {
+        return Err(CatalogError::HasChildren { name: name.into(), children }.into());
+    }
+    if !branch.deleting {
+        chores::begin_deletion(state, branch).await?;
+    }
     drop(changing);
-    let deadline = Instant::now() + DELETION_PATIENCE;
-    loop {
-        let finished = !state.catalog.get().await?.branches.contains_key(&hidden_name);
-        if finished || Instant::now() > deadline {
-            return Ok(Deleted { deleted: name.to_owned(), finished });
-        }
-        sleep(Duration::from_millis(5)).await;
-    }
+    state.chores.notify_one();
+    Ok(Deleted { deleted: name.to_owned(), finished: chores::await_done(state, branch).await?, kept_for: children })
 }
 
-/// Takes a branch away from its users, and leaves its data to [`delete_hidden`]. Returns the name that the branch has in the catalog until
-/// then. Needs the change lock.
-///
-/// The branch is marked first, and renamed when no process of it is left: interrupted in between, [`delete_hidden`] goes on from there.
-pub async fn hide(state: &SharedState, name: &str) -> Result<String, ApiError> {
-    state.catalog.update(|catalog| Ok(catalog.begin_deletion(name)?)).await?;
-    for kind in [EndpointKind::Replica, EndpointKind::Primary] {
-        endpoints::remove(state, name, kind).await?;
+/// Says when a branch is deleted by itself, or that it never is.
+pub async fn set_expiry(state: &SharedState, name: &str, expiry: Expiry) -> Result<Branch, ApiError> {
+    check_seconds(expiry.seconds)?;
+    if name == MAIN && expiry.seconds.is_some() {
+        return Err(CatalogError::MainStays.into());
     }
-    let hidden_name = state.catalog.update(|catalog| Ok(catalog.hide_deleted(name)?)).await?;
-    state.problems.clear("branch-incomplete", name);
-    state.deletions.notify_one();
-    Ok(hidden_name)
+    let _changing = state.change_lock.lock().await;
+    let seen = state.catalog.get().await?.live_branch(name)?.clone();
+    let set = |branch: &mut Branch| branch.expires_at = expiry.seconds.map(from_now);
+    let branch = state.catalog.update(|catalog| Ok(catalog.change_branch(&seen, set)?)).await?;
+    state.deadlines().set(&branch, expiry::now());
+    Ok(branch)
 }
 
-/// Deletes the data of branches that are gone for their users, as often as it takes, until the control plane ends.
-///
-/// It also looks without being woken: a mark whose put seemed to have failed may be in the catalog later.
-pub async fn delete_hidden(state: Arc<SharedState>) {
-    loop {
-        let deleting: Vec<Branch> = match state.catalog.get().await {
-            Ok(catalog) => catalog.branches.values().filter(|branch| branch.deleting).cloned().collect(),
-            Err(_) => vec![],
-        };
-        let finished = join_all(deleting.iter().map(|branch| finish_deletion(&state, branch))).await;
-        // A parent cannot be deleted before its children, so a success may let the next deletion succeed.
-        let pause = if finished.contains(&true) { Duration::ZERO } else { DELETION_PAUSE };
-        tokio::select! {
-            () = state.deletions.notified() => {}
-            () = sleep(pause) => {}
-        }
+/// Keeps an ephemeral branch for so many seconds, and no longer unless it is renewed again. Only a new length is stored.
+pub async fn renew(state: &SharedState, name: &str, seconds: u64) -> Result<Branch, ApiError> {
+    check_seconds(Some(seconds))?;
+    let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    if !branch.ephemeral {
+        let message = format!("'{name}' is not ephemeral, and needs no renewing: 'varve branch set {name} --expires' says when it ends");
+        return Err(ApiError::conflict("branch_not_ephemeral", message));
     }
-}
-
-/// Whether nothing is left of the branch.
-async fn finish_deletion(state: &SharedState, branch: &Branch) -> bool {
-    let name = branch.name_for_users();
-    match try_to_finish_deletion(state, branch).await {
-        Ok(()) => {
-            state.problems.clear("deletion", name);
-            true
-        }
-        Err(error) => {
-            let reason = &error.message;
-            tracing::warn!(branch = name, "data of a deleted branch is still there: {reason}");
-            let text = format!("the data of the deleted branch '{name}' is still there, and its deletion is tried again: {reason}");
-            state.problems.set("deletion", name, text);
-            false
-        }
+    state.deadlines().renew(&branch);
+    if branch.lease_seconds == Some(seconds) {
+        return Ok(branch);
     }
-}
-
-async fn try_to_finish_deletion(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
-    if !branch.is_hidden() {
-        let _changing = state.change_lock.lock().await;
-        // Meanwhile it may have been hidden, and its name be another branch's.
-        let is_same = state.catalog.get().await?.branch(&branch.name).is_ok_and(|found| found.timeline_id == branch.timeline_id);
-        return if is_same { hide(state, &branch.name).await.map(drop) } else { Ok(()) };
-    }
-    let name = branch.name_for_users();
-    state.problems.set("deletion", name, format!("the data of the deleted branch '{name}' is being deleted"));
-    state.storage.delete_timeline(branch.timeline_id).await?;
-    state.catalog.update(|catalog| Ok(catalog.branches.remove(&branch.name))).await.map(drop)
+    state.catalog.update(|catalog| Ok(catalog.change_branch(&branch, |branch| branch.lease_seconds = Some(seconds))?)).await
 }

@@ -1,127 +1,24 @@
 //! What the cluster consists of, as a value: branches, their endpoints, the quorum's members. No IO: `catalog_store` keeps it in the object
 //! store.
-//!
-//! A branch is the user's name for a timeline. Its endpoint is the compute that serves it; it may have a read replica besides.
-
-use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 use consensus::Configuration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use types::{Generation, Lsn, PgTimelineId, TenantId, Term, TimelineId};
+use types::{Generation, PgTimelineId, TenantId, TimelineId};
 use wire::http::ApiError;
-use wire::safekeeper::{Ancestor, Boundary};
+use wire::safekeeper::Boundary;
 
-use crate::roles::EndpointKind;
+use crate::branch::{Branch, Position, Stage};
+use crate::branch_tree::BranchTree;
 
 /// Longest name of a branch: it becomes part of file names.
 const NAME_LEN_MAX: usize = 63;
-/// Stands in the names of deleted branches whose data is still there, and in no name that users can give.
-const HIDDEN: char = '~';
 /// The first branch, which `varve up` starts, and which commands take when no other is named. It is there for as long as the cluster.
 pub const MAIN: &str = "main";
 
-/// A point in a timeline's history.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Position {
-    /// The timeline.
-    #[schema(value_type = String)]
-    pub timeline_id: TimelineId,
-    /// A record boundary in its WAL.
-    #[schema(value_type = String)]
-    pub lsn: Lsn,
-}
-
-/// One branch.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Branch {
-    /// The user's name for it.
-    pub name: String,
-    /// The timeline that it names: its WAL history with its pages.
-    #[schema(value_type = String)]
-    pub timeline_id: TimelineId,
-    /// Postgres's own number of that timeline, unique in the cluster.
-    #[schema(value_type = u32)]
-    pub pg_timeline_id: PgTimelineId,
-    /// Where it left its parent; absent for the first branch.
-    pub ancestor: Option<Position>,
-    /// Where its own WAL begins.
-    #[schema(value_type = String)]
-    pub start_lsn: Lsn,
-    /// Start of the record that ends at `start_lsn`.
-    #[schema(value_type = String)]
-    pub prev_record_lsn: Lsn,
-    /// When it was made.
-    #[schema(value_type = String)]
-    pub created_at: Timestamp,
-    /// Made for one look at the past: `varve up` deletes it if its endpoint no longer runs.
-    pub ephemeral: bool,
-    /// How often its compute was started: each start is a new generation (hazard H-D26).
-    #[schema(value_type = u32)]
-    pub generation: Generation,
-    /// Every term up to this one may have had a leader before the quorum last changed. Members learn that with the quorum (hazard H-D16).
-    #[serde(default)]
-    #[schema(value_type = u64)]
-    pub quorum_term: Term,
-    /// Port of its Postgres on this machine; 0 until its first start.
-    pub port: u16,
-    /// Port of its read replica's Postgres on this machine; 0 until the first start of that.
-    #[serde(default)]
-    pub replica_port: u16,
-    /// Being deleted: an interrupted deletion is finished at the next start.
-    pub deleting: bool,
-}
-
-impl Branch {
-    /// A branch without a parent, whose endpoints were never started. Its own WAL begins at `start`.
-    pub fn new(name: String, timeline_id: TimelineId, pg_timeline_id: PgTimelineId, start: Boundary, created_at: Timestamp) -> Branch {
-        Branch {
-            name,
-            timeline_id,
-            pg_timeline_id,
-            ancestor: None,
-            start_lsn: start.lsn,
-            prev_record_lsn: start.prev_record_lsn,
-            created_at,
-            ephemeral: false,
-            generation: Generation(0),
-            quorum_term: Term(0),
-            port: 0,
-            replica_port: 0,
-            deleting: false,
-        }
-    }
-
-    /// The port that an endpoint keeps from its first start on; 0 before that.
-    pub fn port_of(&self, kind: EndpointKind) -> u16 {
-        match kind {
-            EndpointKind::Primary => self.port,
-            EndpointKind::Replica => self.replica_port,
-        }
-    }
-
-    /// See [`Branch::port_of`].
-    pub fn set_port_of(&mut self, kind: EndpointKind, port: u16) {
-        match kind {
-            EndpointKind::Primary => self.port = port,
-            EndpointKind::Replica => self.replica_port = port,
-        }
-    }
-
-    /// Whether it is gone for users, and only its data is left: see [`Catalog::hide_deleted`].
-    pub fn is_hidden(&self) -> bool {
-        self.name.contains(HIDDEN)
-    }
-
-    /// The name that it had for users. It differs from [`Branch::name`] if the branch [is hidden](Branch::is_hidden).
-    pub fn name_for_users(&self) -> &str {
-        self.name.split(HIDDEN).next().unwrap_or_default()
-    }
-}
-
-/// What the cluster consists of.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// What the cluster consists of. Cheap to copy.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Catalog {
     /// Counts the changes; also the object's number in the bucket.
     pub version: u64,
@@ -146,8 +43,9 @@ pub struct Catalog {
     pub recovery_generation: Option<Generation>,
     /// The highest number that a branch ever got, so that none comes twice.
     pub pg_timeline_id_last: PgTimelineId,
-    /// By name.
-    pub branches: BTreeMap<String, Branch>,
+    /// All branches. `catalog_file` stores those that changed.
+    #[serde(skip)]
+    pub branches: BranchTree,
 }
 
 /// Why a change of the catalog is refused.
@@ -168,8 +66,13 @@ pub enum CatalogError {
          start beside it, make another branch with 'varve branch create'"
     )]
     MainStays,
+    /// Somebody else was faster.
+    #[error(
+        "somebody else has restored, replaced or started the branch '{0}' meanwhile: look at it, and repeat the command if it is still right"
+    )]
+    Changed(String),
     /// Other branches were made from it.
-    #[error("the branch '{name}' has children: delete {} first", children.join(", "))]
+    #[error("the branch '{name}' has children: delete {} first, or delete it alone with keep_children=true", children.join(", "))]
     HasChildren {
         /// The name of the branch.
         name: String,
@@ -185,6 +88,7 @@ impl CatalogError {
             CatalogError::NoBranch(_) => "branch_not_found",
             CatalogError::BranchExists(_) => "branch_exists",
             CatalogError::BadName(_) => "branch_name_invalid",
+            CatalogError::Changed(_) => "branch_changed",
             CatalogError::MainStays => "branch_is_main",
             CatalogError::HasChildren { .. } => "branch_has_children",
         }
@@ -195,7 +99,9 @@ impl From<CatalogError> for ApiError {
     fn from(error: CatalogError) -> ApiError {
         let status = match error {
             CatalogError::NoBranch(_) => StatusCode::NOT_FOUND,
-            CatalogError::BranchExists(_) | CatalogError::MainStays | CatalogError::HasChildren { .. } => StatusCode::CONFLICT,
+            CatalogError::BranchExists(_) | CatalogError::Changed(_) | CatalogError::MainStays | CatalogError::HasChildren { .. } => {
+                StatusCode::CONFLICT
+            }
             CatalogError::BadName(_) => StatusCode::BAD_REQUEST,
         };
         ApiError::new(status, error.code(), error.to_string())
@@ -211,12 +117,12 @@ impl Catalog {
 
     /// The branch `name`.
     pub fn branch(&self, name: &str) -> Result<&Branch, CatalogError> {
-        self.branches.get(name).ok_or_else(|| CatalogError::NoBranch(name.into()))
+        self.branches.named(name).ok_or_else(|| CatalogError::NoBranch(name.into()))
     }
 
     /// All branches that are not being deleted.
     pub fn live_branches(&self) -> impl Iterator<Item = &Branch> {
-        self.branches.values().filter(|branch| !branch.deleting)
+        self.branches.all().filter(|branch| !branch.deleting)
     }
 
     /// The branch `name`, unless it is being deleted.
@@ -224,9 +130,28 @@ impl Catalog {
         self.branch(name).ok().filter(|branch| !branch.deleting).ok_or_else(|| CatalogError::NoBranch(name.into()))
     }
 
-    /// The branch `name`, to be changed.
-    pub fn branch_mut(&mut self, name: &str) -> Result<&mut Branch, CatalogError> {
-        self.branches.get_mut(name).ok_or_else(|| CatalogError::NoBranch(name.into()))
+    /// A branch that was `seen` in an earlier catalog, as it is now, if its name still means the same timeline.
+    pub fn same_branch(&self, seen: &Branch) -> Result<&Branch, CatalogError> {
+        let branch = self.live_branch(&seen.name)?;
+        if branch.timeline_id == seen.timeline_id { Ok(branch) } else { Err(CatalogError::Changed(seen.name.clone())) }
+    }
+
+    /// Changes [that branch](Catalog::same_branch), and returns it.
+    pub fn change_branch(&mut self, seen: &Branch, change: impl FnOnce(&mut Branch)) -> Result<Branch, CatalogError> {
+        let mut branch = self.same_branch(seen)?.clone();
+        change(&mut branch);
+        self.branches.put(branch.clone());
+        Ok(branch)
+    }
+
+    /// Whether storage has to keep a branch's timeline: for its users, or for its descendants (hazard H-S8).
+    pub fn is_needed(&self, branch: &Branch) -> bool {
+        !branch.deleting || (branch.stage != Stage::Gone && self.branches.children(branch.timeline_id).next().is_some())
+    }
+
+    /// All branches that [are needed](Catalog::is_needed).
+    pub fn needed_branches(&self) -> impl Iterator<Item = &Branch> {
+        self.branches.all().filter(|branch| self.is_needed(branch))
     }
 
     /// Whether a new branch may have this name.
@@ -237,93 +162,72 @@ impl Catalog {
         if !begins_well || name.len() > NAME_LEN_MAX || !name.chars().all(is_allowed) {
             return Err(CatalogError::BadName(name.into()));
         }
-        if self.branches.contains_key(name) { Err(CatalogError::BranchExists(name.into())) } else { Ok(()) }
+        if self.branches.named(name).is_some() { Err(CatalogError::BranchExists(name.into())) } else { Ok(()) }
     }
 
-    fn parent(&self, branch: &Branch) -> Option<&Branch> {
-        let ancestor = branch.ancestor?;
-        self.branches.values().find(|other| other.timeline_id == ancestor.timeline_id)
-    }
-
-    /// The branch's ancestors as Postgres's timeline history files list them, oldest first.
-    pub fn history(&self, branch: &Branch) -> Vec<Ancestor> {
-        let mut history = Vec::new();
-        let mut child = branch;
-        while let (Some(ancestor), Some(parent)) = (child.ancestor, self.parent(child)) {
-            history.push(Ancestor { pg_timeline_id: parent.pg_timeline_id, lsn: ancestor.lsn });
-            child = parent;
+    /// A branch with the next number, whose timeline `id` leaves `ancestor` at `start`. It is not in the catalog yet.
+    pub fn next_branch(&mut self, name: &str, id: TimelineId, ancestor: TimelineId, start: Boundary, now: Timestamp) -> Branch {
+        self.pg_timeline_id_last = PgTimelineId(self.pg_timeline_id_last.0 + 1);
+        Branch {
+            ancestor: Some(Position { timeline_id: ancestor, lsn: start.lsn }),
+            stage: Stage::Incomplete,
+            ..Branch::new(name.into(), id, self.pg_timeline_id_last, start, now)
         }
-        history.reverse();
-        history
     }
 
-    /// The timeline that holds `lsn` of the branch's history: its own, or the ancestor whose part that is. At a branch point itself the
-    /// ancestor answers, since the child has no record there yet.
-    pub fn owner_of(&self, branch: &Branch, lsn: Lsn) -> TimelineId {
-        let mut owner = branch;
-        while lsn <= owner.start_lsn {
-            match self.parent(owner) {
-                Some(parent) => owner = parent,
-                None => break,
+    /// Gives the branch `seen` the timeline of a draft, whose storage is complete, and returns it. Its old timeline becomes the branch
+    /// `keep_as`, or is deleted. Refused if its endpoint was started since it was seen: that may be writing.
+    pub fn switch_timeline(&mut self, seen: &Branch, draft: TimelineId, keep_as: Option<&str>) -> Result<Branch, CatalogError> {
+        let mut old = self.same_branch(seen)?.clone();
+        let draft = self.branches.get(draft).filter(|draft| draft.stage == Stage::Draft && old.generation == seen.generation);
+        let draft = draft.ok_or_else(|| CatalogError::Changed(seen.name.clone()))?;
+        let new = Branch {
+            timeline_id: draft.timeline_id,
+            pg_timeline_id: draft.pg_timeline_id,
+            ancestor: draft.ancestor,
+            start_lsn: draft.start_lsn,
+            prev_record_lsn: draft.prev_record_lsn,
+            generation: draft.generation,
+            quorum_term: draft.quorum_term,
+            stage: Stage::Complete,
+            history_pending: draft.history_seconds != old.history_seconds,
+            ..old.clone()
+        };
+        match keep_as {
+            Some(name) => {
+                self.check_new_name(name)?;
+                old = Branch { name: name.into(), branch_id: draft.branch_id, port: 0, replica_port: 0, expires_at: None, ..old };
             }
+            None => old.hide(),
         }
-        owner.timeline_id
-    }
-
-    /// The first of a branch's ancestors, or itself.
-    pub fn root<'a>(&'a self, branch: &'a Branch) -> &'a Branch {
-        let mut root = branch;
-        while let Some(parent) = self.parent(root) {
-            root = parent;
-        }
-        root
-    }
-
-    /// Renames a branch that is being deleted, so that a new one can have its name. Returns the name that it keeps until its data is
-    /// deleted.
-    pub fn hide_deleted(&mut self, name: &str) -> Result<String, CatalogError> {
-        if self.live_branch(name).is_ok() {
-            // Another control plane has finished the deletion, and somebody has made a new branch of that name.
-            return Err(CatalogError::NoBranch(name.into()));
-        }
-        let mut branch = self.branches.remove(name).ok_or_else(|| CatalogError::NoBranch(name.into()))?;
-        if !branch.is_hidden() {
-            branch.name = format!("{name}{HIDDEN}{}", branch.timeline_id);
-        }
-        let hidden = branch.name.clone();
-        self.branches.insert(hidden.clone(), branch);
-        Ok(hidden)
-    }
-
-    /// Marks a branch as being deleted. Branches that were made from it would lose their past: there may be none, except for those that are
-    /// being deleted too.
-    pub fn begin_deletion(&mut self, name: &str) -> Result<Branch, CatalogError> {
-        let timeline_id = self.branch(name)?.timeline_id;
-        let is_child = |other: &&Branch| !other.deleting && other.ancestor.is_some_and(|ancestor| ancestor.timeline_id == timeline_id);
-        let children: Vec<String> = self.branches.values().filter(is_child).map(|child| child.name.clone()).collect();
-        if !children.is_empty() {
-            return Err(CatalogError::HasChildren { name: name.into(), children });
-        }
-        let branch = self.branch_mut(name)?;
-        branch.deleting = true;
-        Ok(branch.clone())
+        self.branches.put(old);
+        self.branches.put(new.clone());
+        Ok(new)
     }
 }
 
 #[cfg(test)]
 pub mod tests {
+    use types::Lsn;
+    use wire::safekeeper::Ancestor;
+
     use super::*;
+    use crate::branch::BranchId;
 
     fn branch(name: &str, id: u8, start_lsn: u64, ancestor: Option<(u8, u64)>) -> Branch {
         let start = Boundary { lsn: Lsn(start_lsn), prev_record_lsn: Lsn(start_lsn - 8) };
+        let parent_id = ancestor.map(|(id, _)| BranchId(id.into()));
         let ancestor = ancestor.map(|(id, lsn)| Position { timeline_id: TimelineId([id; 16]), lsn: Lsn(lsn) });
         let branch = Branch::new(name.into(), TimelineId([id; 16]), PgTimelineId(id.into()), start, Timestamp::UNIX_EPOCH);
-        Branch { ancestor, ..branch }
+        Branch { ancestor, parent_id, ..branch }
     }
 
     /// `main` with its child `dev`, and that one's child `test`. Their timelines are 0101…, 0202… and 0303….
     pub fn catalog() -> Catalog {
-        let branches = [branch("main", 1, 100, None), branch("dev", 2, 200, Some((1, 200))), branch("test", 3, 300, Some((2, 300)))];
+        let mut branches = BranchTree::default();
+        branches.put(branch("main", 1, 100, None));
+        branches.put(branch("dev", 2, 200, Some((1, 200))));
+        branches.put(branch("test", 3, 300, Some((2, 300))));
         Catalog {
             version: 1,
             epoch: 1,
@@ -336,7 +240,7 @@ pub mod tests {
             quorum: Configuration { generation: Generation(1), members: vec![], successors: vec![] },
             recovery_generation: None,
             pg_timeline_id_last: PgTimelineId(3),
-            branches: branches.into_iter().map(|branch| (branch.name.clone(), branch)).collect(),
+            branches,
         }
     }
 
@@ -354,8 +258,8 @@ pub mod tests {
     fn the_past_of_a_branch_belongs_to_its_ancestors() {
         let catalog = catalog();
         let test = catalog.branch("test").unwrap();
-        for (lsn, owner) in [(301, 3), (300, 2), (201, 2), (200, 1), (150, 1), (50, 1)] {
-            assert_eq!(catalog.owner_of(test, Lsn(lsn)), TimelineId([owner; 16]), "at {lsn}");
+        for (lsn, owner) in [(301, 3), (300, 3), (299, 2), (200, 2), (150, 1), (50, 1)] {
+            assert_eq!(catalog.branches.owner_of(test, Lsn(lsn)), TimelineId([owner; 16]), "at {lsn}");
         }
     }
 
@@ -363,23 +267,48 @@ pub mod tests {
     fn history_files_name_every_ancestor() {
         let catalog = catalog();
         let entry = |id, lsn| Ancestor { pg_timeline_id: PgTimelineId(id), lsn: Lsn(lsn) };
-        assert_eq!(catalog.history(catalog.branch("test").unwrap()), [entry(1, 200), entry(2, 300)]);
-        assert_eq!(catalog.history(catalog.branch("main").unwrap()), []);
+        assert_eq!(catalog.branches.history(catalog.branch("test").unwrap()), [entry(1, 200), entry(2, 300)]);
+        assert_eq!(catalog.branches.history(catalog.branch("main").unwrap()), []);
     }
 
     #[test]
-    fn a_branch_with_children_stays() {
+    fn a_deleted_parent_frees_its_name_and_stays_an_ancestor() {
         let mut catalog = catalog();
-        assert!(matches!(catalog.begin_deletion("dev"), Err(CatalogError::HasChildren { children, .. }) if children == ["test"]));
-        assert!(catalog.live_branch("test").is_ok() && catalog.begin_deletion("test").unwrap().deleting);
-        assert_eq!(catalog.live_branch("test"), Err(CatalogError::NoBranch("test".into())));
-        let hidden = catalog.hide_deleted("test").unwrap();
-        assert_eq!(catalog.check_new_name("test"), Ok(()), "its name is free at once");
-        assert_eq!((catalog.branches[&hidden].is_hidden(), catalog.branches[&hidden].name_for_users()), (true, "test"));
-        assert_eq!(catalog.hide_deleted(&hidden), Ok(hidden));
-        assert!(catalog.begin_deletion("dev").unwrap().deleting);
-        assert!(catalog.hide_deleted("main").is_err() && catalog.live_branch("main").is_ok(), "nobody deletes it");
-        assert_eq!(catalog.begin_deletion("test"), Err(CatalogError::NoBranch("test".into())));
+        catalog.branches.change(TimelineId([2; 16]), Branch::hide);
+        assert_eq!(catalog.check_new_name("dev"), Ok(()));
+        let test = catalog.branch("test").unwrap();
+        assert_eq!((catalog.branches.history(test).len(), catalog.branches.parent(test)), (2, None));
+        assert_eq!(catalog.branches.heirs(TimelineId([1; 16])), ["test"]);
+        assert_eq!((catalog.live_branches().count(), catalog.needed_branches().count()), (2, 3));
+        catalog.branches.remove(TimelineId([3; 16]));
+        assert_eq!(catalog.needed_branches().count(), 1);
+    }
+
+    /// Adds the draft `id` of a restore of `main`.
+    pub fn add_draft(catalog: &mut Catalog, id: u8) -> TimelineId {
+        let start = Boundary { lsn: Lsn(150), prev_record_lsn: Lsn(142) };
+        let mut draft = catalog.next_branch(MAIN, TimelineId([id; 16]), TimelineId([1; 16]), start, Timestamp::UNIX_EPOCH);
+        draft.hide();
+        catalog.branches.put(Branch { stage: Stage::Draft, ..draft });
+        TimelineId([id; 16])
+    }
+
+    #[test]
+    fn of_two_restores_one_wins_and_none_passes_a_start() {
+        let mut catalog = catalog();
+        let before_start = catalog.branch(MAIN).unwrap().clone();
+        let seen = catalog.change_branch(&before_start, |main| (main.generation, main.port) = (Generation(1), 5432)).unwrap();
+        let [first, second, given_up] = [4, 5, 6].map(|id| add_draft(&mut catalog, id));
+        catalog.branches.change(given_up, |draft| draft.stage = Stage::Incomplete);
+        let changed = Err(CatalogError::Changed(MAIN.into()));
+        assert_eq!(catalog.switch_timeline(&before_start, first, None), changed);
+        assert_eq!(catalog.switch_timeline(&seen, given_up, None), changed);
+        assert_eq!(catalog.switch_timeline(&seen, first, Some("dev")), Err(CatalogError::BranchExists("dev".into())));
+        let main = catalog.switch_timeline(&seen, first, Some("old")).unwrap();
+        assert_eq!(catalog.switch_timeline(&seen, second, None), changed);
+        let old = catalog.live_branch("old").unwrap();
+        assert_eq!((main.timeline_id, main.port, old.timeline_id, old.port), (first, 5432, seen.timeline_id, 0));
+        assert_eq!(catalog.branches.parent(catalog.branch("dev").unwrap()), Some(&main));
     }
 
     #[test]

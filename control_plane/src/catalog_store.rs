@@ -7,11 +7,15 @@
 //! taken, reads the newest catalog, and makes the change again on that.
 //!
 //! A control plane that slept for long may try to put its next version once more, and must find that number taken (hazard H-D1). So the
-//! first version of each epoch is never deleted, nor is the last one before it. All others are deleted when their successor is there.
+//! first version of each epoch is never deleted, nor is the last one before it. All others are deleted when a later snapshot is there.
 //!
 //! Whoever begins an epoch may have read a version that was overtaken, and find the next number free because it was written and deleted
 //! meanwhile. So the first put of an epoch counts only if nothing newer is there after it, or if the next version begins another epoch on
 //! top of it.
+//!
+//! # An older format
+//! The first thing that a control plane does with such a catalog is to put the next version, a snapshot in today's format. That begins an
+//! epoch, so it stays: older programs find their next number taken, or a newest object that they refuse (hazard H-S6).
 //!
 //! # A bucket that is away, or another one
 //! The control plane runs without a catalog too: it still looks after the storage roles. A bucket whose newest catalog is older than one
@@ -21,21 +25,27 @@
 //! # Crash story
 //! Dying before the put: nothing happened. After it, before the answer: the change is there, and whoever repeats it finds it made. If this
 //! process lives and the answer got lost, the outcome is open: the same object is put again before anything else, which settles whether the
-//! change counts (hazard H-D10).
+//! change counts (hazard H-D10). What a crash leaves of the versions before a snapshot is deleted when the next epoch begins.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use bucket::{Bucket, BucketError};
+use bytes::Bytes;
+use futures::StreamExt as _;
 use tokio::sync::{Mutex, RwLock};
-use types::TenantId;
+use types::{TenantId, TimelineId};
 use wire::http::ApiError;
 
+use crate::branch::Branch;
 use crate::catalog::Catalog;
-use crate::catalog_file::CatalogFile;
+use crate::catalog_file::{CatalogFile, CatalogFileError, Object};
 
 /// How often a change is made again because others were faster, before its caller gets an error.
 const ATTEMPTS: usize = 20;
+/// Edits that are fetched at the same time.
+const PARALLEL: usize = 32;
 
 /// The newest catalog, and the only way to change it.
 pub struct CatalogStore {
@@ -50,10 +60,10 @@ pub struct CatalogStore {
 
 #[derive(Default)]
 struct Writer {
-    /// Whether this process has begun its epoch, and nobody else has written since.
-    has_epoch: bool,
+    /// The nonce of the last version that this process wrote. Its epoch goes on for as long as that one is the newest.
+    last_nonce: Option<u64>,
     /// A put whose outcome is unknown.
-    pending: Option<Arc<CatalogFile>>,
+    pending: Option<(Arc<CatalogFile>, Bytes)>,
 }
 
 fn key(tenant_id: TenantId, version: u64) -> String {
@@ -64,21 +74,8 @@ fn not_written(error: &BucketError) -> ApiError {
     ApiError::unavailable("object_store", format!("the object store does not keep the catalog: {error}"))
 }
 
-async fn read_newest(bucket: &dyn Bucket, tenant_id: TenantId) -> anyhow::Result<Option<Arc<CatalogFile>>> {
-    loop {
-        let newest = bucket.list(&format!("{tenant_id}/catalog/"), 1).await?.into_iter().next();
-        let Some(key) = newest else { return Ok(None) };
-        match bucket.get(&key).await {
-            Ok(bytes) => return Ok(Some(Arc::new(CatalogFile::decode(&bytes)?))),
-            // Since the listing, its writer has written the next version and deleted this one.
-            Err(BucketError::NotFound(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-}
-
 impl CatalogStore {
-    /// Reads the newest catalog, if there is any yet. If it cannot be read, [`CatalogStore::get`] says so.
+    /// Reads the newest catalog, if there is any yet, and writes nothing there. If it cannot be read, [`CatalogStore::get`] says so.
     pub async fn open(bucket: Arc<dyn Bucket>, tenant_id: TenantId, version_file: PathBuf) -> CatalogStore {
         let store = CatalogStore { bucket, tenant_id, version_file, current: RwLock::new(Ok(None)), writer: Mutex::default() };
         if let Err(error) = store.reload().await {
@@ -90,13 +87,65 @@ impl CatalogStore {
 
     /// Reads the catalog again: another control plane may have changed it (hazard H-N17).
     pub async fn refresh(&self) -> Result<(), ApiError> {
-        let _writer = self.writer.lock().await;
-        self.reload().await
+        let writer = self.writer.lock().await;
+        self.reload().await?;
+        drop(writer);
+        self.migrate().await
+    }
+
+    /// Brings the catalog, if there is one, and the bucket's mark to today's format.
+    pub async fn migrate(&self) -> Result<(), ApiError> {
+        let Ok(file) = self.file().await else { return Ok(()) };
+        if file.has_old_format() {
+            self.update(|_| Ok(())).await?;
+        }
+        bucket::format::mark(&*self.bucket, &self.tenant_id.to_string()).await.map_err(|error| not_written(&error))
+    }
+
+    async fn newest_key(&self) -> Result<Option<String>, BucketError> {
+        Ok(self.bucket.list(&format!("{}/catalog/", self.tenant_id), 1).await?.pop())
+    }
+
+    async fn read_newest(&self) -> anyhow::Result<Option<Arc<CatalogFile>>> {
+        bucket::format::check(&*self.bucket, &self.tenant_id.to_string()).await?;
+        for _ in 0..ATTEMPTS {
+            let Some(key) = self.newest_key().await? else { return Ok(None) };
+            let read = self.read_up_to(key.clone()).await;
+            // Since the listing, another control plane may have written a snapshot, and deleted what that replaces.
+            if read.is_ok() || self.newest_key().await? == Some(key) {
+                return read.map(Some);
+            }
+        }
+        anyhow::bail!("other control planes change it all the time: try again, or stop them")
+    }
+
+    /// Reads an object, and the snapshot and edits that it builds on.
+    async fn read_up_to(&self, last_key: String) -> anyhow::Result<Arc<CatalogFile>> {
+        let last = self.read_object(last_key).await?;
+        if let Ok(known) = self.file().await
+            && last.is_last_of(&known)
+        {
+            return Ok(known);
+        }
+        let mut earlier =
+            futures::stream::iter(last.builds_on()).map(|version| self.read_object(key(self.tenant_id, version))).buffered(PARALLEL);
+        let mut file = None;
+        while let Some(object) = earlier.next().await {
+            file = Some(CatalogFile::read(file, object?)?);
+        }
+        Ok(Arc::new(CatalogFile::read(file, last)?))
+    }
+
+    async fn read_object(&self, key: String) -> anyhow::Result<Object> {
+        match self.bucket.get(&key).await {
+            Err(BucketError::NotFound(_)) => Err(CatalogFileError::Damaged(format!("{key} is missing")).into()),
+            found => Object::decode(&found?).context(key),
+        }
     }
 
     /// Reads the newest catalog. If that fails, the one that was read before stays.
     async fn reload(&self) -> Result<(), ApiError> {
-        let newest = read_newest(&*self.bucket, self.tenant_id).await;
+        let newest = self.read_newest().await;
         let newest = newest.map_err(|error| ApiError::unavailable("object_store", format!("the catalog cannot be read: {error:#}")))?;
         let found = newest.as_ref().map_or(0, |file| file.catalog.version);
         let seen = self.version_seen();
@@ -147,8 +196,9 @@ impl CatalogStore {
     /// Stores the first catalog.
     pub async fn create(&self, catalog: Catalog) -> Result<(), ApiError> {
         let mut writer = self.writer.lock().await;
-        if self.put(&mut writer, CatalogFile::new(Catalog { version: 1, ..catalog })).await? {
-            return Ok(());
+        if self.put(&mut writer, None, Catalog { version: 1, ..catalog }).await? {
+            drop(writer);
+            return self.migrate().await;
         }
         Err(ApiError::conflict("catalog_exists", "another control plane has just made this cluster's first data: run 'varve up' again"))
     }
@@ -163,7 +213,7 @@ impl CatalogStore {
             let mut next = Catalog::clone(&current.catalog);
             let result = change(&mut next)?;
             next.version += 1;
-            if self.put(&mut writer, current.changed(next)).await? {
+            if self.put(&mut writer, Some(&current), next).await? {
                 return Ok(result);
             }
         }
@@ -173,34 +223,42 @@ impl CatalogStore {
         ))
     }
 
-    /// Stores `file`, and returns whether it has become part of the catalog's history. If not, another control plane was faster, and its
+    /// Changes the branch with this timeline, if it is still there.
+    pub async fn update_branch(&self, id: TimelineId, change: impl Fn(&mut Branch)) -> Result<(), ApiError> {
+        self.update(|catalog| {
+            catalog.branches.change(id, &change);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Stores `catalog`, and returns whether it has become part of the catalog's history. If not, another control plane was faster, and its
     /// catalog was read.
-    async fn put(&self, writer: &mut Writer, mut file: CatalogFile) -> Result<bool, ApiError> {
-        let mut catalog = Catalog::clone(&file.catalog);
-        if !writer.has_epoch {
+    async fn put(&self, writer: &mut Writer, before: Option<&CatalogFile>, mut catalog: Catalog) -> Result<bool, ApiError> {
+        if writer.last_nonce != Some(catalog.nonce) {
             catalog.epoch += 1;
             catalog.epoch_start = catalog.version;
         }
         catalog.nonce = rand::random();
-        file = file.changed(catalog);
-        writer.pending = Some(Arc::new(file));
+        let (file, bytes) = CatalogFile::write(before, catalog);
+        writer.pending = Some((Arc::new(file), bytes));
         self.settle_pending(writer).await
     }
 
     /// Repeats the last put if its outcome is unknown. Returns whether that change counts; without an open put, `true`.
     async fn settle_pending(&self, writer: &mut Writer) -> Result<bool, ApiError> {
-        let Some(file) = writer.pending.clone() else { return Ok(true) };
+        let Some((file, bytes)) = writer.pending.clone() else { return Ok(true) };
         let version = file.catalog.version;
         let key = key(self.tenant_id, version);
-        let mut counts = bucket::put_once(&*self.bucket, &key, file.encode()).await.map_err(|error| not_written(&error))?;
+        let mut counts = bucket::put_once(&*self.bucket, &key, bytes).await.map_err(|error| not_written(&error))?;
         let mut is_newest = counts;
-        if counts && !writer.has_epoch {
-            let newest = self.bucket.list(&format!("{}/catalog/", self.tenant_id), 1).await.map_err(|error| not_written(&error))?;
-            is_newest = newest.first() == Some(&key);
-            counts = is_newest || self.has_successor(&file.catalog).await?;
+        let begins_epoch = file.catalog.epoch_start == version;
+        if counts && begins_epoch {
+            is_newest = self.newest_key().await.map_err(|error| not_written(&error))? == Some(key);
+            counts = is_newest || self.has_successor(&file).await?;
         }
         writer.pending = None;
-        writer.has_epoch = is_newest;
+        writer.last_nonce = is_newest.then_some(file.catalog.nonce);
         if !counts {
             tracing::info!(version, "another control plane has changed the catalog");
             self.reload().await?;
@@ -208,7 +266,9 @@ impl CatalogStore {
         }
         *self.current.write().await = Ok(Some(file.clone()));
         if is_newest {
-            self.delete_predecessor(&file.catalog).await;
+            if begins_epoch || file.is_snapshot() {
+                self.delete(&file.replaced).await;
+            }
             self.remember_version(version);
         } else if let Err(error) = self.reload().await {
             // The change is made, whatever can be read now. The next one finds its number taken, and reads again.
@@ -217,58 +277,36 @@ impl CatalogStore {
         Ok(true)
     }
 
-    /// Deletes the version before `catalog`, unless that has to stay: the first one of each epoch does, and so does the last one before it.
-    async fn delete_predecessor(&self, catalog: &Catalog) {
-        let version = catalog.version - 1;
-        if version > catalog.epoch_start {
-            // What stays is a few kilobytes that nobody reads.
-            if let Err(error) = self.bucket.delete(&key(self.tenant_id, version)).await {
-                tracing::warn!(version, %error, "cannot delete an old catalog");
-            }
+    /// Deletes versions that a snapshot has replaced. What stays after an error is read by nobody.
+    async fn delete(&self, versions: &[u64]) {
+        let keys: Vec<String> = versions.iter().map(|version| key(self.tenant_id, *version)).collect();
+        if let Err(error) = self.bucket.delete_all(&keys).await {
+            tracing::warn!(%error, "cannot delete old versions of the catalog");
         }
     }
 
     /// Whether another control plane went on from `first`, the first version of an epoch.
     ///
     /// If so, the next version begins the next epoch, and is never deleted. If `first` took a number that was free only because its object
-    /// had been deleted, the next version belongs to an earlier epoch, or begins the same epoch as `first`, or was deleted too.
-    async fn has_successor(&self, first: &Catalog) -> Result<bool, ApiError> {
-        let next = match self.bucket.get(&key(self.tenant_id, first.version + 1)).await {
-            Ok(bytes) => CatalogFile::decode(&bytes).map_err(|error| ApiError::internal(format!("{error:#}")))?,
+    /// had been deleted, the next version names that object's checksum, or was deleted too.
+    async fn has_successor(&self, first: &CatalogFile) -> Result<bool, ApiError> {
+        let next = match self.bucket.get(&key(self.tenant_id, first.catalog.version + 1)).await {
+            Ok(bytes) => Object::decode(&bytes).map_err(|error| ApiError::internal(format!("{error:#}")))?,
             Err(BucketError::NotFound(_)) => return Ok(false),
             Err(error) => return Err(not_written(&error)),
         };
-        Ok((next.catalog.epoch, next.catalog.epoch_start) == (first.epoch + 1, first.version + 1))
+        Ok(next.follows(first))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use consensus::Configuration;
-    use types::{Generation, PgTimelineId};
-
     use super::*;
+    use crate::catalog::tests::catalog;
+    use crate::catalog_file::EDITS_MIN;
+    use crate::catalog_file::tests::FIRST;
 
     const TENANT: TenantId = TenantId([7; 16]);
-
-    fn catalog() -> Catalog {
-        Catalog {
-            version: 0,
-            epoch: 0,
-            epoch_start: 0,
-            nonce: 0,
-            tenant_id: TENANT,
-            system_id: 5,
-            wal_segment_size: 1 << 24,
-            password: String::new(),
-            quorum: Configuration { generation: Generation(1), members: vec![], successors: vec![] },
-            recovery_generation: None,
-            pg_timeline_id_last: PgTimelineId(1),
-            branches: BTreeMap::new(),
-        }
-    }
 
     /// On a machine that remembers nothing.
     async fn open(bucket: &Arc<dyn Bucket>) -> CatalogStore {
@@ -290,15 +328,15 @@ mod tests {
             assert_eq!(change(&first).await.unwrap(), version);
         }
         let second = open(&bucket).await;
-        for version in 10..20 {
+        for version in 10..68 {
             assert_eq!(change(&second).await.unwrap(), version);
         }
         let kept = bucket.list(&format!("{TENANT}/catalog/"), usize::MAX).await.unwrap();
-        assert_eq!(kept, [19, 10, 9, 1].map(|version| key(TENANT, version)));
-        for version in [20, 22, 24] {
+        assert_eq!(kept, [67, 66, 10, 9, 1].map(|version| key(TENANT, version)));
+        for version in [68, 70, 72] {
             assert_eq!((change(&first).await.unwrap(), change(&second).await.unwrap()), (version, version + 1));
         }
-        assert_eq!(open(&bucket).await.get().await.unwrap().version, 25);
+        assert_eq!(open(&bucket).await.get().await.unwrap().version, 73);
     }
 
     /// The number after the one that a control plane read was written and deleted before its first change: the free place is a trap.
@@ -310,12 +348,12 @@ mod tests {
         first.create(catalog()).await.unwrap();
         change(&first).await.unwrap();
         let second = open(&bucket).await;
-        for _ in 0..3 {
+        for _ in 0..EDITS_MIN {
             change(&first).await.unwrap();
         }
         assert!(bucket.get(&key(TENANT, 3)).await.is_err(), "version 3 came and went");
-        assert_eq!(change(&second).await.unwrap(), 6);
-        assert_eq!(change(&first).await.unwrap(), 7);
+        assert_eq!(change(&second).await.unwrap(), EDITS_MIN + 3);
+        assert_eq!(change(&first).await.unwrap(), EDITS_MIN + 4);
     }
 
     /// Redone, it would find its own branch, and fail.
@@ -327,11 +365,11 @@ mod tests {
         let store = open(&bucket).await;
         let before = store.get().await.unwrap();
         let first = Catalog { version: 2, epoch: before.epoch + 1, epoch_start: 2, nonce: 99, ..Catalog::clone(&before) };
-        let first = Arc::new(CatalogFile::new(first));
-        assert!(bucket::put_once(&*bucket, &key(TENANT, 2), first.encode()).await.unwrap());
+        let (first, bytes) = CatalogFile::write(Some(&store.file().await.unwrap()), first);
+        assert!(bucket::put_once(&*bucket, &key(TENANT, 2), bytes.clone()).await.unwrap());
         assert_eq!(change(&open(&bucket).await).await.unwrap(), 3);
         let mut writer = store.writer.lock().await;
-        writer.pending = Some(first);
+        writer.pending = Some((Arc::new(first), bytes));
         assert!(store.settle_pending(&mut writer).await.unwrap());
         drop(writer);
         assert_eq!(store.get().await.unwrap().version, 3);
@@ -346,10 +384,60 @@ mod tests {
         let store = open(&bucket).await;
         store.create(catalog()).await.unwrap();
         let newest = store.get().await.unwrap();
-        let next = Arc::new(CatalogFile::new(Catalog { version: 2, nonce: 99, ..Catalog::clone(&newest) }));
-        assert!(bucket::put_once(&*bucket, &key(TENANT, 2), next.encode()).await.unwrap());
-        store.writer.lock().await.pending = Some(next);
+        let (next, bytes) =
+            CatalogFile::write(Some(&store.file().await.unwrap()), Catalog { version: 2, nonce: 99, ..Catalog::clone(&newest) });
+        assert!(bucket::put_once(&*bucket, &key(TENANT, 2), bytes.clone()).await.unwrap());
+        store.writer.lock().await.pending = Some((Arc::new(next), bytes));
         assert_eq!(change(&store).await.unwrap(), 3);
+    }
+
+    /// Going on in the other one's epoch, it would later delete the version that fences that one.
+    #[tokio::test]
+    async fn who_reads_another_ones_change_begins_a_new_epoch() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        let first = open(&bucket).await;
+        first.create(catalog()).await.unwrap();
+        change(&open(&bucket).await).await.unwrap();
+        first.refresh().await.unwrap();
+        change(&first).await.unwrap();
+        assert_eq!(first.get().await.unwrap().epoch_start, 3);
+    }
+
+    /// H-S12
+    #[tokio::test]
+    async fn a_catalog_that_lacks_an_edit_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        let store = open(&bucket).await;
+        store.create(catalog()).await.unwrap();
+        while change(&store).await.unwrap() < 5 {}
+        for lost in (1..5).map(|version| key(TENANT, version)) {
+            let bytes = bucket.get(&lost).await.unwrap();
+            bucket.delete(&lost).await.unwrap();
+            assert!(open(&bucket).await.trouble().await.unwrap().contains(&format!("{lost} is missing")));
+            bucket.put_if_absent(&lost, bytes).await.unwrap();
+        }
+        assert_eq!(open(&bucket).await.get().await.unwrap().version, 5);
+    }
+
+    /// H-S6
+    #[tokio::test]
+    async fn the_first_start_shuts_the_first_release_out_for_good() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        bucket.put_if_absent(&key(TENANT, 16), FIRST.into()).await.unwrap();
+        let store = open(&bucket).await;
+        store.migrate().await.unwrap();
+        store.refresh().await.unwrap();
+        assert_eq!(store.get().await.unwrap().version, 17);
+        assert!(bucket.get(&format!("{TENANT}/format/2")).await.is_ok());
+        while change(&store).await.unwrap() < 100 {}
+        for version in [17, 100] {
+            // That release parses the whole object as a catalog, and passes over what it does not know.
+            let error = serde_json::from_slice::<Catalog>(&bucket.get(&key(TENANT, version)).await.unwrap()).unwrap_err();
+            assert!(error.to_string().contains("needs a newer Varve"), "{error}");
+        }
     }
 
     /// H-N4: an unmounted folder looks like a new cluster's.

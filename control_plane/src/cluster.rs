@@ -33,6 +33,8 @@ pub const SAFEKEEPERS_FILE: &str = "safekeepers.toml";
 pub const KEY_FILE: &str = "auth.key";
 /// The folder below DIR that is the object store of a cluster without another one.
 pub const OBJECTS_DIR: &str = "objects";
+/// The key of `[configuration.pageserver]` with the cluster's window of history.
+pub const HISTORY_KEY: &str = "history_seconds";
 
 /// How many safekeepers a new cluster has.
 const SAFEKEEPERS: u32 = 3;
@@ -186,6 +188,17 @@ impl Cluster {
         write_private(&file, &text)
     }
 
+    /// Puts the cluster's window of history into `cluster.toml`.
+    pub fn set_history(&self, seconds: u64) -> anyhow::Result<()> {
+        let file = self.dir.join(SETTINGS_FILE);
+        let text = with_history(&std::fs::read_to_string(&file)?, seconds);
+        toml::from_str::<Settings>(&text)
+            .with_context(|| format!("set {HISTORY_KEY} under [configuration.pageserver] in {} by hand", file.display()))?;
+        write_private(&file, &text)?;
+        // A power failure must not bring a shorter window back.
+        Ok(std::fs::File::open(&self.dir)?.sync_all()?)
+    }
+
     /// The path of `safekeepers.toml`.
     pub fn safekeepers_file(&self) -> PathBuf {
         self.dir.join(SAFEKEEPERS_FILE)
@@ -303,6 +316,18 @@ fn with_setting(text: &str, name: &str, value: &str) -> Option<String> {
     Some(lines.join("\n") + "\n")
 }
 
+/// `text` (TOML) with this window of history, and everything else as it was.
+fn with_history(text: &str, seconds: u64) -> String {
+    const SECTION: &str = "[configuration.pageserver]";
+    let new_line = format!("{HISTORY_KEY} = {seconds}");
+    let mut lines: Vec<&str> = text.lines().filter(|line| line.split('=').next().map(str::trim) != Some(HISTORY_KEY)).collect();
+    match lines.iter().position(|line| line.trim_start().starts_with(SECTION)) {
+        Some(header) => lines.insert(header + 1, &new_line),
+        None => lines.extend(["", SECTION, &new_line]),
+    }
+    lines.join("\n") + "\n"
+}
+
 #[cfg(test)]
 pub mod tests {
     use super::*;
@@ -343,6 +368,12 @@ pub mod tests {
         assert!(toml::from_str::<Settings>(&good).is_ok());
         let error = toml::from_str::<Settings>(&format!("port = 5\n{good}")).unwrap_err().to_string();
         assert!(error.contains("port"), "{error}");
+    }
+
+    #[test]
+    fn the_window_is_added_once() {
+        let text = with_history(&with_history("a = 1 # one", 5), 6);
+        assert_eq!(text, "a = 1 # one\n\n[configuration.pageserver]\nhistory_seconds = 6\n");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 use types::Generation;
 use wire::auth::Scope;
@@ -19,10 +20,10 @@ use wire::safekeeper::Ancestor;
 use crate::api_client::ApiClient;
 use crate::background::log_tail;
 use crate::blocking::{self, internal};
-use crate::catalog::Branch;
+use crate::branch::Branch;
 use crate::roles::{EndpointKind, Role};
 use crate::state::SharedState;
-use crate::{local_dirs, postgres, process_start};
+use crate::{endpoint_files, local_dirs, postgres, process_start};
 
 /// Longest that a compute may take to accept connections: it waits for a quorum and for the pageserver to catch up.
 const START_PATIENCE: Duration = Duration::from_secs(60);
@@ -94,13 +95,54 @@ pub async fn restart(state: &SharedState, branch: &str, kind: EndpointKind) -> R
 async fn check_start(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     let timeline_id = catalog.live_branch(branch)?.timeline_id;
-    let settings = state.cluster.current_settings().map_err(internal)?;
-    postgres::check(&settings.postgres_dir).map_err(internal)?;
-    process_start::check_configuration::<compute_ctl::Config>(&state.cluster, Role::Compute, &kind.process_id(branch)).map_err(internal)?;
+    check_settings(state, &kind.process_id(branch)).map_err(internal)?;
     // Each start is a change of the catalog: so this makes one, which changes nothing.
     state.catalog.update(|catalog| Ok(catalog.live_branch(branch).map(drop)?)).await?;
     state.storage.commit_lsn(timeline_id, &catalog.quorum).await?;
     state.storage.applied_wal(timeline_id).await.map(drop)
+}
+
+fn check_settings(state: &SharedState, id: &str) -> anyhow::Result<()> {
+    postgres::check(&state.cluster.current_settings()?.postgres_dir)?;
+    process_start::check_configuration::<compute_ctl::Config>(&state.cluster, Role::Compute, id)
+}
+
+/// Both endpoints of a branch, stopped for a moment. Nobody starts them until this is dropped; then supervision starts those that ran.
+pub struct Paused {
+    were_running: Vec<EndpointKind>,
+    locks: Vec<OwnedMutexGuard<()>>,
+}
+
+impl Paused {
+    /// Stops them cleanly, unless their settings would keep them from starting again.
+    pub async fn stop(state: &SharedState, branch: &str) -> Result<Paused, ApiError> {
+        let mut paused = Paused { were_running: vec![], locks: vec![] };
+        for kind in EndpointKind::ALL {
+            let id = kind.process_id(branch);
+            paused.locks.push(state.process_lock(&id).lock_owned().await);
+            if state.processes.is_running(&id) {
+                check_settings(state, &id)
+                    .with_context(|| format!("nothing was changed, because {id} could not start again"))
+                    .map_err(internal)?;
+                paused.were_running.push(kind);
+            }
+        }
+        for kind in paused.were_running.iter().rev() {
+            let (processes, id) = (state.processes.clone(), kind.process_id(branch));
+            blocking::run(move || processes.stop(&id, STOP_PATIENCE)).await?;
+        }
+        Ok(paused)
+    }
+
+    /// Starts those that ran, under the name that their branch has now, and waits for them. Returns why some do not start.
+    pub async fn start_as(self, state: &SharedState, branch: &str) -> Vec<String> {
+        drop(self.locks);
+        let mut reasons = Vec::new();
+        for kind in self.were_running {
+            reasons.extend(start_again(state, branch, kind).await.err().map(|error| error.message));
+        }
+        reasons
+    }
 }
 
 /// Starts a branch's compute that has died, unless somebody stopped or started it meanwhile.
@@ -108,7 +150,8 @@ pub async fn start_again(state: &SharedState, branch: &str, kind: EndpointKind) 
     let id = kind.process_id(branch);
     let lock = state.process_lock(&id);
     let _starting = lock.lock().await;
-    if state.processes.is_stopped(&id) || state.processes.is_running(&id) {
+    // Without a record its branch was renamed or deleted.
+    if state.processes.is_stopped(&id) || state.processes.find(&id).is_none_or(|process| process.running) {
         return Ok(());
     }
     start_locked(state, branch, kind).await.map(drop)
@@ -128,8 +171,7 @@ async fn start_locked(state: &SharedState, name: &str, kind: EndpointKind) -> Re
         .catalog
         .update(|catalog| {
             // Whoever deletes it has stopped its endpoint, or does so next.
-            catalog.live_branch(name)?;
-            let branch = catalog.branch_mut(name)?;
+            let mut branch = catalog.live_branch(name)?.clone();
             if kind == EndpointKind::Primary {
                 branch.generation = Generation(branch.generation.0 + 1);
             }
@@ -137,10 +179,11 @@ async fn start_locked(state: &SharedState, name: &str, kind: EndpointKind) -> Re
             if assigned_port == 0 {
                 branch.set_port_of(kind, port);
             }
-            Ok(branch.clone())
+            catalog.branches.put(branch.clone());
+            Ok(branch)
         })
         .await?;
-    let history = state.catalog.get().await?.history(&branch);
+    let history = state.catalog.get().await?.branches.history(&branch);
     spawn_compute(state, &branch, kind, port, history)
         .await
         .map_err(|error| ApiError::unavailable("endpoint_start_failed", format!("the endpoint of '{name}' does not start: {error:#}")))?;
@@ -232,16 +275,12 @@ pub async fn stop(state: &SharedState, name: &str, kind: EndpointKind) -> Result
     describe(state, &branch, kind).await
 }
 
-/// Stops a branch's compute for good, and deletes its files.
-pub async fn remove(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<(), ApiError> {
-    stop(state, branch, kind).await?;
-    let id = kind.process_id(branch);
-    state.processes.forget(&id);
-    for dir in [state.cluster.process_dir(&id), local_dirs::of_compute(&state.cluster, &id).map_err(internal)?] {
-        // Files that stay are disposable, and a new endpoint of that name clears them.
-        let _ = std::fs::remove_dir_all(dir);
+/// Stops a branch's computes for good, and deletes their files.
+pub async fn remove(state: &SharedState, branch: &str) -> Result<(), ApiError> {
+    for kind in [EndpointKind::Replica, EndpointKind::Primary] {
+        stop(state, branch, kind).await?;
     }
-    Ok(())
+    endpoint_files::delete(state, branch).await
 }
 
 /// The port that an endpoint had before, so that connection strings stay right; another one for the time being if somebody took it. The

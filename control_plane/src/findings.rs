@@ -44,13 +44,15 @@ impl Findings {
     /// A message that begins with "it" means the process: that one's name takes the place of the word.
     pub fn in_words(&self, branches: &BTreeMap<String, &str>) -> Vec<String> {
         let mut texts: Vec<(String, Vec<&str>)> = Vec::new();
+        let mut places = BTreeMap::new();
         for ClusterProblem { process, problem } in &self.0 {
             let message = &problem.message;
             let text = match branches.get(&problem.subject) {
                 Some(branch) if !message.contains(&format!("'{branch}'")) => format!(" ('{branch}'): {message}"),
                 _ => message.strip_prefix("it ").map_or_else(|| format!(": {message}"), |predicate| format!(" {predicate}")),
             };
-            match texts.iter_mut().find(|(other, _)| *other == text) {
+            let place = *places.entry(text.clone()).or_insert(texts.len());
+            match texts.get_mut(place) {
                 Some((_, processes)) => processes.push(process),
                 None => texts.push((text, vec![process])),
             }

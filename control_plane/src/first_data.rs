@@ -14,7 +14,9 @@ use wire::http::ApiError;
 use wire::safekeeper::Boundary;
 
 use crate::blocking;
-use crate::catalog::{Branch, Catalog};
+use crate::branch::Branch;
+use crate::branch_tree::BranchTree;
+use crate::catalog::Catalog;
 use crate::cluster::Cluster;
 use crate::local_dirs;
 use crate::private_files::{make_private_dir, write_private};
@@ -33,6 +35,8 @@ pub async fn create(state: &SharedState) -> Result<(), ApiError> {
     let start = Boundary { lsn: imported.lsn, prev_record_lsn: imported.prev_record_lsn };
     let main = Branch::new("main".into(), timeline_id, PgTimelineId(1), start, Timestamp::now());
     let quorum = Configuration::new(Generation(1), state.storage.members().await?);
+    let mut branches = BranchTree::default();
+    branches.put(main.clone());
     let catalog = Catalog {
         version: 0,
         epoch: 0,
@@ -45,7 +49,7 @@ pub async fn create(state: &SharedState) -> Result<(), ApiError> {
         quorum: quorum.map_err(|error| ApiError::internal(error.to_string()))?,
         recovery_generation: None,
         pg_timeline_id_last: main.pg_timeline_id,
-        branches: [(main.name.clone(), main.clone())].into(),
+        branches,
     };
     state.storage.create_on_safekeepers(&catalog, &main, &catalog.quorum.members).await?;
     state.catalog.create(catalog).await

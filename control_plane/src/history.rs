@@ -2,11 +2,14 @@
 
 use std::str::FromStr;
 
+use axum::http::StatusCode;
 use jiff::Timestamp;
-use types::Lsn;
+use types::{Lsn, TimelineId};
 use wire::http::ApiError;
+use wire::pageserver::History;
+use wire::safekeeper::Boundary;
 
-use crate::catalog::{Branch, Position};
+use crate::branch::{Branch, Position};
 use crate::state::SharedState;
 
 /// A moment as users write it.
@@ -35,6 +38,7 @@ impl FromStr for Moment {
 /// The end of a branch's history as it was at `at`, or as it is now: a position in the timeline that holds it.
 pub async fn position_at(state: &SharedState, branch: &Branch, at: Option<Moment>) -> Result<Position, ApiError> {
     let catalog = state.catalog.get().await?;
+    state.deadlines().renew(branch);
     let end = state.storage.commit_lsn(branch.timeline_id, &catalog.quorum).await?.max(branch.start_lsn);
     let lsn = match at {
         None => end,
@@ -42,13 +46,49 @@ pub async fn position_at(state: &SharedState, branch: &Branch, at: Option<Moment
             let message = format!("{lsn} has not been written yet: '{}' ends at {end}", branch.name);
             return Err(ApiError::bad_request("lsn_in_future", message));
         }
-        Some(Moment::Lsn(lsn)) => lsn,
+        Some(Moment::Lsn(lsn)) => {
+            let history = state.storage.history(branch.timeline_id).await?;
+            if lsn < history.oldest_lsn {
+                return Err(ApiError::new(StatusCode::GONE, "lsn_expired", too_old(lsn, branch, &history)));
+            }
+            lsn
+        }
         Some(Moment::Time(time)) => {
-            check_time(time, catalog.root(branch).created_at, Timestamp::now())?;
-            state.storage.lsn_at(branch.timeline_id, time).await?.min(end)
+            let beginning = catalog.branches.lineage(branch).last().unwrap_or(branch).created_at;
+            lsn_at(state, branch, time, beginning).await?.min(end)
         }
     };
-    Ok(Position { timeline_id: catalog.owner_of(branch, lsn), lsn })
+    Ok(Position { timeline_id: catalog.branches.owner_of(branch, lsn), lsn })
+}
+
+/// Where a new timeline begins that is to be what `source` was `at` a moment: the timeline that it leaves, and the place.
+pub async fn branch_point(state: &SharedState, source: &Branch, at: Option<Moment>) -> Result<(TimelineId, Boundary), ApiError> {
+    let Position { timeline_id, lsn } = position_at(state, source, at).await?;
+    Ok((timeline_id, state.storage.boundary(timeline_id, lsn).await?))
+}
+
+/// `beginning` is when the cluster was made. If the time is too early, the pageserver's answer names the oldest moment.
+async fn lsn_at(state: &SharedState, branch: &Branch, time: Timestamp, beginning: Timestamp) -> Result<Lsn, ApiError> {
+    let Err(mut error) = check_time(time, beginning, Timestamp::now()) else { return state.storage.lsn_at(branch.timeline_id, time).await };
+    if time < beginning
+        && let Ok(history) = state.storage.history(branch.timeline_id).await
+    {
+        error.message = format!("{error}, and {}", oldest_moment(branch, &history));
+    }
+    Err(error)
+}
+
+fn too_old(lsn: Lsn, branch: &Branch, history: &History) -> String {
+    format!(
+        "{lsn} is too long ago: {}. 'varve branch set {} --history' keeps more from now on",
+        oldest_moment(branch, history),
+        branch.name
+    )
+}
+
+fn oldest_moment(branch: &Branch, history: &History) -> String {
+    let time = history.oldest_time.as_ref().map(|time| format!("{time}, at ")).unwrap_or_default();
+    format!("the oldest moment of '{}' is {time}{}", branch.name, history.oldest_lsn)
 }
 
 /// Refuses a time before the first data or in the future, which must be a mistake.

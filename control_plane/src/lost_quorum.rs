@@ -16,8 +16,10 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use types::{Lsn, Term};
 use wire::http::ApiError;
+use wire::pageserver::Applied;
 
-use crate::catalog::{Branch, Catalog};
+use crate::branch::{Branch, Stage};
+use crate::catalog::Catalog;
 use crate::membership::{announce, knows_quorum};
 use crate::roles::safekeeper_id;
 use crate::state::SharedState;
@@ -67,10 +69,20 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
     }
     let planned = plan_quorum(state).await?;
     let mut recovered = Vec::new();
-    for branch in planned.live_branches() {
-        let (lsn, term) = recover_branch(state, &planned, branch).await?;
-        tracing::warn!(branch = branch.name, %lsn, "recovered from what was left of its quorum");
-        recovered.push((Recovered { branch: branch.name.clone(), lsn }, term));
+    let mut terms = Vec::new();
+    for branch in planned.needed_branches() {
+        match recover_branch(state, &planned, branch).await {
+            Ok((lsn, term)) => {
+                tracing::warn!(branch = branch.name, %lsn, "recovered from what was left of its quorum");
+                terms.push((branch.timeline_id, term));
+                recovered.extend((!branch.deleting).then(|| Recovered { branch: branch.name.clone(), lsn }));
+            }
+            // Its children's pages are in the object store, and they must not stay down for its WAL.
+            Err(error) if branch.stage == Stage::Reduced => {
+                tracing::error!(branch = branch.name, "no branch can begin in this deleted parent's part of history any more: {error}");
+            }
+            Err(error) => return Err(error),
+        }
     }
     state
         .catalog
@@ -80,13 +92,13 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
                 return Err(ApiError::conflict("quorum_changed", message));
             }
             catalog.quorum = planned.quorum.clone();
-            for (Recovered { branch, .. }, term) in &recovered {
-                catalog.branch_mut(branch)?.quorum_term = *term;
+            for (id, term) in &terms {
+                catalog.branches.change(*id, |branch| branch.quorum_term = *term);
             }
             Ok(())
         })
         .await?;
-    Ok(recovered.into_iter().map(|(branch, _)| branch).collect())
+    Ok(recovered)
 }
 
 /// The catalog as it will be with a quorum of all safekeepers. Only the number of that quorum is stored yet.
@@ -107,7 +119,13 @@ async fn plan_quorum(state: &SharedState) -> Result<Catalog, ApiError> {
 /// that a member knows.
 async fn recover_branch(state: &SharedState, planned: &Catalog, branch: &Branch) -> Result<(Lsn, Term), ApiError> {
     let quorum = &planned.quorum;
-    let applied = state.storage.applied_wal(branch.timeline_id).await?;
+    let applied = match state.storage.applied_wal(branch.timeline_id).await {
+        // The pageserver applies no more WAL of a deleted parent: whatever is left will do.
+        Err(error) if branch.deleting && error.status == StatusCode::GONE => {
+            Applied { lsn: branch.start_lsn, prev_record_lsn: branch.prev_record_lsn, term: Term(0) }
+        }
+        applied => applied?,
+    };
     let mut candidates = Vec::new();
     for member in quorum.voters() {
         let remains = state.storage.newest_remains(member.node_id, branch.timeline_id).await?;

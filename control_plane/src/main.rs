@@ -20,21 +20,30 @@
 //!   api_client             calls a management API
 //!   control_plane_process  starts the control plane, and starts it again
 //! the catalog
+//!   shared_map             a sorted map that is cheap to copy (pure)
+//!   branch, branch_tree    one branch, and how all descend from each other (pure)
 //!   catalog                branches and the quorum's members (pure)
-//!   catalog_file           the catalog as bytes
+//!   catalog_file           snapshots and edits of the catalog as bytes
 //!   catalog_store          the catalog in the object store
 //! shared by all operations
 //!   storage                clients of the safekeepers and the pageserver
 //!   lag                    positions in WAL that stand still (pure)
+//!   deadlines              when branches expire (pure)
 //!   state                  everything that operations share
 //!   blocking               work that waits for disks and processes
 //! operations
 //!   process_start          starts one process with its configuration
 //!   storage_roles          starts safekeepers and the pageserver
+//!   endpoint_files         what endpoints keep under their branch's name
 //!   endpoints              starts and stops computes
 //!   history                finds the position in WAL of a moment
-//!   branches               makes and deletes branches
 //!   membership             changes the members of the quorum
+//!   chores                 brings storage in line with the catalog's branches
+//!   window, space          how far back history reaches, and what it holds
+//!   expiry                 deletes branches whose time is over
+//!   branches               makes and deletes branches
+//!   fence                  deposes a branch's computes
+//!   restore                restores, resets and renames branches
 //!   lost_quorum            goes on after a majority of the safekeepers was lost
 //!   first_data             makes the branch main
 //!   up                     starts and repairs what a cluster needs
@@ -50,15 +59,22 @@ mod api;
 mod api_client;
 mod background;
 mod blocking;
+mod branch;
+mod branch_tree;
 mod branches;
 mod catalog;
 mod catalog_file;
 mod catalog_store;
+mod chores;
 mod cli;
 mod cluster;
 mod cluster_deletion;
 mod control_plane_process;
+mod deadlines;
+mod endpoint_files;
 mod endpoints;
+mod expiry;
+mod fence;
 mod findings;
 mod first_data;
 mod history;
@@ -71,14 +87,18 @@ mod private_files;
 mod process_start;
 mod processes;
 mod restarts;
+mod restore;
 mod roles;
 mod server;
+mod shared_map;
+mod space;
 mod state;
 mod status;
 mod storage;
 mod storage_roles;
 mod supervision;
 mod up;
+mod window;
 
 use std::process::ExitCode;
 
@@ -104,7 +124,7 @@ enum Command {
     Status,
     /// Look for trouble and say what to do about it.
     Doctor,
-    /// Make, list and delete branches.
+    /// Make, list, restore and delete branches.
     #[command(subcommand)]
     Branch(cli::branch::Branch),
     /// Start, stop and list the computes that serve branches.

@@ -21,11 +21,13 @@ use wire::pageserver::Applied;
 use wire::safekeeper::TimelineState;
 
 use crate::blocking::{self, internal};
-use crate::catalog::{Branch, Catalog};
+use crate::branch::{Branch, Stage};
+use crate::catalog::Catalog;
 use crate::cluster::new_nodes;
 use crate::endpoints;
 use crate::roles::{EndpointKind, safekeeper_id};
 use crate::state::SharedState;
+use crate::storage::SafekeeperReport;
 use crate::storage_roles::{self, StorageRole};
 
 /// Longest that one branch may take until its new members have its WAL.
@@ -164,17 +166,19 @@ async fn change_members(
 /// Brings a decided change to its end if there is one, and tells members about the quorum that missed it. Needs the change lock.
 pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
-    let branches: Vec<Branch> = catalog.live_branches().cloned().collect();
     if !catalog.quorum.successors.is_empty() {
-        settle(state, &catalog.quorum, &branches).await?;
+        settle(state, &catalog).await?;
     }
     let catalog = state.catalog.get().await?;
     let quorum = &catalog.quorum;
     // Every timeline was made with the first generation.
     if quorum.generation.0 > 1 {
+        let safekeepers = state.storage.safekeeper_reports().await;
+        let branches: Vec<&Branch> = catalog.needed_branches().filter(|branch| !is_known(&safekeepers, quorum, branch)).collect();
         for some in branches.chunks(PARALLEL) {
-            for reports in join_all(some.iter().map(|branch| announce(state, quorum, branch, None))).await {
-                if !quorum.has_majority(|member| knows_quorum(&reports, member, quorum)) {
+            let answers = join_all(some.iter().map(|branch| announce(state, quorum, branch, None))).await;
+            for (branch, reports) in some.iter().zip(answers) {
+                if !branch.deleting && !quorum.has_majority(|member| knows_quorum(&reports, member, quorum)) {
                     let message = "too few safekeepers know of the new quorum: 'varve up' tells them once they answer";
                     return Err(ApiError::unavailable("no_quorum", message));
                 }
@@ -184,18 +188,29 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     delete_disposable(state, quorum).await
 }
 
+/// Whether a majority of the members has a branch's timeline with this quorum, and so have all others that answer.
+pub fn is_known(safekeepers: &[SafekeeperReport], quorum: &Configuration, branch: &Branch) -> bool {
+    let knows = |member: Member| {
+        let report = safekeepers.iter().find(|report| report.member() == Some(member))?;
+        Some(report.timelines.get(&branch.timeline_id).is_some_and(|timeline| timeline.generation == quorum.generation))
+    };
+    quorum.has_majority(|member| knows(member) == Some(true)) && quorum.members.iter().all(|member| knows(*member) != Some(false))
+}
+
 /// Whether a member has reported that it has this quorum on disk.
 pub fn knows_quorum(reports: &[Report], member: Member, quorum: &Configuration) -> bool {
     reports.iter().any(|report| report.member == member && report.generation == quorum.generation)
 }
 
-/// Waits until every branch can do without the old members of the `joint` quorum, and decides that the successors go on alone.
-async fn settle(state: &SharedState, joint: &Configuration, branches: &[Branch]) -> Result<(), ApiError> {
+/// Waits until every branch can do without the old members of the joint quorum, and decides that the successors go on alone.
+async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
+    let joint = &catalog.quorum;
+    let branches: Vec<&Branch> = catalog.needed_branches().collect();
     let mut terms = BTreeMap::new();
     for some in branches.chunks(PARALLEL) {
-        let outcomes = join_all(some.iter().map(|branch| await_handover(state, joint, branch))).await;
+        let outcomes = join_all(some.iter().map(|branch| await_handover(state, catalog, branch))).await;
         for (branch, term) in some.iter().zip(outcomes) {
-            terms.insert(&branch.name, term?);
+            terms.insert(branch.timeline_id, term?);
         }
     }
     let stays = |old: &Member| joint.successors.iter().any(|new| new.node_id == old.node_id);
@@ -206,8 +221,8 @@ async fn settle(state: &SharedState, joint: &Configuration, branches: &[Branch])
         .catalog
         .update(|catalog| {
             catalog.quorum = catalog.quorum.settled();
-            for (name, term) in &terms {
-                catalog.branch_mut(name)?.quorum_term = *term;
+            for (id, term) in &terms {
+                catalog.branches.change(*id, |branch| branch.quorum_term = *term);
             }
             Ok(())
         })
@@ -215,20 +230,28 @@ async fn settle(state: &SharedState, joint: &Configuration, branches: &[Branch])
 }
 
 /// Waits until a branch can do without its old members, and returns the term that the settled quorum must come with.
-async fn await_handover(state: &SharedState, joint: &Configuration, branch: &Branch) -> Result<Term, ApiError> {
+async fn await_handover(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Result<Term, ApiError> {
+    let joint = &catalog.quorum;
     let begun = Instant::now();
     let mut has_started_compute = false;
     let outcome = loop {
-        let missing = match check_handover(joint, &announce(state, joint, branch, None).await) {
+        let reports = announce(state, joint, branch, None).await;
+        let missing = match check_handover(joint, &reports) {
             Ok(term) => break Ok(term),
             Err(missing) => missing,
         };
+        // A deleted parent never has a leader again. Once it is reduced, its children's pages are safe without its WAL.
+        if branch.deleting
+            && (has_wal_for_children(catalog, branch, &reports) || (branch.stage == Stage::Reduced && begun.elapsed() > LEADER_PATIENCE))
+        {
+            break Ok(reports.iter().map(|report| report.term).fold(branch.quorum_term, Term::max));
+        }
         if begun.elapsed() > HANDOVER_PATIENCE {
             let message = format!("the safekeepers of '{}' cannot change yet: {missing}. 'varve up' tries again", branch.name);
             break Err(ApiError::unavailable("safekeepers_changing", message));
         }
         let has_leader = state.processes.is_running(&EndpointKind::Primary.process_id(&branch.name));
-        if matches!(missing, NotYet::Successors { .. }) && !has_leader && begun.elapsed() > LEADER_PATIENCE {
+        if matches!(missing, NotYet::Successors { .. }) && !has_leader && !branch.deleting && begun.elapsed() > LEADER_PATIENCE {
             // Its compute died before a majority had the last WAL. Whether that counts is the next leader's decision.
             let should_run = endpoints::describe(state, branch, EndpointKind::Primary).await?.should_run;
             endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
@@ -240,6 +263,14 @@ async fn await_handover(state: &SharedState, joint: &Configuration, branch: &Bra
         endpoints::stop(state, &branch.name, EndpointKind::Primary).await?;
     }
     outcome
+}
+
+/// Whether a majority of the quorum's successors has a branch's WAL up to where its last child leaves.
+fn has_wal_for_children(catalog: &Catalog, branch: &Branch, reports: &[Report]) -> bool {
+    let needed = catalog.branches.children(branch.timeline_id).map(|child| child.start_lsn).max().unwrap_or_default();
+    let newest_term = reports.iter().map(|report| report.log_position.0).max().unwrap_or_default();
+    let has_it = |member| reports.iter().any(|report| report.member == member && report.log_position >= (newest_term, needed));
+    catalog.quorum.settled().has_majority(has_it)
 }
 
 /// Tells everybody in `quorum` about it, for one branch. Who lacks the branch's timeline copies it from the member with the newest commits.

@@ -42,8 +42,12 @@ fn with_own_keys<C: DeserializeOwned>(cluster: &Cluster, role: Role, mut config:
 
 /// Whether the process `id`, which has been started before, could start with what `cluster.toml` says now.
 pub fn check_configuration<C: DeserializeOwned>(cluster: &Cluster, role: Role, id: &str) -> anyhow::Result<()> {
-    let Ok(last) = std::fs::read_to_string(cluster.process_dir(id).join(CONFIG_FILE)) else { return Ok(()) };
-    with_own_keys::<C>(cluster, role, last.parse()?).map(drop)
+    last_configuration(cluster, id)?.map_or(Ok(()), |last| with_own_keys::<C>(cluster, role, last).map(drop))
+}
+
+/// The configuration with which the process `id` was started last, if it ever was.
+pub fn last_configuration(cluster: &Cluster, id: &str) -> anyhow::Result<Option<toml::Table>> {
+    Ok(std::fs::read_to_string(cluster.process_dir(id).join(CONFIG_FILE)).ok().map(|text| text.parse()).transpose()?)
 }
 
 /// Starts the process `id` with `config`, in which keys that `cluster.toml` has for this role win. Returns when it has registered.

@@ -262,6 +262,19 @@ impl Processes {
         all
     }
 
+    /// Lets `to`, with its files in `local_dir`, look like the ended process `from`: it should run if that should.
+    pub fn copy_record(&self, from: &str, to: &str, local_dir: &Path) -> anyhow::Result<()> {
+        let Some(Process { record, .. }) = self.find(from) else { return Ok(()) };
+        if self.stopped_file(from).exists() {
+            self.keep_stopped(to)?
+        } else {
+            self.allow_start(to)?
+        }
+        let record = ProcessRecord { id: to.into(), local_dir: local_dir.into(), ..record };
+        write_private(&self.record_file(to), &serde_json::to_string_pretty(&record)?)?;
+        Ok(File::open(&self.dir)?.sync_all()?)
+    }
+
     /// Drops the record of a process that is over for good.
     pub fn forget(&self, id: &str) {
         if !self.is_running(id) {

@@ -9,16 +9,22 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
 use crate::state::SharedState;
-use crate::{api, branches, status, supervision, up};
+use crate::{api, chores, expiry, status, supervision, up};
 
 /// Runs the control plane until `shutdown`.
 pub async fn run(cluster: Cluster, shutdown: CancellationToken) -> anyhow::Result<()> {
     let address = cluster.settings.api.clone();
     let state = Arc::new(SharedState::open(cluster).await?);
+    if let Err(error) = state.catalog.migrate().await {
+        // `varve up` tries again, and tells its user.
+        tracing::error!("{error}");
+    }
     up::protect_objects(&state);
     let supervising = tokio::spawn(supervision::supervise(state.clone(), shutdown.clone()));
     let mut background = JoinSet::new();
-    background.spawn(branches::delete_hidden(state.clone()));
+    background.spawn(chores::keep_doing(state.clone()));
+    background.spawn(chores::keep_deleting_dropped(state.clone()));
+    background.spawn(expiry::keep_looking(state.clone()));
     background.spawn(status::keep_looking(state.clone()));
     let router = api::router(state)?;
     // Last: whoever can connect may count on an answer.

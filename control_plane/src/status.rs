@@ -1,5 +1,6 @@
 //! One picture of the whole cluster, and everything that is wrong in it.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,7 +17,7 @@ use wire::problems::Problem;
 use wire::{compute, pageserver, safekeeper};
 
 use crate::api_client::{ApiClient, CallError};
-use crate::catalog::{Branch, Catalog};
+use crate::catalog::Catalog;
 use crate::findings::{ClusterProblem, Findings};
 use crate::lag::Follower;
 use crate::lost_quorum::describe_loss;
@@ -29,6 +30,8 @@ use crate::up::refresh_catalog;
 
 /// Between two looks at positions that should move.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+/// Added to that for each branch: the safekeepers' answers grow with them.
+const LOOK_INTERVAL_PER_BRANCH: Duration = Duration::from_millis(10);
 /// With less free space WAL will soon have no place.
 const FREE_BYTES_MIN: u64 = 2 << 30;
 
@@ -61,8 +64,11 @@ pub struct BranchStatus {
     pub timeline_id: TimelineId,
     /// Each safekeeper that answers.
     pub safekeepers: Vec<safekeeper::TimelineState>,
-    /// The pageserver, if it answers.
+    /// The pageserver, if it answers and the timeline is awake there.
     pub pageserver: Option<pageserver::TimelineStatus>,
+    /// The pageserver answers, and does not have the timeline open.
+    #[serde(default)]
+    pub asleep: bool,
 }
 
 impl BranchStatus {
@@ -113,15 +119,9 @@ pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
     if state.catalog.exists().await {
         let catalog = state.catalog.get().await?;
         wal_segment_size = catalog.wal_segment_size;
-        // Whoever makes a branch holds this lock from before the catalog has it until its storage is there.
-        let is_change_going_on = state.change_lock.try_lock().is_err();
         let (safekeepers, pageserver, computes) =
             tokio::join!(state.storage.safekeeper_reports(), state.storage.pageserver_report(), ask_computes(state, &processes));
         timelines = describe_timelines(&catalog, &safekeepers, pageserver.as_ref().ok());
-        if !is_change_going_on {
-            let incomplete = branches_without_storage(&catalog, &safekeepers, pageserver.as_ref().ok());
-            judge_incomplete_branches(state, &incomplete, &mut findings).await;
-        }
         judge_safekeepers(state, &catalog, safekeepers, &mut findings);
         match pageserver {
             Ok(report) => findings.add_all(PAGESERVER, report.problems),
@@ -157,8 +157,8 @@ pub async fn keep_looking(state: Arc<SharedState>) {
             // If it still cannot be read, that stays a problem.
             let _ = refresh_catalog(&state).await;
         }
-        let _ = collect(&state).await;
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        let branches = collect(&state).await.map_or(0, |status| status.timelines.len());
+        tokio::time::sleep(LOOK_INTERVAL + LOOK_INTERVAL_PER_BRANCH * branches as u32).await;
     }
 }
 
@@ -201,6 +201,7 @@ fn describe_timelines(catalog: &Catalog, safekeepers: &[SafekeeperReport], pages
             branch: branch.name.clone(),
             timeline_id: id,
             safekeepers: safekeepers.iter().filter_map(|report| report.timelines.get(&id).cloned()).collect(),
+            asleep: pageserver.is_some_and(|report| !report.timelines.contains_key(&id)),
             pageserver: pageserver.and_then(|report| report.timelines.get(&id).cloned()),
         }
     });
@@ -240,10 +241,7 @@ fn judge_disk(state: &SharedState, findings: &mut Findings) {
 }
 
 fn judge_safekeepers(state: &SharedState, catalog: &Catalog, reports: Vec<SafekeeperReport>, findings: &mut Findings) {
-    let disks = reports.iter().filter_map(|report| {
-        let status = report.status.as_ref().ok()?;
-        Some(Member { node_id: report.node_id, incarnation: status.incarnation })
-    });
+    let disks = reports.iter().filter_map(SafekeeperReport::member);
     let loss = describe_loss(&catalog.quorum, &disks.collect::<Vec<_>>());
     // If too many disks are lost, a new one cannot simply be admitted.
     let can_replace = loss.is_none();
@@ -278,37 +276,6 @@ fn judge_safekeepers(state: &SharedState, catalog: &Catalog, reports: Vec<Safeke
     }
     if !catalog.quorum.successors.is_empty() {
         findings.add(CONTROL_PLANE, "safekeepers-changing", "", "a change of the safekeepers has not ended: 'varve up' goes on with it");
-    }
-}
-
-/// Branches that the catalog has and storage lacks. Whoever does not answer, or has no timeline at all, says nothing about branches.
-fn branches_without_storage(catalog: &Catalog, safekeepers: &[SafekeeperReport], pageserver: Option<&PageserverReport>) -> Vec<Branch> {
-    let lacks_pages = |id: &TimelineId| pageserver.is_some_and(|report| !report.all.is_empty() && !report.all.contains(id));
-    let lacks_wal = |id: &TimelineId| {
-        let lacking = safekeepers.iter().filter(|report| {
-            let is_damaged = |status: &safekeeper::Status| status.quarantined.iter().any(|timeline| timeline.timeline_id == *id);
-            let answers = report.status.as_ref().is_ok_and(|status| !is_damaged(status));
-            answers && !report.timelines.is_empty() && !report.timelines.contains_key(id)
-        });
-        2 * lacking.count() > safekeepers.len()
-    };
-    catalog.live_branches().filter(|branch| lacks_pages(&branch.timeline_id) || lacks_wal(&branch.timeline_id)).cloned().collect()
-}
-
-/// Names branches whose creation was interrupted, unless `varve up` has said more about them, or they were deleted since.
-async fn judge_incomplete_branches(state: &SharedState, incomplete: &[Branch], findings: &mut Findings) {
-    let Ok(catalog) = state.catalog.get().await else { return };
-    let named = state.problems.list();
-    for Branch { name, timeline_id, .. } in incomplete {
-        let is_there = catalog.live_branch(name).is_ok_and(|branch| branch.timeline_id == *timeline_id);
-        let is_named = named.iter().any(|problem| problem.code == "branch-incomplete" && problem.subject == *name);
-        if is_there && !is_named {
-            let message = format!(
-                "the branch '{name}' has no complete storage, because making it was interrupted: 'varve up' completes it, 'varve branch delete \
-                 {name}' takes it away"
-            );
-            findings.add(CONTROL_PLANE, "branch-incomplete", name, message);
-        }
     }
 }
 
@@ -356,7 +323,8 @@ fn judge_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
 
 fn judge_lags(state: &SharedState, timelines: &[BranchStatus], wal_segment_size: u32, findings: &mut Findings) {
     let mut lags = state.lags.lock().unwrap_or_else(PoisonError::into_inner);
-    lags.keep(|branch| timelines.iter().any(|timeline| timeline.branch == branch));
+    let names: BTreeSet<&str> = timelines.iter().map(|timeline| timeline.branch.as_str()).collect();
+    lags.keep(|branch| names.contains(branch));
     for timeline in timelines {
         let commit_lsn = timeline.commit_lsn().unwrap_or_default();
         let mut judge = |follower: Follower, process: &str, position: Lsn, target: Lsn, consequence: &str| {
@@ -384,18 +352,15 @@ fn judge_lags(state: &SharedState, timelines: &[BranchStatus], wal_segment_size:
 
 /// An endpoint whose port another program has listens on another one until its next start.
 fn judge_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings) {
-    let port_of = |id: &str| {
-        let process = processes.iter().find(|process| process.running && process.record.id == id)?;
-        process.record.listen_pg.rsplit(':').next()?.parse::<u16>().ok()
-    };
-    for branch in catalog.branches.values() {
-        for kind in EndpointKind::ALL {
-            let (id, assigned) = (kind.process_id(&branch.name), branch.port_of(kind));
-            let Some(port) = port_of(&id).filter(|port| assigned != 0 && *port != assigned) else { continue };
+    for Process { record, .. } in processes.iter().filter(|process| process.running) {
+        let Some((kind, name)) = EndpointKind::of_process(&record.id) else { continue };
+        let assigned = catalog.branch(name).map_or(0, |branch| branch.port_of(kind));
+        let port = record.listen_pg.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
+        if let Some(port) = port.filter(|port| assigned != 0 && *port != assigned) {
             let message = format!(
                 "another program has its port {assigned}, so it listens on {port} for now: free {assigned} and start the endpoint again"
             );
-            findings.add(&id, "port-taken", "", message);
+            findings.add(&record.id, "port-taken", "", message);
         }
     }
 }
@@ -403,19 +368,6 @@ fn judge_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::tests::catalog;
-
-    #[test]
-    fn a_branch_that_storage_lacks_is_incomplete() {
-        let without_storage = |timelines: &[u8]| {
-            let all = timelines.iter().map(|id| TimelineId([*id; 16])).collect();
-            let report = PageserverReport { all, timelines: [].into(), problems: vec![] };
-            let branches = branches_without_storage(&catalog(), &[], Some(&report));
-            branches.into_iter().map(|branch| branch.name).collect::<Vec<_>>()
-        };
-        assert_eq!(without_storage(&[1, 2]), ["test"]);
-        assert_eq!((without_storage(&[1, 2, 3]), without_storage(&[])), (vec![], vec![]), "who has nothing knows nothing");
-    }
 
     #[test]
     fn what_the_first_release_says_of_timelines_is_understood() {

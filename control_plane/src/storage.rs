@@ -1,21 +1,24 @@
 //! What the control plane asks of safekeepers and the pageserver.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use consensus::{Configuration, Member, PeerState, commit_lsn_without_leader};
 use futures::future::join_all;
 use jiff::Timestamp;
+use serde::de::IgnoredAny;
 use types::{Lsn, NodeId, Term, TimelineId};
 use wire::auth::Scope;
 use wire::http::ApiError;
 use wire::nodes::{Node, Nodes};
-use wire::pageserver::{self, Applied, AtLsn, Imported};
+use wire::pageserver::{self, Applied, AtLsn, History, Imported, SetHistory, Space};
 use wire::problems::Problem;
 use wire::safekeeper::{self, Boundary, LostTimeline, Membership, NewTimeline, TimelineState};
 
 use crate::api_client::{ApiClient, CallError};
-use crate::catalog::{Branch, Catalog};
+use crate::branch::Branch;
+use crate::catalog::Catalog;
 use crate::cluster::Cluster;
 use crate::roles::CONTROL_PLANE;
 
@@ -32,11 +35,16 @@ pub struct SafekeeperReport {
     pub timelines: BTreeMap<TimelineId, TimelineState>,
 }
 
+impl SafekeeperReport {
+    /// The disk that has answered.
+    pub fn member(&self) -> Option<Member> {
+        Some(Member { node_id: self.node_id, incarnation: self.status.as_ref().ok()?.incarnation })
+    }
+}
+
 /// What the pageserver reports.
 pub struct PageserverReport {
-    /// All timelines that it has, open or not.
-    pub all: BTreeSet<TimelineId>,
-    /// The timelines that it has opened.
+    /// The timelines that are awake.
     pub timelines: BTreeMap<TimelineId, pageserver::TimelineStatus>,
     /// What needs attention there.
     pub problems: Vec<Problem>,
@@ -52,7 +60,7 @@ fn new_timeline(catalog: &Catalog, branch: &Branch) -> NewTimeline {
         wal_segment_size: catalog.wal_segment_size,
         configuration: catalog.quorum.clone(),
         term: branch.quorum_term,
-        ancestors: catalog.history(branch),
+        ancestors: catalog.branches.history(branch),
     }
 }
 
@@ -133,8 +141,8 @@ impl Storage {
     /// A report for each safekeeper, also for those that do not answer.
     pub async fn safekeeper_reports(&self) -> Vec<SafekeeperReport> {
         let asked = self.safekeepers().into_iter().map(async |safekeeper| {
-            let (status, timelines) = tokio::join!(safekeeper.status(), safekeeper.api.get_quickly::<Vec<TimelineState>>("/v1/timelines"));
-            let timelines = timelines.unwrap_or_default().into_iter().map(|state| (state.timeline_id, state)).collect();
+            let status = safekeeper.status().await;
+            let timelines = if status.is_ok() { safekeeper.timelines().await.unwrap_or_default() } else { BTreeMap::new() };
             SafekeeperReport { node_id: safekeeper.node.node_id, status, timelines }
         });
         join_all(asked).await
@@ -143,10 +151,9 @@ impl Storage {
     /// What the pageserver reports.
     pub async fn pageserver_report(&self) -> Result<PageserverReport, CallError> {
         let status: pageserver::Status = self.pageserver.get_quickly("/v1/status").await?;
-        let all = status.timelines.iter().map(|timeline| timeline.timeline_id).collect();
         // A timeline that is being opened has no positions yet.
         let open = status.timelines.into_iter().filter(|timeline| timeline.positions.is_some());
-        Ok(PageserverReport { all, timelines: open.map(|timeline| (timeline.timeline_id, timeline)).collect(), problems: status.problems })
+        Ok(PageserverReport { timelines: open.map(|timeline| (timeline.timeline_id, timeline)).collect(), problems: status.problems })
     }
 
     /// The committed end of a timeline's WAL.
@@ -169,6 +176,8 @@ impl Storage {
         for safekeeper in self.safekeepers() {
             match safekeeper.api.get(&format!("/v1/timelines/{id}/boundary"), &[("lsn", lsn.to_string())]).await {
                 Ok(boundary) => return Ok(boundary),
+                // That the WAL has expired says more than that another safekeeper is down.
+                Err(_) if failure.status == StatusCode::GONE => {}
                 Err(error) => failure = relay(error),
             }
         }
@@ -179,6 +188,31 @@ impl Storage {
     pub async fn lsn_at(&self, id: TimelineId, at: Timestamp) -> Result<Lsn, ApiError> {
         let found: AtLsn = self.pageserver.get(&format!("/v1/timelines/{id}/lsn"), &[("at", at.to_string())]).await.map_err(relay)?;
         Ok(found.lsn)
+    }
+
+    /// A timeline's window, and the oldest moment that can be read.
+    pub async fn history(&self, id: TimelineId) -> Result<History, ApiError> {
+        self.pageserver.get(&format!("/v1/timelines/{id}/history"), &[]).await.map_err(relay)
+    }
+
+    /// Sets a timeline's window durably, or lets it have the cluster's.
+    pub async fn set_history(&self, id: TimelineId, seconds: Option<u64>) -> Result<(), ApiError> {
+        self.pageserver.put::<IgnoredAny>(&format!("/v1/timelines/{id}/history"), &SetHistory { seconds }).await.map(drop).map_err(relay)
+    }
+
+    /// What a timeline holds in the object store.
+    pub async fn space(&self, id: TimelineId) -> Result<Space, ApiError> {
+        self.pageserver.get(&format!("/v1/timelines/{id}/space"), &[]).await.map_err(relay)
+    }
+
+    /// Lets the pageserver drop, for good, all of a timeline that the children it knows of do not need. Repeating it changes nothing.
+    pub async fn hide(&self, id: TimelineId) -> Result<(), ApiError> {
+        self.pageserver.put::<IgnoredAny>(&format!("/v1/timelines/{id}/hidden"), &()).await.map(drop).map_err(relay)
+    }
+
+    /// Whether the pageserver answers that it has no such timeline. If it has, that wakes up.
+    pub async fn pageserver_lacks(&self, id: TimelineId) -> bool {
+        self.pageserver.get::<IgnoredAny>(&format!("/v1/timelines/{id}"), &[]).await.is_err_and(|error| error.is_not_found())
     }
 
     /// One page as it was at `lsn`, or as the pageserver has it now.
@@ -193,12 +227,19 @@ impl Storage {
         self.pageserver.put_bytes(&format!("/v1/timelines/{id}/import"), tar).await.map_err(relay)
     }
 
+    /// Makes the timeline of a branch that has just come into the catalog.
+    pub async fn create_timeline(&self, catalog: &Catalog, branch: &Branch) -> Result<(), ApiError> {
+        let voters = catalog.quorum.voters();
+        let (pages, wal) = tokio::join!(self.create_on_pageserver(branch), self.create_on_safekeepers(catalog, branch, &voters));
+        pages.and(wal)
+    }
+
     /// Makes a branch's timeline on the pageserver, which first makes sure that the ancestor's pages at the branch point stay (hazard
     /// H-D8). Repeating it changes nothing.
     pub async fn create_on_pageserver(&self, branch: &Branch) -> Result<(), ApiError> {
         let prev_record_lsn = branch.prev_record_lsn;
         let ancestor = branch.ancestor.map(|at| pageserver::Ancestor { timeline_id: at.timeline_id, lsn: at.lsn, prev_record_lsn });
-        let body = pageserver::NewTimeline { pg_timeline_id: branch.pg_timeline_id, ancestor, history_seconds: None };
+        let body = pageserver::NewTimeline { pg_timeline_id: branch.pg_timeline_id, ancestor, history_seconds: branch.history_seconds };
         let path = format!("/v1/timelines/{}", branch.timeline_id);
         self.pageserver.put::<serde_json::Value>(&path, &body).await.map(|_| ()).map_err(relay)
     }
@@ -274,6 +315,12 @@ impl SafekeeperClient {
     /// `GET /v1/status`, for which a healthy safekeeper needs no time.
     pub async fn status(&self) -> Result<safekeeper::Status, CallError> {
         self.api.get_quickly("/v1/status").await
+    }
+
+    /// All its timelines. Reading thousands of them takes a while, in which other calls must go on.
+    async fn timelines(&self) -> anyhow::Result<BTreeMap<TimelineId, TimelineState>> {
+        let answer = self.api.get_bytes("/v1/timelines", &[]).await?;
+        Ok(tokio::task::spawn_blocking(move || TimelineState::read_list(&answer)).await??)
     }
 
     async fn timeline(&self, id: TimelineId) -> Result<TimelineState, CallError> {

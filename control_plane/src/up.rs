@@ -6,11 +6,12 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use wire::http::ApiError;
 
-use crate::catalog::{Branch, Catalog, MAIN};
+use crate::branch::{Branch, Stage};
+use crate::catalog::{Catalog, MAIN};
 use crate::processes::Process;
 use crate::roles::{EndpointKind, PAGESERVER};
 use crate::state::SharedState;
-use crate::{blocking, branches, first_data, lost_quorum, membership, storage_roles};
+use crate::{blocking, chores, endpoint_files, first_data, lost_quorum, membership, storage_roles, window};
 
 /// Longest that the pageserver may take to stop before it is killed; nothing is lost by that.
 const STOP_PATIENCE: Duration = Duration::from_secs(60);
@@ -25,7 +26,8 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     if refresh_catalog(state).await? {
         storage_roles::start_all(state, &storage).await?;
     }
-    state.deletions.notify_one();
+    window::apply_to_pageserver(state).await?;
+    state.chores.notify_one();
     if state.catalog.exists().await {
         return repair(state).await;
     }
@@ -59,7 +61,7 @@ pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
     state.catalog.refresh().await?;
     if was_away {
         // Deletions that a predecessor had begun could not be seen until now.
-        state.deletions.notify_one();
+        state.chores.notify_one();
         let processes = state.processes.clone();
         blocking::run(move || processes.stop(PAGESERVER, STOP_PATIENCE)).await?;
     }
@@ -77,10 +79,23 @@ async fn repair(state: &SharedState) -> Result<(), ApiError> {
         return Err(ApiError::not_found("branch_not_found", message));
     }
     lost_quorum::check(state, &catalog.quorum).await?;
+    delete_abandoned(state, &catalog).await?;
+    chores::complete_all(state, &catalog).await;
+    create_missing_timelines(state).await?;
+    membership::complete_change(state).await
+}
+
+/// Makes timelines on safekeepers that were down when their branches were made. One list from each safekeeper tells which those are.
+async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let safekeepers = state.storage.safekeeper_reports().await;
+    let complete: Vec<&Branch> = catalog.live_branches().filter(|branch| branch.stage == Stage::Complete).collect();
     let mut main = Ok(());
-    for branch in catalog.live_branches() {
+    for branch in complete {
         let name = &branch.name;
-        match repair_branch(state, &catalog, branch).await {
+        let is_known = membership::is_known(&safekeepers, &catalog.quorum, branch);
+        let created = if is_known { Ok(()) } else { membership::create_missing_timelines(state, &catalog, branch).await };
+        match created {
             Ok(()) => state.problems.clear("branch-incomplete", name),
             Err(error) => {
                 tracing::error!(branch = name, "its storage cannot be completed: {}", error.message);
@@ -92,21 +107,29 @@ async fn repair(state: &SharedState) -> Result<(), ApiError> {
             }
         }
     }
-    main?;
-    membership::complete_change(state).await
+    main
 }
 
-/// Makes what is missing of a branch on storage roles that were down when it was made. A branch for one look at the past is deleted instead
-/// when nobody looks any more.
-async fn repair_branch(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Result<(), ApiError> {
-    let endpoint = state.processes.find(&EndpointKind::Primary.process_id(&branch.name));
-    if branch.ephemeral && is_abandoned(branch, endpoint.as_ref(), Timestamp::now()) {
-        return branches::hide(state, &branch.name).await.map(drop);
+/// Deletes branches for one look at the past at which nobody looks any more, and files of endpoints without a branch.
+async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
+    let ephemeral: Vec<&Branch> = catalog.branches.watched().filter(|branch| branch.ephemeral && !branch.deleting).collect();
+    for branch in ephemeral {
+        let endpoint = state.processes.find(&EndpointKind::Primary.process_id(&branch.name));
+        if is_abandoned(branch, endpoint.as_ref(), Timestamp::now())
+            && let Err(error) = chores::begin_deletion(state, branch).await
+        {
+            tracing::warn!(branch = branch.name, "it stays until it expires: {error}");
+        }
     }
-    if branch.ancestor.is_some() {
-        state.storage.create_on_pageserver(branch).await?;
+    let catalog = state.catalog.get().await?;
+    for process in state.processes.list() {
+        if let Some((_, name)) = EndpointKind::of_process(&process.record.id)
+            && catalog.branch(name).is_err()
+        {
+            endpoint_files::delete_leftovers(state, name).await?;
+        }
     }
-    membership::create_missing_timelines(state, catalog, branch).await
+    Ok(())
 }
 
 /// Whether nobody uses a branch for one look at the past any more. The endpoint of a new one may be about to start.

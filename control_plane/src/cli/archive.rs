@@ -90,11 +90,11 @@ async fn open(options: &Options, name: &str) -> anyhow::Result<(archive::Archive
     // No version is remembered: an older copy of the object store may be just what people want to read.
     let store = CatalogStore::open(bucket.clone(), settings.tenant_id, "/dev/null".into()).await;
     let catalog = store.get().await.map_err(|error| anyhow!(error.message))?;
-    let with_id = |id| catalog.branches.values().find(|branch| branch.timeline_id == id);
-    let mut stretches: Vec<Stretch> =
-        std::iter::successors(Some(catalog.live_branch(name)?), |branch| with_id(branch.ancestor?.timeline_id))
-            .map(|branch| Stretch { timeline_id: branch.timeline_id, pg_timeline_id: branch.pg_timeline_id, start_lsn: branch.start_lsn })
-            .collect();
+    let mut stretches: Vec<Stretch> = catalog
+        .branches
+        .lineage(catalog.live_branch(name)?)
+        .map(|branch| Stretch { timeline_id: branch.timeline_id, pg_timeline_id: branch.pg_timeline_id, start_lsn: branch.start_lsn })
+        .collect();
     stretches.reverse();
     Ok((archive::Archive::new(bucket, settings.tenant_id), Lineage { stretches, segment_size: catalog.wal_segment_size }))
 }

@@ -4,11 +4,13 @@ pub mod archive;
 pub mod branch;
 pub mod doctor;
 pub mod down;
+mod duration;
 pub mod endpoint;
 mod moment;
 pub mod psql;
 pub mod role;
 pub mod safekeeper;
+mod space;
 pub mod status;
 pub mod up;
 

@@ -4,18 +4,26 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
 
+use crate::branch::Branch;
 use crate::branches::NewBranch;
-use crate::catalog::Branch;
 use crate::cli::{Options, Session, endpoint, moment};
+use crate::cluster::Cluster;
 use crate::processes::Processes;
 use crate::roles::EndpointKind;
+use crate::window::Period;
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
 const SOCKET_PATH_MAX: usize = 107;
+/// A look at the past ends so long after its last renewal (hazard H-S21).
+const LEASE: Period = Period { seconds: 60 };
+/// Between two renewals: several may fail.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Options of `varve psql`.
 #[derive(Args)]
@@ -48,9 +56,16 @@ impl Psql {
             return Err(command.exec()).context("cannot run psql");
         };
         let name = format!("past-{:08x}", rand::random::<u32>());
-        let new = NewBranch { name: name.clone(), from: Some(self.branch), at: Some(moment::for_api(&at)), ephemeral: true };
+        let new = NewBranch {
+            name: name.clone(),
+            from: Some(self.branch),
+            at: Some(moment::for_api(&at)),
+            ephemeral: true,
+            ..NewBranch::default()
+        };
         session.wait(session.api.post::<Branch>("/v1/branches", &new))?;
-        // An interrupt is for psql: this process must live to delete the branch. If it does not, the next 'varve up' deletes it.
+        let renewing = keep_renewing(session.cluster.clone(), &name);
+        // An interrupt is for psql: this process must live to delete the branch. If it does not, the branch expires.
         // SAFETY: ignoring a signal has no preconditions; the child gets the default back before it runs.
         unsafe {
             libc::signal(libc::SIGINT, libc::SIG_IGN);
@@ -60,9 +75,28 @@ impl Psql {
             });
         }
         let outcome = prepare_connection(&session, &name, &mut command).and_then(|_socket_dir| command.status().context("cannot run psql"));
-        session.wait(session.api.delete(&format!("/v1/branches/{name}")))?;
+        drop(renewing);
+        // The first token may have run out by now.
+        let session = Session::open(options)?;
+        session.wait(session.api.delete(&format!("/v1/branches/{name}?keep_children=true")))?;
         Ok(outcome?.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
     }
+}
+
+/// Renews an ephemeral branch until what this returns is dropped.
+fn keep_renewing(cluster: Cluster, branch: &str) -> mpsc::Sender<()> {
+    let path = format!("/v1/branches/{branch}/renew");
+    let (sender, end) = mpsc::channel();
+    std::thread::spawn(move || {
+        loop {
+            // Each time with a new token. A control plane that is away counts no time, and the terminal is psql's: so nothing is said.
+            let _ = Session::new(cluster.clone()).and_then(|session| session.wait(session.api.post::<Branch>(&path, &LEASE)));
+            if end.recv_timeout(RENEWAL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                break;
+            }
+        }
+    });
+    sender
 }
 
 /// Starts the branch's endpoint if needed, and puts into psql's environment how to connect.

@@ -30,12 +30,13 @@ fn timeline_row(timeline: &BranchStatus) -> Vec<String> {
     let text = |lsn: Option<Lsn>| lsn.map_or_else(|| "?".into(), |lsn| lsn.to_string());
     let flushed: Vec<String> = timeline.safekeepers.iter().map(|member| member.flush_lsn.to_string()).collect();
     let pages = timeline.positions();
+    let of_pages = |lsn| if timeline.asleep { "asleep".into() } else { text(lsn) };
     vec![
         timeline.branch.clone(),
         text(timeline.commit_lsn()),
         flushed.join(" "),
-        text(pages.map(|positions| positions.ingest_lsn)),
-        text(pages.map(|positions| positions.disk_consistent_lsn)),
-        text(pages.map(|positions| positions.remote_consistent_lsn)),
+        of_pages(pages.map(|positions| positions.ingest_lsn)),
+        of_pages(pages.map(|positions| positions.disk_consistent_lsn)),
+        of_pages(pages.map(|positions| positions.remote_consistent_lsn)),
     ]
 }

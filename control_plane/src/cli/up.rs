@@ -10,7 +10,7 @@ use indicatif::ProgressBar;
 use serde::Serialize;
 
 use crate::catalog::MAIN;
-use crate::cli::{Options, Session, print, print_json, warn};
+use crate::cli::{Options, Session, duration, print, print_json, warn};
 use crate::cluster::{Cluster, NewCluster};
 use crate::endpoints::Endpoint;
 use crate::processes::{Process, Processes};
@@ -34,6 +34,9 @@ pub struct Up {
     /// How computes get their pages, from their next start: lazy (FUSE), eager (all before the start), or auto
     #[arg(long, value_name = "HOW", value_parser = ["auto", "lazy", "eager"])]
     hydrate: Option<String>,
+    /// How far back branches without a window of their own can be read and restored: 12h, 30d [default: as it is; 7d at first]
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+    history: Option<u64>,
 }
 
 /// What `varve up --json` prints.
@@ -50,6 +53,9 @@ impl Up {
         let spinner = ProgressBar::new_spinner();
         spinner.enable_steady_tick(Duration::from_millis(100));
         let cluster = self.open_or_create(&options.dir)?;
+        if let Some(seconds) = self.history {
+            cluster.set_history(seconds)?;
+        }
         spinner.set_message("starting the safekeepers and the pageserver");
         let session = Session::new(cluster)?;
         session.block_on(control_plane_process::start(&session.cluster))?;

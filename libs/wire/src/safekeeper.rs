@@ -1,5 +1,7 @@
 //! What a safekeeper's management API takes and answers. Computes, the pageserver, the control plane and other safekeepers read it.
 
+use std::collections::BTreeMap;
+
 use consensus::{Configuration, Member, PeerState, Report, Standing};
 use serde::{Deserialize, Serialize};
 use types::{Generation, Incarnation, Lsn, NodeId, PgTimelineId, Term, TimelineId};
@@ -95,6 +97,12 @@ pub struct TimelineState {
 }
 
 impl TimelineState {
+    /// Reads the answer to `GET /v1/timelines`. It may be long, and this crate is optimised where its callers are not.
+    pub fn read_list(json: &[u8]) -> serde_json::Result<BTreeMap<TimelineId, TimelineState>> {
+        let states: Vec<TimelineState> = serde_json::from_slice(json)?;
+        Ok(states.into_iter().map(|state| (state.timeline_id, state)).collect())
+    }
+
     /// The disk that answers.
     pub const fn member(&self) -> Member {
         Member { node_id: self.node_id, incarnation: self.incarnation }

@@ -51,9 +51,6 @@ fn branches_diverge_and_remember() {
     assert_eq!(cluster.sql_at("child", &first, all), "first");
     assert_eq!(cluster.sql_at("main", &moment.to_string(), all), "first second");
 
-    let (code, message) = cluster.refused(&["branch", "delete", "child"]);
-    assert_eq!(code, 1);
-    assert!(message.contains("grandchild"), "{message}");
     let (code, message) = cluster.refused(&["branch", "delete", "main"]);
     assert!(code == 1 && message.contains("varve down --delete"), "{code}: {message}");
     cluster.varve(&["branch", "delete", "grandchild"]);

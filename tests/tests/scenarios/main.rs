@@ -9,6 +9,7 @@ mod owners;
 mod pages;
 mod postgres;
 mod released;
+mod restore;
 mod standbys;
 mod suites;
 mod supervision;

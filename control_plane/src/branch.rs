@@ -1,0 +1,175 @@
+//! What the catalog knows of one branch. No IO.
+//!
+//! A branch is the user's name for a timeline; restoring it gives the name to another one. Its endpoint is the compute that serves it; it may
+//! have a read replica besides.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use types::{Generation, Lsn, PgTimelineId, Term, TimelineId};
+use wire::safekeeper::Boundary;
+
+use crate::roles::EndpointKind;
+
+/// Stands in the names of branches that users do not see, and in no name that they can give.
+const HIDDEN: char = '~';
+
+/// A branch's number, which stays when it is renamed or restored. Numbers are taken from those of Postgres's timelines, so none comes twice.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BranchId(pub u32);
+
+/// What storage is known to have of a branch. Each step is noted after it was done, so after a crash it is done again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    /// A restore is making it, to take another timeline's place. Until then it counts as deleted.
+    Draft,
+    /// Its timeline may be missing.
+    Incomplete,
+    /// The pageserver and a majority of the safekeepers have its timeline.
+    #[default]
+    Complete,
+    /// It is deleted, and the pageserver keeps only what its descendants need.
+    Reduced,
+    /// It is deleted, and storage has nothing of it. Postgres's history files of its descendants still name it.
+    Gone,
+}
+
+/// A point in a timeline's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Position {
+    /// The timeline.
+    #[schema(value_type = String)]
+    pub timeline_id: TimelineId,
+    /// A record boundary in its WAL.
+    #[schema(value_type = String)]
+    pub lsn: Lsn,
+}
+
+/// One branch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Branch {
+    /// The user's name for it.
+    pub name: String,
+    /// The timeline that it names: its WAL history with its pages.
+    #[schema(value_type = String)]
+    pub timeline_id: TimelineId,
+    /// Postgres's own number of that timeline, unique in the cluster.
+    #[schema(value_type = u32)]
+    pub pg_timeline_id: PgTimelineId,
+    /// Where its timeline leaves another one: its parent's, or after a restore its own earlier one. Absent for the first timeline.
+    pub ancestor: Option<Position>,
+    /// Where its own WAL begins.
+    #[schema(value_type = String)]
+    pub start_lsn: Lsn,
+    /// Start of the record that ends at `start_lsn`.
+    #[schema(value_type = String)]
+    pub prev_record_lsn: Lsn,
+    /// When it was made.
+    #[schema(value_type = String)]
+    pub created_at: Timestamp,
+    /// Made for one look at the past: it is deleted when nobody uses it any more.
+    pub ephemeral: bool,
+    /// How often its compute was started: each start is a new generation (hazard H-D26).
+    #[schema(value_type = u32)]
+    pub generation: Generation,
+    /// Every term up to this one may have had a leader before the quorum last changed. Members learn that with the quorum (hazard H-D16).
+    #[serde(default)]
+    #[schema(value_type = u64)]
+    pub quorum_term: Term,
+    /// Port of its Postgres on this machine; 0 until its first start.
+    pub port: u16,
+    /// Port of its read replica's Postgres on this machine; 0 until the first start of that.
+    #[serde(default)]
+    pub replica_port: u16,
+    /// Deleted for users. It stays in the catalog until its data and all its descendants are gone.
+    pub deleting: bool,
+    /// Its number, which stays when it is renamed or restored.
+    #[serde(default)]
+    #[schema(value_type = u32)]
+    pub branch_id: BranchId,
+    /// The number of the branch that it was made from.
+    #[serde(default)]
+    #[schema(value_type = Option<u32>)]
+    pub parent_id: Option<BranchId>,
+    /// What storage is known to have of it.
+    #[serde(default)]
+    pub stage: Stage,
+    /// How far back its history reaches, in seconds; absent if as far as the cluster's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_seconds: Option<u64>,
+    /// The pageserver may not know `history_seconds` yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub history_pending: bool,
+    /// When it is deleted by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub expires_at: Option<Timestamp>,
+    /// An ephemeral branch is deleted when its client has not renewed it for so many seconds; absent if that never renewed it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease_seconds: Option<u64>,
+    /// Fields that only a newer program knows (hazard H-N18).
+    #[serde(flatten)]
+    #[schema(ignore, value_type = Object)]
+    pub unknown: serde_json::Map<String, serde_json::Value>,
+}
+
+impl Branch {
+    /// A branch without a parent, whose endpoints were never started. Its own WAL begins at `start`.
+    pub fn new(name: String, timeline_id: TimelineId, pg_timeline_id: PgTimelineId, start: Boundary, created_at: Timestamp) -> Branch {
+        Branch {
+            name,
+            timeline_id,
+            pg_timeline_id,
+            ancestor: None,
+            start_lsn: start.lsn,
+            prev_record_lsn: start.prev_record_lsn,
+            created_at,
+            ephemeral: false,
+            generation: Generation(0),
+            quorum_term: Term(0),
+            port: 0,
+            replica_port: 0,
+            deleting: false,
+            branch_id: BranchId(pg_timeline_id.0),
+            parent_id: None,
+            stage: Stage::Complete,
+            history_seconds: None,
+            history_pending: false,
+            expires_at: None,
+            lease_seconds: None,
+            unknown: serde_json::Map::new(),
+        }
+    }
+
+    /// The port that an endpoint keeps from its first start on; 0 before that.
+    pub fn port_of(&self, kind: EndpointKind) -> u16 {
+        match kind {
+            EndpointKind::Primary => self.port,
+            EndpointKind::Replica => self.replica_port,
+        }
+    }
+
+    /// See [`Branch::port_of`].
+    pub fn set_port_of(&mut self, kind: EndpointKind, port: u16) {
+        match kind {
+            EndpointKind::Primary => self.port = port,
+            EndpointKind::Replica => self.replica_port = port,
+        }
+    }
+
+    /// Deletes it for users, and frees its name. No endpoint of it may be left.
+    pub fn hide(&mut self) {
+        self.deleting = true;
+        self.name = format!("{}{HIDDEN}{}", self.name_for_users(), self.timeline_id);
+    }
+
+    /// Whether it is gone for users, and only its data is left: see [`Branch::hide`].
+    pub fn is_hidden(&self) -> bool {
+        self.name.contains(HIDDEN)
+    }
+
+    /// The name that it had for users. It differs from [`Branch::name`] if the branch [is hidden](Branch::is_hidden).
+    pub fn name_for_users(&self) -> &str {
+        self.name.split(HIDDEN).next().unwrap_or_default()
+    }
+}

@@ -1,0 +1,155 @@
+//! All branches of a catalog, deleted ones included, and how they descend from each other. No IO.
+//!
+//! Finding a branch, its parent or its children never walks through all of them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use types::{Lsn, TimelineId};
+use wire::safekeeper::Ancestor;
+
+use crate::branch::{Branch, BranchId, Stage};
+use crate::shared_map::SharedMap;
+
+/// Most names that [`BranchTree::heirs`] gives.
+const HEIRS_MAX: usize = 10;
+
+/// All branches. Cheap to copy.
+#[derive(Clone, Debug, Default)]
+pub struct BranchTree {
+    by_timeline: SharedMap<TimelineId, Arc<Branch>>,
+    by_name: SharedMap<Arc<str>, Arc<Branch>>,
+    /// By the ancestor's timeline, then their own.
+    by_ancestor: SharedMap<(TimelineId, TimelineId), Arc<Branch>>,
+    /// Those that are not deleted.
+    live: SharedMap<BranchId, Arc<Branch>>,
+    /// See [`BranchTree::watched`].
+    watched: SharedMap<TimelineId, Arc<Branch>>,
+    /// Put or removed since [`BranchTree::take_changed`].
+    changed: BTreeSet<TimelineId>,
+}
+
+impl BranchTree {
+    /// Adds a branch, or replaces the one with its timeline. No other one may have its name, nor its id unless one of the two is deleted.
+    pub fn put(&mut self, branch: Branch) {
+        let id = branch.timeline_id;
+        self.remove(id);
+        let branch = Arc::new(branch);
+        self.by_name.insert(branch.name.as_str().into(), branch.clone());
+        if let Some(ancestor) = branch.ancestor {
+            self.by_ancestor.insert((ancestor.timeline_id, id), branch.clone());
+        }
+        if !branch.deleting {
+            self.live.insert(branch.branch_id, branch.clone());
+        }
+        let is_unfinished = branch.deleting || branch.stage != Stage::Complete || branch.history_pending;
+        if is_unfinished || branch.ephemeral || branch.expires_at.is_some() {
+            self.watched.insert(id, branch.clone());
+        }
+        self.by_timeline.insert(id, branch);
+    }
+
+    /// Forgets a branch, if it is there.
+    pub fn remove(&mut self, id: TimelineId) {
+        self.changed.insert(id);
+        let Some(branch) = self.by_timeline.remove(&id) else { return };
+        self.by_name.remove(&branch.name.as_str().into());
+        if let Some(ancestor) = branch.ancestor {
+            self.by_ancestor.remove(&(ancestor.timeline_id, id));
+        }
+        if !branch.deleting {
+            self.live.remove(&branch.branch_id);
+        }
+        self.watched.remove(&id);
+    }
+
+    /// Changes a branch, if it is there.
+    pub fn change(&mut self, id: TimelineId, change: impl FnOnce(&mut Branch)) {
+        if let Some(mut branch) = self.get(id).cloned() {
+            change(&mut branch);
+            self.put(branch);
+        }
+    }
+
+    /// The timelines whose branches were put or removed since the last call.
+    pub fn take_changed(&mut self) -> BTreeSet<TimelineId> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// The branch with this timeline.
+    pub fn get(&self, id: TimelineId) -> Option<&Branch> {
+        self.by_timeline.get(&id).map(Arc::as_ref)
+    }
+
+    /// The branch with this name.
+    pub fn named(&self, name: &str) -> Option<&Branch> {
+        self.by_name.get(name).map(Arc::as_ref)
+    }
+
+    /// The branch that `branch` was made from, as it is after any renaming and restoring, unless it was deleted.
+    pub fn parent(&self, branch: &Branch) -> Option<&Branch> {
+        self.live(branch.parent_id?)
+    }
+
+    /// The branch with this number, unless it was deleted.
+    pub fn live(&self, id: BranchId) -> Option<&Branch> {
+        self.live.get(&id).map(Arc::as_ref)
+    }
+
+    /// How many there are.
+    pub fn len(&self) -> usize {
+        self.by_timeline.len()
+    }
+
+    /// All of them, by name.
+    pub fn all(&self) -> impl Iterator<Item = &Branch> {
+        self.by_name.values().map(Arc::as_ref)
+    }
+
+    /// Those that need looking after: they are deleted, will expire, or storage has yet to learn something about them.
+    pub fn watched(&self) -> impl Iterator<Item = &Branch> {
+        self.watched.values().map(Arc::as_ref)
+    }
+
+    /// The branches whose timelines leave the timeline `id`.
+    pub fn children(&self, id: TimelineId) -> impl Iterator<Item = &Branch> {
+        let following = self.by_ancestor.starting_at((id, TimelineId([0; 16])));
+        following.take_while(move |((ancestor, _), _)| *ancestor == id).map(|(_, child)| child.as_ref())
+    }
+
+    /// Names of the nearest descendants that are not deleted: of ten, if there are more.
+    pub fn heirs(&self, id: TimelineId) -> Vec<String> {
+        let mut names = Vec::new();
+        let mut ancestors = vec![id];
+        while let Some(ancestor) = ancestors.pop() {
+            for child in self.children(ancestor) {
+                if names.len() == HEIRS_MAX {
+                    break;
+                }
+                if child.deleting { ancestors.push(child.timeline_id) } else { names.push(child.name.clone()) }
+            }
+        }
+        names.sort();
+        names
+    }
+
+    /// The branch itself, then the one whose timeline it leaves, and so on.
+    pub fn lineage<'a>(&'a self, branch: &'a Branch) -> impl Iterator<Item = &'a Branch> {
+        std::iter::successors(Some(branch), |child| self.get(child.ancestor?.timeline_id))
+    }
+
+    /// The branch's ancestors as Postgres's timeline history files list them, oldest first.
+    pub fn history(&self, branch: &Branch) -> Vec<Ancestor> {
+        let pairs = self.lineage(branch).zip(self.lineage(branch).skip(1));
+        let mut history: Vec<Ancestor> =
+            pairs.map(|(child, ancestor)| Ancestor { pg_timeline_id: ancestor.pg_timeline_id, lsn: child.start_lsn }).collect();
+        history.reverse();
+        history
+    }
+
+    /// The timeline that holds `lsn` of the branch's history: its own, or the ancestor whose part that is. A branch point belongs to the
+    /// child, since the ancestor's window may have passed it.
+    pub fn owner_of(&self, branch: &Branch, lsn: Lsn) -> TimelineId {
+        self.lineage(branch).find(|owner| lsn >= owner.start_lsn || owner.ancestor.is_none()).unwrap_or(branch).timeline_id
+    }
+}

@@ -1,0 +1,279 @@
+//! Brings storage in line with what the catalog says of branches, as often as it takes.
+//!
+//! The catalog alone says what is left to do, so a branch at rest costs no request. Each chore can be repeated, and is noted in the catalog
+//! after it was done: whoever runs next after a crash does it again.
+//!
+//! # Deleted parents (hazard H-S8)
+//! A deleted branch with children is reduced on the pageserver to what they need, once all of them exist there. Its WAL goes with its last
+//! child, or earlier if the pageserver has handed all its pages down and deleted it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use futures::StreamExt as _;
+use tokio::time::{Instant, sleep};
+use types::{Lsn, TimelineId};
+use wire::http::ApiError;
+
+use crate::branch::{Branch, Stage};
+use crate::catalog::Catalog;
+use crate::state::SharedState;
+use crate::{endpoints, membership};
+
+/// Longest that whoever deletes a branch waits for the end of its data.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Between two attempts.
+const PAUSE: Duration = Duration::from_secs(10);
+/// Between two looks for deleted parents that the pageserver has dropped. A timeline stays awake for longer.
+const DROPPED_INTERVAL: Duration = Duration::from_secs(20);
+/// Chores that are done at the same time.
+const PARALLEL: usize = 16;
+
+/// The next thing to do about one branch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Chore {
+    /// Take a draft away from its restore, which has failed or died.
+    GiveUp,
+    /// Remove the endpoints of a deleted branch, and free its name.
+    FreeName,
+    /// Delete its timeline everywhere, and forget it.
+    Delete,
+    /// Make its timeline where that is missing.
+    Complete,
+    /// Tell the pageserver its window of history.
+    SendWindow,
+    /// Tell the pageserver to keep only what its children need.
+    Reduce,
+}
+
+impl Chore {
+    fn of(catalog: &Catalog, branch: &Branch) -> Option<Chore> {
+        let children = || catalog.branches.children(branch.timeline_id);
+        let may_lack_storage = |child: &Branch| matches!(child.stage, Stage::Draft | Stage::Incomplete);
+        match branch.stage {
+            Stage::Draft => Some(Chore::GiveUp),
+            _ if branch.deleting && !branch.is_hidden() => Some(Chore::FreeName),
+            _ if branch.deleting && children().next().is_none() => Some(Chore::Delete),
+            Stage::Incomplete => Some(Chore::Complete),
+            _ if branch.history_pending => Some(Chore::SendWindow),
+            Stage::Complete if branch.deleting && !children().any(may_lack_storage) => Some(Chore::Reduce),
+            _ => None,
+        }
+    }
+
+    /// The code of the problem while it fails, and what that means for the branch `name`.
+    fn problem(self, name: &str) -> (&'static str, String) {
+        match self {
+            Chore::Complete => {
+                ("branch-incomplete", format!("the storage of '{name}' is not complete ('varve branch delete' gives it up)"))
+            }
+            Chore::SendWindow => ("history-pending", format!("the new window of history of '{name}' does not count yet")),
+            Chore::GiveUp | Chore::FreeName | Chore::Delete | Chore::Reduce => {
+                ("deletion", format!("data of the deleted branch '{name}', or from before it was restored, is still there"))
+            }
+        }
+    }
+}
+
+/// What is to be done now, ancestors first.
+fn due(catalog: &Catalog) -> Vec<(TimelineId, Chore)> {
+    let mut due: Vec<(&Branch, Chore)> =
+        catalog.branches.watched().filter_map(|branch| Some((branch, Chore::of(catalog, branch)?))).collect();
+    due.sort_by_key(|(branch, _)| branch.pg_timeline_id);
+    due.into_iter().map(|(branch, chore)| (branch.timeline_id, chore)).collect()
+}
+
+/// Does all chores until the control plane ends.
+///
+/// It also looks without being woken: a change whose put seemed to have failed may be in the catalog later.
+pub async fn keep_doing(state: Arc<SharedState>) {
+    loop {
+        let due = state.catalog.get().await.map(|catalog| due(&catalog)).unwrap_or_default();
+        let attempts = futures::stream::iter(due).map(|(id, chore)| attempt_in_background(&state, id, chore));
+        let succeeded: Vec<bool> = attempts.buffer_unordered(PARALLEL).collect().await;
+        // One chore may make way for the next: a parent is deleted after its children.
+        let pause = if succeeded.contains(&true) { Duration::ZERO } else { PAUSE };
+        tokio::select! {
+            () = state.chores.notified() => {}
+            () = sleep(pause) => {}
+        }
+    }
+}
+
+async fn attempt_in_background(state: &SharedState, id: TimelineId, chore: Chore) -> bool {
+    // These two may take long, and concern nothing that users can still change.
+    let _changing = if matches!(chore, Chore::Delete | Chore::Reduce) { None } else { Some(state.change_lock.lock().await) };
+    attempt(state, id, chore).await.is_ok()
+}
+
+/// Makes what storage lacks of a branch, and tells the pageserver its window. Needs the change lock.
+pub async fn complete(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
+    attempt(state, id, Chore::Complete).await?;
+    attempt(state, id, Chore::SendWindow).await
+}
+
+/// As [`complete`], for all branches that need it. What fails stays a problem of the cluster.
+pub async fn complete_all(state: &SharedState, catalog: &Catalog) {
+    for (id, _) in due(catalog) {
+        let _ = complete(state, id).await;
+    }
+}
+
+/// Deletes a branch for its users, and leaves its data to [`keep_doing`]. Needs the change lock.
+///
+/// The branch is marked first, and loses its name when no process of it is left.
+pub async fn begin_deletion(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
+    state.catalog.update(|catalog| Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?)).await?;
+    state.problems.clear_subject(&branch.name);
+    let freed = attempt(state, branch.timeline_id, Chore::FreeName).await;
+    state.chores.notify_one();
+    freed
+}
+
+/// Waits a little until nothing is left to do about a branch and its ancestors, and says whether it is so.
+pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, ApiError> {
+    let ids: Vec<TimelineId> = state.catalog.get().await?.branches.lineage(branch).map(|branch| branch.timeline_id).collect();
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let catalog = state.catalog.get().await?;
+        let is_done = ids.iter().filter_map(|id| catalog.branches.get(*id)).all(|branch| Chore::of(&catalog, branch).is_none());
+        if is_done || Instant::now() > deadline {
+            return Ok(is_done);
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Does a chore if it is still the branch's next one. A failure is a problem of the cluster until it is over.
+async fn attempt(state: &SharedState, id: TimelineId, chore: Chore) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let Some(branch) = catalog.branches.get(id).filter(|branch| Chore::of(&catalog, branch) == Some(chore)) else { return Ok(()) };
+    let name = branch.name_for_users();
+    let (code, meaning) = chore.problem(name);
+    if matches!(chore, Chore::Delete | Chore::Reduce) {
+        state.problems.set(code, name, format!("{meaning}, and is being deleted"));
+    }
+    let outcome = perform(state, &catalog, branch, chore).await;
+    match &outcome {
+        Ok(()) => state.problems.clear(code, name),
+        Err(error) => {
+            tracing::warn!("{meaning}: {error}");
+            state.problems.set(code, name, format!("{meaning}. It is tried again: {error}"));
+        }
+    }
+    outcome
+}
+
+async fn perform(state: &SharedState, catalog: &Catalog, branch: &Branch, chore: Chore) -> Result<(), ApiError> {
+    let id = branch.timeline_id;
+    match chore {
+        Chore::GiveUp => advance(state, id, Stage::Draft, Stage::Incomplete).await,
+        Chore::FreeName => {
+            endpoints::remove(state, &branch.name).await?;
+            state.catalog.update_branch(id, Branch::hide).await
+        }
+        Chore::Delete => {
+            state.storage.delete_timeline(id).await?;
+            let forget = |catalog: &mut Catalog| {
+                catalog.branches.remove(id);
+                Ok(())
+            };
+            state.catalog.update(forget).await
+        }
+        Chore::Complete => {
+            state.storage.create_on_pageserver(branch).await?;
+            membership::create_missing_timelines(state, catalog, branch).await?;
+            // Answers only if a majority has the timeline.
+            state.storage.commit_lsn(id, &catalog.quorum).await?;
+            advance(state, id, Stage::Incomplete, Stage::Complete).await
+        }
+        Chore::SendWindow => {
+            match state.storage.set_history(id, branch.history_seconds).await {
+                Err(error) if branch.deleting && matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE) => {}
+                outcome => outcome?,
+            }
+            state.catalog.update_branch(id, |now| now.history_pending = now.history_seconds != branch.history_seconds).await
+        }
+        Chore::Reduce => {
+            state.storage.hide(id).await?;
+            advance(state, id, Stage::Complete, Stage::Reduced).await
+        }
+    }
+}
+
+/// Notes a branch's next stage, unless another control plane has moved it on.
+pub async fn advance(state: &SharedState, id: TimelineId, from: Stage, to: Stage) -> Result<(), ApiError> {
+    state.catalog.update_branch(id, |branch| branch.stage = if branch.stage == from { to } else { branch.stage }).await
+}
+
+/// Deletes the WAL of deleted parents that the pageserver has dropped, until the control plane ends.
+pub async fn keep_deleting_dropped(state: Arc<SharedState>) {
+    loop {
+        sleep(DROPPED_INTERVAL).await;
+        if let Err(error) = delete_dropped(&state).await {
+            // The role that is away is a problem of the cluster already.
+            tracing::debug!("deleted parents are looked at later: {error:#}");
+        }
+    }
+}
+
+/// Only a timeline that is awake takes over its ancestors' pages: so only their ancestors are asked for.
+async fn delete_dropped(state: &SharedState) -> anyhow::Result<()> {
+    let catalog = state.catalog.get().await?;
+    if !catalog.branches.watched().any(|branch| branch.stage == Stage::Reduced) {
+        return Ok(());
+    }
+    let awake = state.storage.pageserver_report().await?.timelines;
+    let mut asleep = BTreeSet::new();
+    for branch in awake.keys().filter_map(|id| catalog.branches.get(*id)).filter(|branch| !branch.deleting) {
+        let reduced = catalog.branches.lineage(branch).filter(|ancestor| ancestor.stage == Stage::Reduced);
+        asleep.extend(reduced.map(|ancestor| ancestor.timeline_id).filter(|id| !awake.contains_key(id)));
+    }
+    for id in asleep {
+        if state.storage.pageserver_lacks(id).await {
+            state.storage.delete_timeline(id).await?;
+            // Whoever recovers a descendant from the archive must hear that this WAL has expired, not that the archive ends here.
+            let settings = &state.cluster.settings;
+            let archive = archive::Archive::new(bucket::open(&settings.object_store).await?, settings.tenant_id);
+            archive.trim(id, Lsn::MAX, catalog.wal_segment_size).await?;
+            advance(state, id, Stage::Reduced, Stage::Gone).await?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::tests::{add_draft, catalog};
+
+    /// H-S8
+    #[test]
+    fn a_deleted_parent_waits_for_its_children() {
+        let (mut catalog, dev, test) = (catalog(), TimelineId([2; 16]), TimelineId([3; 16]));
+        assert_eq!(due(&catalog), []);
+        let mut after = |id, change: fn(&mut Branch)| {
+            catalog.branches.change(id, change);
+            due(&catalog)
+        };
+        after(test, |test| test.stage = Stage::Incomplete);
+        assert_eq!(after(dev, |dev| dev.deleting = true), [(dev, Chore::FreeName), (test, Chore::Complete)]);
+        assert_eq!(after(dev, Branch::hide), [(test, Chore::Complete)], "the pageserver does not know yet what the child needs");
+        assert_eq!(after(test, |test| test.stage = Stage::Complete), [(dev, Chore::Reduce)]);
+        assert_eq!(after(dev, |dev| dev.stage = Stage::Reduced), []);
+        assert_eq!(after(test, Branch::hide), [(test, Chore::Delete)]);
+        catalog.branches.remove(test);
+        assert_eq!(due(&catalog), [(dev, Chore::Delete)]);
+    }
+
+    #[test]
+    fn a_draft_is_deleted_only_when_no_restore_can_switch_to_it() {
+        let mut catalog = catalog();
+        let draft = add_draft(&mut catalog, 4);
+        assert_eq!(due(&catalog), [(draft, Chore::GiveUp)]);
+        catalog.branches.change(draft, |draft| draft.stage = Stage::Incomplete);
+        assert_eq!(due(&catalog), [(draft, Chore::Delete)]);
+    }
+}

@@ -1,0 +1,145 @@
+//! When branches expire, whatever the machine's clock does (hazard H-S46). No IO.
+//!
+//! A branch expires when the clock has passed its `expires_at` *and* the time that it had left when this process first saw it has really
+//! gone by. So a clock that jumps ahead deletes nothing early, and one that jumps back keeps the branch longer. A branch that is overdue at
+//! first sight may owe that to a wrong clock: it gets some more time, in which it is named as a problem.
+//!
+//! An ephemeral branch expires by silence (hazard H-S21). That is counted in looks, so it stands still while the machine sleeps.
+//!
+//! Nothing here is durable: after a crash all waiting begins anew.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::branch::{Branch, BranchId};
+
+/// Between two calls of [`Deadlines::look`] for one branch.
+pub const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// What an overdue branch gets, unless its whole life was shorter: enough for a clock to be set.
+const GRACE: Duration = Duration::from_secs(15 * 60);
+/// How long an ephemeral branch whose client never renews it may be without endpoint and requests.
+const UNUSED_MAX: Duration = Duration::from_secs(3600);
+
+/// The present, by two clocks.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// What the machine takes for date and time.
+    pub clock: Timestamp,
+    /// Since the machine started, sleep included. Nobody can set it.
+    pub uptime: Duration,
+}
+
+/// What a look at a branch has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// It stays.
+    Keep,
+    /// The clock says that it has expired, and it stays for so much longer.
+    Overdue(Duration),
+    /// It is to be deleted.
+    Expired,
+}
+
+/// What this process has seen of branches that expire.
+#[derive(Debug, Default)]
+pub struct Deadlines {
+    /// Each branch's `expires_at`, and the uptime before which it is not deleted.
+    earliest: BTreeMap<BranchId, (Timestamp, Duration)>,
+    /// For how long each ephemeral branch has shown no sign of use.
+    silence: BTreeMap<BranchId, Duration>,
+}
+
+impl Deadlines {
+    /// A user has just said when the branch expires: it gets no more time than that.
+    pub fn set(&mut self, branch: &Branch, now: Now) {
+        if let Some(at) = branch.expires_at {
+            self.earliest.insert(branch.branch_id, (at, now.uptime + time_until(at, now.clock).unwrap_or_default()));
+        }
+    }
+
+    /// Somebody uses the branch.
+    pub fn renew(&mut self, branch: &Branch) {
+        self.silence.remove(&branch.branch_id);
+    }
+
+    /// Judges a branch, [`LOOK_INTERVAL`] after the last look at it.
+    pub fn look(&mut self, branch: &Branch, now: Now) -> Verdict {
+        if branch.ephemeral {
+            *self.silence.entry(branch.branch_id).or_default() += LOOK_INTERVAL;
+        }
+        self.judge(branch, now)
+    }
+
+    /// Judges a branch between two looks.
+    pub fn judge(&mut self, branch: &Branch, now: Now) -> Verdict {
+        let lease = branch.lease_seconds.map_or(UNUSED_MAX, Duration::from_secs);
+        if self.silence.get(&branch.branch_id).is_some_and(|silence| *silence > lease) {
+            return Verdict::Expired;
+        }
+        let Some(at) = branch.expires_at else { return Verdict::Keep };
+        let earliest = match self.earliest.get(&branch.branch_id) {
+            Some((known, earliest)) if *known == at => *earliest,
+            _ => {
+                let grace = time_until(at, branch.created_at).map_or(GRACE, |life| life.min(GRACE));
+                let earliest = now.uptime + time_until(at, now.clock).unwrap_or(grace);
+                self.earliest.insert(branch.branch_id, (at, earliest));
+                earliest
+            }
+        };
+        match earliest.saturating_sub(now.uptime) {
+            _ if now.clock < at => Verdict::Keep,
+            Duration::ZERO => Verdict::Expired,
+            left => Verdict::Overdue(left),
+        }
+    }
+
+    /// Forgets branches that no longer exist.
+    pub fn keep(&mut self, exists: impl Fn(BranchId) -> bool) {
+        self.earliest.retain(|id, _| exists(*id));
+        self.silence.retain(|id, _| exists(*id));
+    }
+}
+
+fn time_until(later: Timestamp, earlier: Timestamp) -> Option<Duration> {
+    later.duration_since(earlier).try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::tests::catalog;
+
+    const YEAR: i64 = 365 * 86_400;
+
+    fn now(clock: i64, uptime: u64) -> Now {
+        Now { clock: Timestamp::from_second(clock).unwrap(), uptime: Duration::from_secs(uptime) }
+    }
+
+    #[test]
+    fn a_clock_that_jumps_deletes_nothing_early() {
+        let branch = Branch { expires_at: Some(now(5000, 0).clock), ..catalog().branch("dev").unwrap().clone() };
+        let mut deadlines = Deadlines::default();
+        assert_eq!(deadlines.look(&branch, now(0, 0)), Verdict::Keep);
+        assert_eq!(deadlines.look(&branch, now(YEAR, 1)), Verdict::Overdue(Duration::from_secs(4999)));
+        assert_eq!(deadlines.look(&branch, now(5000, 5000)), Verdict::Expired);
+
+        let mut started_wrong = Deadlines::default();
+        assert_eq!(started_wrong.look(&branch, now(YEAR, 0)), Verdict::Overdue(GRACE));
+        assert_eq!(started_wrong.look(&branch, now(1000, 1000)), Verdict::Keep, "the clock was set meanwhile");
+        assert_eq!(started_wrong.look(&branch, now(5000, 5000)), Verdict::Expired);
+    }
+
+    #[test]
+    fn an_ephemeral_branch_lives_while_it_is_renewed() {
+        let branch = Branch { ephemeral: true, lease_seconds: Some(2), ..catalog().branch("dev").unwrap().clone() };
+        let mut deadlines = Deadlines::default();
+        for _ in 0..3 {
+            deadlines.renew(&branch);
+            assert_eq!([deadlines.look(&branch, now(0, 0)), deadlines.look(&branch, now(YEAR, 9999))], [Verdict::Keep; 2]);
+        }
+        assert_eq!(deadlines.look(&branch, now(0, 0)), Verdict::Expired);
+        assert_eq!(deadlines.look(&Branch { lease_seconds: None, ..branch }, now(0, 0)), Verdict::Keep, "its client promised nothing");
+    }
+}

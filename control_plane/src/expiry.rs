@@ -1,0 +1,85 @@
+//! Deletes branches whose time is over. `deadlines` says when that is.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use wire::http::ApiError;
+
+use crate::branch::Branch;
+use crate::catalog::Catalog;
+use crate::chores;
+use crate::deadlines::{LOOK_INTERVAL, Now, Verdict};
+use crate::roles::EndpointKind;
+use crate::state::SharedState;
+
+const PROBLEM: &str = "branch-expired";
+/// A branch that has no more than this left is no problem worth naming.
+const SOON: Duration = Duration::from_secs(5);
+
+/// Reads both clocks.
+pub fn now() -> Now {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: a plain system call that fills `time`. Every Linux has this clock.
+    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    Now { clock: Timestamp::now(), uptime: Duration::from_secs(time.tv_sec.unsigned_abs()) }
+}
+
+/// Looks at the branches that expire until the control plane ends.
+pub async fn keep_looking(state: Arc<SharedState>) {
+    let mut named = BTreeSet::new();
+    loop {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        let Ok(catalog) = state.catalog.get().await else { continue };
+        let overdue = look(&state, &catalog).await;
+        named.difference(&overdue).for_each(|name| state.problems.clear(PROBLEM, name));
+        named = overdue;
+    }
+}
+
+/// Returns the names of the branches that have expired and are still there.
+async fn look(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
+    let now = now();
+    state.deadlines().keep(|id| catalog.branches.live(id).is_some());
+    let mut overdue = BTreeSet::new();
+    for branch in catalog.branches.watched() {
+        if branch.deleting {
+            continue;
+        }
+        let name = &branch.name;
+        // Of a client that never renews, its endpoint is the only sign.
+        if branch.ephemeral
+            && branch.lease_seconds.is_none()
+            && EndpointKind::ALL.iter().any(|kind| state.processes.is_running(&kind.process_id(name)))
+        {
+            state.deadlines().renew(branch);
+        }
+        let verdict = state.deadlines().look(branch, now);
+        let message = match verdict {
+            Verdict::Overdue(left) if left > SOON => format!(
+                "'{name}' expired while the cluster was down, or the clock has jumped. It is deleted in {} min: 'varve branch set {name} \
+                 --expires never' keeps it",
+                left.as_secs().div_ceil(60)
+            ),
+            Verdict::Keep | Verdict::Overdue(_) => continue,
+            Verdict::Expired => match delete(state, branch).await {
+                Ok(()) => continue,
+                Err(error) => format!("'{name}' has expired, and its deletion is tried again: {error}"),
+            },
+        };
+        state.problems.set(PROBLEM, name, message);
+        overdue.insert(name.clone());
+    }
+    overdue
+}
+
+async fn delete(state: &SharedState, seen: &Branch) -> Result<(), ApiError> {
+    let _changing = state.change_lock.lock().await;
+    // Somebody may have given it more time: while this waited, through another control plane, or by a put whose answer was lost. Storing
+    // a version finds all of that out.
+    let branch = state.catalog.update(|catalog| Ok(catalog.branches.live(seen.branch_id).cloned())).await?;
+    let Some(branch) = branch.filter(|branch| state.deadlines().judge(branch, now()) == Verdict::Expired) else { return Ok(()) };
+    tracing::info!(branch = branch.name, "it has expired");
+    chores::begin_deletion(state, &branch).await
+}

@@ -1,0 +1,174 @@
+//! Changes what a branch's name stands for: restores it to a moment, resets it to its parent, or renames it.
+//!
+//! # Crash story
+//! One change of the catalog decides each of them. A restore first makes its new timeline, as a draft that nobody sees; then it stops the
+//! endpoints, deposes whatever other compute there may be, and switches. Dying before the switch leaves the branch as it was and a draft,
+//! which `chores` deletes. After it, `chores` deletes what nobody needs of the old timeline.
+//!
+//! Endpoints are stopped without a note that they shall stay so: after a crash supervision starts them again. Each start is a change of the
+//! catalog, so a switch whose put is still under way either counts before it, or never.
+//!
+//! Files of endpoints carry their branch's name. They are copied to a new name before the catalog has it, and deleted under the old one
+//! afterwards; what a crash leaves belongs to no branch, and `varve up` deletes it.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use types::TimelineId;
+use wire::http::ApiError;
+
+use crate::branch::{Branch, Stage};
+use crate::catalog::{Catalog, CatalogError, MAIN};
+use crate::endpoints::Paused;
+use crate::history::Moment;
+use crate::state::SharedState;
+use crate::{chores, endpoint_files, fence, history};
+
+/// Where a branch is to go back to.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Restore {
+    /// An LSN or an RFC 3339 time of its history.
+    pub at: String,
+    /// The name of a new branch that keeps what it has now; without it, all that came after `at` is deleted.
+    #[serde(default)]
+    pub keep_as: Option<String>,
+}
+
+/// How a branch is to be reset.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Reset {
+    /// The name of a new branch that keeps what it has now; without it, its own changes are deleted.
+    #[serde(default)]
+    pub keep_as: Option<String>,
+}
+
+/// What a branch is to be called.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Rename {
+    /// Its new name.
+    pub name: String,
+}
+
+/// A branch that was restored, reset or renamed.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Switched {
+    /// The branch as it is now.
+    #[serde(flatten)]
+    pub branch: Branch,
+    /// Why endpoints that ran before do not run yet; they are tried again. The change counts all the same.
+    pub warnings: Vec<String>,
+}
+
+/// Puts a branch back to a moment of its history.
+pub async fn restore(state: &SharedState, name: &str, restore: &Restore) -> Result<Switched, ApiError> {
+    let branch = find(state, name).await?;
+    replace_timeline(state, &branch, &branch, Some(restore.at.parse()?), restore.keep_as.as_deref()).await
+}
+
+/// Makes a branch what its parent is now.
+pub async fn reset(state: &SharedState, name: &str, reset: &Reset) -> Result<Switched, ApiError> {
+    let branch = find(state, name).await?;
+    let parent = state.catalog.get().await?.branches.parent(&branch).cloned().ok_or_else(|| {
+        let reason = if branch.parent_id.is_some() { "its parent was deleted" } else { "it has no parent" };
+        let message = format!("'{name}' cannot be reset, since {reason}: 'varve branch restore' puts it back to a moment of its own");
+        ApiError::conflict("branch_has_no_parent", message)
+    })?;
+    replace_timeline(state, &branch, &parent, None, reset.keep_as.as_deref()).await
+}
+
+/// The branch as its user sees it now. This comes before any waiting: after somebody else's restore, the same moment means other data.
+async fn find(state: &SharedState, name: &str) -> Result<Branch, ApiError> {
+    let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    if branch.ephemeral {
+        let message = format!("'{name}' is only a look at the past: 'varve branch create NAME --from {name}' makes a branch that stays");
+        return Err(ApiError::conflict("branch_is_ephemeral", message));
+    }
+    Ok(branch)
+}
+
+/// Gives `branch` a new timeline, which begins as `source` is `at` a moment, or now.
+async fn replace_timeline(
+    state: &SharedState,
+    branch: &Branch,
+    source: &Branch,
+    at: Option<Moment>,
+    keep_as: Option<&str>,
+) -> Result<Switched, ApiError> {
+    let changing = state.change_lock.lock().await;
+    let catalog = state.catalog.get().await?;
+    catalog.same_branch(branch)?;
+    catalog.same_branch(source)?;
+    keep_as.map(|name| catalog.check_new_name(name)).transpose()?;
+    chores::complete(state, branch.timeline_id).await?;
+    let draft = make_draft(state, branch, source, at).await;
+    // Chores get the lock when this has ended, and find a draft if it has failed.
+    state.chores.notify_one();
+    let draft = draft?;
+    let paused = Paused::stop(state, &branch.name).await?;
+    let switched = switch(state, branch, draft, keep_as).await;
+    drop(changing);
+    state.chores.notify_one();
+    let warnings = paused.start_as(state, &branch.name).await;
+    let switched = switched?;
+    chores::await_done(state, branch).await?;
+    Ok(Switched { branch: switched, warnings })
+}
+
+async fn make_draft(state: &SharedState, branch: &Branch, source: &Branch, at: Option<Moment>) -> Result<TimelineId, ApiError> {
+    chores::complete(state, source.timeline_id).await?;
+    let (ancestor, start) = history::branch_point(state, source, at).await?;
+    let add = |catalog: &mut Catalog| {
+        catalog.same_branch(source)?;
+        let mut draft = catalog.next_branch(&branch.name, TimelineId(rand::random()), ancestor, start, Timestamp::now());
+        draft.hide();
+        draft.stage = Stage::Draft;
+        draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
+        catalog.branches.put(draft.clone());
+        Ok(draft)
+    };
+    let draft = state.catalog.update(add).await?;
+    state.storage.create_timeline(&*state.catalog.get().await?, &draft).await?;
+    Ok(draft.timeline_id)
+}
+
+async fn switch(state: &SharedState, branch: &Branch, draft: TimelineId, keep_as: Option<&str>) -> Result<Branch, ApiError> {
+    if let Some(kept) = keep_as {
+        endpoint_files::copy_notes(state, &branch.name, kept).await?;
+    }
+    let fenced = fence::depose_computes(state, branch).await?;
+    state.catalog.update(|catalog| Ok(catalog.switch_timeline(&fenced, draft, keep_as)?)).await.map_err(may_count)
+}
+
+/// Adds to an error of the object store that nobody can tell yet whether the change is in the catalog.
+fn may_count(error: ApiError) -> ApiError {
+    if error.code != "object_store" {
+        return error;
+    }
+    ApiError { message: format!("{error}. The change may still count once the store is back: 'varve branch list' shows it then"), ..error }
+}
+
+/// Gives a branch another name. Its endpoints are restarted on the same ports.
+pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<Switched, ApiError> {
+    if name == MAIN {
+        return Err(CatalogError::MainStays.into());
+    }
+    let branch = find(state, name).await?;
+    let _changing = state.change_lock.lock().await;
+    let check = |catalog: &mut Catalog| Ok(catalog.same_branch(&branch).and_then(|_| catalog.check_new_name(new_name))?);
+    // Stored although it changes nothing: without the object store, nothing is stopped.
+    state.catalog.update(check).await?;
+    let paused = Paused::stop(state, name).await?;
+    endpoint_files::copy_all(state, name, new_name).await?;
+    let change = |catalog: &mut Catalog| {
+        catalog.check_new_name(new_name)?;
+        Ok(catalog.change_branch(&branch, |branch| branch.name = new_name.into())?)
+    };
+    let branch = state.catalog.update(change).await.map_err(may_count)?;
+    state.problems.clear_subject(name);
+    let left = endpoint_files::delete(state, name).await.err();
+    let mut warnings = paused.start_as(state, new_name).await;
+    warnings.extend(left.map(|error| error.message));
+    Ok(Switched { branch, warnings })
+}

@@ -1,0 +1,103 @@
+//! How far back history reaches: in the whole cluster, and in single branches. The pageserver acts on it; here it is decided and handed on.
+//!
+//! The cluster's window is part of the pageserver's configuration in `cluster.toml`, so that it counts from that one's first moment. Dying
+//! between changing the file and restarting the pageserver leaves the old window until the next `varve up`. A branch's window is in the
+//! catalog, marked as pending until the pageserver has it. Either way, whoever sets one gets the answer only once it counts.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use types::TimelineId;
+use wire::http::ApiError;
+use wire::pageserver::{HISTORY_SECONDS_DEFAULT, History};
+
+use crate::blocking::{self, internal};
+use crate::branch::Stage;
+use crate::catalog::Catalog;
+use crate::cluster::HISTORY_KEY;
+use crate::roles::{PAGESERVER, Role};
+use crate::state::SharedState;
+use crate::storage_roles::{self, StorageRole};
+use crate::{chores, process_start};
+
+/// Longest window, lease or life of a branch: a hundred years, with which no date overflows.
+pub const SECONDS_MAX: u64 = 36_525 * 24 * 3600;
+/// Longest that the pageserver may take to stop before it is killed; nothing is lost by that.
+const STOP_PATIENCE: Duration = Duration::from_secs(60);
+
+/// A length of time.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Period {
+    /// In seconds: at least one, at most a hundred years.
+    pub seconds: u64,
+}
+
+/// Refuses a length of time that must be a mistake.
+pub fn check_seconds(seconds: Option<u64>) -> Result<(), ApiError> {
+    let Some(seconds) = seconds.filter(|seconds| !(1..=SECONDS_MAX).contains(seconds)) else { return Ok(()) };
+    Err(ApiError::bad_request("duration_invalid", format!("{seconds} seconds cannot be used: give between one second and a hundred years")))
+}
+
+/// The window with which the pageserver was started last.
+pub fn of_cluster(state: &SharedState) -> Result<Period, ApiError> {
+    let configuration = process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
+    Ok(Period { seconds: seconds_in(&configuration.unwrap_or_default()) })
+}
+
+fn seconds_in(configuration: &toml::Table) -> u64 {
+    configuration.get(HISTORY_KEY).and_then(|seconds| seconds.clone().try_into().ok()).unwrap_or(HISTORY_SECONDS_DEFAULT)
+}
+
+/// Sets the window of all branches that have none of their own.
+pub async fn set_for_cluster(state: &SharedState, window: Period) -> Result<Period, ApiError> {
+    check_seconds(Some(window.seconds))?;
+    let _changing = state.change_lock.lock().await;
+    state.cluster.set_history(window.seconds).map_err(internal)?;
+    apply_to_pageserver(state).await?;
+    of_cluster(state)
+}
+
+/// Restarts the pageserver if `cluster.toml` has another window than it. Needs the change lock.
+pub async fn apply_to_pageserver(state: &SharedState) -> Result<(), ApiError> {
+    let settings = state.cluster.current_settings().map_err(internal)?;
+    let stopping = state.process_lock(PAGESERVER).lock_owned().await;
+    if seconds_in(&settings.configuration.pageserver) == of_cluster(state)?.seconds {
+        return Ok(());
+    }
+    // It is not stopped if it could not start again.
+    process_start::check_configuration::<pageserver::Config>(&state.cluster, Role::Pageserver, PAGESERVER).map_err(internal)?;
+    state.catalog.refresh().await?;
+    let processes = state.processes.clone();
+    blocking::run(move || processes.stop(PAGESERVER, STOP_PATIENCE)).await?;
+    drop(stopping);
+    storage_roles::start_all(state, &[StorageRole::Pageserver(state.cluster.settings.pageserver.clone())]).await
+}
+
+/// A branch's window, and the oldest moment that can be read.
+pub async fn of_branch(state: &SharedState, name: &str) -> Result<History, ApiError> {
+    let id = state.catalog.get().await?.live_branch(name)?.timeline_id;
+    state.storage.history(id).await
+}
+
+/// Sets a branch's window, or lets it have the cluster's. That goes for the timelines too that it had before it was restored.
+pub async fn set_for_branch(state: &SharedState, name: &str, seconds: Option<u64>) -> Result<History, ApiError> {
+    check_seconds(seconds)?;
+    let _changing = state.change_lock.lock().await;
+    let set = |catalog: &mut Catalog| {
+        let branch = catalog.live_branch(name)?;
+        let own = catalog.branches.lineage(branch).filter(|earlier| earlier.branch_id == branch.branch_id && earlier.stage != Stage::Gone);
+        let ids: Vec<TimelineId> = own.map(|branch| branch.timeline_id).collect();
+        for id in &ids {
+            catalog.branches.change(*id, |branch| (branch.history_seconds, branch.history_pending) = (seconds, true));
+        }
+        Ok(ids)
+    };
+    for id in state.catalog.update(set).await? {
+        chores::complete(state, id).await.map_err(|error| ApiError {
+            message: format!("the new window is noted, and counts only once the pageserver has it: {error}"),
+            ..error
+        })?;
+    }
+    of_branch(state, name).await
+}
