@@ -136,8 +136,9 @@ impl Timeline {
         let mut survey = None;
         let mut backoff = Backoff::new();
         loop {
-            let is_halted =
-                self.wait(|state| if state.halted.is_some() { Some(true) } else { work.is_wanted(state, config).then_some(false) }).await;
+            // Work that has failed is tried again even if somebody else has done it since: only a success ends its report.
+            let is_wanted = |state: &State| work.is_wanted(state, config) || state.trouble.contains_key(work.name());
+            let is_halted = self.wait(|state| if state.halted.is_some() { Some(true) } else { is_wanted(state).then_some(false) }).await;
             if is_halted {
                 return;
             }

@@ -338,3 +338,14 @@ async fn one_unreadable_manifest_harms_nobody_else() {
     bucket.objects.lock().unwrap().insert(key, good);
     storage.open_timeline(id(1)).await.unwrap().flush().await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn trouble_ends_also_if_somebody_else_did_the_work() {
+    let (site, timeline) = Site::new().await;
+    site.bucket.refuses_manifests.store(true, Relaxed);
+    timeline.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
+    until("the upload fails", || timeline.stats().trouble.iter().any(|(work, _)| *work == "uploading")).await;
+    site.bucket.refuses_manifests.store(false, Relaxed);
+    timeline.set_attributes(1.into()).await.unwrap();
+    until("nothing is reported", || timeline.stats().trouble.is_empty()).await;
+}

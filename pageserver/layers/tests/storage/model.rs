@@ -404,8 +404,7 @@ fn run(steps: Vec<Step>, failing_percent: u32) {
         for id in world.wals.keys().rev() {
             let timeline = world.storage.open_timeline(*id).await.unwrap();
             timeline.flush().await.unwrap();
-            until("all work ends", || timeline.is_idle()).await;
-            assert_eq!(timeline.stats().trouble, []);
+            until("all work ends", || timeline.is_idle() && timeline.stats().trouble.is_empty()).await;
         }
         for id in world.visible() {
             world.current = id;
