@@ -2,17 +2,25 @@
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use crate::eventually;
 
-/// Size of the disk in bytes. Its image is sparse and takes only what the files on it do.
-const SIZE: u64 = 16 << 30;
 /// `EXT4_IOC_SHUTDOWN`, and `EXT4_GOING_FLAGS_NOLOGFLUSH`: not even the journal is written any more.
 const SHUTDOWN: (libc::Ioctl, u32) = (0x8004_587D, 2);
+
+/// Bytes of disk that the files at and below `path` take, without other file systems that are mounted there. Files may vanish meanwhile.
+pub fn disk_bytes(path: &Path) -> u64 {
+    fn on_device(path: &Path, device: u64) -> u64 {
+        let Some(metadata) = path.symlink_metadata().ok().filter(|metadata| metadata.dev() == device) else { return 0 };
+        let entries = metadata.is_dir().then(|| path.read_dir().ok()).flatten().into_iter().flatten().flatten();
+        metadata.blocks() * 512 + entries.map(|entry| on_device(&entry.path(), device)).sum::<u64>()
+    }
+    on_device(path, path.metadata().expect("a file or directory").dev())
+}
 
 /// An ext4 of its own in a file of the real disk.
 pub struct Disk {
@@ -22,9 +30,9 @@ pub struct Disk {
     _dir: tempfile::TempDir,
 }
 
-fn run(command: &[&str]) {
-    let output = Command::new(command[0]).args(&command[1..]).output().unwrap_or_else(|error| panic!("{}: {error}", command[0]));
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+fn run(command: &[&str]) -> Result<(), String> {
+    let output = Command::new(command[0]).args(&command[1..]).output().map_err(|error| format!("{}: {error}", command[0]))?;
+    if output.status.success() { Ok(()) } else { Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim())) }
 }
 
 fn text(path: &Path) -> &str {
@@ -32,8 +40,8 @@ fn text(path: &Path) -> &str {
 }
 
 impl Disk {
-    /// An empty disk that everybody may read.
-    pub fn new() -> Disk {
+    /// An empty disk that everybody may read, or why this machine cannot mount one. Its image is sparse.
+    pub fn new(bytes: u64) -> Result<Disk, String> {
         let dir = tempfile::Builder::new()
             .prefix("varve-disk-")
             .permissions(std::fs::Permissions::from_mode(0o755))
@@ -41,15 +49,15 @@ impl Disk {
             .expect("a directory");
         let image = dir.path().join("image");
         let path = dir.path().join("disk");
-        File::create(&image).and_then(|file| file.set_len(SIZE)).and_then(|()| std::fs::create_dir(&path)).expect("an image");
-        run(&["mkfs.ext4", "-q", "-m", "0", text(&image)]);
+        File::create(&image).and_then(|file| file.set_len(bytes)).and_then(|()| std::fs::create_dir(&path)).expect("an image");
+        run(&["mkfs.ext4", "-q", "-m", "0", text(&image)])?;
         let disk = Disk { image, path, _dir: dir };
-        disk.mount();
-        disk
+        disk.mount()?;
+        Ok(disk)
     }
 
-    fn mount(&self) {
-        run(&["mount", "-o", "loop", text(&self.image), text(&self.path)]);
+    fn mount(&self) -> Result<(), String> {
+        run(&["mount", "-o", "loop", text(&self.image), text(&self.path)])
     }
 
     /// From here on nothing is written, and whoever tries gets an error.
@@ -63,7 +71,7 @@ impl Disk {
     /// Mounts the disk again, as it is found when the power is back. No process may use it any more.
     pub fn restore_power(&self) {
         eventually("the disk is free", || self.unmount());
-        self.mount();
+        self.mount().expect("the disk is back");
     }
 
     /// Unmounts it with everything that is mounted below. Returns false if a process still uses it.
@@ -73,12 +81,6 @@ impl Disk {
         let below: Vec<&str> = below.collect();
         // The newest first.
         below.iter().rev().all(|path| Command::new("umount").arg(path).output().is_ok_and(|output| output.status.success()))
-    }
-}
-
-impl Default for Disk {
-    fn default() -> Disk {
-        Disk::new()
     }
 }
 

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tokio_postgres::{Client, NoTls};
 
-pub use disk::Disk;
+pub use disk::{Disk, disk_bytes};
 pub use ledger::Ledger;
 pub use line::line;
 
@@ -85,11 +85,15 @@ impl Cluster {
 
     /// As [`Cluster::start`], on a disk that can [lose power](Cluster::lose_power).
     pub fn start_on_own_disk() -> Cluster {
+        Cluster::start_on(Disk::new(16 << 30).expect("a disk"), &[])
+    }
+
+    /// As [`Cluster::start`], with all files of the cluster on `disk`.
+    pub fn start_on(disk: Disk, arguments: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepare(Vec::new());
-        let disk = Disk::new();
         cluster.dir = disk.path.join("cluster");
         cluster.disk = Some(disk);
-        cluster.varve(&["up"]);
+        cluster.varve(&[&["up"], arguments].concat());
         cluster
     }
 
@@ -198,6 +202,22 @@ impl Cluster {
         let status = self.json(&["status"]);
         let process = status["processes"].as_array().into_iter().flatten().find(|process| process["id"] == id);
         process.cloned().unwrap_or_else(|| panic!("no process {id} in {status:#}"))
+    }
+
+    /// The id of a branch's timeline.
+    pub fn timeline_of(&self, branch: &str) -> String {
+        let all = self.json(&["branch", "list"]);
+        let found = all.as_array().into_iter().flatten().find(|entry| entry["name"] == branch);
+        found.and_then(|entry| entry["timeline_id"].as_str()).unwrap_or_else(|| panic!("no branch {branch} in {all:#}")).to_owned()
+    }
+
+    /// Connects to the pageserver as a compute of `branch` does, for the messages of [`wire::pages`].
+    pub async fn page_stream(&self, branch: &str) -> (wire::client::CopyReader, wire::client::CopyWriter) {
+        let id = self.timeline_of(branch);
+        let address = wire::client::Address::Tcp(self.process("pageserver")["listen_pg"].as_str().expect("an address").to_owned());
+        let options = format!("timeline_id={id}");
+        let client = wire::client::Client::connect(&address, &[("user", "test"), ("options", &options)], &self.varve(&["token"])).await;
+        client.expect("a connection").copy_both(&format!("pagestream {id}")).await.expect("a page stream")
     }
 
     /// Starts a read replica of the branch main, and returns its connection string.

@@ -2,9 +2,12 @@
 //!
 //! Absolute figures change with the machine and with what else runs there; the ratios count. Every part prints what it compared. `--tiny`
 //! runs everything for an instant, so that a test can show that the benchmarks still work. Names of parts (`latency`, `safekeeper`,
-//! `catch-up`, `timelines`, `pageserver`, `throughput`) run only those.
+//! `catch-up`, `timelines`, `pageserver`, `throughput`) run only those. `relations` and `branches` take long at their full size, and run
+//! only if they are named, or with `--tiny`.
 
+mod api;
 mod floor;
+mod growth;
 mod in_process;
 mod node;
 mod pageserver;
@@ -15,6 +18,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use api::Api;
 use floor::{fdatasync_floor, quorum_floor, round_trip_floor};
 use harness::{Cluster, as_postgres, postgres_tool};
 
@@ -35,7 +39,8 @@ const TINY: Size = Size { samples: 10, seconds: 1, scale: 1 };
 #[tokio::main]
 async fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let size = if arguments.iter().any(|argument| argument == "--tiny") { TINY } else { REAL };
+    let is_tiny = arguments.iter().any(|argument| argument == "--tiny");
+    let size = if is_tiny { TINY } else { REAL };
     let parts: Vec<&String> = arguments.iter().filter(|argument| !argument.starts_with('-')).collect();
     let wanted = |part: &str| parts.is_empty() || parts.iter().any(|name| *name == part);
     if wanted("latency") {
@@ -62,6 +67,13 @@ async fn main() {
     }
     if wanted("throughput") {
         throughput(size);
+    }
+    let may_take_long = is_tiny || !parts.is_empty();
+    if wanted("relations") && may_take_long {
+        growth::relations(if is_tiny { &[20] } else { &[1000, 10_000, 100_000] }).await;
+    }
+    if wanted("branches") && may_take_long {
+        growth::branches(if is_tiny { &[5] } else { &[100, 1000, 10_000] }, size).await;
     }
 }
 
@@ -130,34 +142,19 @@ async fn commit_latency(cluster: &Cluster, size: Size) {
 }
 
 async fn starts_and_branches(cluster: &Cluster, size: Size) {
-    let api = format!("http://{}", cluster.process("control-plane")["listen_http"].as_str().expect("an address"));
-    let http = reqwest::Client::new();
-    let token = cluster.varve(&["token"]);
-    let post = async |path: &str, body: String| {
-        let start = Instant::now();
-        let answer = http
-            .post(format!("{api}{path}"))
-            .bearer_auth(&token)
-            .header("content-type", "application/json")
-            .body(body)
-            .send()
-            .await
-            .expect("an answer");
-        assert!(answer.status().is_success(), "{path}: {}", answer.text().await.unwrap_or_default());
-        start.elapsed()
-    };
+    let api = Api::of(cluster);
     let mut starts = Vec::new();
     let mut branches = Vec::new();
     for _ in 0..5 {
-        post("/v1/endpoints/main/stop", "null".into()).await;
+        api.post("/v1/endpoints/main/stop").await;
         let start = Instant::now();
-        post("/v1/endpoints/main/start", "null".into()).await;
+        api.post("/v1/endpoints/main/start").await;
         let client = Cluster::connect(&cluster.url("main")).await.expect("a connection");
         client.query_one("SELECT 1", &[]).await.expect("a row");
         starts.push(start.elapsed());
     }
     for number in 0..size.samples.min(50) {
-        branches.push(post("/v1/branches", format!("{{\"name\": \"bench-{number}\"}}")).await);
+        branches.push(api.create_branch(&format!("bench-{number}")).await);
     }
     println!("Stopped endpoint to first SELECT 1, median: {:.0} ms", milliseconds(median(starts)));
     println!("Branch through the API, median: {:.1} ms", milliseconds(median(branches)));

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use harness::Cluster;
-use types::{FileTag, Lsn, Term, TimelineId};
-use wire::client::{Address, Client, CopyReader, CopyWriter};
+use types::{FileTag, Lsn, Term};
+use wire::client::{CopyReader, CopyWriter};
 use wire::pages::{Request, RequestBody, Response, ResponseBody};
 
 use crate::floor::round_trip_floor;
@@ -35,12 +35,7 @@ impl Reader {
                      FROM pg_database d WHERE datname = current_database()";
         let place = cluster.sql("main", place);
         let (file, blocks) = place.split_once(' ').expect("a file and its size");
-        let id: TimelineId = timeline(cluster)["timeline_id"].as_str().expect("an id").parse().expect("an id");
-        let address = Address::Tcp(cluster.process("pageserver")["listen_pg"].as_str().expect("an address").to_owned());
-        let options = format!("timeline_id={id}");
-        let client =
-            Client::connect(&address, &[("user", "bench"), ("options", &options)], &cluster.varve(&["token"])).await.expect("a connection");
-        let (reader, writer) = client.copy_both(&format!("pagestream {id}")).await.expect("a page stream");
+        let (reader, writer) = cluster.page_stream("main").await;
         let lsn = cluster.varve(&["lsn"]).parse().expect("an LSN");
         Reader { reader, writer, file: file.parse().expect("a file"), blocks: blocks.parse().expect("a number"), seed: 1, lsn }
     }

@@ -1,12 +1,11 @@
 //! What idle timelines cost a safekeeper, and what many busy ones give.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::iter;
+use harness::disk_bytes;
 use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use types::{PgTimelineId, TimelineId};
 
@@ -22,7 +21,7 @@ fn id(number: usize) -> TimelineId {
 }
 
 /// Resident memory, CPU time since the start, and open files of a process.
-fn usage(pid: u32) -> (u64, Duration, usize) {
+pub fn usage(pid: u32) -> (u64, Duration, usize) {
     let read = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).expect("a running process");
     let statm = read("statm");
     let stat = read("stat");
@@ -37,12 +36,6 @@ fn usage(pid: u32) -> (u64, Duration, usize) {
         .sum();
     let files = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("open files").count();
     (pages * 4096, Duration::from_millis(ticks * 10), files)
-}
-
-fn disk_bytes(path: &Path) -> u64 {
-    let metadata = path.symlink_metadata().expect("a file");
-    let below = path.read_dir().into_iter().flatten().map(|entry| disk_bytes(&entry.expect("a file").path()));
-    metadata.blocks() * 512 + below.sum::<u64>()
 }
 
 /// A restart with `count` idle timelines, against `empty`: the memory that it needed without them.

@@ -1,0 +1,182 @@
+//! How costs grow with the number of relations in one database, and with the number of branches of one parent.
+//!
+//! One cluster grows from size to size. Beside each figure stands its exponent since the size before: 0 for a cost that does not grow, 1
+//! for one that grows in proportion, 2 for one that grows with the square.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use harness::{Cluster, disk_bytes};
+
+use crate::api::Api;
+use crate::timelines::usage;
+use crate::{Size, median, milliseconds};
+
+/// Tables that one transaction makes: few enough for Postgres's table of locks.
+const TABLES_PER_COMMIT: usize = 100;
+/// How often a short operation is repeated for its median.
+const REPEATS: usize = 5;
+/// The time to create a branch is the median of so many, the last ones before a size is reached.
+const LAST_BRANCHES: usize = 100;
+const STORAGE_ROLES: [&str; 3] = ["control-plane", "pageserver", "safekeeper-1"];
+
+/// Prints figures as they are measured.
+#[derive(Default)]
+struct Figures {
+    /// The number of relations or branches that there are now.
+    count: usize,
+    /// By name: the count at which a figure was measured last, and its value then.
+    earlier: BTreeMap<String, (usize, f64)>,
+}
+
+impl Figures {
+    fn print(&mut self, name: &str, value: f64, unit: &str) {
+        let earlier = self.earlier.insert(name.to_owned(), (self.count, value));
+        let exponent = earlier.map(|(count, before)| (value / before).log(self.count as f64 / count as f64));
+        let growth = exponent.filter(|exponent| exponent.is_finite()).map(|exponent| format!("exponent {exponent:5.2}"));
+        println!("  {name:48} {value:10.1} {unit:5} {}", growth.unwrap_or_default());
+    }
+
+    fn time(&mut self, name: &str, time: Duration) {
+        self.print(name, milliseconds(time), "ms");
+    }
+
+    fn bytes(&mut self, name: &str, bytes: u64) {
+        self.print(name, bytes as f64 / f64::from(1 << 20), "MiB");
+    }
+
+    /// Runs a `varve` command, and prints how long it took.
+    fn command(&mut self, cluster: &Cluster, arguments: &[&str]) {
+        let start = Instant::now();
+        cluster.varve(arguments);
+        self.time(&format!("varve {}", arguments.join(" ")), start.elapsed());
+    }
+
+    /// Starts the stopped endpoint of a branch, and prints how long its first answer took.
+    fn first_query(&mut self, cluster: &Cluster, branch: &str) {
+        let start = Instant::now();
+        cluster.sql(branch, "SELECT 1");
+        self.time("stopped endpoint to first SELECT 1", start.elapsed());
+    }
+
+    fn resources(&mut self, name: &str, pid: u32) {
+        let (memory, _, files) = usage(pid);
+        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("threads").count();
+        self.bytes(&format!("{name}: memory"), memory);
+        self.print(&format!("{name}: threads"), threads as f64, "");
+        self.print(&format!("{name}: open files"), files as f64, "");
+    }
+}
+
+fn pid(cluster: &Cluster, id: &str) -> u32 {
+    cluster.process(id)["pid"].as_u64().expect("a process id") as u32
+}
+
+async fn median_of(mut operation: impl AsyncFnMut(usize)) -> Duration {
+    let mut times = Vec::new();
+    for number in 0..REPEATS {
+        let start = Instant::now();
+        operation(number).await;
+        times.push(start.elapsed());
+    }
+    median(times)
+}
+
+/// Tables of one row each in one database, at each of the rising `counts`.
+pub async fn relations(counts: &[usize]) {
+    let cluster = Cluster::start(&[]);
+    let url = cluster.url("main");
+    let mut figures = Figures::default();
+    for &count in counts {
+        println!("\n{count} tables in one database");
+        let before = std::mem::replace(&mut figures.count, count);
+        let start = Instant::now();
+        create_tables(&url, before..count).await;
+        figures.time("CREATE TABLE, mean", start.elapsed() / (count - before) as u32);
+        figures.command(&cluster, &["endpoint", "stop"]);
+        figures.first_query(&cluster, "main");
+
+        let client = Cluster::connect(&url).await.expect("a connection");
+        let read = async |number| {
+            let table = number * count / REPEATS;
+            let row = client.query_one(&format!("SELECT a FROM t{table}"), &[]).await.expect("a row");
+            assert_eq!(row.get::<_, i32>(0) as usize, table);
+        };
+        figures.time("first read of a table", median_of(read).await);
+        let create_and_drop = async |_| client.batch_execute("CREATE TABLE brief AS SELECT 1; DROP TABLE brief").await.expect("a table");
+        figures.time("create and drop one table", median_of(create_and_drop).await);
+        figures.command(&cluster, &["branch", "create", "child"]);
+        figures.command(&cluster, &["branch", "delete", "child"]);
+        figures.command(&cluster, &["status"]);
+        for id in ["pageserver", "endpoint-main"] {
+            figures.resources(id, pid(&cluster, id));
+        }
+        figures.command(&cluster, &["down"]);
+        figures.bytes("object store", disk_bytes(&cluster.dir.join("objects")));
+        figures.command(&cluster, &["up"]);
+    }
+}
+
+async fn create_tables(url: &str, numbers: std::ops::Range<usize>) {
+    let numbers: Vec<usize> = numbers.collect();
+    // A backend gets slower with every table that it has seen, which is no cost of the storage.
+    for of_backend in numbers.chunks(10 * TABLES_PER_COMMIT) {
+        let client = Cluster::connect(url).await.expect("a connection");
+        for of_commit in of_backend.chunks(TABLES_PER_COMMIT) {
+            let statements: Vec<String> = of_commit.iter().map(|number| format!("CREATE TABLE t{number} AS SELECT {number} a")).collect();
+            client.batch_execute(&statements.join(";")).await.expect("tables");
+        }
+    }
+}
+
+/// Branches of main, each at a position of its own, at each of the rising `counts`.
+pub async fn branches(counts: &[usize], size: Size) {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE counter AS SELECT 0 AS branches");
+    let mut figures = Figures::default();
+    for &count in counts {
+        println!("\n{count} branches of one parent");
+        let before = std::mem::replace(&mut figures.count, count);
+        let api = Api::of(&cluster);
+        let client = Cluster::connect(&cluster.url("main")).await.expect("a connection");
+        let mut times = Vec::new();
+        for number in before + 1..=count {
+            client.batch_execute(&format!("UPDATE counter SET branches = {number}")).await.expect("a commit");
+            times.push(api.create_branch(&format!("b{number}")).await);
+        }
+        figures.time("create a branch, mean", times.iter().sum::<Duration>() / times.len() as u32);
+        figures.time("create a branch, median of the last", median(times.into_iter().rev().take(LAST_BRANCHES).collect()));
+        let mut deletions = Vec::new();
+        for number in 0..REPEATS {
+            let name = format!("brief-{count}-{number}");
+            api.create_branch(&name).await;
+            deletions.push(api.delete_branch(&name).await);
+        }
+        figures.time("delete a branch", median(deletions));
+        for id in STORAGE_ROLES {
+            figures.resources(&format!("{id} after creating"), pid(&cluster, id));
+        }
+
+        figures.command(&cluster, &["down"]);
+        figures.bytes("object store", disk_bytes(&cluster.dir.join("objects")));
+        figures.command(&cluster, &["up"]);
+        figures.command(&cluster, &["status"]);
+        figures.command(&cluster, &["branch", "list"]);
+        let middle = format!("b{}", count / 2);
+        figures.first_query(&cluster, &middle);
+        assert_eq!(cluster.sql(&middle, "SELECT 'b' || branches FROM counter"), middle);
+        cluster.varve(&["endpoint", "stop", "--branch", &middle]);
+        at_rest(&cluster, &mut figures, size).await;
+    }
+}
+
+/// What the storage roles use while nobody asks them anything.
+async fn at_rest(cluster: &Cluster, figures: &mut Figures, size: Size) {
+    let roles = STORAGE_ROLES.map(|id| (id, pid(cluster, id)));
+    let cpu_before = roles.map(|(_, pid)| usage(pid).1);
+    tokio::time::sleep(Duration::from_secs(size.seconds.into())).await;
+    for ((id, pid), before) in roles.into_iter().zip(cpu_before) {
+        figures.time(&format!("{id} at rest: CPU a second"), (usage(pid).1 - before) / size.seconds);
+        figures.resources(&format!("{id} at rest"), pid);
+    }
+}
