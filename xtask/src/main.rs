@@ -40,6 +40,12 @@ enum Task {
         #[arg(allow_hyphen_values = true)]
         parts: Vec<String>,
     },
+    /// Write three branches for an hour on a small disk while things fail, and compare every page with stock Postgres.
+    Soak {
+        /// `-- --help` lists them.
+        #[arg(allow_hyphen_values = true)]
+        options: Vec<String>,
+    },
 }
 
 /// The checkout that cargo runs this in; the one that it was built in if it is started by hand.
@@ -73,7 +79,8 @@ fn ci() -> anyhow::Result<()> {
     let has_nextest = Command::new("cargo").args(["nextest", "--version"]).output().is_ok_and(|output| output.status.success());
     run("cargo", if has_nextest { &["nextest", "run", "--workspace", "--locked"] } else { &["test", "--workspace", "--locked"] })?;
     // The benchmarks still work; their figures mean nothing here.
-    run("target/debug/bench", &["--tiny"])
+    run("target/debug/bench", &["--tiny"])?;
+    run("target/debug/soak", &["--tiny"])
 }
 
 fn check(large: bool) -> anyhow::Result<()> {
@@ -82,11 +89,13 @@ fn check(large: bool) -> anyhow::Result<()> {
     run("env", &[bounds, &test].concat())
 }
 
-fn bench(parts: &[String]) -> anyhow::Result<()> {
-    run("cargo", &["build", "--release", "--locked", "--bin", "varve", "--bin", "bench"])?;
+/// Builds Varve and a program of `tests/src/bin` as a release, and runs that program.
+fn run_release(program: &str, arguments: &[String]) -> anyhow::Result<()> {
+    run("cargo", &["build", "--release", "--locked", "--bin", "varve", "--bin", program])?;
     let varve = format!("VARVE_BIN={}", root().join("target/release/varve").display());
-    let parts = parts.iter().map(String::as_str);
-    run("env", &[&*varve, "target/release/bench"].into_iter().chain(parts).collect::<Vec<_>>())
+    let program = format!("target/release/{program}");
+    let arguments = arguments.iter().map(String::as_str);
+    run("env", &[&*varve, &*program].into_iter().chain(arguments).collect::<Vec<_>>())
 }
 
 fn main() -> ExitCode {
@@ -96,7 +105,8 @@ fn main() -> ExitCode {
         Task::Deps => deps::check(&root()),
         Task::Check { large } => check(large),
         Task::RedoCheck(args) => redo_check::run(args),
-        Task::Bench { parts } => bench(&parts),
+        Task::Bench { parts } => run_release("bench", &parts),
+        Task::Soak { options } => run_release("soak", &options),
     };
     outcome.map_or_else(
         |error| {
