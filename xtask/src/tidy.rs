@@ -19,7 +19,9 @@ pub fn check(root: &Path) -> anyhow::Result<()> {
     let mut broken: Vec<String> = files.iter().flat_map(|(file, text)| check_file(file, text)).collect();
     broken.extend(check_circles(&files));
     let documents = files_matching(root, &["*.md"])?;
-    broken.extend(references::find_broken(&[&files[..], &documents].concat(), |path| root.join(path).exists()));
+    // What a build or `./run` has left is no part of the project, and must not change the outcome.
+    let exists = |path: &str| !path.starts_with("target/") && !path.starts_with(".varve/") && root.join(path).exists();
+    broken.extend(references::find_broken(&[&files[..], &documents].concat(), exists));
     if !broken.is_empty() {
         bail!("{}", broken.join("\n"));
     }
