@@ -85,3 +85,13 @@ fn a_huge_record_stops_no_commit() {
     cluster.lose("endpoint-main");
     assert_eq!(cluster.sql("main", "TABLE later"), "7");
 }
+
+/// Every base backup ends with a switch, which fills the rest of the segment with zeros.
+#[test]
+fn a_branch_can_begin_right_after_a_segment_switch() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 7");
+    let end = cluster.sql("main", "SELECT lsn + (16777216 - file_offset) FROM pg_switch_wal() lsn, pg_walfile_name_offset(lsn)");
+    cluster.sql("main", "DROP TABLE t");
+    assert_eq!(cluster.sql_at("main", &end, "TABLE t"), "7");
+}
