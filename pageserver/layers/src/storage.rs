@@ -19,7 +19,7 @@ use types::{Lsn, TimelineId};
 use crate::context::Context;
 use crate::manifest::sequence::{self, ManifestSequence};
 use crate::manifest::stored::Manifest;
-use crate::manifest::{Content, Origin, rules};
+use crate::manifest::{Content, Origin, Stamp, rules};
 use crate::timeline::Timeline;
 use crate::{Materialize, StorageConfig, StorageError};
 
@@ -40,8 +40,8 @@ pub struct Storage {
     context: Arc<Context>,
     /// The timelines that are open, or being opened.
     timelines: Mutex<BTreeMap<TimelineId, Slot>>,
-    /// The nonce of the last manifest of each timeline that this process has put to sleep.
-    sleepers: Mutex<BTreeMap<TimelineId, u64>>,
+    /// The stamp of the last manifest of each timeline that this process has put to sleep.
+    sleepers: Mutex<BTreeMap<TimelineId, Stamp>>,
     /// Shared by all who open, make or delete timelines: none falls asleep under their hands. Nobody ever waits to write.
     opening: RwLock<()>,
 }
@@ -73,7 +73,7 @@ impl Storage {
         self.timelines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn sleepers(&self) -> MutexGuard<'_, BTreeMap<TimelineId, u64>> {
+    fn sleepers(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Stamp>> {
         self.sleepers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -109,11 +109,13 @@ impl Storage {
             let state = timeline.state();
             state.check_running()?;
             let cutoff = cutoff.min(state.lsns.remote_consistent_lsn).max(state.gc_cutoff);
-            (cutoff, state.pins.since(state.gc_cutoff).take_while(|(lsn, _)| *lsn < cutoff).map(|(_, child)| child).collect::<Vec<_>>())
+            // The cutoff of a hidden timeline has no reason to pass its last pin.
+            let is_passed = |(lsn, _): &(Lsn, TimelineId)| *lsn < cutoff || (state.hidden && *lsn == cutoff);
+            (cutoff, state.pins.since(state.gc_cutoff).take_while(is_passed).collect::<Vec<_>>())
         };
         // From here on these pins cost space.
-        for child in passed_pins {
-            self.unpin_if_orphan(timeline, child).await?;
+        for (lsn, child) in passed_pins {
+            self.unpin_if_orphan(timeline, child, lsn).await?;
         }
         timeline.change(|state| {
             if cutoff > state.gc_cutoff {
@@ -183,6 +185,7 @@ impl Storage {
             for _ in 0..ATTACH_TRIES {
                 let newest = self.newest_manifest(id).await?;
                 let newest = newest.filter(|manifest| !manifest.content.head.deleted).ok_or(StorageError::NotFound(id))?;
+                let is_ours = self.is_still_ours(id, &newest.stamp)?;
                 let open = |other| self.open_slot(other, self.load(other, descendants.clone()));
                 let ancestor = match newest.content.head.base {
                     Origin::Root { .. } => None,
@@ -192,7 +195,6 @@ impl Storage {
                     Some(Err(StorageError::NotFound(_))) => None,
                     opened => opened.transpose()?,
                 };
-                let is_ours = self.sleepers().remove(&id) == Some(newest.stamp.nonce);
                 let manifests = ManifestSequence::resume(self.context.bucket.clone(), self.context.prefix(id), newest, is_ours);
                 let timeline = restore::restore(&self.context, id, ancestor, manifests).await?;
                 timeline.change(|state| state.former_ancestor = former_ancestor);
@@ -200,6 +202,7 @@ impl Storage {
                 if let Ok(Err(StorageError::Fenced { .. })) = tokio::time::timeout(ATTACH_PATIENCE, timeline.publish()).await {
                     continue;
                 }
+                self.sleepers().remove(&id);
                 timeline.start();
                 return Ok(timeline);
             }

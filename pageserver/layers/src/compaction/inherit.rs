@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
+use tokio::time::Instant;
 use types::Lsn;
 
 use super::plan::{Sizes, place_after, sorted_samples};
@@ -26,11 +27,15 @@ impl Timeline {
     /// Whether [`Timeline::inherit_next`] has a step to take. It begins once nobody can read this timeline's past in the ancestor.
     pub(crate) fn can_inherit(&self) -> bool {
         let state = self.state();
-        let can_begin = |ancestor: &Arc<Timeline>| {
+        let can_go_on = state.ancestor.as_ref().is_some_and(|ancestor| {
             let ancestor = ancestor.state();
-            ancestor.hidden && ancestor.pins.by_child().len() == 1 && state.gc_cutoff >= self.origin().lsn()
-        };
-        let can_go_on = state.inherited_until.is_some() || state.ancestor.as_ref().is_some_and(can_begin);
+            let Some(from) = state.inherited_until else {
+                return ancestor.hidden && ancestor.pins.by_child().len() == 1 && state.gc_cutoff >= self.origin().lsn();
+            };
+            // Each attempt may copy a gigabyte before it meets the damage.
+            let mut damage = ancestor.files.layers.values().flat_map(|layer| layer.damage());
+            !damage.any(|damage| damage.span.end > from && damage.retry_at > Instant::now())
+        });
         state.former_ancestor.is_some() || (can_go_on && !state.hidden)
     }
 

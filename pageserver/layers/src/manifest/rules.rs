@@ -69,10 +69,9 @@ pub fn is_pinned(parent: &Content, child: TimelineId, lsn: Lsn) -> bool {
     parent.pins.get(&child) == Some(&lsn)
 }
 
-/// Rule 6: whether a pin holds nothing, given the newest manifest of its child. `is_opening` says that this process is making or opening
-/// the child right now.
-pub fn is_orphan_pin(child: Option<&Content>, is_opening: bool) -> bool {
-    child.map_or(!is_opening, |child| child.head.deleted)
+/// Rule 6: whether a pin holds nothing, given the newest manifest of its child. That there is none proves nothing: it may land later.
+pub fn is_orphan_pin(child: Option<&Content>) -> bool {
+    child.is_some_and(|child| child.head.deleted)
 }
 
 /// Rule 7: whether all layers of a timeline can be deleted, given what its newest manifest says.
@@ -159,9 +158,8 @@ mod tests {
 
         let child = content();
         let deleted = Content::deleted(child.head);
-        assert!(!is_orphan_pin(Some(&child), false));
-        assert!(!is_orphan_pin(None, true), "its first manifest is still to come");
-        assert!(is_orphan_pin(None, false) && is_orphan_pin(Some(&deleted), true));
+        assert!(!is_orphan_pin(Some(&child)) && is_orphan_pin(Some(&deleted)));
+        assert!(!is_orphan_pin(None), "its first manifest may be still to come");
     }
 
     #[test]

@@ -4,8 +4,9 @@
 //! timeline that does not open any more, and repeating the call does what is left.
 
 use std::io;
+use std::sync::Arc;
 
-use types::TimelineId;
+use types::{Lsn, TimelineId};
 
 use super::Storage;
 use crate::StorageError;
@@ -52,8 +53,8 @@ impl Storage {
     async fn write_last_manifest(&self, id: TimelineId) -> Result<Content, StorageError> {
         match self.open_timeline(id).await {
             Ok(timeline) => {
-                for child in timeline.pins().into_keys() {
-                    if !self.unpin_if_orphan(&timeline, child).await? {
+                for (child, lsn) in timeline.pins() {
+                    if !self.unpin_if_orphan(&timeline, child, lsn).await? {
                         break;
                     }
                 }
@@ -89,24 +90,26 @@ impl Storage {
     }
 
     /// Forgets the pin of a branch that was never completed, or not completely deleted. Returns whether it did.
-    pub(super) async fn unpin_if_orphan(&self, timeline: &Timeline, child: TimelineId) -> Result<bool, StorageError> {
+    pub(super) async fn unpin_if_orphan(&self, timeline: &Timeline, child: TimelineId, lsn: Lsn) -> Result<bool, StorageError> {
         if self.sleepers().contains_key(&child) {
             return Ok(false);
         }
-        let newest = match self.newest_manifest(child).await {
+        let mut newest = match self.newest_manifest(child).await {
             Err(StorageError::Corrupt(_)) => return Ok(false),
-            newest => newest?,
+            newest => newest?.map(|newest| newest.content),
         };
-        let is_orphan = {
-            // A timeline has a slot from when somebody begins to make it. Held, so that nobody begins before the pin is gone.
-            let slots = self.slots();
-            let is_opening = slots.contains_key(&child) || self.sleepers().contains_key(&child);
-            let is_orphan = rules::is_orphan_pin(newest.as_ref().map(|newest| &newest.content), is_opening);
-            if is_orphan {
-                timeline.change(|state| state.pins.remove(child));
-            }
-            is_orphan
-        };
+        // Whoever makes a timeline holds its slot.
+        let is_being_made = self.slots().get(&child).is_some_and(|slot| slot.initialized() || Arc::strong_count(slot) > 1);
+        if newest.is_none() && !is_being_made {
+            // Its first manifest may still be on the way, so we take that number.
+            let head = Content::empty(Origin::Branch { ancestor: timeline.id(), lsn }, serde_json::Value::Null).head;
+            let taken = ManifestSequence::begin(self.context.bucket.clone(), self.context.prefix(child), Content::deleted(head)).await?;
+            newest = taken.map(|manifests| manifests.content().clone());
+        }
+        let is_orphan = rules::is_orphan_pin(newest.as_ref());
+        if is_orphan {
+            timeline.unpin(child).await?;
+        }
         Ok(is_orphan)
     }
 }

@@ -1,4 +1,4 @@
-//! Closes timelines that have nothing to do. Of a sleeping one a single number is left in memory, and nothing runs.
+//! Closes timelines that have nothing to do. Of a sleeping one 32 bytes are left in memory, and nothing runs.
 //!
 //! Nothing is written for it, so a crash changes nothing. If its newest manifest is still ours when it is opened again, its epoch goes on:
 //! attaching each time would leave two manifests for ever (hazard H-S19).
@@ -7,6 +7,7 @@ use types::TimelineId;
 
 use super::Storage;
 use crate::StorageError;
+use crate::manifest::Stamp;
 use crate::timeline::Timeline;
 
 impl Storage {
@@ -24,8 +25,8 @@ impl Storage {
             if has_open_branches || !timeline.is_idle() {
                 return false;
             }
-            let Some(nonce) = timeline.halt_if_idle() else { return false };
-            self.sleepers().insert(id, nonce);
+            let Some(stamp) = timeline.halt_if_idle() else { return false };
+            self.sleepers().insert(id, stamp);
             self.slots().remove(&id);
             timeline
         };
@@ -34,11 +35,22 @@ impl Storage {
         timeline.files().layers.values().for_each(|layer| layer.local.remove());
         true
     }
+
+    /// Whether `newest` is the manifest with which a timeline fell asleep here. If another pageserver has attached since, we are fenced as
+    /// if it had been awake: work that falls due must not take it back.
+    pub(super) fn is_still_ours(&self, id: TimelineId, newest: &Stamp) -> Result<bool, StorageError> {
+        match self.sleepers().get(&id) {
+            Some(ours) if newest.writer_epoch > ours.writer_epoch && !self.context.is_attempt(newest.nonce) => {
+                Err(StorageError::Fenced { timeline: id, reason: format!("another pageserver wrote manifest {}", newest.sequence) })
+            }
+            ours => Ok(ours == Some(newest)),
+        }
+    }
 }
 
 impl Timeline {
-    /// Halts the timeline if its newest manifest says all about it, and returns that manifest's nonce.
-    fn halt_if_idle(&self) -> Option<u64> {
+    /// Halts the timeline if its newest manifest says all about it, and returns that manifest's stamp.
+    fn halt_if_idle(&self) -> Option<Stamp> {
         let manifests = self.manifests.try_lock().ok().filter(|manifests| manifests.is_settled())?;
         self.change(|state| {
             if state.content(self.origin()) != *manifests.content() {
@@ -47,7 +59,7 @@ impl Timeline {
             }
             state.is_idle().then(|| {
                 state.halted = Some(StorageError::Unavailable(format!("timeline {} was idle and has been closed", self.id())));
-                manifests.stamp().nonce
+                manifests.stamp()
             })
         })
     }

@@ -203,6 +203,21 @@ async fn wrong_versions_of_the_first_release_are_not_inherited() {
     assert!(heir.ancestor().is_none() && read(&heir, DISTRUSTED, lsn).await.is_empty());
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_heir_waits_for_a_damaged_ancestor_to_be_repaired() {
+    let (site, old) = Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
+    let heir = site.branch(2, &old, write(&old, 10..20, 0).await).await;
+    old.hide().await.unwrap();
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let (key, good) = site.bucket.objects.lock().unwrap().clone().into_iter().find(|(key, _)| key.contains("/layers/")).unwrap();
+    site.bucket.objects.lock().unwrap().insert(key.clone(), vec![0; good.len()].into());
+    site.forget(&heir).await;
+    assert!(heir.ancestor().is_some() && old.stats().damage.len() == 1);
+    site.bucket.objects.lock().unwrap().insert(key, good);
+    until("it has inherited", || heir.ancestor().is_none()).await;
+    assert_content(&heir, 10..20, 0).await;
+}
+
 /// A database that changes without growing. Prints the figures of `docs/performance.md`.
 #[tokio::test(start_paused = true)]
 async fn steady_changes_cost_bounded_space_and_writes() {

@@ -132,3 +132,30 @@ async fn a_writer_that_slept_while_attaching_is_fenced() {
     tokio::time::sleep(Duration::from_secs(100)).await;
     assert_eq!(site.bucket.sizes("/layers/").len(), 1, "the owner's layer is no leftover");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_sleeping_timeline_is_not_taken_back_from_its_new_owner() {
+    let (site, _) = Site::new().await;
+    assert!(site.storage.sleep(id(1)).await);
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path(), &site.bucket).await;
+    let new = storage.open_timeline(id(1)).await.unwrap();
+    for _ in 0..2 {
+        assert!(matches!(site.storage.open_timeline(id(1)).await, Err(StorageError::Fenced { .. })));
+    }
+    new.set_attributes(1.into()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pin_without_a_branch_goes_and_the_branch_cannot_come_later() {
+    let (site, parent) = Site::new().await;
+    site.storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, Value::Null).await.unwrap();
+    parent.hide().await.unwrap();
+    let (dir, bucket) = site.die(parent);
+    let (on_its_way, _) = bucket.objects.lock().unwrap().pop_last().unwrap();
+    let storage = open(dir.path(), &bucket).await;
+    let parent = storage.open_timeline(id(1)).await.unwrap();
+    storage.advance_cutoff(&parent, Lsn(1)).await.unwrap();
+    assert!(parent.pins().is_empty() && bucket.sizes(&on_its_way).len() == 1);
+    assert_eq!(storage.open_timeline(id(2)).await.err(), Some(StorageError::NotFound(id(2))));
+}
