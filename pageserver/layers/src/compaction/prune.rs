@@ -127,8 +127,9 @@ impl<'a> Pruner<'a> {
     async fn hides_nothing(&self, key: Key, value: &Value) -> Result<bool, StorageError> {
         let Meaning::Absent { hides } = self.meaning(&key, value) else { return Ok(false) };
         let is_oldest = self.last_kept != Some(key) && self.oldest_from.is_some_and(|from| from <= Place::new(&key, Lsn::INVALID));
-        // An ancestor that is being inherited will not be there for long to hide what its own ancestors have.
-        if !is_oldest || self.timeline.state().inherited_until.is_some() {
+        // An heir may be copying older files of a hidden timeline, and asks here which of their pages have ended. And an ancestor that is
+        // being inherited will not be there for long to hide what its own ancestors have.
+        if !is_oldest || self.timeline.is_hidden() || self.timeline.state().inherited_until.is_some() {
             return Ok(false);
         }
         if let Some(guarded) = hides {

@@ -218,6 +218,27 @@ async fn an_heir_waits_for_a_damaged_ancestor_to_be_repaired() {
     assert_content(&heir, 10..20, 0).await;
 }
 
+/// H-S11. While the heir reads its ancestor's files, that one merges the pages of a dropped file away, and then the cell with its size.
+#[tokio::test(start_paused = true)]
+async fn a_slow_heir_inherits_no_page_of_a_dropped_file() {
+    let (site, old) = Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
+    let mut size = Size { blocks: Some(1), ..Size::default() };
+    put(&old, [(SIZE, size.encode())]).await;
+    size.shrink(None, write(&old, 0..1, 0).await);
+    let dropped = put(&old, [(SIZE, size.encode())]).await;
+    let end = put(&old, [(note(0), Value::Whole(noise(0, 1000).into()))]).await;
+    let heir = site.branch(2, &old, end).await;
+    old.hide().await.unwrap();
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    for (timeline, cutoff, delay_ms) in [(&heir, end, 60_000), (&old, dropped, 0), (&old, end, 0)] {
+        site.bucket.delay_ms.store(delay_ms, Relaxed);
+        site.storage.advance_cutoff(timeline, cutoff).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(3)).await;
+    }
+    until("it has inherited", || heir.ancestor().is_none()).await;
+    assert!(heir.versions(&[(page(0), Lsn::INVALID)], end).await.unwrap()[0].is_empty());
+}
+
 /// A database that changes without growing. Prints the figures of `docs/performance.md`.
 #[tokio::test(start_paused = true)]
 async fn steady_changes_cost_bounded_space_and_writes() {

@@ -397,6 +397,7 @@ fn run(steps: Vec<Step>, failing_percent: u32) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let mut world = World::new().await;
+        world.bucket.is_uneven.store(failing_percent > 0, Relaxed);
         for step in steps {
             world.take(step, failing_percent).await;
             world.check(100).await;

@@ -35,6 +35,8 @@ pub struct FaultyBucket {
     pub holds_reads: AtomicBool,
     /// Reading parts of objects takes so many milliseconds.
     pub delay_ms: AtomicU64,
+    /// Some puts and reads of parts take long, so that tasks overtake each other.
+    pub is_uneven: AtomicBool,
     /// Bytes of all parts of objects that were read.
     pub bytes_read: AtomicU64,
     /// Bytes of all layers that were stored.
@@ -70,11 +72,22 @@ impl FaultyBucket {
         self.objects.lock().unwrap().iter().filter(|(key, _)| key.contains(part)).map(|(_, bytes)| bytes.len()).collect()
     }
 
+    /// A linear congruential generator: the same faults in each run.
+    fn roll(&self) -> u32 {
+        self.dice.fetch_update(Relaxed, Relaxed, |state| Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223))).unwrap() >> 8
+    }
+
+    async fn dawdle(&self) {
+        if self.is_uneven.load(Relaxed)
+            && let exponent @ 0..10 = self.roll() % 61
+        {
+            tokio::time::sleep(Duration::from_millis(1 << exponent)).await;
+        }
+    }
+
     /// Runs `request`, or fails before or after it.
     fn serve<T>(&self, request: impl FnOnce(&mut BTreeMap<String, Bytes>) -> Result<T, BucketError>) -> Result<T, BucketError> {
-        // A linear congruential generator: the same faults in each run.
-        let dice =
-            self.dice.fetch_update(Relaxed, Relaxed, |state| Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223))).unwrap() >> 8;
+        let dice = self.roll();
         let fails = self.is_away.load(Relaxed) || dice % 100 < self.failing_percent.load(Relaxed);
         if self.is_away.load(Relaxed) || (fails && dice.is_multiple_of(2)) {
             return Err(FaultyBucket::trouble());
@@ -87,6 +100,7 @@ impl FaultyBucket {
 #[async_trait]
 impl Bucket for FaultyBucket {
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError> {
+        self.dawdle().await;
         if self.refuses_manifests.load(Relaxed) && key.contains("/manifests/") {
             return Err(FaultyBucket::trouble());
         }
@@ -109,6 +123,7 @@ impl Bucket for FaultyBucket {
     }
 
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
+        self.dawdle().await;
         if self.holds_reads.load(Relaxed) {
             std::future::pending::<()>().await;
         }
