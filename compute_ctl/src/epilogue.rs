@@ -127,7 +127,7 @@ fn encode(control: &ControlFile, at: Lsn, files: Vec<(&str, Bytes)>, changed: Ve
     Ok(wal)
 }
 
-/// What [`write`] needs from a data directory: the control file, [`KEPT_FILES`], and pages that may have changed.
+/// What [`write()`] needs from a data directory: the control file, [`KEPT_FILES`], and pages that may have changed.
 type Found = (ControlFile, Vec<(&'static str, Bytes)>, Vec<LocalPage>);
 
 fn read_data_directory(data_dir: &Path, written: &[FileTag]) -> anyhow::Result<Found> {
