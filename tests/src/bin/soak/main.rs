@@ -55,6 +55,8 @@ fn start_cluster(options: &Options) -> Cluster {
     };
     // With the default, three safekeepers would fill more than half of the disk with archived WAL of three branches.
     cluster.configure("safekeeper", &format!("wal_keep_bytes = {}", 32 << 20));
+    // Whatever the window, the archive keeps the WAL since the last checkpoint began: a replica would start there.
+    cluster.configure("compute", "settings = { checkpoint_timeout = '30s' }");
     cluster
 }
 
