@@ -221,7 +221,7 @@ async fn an_heir_waits_for_a_damaged_ancestor_to_be_repaired() {
 /// H-S11. While the heir reads its ancestor's files, that one merges the pages of a dropped file away, and then the cell with its size.
 #[tokio::test(start_paused = true)]
 async fn a_slow_heir_inherits_no_page_of_a_dropped_file() {
-    let (site, old) = Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
+    let (site, old) = Site::with(|config| config.disk_bytes = 0).await;
     let mut size = Size { blocks: Some(1), ..Size::default() };
     put(&old, [(SIZE, size.encode())]).await;
     size.shrink(None, write(&old, 0..1, 0).await);
@@ -230,6 +230,8 @@ async fn a_slow_heir_inherits_no_page_of_a_dropped_file() {
     let heir = site.branch(2, &old, end).await;
     old.hide().await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
+    // Indexes into the cache: else the ancestor would wait for the same reads as its heir.
+    heir.scan(Key::MIN, Key::MAX, end, 10).await.unwrap();
     for (timeline, cutoff, delay_ms) in [(&heir, end, 60_000), (&old, dropped, 0), (&old, end, 0)] {
         site.bucket.delay_ms.store(delay_ms, Relaxed);
         site.storage.advance_cutoff(timeline, cutoff).await.unwrap();

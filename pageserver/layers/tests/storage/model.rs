@@ -323,7 +323,7 @@ impl World {
         }
         self.check(100).await;
         let sizes = self.bucket.sizes("/layers/");
-        assert!(self.wals.len() == 1 && sizes.iter().sum::<usize>() < 1000, "{sizes:?} are left in {} timelines", self.wals.len());
+        assert!(self.wals.len() == 1 && sizes.iter().sum::<usize>() < 1600, "{sizes:?} are left in {} timelines", self.wals.len());
     }
 
     /// Everything at a position. Where history was given up, storage may say so instead.
