@@ -91,6 +91,10 @@ pub struct Branch {
     #[serde(default)]
     #[schema(value_type = Option<u32>)]
     pub parent_id: Option<BranchId>,
+    /// The numbers of branches that had its timeline until they were restored or reset: their past may lie in it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<u32>)]
+    pub former_ids: Vec<BranchId>,
     /// What storage is known to have of it.
     #[serde(default)]
     pub stage: Stage,
@@ -132,6 +136,7 @@ impl Branch {
             deleting: false,
             branch_id: BranchId(pg_timeline_id.0),
             parent_id: None,
+            former_ids: vec![],
             stage: Stage::Complete,
             history_seconds: None,
             history_pending: false,
@@ -155,6 +160,11 @@ impl Branch {
             EndpointKind::Primary => self.port = port,
             EndpointKind::Replica => self.replica_port = port,
         }
+    }
+
+    /// Whether a restore or reset has given it its timeline.
+    pub fn was_switched(&self) -> bool {
+        self.branch_id.0 != self.pg_timeline_id.0
     }
 
     /// Deletes it for users, and frees its name. No endpoint of it may be left.

@@ -13,6 +13,7 @@ use wire::http::ApiError;
 
 use crate::branch::{Branch, Stage};
 use crate::catalog::{Catalog, CatalogError, MAIN};
+use crate::catalog_store::may_count;
 use crate::history::Moment;
 use crate::state::SharedState;
 use crate::window::check_seconds;
@@ -110,13 +111,16 @@ fn from_now(seconds: u64) -> Timestamp {
 
 /// Adds to an error that nobody can tell yet whether the branch is in the catalog.
 fn may_remain(error: ApiError, name: &str) -> ApiError {
-    let message = format!("{}. If '{name}' is in 'varve branch list' later, it is completed by itself", error.message);
+    let message = format!(
+        "{}. If '{name}' is in 'varve branch list' later, it is completed by itself, or 'varve status' says why not",
+        error.message
+    );
     ApiError { message, ..error }
 }
 
 /// Stops a branch's endpoints and deletes its data, the latter in the background if it takes long.
 ///
-/// One that other branches stand on is refused without `keep_children`: callers of earlier versions count on that.
+/// One with children is refused without `keep_children`: callers of earlier versions count on that.
 pub async fn delete(state: &SharedState, name: &str, keep_children: bool) -> Result<Deleted, ApiError> {
     if name == MAIN {
         return Err(CatalogError::MainStays.into());
@@ -124,16 +128,16 @@ pub async fn delete(state: &SharedState, name: &str, keep_children: bool) -> Res
     let changing = state.change_lock.lock().await;
     let catalog = state.catalog.get().await?;
     let branch = catalog.branch(name).and_then(|branch| if branch.is_hidden() { catalog.live_branch(name) } else { Ok(branch) })?;
-    let children = catalog.branches.heirs(branch.timeline_id);
-    if !children.is_empty() && !keep_children {
-        return Err(CatalogError::HasChildren { name: name.into(), children }.into());
+    if !keep_children {
+        catalog.check_childless(branch)?;
     }
+    let kept_for = catalog.branches.heirs(branch.timeline_id);
     if !branch.deleting {
-        chores::begin_deletion(state, branch).await?;
+        chores::begin_deletion(state, branch).await.map_err(may_count)?;
     }
     drop(changing);
     state.chores.notify_one();
-    Ok(Deleted { deleted: name.to_owned(), finished: chores::await_done(state, branch).await?, kept_for: children })
+    Ok(Deleted { deleted: name.to_owned(), finished: chores::await_done(state, branch).await?, kept_for })
 }
 
 /// Says when a branch is deleted by itself, or that it never is.
@@ -145,7 +149,7 @@ pub async fn set_expiry(state: &SharedState, name: &str, expiry: Expiry) -> Resu
     let _changing = state.change_lock.lock().await;
     let seen = state.catalog.get().await?.live_branch(name)?.clone();
     let set = |branch: &mut Branch| branch.expires_at = expiry.seconds.map(from_now);
-    let branch = state.catalog.update(|catalog| Ok(catalog.change_branch(&seen, set)?)).await?;
+    let branch = state.catalog.update(|catalog| Ok(catalog.change_branch(&seen, set)?)).await.map_err(may_count)?;
     state.deadlines().set(&branch, expiry::now());
     Ok(branch)
 }

@@ -154,6 +154,35 @@ impl Catalog {
         self.branches.all().filter(|branch| self.is_needed(branch))
     }
 
+    /// Refuses a branch that others stand on, or were made from.
+    pub fn check_childless(&self, branch: &Branch) -> Result<(), CatalogError> {
+        let mut children = self.branches.heirs(branch.timeline_id);
+        if children.is_empty() && branch.was_switched() {
+            // They stand on an earlier timeline of it.
+            children.extend(self.live_branches().find(|child| child.parent_id == Some(branch.branch_id)).map(|child| child.name.clone()));
+        }
+        if children.is_empty() { Ok(()) } else { Err(CatalogError::HasChildren { name: branch.name.clone(), children }) }
+    }
+
+    /// The window that the pageserver must keep of a branch's timeline, in seconds; `None` for the cluster's. It is the longest of its own
+    /// and of those of restored branches whose past lies there.
+    pub fn window_to_keep(&self, branch: &Branch, cluster_seconds: u64) -> Option<u64> {
+        let stands_on_it = |former: &&Branch| self.branches.lineage(former).any(|earlier| earlier.timeline_id == branch.timeline_id);
+        let formers = branch.former_ids.iter().filter_map(|id| self.branches.live(*id)).filter(stands_on_it);
+        formers.fold(branch.history_seconds, |longest, former| match (longest, former.history_seconds) {
+            (None, None) => None,
+            (one, other) => Some(one.unwrap_or(cluster_seconds).max(other.unwrap_or(cluster_seconds))),
+        })
+    }
+
+    /// Notes that [`Catalog::window_to_keep`] may change for the kept timelines in which a branch's past lies, and returns them.
+    pub fn review_kept_windows(&mut self, branch: &Branch) -> Vec<TimelineId> {
+        let kept = self.branches.lineage(branch).filter(|earlier| earlier.former_ids.contains(&branch.branch_id));
+        let ids: Vec<TimelineId> = kept.map(|kept| kept.timeline_id).collect();
+        ids.iter().for_each(|id| self.branches.change(*id, |kept| kept.history_pending = true));
+        ids
+    }
+
     /// Whether a new branch may have this name.
     pub fn check_new_name(&self, name: &str) -> Result<(), CatalogError> {
         let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
@@ -190,16 +219,19 @@ impl Catalog {
             generation: draft.generation,
             quorum_term: draft.quorum_term,
             stage: Stage::Complete,
+            former_ids: vec![],
             history_pending: draft.history_seconds != old.history_seconds,
             ..old.clone()
         };
         match keep_as {
             Some(name) => {
                 self.check_new_name(name)?;
+                old.former_ids.push(old.branch_id);
                 old = Branch { name: name.into(), branch_id: draft.branch_id, port: 0, replica_port: 0, expires_at: None, ..old };
             }
             None => old.hide(),
         }
+        self.review_kept_windows(seen);
         self.branches.put(old);
         self.branches.put(new.clone());
         Ok(new)
@@ -309,6 +341,22 @@ pub mod tests {
         let old = catalog.live_branch("old").unwrap();
         assert_eq!((main.timeline_id, main.port, old.timeline_id, old.port), (first, 5432, seen.timeline_id, 0));
         assert_eq!(catalog.branches.parent(catalog.branch("dev").unwrap()), Some(&main));
+    }
+
+    #[test]
+    fn a_restored_branch_keeps_its_children_and_its_past() {
+        let mut catalog = catalog();
+        let seen = catalog.branch(MAIN).unwrap().clone();
+        let draft = add_draft(&mut catalog, 4);
+        let main = catalog.switch_timeline(&seen, draft, Some("old")).unwrap();
+        assert!(matches!(catalog.check_childless(&main), Err(CatalogError::HasChildren { children, .. }) if children == ["dev"]));
+        for (of_main, of_old, kept) in
+            [(None, None, None), (None, Some(1), Some(7)), (Some(30), None, Some(30)), (Some(1), Some(2), Some(2))]
+        {
+            catalog.branches.change(draft, |main| main.history_seconds = of_main);
+            catalog.branches.change(seen.timeline_id, |old| old.history_seconds = of_old);
+            assert_eq!(catalog.window_to_keep(catalog.branch("old").unwrap(), 7), kept);
+        }
     }
 
     #[test]

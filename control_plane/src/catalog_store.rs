@@ -27,6 +27,7 @@
 //! process lives and the answer got lost, the outcome is open: the same object is put again before anything else, which settles whether the
 //! change counts (hazard H-D10). What a crash leaves of the versions before a snapshot is deleted when the next epoch begins.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -74,6 +75,14 @@ fn not_written(error: &BucketError) -> ApiError {
     ApiError::unavailable("object_store", format!("the object store does not keep the catalog: {error}"))
 }
 
+/// Adds to an error of the object store that nobody can tell yet whether the change is in the catalog.
+pub fn may_count(error: ApiError) -> ApiError {
+    if error.code != "object_store" {
+        return error;
+    }
+    ApiError { message: format!("{error}. The change may still count once the store is back: 'varve branch list' shows it then"), ..error }
+}
+
 impl CatalogStore {
     /// Reads the newest catalog, if there is any yet, and writes nothing there. If it cannot be read, [`CatalogStore::get`] says so.
     pub async fn open(bucket: Arc<dyn Bucket>, tenant_id: TenantId, version_file: PathBuf) -> CatalogStore {
@@ -87,10 +96,28 @@ impl CatalogStore {
 
     /// Reads the catalog again: another control plane may have changed it (hazard H-N17).
     pub async fn refresh(&self) -> Result<(), ApiError> {
-        let writer = self.writer.lock().await;
+        let mut writer = self.writer.lock().await;
+        // First, so that nothing is put into a bucket that went back.
         self.reload().await?;
+        if writer.pending.is_some() {
+            self.settle_pending(&mut writer).await?;
+            self.reload().await?;
+        }
         drop(writer);
         self.migrate().await
+    }
+
+    /// Decides a change whose outcome is open, if there is one: it must not lie in wait for the next change, which may be days away.
+    pub async fn settle(&self) -> Result<(), ApiError> {
+        let is_open = self.writer.lock().await.pending.is_some();
+        if is_open { self.refresh().await } else { Ok(()) }
+    }
+
+    /// The timelines that have a folder beside the catalog, from one listing.
+    pub async fn stored_timelines(&self) -> Result<BTreeSet<TimelineId>, ApiError> {
+        let folders = self.bucket.folders(&format!("{}/timelines/", self.tenant_id)).await;
+        let folders = folders.map_err(|error| ApiError::unavailable("object_store", error.to_string()))?;
+        Ok(folders.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
     /// Brings the catalog, if there is one, and the bucket's mark to today's format.
@@ -402,6 +429,19 @@ mod tests {
         first.refresh().await.unwrap();
         change(&first).await.unwrap();
         assert_eq!(first.get().await.unwrap().epoch_start, 3);
+    }
+
+    #[tokio::test]
+    async fn an_open_outcome_does_not_wait_for_the_next_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, away) = (dir.path().join("objects"), dir.path().join("away"));
+        let store = open(&bucket::open(&path.display().to_string()).await.unwrap()).await;
+        store.create(catalog()).await.unwrap();
+        std::fs::rename(&path, &away).unwrap();
+        assert!(may_count(change(&store).await.unwrap_err()).message.contains("may still count"));
+        std::fs::rename(&away, &path).unwrap();
+        store.settle().await.unwrap();
+        assert_eq!(store.get().await.unwrap().version, 2);
     }
 
     /// H-S12

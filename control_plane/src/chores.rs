@@ -17,8 +17,10 @@ use tokio::time::{Instant, sleep};
 use types::{Lsn, TimelineId};
 use wire::http::ApiError;
 
+use crate::blocking::internal;
 use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
+use crate::cluster::history_in;
 use crate::state::SharedState;
 use crate::{endpoints, membership};
 
@@ -90,6 +92,9 @@ fn due(catalog: &Catalog) -> Vec<(TimelineId, Chore)> {
 /// It also looks without being woken: a change whose put seemed to have failed may be in the catalog later.
 pub async fn keep_doing(state: Arc<SharedState>) {
     loop {
+        if let Err(error) = state.catalog.settle().await {
+            tracing::warn!("a change of the catalog is still open: {error}");
+        }
         let due = state.catalog.get().await.map(|catalog| due(&catalog)).unwrap_or_default();
         let attempts = futures::stream::iter(due).map(|(id, chore)| attempt_in_background(&state, id, chore));
         let succeeded: Vec<bool> = attempts.buffer_unordered(PARALLEL).collect().await;
@@ -125,7 +130,11 @@ pub async fn complete_all(state: &SharedState, catalog: &Catalog) {
 ///
 /// The branch is marked first, and loses its name when no process of it is left.
 pub async fn begin_deletion(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
-    state.catalog.update(|catalog| Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?)).await?;
+    let mark = |catalog: &mut Catalog| {
+        catalog.review_kept_windows(branch);
+        Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?)
+    };
+    state.catalog.update(mark).await?;
     state.problems.clear_subject(&branch.name);
     let freed = attempt(state, branch.timeline_id, Chore::FreeName).await;
     state.chores.notify_one();
@@ -190,7 +199,8 @@ async fn perform(state: &SharedState, catalog: &Catalog, branch: &Branch, chore:
             advance(state, id, Stage::Incomplete, Stage::Complete).await
         }
         Chore::SendWindow => {
-            match state.storage.set_history(id, branch.history_seconds).await {
+            let of_cluster = history_in(&state.cluster.current_settings().map_err(internal)?.configuration.pageserver);
+            match state.storage.set_history(id, catalog.window_to_keep(branch, of_cluster)).await {
                 Err(error) if branch.deleting && matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE) => {}
                 outcome => outcome?,
             }

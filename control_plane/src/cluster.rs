@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use types::{NodeId, TenantId, TimelineId};
 use wire::auth::{Issuer, Scope, Verifier};
 use wire::nodes::{Node, Nodes};
+use wire::pageserver::HISTORY_SECONDS_DEFAULT;
 use wire::port::free_ports;
 
 use crate::postgres;
@@ -34,7 +35,7 @@ pub const KEY_FILE: &str = "auth.key";
 /// The folder below DIR that is the object store of a cluster without another one.
 pub const OBJECTS_DIR: &str = "objects";
 /// The key of `[configuration.pageserver]` with the cluster's window of history.
-pub const HISTORY_KEY: &str = "history_seconds";
+const HISTORY_KEY: &str = "history_seconds";
 
 /// How many safekeepers a new cluster has.
 const SAFEKEEPERS: u32 = 3;
@@ -314,6 +315,11 @@ fn with_setting(text: &str, name: &str, value: &str) -> Option<String> {
     let mut lines: Vec<&str> = text.lines().collect();
     lines[line_number] = &new_line;
     Some(lines.join("\n") + "\n")
+}
+
+/// The cluster's window of history, in seconds, in a pageserver's configuration.
+pub fn history_in(configuration: &toml::Table) -> u64 {
+    configuration.get(HISTORY_KEY).and_then(|seconds| seconds.clone().try_into().ok()).unwrap_or(HISTORY_SECONDS_DEFAULT)
 }
 
 /// `text` (TOML) with this window of history, and everything else as it was.

@@ -72,6 +72,7 @@ pub async fn describe(state: &SharedState, branch: &Branch, kind: EndpointKind) 
 /// dies.
 pub async fn start(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<Endpoint, ApiError> {
     state.catalog.get().await?.live_branch(branch)?;
+    prepare_replica(state, branch, kind).await?;
     let id = kind.process_id(branch);
     let lock = state.process_lock(&id);
     let _starting = lock.lock().await;
@@ -147,6 +148,7 @@ impl Paused {
 
 /// Starts a branch's compute that has died, unless somebody stopped or started it meanwhile.
 pub async fn start_again(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<(), ApiError> {
+    prepare_replica(state, branch, kind).await?;
     let id = kind.process_id(branch);
     let lock = state.process_lock(&id);
     let _starting = lock.lock().await;
@@ -155,6 +157,23 @@ pub async fn start_again(state: &SharedState, branch: &str, kind: EndpointKind) 
         return Ok(());
     }
     start_locked(state, branch, kind).await.map(drop)
+}
+
+/// A replica begins at a checkpoint of its own timeline, which a restored branch lacks until its primary has run. So that is started first,
+/// and stopped again unless it should run. Dying in between leaves it running.
+async fn prepare_replica(state: &SharedState, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
+    if kind != EndpointKind::Replica {
+        return Ok(());
+    }
+    let id = EndpointKind::Primary.process_id(name);
+    let _starting = state.process_lock(&id).lock_owned().await;
+    let catalog = state.catalog.get().await?;
+    let is_new = |branch: &&Branch| branch.was_switched() && branch.generation == Generation(0);
+    let Some(branch) = catalog.live_branch(name).ok().filter(is_new) else { return Ok(()) };
+    let should_run = describe(state, branch, EndpointKind::Primary).await?.should_run;
+    state.processes.allow_start(&id).map_err(internal)?;
+    start_locked(state, name, EndpointKind::Primary).await?;
+    if should_run { Ok(()) } else { stop_locked(state, id).await }
 }
 
 /// Needs the lock of the endpoint's process.
@@ -266,13 +285,18 @@ pub async fn stop(state: &SharedState, name: &str, kind: EndpointKind) -> Result
     let id = kind.process_id(name);
     let lock = state.process_lock(&id);
     let _stopping = lock.lock().await;
+    stop_locked(state, id).await?;
+    describe(state, &branch, kind).await
+}
+
+/// Needs the lock of the process `id`.
+async fn stop_locked(state: &SharedState, id: String) -> Result<(), ApiError> {
     let processes = state.processes.clone();
     let stop = move || {
         processes.keep_stopped(&id)?;
         processes.stop(&id, STOP_PATIENCE)
     };
-    blocking::run(stop).await?;
-    describe(state, &branch, kind).await
+    blocking::run(stop).await
 }
 
 /// Stops a branch's computes for good, and deletes their files.

@@ -315,6 +315,30 @@ pub async fn create_missing_timelines(state: &SharedState, catalog: &Catalog, br
     state.storage.create_on_safekeepers(catalog, branch, members).await
 }
 
+/// Gives members the timelines that a majority has, and that were made while they were down.
+pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
+    let safekeepers = state.storage.safekeeper_reports().await;
+    let catalog = state.catalog.get().await?;
+    let quorum = &catalog.quorum;
+    let report = |member| safekeepers.iter().find(|report| report.member() == Some(member));
+    let has_gap = |branch: &&Branch| {
+        quorum.members.iter().filter_map(|member| report(*member)).any(|report| report.lacks(branch.timeline_id))
+            && quorum.has_majority(|member| report(member).is_some_and(|report| report.timelines.contains_key(&branch.timeline_id)))
+    };
+    let branches: Vec<&Branch> = catalog.live_branches().filter(has_gap).collect();
+    for branch in branches {
+        let _changing = state.change_lock.lock().await;
+        // Hazard H-N17.
+        state.catalog.refresh().await?;
+        let now = state.catalog.get().await?;
+        if now.quorum == *quorum && quorum.successors.is_empty() && now.same_branch(branch).is_ok() {
+            create_missing_timelines(state, &now, branch).await?;
+            announce(state, quorum, branch, None).await;
+        }
+    }
+    Ok(())
+}
+
 /// Ends disposable safekeepers that are in no quorum, not even with another disk, and deletes what they have. Others that are in no quorum
 /// are named as problems.
 async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Result<(), ApiError> {

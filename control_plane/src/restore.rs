@@ -18,6 +18,7 @@ use wire::http::ApiError;
 
 use crate::branch::{Branch, Stage};
 use crate::catalog::{Catalog, CatalogError, MAIN};
+use crate::catalog_store::may_count;
 use crate::endpoints::Paused;
 use crate::history::Moment;
 use crate::state::SharedState;
@@ -139,14 +140,6 @@ async fn switch(state: &SharedState, branch: &Branch, draft: TimelineId, keep_as
     }
     let fenced = fence::depose_computes(state, branch).await?;
     state.catalog.update(|catalog| Ok(catalog.switch_timeline(&fenced, draft, keep_as)?)).await.map_err(may_count)
-}
-
-/// Adds to an error of the object store that nobody can tell yet whether the change is in the catalog.
-fn may_count(error: ApiError) -> ApiError {
-    if error.code != "object_store" {
-        return error;
-    }
-    ApiError { message: format!("{error}. The change may still count once the store is back: 'varve branch list' shows it then"), ..error }
 }
 
 /// Gives a branch another name. Its endpoints are restarted on the same ports.

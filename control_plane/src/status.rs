@@ -17,16 +17,17 @@ use wire::problems::Problem;
 use wire::{compute, pageserver, safekeeper};
 
 use crate::api_client::{ApiClient, CallError};
+use crate::branch::Stage;
 use crate::catalog::Catalog;
 use crate::findings::{ClusterProblem, Findings};
 use crate::lag::Follower;
 use crate::lost_quorum::describe_loss;
 use crate::processes::Process;
-use crate::restarts;
 use crate::roles::{CONTROL_PLANE, EndpointKind, PAGESERVER, Role, safekeeper_id};
 use crate::state::SharedState;
 use crate::storage::{PageserverReport, SafekeeperReport};
 use crate::up::refresh_catalog;
+use crate::{membership, restarts};
 
 /// Between two looks at positions that should move.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
@@ -122,6 +123,7 @@ pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
         let (safekeepers, pageserver, computes) =
             tokio::join!(state.storage.safekeeper_reports(), state.storage.pageserver_report(), ask_computes(state, &processes));
         timelines = describe_timelines(&catalog, &safekeepers, pageserver.as_ref().ok());
+        judge_missing_wal(&catalog, &*state.catalog.get().await?, &safekeepers, &mut findings);
         judge_safekeepers(state, &catalog, safekeepers, &mut findings);
         match pageserver {
             Ok(report) => findings.add_all(PAGESERVER, report.problems),
@@ -150,14 +152,23 @@ pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
 }
 
 /// Looks at the cluster now and then, since only who looks twice sees that something stands still. Whoever asks for the status gets to know
-/// what was found.
+/// what was found. A safekeeper that has missed a branch gets it.
 pub async fn keep_looking(state: Arc<SharedState>) {
     loop {
         if state.catalog.trouble().await.is_some() {
             // If it still cannot be read, that stays a problem.
             let _ = refresh_catalog(&state).await;
         }
-        let branches = collect(&state).await.map_or(0, |status| status.timelines.len());
+        let timelines = collect(&state).await.map(|status| status.timelines).unwrap_or_default();
+        let branches = timelines.len();
+        let fewest_copies = timelines.into_iter().map(|timeline| timeline.safekeepers.len()).min();
+        let running =
+            state.cluster.safekeepers.all().iter().filter(|node| state.processes.is_running(&safekeeper_id(node.node_id))).count();
+        if fewest_copies.is_some_and(|copies| copies < running)
+            && let Err(error) = membership::fill_gaps(&state).await
+        {
+            tracing::warn!("a safekeeper still lacks branches: {error}");
+        }
         tokio::time::sleep(LOOK_INTERVAL + LOOK_INTERVAL_PER_BRANCH * branches as u32).await;
     }
 }
@@ -276,6 +287,20 @@ fn judge_safekeepers(state: &SharedState, catalog: &Catalog, reports: Vec<Safeke
     }
     if !catalog.quorum.successors.is_empty() {
         findings.add(CONTROL_PLANE, "safekeepers-changing", "", "a change of the safekeepers has not ended: 'varve up' goes on with it");
+    }
+}
+
+/// Names branches that were complete `before` the safekeepers were asked, are still there `after` it, and that most of them lack.
+fn judge_missing_wal(before: &Catalog, after: &Catalog, safekeepers: &[SafekeeperReport], findings: &mut Findings) {
+    for branch in before.live_branches().filter(|branch| branch.stage == Stage::Complete) {
+        let lacking = safekeepers.iter().filter(|report| report.lacks(branch.timeline_id)).count();
+        if 2 * lacking > safekeepers.len() && after.same_branch(branch).is_ok() {
+            let name = &branch.name;
+            let message = format!(
+                "most safekeepers lack the branch '{name}': 'varve up' tries to complete it, 'varve branch delete {name}' takes it away"
+            );
+            findings.add(CONTROL_PLANE, "branch-incomplete", name, message);
+        }
     }
 }
 

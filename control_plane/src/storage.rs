@@ -36,6 +36,12 @@ pub struct SafekeeperReport {
 }
 
 impl SafekeeperReport {
+    /// Whether it says that it does not have a timeline, not even damaged. Whoever does not answer, or lists none at all, says nothing.
+    pub fn lacks(&self, id: TimelineId) -> bool {
+        let is_damaged = |status: &safekeeper::Status| status.quarantined.iter().any(|timeline| timeline.timeline_id == id);
+        !self.timelines.is_empty() && !self.timelines.contains_key(&id) && self.status.as_ref().is_ok_and(|status| !is_damaged(status))
+    }
+
     /// The disk that has answered.
     pub fn member(&self) -> Option<Member> {
         Some(Member { node_id: self.node_id, incarnation: self.status.as_ref().ok()?.incarnation })

@@ -85,17 +85,21 @@ async fn repair(state: &SharedState) -> Result<(), ApiError> {
     membership::complete_change(state).await
 }
 
-/// Makes timelines on safekeepers that were down when their branches were made. One list from each safekeeper tells which those are.
+/// Makes timelines on safekeepers that were down when their branches were made, and those that a copy of the object store lacks. One list
+/// from each safekeeper and one from the store tell which those are.
 async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     let safekeepers = state.storage.safekeeper_reports().await;
+    let stored = state.catalog.stored_timelines().await?;
     let complete: Vec<&Branch> = catalog.live_branches().filter(|branch| branch.stage == Stage::Complete).collect();
     let mut main = Ok(());
     for branch in complete {
         let name = &branch.name;
         let is_known = membership::is_known(&safekeepers, &catalog.quorum, branch);
         let created = if is_known { Ok(()) } else { membership::create_missing_timelines(state, &catalog, branch).await };
-        match created {
+        let has_pages = branch.ancestor.is_none() || stored.contains(&branch.timeline_id);
+        let pages = if has_pages { Ok(()) } else { state.storage.create_on_pageserver(branch).await };
+        match pages.and(created) {
             Ok(()) => state.problems.clear("branch-incomplete", name),
             Err(error) => {
                 tracing::error!(branch = name, "its storage cannot be completed: {}", error.message);

@@ -9,12 +9,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
 use wire::http::ApiError;
-use wire::pageserver::{HISTORY_SECONDS_DEFAULT, History};
+use wire::pageserver::History;
 
 use crate::blocking::{self, internal};
-use crate::branch::Stage;
+use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
-use crate::cluster::HISTORY_KEY;
+use crate::catalog_store::may_count;
+use crate::cluster::history_in;
 use crate::roles::{PAGESERVER, Role};
 use crate::state::SharedState;
 use crate::storage_roles::{self, StorageRole};
@@ -42,11 +43,7 @@ pub fn check_seconds(seconds: Option<u64>) -> Result<(), ApiError> {
 /// The window with which the pageserver was started last.
 pub fn of_cluster(state: &SharedState) -> Result<Period, ApiError> {
     let configuration = process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
-    Ok(Period { seconds: seconds_in(&configuration.unwrap_or_default()) })
-}
-
-fn seconds_in(configuration: &toml::Table) -> u64 {
-    configuration.get(HISTORY_KEY).and_then(|seconds| seconds.clone().try_into().ok()).unwrap_or(HISTORY_SECONDS_DEFAULT)
+    Ok(Period { seconds: history_in(&configuration.unwrap_or_default()) })
 }
 
 /// Sets the window of all branches that have none of their own.
@@ -62,16 +59,23 @@ pub async fn set_for_cluster(state: &SharedState, window: Period) -> Result<Peri
 pub async fn apply_to_pageserver(state: &SharedState) -> Result<(), ApiError> {
     let settings = state.cluster.current_settings().map_err(internal)?;
     let stopping = state.process_lock(PAGESERVER).lock_owned().await;
-    if seconds_in(&settings.configuration.pageserver) == of_cluster(state)?.seconds {
+    if history_in(&settings.configuration.pageserver) == of_cluster(state)?.seconds {
         return Ok(());
     }
     // It is not stopped if it could not start again.
     process_start::check_configuration::<pageserver::Config>(&state.cluster, Role::Pageserver, PAGESERVER).map_err(internal)?;
     state.catalog.refresh().await?;
+    // Timelines that several branches share may have got the cluster's window as a number of their own.
+    let review = |catalog: &mut Catalog| {
+        let restored: Vec<Branch> = catalog.live_branches().filter(|branch| branch.was_switched()).cloned().collect();
+        Ok(restored.iter().flat_map(|branch| catalog.review_kept_windows(branch)).collect())
+    };
+    let shared = if state.catalog.exists().await { state.catalog.update(review).await? } else { vec![] };
     let processes = state.processes.clone();
     blocking::run(move || processes.stop(PAGESERVER, STOP_PATIENCE)).await?;
     drop(stopping);
-    storage_roles::start_all(state, &[StorageRole::Pageserver(state.cluster.settings.pageserver.clone())]).await
+    storage_roles::start_all(state, &[StorageRole::Pageserver(state.cluster.settings.pageserver.clone())]).await?;
+    send(state, shared).await
 }
 
 /// A branch's window, and the oldest moment that can be read.
@@ -85,19 +89,25 @@ pub async fn set_for_branch(state: &SharedState, name: &str, seconds: Option<u64
     check_seconds(seconds)?;
     let _changing = state.change_lock.lock().await;
     let set = |catalog: &mut Catalog| {
-        let branch = catalog.live_branch(name)?;
+        let branch = &catalog.live_branch(name)?.clone();
         let own = catalog.branches.lineage(branch).filter(|earlier| earlier.branch_id == branch.branch_id && earlier.stage != Stage::Gone);
         let ids: Vec<TimelineId> = own.map(|branch| branch.timeline_id).collect();
         for id in &ids {
             catalog.branches.change(*id, |branch| (branch.history_seconds, branch.history_pending) = (seconds, true));
         }
-        Ok(ids)
+        Ok([ids, catalog.review_kept_windows(branch)].concat())
     };
-    for id in state.catalog.update(set).await? {
+    send(state, state.catalog.update(set).await.map_err(may_count)?).await?;
+    of_branch(state, name).await
+}
+
+/// Tells the pageserver the pending windows of these timelines.
+async fn send(state: &SharedState, ids: Vec<TimelineId>) -> Result<(), ApiError> {
+    for id in ids {
         chores::complete(state, id).await.map_err(|error| ApiError {
             message: format!("the new window is noted, and counts only once the pageserver has it: {error}"),
             ..error
         })?;
     }
-    of_branch(state, name).await
+    Ok(())
 }

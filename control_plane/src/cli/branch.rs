@@ -118,11 +118,11 @@ impl Branch {
             Branch::Space { name } => space::run(&session, name.as_deref(), options.json),
             Branch::Restore { name, at, keep_as } => {
                 let restore = Restore { at: moment::for_api(&at), keep_as };
-                let done = format!("Branch '{name}' is as it was at {}.{}", restore.at, kept_as(restore.keep_as.as_deref()));
+                let done = format!("Branch '{name}' is as it was at {}.{}", restore.at, remarks(restore.keep_as.as_deref()));
                 switch(&session, &format!("/v1/branches/{name}/restore"), &restore, &done, options.json)
             }
             Branch::Reset { name, keep_as } => {
-                let done = format!("Branch '{name}' is as its parent is now.{}", kept_as(keep_as.as_deref()));
+                let done = format!("Branch '{name}' is as its parent is now.{}", remarks(keep_as.as_deref()));
                 switch(&session, &format!("/v1/branches/{name}/reset"), &Reset { keep_as }, &done, options.json)
             }
             Branch::Rename { old, new } => {
@@ -134,8 +134,12 @@ impl Branch {
     }
 }
 
-fn kept_as(name: Option<&str>) -> String {
-    name.map(|name| format!(" What it had before is the branch '{name}'.")).unwrap_or_default()
+/// What people should know after a restore or reset, which may have kept the old data under a `name`.
+fn remarks(name: Option<&str>) -> String {
+    let kept = name.map(|name| format!(" What it had before is the branch '{name}'.")).unwrap_or_default();
+    format!(
+        "{kept}\nIt has no replication slots, its subscriptions are disabled, and ALTER SYSTEM is as of the last clean stop before then."
+    )
 }
 
 /// Asks for a restore, a reset or a renaming, and says that it is `done`.

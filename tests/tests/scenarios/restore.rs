@@ -72,6 +72,41 @@ fn a_branch_goes_back_and_keeps_its_address() {
 }
 
 #[test]
+fn a_restore_reaches_a_lone_replica_and_a_safekeeper_that_was_down() {
+    let cluster = Cluster::start(&[]);
+    let first = insert(&cluster, "main", 1);
+    insert(&cluster, "main", 2);
+    let replica = cluster.start_replica();
+    cluster.varve(&["endpoint", "stop"]);
+    cluster.kill("safekeeper-3");
+    cluster.varve(&["branch", "restore", "main", "--at", &first, "--keep-as", "before"]);
+    assert_eq!(query(&replica, ROWS), "1");
+    assert_eq!(cluster.process("endpoint-main")["running"], false);
+    cluster.varve(&["branch", "set", "main", "--history", "20d"]);
+    assert_eq!(cluster.json(&["branch", "space", "before"])[0]["history"]["seconds"], 20 * 86_400, "the past of main lies there");
+    std::fs::remove_file(cluster.dir.join("run/safekeeper-3.stopped")).expect("it may come back");
+    eventually("all three have main", || cluster.json(&["status"])["timelines"][1]["safekeepers"][2].is_object());
+}
+
+#[test]
+fn storage_that_a_branch_has_lost_is_noticed() {
+    let cluster = Cluster::start(&[]);
+    insert(&cluster, "main", 1);
+    let [pages, wal] =
+        ["pages", "wal"].map(|name| cluster.json(&["branch", "create", name])["timeline_id"].as_str().expect("an id").to_owned());
+    for safekeeper in ["safekeeper-1", "safekeeper-2"] {
+        call(&cluster, safekeeper, Method::DELETE, &format!("/v1/timelines/{wal}"), &Value::Null);
+    }
+    assert!(cluster.problems().contains("most safekeepers lack the branch 'wal'"));
+    cluster.varve(&["down"]);
+    let tenants = std::fs::read_dir(cluster.dir.join("objects")).expect("an object store").flatten();
+    let folder = tenants.map(|tenant| tenant.path().join("timelines").join(&pages)).find(|folder| folder.exists());
+    std::fs::remove_dir_all(folder.expect("its folder")).expect("its loss");
+    cluster.varve(&["up"]);
+    assert_eq!(cluster.sql("pages", ROWS), "1");
+}
+
+#[test]
 fn an_interrupted_restore_leaves_the_branch_as_it_was() {
     let cluster = Cluster::start(&[]);
     let first = insert(&cluster, "main", 1);
