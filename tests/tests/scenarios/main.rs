@@ -13,4 +13,5 @@ mod restore;
 mod standbys;
 mod suites;
 mod supervision;
+mod wal_archive;
 mod window;
