@@ -24,9 +24,7 @@ pub enum ArchiveError {
         what: String,
     },
     /// The WAL is older than the branch's history, and was removed on purpose.
-    #[error(
-        "requested WAL segment {name} has already been removed: it is older than the branch's history, whose WAL begins at {begin_lsn}"
-    )]
+    #[error("requested WAL segment {name} has already been removed: it is older than the branch's history")]
     Expired {
         /// The segment's file name.
         name: String,

@@ -87,7 +87,7 @@ impl Object {
     }
 
     /// Compresses `wal`, and puts it under a key that begins with `stem` and that nobody else uses (hazard H-S16).
-    pub async fn put(bucket: &dyn Bucket, stem: &str, checksum: u32, wal: Bytes) -> Result<(), ArchiveError> {
+    pub async fn put(bucket: &dyn Bucket, stem: &str, checksum: u32, wal: Bytes) -> Result<Object, ArchiveError> {
         let compressed = in_thread(move || {
             let mut compressor = zstd::bulk::Compressor::new(LEVEL)?;
             // For those who unpack it with the zstd program.
@@ -97,7 +97,7 @@ impl Object {
         let compressed = compressed.await?.map_err(|error| BucketError::Unavailable(format!("cannot compress WAL: {error}")))?;
         let key = format!("{stem}.{checksum:08x}.{}.{:016x}.zst", compressed.len(), rand::random::<u64>());
         bucket.put_if_absent(&key, compressed.into()).await?;
-        Ok(())
+        Ok(Object::compressed(&key).unwrap_or_else(|| unreachable!("{key} names compressed WAL")))
     }
 
     /// Its WAL, which must have `len` bytes and follow the bytes `before` in the segment.

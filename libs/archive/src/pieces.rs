@@ -4,7 +4,8 @@
 //! proves that the pieces before it belong to the same WAL.
 //!
 //! # Crash story
-//! A piece is removed only after a longer one that covers it, or the whole segment, was put. A crash in between leaves both.
+//! A piece is removed only after a longer one that covers it, or the whole segment, was put and read back. A crash in
+//! between leaves both.
 
 use std::cmp::Reverse;
 
@@ -78,7 +79,8 @@ impl Archive {
         Ok(pieces)
     }
 
-    async fn pieces_of(&self, segment: Segment) -> Result<Vec<Piece>, ArchiveError> {
+    /// The pieces of one segment, those that reach farthest first.
+    pub async fn pieces_of(&self, segment: Segment) -> Result<Vec<Piece>, ArchiveError> {
         let name = segment.name();
         Ok(self.pieces(segment.timeline_id).await?.into_iter().filter(|piece| piece.object.segment_name == name).collect())
     }
@@ -116,9 +118,12 @@ impl Archive {
     async fn put_piece(&self, segment: Segment, wal: Bytes, from: usize, older: Vec<Piece>) -> Result<(), ArchiveError> {
         let lsn = |offset: usize| segment.start().0 + offset as u64;
         let stem = format!("{}pieces/{}.{:016X}-{:016X}", self.folder(segment.timeline_id), segment.name(), lsn(from), lsn(wal.len()));
-        Object::put(&*self.bucket, &stem, crc32c::crc32c(&wal), wal.slice(from..)).await?;
+        let object = Object::put(&*self.bucket, &stem, crc32c::crc32c(&wal), wal.slice(from..)).await?;
         let is_covered = |piece: &Piece| from <= piece.offsets(segment).0 && piece.offsets(segment).1 <= wal.len();
         let covered: Vec<String> = older.into_iter().filter(is_covered).map(|piece| piece.object.key).collect();
+        if !covered.is_empty() {
+            object.get(&*self.bucket, &wal[..from], wal.len() - from).await?;
+        }
         Ok(self.bucket.delete_all(&covered).await?)
     }
 
@@ -146,10 +151,9 @@ impl Archive {
         Ok(wal.into())
     }
 
-    /// Removes the pieces before `lsn`, a segment's start. To be called when whole segments hold that WAL, or it has expired.
-    pub async fn remove_pieces(&self, id: TimelineId, lsn: Lsn) -> Result<(), ArchiveError> {
-        let before = self.pieces(id).await?.into_iter().filter(|piece| piece.end_lsn <= lsn);
-        let keys: Vec<String> = before.map(|piece| piece.object.key).collect();
+    /// Removes pieces. To be called when their whole segment has been read back, or has expired: nobody else may have their WAL.
+    pub async fn remove_pieces(&self, pieces: Vec<Piece>) -> Result<(), ArchiveError> {
+        let keys: Vec<String> = pieces.into_iter().map(|piece| piece.object.key).collect();
         Ok(self.bucket.delete_all(&keys).await?)
     }
 }

@@ -25,6 +25,17 @@ impl Archive {
         Ok(segments)
     }
 
+    /// As [`Archive::read`], for those who know where the WAL ends and need the byte at `offset`: if no whole copy is right, pieces may do.
+    pub async fn read_past(&self, segment: Segment, offset: usize) -> Result<Bytes, ArchiveError> {
+        match self.read(segment).await {
+            Err(damaged @ ArchiveError::Damaged { .. }) => match self.get_beginning(segment).await {
+                Err(error) if !error.needs_another_copy() => Err(error),
+                beginning => beginning.ok().filter(|wal| wal.len() > offset).ok_or(damaged),
+            },
+            outcome => outcome,
+        }
+    }
+
     /// As much of a segment as is archived: all of it, or its beginning. Its checksum has been compared.
     pub async fn read(&self, segment: Segment) -> Result<Bytes, ArchiveError> {
         let mut outcome = Err(segment.not_found());

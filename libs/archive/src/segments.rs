@@ -45,7 +45,7 @@ impl Archive {
     /// Adds a copy of a whole segment. That also repairs one whose copies are damaged.
     pub async fn put(&self, segment: Segment, wal: Bytes) -> Result<(), ArchiveError> {
         let stem = format!("{}segments/{}", self.folder(segment.timeline_id), segment.name());
-        Object::put(&*self.bucket, &stem, crc32c::crc32c(&wal), wal).await
+        Object::put(&*self.bucket, &stem, crc32c::crc32c(&wal), wal).await.map(drop)
     }
 
     /// A whole segment, after its checksum has been compared.

@@ -54,7 +54,9 @@ impl Archive {
                 }
             }
         }
-        self.remove_pieces(id, begin_lsn).await?;
+        let mut pieces = self.pieces(id).await?;
+        pieces.retain(|piece| piece.end_lsn <= begin_lsn);
+        self.remove_pieces(pieces).await?;
         let older: Vec<String> = marks.into_iter().filter(|mark| *mark < begin_lsn).map(mark_key).collect();
         Ok(self.bucket.delete_all(&older).await?)
     }

@@ -112,15 +112,11 @@ impl Steps<'_> {
 
     /// Archives whole segments, or sees that others have done it, up to the first one that is another member's turn.
     async fn archive_segments(&mut self) -> Result<(), ArchiveError> {
-        let before = self.progress.archived_lsn;
         let finished_lsn = self.segment_at(self.due.commit_lsn).start();
         while self.progress.archived_lsn < finished_lsn {
             let Some(reached) = self.archive_segment(self.segment_at(self.progress.archived_lsn)).await? else { break };
             self.progress.archived_lsn = reached.min(finished_lsn);
             self.timeline.set_archived(self.progress.archived_lsn);
-        }
-        if self.progress.archived_lsn > before {
-            self.archive.remove_pieces(self.timeline.id, self.progress.archived_lsn).await?;
         }
         Ok(())
     }
@@ -136,8 +132,15 @@ impl Steps<'_> {
         match checksum? {
             None if segment.end() > self.due.upload_to => return Ok(None),
             None => self.archive.put(segment, self.own_wal(segment).await?).await?,
-            Some(checksum) if checksum == crc32c::crc32c(&self.own_wal(segment).await?) => {}
-            Some(_) => return Err(ArchiveError::Differs { name: segment.name() }),
+            Some(checksum) => {
+                if self.second_copy(segment).await?.is_some_and(|wal| crc32c::crc32c(&wal) != checksum) {
+                    return Err(ArchiveError::Differs { name: segment.name() });
+                }
+            }
+        }
+        let pieces = self.archive.pieces_of(segment).await?;
+        if !pieces.is_empty() && self.read_back(segment).await? {
+            self.archive.remove_pieces(pieces).await?;
         }
         Ok(Some(segment.end()))
     }
@@ -166,15 +169,34 @@ impl Steps<'_> {
         let limit = self.progress.archived_lsn.min(self.timeline.kept_from(self.due.keep_bytes));
         for number in self.segment_at(self.progress.first_local_lsn).number..self.segment_at(limit).number {
             let segment = Segment { number, ..self.segment_at(limit) };
-            if let Err(error) = self.archive.get(segment).await
-                && segment.start() >= self.archive.begin_lsn(self.timeline.id).await?
-            {
-                self.announce_repair(error)?;
-                self.archive.put(segment, self.own_wal(segment).await?).await?;
-            }
+            self.read_back(segment).await?;
             self.progress.first_local_lsn = self.on_disk(move |timeline| timeline.trim(segment.end())).await?;
         }
         Ok(())
+    }
+
+    /// Makes sure that an archived segment has a right copy; `false` if it has expired, or this member cannot make one.
+    async fn read_back(&self, segment: Segment) -> Result<bool, ArchiveError> {
+        let Err(error) = self.archive.get(segment).await else { return Ok(true) };
+        if segment.start() < self.archive.begin_lsn(self.timeline.id).await? {
+            return Ok(false);
+        }
+        self.announce_repair(error)?;
+        let Some(wal) = self.second_copy(segment).await? else { return Ok(false) };
+        self.archive.put(segment, wal).await?;
+        self.archive.get(segment).await.map(|_| true)
+    }
+
+    /// This member's WAL of a segment that was archived; `None` if it gave up the beginning while idle, and the archive's is damaged.
+    /// Waiting would not bring that back, and would fill the disk.
+    async fn second_copy(&self, segment: Segment) -> Result<Option<Bytes>, ArchiveError> {
+        match self.own_wal(segment).await {
+            Err(error @ ArchiveError::Damaged { .. }) => {
+                tracing::error!(timeline = %self.timeline.id, "{error}, and this member has no whole copy: take a new base backup");
+                Ok(None)
+            }
+            wal => wal.map(Some),
+        }
     }
 
     /// Gives up most of the newest segment too, and notes that nothing is left to do.

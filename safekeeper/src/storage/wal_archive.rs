@@ -43,7 +43,7 @@ impl WalArchive {
         if let Some(wal) = cache().get(&segment).filter(|wal| wal.len() > offset) {
             return Ok(wal.clone());
         }
-        let fetch = async { self.open().await?.read(segment).await };
+        let fetch = async { self.open().await?.read_past(segment, offset).await };
         match tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(fetch)) {
             Ok(wal) if wal.len() > offset => {
                 cache().put(segment, wal.clone());

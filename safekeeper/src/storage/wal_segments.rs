@@ -166,7 +166,7 @@ impl WalSegments {
             at = disk::next_hole(&file, data)?.min(data + READ_BYTES_MAX as u64);
             let mut piece = vec![0; (at - data) as usize];
             file.read_exact_at(&mut piece, data)?;
-            if piece.iter().any(|byte| *byte != 0) {
+            if piece != vec![0; piece.len()] {
                 disk::write_zeros(&file, data, at)?;
                 has_changed = true;
             }

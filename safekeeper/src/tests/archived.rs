@@ -263,3 +263,33 @@ async fn a_member_joins_a_timeline_whose_wal_has_all_expired() {
     assert_eq!(node.boundary(Lsn(START.0 + 8)).await["code"], "lsn_expired", "holes are not taken for WAL");
     assert!(cluster.objects("pieces").is_empty());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pieces_stay_until_their_segment_was_read_back() {
+    for has_pieces in [true, false] {
+        let mut cluster = Cluster::start(1).await;
+        let node = &mut cluster.nodes[0];
+        node.commit(&records(&[4 << 20]).0).await;
+        let mut whole = std::fs::read(node.segment(1)).unwrap();
+        node.config.idle_seconds = 0;
+        node.restart().await;
+        eventually(async || node.sleeps().await).await;
+        // Another member has archived the segment, and that copy is damaged.
+        let (wal, end) = records(&[4 << 20, 8 << 20]);
+        whole.splice(START.segment_offset(SIZE) as usize.., wal.clone());
+        whole.truncate(SIZE as usize);
+        let segment = archive::Segment::named(TIMELINE, "000000010000000000000001", SIZE).unwrap();
+        cluster.archive().await.put(segment, whole.into()).await.unwrap();
+        std::fs::write(&cluster.objects("segments")[0], "damaged").unwrap();
+        let piece = cluster.objects("pieces").remove(0);
+        if !has_pieces {
+            std::fs::remove_file(&piece).unwrap();
+        }
+        let node = &cluster.nodes[0];
+        node.commit(&wal).await;
+        eventually(async || !node.segment(1).exists()).await;
+        assert!(!piece.exists());
+        assert_eq!(cluster.verify().await.is_ok(), has_pieces);
+        assert!(!has_pieces || read_all(node, end).await == wal);
+    }
+}
