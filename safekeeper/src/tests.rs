@@ -208,7 +208,13 @@ impl Proposer {
 
     async fn append(&mut self, from: Lsn, wal: &[u8], commit_lsn: Lsn) -> Lsn {
         let to = Lsn(from.0 + wal.len() as u64);
-        self.flushed(Request::Append { generation: GENERATION, term: self.term, from, to, commit_lsn }, wal).await
+        let mut flushed = self.flushed(Request::Append { generation: GENERATION, term: self.term, from, to, commit_lsn }, wal).await;
+        // While a large append arrives slowly, the answers are only signs of life.
+        while flushed < to {
+            let FromSafekeeper::Reply(Reply::Flushed { flush_lsn, .. }) = self.receive().await else { panic!("not flushed") };
+            flushed = flush_lsn;
+        }
+        flushed
     }
 
     async fn flushed(&mut self, request: Request, wal: &[u8]) -> Lsn {
@@ -257,7 +263,8 @@ async fn a_timeline_that_is_made_late_honours_the_terms_before_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_get_committed_wal_only_and_from_the_segments_start() {
-    let cluster = Cluster::start(1).await;
+    // A member that is alone in its quorum would soon find that all its WAL is committed.
+    let cluster = Cluster::start(2).await;
     let (wal, end) = records(&[100, 300_000, 100]);
     let (mut proposer, _) = Proposer::connect(&cluster.nodes[0], 1).await;
     proposer.lead().await;

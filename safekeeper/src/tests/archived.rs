@@ -39,8 +39,6 @@ impl Safekeeper {
         let (mut proposer, _) = Proposer::connect(self, 1).await;
         let (from, end) = (proposer.lead().await, Lsn(START.0 + wal.len() as u64));
         proposer.append(from, &wal[from.bytes_since(START) as usize..], end).await;
-        // The first answer to a large append may be just a sign of life.
-        eventually(async || self.timeline().await["commit_lsn"] == json!(end)).await;
     }
 
     async fn boundary(&self, lsn: Lsn) -> Value {
