@@ -70,7 +70,7 @@ fn wal_stays_for_pages_and_slots_that_need_it() {
     cluster.kill("pageserver");
     query(&url, write);
     query(&url, write);
-    let end = query(&url, "SELECT pg_current_wal_flush_lsn()");
+    let end = cluster.varve(&["lsn"]);
     cluster.lose("endpoint-main");
     cluster.varve(&["up"]);
     begin_segment(&cluster);
