@@ -15,8 +15,6 @@ use types::Lsn;
 pub struct Hold {
     /// Pages can be read from here on. Zero holds all that there is.
     pub lsn: Lsn,
-    /// WAL from here on is needed by replication slots that only their compute knows of.
-    pub slots_lsn: Option<Lsn>,
     /// The name of the compute whose connection this is; `None` for leases that end by themselves.
     pub compute: Option<String>,
     /// When its reader left, if it is to come back.
@@ -43,7 +41,7 @@ impl Leases {
     fn insert(&self, lsn: Lsn, compute: Option<String>) -> Lease {
         let mut all = self.all();
         let number = all.last_key_value().map_or(0, |(last, _)| last + 1);
-        all.insert(number, Hold { lsn, slots_lsn: None, compute, left_at: None });
+        all.insert(number, Hold { lsn, compute, left_at: None });
         Lease { leases: self.clone(), number, lingers: false }
     }
 
@@ -81,11 +79,6 @@ impl Lease {
     /// Its reader asks for nothing before `lsn` any more.
     pub fn move_to(&self, lsn: Lsn) {
         self.change(|hold| hold.lsn = lsn);
-    }
-
-    /// See [`Hold::slots_lsn`].
-    pub fn set_slots_lsn(&self, lsn: Option<Lsn>) {
-        self.change(|hold| hold.slots_lsn = lsn);
     }
 
     /// Whether it holds on after it is dropped, until [`Leases::expire`] ends it.

@@ -210,10 +210,11 @@ impl Session {
             self.lease.move_to(read_lsn);
             match body {
                 RequestBody::GetPages { blocks, .. } if blocks.is_empty() => {
-                    let slots_lsn = Some(not_modified_since).filter(|lsn| lsn.is_valid() && self.can_write);
-                    self.lease.set_slots_lsn(slots_lsn);
+                    if self.can_write && term > Term(0) && term >= newest_term {
+                        self.timeline.slots_lsn.send_replace(not_modified_since);
+                    }
                     // A primary that comes back reads at the end of the log, which is always kept.
-                    self.lease.set_lingering(term == Term(0) || slots_lsn.is_some());
+                    self.lease.set_lingering(term == Term(0));
                     answers.push(Response { id, body: ResponseBody::Pages { lsn: read_lsn, pages: Bytes::new() } });
                 }
                 RequestBody::GetPages { file, blocks } if is_term_known && interval.is_answerable(ingest_lsn) => {

@@ -53,6 +53,10 @@ impl Timeline {
         let mark = context.mark(remote_consistent_lsn);
         self.change_window(context, |window| {
             let seconds = window.seconds.unwrap_or(context.history_seconds);
+            let slots_lsn = *self.slots_lsn.borrow();
+            if self.segment(slots_lsn) != self.segment(window.slots_lsn) {
+                window.slots_lsn = slots_lsn;
+            }
             window.move_to(mark.age, seconds);
             if is_resting || window.wants_mark(mark.age, seconds) {
                 window.add(mark, seconds);
@@ -123,7 +127,6 @@ impl Timeline {
         if self.store.is_hidden() {
             return Ok(Vec::new());
         }
-        // Leases before slots: a compute that stops has its slots kept, and ends its lease after that.
         let holds = self.leases.holds();
         let oldest_reader = holds.iter().map(|hold| hold.lsn).fold(self.store.lsns().remote_consistent_lsn, Lsn::min);
         let redo_lsn = self.redo_lsn(oldest_reader.max(self.store.gc_cutoff())).await?;
@@ -131,7 +134,8 @@ impl Timeline {
             format!("a replica starts from the checkpoint at {redo_lsn}, and needs the WAL since then: the next checkpoint ends that");
         let mut needs = vec![WalNeed { lsn: redo_lsn, why, is_lasting: false }];
 
-        let unnamed = holds.iter().filter_map(|hold| hold.slots_lsn).min().map(|lsn| ("a replication slot".to_owned(), lsn));
+        // In this order: a primary without FUSE has its slots kept when it stops, and only its successor names another LSN.
+        let unnamed = Some(*self.slots_lsn.borrow()).filter(|lsn| lsn.is_valid()).map(|lsn| ("a replication slot".to_owned(), lsn));
         let kept = context.replication_slots.restart_lsns(self.id).await?;
         let named = kept.into_iter().map(|(name, lsn)| (format!("the replication slot '{name}'"), lsn));
         needs.extend(named.chain(unnamed).map(|(slot, lsn)| WalNeed {

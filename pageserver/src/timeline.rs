@@ -128,6 +128,8 @@ pub struct Timeline {
     pub leases: Leases,
     /// Its window of history, as far as that is durable.
     pub window: watch::Sender<Window>,
+    /// [`Window::slots_lsn`] as the primary has named it last.
+    pub slots_lsn: watch::Sender<Lsn>,
     /// Held while a change of the window is made durable.
     pub changing_window: tokio::sync::Mutex<()>,
     progress: watch::Sender<IngestProgress>,
@@ -149,6 +151,7 @@ impl Timeline {
         let id = store.id();
         let window = store.attributes().get(WINDOW).map(Window::deserialize).transpose();
         let window = window.map_err(|error| ReadError::unreadable(format!("the manifest of {id} has a damaged window: {error}")))?;
+        let window = window.unwrap_or_default();
         let ingest_lsn = store.lsns().ingest_lsn;
         Ok(Timeline {
             id,
@@ -159,7 +162,8 @@ impl Timeline {
             following: watch::Sender::new(false),
             receiving: tokio::sync::Mutex::default(),
             leases: Leases::default(),
-            window: watch::Sender::new(window.unwrap_or_default()),
+            slots_lsn: watch::Sender::new(window.slots_lsn),
+            window: watch::Sender::new(window),
             changing_window: tokio::sync::Mutex::default(),
             progress: watch::Sender::new(IngestProgress { ingest_lsn, stop_reason: None }),
             receiver_status: Mutex::default(),

@@ -47,6 +47,8 @@ pub struct Window {
     marks: Vec<Mark>,
     /// Archived WAL before this LSN is given up.
     pub wal_cutoff: Lsn,
+    /// WAL from the segment of this LSN on is needed by replication slots that only the primary has files of; zero if there are none.
+    pub slots_lsn: Lsn,
 }
 
 impl Window {

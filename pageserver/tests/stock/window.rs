@@ -164,7 +164,7 @@ async fn a_hidden_timeline_goes_when_nobody_stands_on_it() {
     assert_eq!(world.pageserver.get(&page(heir)).await.unwrap(), expected);
 }
 
-/// Hazard H-S10.
+/// Hazard H-S10, and hazard H-S5 for slots of which the pageserver has only heard.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_former_owner_deletes_no_wal() {
     let world = World::new(1).await;
@@ -177,12 +177,16 @@ async fn a_former_owner_deletes_no_wal() {
     primary.ask(Term(1), start, end, nothing()).await;
     eventually("the cutoff is at the end", async || world.get(&format!("{TIMELINE}/files?lsn={}", Lsn(end.0 - 8))).await.0 == 410).await;
     let archive = format!("wal/{TIMELINE}");
+    let world = world.restart(|_| ()).await;
+    let mut primary = world.pageserver.page_stream().await;
     // Time for a wrong trim, and for merges to end: no other write is to notice the successor first.
     tokio::time::sleep(Duration::from_secs(4)).await;
+    assert_eq!(world.names(&archive), Vec::<PathBuf>::new(), "the slots are remembered");
     crate::land_manifest(&world.pageserver.config, |edit| edit["stamp"]["writer_epoch"] = 9.into());
     primary.ask(Term(1), Lsn::INVALID, end, nothing()).await;
     eventually("it notices its successor", async || world.pageserver.timeline().await["state"] == "moved").await;
     assert_eq!(world.names(&archive), Vec::<PathBuf>::new());
     let world = world.restart(|_| ()).await;
+    world.pageserver.page_stream().await.ask(Term(1), Lsn::INVALID, end, nothing()).await;
     eventually("the owner marks the archive as trimmed", async || !world.names(&archive).is_empty()).await;
 }
