@@ -36,12 +36,7 @@ pub async fn lsn_at(lineage: &[InUse], time: Timestamp, safekeepers: &Safekeeper
     }
     timeline.wait_for(timeline.ask_for_commit_lsn(safekeepers).await?).await?;
     let (oldest, _leases) = hold_oldest(lineage).await?;
-    if oldest.time.is_none_or(|oldest| time < oldest) {
-        let beginning = oldest.time.map_or_else(|| "later".to_owned(), |oldest| format!("at {oldest}"));
-        let message =
-            format!("{time} is before the oldest moment that is kept: this history begins {beginning}, at the LSN {}", oldest.lsn);
-        return Err(ApiError::bad_request("time_before_history", message));
-    }
+    check_is_kept(time, oldest, Timestamp::now())?;
     let lsn = timeline.last_commit_until(time).await?.max(oldest.lsn);
     for holder in lineage {
         holder.leases.expect_reader(lsn);
@@ -50,6 +45,22 @@ pub async fn lsn_at(lineage: &[InUse], time: Timestamp, safekeepers: &Safekeeper
         }
     }
     Ok(lsn)
+}
+
+/// Refuses a `time` before the `oldest` moment.
+fn check_is_kept(time: Timestamp, oldest: Edge, now: Timestamp) -> Result<(), ApiError> {
+    let lsn = oldest.lsn;
+    let message = match oldest.time {
+        Some(oldest) if oldest <= time => return Ok(()),
+        // Only a commit that raises the highest time is stored with its time.
+        Some(oldest) if oldest.duration_since(now) > CLOCK_TOLERANCE => format!(
+            "a transaction committed while a clock wrongly showed {oldest:.0}, so the commits after it cannot be found by their time until \
+             then. The history is there: name an LSN from {lsn} on. pg_waldump shows the LSN and time of each commit"
+        ),
+        Some(oldest) => format!("{time} is before the oldest moment that is kept: this history begins at {oldest}, at the LSN {lsn}"),
+        None => format!("it is not known when this history begins: name an LSN from {lsn} on"),
+    };
+    Err(ApiError::bad_request("time_before_history", message))
 }
 
 /// How far back the first timeline of `lineage` can be read.
@@ -117,5 +128,20 @@ impl Timeline {
         let earlier = self.first_version(keyspace::commits_until(imported_at.unwrap_or(i64::MAX)), head).await?;
         let micros = earlier.map(|(key, _)| keyspace::commit_time(&key)).or(imported_at);
         Ok(micros.and_then(|micros| Timestamp::from_microsecond(micros).ok()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_names_the_way_out() {
+        let year = |year: u32| format!("{year}-01-01T00:00:00Z").parse::<Timestamp>().unwrap();
+        let check = |time, oldest| check_is_kept(year(time), Edge { lsn: Lsn(16), time: Some(year(oldest)) }, year(2030));
+        assert!(check(2028, 2028).is_ok());
+        assert!(check(2027, 2028).unwrap_err().message.contains("begins at 2028-01-01"));
+        let message = check(2029, 2099).unwrap_err().message;
+        assert!(message.contains("wrongly showed 2099") && message.contains("an LSN from 0/10 on"), "{message}");
     }
 }
