@@ -86,7 +86,8 @@ impl Timeline {
     /// Gives up, in the manifest, the WAL that nobody needs. Returns who keeps older WAL than the window does and will not stop by itself.
     pub async fn advance_wal_cutoff(&self, context: &Context) -> Result<Vec<String>, ReadError> {
         let Some(edge) = self.wal_edge().await? else { return Ok(Vec::new()) };
-        let needs = self.wal_needs_before(context, edge).await?;
+        let oldest_reader = self.leases.holds().iter().map(|hold| hold.lsn).fold(self.store.lsns().remote_consistent_lsn, Lsn::min);
+        let needs = self.wal_needs_before(context, edge, oldest_reader.max(self.store.gc_cutoff())).await?;
         let wal_cutoff = needs.iter().map(|need| need.lsn).fold(edge, Lsn::min);
         if self.has_segment_before(wal_cutoff) {
             self.change_window(context, |window| window.wal_cutoff = wal_cutoff).await?;
@@ -122,14 +123,12 @@ impl Timeline {
         }))
     }
 
-    /// Who needs WAL of an earlier segment than that of `edge`.
-    async fn wal_needs_before(&self, context: &Context, edge: Lsn) -> Result<Vec<WalNeed>, ReadError> {
+    /// Who needs WAL of an earlier segment than that of `edge`. No replica starts before `oldest_reader`, which must be readable.
+    async fn wal_needs_before(&self, context: &Context, edge: Lsn, oldest_reader: Lsn) -> Result<Vec<WalNeed>, ReadError> {
         if self.store.is_hidden() {
             return Ok(Vec::new());
         }
-        let holds = self.leases.holds();
-        let oldest_reader = holds.iter().map(|hold| hold.lsn).fold(self.store.lsns().remote_consistent_lsn, Lsn::min);
-        let redo_lsn = self.redo_lsn(oldest_reader.max(self.store.gc_cutoff())).await?;
+        let redo_lsn = self.redo_lsn(oldest_reader).await?;
         let why =
             format!("a replica starts from the checkpoint at {redo_lsn}, and needs the WAL since then: the next checkpoint ends that");
         let mut needs = vec![WalNeed { lsn: redo_lsn, why, is_lasting: false }];
@@ -168,11 +167,12 @@ impl Timeline {
 
     /// What it holds in the object store, and why.
     pub async fn space(&self, context: &Context) -> Result<Space, ReadError> {
+        let head = self.ingest_lsn();
+        let _lease = self.leases.take(head);
         let mut held_by = Vec::from_iter(self.lagging_compute());
         let oldest = self.window.borrow().oldest;
         if let Some(oldest) = oldest.filter(|oldest| self.has_segment_before(oldest.lsn)) {
-            let _lease = self.leases.take(self.store.lsns().remote_consistent_lsn);
-            held_by.extend(self.wal_needs_before(context, oldest.lsn).await?.into_iter().map(|need| need.why));
+            held_by.extend(self.wal_needs_before(context, oldest.lsn, head).await?.into_iter().map(|need| need.why));
         }
         if self.stop_reason().is_some() || !self.store.stats().trouble.is_empty() {
             let uploaded = self.store.lsns().remote_consistent_lsn;
@@ -180,8 +180,6 @@ impl Timeline {
         }
         let mut blocks = 0;
         if !self.store.is_hidden() {
-            let head = self.ingest_lsn();
-            let _lease = self.leases.take(head);
             blocks = self.files(head).await?.iter().map(|(_, blocks)| u64::from(*blocks)).sum();
         }
         let layers = self.store.space().await?;

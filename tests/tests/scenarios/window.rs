@@ -11,7 +11,9 @@ fn now(cluster: &Cluster) -> String {
 }
 
 fn space(cluster: &Cluster) -> Value {
-    cluster.json(&["branch", "space", "main"])[0].clone()
+    let space = cluster.json(&["branch", "space", "main"])[0].clone();
+    assert_eq!(space["trouble"], Value::Null);
+    space
 }
 
 fn bytes(cluster: &Cluster, part: &str) -> u64 {
@@ -74,6 +76,8 @@ fn wal_stays_for_pages_and_slots_that_need_it() {
     cluster.lose("endpoint-main");
     cluster.varve(&["up"]);
     begin_segment(&cluster);
+    // Also while everything is held for computes that may come back.
+    space(&cluster);
     let mut attempt = 0;
     eventually("the pages of that time are given up", || {
         attempt += 1;
