@@ -7,19 +7,45 @@ use std::process::Command;
 use harness::{Cluster, varve_binary};
 use serde_json::Value;
 
-fn recorded(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("released/1").join(name)
+/// The folders of `tests/released`.
+const RELEASES: [u32; 2] = [1, 2];
+
+fn recorded(release: u32, name: &str) -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("released/{release}/{name}"))
 }
 
-fn text(name: &str) -> String {
-    let path = recorded(name);
+fn text(release: u32, name: &str) -> String {
+    let path = recorded(release, name);
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 #[test]
 fn what_was_stored_opens_whole() {
-    let cluster = Cluster::unpack(&recorded("cluster.tar.zst"));
-    for line in text("answers.tsv").lines() {
+    let cluster = open_and_ask(1);
+    // `initdb` marks every page of this catalog as visible to all, but the first release may have stored wrong marks.
+    let marked = "CREATE EXTENSION pg_visibility; SELECT all_visible FROM pg_visibility_map_summary('pg_operator')";
+    for branch in ["main", "early"] {
+        assert_eq!(cluster.sql(branch, marked), "0", "{branch}");
+    }
+}
+
+/// It has a deleted parent, a restored branch, a compressed archive, and a branch whose window has moved.
+#[test]
+fn what_was_stored_in_format_2_opens_whole() {
+    let cluster = open_and_ask(2);
+    for line in text(2, "expired.tsv").lines() {
+        let (branch, at) = line.split_once('\t').expect("a branch and a position");
+        let (_, message) = cluster.refused(&["branch", "create", "late", "--from", branch, "--at", at]);
+        assert!(message.contains("oldest"), "{message}");
+        cluster.varve(&["archive", "verify", branch]);
+    }
+    assert_eq!(cluster.refused(&["lsn", "parent"]).0, 3, "it stays deleted");
+}
+
+/// Starts the cluster of a release, which must answer as it did then.
+fn open_and_ask(release: u32) -> Cluster {
+    let cluster = Cluster::unpack(&recorded(release, "cluster.tar.zst"));
+    for line in text(release, "answers.tsv").lines() {
         let Ok([branch, database, at, sql, answer]) = <[&str; 5]>::try_from(line.split('\t').collect::<Vec<_>>()) else { panic!("{line}") };
         let past = if at.is_empty() { vec![] } else { vec!["--at", at] };
         let connect = format!("\\connect {database}");
@@ -27,13 +53,8 @@ fn what_was_stored_opens_whole() {
         assert_eq!(cluster.varve(&[&["psql", branch], &past[..], &psql].concat()), answer, "{line}");
     }
     cluster.sql("main", "INSERT INTO t VALUES (2000, 'it goes on')");
-    // `initdb` marks every page of this catalog as visible to all, but the first release may have stored wrong marks.
-    let marked = "CREATE EXTENSION pg_visibility; SELECT all_visible FROM pg_visibility_map_summary('pg_operator')";
-    for branch in ["main", "early"] {
-        assert_eq!(cluster.sql(branch, marked), "0", "{branch}");
-    }
 
-    let answers: BTreeMap<String, Value> = serde_json::from_str(&text("commands.json")).expect("JSON");
+    let answers: BTreeMap<String, Value> = serde_json::from_str(&text(release, "commands.json")).expect("JSON");
     let mut gone = Vec::new();
     for (command, before) in answers {
         let mut old = BTreeSet::new();
@@ -43,6 +64,7 @@ fn what_was_stored_opens_whole() {
         gone.extend(old.difference(&new).map(|member| format!("varve {command} --json: {member}")));
     }
     assert_eq!(gone, Vec::<String>::new(), "gone");
+    cluster
 }
 
 /// Dotted names of everything in a JSON value that is not null, with its type.
@@ -67,7 +89,7 @@ fn members(value: &Value, name: &str, found: &mut BTreeSet<String>) {
 #[test]
 fn every_command_and_flag_is_still_there() {
     let mut gone = Vec::new();
-    for part in text("help.txt").split("### ").skip(1) {
+    for part in RELEASES.map(|release| text(release, "help.txt")).concat().split("### ").skip(1) {
         let (command, before) = part.split_once('\n').expect("a command and its help");
         let output = Command::new(varve_binary()).args(command.split_whitespace()).arg("--help").output().expect("varve runs");
         let now = words(&String::from_utf8_lossy(&output.stdout));
@@ -94,10 +116,11 @@ fn words(help: &str) -> BTreeSet<String> {
 #[test]
 fn every_route_and_field_is_still_there() {
     let mut gone = Vec::new();
-    for role in ["control-plane", "safekeeper", "pageserver", "compute"] {
+    let roles = ["control-plane", "safekeeper", "pageserver", "compute"];
+    for (release, role) in RELEASES.into_iter().flat_map(|release| roles.map(|role| (release, role))) {
         let read = |text: String| serde_json::from_str::<Value>(&text).expect("an API's description");
         let now = std::fs::read_to_string(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/openapi/{role}.json")));
-        let before = read(text(&format!("{role}.json")));
+        let before = read(text(release, &format!("{role}.json")));
         let now = read(now.expect("docs/openapi"));
         for (path, methods) in before["paths"].as_object().expect("paths") {
             for (method, operation) in methods.as_object().expect("methods") {
