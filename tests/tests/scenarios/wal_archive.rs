@@ -2,9 +2,11 @@
 
 use harness::{Cluster, as_postgres, eventually, free_port, postgres_tool, query};
 
-#[test]
-fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
-    let cluster = Cluster::start(&[]);
+#[tokio::test(flavor = "multi_thread")]
+async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
+    let weed = bucket::testing::Weed::start().await;
+    let environment = weed.environment().map(|(name, value)| (name.to_owned(), value));
+    let cluster = Cluster::start_with(&["--object-store", "s3://varve/archive"], environment.into());
     let dir = cluster.dir.with_file_name("stock");
     let path = |name: &str| dir.join(name).display().to_string();
     let hand_over = |name: &str| std::os::unix::fs::chown(path(name), harness::postgres_user(), None).expect("a file for Postgres");
