@@ -1,25 +1,28 @@
 //! A folder as an object store: the default, on one machine.
 //!
 //! An object is written to `.tmp/`, synced, and then gets its name by link(2), which refuses an existing one; then the directory is synced.
-//! Dying before the link leaves a temporary file, which a later start removes; dying after it leaves the whole object. A torn object cannot
-//! hold a name (hazard H-D10). If the name is taken, the directory is synced as well, so that "exists" stays true after a power cut.
+//! Dying or failing before the link leaves a temporary file, which a later put of any process removes; dying after it leaves the whole
+//! object. A torn object cannot hold a name (hazard H-D10). If the name is taken, the directory is synced as well, so that "exists" stays
+//! true after a power cut.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 
 use crate::{Bucket, BucketError, Put};
 
-/// Nothing writes one object for this long, so an older temporary file is what a crash left.
-const ABANDONED: Duration = Duration::from_secs(24 * 3600);
+/// A temporary file that is older than this and that no writer has locked is left over. Puts look for such files as often.
+const ABANDONED: Duration = Duration::from_secs(5);
+/// The same where the file system has no locks. Nothing writes one object for this long.
+const ABANDONED_WITHOUT_LOCKS: Duration = Duration::from_secs(24 * 3600);
 const TEMPORARY: &str = ".tmp";
 
 /// Objects as files below one folder. Several processes of one machine may share it.
@@ -31,6 +34,8 @@ struct Shared {
     root: PathBuf,
     /// Directories whose names are durable in the directories above them.
     durable_dirs: Mutex<BTreeSet<PathBuf>>,
+    /// When this process last looked for temporary files that are left over.
+    swept_at: Mutex<Option<Instant>>,
 }
 
 /// Sorts an error by what the caller can do about it.
@@ -53,7 +58,7 @@ fn check_key(key: &str) -> Result<(), BucketError> {
 impl Folder {
     /// Opens the folder and makes it if needed.
     pub async fn open(root: &Path) -> Result<Folder, BucketError> {
-        let shared = Arc::new(Shared { root: root.into(), durable_dirs: Mutex::default() });
+        let shared = Arc::new(Shared { root: root.into(), durable_dirs: Mutex::default(), swept_at: Mutex::default() });
         let folder = Folder { shared };
         folder.run("", |shared, _| shared.prepare()).await?;
         Ok(folder)
@@ -76,7 +81,7 @@ fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 impl Shared {
-    /// Makes the folder with the one for temporary files, and removes what a crash left there.
+    /// Makes the folder with the one for temporary files.
     fn prepare(&self) -> io::Result<()> {
         let temporary = self.root.join(TEMPORARY);
         fs::create_dir_all(&temporary)?;
@@ -87,15 +92,23 @@ impl Shared {
             // Another user's folder is that user's to guard.
             let _ = fs::set_permissions(&temporary, fs::Permissions::from_mode(0o700));
         }
-        for entry in fs::read_dir(&temporary)? {
-            let entry = entry?;
-            // Another process may finish and remove its file at any moment.
-            let age = entry.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|time| time.elapsed().ok());
-            if age.is_some_and(|age| age > ABANDONED) {
-                fs::remove_file(entry.path())?;
+        Ok(())
+    }
+
+    /// Removes the temporary files of puts that died or failed. Removing one too many is harmless: its put fails, and is repeated.
+    fn sweep(&self) {
+        let mut swept_at = self.swept_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if swept_at.is_some_and(|swept_at| swept_at.elapsed() < ABANDONED) {
+            return;
+        }
+        *swept_at = Some(Instant::now());
+        drop(swept_at);
+        // Errors do not count: another process may finish and remove its file at any moment, and the next sweep tries again.
+        for path in fs::read_dir(self.root.join(TEMPORARY)).into_iter().flatten().flatten().map(|entry| entry.path()) {
+            if is_abandoned(&path).unwrap_or(false) {
+                let _ = fs::remove_file(path);
             }
         }
-        Ok(())
     }
 
     /// Makes `path` below the root with all its parents, each name durable in the directory above it.
@@ -115,6 +128,7 @@ impl Shared {
     }
 
     fn put(&self, key: &str, bytes: &[u8]) -> io::Result<Put> {
+        self.sweep();
         let path = self.root.join(key);
         let parent = path.parent().unwrap_or(&self.root);
         self.make_dir(parent)?;
@@ -122,7 +136,7 @@ impl Shared {
             return sync_dir(parent).map(|()| Put::Exists);
         }
         let temporary = self.root.join(TEMPORARY).join(format!("{:032x}", rand::random::<u128>()));
-        let written = write_new(&temporary, bytes).and_then(|()| match fs::hard_link(&temporary, &path) {
+        let written = write_new(&temporary, bytes).and_then(|_locked| match fs::hard_link(&temporary, &path) {
             Ok(()) => Ok(Put::Created),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(Put::Exists),
             Err(error) => Err(error),
@@ -168,10 +182,25 @@ impl Shared {
     }
 }
 
-fn write_new(path: &Path, bytes: &[u8]) -> io::Result<()> {
+/// Writes a temporary file, which stays locked while the result is open.
+fn write_new(path: &Path, bytes: &[u8]) -> io::Result<File> {
     let mut file = OpenOptions::new().write(true).create_new(true).open(path)?;
+    // Without locks, its age alone protects it.
+    let _ = file.try_lock();
     file.write_all(bytes)?;
-    file.sync_all()
+    file.sync_all().map(|()| file)
+}
+
+fn is_abandoned(temporary: &Path) -> io::Result<bool> {
+    let age = fs::metadata(temporary)?.modified()?.elapsed().unwrap_or_default();
+    if age <= ABANDONED {
+        return Ok(false);
+    }
+    Ok(match File::open(temporary)?.try_lock_shared() {
+        Ok(()) => true,
+        Err(TryLockError::WouldBlock) => false,
+        Err(TryLockError::Error(_)) => age > ABANDONED_WITHOUT_LOCKS,
+    })
 }
 
 #[async_trait]

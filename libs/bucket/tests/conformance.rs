@@ -154,3 +154,16 @@ async fn one_of_many_writers_wins_a_folder() {
     }
     assert_eq!(std::fs::read_dir(dir.path().join(".tmp")).unwrap().count(), 0, "no temporary files stay");
 }
+
+#[tokio::test]
+async fn a_put_removes_what_failed_ones_have_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let folder = Folder::open(dir.path()).await.unwrap();
+    let paths = ["failed", "slow"].map(|name| dir.path().join(".tmp").join(name));
+    let files = paths.each_ref().map(|path| std::fs::File::create(path).unwrap());
+    let a_minute_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(60);
+    files.iter().for_each(|file| file.set_modified(a_minute_ago).unwrap());
+    files[1].lock().unwrap();
+    folder.put_if_absent("a", Bytes::new()).await.unwrap();
+    assert_eq!(paths.map(|path| path.exists()), [false, true]);
+}
