@@ -164,7 +164,9 @@ async fn starts_and_branches(cluster: &Cluster, size: Size) {
 fn pgbench(url: &str, size: Size, clients: u32, arguments: &[&str]) -> f64 {
     let clients = clients.to_string();
     let seconds = size.seconds.to_string();
-    let text = postgres_tool("pgbench", &[&["-n", "-c", &clients, "-j", "2", "-T", &seconds], arguments, &[url]].concat());
+    // On a busy machine a single second can be over before all clients are connected.
+    let (limit, length) = if size.seconds > 1 { ("-T", seconds.as_str()) } else { ("-t", "20") };
+    let text = postgres_tool("pgbench", &[&["-n", "-c", &clients, "-j", "2", limit, length], arguments, &[url]].concat());
     let line = text.lines().find(|line| line.starts_with("tps = ")).unwrap_or_else(|| panic!("pgbench reports no tps:\n{text}"));
     line.split(' ').nth(2).and_then(|number| number.parse().ok()).expect("a number")
 }
