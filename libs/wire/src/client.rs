@@ -168,7 +168,7 @@ impl CopyReader {
 
 /// Connects to the socket at `path`, and refuses a symbolic link there. Whoever runs the server could put one in the socket's place, to
 /// somebody else's server that trusts us as well.
-async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
+pub async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
     let socket = OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path)?;
     UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
 }

@@ -17,16 +17,28 @@ const UNACKNOWLEDGED_MAX: libc::c_int = 30_000;
 /// after something was sent to it.
 pub fn make_responsive(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    set(stream, libc::TCP_USER_TIMEOUT, UNACKNOWLEDGED_MAX)?;
+    set(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, UNACKNOWLEDGED_MAX)?;
     // Older kernels do not know this option, and keep their default.
-    let _ = set(stream, TCP_RTO_MAX_MS, RETRANSMISSION_PAUSE_MAX);
+    let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_PAUSE_MAX);
     Ok(())
 }
 
-fn set(stream: &TcpStream, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
+/// As [`make_responsive`], for a connection that carries other people's bytes. They may leave it unread for hours, so only probes tell that
+/// a peer has vanished, after about two minutes. Postgres's own probes end at the relay: without these, a lost client's locks would stay.
+pub fn make_relayed(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
+    for (option, value) in [(libc::TCP_KEEPIDLE, 60), (libc::TCP_KEEPINTVL, 10), (libc::TCP_KEEPCNT, 6)] {
+        set(stream, libc::IPPROTO_TCP, option, value)?;
+    }
+    let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_PAUSE_MAX);
+    Ok(())
+}
+
+fn set(stream: &TcpStream, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
     let value = &raw const value;
     let size = size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: the descriptor is the stream's, and the value a C int of the size that is given.
-    let outcome = unsafe { libc::setsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, option, value.cast(), size) };
+    let outcome = unsafe { libc::setsockopt(stream.as_raw_fd(), level, option, value.cast(), size) };
     if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

@@ -1,0 +1,238 @@
+//! Carries connections to services on other hosts. It knows names of services, and nothing of what is said to them.
+//!
+//! Roles listen and connect on loopback only. For a service that may be elsewhere, they connect to a port of their own node:
+//!
+//! ```text
+//! compute ─► loopback port of "safekeeper-2" ─► TLS ─► the other node's port ─► its safekeeper
+//!            Relay::forward                            Relay::accept_peers
+//! ```
+//! A connection lasts as long as its [`Route`]. So when a host is lost or a service moves, everybody who was connected to it hears so at
+//! once, and connects again to the same port (hazard H-N19).
+//!
+//! # Between two nodes
+//! TLS 1.3, in which both sides show a raw public key (RFC 7250) that the other one must know. Then the caller sends the name of a service
+//! and a line feed, and the other node answers `+` and relays, or closes the connection.
+
+mod routes;
+mod tls;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional_with_sizes};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use wire::client::{Stream, connect_unix};
+use wire::tcp::make_relayed;
+
+pub use routes::{Peer, Route, Routes, Target};
+pub use tls::{Identity, PublicKey};
+
+/// Longest that connecting to another node may take, and that a caller may take to show its key and name a service.
+const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(5);
+/// Callers whose key is not known yet. Further ones wait in the kernel's queue, so that strangers take no more than some 10 MB.
+const HANDSHAKES_MAX: usize = 256;
+/// Connections of one port: more than any Postgres takes, and few enough to leave descriptors for the other ports.
+const CLIENTS_MAX: usize = 10_000;
+/// Longest name of a service.
+const NAME_LEN_MAX: usize = 255;
+/// What is copied in one go in each direction: two records of TLS.
+const BUFFER_BYTES: usize = 32 << 10;
+/// Before a service that did not take a connection is tried again, and after a listener ran out of file descriptors.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPTED: u8 = b'+';
+
+/// A connection to a service, wherever that is.
+pub type Connection = Box<dyn Stream>;
+
+/// Serves a connection that is for the node itself.
+pub type Handler = Arc<dyn Fn(Connection) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// One node's end of all connections between hosts. Clones share everything.
+#[derive(Clone)]
+pub struct Relay {
+    identity: Arc<Identity>,
+    routes: watch::Sender<Routes>,
+}
+
+impl Relay {
+    /// Without routes, and trusting nobody.
+    pub fn new(identity: Identity) -> Relay {
+        Relay { identity: Arc::new(identity), routes: watch::Sender::default() }
+    }
+
+    /// The key by which other nodes know this one.
+    pub fn public_key(&self) -> &PublicKey {
+        self.identity.public_key()
+    }
+
+    /// Says where services are from now on. Connections end whose route has changed, or whose caller is not trusted any more.
+    pub fn set_routes(&self, routes: Routes) {
+        self.routes.send_if_modified(|old| {
+            let is_new = *old != routes;
+            *old = routes;
+            is_new
+        });
+    }
+
+    /// Connects to a service of another node, whatever the routes say.
+    pub async fn call(&self, peer: &Peer, service: &str) -> io::Result<Connection> {
+        let calling = async {
+            let mut stream = self.identity.connect(connect_tcp(&peer.address).await?, peer.key.clone()).await?;
+            stream.write_all(format!("{service}\n").as_bytes()).await?;
+            stream.flush().await?;
+            match stream.read_u8().await? {
+                ACCEPTED => Ok(Box::new(stream) as Connection),
+                other => Err(io::Error::other(format!("it answers '{}'", other.escape_ascii()))),
+            }
+        };
+        timeout(HANDSHAKE_PATIENCE, calling).await?
+    }
+
+    async fn open(&self, service: &str, target: &Target) -> io::Result<Connection> {
+        match target {
+            Target::Tcp(address) => Ok(Box::new(connect_tcp(address).await?)),
+            Target::Unix(path) => Ok(Box::new(connect_unix(path).await?)),
+            Target::Remote(peer) => self.call(peer, service).await,
+        }
+    }
+
+    /// Returns once `holds` is false of the routes.
+    async fn as_long_as(&self, holds: impl Fn(&Routes) -> bool) {
+        // The sender is our own.
+        let _ = self.routes.subscribe().wait_for(|routes| !holds(routes)).await;
+    }
+
+    /// Leads every connection of `listener` to a service. While that has no route, or does not answer, a client is held for `patience`.
+    /// Never returns.
+    pub async fn forward(self, listener: TcpListener, service: String, patience: Duration) {
+        let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
+        // The semaphore is never closed.
+        while let Ok(turn) = clients.clone().acquire_owned().await {
+            let carrying = self.clone().carry(Box::new(accept(&listener).await), service.clone(), patience);
+            tokio::spawn(carrying.map(|()| drop(turn)));
+        }
+    }
+
+    /// As [`Relay::forward`], for clients on this machine. Returns when the listener fails.
+    pub async fn forward_socket(self, listener: UnixListener, service: String, patience: Duration) {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(self.clone().carry(Box::new(client), service.clone(), patience));
+        }
+    }
+
+    /// Nothing is read from the client before the service has taken the connection: so another attempt repeats no byte.
+    async fn carry(self, client: Connection, service: String, patience: Duration) {
+        let deadline = Instant::now() + patience;
+        loop {
+            let mut changes = self.routes.subscribe();
+            let found = changes.borrow_and_update().find(&service);
+            if let Some((name, route)) = found {
+                let is_current = |routes: &Routes| routes.services.get(&name) == Some(&route);
+                let opened = tokio::select! {
+                    opened = self.open(&name, &route.target) => opened,
+                    () = self.as_long_as(is_current) => continue,
+                };
+                match opened {
+                    Ok(server) => return copy_until(client, server, self.as_long_as(is_current)).await,
+                    Err(error) => tracing::debug!(service, %error, "not reached"),
+                }
+                sleep(RETRY_PAUSE.min(patience)).await;
+            } else {
+                let _ = timeout_at(deadline, changes.changed()).await;
+            }
+            if Instant::now() >= deadline {
+                return;
+            }
+        }
+    }
+
+    /// Takes the connections of other nodes. Those that ask for `own_service` go to `handler`. Never returns.
+    pub async fn accept_peers(self, listener: TcpListener, own_service: &'static str, handler: Handler) {
+        let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+        // The semaphore is never closed.
+        while let Ok(turn) = handshakes.clone().acquire_owned().await {
+            let stream = accept(&listener).await;
+            let (relay, handler) = (self.clone(), handler.clone());
+            tokio::spawn(async move {
+                let greeted = timeout(HANDSHAKE_PATIENCE, relay.greet(stream)).await.map_err(io::Error::from).flatten();
+                drop(turn);
+                let served = match greeted {
+                    Ok((caller, key, service)) if service == own_service => relay.serve_own(caller, &key, &handler).await,
+                    Ok((caller, key, service)) => relay.serve(caller, &key, &service).await,
+                    Err(error) => Err(error),
+                };
+                if let Err(error) = served {
+                    tracing::debug!(%error, "a caller is turned away");
+                }
+            });
+        }
+    }
+
+    /// Returns the connection of a trusted caller, its key, and the service that it asks for.
+    async fn greet(&self, stream: TcpStream) -> io::Result<(Connection, PublicKey, String)> {
+        let trusted = self.routes.borrow().trusted.clone();
+        let (mut stream, key) = self.identity.accept(stream, trusted).await?;
+        let mut name = Vec::new();
+        while name.len() <= NAME_LEN_MAX {
+            match stream.read_u8().await? {
+                b'\n' => return Ok((Box::new(stream), key, String::from_utf8_lossy(&name).into_owned())),
+                byte => name.push(byte),
+            }
+        }
+        Err(io::Error::other("no service has so long a name"))
+    }
+
+    async fn serve_own(&self, mut caller: Connection, key: &PublicKey, handler: &Handler) -> io::Result<()> {
+        confirm(&mut caller).await?;
+        tokio::select! {
+            () = handler(caller) => Ok(()),
+            () = self.as_long_as(|routes| routes.trusted.contains(key)) => Ok(()),
+        }
+    }
+
+    async fn serve(&self, mut caller: Connection, key: &PublicKey, service: &str) -> io::Result<()> {
+        // Never on to a third node: two that disagree about a service would send its callers in a circle.
+        let route = self.routes.borrow().services.get(service).filter(|route| !matches!(route.target, Target::Remote(_))).cloned();
+        let route = route.ok_or_else(|| io::Error::other(format!("'{service}' is not here")))?;
+        let server = self.open(service, &route.target).await?;
+        confirm(&mut caller).await?;
+        let is_wanted =
+            |routes: &Routes| routes.services.get(service) == Some(&route) && routes.trusted.contains(key) && !routes.lost.contains(key);
+        copy_until(caller, server, self.as_long_as(is_wanted)).await;
+        Ok(())
+    }
+}
+
+async fn confirm(caller: &mut Connection) -> io::Result<()> {
+    caller.write_u8(ACCEPTED).await?;
+    caller.flush().await
+}
+
+/// Copies in both directions until both are at their end, one fails, or `end` comes. Each side learns of it by its connection.
+async fn copy_until(mut one: Connection, mut other: Connection, end: impl Future<Output = ()>) {
+    tokio::select! {
+        _ = copy_bidirectional_with_sizes(&mut one, &mut other, BUFFER_BYTES, BUFFER_BYTES) => {}
+        () = end => {}
+    }
+}
+
+async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    make_relayed(&stream)?;
+    Ok(stream)
+}
+
+async fn accept(listener: &TcpListener) -> TcpStream {
+    loop {
+        match listener.accept().await.and_then(|(stream, _)| make_relayed(&stream).map(|()| stream)) {
+            Ok(stream) => return stream,
+            Err(error) => tracing::warn!(%error, "cannot accept a connection"),
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}

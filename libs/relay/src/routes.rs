@@ -1,0 +1,62 @@
+//! Where each service is, and who may call. Plain data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use crate::tls::PublicKey;
+
+/// Another node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// `host:port` at which it takes the connections of nodes.
+    pub address: String,
+    /// The key that it must show.
+    pub key: PublicKey,
+}
+
+/// Where a service listens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// On this host, at `host:port`.
+    Tcp(String),
+    /// On this host, at a socket file.
+    Unix(PathBuf),
+    /// Behind another node, which knows it by the same name.
+    Remote(Peer),
+}
+
+/// The way to one service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// Where it listens.
+    pub target: Target,
+    /// Tells one life of the service from the next at the same place: connections to the earlier one end.
+    pub life: u64,
+}
+
+impl From<Target> for Route {
+    fn from(target: Target) -> Route {
+        Route { target, life: 0 }
+    }
+}
+
+/// All that a relay knows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Routes {
+    /// The services that can be reached now, by name.
+    pub services: BTreeMap<String, Route>,
+    /// Other names for services. When one changes its meaning, connections that were made through it stay.
+    pub aliases: BTreeMap<String, String>,
+    /// The keys of the nodes that may call.
+    pub trusted: BTreeSet<PublicKey>,
+    /// Those among them that have fallen silent: what they had opened is closed.
+    pub lost: BTreeSet<PublicKey>,
+}
+
+impl Routes {
+    /// The service that `name` means, and the way to it.
+    pub fn find(&self, name: &str) -> Option<(String, Route)> {
+        let name = self.aliases.get(name).map_or(name, String::as_str);
+        Some((name.to_owned(), self.services.get(name)?.clone()))
+    }
+}

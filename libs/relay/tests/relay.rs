@@ -1,0 +1,107 @@
+//! Relays on loopback, with a service that repeats what it hears.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use relay::{Identity, Peer, Relay, Route, Routes, Target};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+
+const SERVICE: &str = "echo";
+
+async fn listen() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address").to_string();
+    (listener, address)
+}
+
+fn new_relay() -> Relay {
+    Relay::new(Identity::from_secret(&Identity::new_secret().expect("a key")).expect("a key"))
+}
+
+fn routes_to(route: Route) -> Routes {
+    Routes { services: [(SERVICE.to_owned(), route)].into(), ..Routes::default() }
+}
+
+/// A node with the service, which trusts `caller`; its routes; and how to call it.
+async fn server_for(caller: &Relay) -> (Relay, Routes, Peer) {
+    let (echo, echo_address) = listen().await;
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = echo.accept().await {
+            let (mut reader, mut writer) = stream.into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut reader, &mut writer).await });
+        }
+    });
+    let (relay, (listener, address)) = (new_relay(), listen().await);
+    let routes = Routes { trusted: [caller.public_key().clone()].into(), ..routes_to(Target::Tcp(echo_address).into()) };
+    relay.set_routes(routes.clone());
+    tokio::spawn(relay.clone().accept_peers(listener, "own", Arc::new(|_| Box::pin(async {}))));
+    let peer = Peer { address, key: relay.public_key().clone() };
+    (relay, routes, peer)
+}
+
+async fn client_of(relay: &Relay, patience: Duration) -> TcpStream {
+    let (listener, address) = listen().await;
+    tokio::spawn(relay.clone().forward(listener, SERVICE.into(), patience));
+    TcpStream::connect(address).await.expect("a connection")
+}
+
+async fn is_echoed(client: &mut TcpStream) -> bool {
+    client.write_u8(7).await.is_ok() && client.read_u8().await.is_ok_and(|byte| byte == 7)
+}
+
+async fn ends(mut client: TcpStream) -> bool {
+    tokio::time::timeout(Duration::from_secs(20), client.read_u8()).await.is_ok_and(|read| read.is_err())
+}
+
+#[tokio::test]
+async fn a_client_is_held_until_there_is_a_route_and_all_its_bytes_arrive() {
+    let caller = new_relay();
+    let (_server, _, peer) = server_for(&caller).await;
+    let (mut reader, mut writer) = client_of(&caller, Duration::from_secs(60)).await.into_split();
+    let sent: Vec<u8> = (0..3_000_000_u32).map(|number| (number % 251) as u8).collect();
+    let mut heard = Vec::new();
+    let routing = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        caller.set_routes(routes_to(Target::Remote(peer).into()));
+    };
+    let sending = async { writer.write_all(&sent).await.and(writer.shutdown().await) };
+    let (written, read, ()) = tokio::join!(sending, reader.read_to_end(&mut heard), routing);
+    written.and(read).unwrap();
+    assert!(heard == sent);
+}
+
+#[tokio::test]
+async fn both_sides_must_have_the_registered_key() {
+    let (caller, stranger) = (new_relay(), new_relay());
+    let (_server, _, peer) = server_for(&caller).await;
+    assert!(caller.call(&peer, SERVICE).await.is_ok());
+    assert!(stranger.call(&peer, SERVICE).await.is_err());
+    assert!(stranger.call(&peer, "own").await.is_err());
+    assert!(caller.call(&Peer { key: stranger.public_key().clone(), ..peer.clone() }, SERVICE).await.is_err());
+    assert!(caller.call(&peer, "another").await.is_err());
+}
+
+/// Hazards H-N14 and H-N19.
+#[tokio::test]
+async fn a_connection_ends_with_its_route_or_with_the_trust_in_its_caller() {
+    for case in 0..4 {
+        let caller = new_relay();
+        let (server, routes, peer) = server_for(&caller).await;
+        caller.set_routes(routes_to(Target::Remote(peer.clone()).into()));
+        let mut client = client_of(&caller, Duration::ZERO).await;
+        assert!(is_echoed(&mut client).await);
+        match case {
+            0 => caller.set_routes(routes_to(Route { target: Target::Remote(peer), life: 1 })),
+            1 => server.set_routes(Routes { trusted: [].into(), ..routes }),
+            2 => server.set_routes(Routes { lost: routes.trusted.clone(), ..routes }),
+            _ => server.set_routes(Routes { services: [].into(), ..routes }),
+        }
+        assert!(ends(client).await, "case {case}");
+    }
+}
+
+#[tokio::test]
+async fn without_patience_a_client_hears_at_once_that_there_is_no_route() {
+    assert!(ends(client_of(&new_relay(), Duration::ZERO).await).await);
+}
