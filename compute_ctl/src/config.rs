@@ -27,6 +27,9 @@ pub struct Config {
     pub ancestors: Vec<Ancestor>,
     /// Checks the tokens of whoever uses the management API: 64 hexadecimal digits.
     pub auth_public_key: String,
+    /// File with the public keys that count in its place, one a line. Read anew for each token.
+    #[serde(default)]
+    pub auth_keys_file: Option<PathBuf>,
     /// File with the token that opens this timeline, and nothing else, on safekeepers and pageserver. Postgres's user must not be able to
     /// read it.
     pub token_file: PathBuf,

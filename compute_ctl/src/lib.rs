@@ -85,6 +85,7 @@ pub use config::{Config, Hydrate, Pageserver};
 pub use fuse::{available as fuse_available, try_mount as try_fuse_mount};
 pub use http::openapi;
 pub use local_dir::unmount_below;
+pub use notes::Notes;
 pub use program::{check_isolation, name_user};
 pub use supervisor::{EXIT_FENCED, Fenced, exit_code, run};
 pub use version::{UnfitPostgres, check_postgres};

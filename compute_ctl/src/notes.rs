@@ -21,6 +21,11 @@ impl Notes {
         Notes(config.endpoint_dir.clone())
     }
 
+    /// The notes in an endpoint's directory, for whoever moves the endpoint to another host.
+    pub fn in_dir(endpoint_dir: PathBuf) -> Notes {
+        Notes(Some(endpoint_dir))
+    }
+
     /// How many computes in a row ended by an early crash.
     pub fn early_crashes(&self) -> u32 {
         let text = self.0.as_ref().and_then(|directory| fs::read_to_string(directory.join(EARLY_CRASHES)).ok());

@@ -45,6 +45,7 @@ pub fn config(dir: &Path) -> Config {
         pg_timeline_id: PgTimelineId(1),
         ancestors: Vec::new(),
         auth_public_key: String::new(),
+        auth_keys_file: None,
         token_file: dir.join("token"),
         // No address: the socket alone.
         listen_pg: format!(":{SOCKET_PORT}"),

@@ -18,6 +18,7 @@ use crate::branches::{self, Deleted, Expiry, NewBranch};
 use crate::endpoints::{self, Endpoint};
 use crate::history::{self, Moment};
 use crate::lost_quorum::{self, Recovered};
+use crate::machine_status::{self, MachineStatus};
 use crate::membership::{self, Safekeeper};
 use crate::restore::{self, Rename, Reset, Restore, Switched};
 use crate::roles::EndpointKind;
@@ -119,6 +120,7 @@ struct PageQuery {
     ),
     paths(
         status,
+        machine,
         up,
         list_branches,
         create_branch,
@@ -162,6 +164,7 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
     let verifier = shared.cluster.verifier()?;
     let routes = common_routes(openapi, metrics)
         .route("/v1/status", get(status))
+        .route("/v1/machine", get(machine))
         .route("/v1/up", post(up))
         .route("/v1/branches", get(list_branches).post(create_branch))
         .route("/v1/branches/{name}", get(get_branch).delete(delete_branch))
@@ -195,6 +198,12 @@ async fn metrics(app: AppState) -> Result<String, ApiError> {
 #[utoipa::path(get, path = "/v1/status", responses((status = 200, body = ClusterStatus), (status = 401, body = ErrorBody)))]
 async fn status(_: Admin, State(state): Shared) -> Answer<ClusterStatus> {
     status::collect(&state).await.map(Json)
+}
+
+/// What runs on the machine that answers, and what is wrong there.
+#[utoipa::path(get, path = "/v1/machine", responses((status = 200, body = MachineStatus)))]
+async fn machine(_: Admin, State(state): Shared) -> Json<MachineStatus> {
+    Json(machine_status::collect(&state).await)
 }
 
 /// Starts what is not running and finishes what was interrupted.

@@ -7,6 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use wire::http::ErrorBody;
 
+use crate::cluster::Cluster;
+
 /// Longest that [`ApiClient::get_quickly`] waits.
 const QUICK_PATIENCE: Duration = Duration::from_secs(2);
 /// Longest that [`ApiClient::delete_data`] waits.
@@ -54,12 +56,17 @@ fn root_cause(error: &reqwest::Error) -> String {
 pub struct ApiClient {
     http: reqwest::Client,
     address: String,
-    token: String,
+    /// Gives the token for the next call.
+    token: std::sync::Arc<dyn Fn() -> String + Send + Sync>,
 }
 
 impl ApiClient {
-    /// The API at `address` (`host:port`), with a token for it. A call may take `patience`, unless its method says otherwise.
-    pub fn new(address: &str, token: String, patience: Duration) -> ApiClient {
+    /// The API at `address` (`host:port`), for an administrator of `cluster`. A call may take `patience`, unless its method says otherwise.
+    pub fn new(address: &str, cluster: &Cluster, patience: Duration) -> ApiClient {
+        let cluster = cluster.clone();
+        // A new one each time, since the key may have been exchanged. Without one the server refuses the call.
+        let token =
+            std::sync::Arc::new(move || cluster.admin_token().inspect_err(|error| tracing::error!("{error:#}")).unwrap_or_default());
         let http = reqwest::Client::builder().timeout(patience).connect_timeout(Duration::from_secs(2)).no_proxy().build();
         ApiClient { http: http.unwrap_or_default(), address: address.into(), token }
     }
@@ -70,7 +77,7 @@ impl ApiClient {
     }
 
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        self.http.request(method, format!("http://{}{path}", self.address)).bearer_auth(&self.token)
+        self.http.request(method, format!("http://{}{path}", self.address)).bearer_auth((self.token)())
     }
 
     async fn send(&self, request: RequestBuilder) -> Result<reqwest::Response, CallError> {

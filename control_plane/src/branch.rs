@@ -5,7 +5,7 @@
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use types::{Generation, Lsn, PgTimelineId, Term, TimelineId};
+use types::{Generation, Lsn, NodeId, PgTimelineId, Term, TimelineId};
 use wire::safekeeper::Boundary;
 
 use crate::roles::EndpointKind;
@@ -45,6 +45,23 @@ pub struct Position {
     pub lsn: Lsn,
 }
 
+/// Where an endpoint runs in a cluster of several hosts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// Somebody started it, and nobody stopped it.
+    pub should_run: bool,
+    /// The node that runs it; absent between two nodes, and while it is stopped.
+    pub node_id: Option<NodeId>,
+    /// The version of the catalog that decided this. It tells one stay on a node from the next.
+    pub placed_at: u64,
+}
+
+impl Placement {
+    fn is_unset(&self) -> bool {
+        *self == Placement::default()
+    }
+}
+
 /// One branch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Branch {
@@ -76,9 +93,9 @@ pub struct Branch {
     #[serde(default)]
     #[schema(value_type = u64)]
     pub quorum_term: Term,
-    /// Port of its Postgres on this machine; 0 until its first start.
+    /// Port of its Postgres on this machine, or on every node; 0 until its first start.
     pub port: u16,
-    /// Port of its read replica's Postgres on this machine; 0 until the first start of that.
+    /// Port of its read replica's Postgres; 0 until the first start of that.
     #[serde(default)]
     pub replica_port: u16,
     /// Deleted for users. It stays in the catalog until its data and all its descendants are gone.
@@ -111,6 +128,19 @@ pub struct Branch {
     /// An ephemeral branch is deleted when its client has not renewed it for so many seconds; absent if that never renewed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_seconds: Option<u64>,
+    /// Where its Postgres runs.
+    #[serde(default, skip_serializing_if = "Placement::is_unset")]
+    #[schema(ignore, value_type = Object)]
+    pub placement: Placement,
+    /// Where its read replica runs.
+    #[serde(default, skip_serializing_if = "Placement::is_unset")]
+    #[schema(ignore, value_type = Object)]
+    pub replica_placement: Placement,
+    /// No start has confirmed yet that subscriptions which came with it are disabled. Only nodes note that here: the next start may be on
+    /// another host (hazard H-P6c).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(ignore)]
+    pub may_inherit_subscriptions: bool,
     /// Fields that only a newer program knows (hazard H-N18).
     #[serde(flatten)]
     #[schema(ignore, value_type = Object)]
@@ -142,6 +172,9 @@ impl Branch {
             history_pending: false,
             expires_at: None,
             lease_seconds: None,
+            placement: Placement::default(),
+            replica_placement: Placement::default(),
+            may_inherit_subscriptions: false,
             unknown: serde_json::Map::new(),
         }
     }
@@ -162,9 +195,30 @@ impl Branch {
         }
     }
 
+    /// Where an endpoint runs, if the cluster has several hosts.
+    pub fn placement(&self, kind: EndpointKind) -> Placement {
+        match kind {
+            EndpointKind::Primary => self.placement,
+            EndpointKind::Replica => self.replica_placement,
+        }
+    }
+
+    /// See [`Branch::placement`].
+    pub fn set_placement(&mut self, kind: EndpointKind, placement: Placement) {
+        match kind {
+            EndpointKind::Primary => self.placement = placement,
+            EndpointKind::Replica => self.replica_placement = placement,
+        }
+    }
+
     /// Whether a restore or reset has given it its timeline.
     pub fn was_switched(&self) -> bool {
         self.branch_id.0 != self.pg_timeline_id.0
+    }
+
+    /// A replica begins at a checkpoint of its own timeline, which a restored branch lacks until its primary has run.
+    pub fn lacks_checkpoint(&self) -> bool {
+        self.was_switched() && self.generation == Generation(0)
     }
 
     /// Deletes it for users, and frees its name. No endpoint of it may be left.

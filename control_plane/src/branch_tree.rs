@@ -43,7 +43,8 @@ impl BranchTree {
             self.live.insert(branch.branch_id, branch.clone());
         }
         let is_unfinished = branch.deleting || branch.stage != Stage::Complete || branch.history_pending;
-        if is_unfinished || branch.ephemeral || branch.expires_at.is_some() {
+        let is_placed = branch.placement.should_run || branch.replica_placement.should_run;
+        if is_unfinished || is_placed || branch.ephemeral || branch.expires_at.is_some() {
             self.watched.insert(id, branch.clone());
         }
         self.by_timeline.insert(id, branch);
@@ -106,7 +107,7 @@ impl BranchTree {
         self.by_name.values().map(Arc::as_ref)
     }
 
-    /// Those that need looking after: they are deleted, will expire, or storage has yet to learn something about them.
+    /// Those that need looking after: they are deleted, will expire, run on a node, or storage has yet to learn something about them.
     pub fn watched(&self) -> impl Iterator<Item = &Branch> {
         self.watched.values().map(Arc::as_ref)
     }

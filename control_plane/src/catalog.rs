@@ -9,8 +9,9 @@ use types::{Generation, PgTimelineId, TenantId, TimelineId};
 use wire::http::ApiError;
 use wire::safekeeper::Boundary;
 
-use crate::branch::{Branch, Position, Stage};
+use crate::branch::{Branch, Placement, Position, Stage};
 use crate::branch_tree::BranchTree;
+use crate::roles::EndpointKind;
 
 /// Longest name of a branch: it becomes part of file names.
 const NAME_LEN_MAX: usize = 63;
@@ -34,7 +35,7 @@ pub struct Catalog {
     pub system_id: u64,
     /// Bytes in a WAL segment.
     pub wal_segment_size: u32,
-    /// The first superuser's password as generated; a user may have changed it since.
+    /// The first superuser's password as generated; a user may have changed it since. Empty in a cluster of nodes.
     pub password: String,
     /// The WAL quorum of every timeline. Deciding a change of it is putting the next catalog.
     pub quorum: Configuration,
@@ -223,6 +224,7 @@ impl Catalog {
             history_pending: draft.history_seconds != old.history_seconds,
             ..old.clone()
         };
+        EndpointKind::ALL.into_iter().for_each(|kind| old.set_placement(kind, Placement::default()));
         match keep_as {
             Some(name) => {
                 self.check_new_name(name)?;

@@ -80,7 +80,7 @@ pub struct Object {
 }
 
 /// The catalog as of one stored version.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct CatalogFile {
     /// What this program knows of it.
     pub catalog: Arc<Catalog>,

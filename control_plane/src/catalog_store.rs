@@ -35,7 +35,7 @@ use anyhow::Context as _;
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use futures::StreamExt as _;
-use tokio::sync::{Mutex, RwLock};
+use tokio::sync::{Mutex, RwLock, watch};
 use types::{TenantId, TimelineId};
 use wire::http::ApiError;
 
@@ -56,6 +56,8 @@ pub struct CatalogStore {
     version_file: PathBuf,
     /// The newest catalog that was read or written, `None` before the cluster has data, or why it cannot be read.
     current: RwLock<Result<Option<Arc<CatalogFile>>, String>>,
+    /// Tells of each change of `current`.
+    changed: watch::Sender<()>,
     writer: Mutex<Writer>,
 }
 
@@ -86,12 +88,18 @@ pub fn may_count(error: ApiError) -> ApiError {
 impl CatalogStore {
     /// Reads the newest catalog, if there is any yet, and writes nothing there. If it cannot be read, [`CatalogStore::get`] says so.
     pub async fn open(bucket: Arc<dyn Bucket>, tenant_id: TenantId, version_file: PathBuf) -> CatalogStore {
-        let store = CatalogStore { bucket, tenant_id, version_file, current: RwLock::new(Ok(None)), writer: Mutex::default() };
+        let store = CatalogStore::unread(bucket, tenant_id, version_file);
         if let Err(error) = store.reload().await {
             tracing::error!("{}", error.message);
             *store.current.write().await = Err(error.message);
         }
         store
+    }
+
+    /// As [`CatalogStore::open`], without waiting for the object store: there is no catalog until [`CatalogStore::refresh`].
+    pub fn unread(bucket: Arc<dyn Bucket>, tenant_id: TenantId, version_file: PathBuf) -> CatalogStore {
+        let current = RwLock::new(Err("the catalog has not been read yet".into()));
+        CatalogStore { bucket, tenant_id, version_file, current, changed: watch::Sender::default(), writer: Mutex::default() }
     }
 
     /// Reads the catalog again: another control plane may have changed it (hazard H-N17).
@@ -105,6 +113,17 @@ impl CatalogStore {
         }
         drop(writer);
         self.migrate().await
+    }
+
+    /// Reads what other control planes have written, and writes nothing.
+    pub async fn catch_up(&self) -> Result<(), ApiError> {
+        let _writer = self.writer.lock().await;
+        self.reload().await
+    }
+
+    /// Tells whenever [`CatalogStore::get`] may have something newer.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
     }
 
     /// Decides a change whose outcome is open, if there is one: it must not lie in wait for the next change, which may be days away.
@@ -149,14 +168,20 @@ impl CatalogStore {
     /// Reads an object, and the snapshot and edits that it builds on.
     async fn read_up_to(&self, last_key: String) -> anyhow::Result<Arc<CatalogFile>> {
         let last = self.read_object(last_key).await?;
-        if let Ok(known) = self.file().await
-            && last.is_last_of(&known)
-        {
+        let known = self.file().await.ok();
+        if let Some(known) = known.clone().filter(|known| last.is_last_of(known)) {
             return Ok(known);
         }
-        let mut earlier =
-            futures::stream::iter(last.builds_on()).map(|version| self.read_object(key(self.tenant_id, version))).buffered(PARALLEL);
+        // Nodes follow each change: they read the edits since their last look, not all since the snapshot.
+        let mut versions = last.builds_on();
         let mut file = None;
+        if let Some(known) = known.filter(|known| versions.contains(&known.catalog.version))
+            && self.read_object(key(self.tenant_id, known.catalog.version)).await?.is_last_of(&known)
+        {
+            versions.start = known.catalog.version + 1;
+            file = Some(CatalogFile::clone(&known));
+        }
+        let mut earlier = futures::stream::iter(versions).map(|version| self.read_object(key(self.tenant_id, version))).buffered(PARALLEL);
         while let Some(object) = earlier.next().await {
             file = Some(CatalogFile::read(file, object?)?);
         }
@@ -187,6 +212,7 @@ impl CatalogStore {
             self.remember_version(found);
         }
         *self.current.write().await = Ok(newest);
+        self.changed.send_replace(());
         Ok(())
     }
 
@@ -292,6 +318,7 @@ impl CatalogStore {
             return Ok(false);
         }
         *self.current.write().await = Ok(Some(file.clone()));
+        self.changed.send_replace(());
         if is_newest {
             if begins_epoch || file.is_snapshot() {
                 self.delete(&file.replaced).await;

@@ -20,7 +20,6 @@ use wire::http::ApiError;
 use crate::blocking::internal;
 use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
-use crate::cluster::history_in;
 use crate::state::SharedState;
 use crate::{endpoints, membership};
 
@@ -199,7 +198,7 @@ async fn perform(state: &SharedState, catalog: &Catalog, branch: &Branch, chore:
             advance(state, id, Stage::Incomplete, Stage::Complete).await
         }
         Chore::SendWindow => {
-            let of_cluster = history_in(&state.cluster.current_settings().map_err(internal)?.configuration.pageserver);
+            let of_cluster = state.history_seconds().map_err(internal)?;
             match state.storage.set_history(id, catalog.window_to_keep(branch, of_cluster)).await {
                 Err(error) if branch.deleting && matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE) => {}
                 outcome => outcome?,

@@ -4,6 +4,7 @@
 //! DIR/cluster.toml       settings below; written once, atomically, as the last step of making a cluster
 //! DIR/safekeepers.toml   where the safekeepers are; replaced atomically when one comes or goes, read by all roles
 //! DIR/auth.key           the signing key of all tokens (mode 0600)
+//! DIR/auth.keys          the public keys whose tokens count, read by all roles (see `tokens`)
 //! DIR/catalog.version    the newest version of the catalog that was seen in the object store
 //! DIR/run/ID.json        one running process each, locked by it for as long as it lives (see `processes`)
 //! DIR/ID/                configuration, token, log and data of one process: safekeeper-1, pageserver, endpoint-main...
@@ -32,15 +33,19 @@ pub const SETTINGS_FILE: &str = "cluster.toml";
 pub const SAFEKEEPERS_FILE: &str = "safekeepers.toml";
 /// `auth.key`, below DIR.
 pub const KEY_FILE: &str = "auth.key";
+/// `auth.keys`, below DIR.
+pub const PUBLIC_KEYS_FILE: &str = "auth.keys";
+/// A process's configuration, in its directory.
+pub const CONFIG_FILE: &str = "config.toml";
+/// The user that runs Postgres unless the settings name another.
+pub const POSTGRES_USER: &str = "postgres";
 /// The folder below DIR that is the object store of a cluster without another one.
 pub const OBJECTS_DIR: &str = "objects";
 /// The key of `[configuration.pageserver]` with the cluster's window of history.
-const HISTORY_KEY: &str = "history_seconds";
+pub const HISTORY_KEY: &str = "history_seconds";
 
 /// How many safekeepers a new cluster has.
 const SAFEKEEPERS: u32 = 3;
-/// A process gets a new token at each start; this is how long it may run with one.
-const ROLE_TOKEN_TTL_SECS: u64 = 365 * 24 * 3600;
 /// For tokens that the command line makes for one call.
 const CALL_TOKEN_TTL_SECS: u64 = 3600;
 
@@ -85,6 +90,9 @@ pub struct Settings {
     pub hydrate: String,
     /// Where the control plane's management API listens, `host:port`.
     pub api: String,
+    /// The name of the node whose directory this is; absent if `varve up` runs the whole cluster here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// Where the pageserver listens.
     pub pageserver: Node,
     /// What its owner adds to the configuration of the roles.
@@ -119,17 +127,14 @@ pub struct Cluster {
     pub settings: Settings,
     /// `safekeepers.toml`.
     pub safekeepers: Nodes,
-    key_hex: String,
 }
 
 impl Cluster {
     /// Opens the cluster in `dir`.
     pub fn open(dir: &Path) -> anyhow::Result<Cluster> {
         let settings = read_settings(dir)?;
-        let key_file = dir.join(KEY_FILE);
-        let key_hex = std::fs::read_to_string(&key_file).with_context(|| format!("cannot read {}", key_file.display()))?;
         let dir = dir.canonicalize()?;
-        Ok(Cluster { safekeepers: Nodes::open(&dir.join(SAFEKEEPERS_FILE))?, dir, settings, key_hex })
+        Ok(Cluster { safekeepers: Nodes::open(&dir.join(SAFEKEEPERS_FILE))?, dir, settings })
     }
 
     /// `cluster.toml` as it is now: people change it while the cluster runs, and each process begins with what it then says.
@@ -148,10 +153,9 @@ impl Cluster {
         let dir = dir.canonicalize()?;
         let object_store = match &new.object_store {
             None => format!("file://{}", dir.join(OBJECTS_DIR).display()),
-            Some(url) if url.contains("://") => url.clone(),
-            Some(path) => format!("file://{}", std::path::absolute(path)?.display()),
+            Some(given) => object_store_url(given)?,
         };
-        let postgres_user = "postgres".to_owned();
+        let postgres_user = POSTGRES_USER.to_owned();
         let postgres_ids = user_ids(&postgres_user)?;
         let postgres_dir = match &new.postgres_dir {
             Some(given) => postgres::check(given).map(|_| std::path::absolute(given))??,
@@ -170,6 +174,7 @@ impl Cluster {
             postgres_user,
             hydrate: new.hydrate.clone().unwrap_or_else(|| "auto".into()),
             api,
+            node: None,
             pageserver,
             configuration: Configuration::default(),
         };
@@ -205,6 +210,11 @@ impl Cluster {
         self.dir.join(SAFEKEEPERS_FILE)
     }
 
+    /// The path of `auth.keys`.
+    pub fn public_keys_file(&self) -> PathBuf {
+        self.dir.join(PUBLIC_KEYS_FILE)
+    }
+
     /// Changes where the safekeepers are. All roles see it at their next look.
     pub fn set_safekeepers(&self, nodes: &[Node]) -> anyhow::Result<()> {
         write_private(&self.safekeepers_file(), &Nodes::to_toml(nodes))
@@ -231,18 +241,27 @@ impl Cluster {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
-    fn issuer(&self) -> anyhow::Result<Issuer> {
-        Issuer::from_hex(&self.key_hex).context("auth.key is damaged")
+    /// Refuses the directory of a node, for commands that start and stop a whole cluster on one machine.
+    pub fn check_local(&self) -> anyhow::Result<()> {
+        let Some(name) = &self.settings.node else { return Ok(()) };
+        bail!("{} belongs to the node '{name}': 'varve node --config FILE' starts it, and SIGTERM stops it", self.dir.display())
+    }
+
+    /// The key that signs tokens now.
+    pub fn issuer(&self) -> anyhow::Result<Issuer> {
+        let file = self.dir.join(KEY_FILE);
+        let text = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
+        Issuer::from_hex(&text).ok().with_context(|| format!("{} is damaged", file.display()))
     }
 
     /// Checks this cluster's tokens.
     pub fn verifier(&self) -> anyhow::Result<Verifier> {
-        Ok(self.issuer()?.verifier(self.settings.tenant_id))
+        Ok(self.issuer()?.verifier(self.settings.tenant_id).with_keys_file(Some(self.public_keys_file())))
     }
 
-    /// A token for the process `id`, for as long as that runs.
+    /// A token for the process `id`. `tokens` renews it.
     pub fn role_token(&self, id: &str, scope: Scope, timeline: Option<TimelineId>) -> anyhow::Result<String> {
-        Ok(self.issuer()?.issue(id, scope, self.settings.tenant_id, timeline, ROLE_TOKEN_TTL_SECS))
+        Ok(self.issuer()?.issue(id, scope, self.settings.tenant_id, timeline, role_token_ttl_secs(scope)))
     }
 
     /// An administrator's token for one call.
@@ -266,6 +285,17 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+/// How long a process's token is valid. It is renewed at half of that, so the control plane may be away for a weekend. People copy that of a
+/// read replica for their stock standbys, where nobody renews it.
+pub fn role_token_ttl_secs(scope: Scope) -> u64 {
+    24 * 3600 * if scope == Scope::Replica { 365 } else { 7 }
+}
+
+/// The URL of an object store that somebody has named; a plain path is a folder.
+pub fn object_store_url(given: &str) -> anyhow::Result<String> {
+    Ok(if given.contains("://") { given.to_owned() } else { format!("file://{}", std::path::absolute(given)?.display()) })
 }
 
 /// `cluster.toml` of the cluster in `dir`.
@@ -294,7 +324,7 @@ pub fn new_nodes(node_ids: impl Iterator<Item = u32>) -> anyhow::Result<Vec<Node
 }
 
 /// User and group of `user`, if we are root and can run programs as another user.
-fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
+pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
     if std::fs::metadata("/proc/self")?.uid() != 0 {
         return Ok(None);
     }

@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::cluster::{Cluster, KEY_FILE, OBJECTS_DIR, SAFEKEEPERS_FILE, SETTINGS_FILE};
+use crate::cluster::{Cluster, KEY_FILE, OBJECTS_DIR, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE};
 use crate::roles::{self, EndpointKind};
+use crate::tokens::OLD_KEY_FILE;
 
 /// What is deleted last, in this order.
 const LAST: [&str; 4] = ["run", SETTINGS_FILE, SAFEKEEPERS_FILE, KEY_FILE];
@@ -63,10 +64,20 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
         // People may call something of theirs so too. A process's directory has one of these, even half deleted.
         return ["config.toml", "token", "log", "data", "local"].iter().any(|part| path.join(part).exists());
     }
-    let files = [SETTINGS_FILE, SAFEKEEPERS_FILE, KEY_FILE, "catalog.version", "control-plane.log", "control-plane.old"];
+    let files = [
+        SETTINGS_FILE,
+        SAFEKEEPERS_FILE,
+        KEY_FILE,
+        PUBLIC_KEYS_FILE,
+        OLD_KEY_FILE,
+        "catalog.version",
+        "control-plane.log",
+        "control-plane.old",
+    ];
     // Left by a crash in `write_private`.
-    let unfinished = ["cluster.new", "safekeepers.new", "auth.new"];
-    files.contains(&name) || unfinished.contains(&name) || ["run", OBJECTS_DIR, "initdb"].contains(&name)
+    let is_unfinished =
+        name.strip_suffix(".new").is_some_and(|name| files.contains(&name) || ["cluster", "safekeepers", "auth"].contains(&name));
+    files.contains(&name) || is_unfinished || ["run", OBJECTS_DIR, "initdb"].contains(&name)
 }
 
 /// Deletes a file, a directory with everything in it, or a link without what it leads to. It may be gone already.

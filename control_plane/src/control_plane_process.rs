@@ -21,6 +21,8 @@ use crate::roles::{CONTROL_PLANE, Role};
 const API_PATIENCE: Duration = Duration::from_secs(20);
 /// Between two looks at whether a new process is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Between two looks of a role at whether its node lives.
+const NODE_LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
 fn log_file(cluster_dir: &Path) -> PathBuf {
     cluster_dir.join("control-plane.log")
@@ -32,7 +34,7 @@ pub async fn start(cluster: &Cluster) -> anyhow::Result<()> {
     let processes = Processes::new(&cluster.dir);
     let log = log_file(&cluster.dir);
     let dir = cluster.dir.to_str().context("the cluster's directory has a name that is not UTF-8")?;
-    let api = ApiClient::new(&cluster.settings.api, String::new(), Duration::from_secs(2));
+    let api = ApiClient::new(&cluster.settings.api, cluster, Duration::from_secs(2));
     for id in [CLUSTER, CONTROL_PLANE] {
         processes.allow_start(id)?;
     }
@@ -71,6 +73,19 @@ pub fn watch(cluster_dir: PathBuf, own_id: String) {
     if let Err(error) = std::thread::Builder::new().name("watch".into()).spawn(watch) {
         tracing::error!(%error, "nobody here watches the control plane");
     }
+}
+
+/// Runs beside a role of a node, and kills this process once that node has ended. Whoever starts the node starts all of it again.
+pub fn end_with_node(cluster_dir: &Path) -> anyhow::Result<()> {
+    let node = Processes::new(cluster_dir).find(CONTROL_PLANE).context("its node does not run")?.record.pid;
+    let watch = move || {
+        while std::os::unix::process::parent_id() == node {
+            std::thread::sleep(NODE_LOOK_INTERVAL);
+        }
+        // SAFETY: a plain system call. It is the end that every role is made for.
+        unsafe { libc::raise(libc::SIGKILL) };
+    };
+    Ok(std::thread::Builder::new().name("watch".into()).spawn(watch).map(drop)?)
 }
 
 /// Does nothing if the control plane lives, was stopped on purpose, has to wait, or is another storage role's business.

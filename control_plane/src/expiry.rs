@@ -9,10 +9,10 @@ use wire::http::ApiError;
 
 use crate::branch::Branch;
 use crate::catalog::Catalog;
-use crate::chores;
 use crate::deadlines::{LOOK_INTERVAL, Now, Verdict};
 use crate::roles::EndpointKind;
 use crate::state::SharedState;
+use crate::{chores, endpoints};
 
 const PROBLEM: &str = "branch-expired";
 /// A branch that has no more than this left is no problem worth naming.
@@ -51,7 +51,7 @@ async fn look(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
         // Of a client that never renews, its endpoint is the only sign.
         if branch.ephemeral
             && branch.lease_seconds.is_none()
-            && EndpointKind::ALL.iter().any(|kind| state.processes.is_running(&kind.process_id(name)))
+            && EndpointKind::ALL.iter().any(|kind| endpoints::is_running(state, branch, *kind))
         {
             state.deadlines().renew(branch);
         }

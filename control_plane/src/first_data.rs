@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, bail};
-use consensus::Configuration;
+use consensus::{Configuration, Member};
 use jiff::Timestamp;
 use types::{Generation, PgTimelineId, TimelineId};
 use wire::http::ApiError;
@@ -26,15 +26,18 @@ use crate::state::SharedState;
 const PASSWORD_LETTERS: &[u8] = b"abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
 const PASSWORD_LEN: usize = 24;
 
-/// Makes the branch `main`, and the catalog with it.
-pub async fn create(state: &SharedState) -> Result<(), ApiError> {
-    let password = new_password();
-    let tar = initdb(&state.cluster, &password).await?;
+/// Makes the branch `main` with a quorum of `members`, and the catalog with it.
+pub async fn create(state: &SharedState, members: Vec<Member>) -> Result<(), ApiError> {
+    // `varve init` has made the password of a cluster of nodes. Postgres takes its verifier for it.
+    let verifier = state.node.as_ref().map(|node| node.roster.get().password_verifier.clone());
+    let password = if verifier.is_some() { String::new() } else { new_password() };
+    let tar = initdb(&state.cluster, verifier.as_ref().unwrap_or(&password)).await?;
     let timeline_id = TimelineId(rand::random());
     let imported = state.storage.import(timeline_id, tar.into()).await?;
     let start = Boundary { lsn: imported.lsn, prev_record_lsn: imported.prev_record_lsn };
-    let main = Branch::new("main".into(), timeline_id, PgTimelineId(1), start, Timestamp::now());
-    let quorum = Configuration::new(Generation(1), state.storage.members().await?);
+    let mut main = Branch::new("main".into(), timeline_id, PgTimelineId(1), start, Timestamp::now());
+    main.placement.should_run = state.node.is_some();
+    let quorum = Configuration::new(Generation(1), members);
     let mut branches = BranchTree::default();
     branches.put(main.clone());
     let catalog = Catalog {
@@ -55,7 +58,8 @@ pub async fn create(state: &SharedState) -> Result<(), ApiError> {
     state.catalog.create(catalog).await
 }
 
-fn new_password() -> String {
+/// A password for the first superuser.
+pub fn new_password() -> String {
     (0..PASSWORD_LEN).map(|_| char::from(PASSWORD_LETTERS[rand::random_range(0..PASSWORD_LETTERS.len())])).collect()
 }
 

@@ -24,6 +24,16 @@ pub fn of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
     Ok(reachable_by_postgres(cluster, id)?.join("local"))
 }
 
+/// Deletes the local files of the compute `id`, which does not run.
+pub fn delete_of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<()> {
+    let dir = of_compute(cluster, id)?;
+    if !dir.exists() {
+        return Ok(());
+    }
+    compute_ctl::unmount_below(&dir)?;
+    std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))
+}
+
 /// For files that Postgres cannot reach in the cluster's own directory. A copy of the cluster has the same tenant, and another directory.
 fn outside_dir(cluster: &Cluster) -> PathBuf {
     let checksum = crc32c::crc32c(cluster.dir.as_os_str().as_encoded_bytes());

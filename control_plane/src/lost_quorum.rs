@@ -12,7 +12,6 @@ use std::cmp::Reverse;
 
 use axum::http::StatusCode;
 use consensus::{Configuration, Member};
-use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use types::{Lsn, Term};
 use wire::http::ApiError;
@@ -50,12 +49,8 @@ pub fn describe_loss(quorum: &Configuration, disks: &[Member]) -> Option<String>
 
 /// Refuses to go on if so many members are gone for good that the others cannot know what was committed.
 pub async fn check(state: &SharedState, quorum: &Configuration) -> Result<(), ApiError> {
-    let disks = state.storage.safekeepers().into_iter().map(async |safekeeper| {
-        let status = safekeeper.status().await.ok()?;
-        Some(Member { node_id: safekeeper.node.node_id, incarnation: status.incarnation })
-    });
-    let disks: Vec<Member> = join_all(disks).await.into_iter().flatten().collect();
-    describe_loss(quorum, &disks).map_or(Ok(()), |message| Err(ApiError::conflict("quorum_lost", message)))
+    describe_loss(quorum, &state.storage.answering_members().await)
+        .map_or(Ok(()), |message| Err(ApiError::conflict("quorum_lost", message)))
 }
 
 /// Makes a quorum of the disks that are there, with what is left of every branch.

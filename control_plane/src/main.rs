@@ -32,10 +32,12 @@
 //!   state                  everything that operations share
 //!   blocking               work that waits for disks and processes
 //! operations
+//!   tokens                 renews tokens, and exchanges the signing key
 //!   process_start          starts one process with its configuration
 //!   storage_roles          starts safekeepers and the pageserver
 //!   endpoint_files         what endpoints keep under their branch's name
-//!   endpoints              starts and stops computes
+//!   computes               starts and stops computes on this machine
+//!   endpoints              the same, on whichever host
 //!   history                finds the position in WAL of a moment
 //!   membership             changes the members of the quorum
 //!   chores                 brings storage in line with the catalog's branches
@@ -48,12 +50,14 @@
 //!   first_data             makes the branch main
 //!   up                     starts and repairs what a cluster needs
 //!   supervision            starts whatever should run and does not
-//!   findings, status       what runs, and what is wrong
+//!   findings               problems, with who has them
+//!   machine_status, status what runs and what is wrong: on this machine, and everywhere
 //! served and called
 //!   api                    the management API
 //!   server                 the control plane as a process
 //!   cli                    the commands
 //! ```
+//! [`hosts`] has what a cluster of several hosts adds to each of these layers.
 
 mod api;
 mod api_client;
@@ -69,6 +73,7 @@ mod chores;
 mod cli;
 mod cluster;
 mod cluster_deletion;
+mod computes;
 mod control_plane_process;
 mod deadlines;
 mod endpoint_files;
@@ -78,9 +83,11 @@ mod fence;
 mod findings;
 mod first_data;
 mod history;
+mod hosts;
 mod lag;
 mod local_dirs;
 mod lost_quorum;
+mod machine_status;
 mod membership;
 mod postgres;
 mod private_files;
@@ -97,6 +104,7 @@ mod status;
 mod storage;
 mod storage_roles;
 mod supervision;
+mod tokens;
 mod up;
 mod window;
 
@@ -138,8 +146,17 @@ enum Command {
     Lsn(cli::branch::Lsn),
     /// Read one page from the pageserver.
     Page(cli::branch::Page),
-    /// Print a token for the management API, valid for one hour.
-    Token,
+    /// Show or set how far back branches without a window of their own can be read and restored.
+    History(cli::history::History),
+    /// Make a cluster for several hosts in an object store, and print its password.
+    Init(cli::init::Init),
+    /// Run one host's node of such a cluster; add, drain and remove nodes.
+    Node(cli::node::Node),
+    /// Print a token for the management API, or for a stock standby.
+    Token(cli::key::Token),
+    /// Exchange the keys that sign tokens.
+    #[command(subcommand)]
+    Key(cli::key::Key),
     /// List the members of the WAL quorum, and replace one that lost its disk.
     #[command(subcommand, after_long_help = SAFEKEEPER_ROLE_HELP)]
     Safekeeper(cli::safekeeper::Safekeeper),
@@ -185,7 +202,11 @@ fn main() -> ExitCode {
         Command::Role(role) => return role.run(&options),
         Command::Openapi { role } => cli::print(cli::role::openapi(role)),
         Command::Completion { shell } => completion(shell),
-        Command::Token => cli::token(&options),
+        Command::History(history) => history.run(&options),
+        Command::Init(init) => init.run(&options),
+        Command::Node(node) => return node.run(&options),
+        Command::Token(token) => token.run(&options),
+        Command::Key(key) => key.run(&options),
         Command::Up(up) => up.run(&options),
         Command::Down(down) => down.run(&options),
         Command::Status => cli::status::run(&options),

@@ -91,6 +91,7 @@ pub async fn replace(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekee
 
 /// Starts one more safekeeper on this machine and admits it. Branches can be written all the time.
 pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
+    check_one_machine(state)?;
     let _changing = state.change_lock.lock().await;
     complete_change(state).await?;
     let mut nodes = state.cluster.safekeepers.all();
@@ -114,6 +115,7 @@ pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
 
 /// Goes on without a safekeeper, dead or alive, and deletes what it has. Branches can be written all the time.
 pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
+    check_one_machine(state)?;
     let _changing = state.change_lock.lock().await;
     complete_change(state).await?;
     state.storage.safekeeper(node_id)?;
@@ -138,6 +140,27 @@ pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeep
     .await
 }
 
+fn check_one_machine(state: &SharedState) -> Result<(), ApiError> {
+    let message = "in this cluster each node has one safekeeper: 'varve node add' and 'varve node remove' change the quorum";
+    if state.node.is_none() { Ok(()) } else { Err(ApiError::conflict("cluster_has_nodes", message)) }
+}
+
+/// Changes the quorum to these members, unless it is another one by now than was `seen`. Needs the change lock.
+pub async fn change_to(state: &SharedState, seen: &Configuration, wanted: &[Member]) -> Result<(), ApiError> {
+    let change = |members: &mut Vec<Member>| {
+        if *members != seen.members {
+            return Err(changed_elsewhere());
+        }
+        *members = wanted.to_vec();
+        Ok(())
+    };
+    change_members(state, change).await.map(drop)
+}
+
+fn changed_elsewhere() -> ApiError {
+    ApiError::unavailable("safekeepers_changing", "another control plane has changed the quorum or its branches meanwhile: try again")
+}
+
 /// Whether a safekeeper is a member of the quorum, be it with another disk than it has now.
 fn has_node(quorum: &Configuration, node_id: NodeId) -> bool {
     quorum.members.iter().any(|member| member.node_id == node_id)
@@ -151,6 +174,9 @@ async fn change_members(
     state
         .catalog
         .update(|catalog| {
+            if !catalog.quorum.successors.is_empty() {
+                return Err(changed_elsewhere());
+            }
             let mut successors = catalog.quorum.members.clone();
             change(&mut successors)?;
             let joint = catalog.quorum.joint(successors);
@@ -185,7 +211,8 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
             }
         }
     }
-    delete_disposable(state, quorum).await
+    // The safekeeper of a node comes and goes with that node.
+    if state.node.is_none() { delete_disposable(state, quorum).await } else { Ok(()) }
 }
 
 /// Whether a majority of the members has a branch's timeline with this quorum, and so have all others that answer.
@@ -214,12 +241,16 @@ async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> 
         }
     }
     let stays = |old: &Member| joint.successors.iter().any(|new| new.node_id == old.node_id);
-    for removed in joint.members.iter().filter(|old| !stays(old)) {
+    for removed in joint.members.iter().filter(|old| !stays(old) && state.node.is_none()) {
         state.processes.set_disposable(&safekeeper_id(removed.node_id), true).map_err(internal)?;
     }
     state
         .catalog
         .update(|catalog| {
+            // What was checked holds for this joint quorum and these branches, and for no others (hazard H-N17).
+            if catalog.quorum != *joint || catalog.needed_branches().any(|branch| !terms.contains_key(&branch.timeline_id)) {
+                return Err(changed_elsewhere());
+            }
             catalog.quorum = catalog.quorum.settled();
             for (id, term) in &terms {
                 catalog.branches.change(*id, |branch| branch.quorum_term = *term);
@@ -250,7 +281,7 @@ async fn await_handover(state: &SharedState, catalog: &Catalog, branch: &Branch)
             let message = format!("the safekeepers of '{}' cannot change yet: {missing}. 'varve up' tries again", branch.name);
             break Err(ApiError::unavailable("safekeepers_changing", message));
         }
-        let has_leader = state.processes.is_running(&EndpointKind::Primary.process_id(&branch.name));
+        let has_leader = endpoints::is_running(state, branch, EndpointKind::Primary);
         if matches!(missing, NotYet::Successors { .. }) && !has_leader && !branch.deleting && begun.elapsed() > LEADER_PATIENCE {
             // Its compute died before a majority had the last WAL. Whether that counts is the next leader's decision.
             let should_run = endpoints::describe(state, branch, EndpointKind::Primary).await?.should_run;

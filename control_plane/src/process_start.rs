@@ -12,13 +12,12 @@ use types::TimelineId;
 use wire::auth::Scope;
 
 use crate::background::{spawn_role, start_failure};
-use crate::cluster::{Cluster, SETTINGS_FILE};
+use crate::cluster::{CONFIG_FILE, Cluster, SETTINGS_FILE};
 use crate::private_files::{make_private_dir, write_private};
 use crate::roles::Role;
 use crate::state::SharedState;
+use crate::tokens;
 
-/// A process's configuration, in its directory.
-const CONFIG_FILE: &str = "config.toml";
 /// Longest that a new process may take to appear in the cluster's directory. Many start at once on a small machine.
 const REGISTRATION_PATIENCE: Duration = Duration::from_secs(20);
 
@@ -26,7 +25,8 @@ const REGISTRATION_PATIENCE: Duration = Duration::from_secs(20);
 pub fn write_token(cluster: &Cluster, id: &str, scope: Scope, timeline: Option<TimelineId>) -> anyhow::Result<PathBuf> {
     let dir = cluster.process_dir(id);
     make_private_dir(&dir, None)?;
-    let file = dir.join("token");
+    let _changing = tokens::lock(cluster)?;
+    let file = dir.join(tokens::TOKEN_FILE);
     write_private(&file, &cluster.role_token(id, scope, timeline)?)?;
     Ok(file)
 }

@@ -80,6 +80,11 @@ impl ProcessRecord {
             exit_code: None,
         }
     }
+
+    /// The socket of a compute's Postgres.
+    pub fn socket(&self) -> PathBuf {
+        self.local_dir.join(format!("run/.s.PGSQL.{}", self.listen_pg.rsplit(':').next().unwrap_or_default()))
+    }
 }
 
 /// A record with whether its process lives.
@@ -90,6 +95,9 @@ pub struct Process {
     pub record: ProcessRecord,
     /// Whether it is running now.
     pub running: bool,
+    /// The node that it belongs to, if the cluster has several hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 /// The `run` directory.
@@ -240,7 +248,7 @@ impl Processes {
         let running = !try_lock(&file, libc::LOCK_SH);
         let mut text = String::new();
         file.read_to_string(&mut text).ok()?;
-        Some(Process { record: serde_json::from_str(&text).ok()?, running })
+        Some(Process { record: serde_json::from_str(&text).ok()?, running, node: None })
     }
 
     /// Whether `id` lives, and is the process `pid`.

@@ -7,8 +7,9 @@ use tokio::sync::Notify;
 use wire::problems::Problems;
 
 use crate::catalog_store::CatalogStore;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, history_in};
 use crate::deadlines::Deadlines;
+use crate::hosts::node::Node;
 use crate::lag::Lags;
 use crate::processes::Processes;
 use crate::storage::Storage;
@@ -17,6 +18,8 @@ use crate::storage::Storage;
 pub struct SharedState {
     /// Settings and keys.
     pub cluster: Cluster,
+    /// This host among the others; absent if the whole cluster is on this machine.
+    pub node: Option<Arc<Node>>,
     /// The cluster's processes on this machine.
     pub processes: Processes,
     /// Clients of the safekeepers and the pageserver.
@@ -38,14 +41,19 @@ pub struct SharedState {
 
 impl SharedState {
     /// Opens the catalog; starts nothing.
-    pub async fn open(cluster: Cluster) -> anyhow::Result<SharedState> {
-        let bucket = bucket::open(&cluster.settings.object_store).await?;
+    pub async fn open(cluster: Cluster, node: Option<Arc<Node>>) -> anyhow::Result<SharedState> {
         let version_file = cluster.dir.join("catalog.version");
+        let catalog = match &node {
+            // Its safekeeper must not wait for the object store (hazard H-N13).
+            Some(node) => CatalogStore::unread(node.roster.bucket().clone(), cluster.settings.tenant_id, version_file),
+            None => CatalogStore::open(bucket::open(&cluster.settings.object_store).await?, cluster.settings.tenant_id, version_file).await,
+        };
         Ok(SharedState {
             processes: Processes::new(&cluster.dir),
-            storage: Storage::new(&cluster)?,
-            catalog: CatalogStore::open(bucket, cluster.settings.tenant_id, version_file).await,
+            storage: Storage::new(&cluster),
+            catalog,
             cluster,
+            node,
             change_lock: tokio::sync::Mutex::default(),
             chores: Notify::new(),
             deadlines: Mutex::default(),
@@ -53,6 +61,14 @@ impl SharedState {
             lags: Mutex::default(),
             process_locks: Mutex::default(),
         })
+    }
+
+    /// The window of history that the cluster should have.
+    pub fn history_seconds(&self) -> anyhow::Result<u64> {
+        match &self.node {
+            Some(node) => Ok(node.roster.get().history_seconds),
+            None => Ok(history_in(&self.cluster.current_settings()?.configuration.pageserver)),
+        }
     }
 
     /// When branches expire.

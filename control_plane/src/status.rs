@@ -6,35 +6,32 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use consensus::Member;
-use futures::future::join_all;
-use jiff::Timestamp;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 use types::{Lsn, TimelineId};
 use wire::http::ApiError;
 use wire::problems::Problem;
-use wire::{compute, pageserver, safekeeper};
+use wire::{pageserver, safekeeper};
 
-use crate::api_client::{ApiClient, CallError};
-use crate::branch::Stage;
+use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
 use crate::findings::{ClusterProblem, Findings};
+use crate::hosts::status::{NodeStatus, judge_nodes};
 use crate::lag::Follower;
 use crate::lost_quorum::describe_loss;
+use crate::machine_status::{self, MachineStatus};
+use crate::membership;
 use crate::processes::Process;
-use crate::roles::{CONTROL_PLANE, EndpointKind, PAGESERVER, Role, safekeeper_id};
+use crate::roles::{CONTROL_PLANE, PAGESERVER, Role, safekeeper_id};
 use crate::state::SharedState;
 use crate::storage::{PageserverReport, SafekeeperReport};
 use crate::up::refresh_catalog;
-use crate::{membership, restarts};
 
 /// Between two looks at positions that should move.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// Added to that for each branch: the safekeepers' answers grow with them.
 const LOOK_INTERVAL_PER_BRANCH: Duration = Duration::from_millis(10);
-/// With less free space WAL will soon have no place.
-const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// `GET /v1/status`
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -43,6 +40,9 @@ pub struct ClusterStatus {
     pub api: String,
     /// Bytes in a WAL segment; zero before the cluster has data.
     pub wal_segment_size: u32,
+    /// All nodes, if the cluster has several hosts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<NodeStatus>,
     /// Every process that should run or did.
     pub processes: Vec<Process>,
     /// Every branch's history.
@@ -65,7 +65,7 @@ pub struct BranchStatus {
     pub timeline_id: TimelineId,
     /// Each safekeeper that answers.
     pub safekeepers: Vec<safekeeper::TimelineState>,
-    /// The pageserver, if it answers and the timeline is awake there.
+    /// The pageserver, if it answers and is not just opening the timeline.
     pub pageserver: Option<pageserver::TimelineStatus>,
     /// The pageserver answers, and does not have the timeline open.
     #[serde(default)]
@@ -111,44 +111,42 @@ fn fill_in(object: &mut Value, defaults: Value) {
 
 /// Asks all processes at the same time. Whoever does not answer is a problem in the list, not an error.
 pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
-    let processes = state.processes.list();
-    let mut findings = Findings::default();
-    judge_processes(state, &processes, &mut findings);
-    judge_disk(state, &mut findings);
+    let catalog = state.catalog.get().await.ok();
+    let asking_storage = async {
+        catalog.as_ref()?;
+        Some(tokio::join!(state.storage.safekeeper_reports(), state.storage.pageserver_report()))
+    };
+    let (MachineStatus { processes, problems }, storage) = tokio::join!(machine_status::collect_all(state), asking_storage);
+    let mut findings = Findings(problems);
+    let nodes = state.node.as_ref().map(|node| judge_nodes(&node.view(), &mut findings)).unwrap_or_default();
     let mut timelines = Vec::new();
-    let mut wal_segment_size = 0;
-    if state.catalog.exists().await {
-        let catalog = state.catalog.get().await?;
-        wal_segment_size = catalog.wal_segment_size;
-        let (safekeepers, pageserver, computes) =
-            tokio::join!(state.storage.safekeeper_reports(), state.storage.pageserver_report(), ask_computes(state, &processes));
-        timelines = describe_timelines(&catalog, &safekeepers, pageserver.as_ref().ok());
-        judge_missing_wal(&catalog, &*state.catalog.get().await?, &safekeepers, &mut findings);
-        judge_safekeepers(state, &catalog, safekeepers, &mut findings);
+    let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.wal_segment_size);
+    if let (Some(catalog), Some((safekeepers, pageserver))) = (&catalog, storage) {
+        timelines = describe_timelines(catalog, &safekeepers, pageserver.as_ref().ok());
+        judge_missing_wal(catalog, &*state.catalog.get().await?, &safekeepers, &mut findings);
+        judge_safekeepers(state, catalog, safekeepers, &processes, &mut findings);
         match pageserver {
             Ok(report) => findings.add_all(PAGESERVER, report.problems),
-            Err(error) if state.processes.is_running(PAGESERVER) => findings.add_no_answer(PAGESERVER, &error),
+            Err(error) if is_running(&processes, PAGESERVER) => findings.add_no_answer(PAGESERVER, &error),
             Err(_) => {}
         }
-        judge_computes(computes, &mut findings);
         judge_timelines(&timelines, &mut findings);
         judge_lags(state, &timelines, wal_segment_size, &mut findings);
-        judge_ports(&catalog, &processes, &mut findings);
     }
-    if let Some(reason) = state.catalog.trouble().await {
-        let message = format!("{reason}. Until then no endpoint starts, and no branch is made");
-        findings.add(CONTROL_PLANE, "catalog-unreadable", "", message);
-    }
-    findings.add_all(CONTROL_PLANE, state.problems.list());
     let branches = timelines.iter().map(|timeline| (timeline.timeline_id.to_string(), timeline.branch.as_str())).collect();
     Ok(ClusterStatus {
         api: state.cluster.api_url(),
         wal_segment_size,
         problems: findings.in_words(&branches),
         problem_details: findings.0,
+        nodes,
         processes,
         timelines,
     })
+}
+
+fn is_running(processes: &[Process], id: &str) -> bool {
+    processes.iter().any(|process| process.running && process.record.id == id)
 }
 
 /// Looks at the cluster now and then, since only who looks twice sees that something stands still. Whoever asks for the status gets to know
@@ -159,11 +157,10 @@ pub async fn keep_looking(state: Arc<SharedState>) {
             // If it still cannot be read, that stays a problem.
             let _ = refresh_catalog(&state).await;
         }
-        let timelines = collect(&state).await.map(|status| status.timelines).unwrap_or_default();
+        let (processes, timelines) = collect(&state).await.map(|status| (status.processes, status.timelines)).unwrap_or_default();
         let branches = timelines.len();
         let fewest_copies = timelines.into_iter().map(|timeline| timeline.safekeepers.len()).min();
-        let running =
-            state.cluster.safekeepers.all().iter().filter(|node| state.processes.is_running(&safekeeper_id(node.node_id))).count();
+        let running = processes.iter().filter(|process| process.running && process.record.role == Role::Safekeeper).count();
         if fewest_copies.is_some_and(|copies| copies < running)
             && let Err(error) = membership::fill_gaps(&state).await
         {
@@ -181,77 +178,70 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
         Problem { subject, ..problem }
     });
     let mut text = wire::problems::metrics(&problems.collect::<Vec<_>>());
-    text += "# HELP varve_process_running 1 while a process of the cluster lives\n# TYPE varve_process_running gauge\n";
-    for process in &status.processes {
+    // A node tells of its own processes: each is read by monitoring, and none knows the failures of the others.
+    let processes = state.processes.list();
+    text += "# HELP varve_process_running 1 while a process of this machine lives\n# TYPE varve_process_running gauge\n";
+    for process in &processes {
         // Writing into a string cannot fail.
         let _ = writeln!(text, "varve_process_running{{id=\"{}\"}} {}", process.record.id, u8::from(process.running));
     }
     text += "# HELP varve_process_failures Ends within the last hour that nobody had asked for\n# TYPE varve_process_failures gauge\n";
-    for process in &status.processes {
+    for process in &processes {
         let failures = state.processes.failures(&process.record.id).len();
         let _ = writeln!(text, "varve_process_failures{{id=\"{}\"}} {failures}", process.record.id);
     }
+    if !status.nodes.is_empty() {
+        text += "# HELP varve_node_ready 1 while a node is heard and does all that it should\n# TYPE varve_node_ready gauge\n";
+    }
+    for node in &status.nodes {
+        let _ = writeln!(text, "varve_node_ready{{node=\"{}\"}} {}", node.node.name, u8::from(node.ready));
+    }
     Ok(text)
-}
-
-/// What running computes report, by the ids of their processes.
-async fn ask_computes(state: &SharedState, processes: &[Process]) -> Vec<(String, Result<compute::Status, CallError>)> {
-    let Ok(token) = state.cluster.admin_token() else { return vec![] };
-    let running = processes.iter().filter(|process| process.running && process.record.role == Role::Compute);
-    let reports = running.map(async |process| {
-        let api = ApiClient::new(&process.record.listen_http, token.clone(), Duration::from_secs(5));
-        (process.record.id.clone(), api.get_quickly("/v1/status").await)
-    });
-    join_all(reports).await
 }
 
 fn describe_timelines(catalog: &Catalog, safekeepers: &[SafekeeperReport], pageserver: Option<&PageserverReport>) -> Vec<BranchStatus> {
     let timelines = catalog.live_branches().map(|branch| {
         let id = branch.timeline_id;
-        BranchStatus {
+        let mut timeline = BranchStatus {
             branch: branch.name.clone(),
             timeline_id: id,
             safekeepers: safekeepers.iter().filter_map(|report| report.timelines.get(&id).cloned()).collect(),
             asleep: pageserver.is_some_and(|report| !report.timelines.contains_key(&id)),
-            pageserver: pageserver.and_then(|report| report.timelines.get(&id).cloned()),
+            // One that is being opened has no positions yet.
+            pageserver: pageserver.and_then(|report| report.timelines.get(&id).filter(|timeline| timeline.positions.is_some()).cloned()),
+        };
+        if timeline.asleep && branch.stage == Stage::Complete {
+            timeline.pageserver = timeline.commit_lsn().map(|lsn| describe_sleeper(branch, lsn));
         }
+        timeline
     });
     timelines.collect()
 }
 
-fn judge_processes(state: &SharedState, processes: &[Process], findings: &mut Findings) {
-    for process in processes {
-        let id = &process.record.id;
-        let is_compute = process.record.role == Role::Compute;
-        if state.processes.is_stopped(id) {
-            if !is_compute {
-                findings.add(id, "process-stopped", "", "it was stopped on purpose: 'varve up' starts it again");
-            }
-            continue;
-        }
-        match restarts::problem(process.running, &state.processes.failures(id), Timestamp::now()) {
-            Some(message) => findings.add(id, "process-ended", "", message),
-            None if !process.running && !is_compute => {
-                findings.add(id, "process-ended", "", "it is not running, and is being started again");
-            }
-            None => {}
-        }
+/// A timeline falls asleep only when all its committed WAL is in the object store as pages, and a compute wakes it before it writes.
+fn describe_sleeper(branch: &Branch, commit_lsn: Lsn) -> pageserver::TimelineStatus {
+    pageserver::TimelineStatus {
+        timeline_id: branch.timeline_id,
+        state: pageserver::State::Active,
+        pg_timeline_id: Some(branch.pg_timeline_id),
+        positions: Some(pageserver::Positions {
+            ingest_lsn: commit_lsn,
+            disk_consistent_lsn: commit_lsn,
+            remote_consistent_lsn: commit_lsn,
+        }),
+        safekeeper: None,
+        trouble: None,
+        unreadable: None,
     }
 }
 
-fn judge_disk(state: &SharedState, findings: &mut Findings) {
-    let dir = state.cluster.dir.display();
-    match state.cluster.free_bytes() {
-        Ok(free) if free < FREE_BYTES_MIN => {
-            let message = format!("only {} MiB are free on the disk of {dir}: writes stop when it is nearly full. Make room", free >> 20);
-            findings.add(CONTROL_PLANE, "disk-nearly-full", "", message);
-        }
-        Ok(_) => {}
-        Err(error) => findings.add(CONTROL_PLANE, "disk-unknown", "", format!("the free space of {dir} cannot be told: {error}")),
-    }
-}
-
-fn judge_safekeepers(state: &SharedState, catalog: &Catalog, reports: Vec<SafekeeperReport>, findings: &mut Findings) {
+fn judge_safekeepers(
+    state: &SharedState,
+    catalog: &Catalog,
+    reports: Vec<SafekeeperReport>,
+    processes: &[Process],
+    findings: &mut Findings,
+) {
     let disks = reports.iter().filter_map(SafekeeperReport::member);
     let loss = describe_loss(&catalog.quorum, &disks.collect::<Vec<_>>());
     // If too many disks are lost, a new one cannot simply be admitted.
@@ -281,7 +271,7 @@ fn judge_safekeepers(state: &SharedState, catalog: &Catalog, reports: Vec<Safeke
                 }
                 findings.add_all(&id, status.problems);
             }
-            Err(error) if state.processes.is_running(&id) => findings.add_no_answer(&id, &error),
+            Err(error) if is_running(processes, &id) => findings.add_no_answer(&id, &error),
             Err(_) => {}
         }
     }
@@ -301,28 +291,6 @@ fn judge_missing_wal(before: &Catalog, after: &Catalog, safekeepers: &[Safekeepe
             );
             findings.add(CONTROL_PLANE, "branch-incomplete", name, message);
         }
-    }
-}
-
-fn judge_computes(reports: Vec<(String, Result<compute::Status, CallError>)>, findings: &mut Findings) {
-    for (id, status) in reports {
-        let status = match status {
-            Ok(status) => status,
-            Err(error) => {
-                findings.add_no_answer(&id, &error);
-                continue;
-            }
-        };
-        if let Some(reason) = status.reason {
-            findings.add(&id, "waiting", "", reason);
-        }
-        // Computes have lost slots among their problems. Earlier versions had them only in a list of their own.
-        if !status.problems.iter().any(|problem| problem.code == "slot-lost") {
-            for slot in status.lost_slots {
-                findings.add(&id, "slot-lost", &slot.name, format!("the replication slot '{}' is lost: {}", slot.name, slot.reason));
-            }
-        }
-        findings.add_all(&id, status.problems);
     }
 }
 
@@ -371,21 +339,6 @@ fn judge_lags(state: &SharedState, timelines: &[BranchStatus], wal_segment_size:
         if let Some(archived_lsn) = timeline.safekeepers.iter().map(|member| member.archived_lsn).max().filter(|lsn| lsn.0 != 0) {
             let consequence = "commits that are not in the archive are lost if a majority of safekeepers is, and their disks fill. See whether the object store answers";
             judge(Follower::Archive, "safekeepers", archived_lsn, commit_lsn, consequence);
-        }
-    }
-}
-
-/// An endpoint whose port another program has listens on another one until its next start.
-fn judge_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings) {
-    for Process { record, .. } in processes.iter().filter(|process| process.running) {
-        let Some((kind, name)) = EndpointKind::of_process(&record.id) else { continue };
-        let assigned = catalog.branch(name).map_or(0, |branch| branch.port_of(kind));
-        let port = record.listen_pg.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
-        if let Some(port) = port.filter(|port| assigned != 0 && *port != assigned) {
-            let message = format!(
-                "another program has its port {assigned}, so it listens on {port} for now: free {assigned} and start the endpoint again"
-            );
-            findings.add(&record.id, "port-taken", "", message);
         }
     }
 }

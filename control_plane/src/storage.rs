@@ -9,7 +9,6 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use serde::de::IgnoredAny;
 use types::{Lsn, NodeId, Term, TimelineId};
-use wire::auth::Scope;
 use wire::http::ApiError;
 use wire::nodes::{Node, Nodes};
 use wire::pageserver::{self, Applied, AtLsn, History, Imported, SetHistory, Space};
@@ -20,7 +19,6 @@ use crate::api_client::{ApiClient, CallError};
 use crate::branch::Branch;
 use crate::catalog::Catalog;
 use crate::cluster::Cluster;
-use crate::roles::CONTROL_PLANE;
 
 /// Longest that a call may take, unless it is made with `get_quickly` or deletes data.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -50,7 +48,7 @@ impl SafekeeperReport {
 
 /// What the pageserver reports.
 pub struct PageserverReport {
-    /// The timelines that are awake.
+    /// The timelines that are awake, or being woken.
     pub timelines: BTreeMap<TimelineId, pageserver::TimelineStatus>,
     /// What needs attention there.
     pub problems: Vec<Problem>,
@@ -96,10 +94,11 @@ fn relay(error: CallError) -> ApiError {
 
 impl Storage {
     /// Clients for the roles in the cluster's settings.
-    pub fn new(cluster: &Cluster) -> anyhow::Result<Storage> {
-        let token = cluster.role_token(CONTROL_PLANE, Scope::Admin, None)?;
-        let pageserver = ApiClient::new(&cluster.settings.pageserver.listen_http, token, PATIENCE);
-        Ok(Storage { nodes: cluster.safekeepers.clone(), pageserver })
+    pub fn new(cluster: &Cluster) -> Storage {
+        Storage {
+            nodes: cluster.safekeepers.clone(),
+            pageserver: ApiClient::new(&cluster.settings.pageserver.listen_http, cluster, PATIENCE),
+        }
     }
 
     /// All safekeepers that there are now, whether they belong to the quorum or not.
@@ -115,6 +114,14 @@ impl Storage {
             members.push(safekeeper.member().await?);
         }
         Ok(members)
+    }
+
+    /// The disks of those safekeepers that answer at once.
+    pub async fn answering_members(&self) -> Vec<Member> {
+        let asked = self.safekeepers().into_iter().map(async |safekeeper| {
+            Some(Member { node_id: safekeeper.node.node_id, incarnation: safekeeper.status().await.ok()?.incarnation })
+        });
+        join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Tells the safekeeper `node_id` about the quorum of a branch, and returns what it then has on disk. If it lacks the timeline, it
@@ -157,9 +164,8 @@ impl Storage {
     /// What the pageserver reports.
     pub async fn pageserver_report(&self) -> Result<PageserverReport, CallError> {
         let status: pageserver::Status = self.pageserver.get_quickly("/v1/status").await?;
-        // A timeline that is being opened has no positions yet.
-        let open = status.timelines.into_iter().filter(|timeline| timeline.positions.is_some());
-        Ok(PageserverReport { timelines: open.map(|timeline| (timeline.timeline_id, timeline)).collect(), problems: status.problems })
+        let timelines = status.timelines.into_iter().map(|timeline| (timeline.timeline_id, timeline)).collect();
+        Ok(PageserverReport { timelines, problems: status.problems })
     }
 
     /// The committed end of a timeline's WAL.
@@ -329,7 +335,8 @@ impl SafekeeperClient {
         Ok(tokio::task::spawn_blocking(move || TimelineState::read_list(&answer)).await??)
     }
 
-    async fn timeline(&self, id: TimelineId) -> Result<TimelineState, CallError> {
+    /// One of its timelines.
+    pub async fn timeline(&self, id: TimelineId) -> Result<TimelineState, CallError> {
         self.api.get_quickly(&format!("/v1/timelines/{id}")).await
     }
 }

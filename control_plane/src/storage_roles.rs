@@ -13,6 +13,8 @@ use wire::nodes::Node;
 use crate::background::start_failure;
 use crate::blocking::internal;
 use crate::cluster::Cluster;
+use crate::hosts::roster::NodeRole;
+use crate::hosts::view::View;
 use crate::process_start;
 use crate::roles::{PAGESERVER, Role, safekeeper_id};
 use crate::state::SharedState;
@@ -48,10 +50,20 @@ impl StorageRole {
     }
 }
 
-/// All storage roles that the cluster should have now. The pageserver comes last.
-pub fn all(cluster: &Cluster) -> Vec<StorageRole> {
-    let safekeepers = cluster.safekeepers.all().into_iter().map(StorageRole::Safekeeper);
-    safekeepers.chain([StorageRole::Pageserver(cluster.settings.pageserver.clone())]).collect()
+/// All storage roles that should run on this machine now. The pageserver comes last.
+pub fn all(state: &SharedState) -> Vec<StorageRole> {
+    if let Some(node) = &state.node {
+        let safekeeper = node.entry.is(NodeRole::Safekeeper).then(|| StorageRole::Safekeeper(node.loopback.safekeeper()));
+        let pageserver = has_pageserver(&node.view()).then(|| StorageRole::Pageserver(node.loopback.pageserver()));
+        return safekeeper.into_iter().chain(pageserver).collect();
+    }
+    let safekeepers = state.cluster.safekeepers.all().into_iter().map(StorageRole::Safekeeper);
+    safekeepers.chain([StorageRole::Pageserver(state.cluster.settings.pageserver.clone())]).collect()
+}
+
+/// Whether a node may start the pageserver. What it remembers does not do: that would fence a successor.
+pub fn has_pageserver(view: &View) -> bool {
+    view.roster.pageserver == Some(view.own_id) && view.own().reaches_store
 }
 
 /// Starts those of `roles` that are not running, all at once, and waits for them.
@@ -99,7 +111,7 @@ pub async fn start(state: &SharedState, role: &StorageRole) -> anyhow::Result<()
             process_start::start(state, Role::Safekeeper, &id, &safekeeper_config(cluster, node, token_file)?).await
         }
         StorageRole::Pageserver(node) => {
-            process_start::start(state, Role::Pageserver, &id, &pageserver_config(cluster, node, token_file)?).await
+            process_start::start(state, Role::Pageserver, &id, &pageserver_config(state, node, token_file)?).await
         }
     }
 }
@@ -110,7 +122,8 @@ fn safekeeper_config(cluster: &Cluster, node: Node, token_file: PathBuf) -> anyh
         listen_pg: node.listen_pg,
         listen_http: node.listen_http,
         tenant_id: cluster.settings.tenant_id,
-        auth_public_key: cluster.verifier()?.to_hex(),
+        auth_public_key: cluster.issuer()?.public_key(),
+        auth_keys_file: Some(cluster.public_keys_file()),
         token_file,
         data_dir: cluster.process_dir(&safekeeper_id(node.node_id)).join("data"),
         safekeepers_file: cluster.safekeepers_file(),
@@ -121,18 +134,20 @@ fn safekeeper_config(cluster: &Cluster, node: Node, token_file: PathBuf) -> anyh
     })
 }
 
-fn pageserver_config(cluster: &Cluster, node: Node, token_file: PathBuf) -> anyhow::Result<pageserver::Config> {
+fn pageserver_config(state: &SharedState, node: Node, token_file: PathBuf) -> anyhow::Result<pageserver::Config> {
+    let cluster = &state.cluster;
     Ok(pageserver::Config {
         node_id: node.node_id,
         listen_pg: node.listen_pg,
         listen_http: node.listen_http,
         tenant_id: cluster.settings.tenant_id,
-        auth_public_key: cluster.verifier()?.to_hex(),
+        auth_public_key: cluster.issuer()?.public_key(),
+        auth_keys_file: Some(cluster.public_keys_file()),
         token_file,
         data_dir: cluster.process_dir(PAGESERVER).join("data"),
         safekeepers_file: cluster.safekeepers_file(),
         object_store: cluster.settings.object_store.clone(),
-        history_seconds: wire::pageserver::HISTORY_SECONDS_DEFAULT,
+        history_seconds: state.history_seconds()?,
         limits: pageserver::Limits::default(),
     })
 }

@@ -21,7 +21,7 @@ use crate::restarts::{self, Decision, ERROR_PAUSE, LOOK_INTERVAL};
 use crate::roles::{EndpointKind, Role};
 use crate::state::SharedState;
 use crate::storage_roles::{self, StorageRole};
-use crate::{endpoints, local_dirs};
+use crate::{computes, local_dirs};
 
 /// Endpoints that are started at the same time: after 'varve up' there may be many.
 const PARALLEL: usize = 8;
@@ -58,7 +58,8 @@ pub async fn supervise(state: Arc<SharedState>, shutdown: CancellationToken) {
     let supervisor =
         Arc::new(Supervisor { state, starting: Mutex::default(), unmounted: Mutex::default(), endpoint_starts: Semaphore::new(PARALLEL) });
     while !shutdown.is_cancelled() {
-        let catalog = supervisor.state.catalog.get().await.ok();
+        // On a node the catalog says which endpoints run, and `hosts::hosting` sees to them.
+        let catalog = supervisor.state.catalog.get().await.ok().filter(|_| supervisor.state.node.is_none());
         let looking = supervisor.clone();
         let missing = tokio::task::spawn_blocking(move || looking.find_missing(catalog.as_deref())).await;
         for missing in missing.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())) {
@@ -83,7 +84,7 @@ impl Supervisor {
         let processes = self.state.processes.list().into_iter();
         let processes: BTreeMap<String, Process> = processes.map(|process| (process.record.id.clone(), process)).collect();
         self.take_away_dead_mounts(processes.values());
-        let storage = storage_roles::all(&self.state.cluster);
+        let storage = storage_roles::all(&self.state);
         self.forget_failed_starts(&processes, &storage);
         let missing_storage = storage.into_iter().filter(|role| {
             let id = role.id();
@@ -131,7 +132,7 @@ impl Supervisor {
             match missing {
                 Missing::Storage(role) => storage_roles::start(&self.state, &role).await.map_err(|error| format!("{error:#}")),
                 Missing::Endpoint { branch, kind } => {
-                    endpoints::start_again(&self.state, &branch, kind).await.map_err(|error| error.message)
+                    computes::start_again(&self.state, &branch, kind).await.map_err(|error| error.message)
                 }
             }
         };

@@ -21,7 +21,12 @@ const FIRST_START_PATIENCE: SignedDuration = SignedDuration::from_mins(5);
 /// Starts what is not running, makes the first data if there is none, and finishes what was interrupted. Safe to repeat.
 pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     let _changing = state.change_lock.lock().await;
-    let storage = storage_roles::all(&state.cluster);
+    if state.node.is_some() {
+        // Each node starts its own roles.
+        state.catalog.refresh().await?;
+        return repair(state).await;
+    }
+    let storage = storage_roles::all(state);
     storage_roles::start_all(state, &storage).await?;
     if refresh_catalog(state).await? {
         storage_roles::start_all(state, &storage).await?;
@@ -33,7 +38,7 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     }
     // The catalog, with its password, comes last: nobody else can enter by then.
     protect_objects(state);
-    first_data::create(state).await?;
+    first_data::create(state, state.storage.members().await?).await?;
     protect_objects(state);
     Ok(())
 }
@@ -69,8 +74,8 @@ pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
 }
 
 /// Brings storage in line with the catalog. Only the branch `main` must succeed; what is wrong with another one stays a problem of the
-/// cluster.
-async fn repair(state: &SharedState) -> Result<(), ApiError> {
+/// cluster. Needs the change lock.
+pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     if catalog.live_branch(MAIN).is_err() {
         // Earlier versions deleted it when they were asked to, and every other branch had to be gone by then.
@@ -79,7 +84,9 @@ async fn repair(state: &SharedState) -> Result<(), ApiError> {
         return Err(ApiError::not_found("branch_not_found", message));
     }
     lost_quorum::check(state, &catalog.quorum).await?;
-    delete_abandoned(state, &catalog).await?;
+    if state.node.is_none() {
+        delete_abandoned(state, &catalog).await?;
+    }
     chores::complete_all(state, &catalog).await;
     create_missing_timelines(state).await?;
     membership::complete_change(state).await
@@ -164,7 +171,11 @@ mod tests {
         let after = |seconds| created_at + SignedDuration::from_secs(seconds);
         assert!(!is_abandoned(&branch, None, after(1)));
         assert!(is_abandoned(&branch, None, after(1000)) && is_abandoned(&branch, None, after(-1000)));
-        let endpoint = |running| Process { record: ProcessRecord::own("endpoint-past-1", Role::Compute, "", "", Path::new("/x")), running };
+        let endpoint = |running| Process {
+            record: ProcessRecord::own("endpoint-past-1", Role::Compute, "", "", Path::new("/x")),
+            running,
+            node: None,
+        };
         assert!(!is_abandoned(&branch, Some(&endpoint(true)), after(1000)));
         assert!(is_abandoned(&branch, Some(&endpoint(false)), after(1)));
     }

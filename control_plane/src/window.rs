@@ -16,6 +16,7 @@ use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
 use crate::catalog_store::may_count;
 use crate::cluster::history_in;
+use crate::hosts::node::Node;
 use crate::roles::{PAGESERVER, Role};
 use crate::state::SharedState;
 use crate::storage_roles::{self, StorageRole};
@@ -42,6 +43,9 @@ pub fn check_seconds(seconds: Option<u64>) -> Result<(), ApiError> {
 
 /// The window with which the pageserver was started last.
 pub fn of_cluster(state: &SharedState) -> Result<Period, ApiError> {
+    if state.node.is_some() {
+        return Ok(Period { seconds: state.history_seconds().map_err(internal)? });
+    }
     let configuration = process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
     Ok(Period { seconds: history_in(&configuration.unwrap_or_default()) })
 }
@@ -50,9 +54,36 @@ pub fn of_cluster(state: &SharedState) -> Result<Period, ApiError> {
 pub async fn set_for_cluster(state: &SharedState, window: Period) -> Result<Period, ApiError> {
     check_seconds(Some(window.seconds))?;
     let _changing = state.change_lock.lock().await;
-    state.cluster.set_history(window.seconds).map_err(internal)?;
-    apply_to_pageserver(state).await?;
+    if let Some(node) = &state.node {
+        set_in_roster(state, node, window.seconds).await?;
+    } else {
+        state.cluster.set_history(window.seconds).map_err(internal)?;
+        apply_to_pageserver(state).await?;
+    }
     of_cluster(state)
+}
+
+/// The node that has the pageserver restarts it when it reads this.
+async fn set_in_roster(state: &SharedState, node: &Node, seconds: u64) -> Result<(), ApiError> {
+    let shared = review_shared(state).await?;
+    let set = node.roster.update(|roster| {
+        roster.history_seconds = seconds;
+        Ok(())
+    });
+    set.await.map_err(internal)?;
+    let counts = node.until(|view| (view.reports.get(&view.roster.pageserver?)?.history_seconds == Some(seconds)).then_some(()));
+    let late = |_| ApiError::unavailable("storage_unreachable", "the new window is noted, and counts once a pageserver runs");
+    tokio::time::timeout(STOP_PATIENCE, counts).await.map_err(late)?;
+    send(state, shared).await
+}
+
+/// Timelines that several branches share may have got the cluster's window as a number of their own. Marks them, and returns them.
+async fn review_shared(state: &SharedState) -> Result<Vec<TimelineId>, ApiError> {
+    let review = |catalog: &mut Catalog| {
+        let restored: Vec<Branch> = catalog.live_branches().filter(|branch| branch.was_switched()).cloned().collect();
+        Ok(restored.iter().flat_map(|branch| catalog.review_kept_windows(branch)).collect())
+    };
+    if state.catalog.exists().await { state.catalog.update(review).await } else { Ok(vec![]) }
 }
 
 /// Restarts the pageserver if `cluster.toml` has another window than it. Needs the change lock.
@@ -65,12 +96,7 @@ pub async fn apply_to_pageserver(state: &SharedState) -> Result<(), ApiError> {
     // It is not stopped if it could not start again.
     process_start::check_configuration::<pageserver::Config>(&state.cluster, Role::Pageserver, PAGESERVER).map_err(internal)?;
     state.catalog.refresh().await?;
-    // Timelines that several branches share may have got the cluster's window as a number of their own.
-    let review = |catalog: &mut Catalog| {
-        let restored: Vec<Branch> = catalog.live_branches().filter(|branch| branch.was_switched()).cloned().collect();
-        Ok(restored.iter().flat_map(|branch| catalog.review_kept_windows(branch)).collect())
-    };
-    let shared = if state.catalog.exists().await { state.catalog.update(review).await? } else { vec![] };
+    let shared = review_shared(state).await?;
     let processes = state.processes.clone();
     blocking::run(move || processes.stop(PAGESERVER, STOP_PATIENCE)).await?;
     drop(stopping);

@@ -15,6 +15,9 @@ pub struct Config {
     pub tenant_id: TenantId,
     /// Ed25519 public key that checks the token of everybody who connects: 64 hexadecimal digits.
     pub auth_public_key: String,
+    /// File with the public keys that count in its place, one a line. Read anew for each token.
+    #[serde(default)]
+    pub auth_keys_file: Option<PathBuf>,
     /// File with the pageserver's own token, with which it reads the WAL of every timeline from safekeepers. Read anew for each connection.
     pub token_file: PathBuf,
     /// Directory for local copies of layers. All of it may be deleted while the pageserver is stopped.

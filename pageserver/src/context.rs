@@ -79,7 +79,9 @@ impl Context {
         let storage = Storage::open(storage_config(&config), bucket.clone(), Arc::new(PageMaterializer)).await?;
         Ok(Arc::new(Context {
             node_id: config.node_id,
-            verifier: Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key")?,
+            verifier: Verifier::from_hex(&config.auth_public_key, config.tenant_id)
+                .context("auth_public_key")?
+                .with_keys_file(config.auth_keys_file),
             storage,
             archive: Archive::new(bucket.clone(), config.tenant_id),
             age,

@@ -32,6 +32,8 @@ pub struct Entry {
 pub struct EntryState {
     /// Why the last attempt to open it failed, or its upkeep if it is open.
     pub trouble: Option<String>,
+    /// It cannot be opened, because another pageserver has taken it over while it slept.
+    pub is_moved: bool,
     /// Replication slots that keep WAL from before the window, with what to do about each.
     pub lagging_slots: Vec<String>,
     /// Who uses it.

@@ -15,10 +15,10 @@ use tokio::time::timeout;
 use types::{Lsn, TimelineId};
 use wire::http::ApiError;
 use wire::pages::Reason;
-use wire::pageserver::{Imported, NewTimeline, Status};
+use wire::pageserver::{Imported, NewTimeline, State, Status, TimelineStatus};
 
 use crate::context::Context;
-use crate::entry::{Entry, InUse};
+use crate::entry::{Entry, EntryState, InUse};
 use crate::error::{ReadError, change_failed};
 use crate::import;
 use crate::receiver;
@@ -165,11 +165,17 @@ impl Timelines {
 
     /// The status of this process and the timelines that are awake.
     pub fn status(&self) -> Status {
-        let timelines = self.awake().into_iter().map(|entry| match entry.timeline.get() {
-            Some(timeline) => status_of(timeline),
-            None => attaching_status(entry.id, entry.state().trouble.clone()),
-        });
-        Status { node_id: self.context.node_id, timelines: timelines.collect(), problems: self.context.problems.list() }
+        // Those that an earlier process left at work do not sleep: they are about to be woken.
+        let mut timelines: BTreeMap<TimelineId, _> =
+            self.context.agenda.due(0).into_iter().map(|id| (id, attaching_status(id, None))).collect();
+        for entry in self.awake() {
+            let status = entry.timeline.get().map(|timeline| status_of(timeline)).unwrap_or_else(|| {
+                let EntryState { trouble, is_moved, .. } = entry.state().clone();
+                TimelineStatus { state: if is_moved { State::Moved } else { State::Attaching }, ..attaching_status(entry.id, trouble) }
+            });
+            timelines.insert(entry.id, status);
+        }
+        Status { node_id: self.context.node_id, timelines: timelines.into_values().collect(), problems: self.context.problems.list() }
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Arc<Entry>>> {
@@ -237,7 +243,7 @@ impl Timelines {
             return Ok(timeline.clone());
         }
         let context = &self.context;
-        let timeline = Arc::new(Timeline::new(self.open_store(entry.id).await?, entry.closing.clone())?);
+        let timeline = Arc::new(Timeline::new(self.open_store(entry).await?, entry.closing.clone())?);
         if !timeline.store.is_hidden() && !import::is_complete(&timeline).await? {
             let message =
                 "its first data cannot be found, so it is not opened. Nothing was deleted: look for objects that the bucket has lost";
@@ -257,8 +263,11 @@ impl Timelines {
     }
 
     /// Opens a timeline in storage. Deletes it instead if its import or its deletion was interrupted.
-    async fn open_store(&self, id: TimelineId) -> Result<Arc<layers::Timeline>, ReadError> {
-        let store = match self.context.storage.open_timeline(id).await {
+    async fn open_store(&self, entry: &Entry) -> Result<Arc<layers::Timeline>, ReadError> {
+        let id = entry.id;
+        let opened = self.context.storage.open_timeline(id).await;
+        entry.state().is_moved = matches!(opened, Err(StorageError::Fenced { .. }));
+        let store = match opened {
             // This must not look as if the timeline itself had been deleted.
             Err(StorageError::NotFound(ancestor)) if ancestor != id => {
                 return Err(ReadError::unreadable(format!("it stands on timeline {ancestor}, which the object store does not have")));

@@ -15,6 +15,9 @@ pub struct Config {
     pub tenant_id: TenantId,
     /// Public key that tokens are checked with: 64 hexadecimal digits.
     pub auth_public_key: String,
+    /// File with the public keys that count in its place, one a line. Read anew for each token.
+    #[serde(default)]
+    pub auth_keys_file: Option<PathBuf>,
     /// File with this safekeeper's own token, for requests to other safekeepers.
     pub token_file: PathBuf,
     /// Directory with all of its data. An empty one is formatted: that makes a new member, which has no vote in existing timelines.

@@ -42,6 +42,7 @@ use storage::registration;
 
 pub use config::Config;
 pub use listeners::http::openapi;
+pub use storage::registration::{Registration, Verdict};
 pub use timeline::Timeline;
 pub use timelines::Timelines;
 
@@ -55,6 +56,7 @@ const CALL_PATIENCE: Duration = Duration::from_secs(1);
 /// Runs a safekeeper until `shutdown`. Connections are accepted once every timeline has been checked.
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key is not a public key")?;
+    let verifier = verifier.with_keys_file(config.auth_keys_file.clone());
     let pg = TcpListener::bind(&config.listen_pg).await.with_context(|| format!("cannot listen on {}", config.listen_pg))?;
     let http = TcpListener::bind(&config.listen_http).await.with_context(|| format!("cannot listen on {}", config.listen_http))?;
     run_on(config, verifier, pg, http, shutdown).await

@@ -138,6 +138,7 @@ impl Cluster {
                 node_id: peer.node_id,
                 tenant_id: TENANT,
                 auth_public_key: issuer().verifier(TENANT).to_hex(),
+                auth_keys_file: None,
                 token_file: token_file.clone(),
                 data_dir: dir.path().join(peer.node_id.to_string()),
                 listen_pg: peer.listen_pg.clone(),

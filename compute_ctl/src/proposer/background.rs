@@ -70,7 +70,7 @@ impl Background {
         let (reports, receiver) = mpsc::unbounded_channel();
         let credentials = Credentials {
             timeline_id: config.timeline_id,
-            token: config.token.clone(),
+            token_file: config.token_file.clone(),
             name: config.name.clone(),
             spill_dir: config.spill_dir.clone(),
         };
@@ -78,7 +78,7 @@ impl Background {
             pageserver: config.pageserver.clone(),
             safekeepers: config.safekeepers.clone(),
             timeline_id: config.timeline_id,
-            token: config.token.clone(),
+            token_file: config.token_file.clone(),
         };
         (Background { safekeepers: config.safekeepers.clone(), credentials, witnesses, reports }, receiver)
     }

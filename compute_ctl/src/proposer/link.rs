@@ -38,8 +38,8 @@ const PART_BYTES: usize = 512 << 10;
 pub struct Credentials {
     /// The timeline whose WAL is written or read.
     pub timeline_id: TimelineId,
-    /// Gives the right to do so.
-    pub token: String,
+    /// File with the token that gives the right to do so.
+    pub token_file: PathBuf,
     /// Names this compute in the safekeepers' logs.
     pub name: String,
     /// Directory for fetched WAL that is too much for memory.
@@ -98,7 +98,7 @@ impl Link {
             ("options", options.as_str()),
             (STANDING_PARAMETER, "on"),
         ];
-        let client = Client::connect(&Address::Tcp(address.into()), &parameters, &credentials.token).await?;
+        let client = Client::connect(&Address::Tcp(address.into()), &parameters, &wire::auth::read_token(&credentials.token_file)?).await?;
         let (mut reader, writer) = client.copy_both("START_PROPOSER").await?;
         match receive(&mut reader).await? {
             FromSafekeeper::Hello { member, wal_segment_size } if pgformat::segment::is_valid_size(wal_segment_size) => {

@@ -58,8 +58,8 @@ pub use leader::{Leader, elect};
 pub struct Config {
     /// The timeline to write.
     pub timeline_id: TimelineId,
-    /// Gives the right to write it.
-    pub token: String,
+    /// File with the token that gives the right to write it. Read anew for each connection, since it is renewed.
+    pub token_file: PathBuf,
     /// Names this compute in the safekeepers' logs: its endpoint and generation.
     pub name: String,
     /// Where safekeepers listen. The quorum's configuration, which they keep themselves, says which of them have a vote.

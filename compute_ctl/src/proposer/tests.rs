@@ -168,9 +168,13 @@ async fn quorum(logs: &[(u64, &[u8])]) -> (Vec<FakeSafekeeper>, Config) {
     // It is read once here, and what it said stays known after it is gone.
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), Nodes::to_toml(&places)).unwrap();
+    // A file in memory, which lasts as long as the test's process.
+    let token = rustix::fs::memfd_create("token", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
+    let token_file = std::path::PathBuf::from(format!("/proc/self/fd/{}", std::os::fd::IntoRawFd::into_raw_fd(token)));
+    std::fs::write(&token_file, issuer.issue("test", Scope::Compute, TENANT, Some(TIMELINE), 60)).unwrap();
     let config = Config {
         timeline_id: TIMELINE,
-        token: issuer.issue("test", Scope::Compute, TENANT, Some(TIMELINE), 60),
+        token_file,
         name: "test".into(),
         safekeepers: Nodes::open(file.path()).unwrap(),
         generation: Generation(0),
@@ -272,7 +276,8 @@ async fn a_donor_that_falls_silent_is_given_up() {
     let (safekeepers, config) = quorum(&[(1, &wal)]).await;
     safekeepers[0].memory.lock().unwrap().deaf = true;
     let (address, end) = (safekeepers[0].place.listen_pg.clone(), Lsn(START.0 + wal.len() as u64));
-    let credentials = link::Credentials { timeline_id: TIMELINE, token: config.token, name: config.name, spill_dir: config.spill_dir };
+    let credentials =
+        link::Credentials { timeline_id: TIMELINE, token_file: config.token_file, name: config.name, spill_dir: config.spill_dir };
     let fetching = tokio::spawn(async move { link::fetch(&address, &credentials, Term(1), START, end).await });
     until(|| safekeepers[0].memory.lock().unwrap().lost > 0).await;
     // From here on the clock jumps whenever everybody waits.

@@ -27,8 +27,8 @@ pub struct Witnesses {
     pub safekeepers: Nodes,
     /// The timeline in question.
     pub timeline_id: TimelineId,
-    /// Gives the right to ask about it.
-    pub token: String,
+    /// File with the token that gives the right to ask about it.
+    pub token_file: std::path::PathBuf,
 }
 
 impl Witnesses {
@@ -55,6 +55,8 @@ impl Witnesses {
 
     async fn get(&self, client: &Client, address: &str, what: &str) -> Result<Committed, Error> {
         let url = format!("http://{address}/v1/timelines/{}/{what}", self.timeline_id);
-        client.get(url).bearer_auth(&self.token).send().await?.error_for_status()?.json().await
+        // Without a token the answer is a refusal.
+        let token = wire::auth::read_token(&self.token_file).unwrap_or_default();
+        client.get(url).bearer_auth(token).send().await?.error_for_status()?.json().await
     }
 }

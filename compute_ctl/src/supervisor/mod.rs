@@ -47,6 +47,7 @@ pub use outcome::{EXIT_FENCED, Fenced, exit_code};
 /// Runs one Postgres until `shutdown` is cancelled, or somebody asks for it over the management API, or something fails.
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key")?;
+    let verifier = verifier.with_keys_file(config.auth_keys_file.clone());
     let listener = TcpListener::bind(&config.listen_http).await.with_context(|| format!("cannot listen on {}", config.listen_http))?;
     let board = Arc::new(Board::new(&config));
     let stop = shutdown.child_token();

@@ -61,10 +61,10 @@ pub async fn live(compute: &mut Compute, owner: Owner) -> anyhow::Result<()> {
 }
 
 async fn elect(config: &Config, board: &Board) -> anyhow::Result<Leader> {
-    let token = read_token(&config.token_file).with_context(|| format!("cannot read {}", config.token_file.display()))?;
+    read_token(&config.token_file).with_context(|| format!("cannot read {}", config.token_file.display()))?;
     let config = proposer::Config {
         timeline_id: config.timeline_id,
-        token,
+        token_file: config.token_file.clone(),
         name: format!("{} (generation {})", config.endpoint_id, config.generation),
         safekeepers: Nodes::open(&config.safekeepers_file)?,
         generation: config.generation,

@@ -182,16 +182,17 @@ fn postgresql_conf(config: &Config, settings: &Settings, safekeepers: &[Node], t
     )
 }
 
-/// Tells Postgres of safekeepers that come and go, for as long as it runs: those with which it began may all be replaced one day.
+/// Tells Postgres of safekeepers that come and go and of each new token, for as long as it runs.
 async fn keep_informed(config: &Config, nodes: &Nodes, data: &Path, owner: Owner, postmaster: &Postmaster) -> anyhow::Result<Infallible> {
-    let mut told = nodes.all();
+    let mut told = None;
     loop {
         sleep(NODES_INTERVAL).await;
-        let now = nodes.all();
+        let (safekeepers, token) = (nodes.all(), read_token(&config.token_file)?);
+        let text = postgresql_conf(config, &config.settings, &safekeepers, &token);
+        let now = Some((safekeepers, token));
         if now == told {
             continue;
         }
-        let text = postgresql_conf(config, &config.settings, &now, &read_token(&config.token_file)?);
         let data = data.to_owned();
         spawn_blocking(move || owner.impersonate(|| replace_file(&data, "postgresql.conf", text.as_bytes()))).await??;
         postmaster.reload();

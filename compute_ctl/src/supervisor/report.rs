@@ -10,7 +10,7 @@ use crate::status::Board;
 pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
     for LeftOut { setting: UserSetting { source, name, value }, reason } in left_out {
         let remedy = match source {
-            Source::Configuration => "change it in cluster.toml".to_owned(),
+            Source::Configuration => "change it in cluster.toml, or in each node.toml".to_owned(),
             Source::AlterSystem => format!("change it with ALTER SYSTEM SET {name}, or drop it with ALTER SYSTEM RESET {name}"),
         };
         let message = format!("the setting {name} = '{value}' is left out: {reason}; {remedy}, and restart the endpoint");

@@ -59,7 +59,9 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
             report("processes", Ok(format!("{} running", status.processes.iter().filter(|process| process.running).count())));
             status.problems.into_iter().for_each(|problem| report("cluster state", Err(problem)));
         }
-        Err(_) if processes.is_stopped(CLUSTER) => report("processes", Err("the cluster is stopped: start it with 'varve up'".into())),
+        Err(_) if processes.is_stopped(CLUSTER) && cluster.settings.node.is_none() => {
+            report("processes", Err("the cluster is stopped: start it with 'varve up'".into()))
+        }
         Err(error) => {
             report("management API", Err(format!("{error:#}")));
             for process in processes.list() {
@@ -73,6 +75,9 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
 }
 
 fn check_postgres(cluster: &Cluster) -> Result<String, String> {
+    if cluster.settings.postgres_dir.as_os_str().is_empty() {
+        return Ok("not needed for the roles of this node".into());
+    }
     let version = postgres::check(&cluster.settings.postgres_dir).and_then(|version| cluster.postgres_ids().map(|_| version));
     version.map_err(|error| format!("{error:#}. 'varve up --postgres-dir DIR' names another one"))
 }

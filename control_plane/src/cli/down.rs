@@ -31,6 +31,7 @@ impl Down {
     /// Works without the control plane.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let cluster = Cluster::open(&options.dir)?;
+        cluster.check_local()?;
         let processes = Processes::new(&cluster.dir);
         if !self.processes.is_empty() {
             return stop_some(&processes, &self.processes, options.json);

@@ -67,15 +67,18 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
     }
     let rows = endpoints.into_iter().map(|endpoint| {
         let kind = if endpoint.replica { "replica" } else { "primary" };
-        vec![endpoint.branch, kind.into(), endpoint.state, endpoint.connection_string.unwrap_or_default()]
+        let state = endpoint.node.map_or_else(|| endpoint.state.clone(), |node| format!("{} on {node}", endpoint.state));
+        vec![endpoint.branch, kind.into(), state, endpoint.connection_string.unwrap_or_default()]
     });
     print_table(&["BRANCH", "KIND", "STATE", "CONNECTION STRING"], &rows.collect::<Vec<_>>())
 }
 
-/// Starts a branch's endpoint if needed, and tells how to connect.
-pub fn start(session: &Session, branch: &str) -> anyhow::Result<String> {
+/// Starts a branch's endpoint if needed, and tells how to connect, and which node has it.
+pub fn start(session: &Session, branch: &str) -> anyhow::Result<(String, Option<String>)> {
     let endpoint: EndpointRecord = session.wait(session.api.post(&format!("/v1/endpoints/{branch}/start"), &()))?;
-    endpoint.connection_string.context("the endpoint stopped again right after its start: 'varve status' shows its log's directory")
+    let url =
+        endpoint.connection_string.context("the endpoint stopped again right after its start: 'varve status' shows its log's directory")?;
+    Ok((url, endpoint.node))
 }
 
 /// Options of `varve connection-string`.
@@ -90,8 +93,8 @@ impl ConnectionString {
     /// Prints it.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
-        let mut url = start(&session, &self.branch)?;
-        if session.block_on(is_password_wrong(&url)) {
+        let (mut url, node) = start(&session, &self.branch)?;
+        if node.is_none() && session.block_on(is_password_wrong(&url)) {
             warn("somebody changed the password that Varve had made: put the new one behind 'postgres:'");
             url = without_password(&url);
         }

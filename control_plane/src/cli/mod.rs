@@ -6,7 +6,11 @@ pub mod doctor;
 pub mod down;
 mod duration;
 pub mod endpoint;
+pub mod history;
+pub mod init;
+pub mod key;
 mod moment;
+pub mod node;
 pub mod psql;
 pub mod role;
 pub mod safekeeper;
@@ -36,12 +40,13 @@ const RETURN_PATIENCE: Duration = Duration::from_secs(10);
 const LOOK_PATIENCE: Duration = Duration::from_secs(2);
 /// What a shell sees when a signal ends a program because nobody reads its output any more.
 const EXIT_CLOSED_PIPE: u8 = 141;
+const DEFAULT_DIR: &str = ".varve";
 
 /// Options of every command.
 #[derive(Args)]
 pub struct Options {
-    /// The cluster's directory.
-    #[arg(long, global = true, default_value = ".varve", value_name = "DIR", env = "VARVE_DIR")]
+    /// The cluster's directory, or that of this host's node.
+    #[arg(long, global = true, default_value = DEFAULT_DIR, value_name = "DIR", env = "VARVE_DIR")]
     pub dir: PathBuf,
     /// Print JSON.
     #[arg(long, global = true)]
@@ -50,8 +55,14 @@ pub struct Options {
 
 /// The cluster is there, but its management API is not.
 #[derive(Debug, thiserror::Error)]
-#[error("the cluster in {0} is not running: start it with 'varve up'")]
-pub struct NotRunning(String);
+pub enum NotRunning {
+    /// On one machine.
+    #[error("the cluster in {0} is not running: start it with 'varve up'")]
+    Cluster(String),
+    /// On one of several hosts.
+    #[error("the node '{0}' is not running: start it with 'varve node --config FILE', or use another host")]
+    Node(String),
+}
 
 /// A connection to the management API of a cluster, with a runtime to wait on it.
 pub struct Session {
@@ -78,7 +89,8 @@ impl Session {
             let is_watched = processes.list().iter().any(|process| process.running);
             if is_late || processes.is_stopped(CONTROL_PLANE) || !is_watched {
                 // 'varve up' tells why it does not start.
-                return Err(NotRunning(options.dir.display().to_string()).into());
+                let node = session.cluster.settings.node.map(NotRunning::Node);
+                return Err(node.unwrap_or_else(|| NotRunning::Cluster(options.dir.display().to_string())).into());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -86,7 +98,9 @@ impl Session {
     }
 
     fn new(cluster: Cluster) -> anyhow::Result<Session> {
-        let api = ApiClient::new(&cluster.settings.api, cluster.admin_token()?, PATIENCE);
+        // A key that cannot be used is said here, and not as a refusal of the API.
+        cluster.issuer()?;
+        let api = ApiClient::new(&cluster.settings.api, &cluster, PATIENCE);
         Ok(Session { cluster, api, runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()? })
     }
 
@@ -120,10 +134,9 @@ pub fn warn(line: impl Display) {
     let _ = writeln!(std::io::stderr(), "varve: {line}");
 }
 
-/// `varve token`
-pub fn token(options: &Options) -> anyhow::Result<()> {
-    let token = Cluster::open(&options.dir)?.admin_token()?;
-    if options.json { print_json(&serde_json::json!({ "token": token })) } else { print(token) }
+/// Waits for work that needs no running cluster.
+fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
 
 /// Prints a value as JSON.

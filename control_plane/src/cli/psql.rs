@@ -1,6 +1,8 @@
 //! `varve psql`
 
+use std::fs::Permissions;
 use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -9,11 +11,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
+use relay::{Identity, Relay, Routes, Target};
 
 use crate::branch::Branch;
 use crate::branches::NewBranch;
 use crate::cli::{Options, Session, endpoint, moment};
 use crate::cluster::Cluster;
+use crate::hosts::addresses::socket_service;
+use crate::hosts::joining::NODE_KEY_FILE;
+use crate::hosts::roster_store;
 use crate::processes::Processes;
 use crate::roles::EndpointKind;
 use crate::window::Period;
@@ -24,6 +30,8 @@ const SOCKET_PATH_MAX: usize = 107;
 const LEASE: Period = Period { seconds: 60 };
 /// Between two renewals: several may fail.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+/// Longest that psql waits for an endpoint on another host.
+const RELAY_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Options of `varve psql`.
 #[derive(Args)]
@@ -39,8 +47,14 @@ pub struct Psql {
     arguments: Vec<String>,
 }
 
-/// The directory of Postgres's socket, held open for as long as psql runs if psql reaches it over this process's descriptor.
-struct SocketDir(#[expect(dead_code, reason = "held open for psql")] Option<OwnedFd>);
+/// What has to stay for as long as psql runs.
+#[derive(Default)]
+struct Way {
+    /// The directory of Postgres's socket, if psql reaches it over this process's descriptor.
+    _socket_dir: Option<OwnedFd>,
+    /// If the endpoint is on another host: what carries the connection there, and the directory of its socket.
+    relay: Option<(tokio::runtime::Runtime, tempfile::TempDir)>,
+}
 
 impl Psql {
     /// Runs psql and returns its exit code.
@@ -52,7 +66,10 @@ impl Psql {
         let mut command = Command::new(session.cluster.current_settings()?.postgres_dir.join("bin/psql"));
         command.args(self.arguments);
         let Some(at) = self.at else {
-            let _socket_dir = prepare_connection(&session, &self.branch, &mut command)?;
+            let way = prepare_connection(&session, &self.branch, &mut command)?;
+            if way.relay.is_some() {
+                return run_beside(&mut command);
+            }
             return Err(command.exec()).context("cannot run psql");
         };
         let name = format!("past-{:08x}", rand::random::<u32>());
@@ -65,22 +82,28 @@ impl Psql {
         };
         session.wait(session.api.post::<Branch>("/v1/branches", &new))?;
         let renewing = keep_renewing(session.cluster.clone(), &name);
-        // An interrupt is for psql: this process must live to delete the branch. If it does not, the branch expires.
-        // SAFETY: ignoring a signal has no preconditions; the child gets the default back before it runs.
-        unsafe {
-            libc::signal(libc::SIGINT, libc::SIG_IGN);
-            command.pre_exec(|| {
-                libc::signal(libc::SIGINT, libc::SIG_DFL);
-                Ok(())
-            });
-        }
-        let outcome = prepare_connection(&session, &name, &mut command).and_then(|_socket_dir| command.status().context("cannot run psql"));
+        // If this process does not live to delete the branch, that expires.
+        let outcome = prepare_connection(&session, &name, &mut command).and_then(|_way| run_beside(&mut command));
         drop(renewing);
         // The first token may have run out by now.
         let session = Session::open(options)?;
         session.wait(session.api.delete(&format!("/v1/branches/{name}?keep_children=true")))?;
-        Ok(outcome?.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
+        outcome
     }
+}
+
+/// Runs psql while this process goes on, and returns its exit code. An interrupt is for psql alone.
+fn run_beside(command: &mut Command) -> anyhow::Result<ExitCode> {
+    // SAFETY: ignoring a signal has no preconditions; the child gets the default back before it runs.
+    unsafe {
+        libc::signal(libc::SIGINT, libc::SIG_IGN);
+        command.pre_exec(|| {
+            libc::signal(libc::SIGINT, libc::SIG_DFL);
+            Ok(())
+        });
+    }
+    let status = command.status().context("cannot run psql")?;
+    Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
 /// Renews an ephemeral branch until what this returns is dropped.
@@ -103,20 +126,41 @@ fn keep_renewing(cluster: Cluster, branch: &str) -> mpsc::Sender<()> {
 ///
 /// psql connects through the socket that only the user who runs the cluster can reach: so it works after the password was changed, and
 /// nobody sees a secret in a list of processes.
-fn prepare_connection(session: &Session, branch: &str, command: &mut Command) -> anyhow::Result<SocketDir> {
-    endpoint::start(session, branch)?;
-    let process = Processes::new(&session.cluster.dir).find(&EndpointKind::Primary.process_id(branch));
-    let record = process.context("the endpoint stopped again right after its start: 'varve status' tells why")?.record;
-    let port = record.listen_pg.rsplit(':').next().context("an endpoint without a port")?;
-    let run = record.local_dir.join("run");
-    let socket = run.join(format!(".s.PGSQL.{port}"));
+fn prepare_connection(session: &Session, branch: &str, command: &mut Command) -> anyhow::Result<Way> {
+    let (_, node) = endpoint::start(session, branch)?;
+    let id = EndpointKind::Primary.process_id(branch);
+    let mut way = Way::default();
+    let socket = if let Some(node) = node.filter(|node| Some(node) != session.cluster.settings.node.as_ref()) {
+        let (runtime, dir) = way
+            .relay
+            .insert((tokio::runtime::Runtime::new()?, tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?));
+        let socket = dir.path().join(".s.PGSQL.5432");
+        runtime.block_on(relay_to(&session.cluster.dir, &node, &id, &socket))?;
+        socket
+    } else {
+        let process = Processes::new(&session.cluster.dir).find(&id);
+        process.context("the endpoint stopped again right after its start: 'varve status' tells why")?.record.socket()
+    };
+    let (run, port) = socket.parent().zip(socket.extension()).context("an endpoint without a socket")?;
     let is_short = socket.as_os_str().len() <= SOCKET_PATH_MAX;
-    let (host, socket_dir) = if is_short { (run.display().to_string(), None) } else { short_path(&run)? };
+    let host;
+    (host, way._socket_dir) = if is_short { (run.display().to_string(), None) } else { short_path(run)? };
     for unwanted in ["PGHOSTADDR", "PGSERVICE", "PGPASSWORD", "PGSSLMODE", "PGREQUIREAUTH", "PGCHANNELBINDING", "PGTARGETSESSIONATTRS"] {
         command.env_remove(unwanted);
     }
     command.env("PGHOST", host).env("PGPORT", port).env("PGUSER", "postgres").env("PGDATABASE", "postgres");
-    Ok(SocketDir(socket_dir))
+    Ok(way)
+}
+
+/// Makes `socket` lead to that of the endpoint `id` on another node, with the key of the node in `dir`.
+async fn relay_to(dir: &Path, node: &str, id: &str, socket: &Path) -> anyhow::Result<()> {
+    let roster = roster_store::read_copy(dir)?.context("this node has not started yet")?;
+    let peer = roster.named(node)?.peer().context("the endpoint's node is not known here yet: try again")?;
+    let relay = Relay::new(Identity::from_secret(&std::fs::read_to_string(dir.join(NODE_KEY_FILE))?)?);
+    let service = socket_service(id);
+    relay.set_routes(Routes { services: [(service.clone(), Target::Remote(peer).into())].into(), ..Routes::default() });
+    tokio::spawn(relay.forward_socket(tokio::net::UnixListener::bind(socket)?, service, RELAY_PATIENCE));
+    Ok(())
 }
 
 /// Another path to a directory, which is short, and valid for this process and its children while the descriptor is open.

@@ -5,17 +5,23 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Subcommand};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::de::DeserializeOwned;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::Options;
-use crate::cluster::Cluster;
-use crate::processes::{ProcessRecord, Processes};
+use crate::cli::{Options, exit_with};
+use crate::cluster::{self, Cluster};
+use crate::hosts::agent;
+use crate::hosts::config::NodeConfig;
+use crate::processes::{CLUSTER, ProcessRecord, Processes};
 use crate::roles::{CONTROL_PLANE, Role};
 use crate::{api, control_plane_process, server};
+
+/// Descriptors that a node asks for.
+const OPEN_FILES: u64 = 65_536;
 
 /// Subcommands of `varve role`, called as [`Role::name`] says.
 #[derive(Subcommand)]
@@ -67,8 +73,7 @@ pub fn with_current_spelling(arguments: impl IntoIterator<Item = OsString>) -> V
 impl RunRole {
     /// Runs the role, and returns its exit code.
     pub fn run(&self, options: &Options) -> ExitCode {
-        let filter = tracing_subscriber::EnvFilter::try_from_env("VARVE_LOG").unwrap_or_else(|_| "info".into());
-        tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr).init();
+        start_logging();
         let (role, outcome) = match self {
             RunRole::ControlPlane => (Role::ControlPlane, run_control_plane(&options.dir)),
             RunRole::Safekeeper(arguments) => (Role::Safekeeper, arguments.run_safekeeper()),
@@ -82,8 +87,37 @@ impl RunRole {
     }
 }
 
+fn start_logging() {
+    let filter = tracing_subscriber::EnvFilter::try_from_env("VARVE_LOG").unwrap_or_else(|_| "info,fuser=warn".into());
+    tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr).init();
+}
+
+/// Runs the node that `config_file` describes.
+pub fn run_node(config_file: &Path) -> ExitCode {
+    start_logging();
+    let run = || {
+        let config = NodeConfig::read(config_file)?;
+        // Each client takes two descriptors here, and the usual limit is 1024.
+        let limit = getrlimit(Resource::Nofile).maximum.map_or(OPEN_FILES, |limit| limit.min(OPEN_FILES));
+        setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..getrlimit(Resource::Nofile) })?;
+        std::fs::create_dir_all(&config.dir).with_context(|| format!("cannot make {}", config.dir.display()))?;
+        let dir = config.dir.canonicalize()?;
+        let is_foreign = Cluster::exists(&dir) && cluster::read_settings(&dir)?.node.as_ref() != Some(&config.name);
+        ensure!(!is_foreign, "{} belongs to another node or cluster: give this node a folder of its own", dir.display());
+        let processes = Processes::new(&dir);
+        processes.allow_start(CLUSTER)?;
+        let registration = processes.register(ProcessRecord::own(CONTROL_PLANE, Role::ControlPlane, "", "", &dir));
+        let registration = registration.with_context(|| format!("the node in {} cannot start", dir.display()))?;
+        let outcome = run_in_runtime(Role::ControlPlane, CancellationToken::new(), |shutdown| Box::pin(agent::run(config, &dir, shutdown)));
+        registration.end(exit_code(&outcome));
+        outcome
+    };
+    exit_with(run().map(|()| ExitCode::SUCCESS))
+}
+
 fn run_control_plane(dir: &Path) -> anyhow::Result<()> {
     let cluster = Cluster::open(dir)?;
+    cluster.check_local()?;
     let record = ProcessRecord::own(CONTROL_PLANE, Role::ControlPlane, "", &cluster.settings.api, &cluster.dir);
     let registration = Processes::new(&cluster.dir).register(record)?;
     let Ended { outcome, .. } = run_until_signalled(Role::ControlPlane, |shutdown| server::run(cluster, shutdown));
@@ -129,7 +163,9 @@ impl RoleArguments {
         let id = record.id.clone();
         let processes = Processes::new(cluster_dir);
         let registration = processes.register(record)?;
-        if role != Role::Compute {
+        if cluster::read_settings(cluster_dir).is_ok_and(|settings| settings.node.is_some()) {
+            control_plane_process::end_with_node(cluster_dir)?;
+        } else if role != Role::Compute {
             control_plane_process::watch(cluster_dir.clone(), id.clone());
         }
         let Ended { outcome, was_signalled } = run_until_signalled(role, start);

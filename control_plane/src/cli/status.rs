@@ -3,6 +3,8 @@
 use types::Lsn;
 
 use crate::cli::{Options, Session, print, print_json, print_table};
+use crate::hosts::roster::NodeState;
+use crate::hosts::status::NodeStatus;
 use crate::status::{BranchStatus, ClusterStatus};
 
 /// Prints processes, timelines and problems.
@@ -12,10 +14,15 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     if options.json {
         return print_json(&status);
     }
+    if !status.nodes.is_empty() {
+        print_table(&["NODE", "ADDRESS", "STATE"], &status.nodes.iter().map(node_row).collect::<Vec<_>>())?;
+        print("")?;
+    }
     let processes = status.processes.iter().map(|process| {
         let record = &process.record;
         let state = if process.running { "running" } else { "stopped" };
-        vec![record.id.clone(), state.into(), record.pid.to_string(), record.listen_pg.clone(), record.listen_http.clone()]
+        let name = process.node.as_ref().map_or_else(|| record.id.clone(), |node| format!("{} on {node}", record.id));
+        vec![name, state.into(), record.pid.to_string(), record.listen_pg.clone(), record.listen_http.clone()]
     });
     print_table(&["PROCESS", "STATE", "PID", "POSTGRES PROTOCOL", "HTTP"], &processes.collect::<Vec<_>>())?;
     print("")?;
@@ -24,6 +31,22 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         &status.timelines.iter().map(timeline_row).collect::<Vec<_>>(),
     )?;
     status.problems.iter().try_for_each(|problem| print(format_args!("\n! {problem}")))
+}
+
+fn node_row(status: &NodeStatus) -> Vec<String> {
+    let state = [
+        Some(if status.ready {
+            "ready"
+        } else if status.running {
+            "not ready"
+        } else {
+            "down"
+        }),
+        (status.node.state == NodeState::Drained).then_some("drained"),
+        (status.node.state == NodeState::Leaving).then_some("leaving"),
+        status.in_control.then_some("in control"),
+    ];
+    vec![status.node.name.clone(), status.node.address.clone(), state.into_iter().flatten().collect::<Vec<_>>().join(", ")]
 }
 
 fn timeline_row(timeline: &BranchStatus) -> Vec<String> {

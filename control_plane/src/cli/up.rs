@@ -86,6 +86,7 @@ impl Up {
             return Cluster::create(dir, &new);
         }
         let cluster = Cluster::open(dir)?;
+        cluster.check_local()?;
         if self.object_store.is_some() {
             let present = &cluster.settings.object_store;
             bail!(

@@ -1,9 +1,9 @@
 //! Tokens: compact JSON Web Signatures (RFC 7515) with Ed25519 (RFC 8037), which is the only algorithm accepted.
 //!
-//! Whoever holds the signing key is the control plane. Roles hold the public key and their own token; a compute's token opens one timeline
+//! Whoever holds the signing key is the control plane. Roles hold the public keys and their own token; a compute's token opens one timeline
 //! and nothing else, since whoever is superuser in its Postgres can read it (hazard H-D14).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -117,9 +117,24 @@ impl Issuer {
         hex(&self.key.to_bytes())
     }
 
+    /// The public key, for roles' configuration: 64 hexadecimal digits.
+    pub fn public_key(&self) -> String {
+        hex(self.key.verifying_key().as_bytes())
+    }
+
+    /// A token that says the same as `token` and is valid for `ttl_secs`, if that one is signed with another key or has less than half of
+    /// that time left. The caller vouches for `token`: its signature decides nothing else.
+    pub fn renew(&self, token: &str, ttl_secs: impl Fn(Scope) -> u64) -> Option<String> {
+        let claims = Signed::parse(token)?.claims()?;
+        let ttl_secs = ttl_secs(claims.scope);
+        let is_ours = self.verifier(claims.tenant_id).verify(token).is_ok();
+        let is_fresh = is_ours && claims.exp.saturating_sub(unix_now()) > ttl_secs / 2;
+        (!is_fresh).then(|| self.sign(&Claims { exp: unix_now().saturating_add(ttl_secs), ..claims }))
+    }
+
     /// What checks this issuer's tokens for `tenant_id`.
     pub fn verifier(&self, tenant_id: TenantId) -> Verifier {
-        Verifier { key: self.key.verifying_key(), tenant_id }
+        Verifier { key: self.key.verifying_key(), keys_file: None, tenant_id }
     }
 
     /// A signed token that says `claims`.
@@ -140,6 +155,7 @@ impl Issuer {
 #[derive(Clone, Debug)]
 pub struct Verifier {
     key: VerifyingKey,
+    keys_file: Option<PathBuf>,
     tenant_id: TenantId,
 }
 
@@ -148,11 +164,44 @@ struct Header {
     alg: String,
 }
 
+/// A token in its parts. Nothing of it is checked yet.
+struct Signed<'a> {
+    /// What the signature covers: header and body.
+    text: &'a str,
+    body: &'a str,
+    signature: Signature,
+}
+
+impl Signed<'_> {
+    fn parse(token: &str) -> Option<Signed<'_>> {
+        if token.len() > TOKEN_LEN_MAX {
+            return None;
+        }
+        let (text, signature) = token.rsplit_once('.')?;
+        let (header, body) = text.split_once('.')?;
+        let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
+        let signature = Signature::from_slice(&BASE64.decode(signature).ok()?).ok()?;
+        (header.alg == "EdDSA").then_some(Signed { text, body, signature })
+    }
+
+    fn claims(&self) -> Option<Claims> {
+        serde_json::from_slice(&BASE64.decode(self.body).ok()?).ok()
+    }
+}
+
+fn parse_public_key(text: &str) -> Result<VerifyingKey, AuthError> {
+    VerifyingKey::from_bytes(&parse_hex32(text)?).map_err(|_| AuthError::Invalid)
+}
+
 impl Verifier {
     /// The public key whose 32 bytes stand in `text` as hexadecimal digits.
     pub fn from_hex(text: &str, tenant_id: TenantId) -> Result<Verifier, AuthError> {
-        let key = VerifyingKey::from_bytes(&parse_hex32(text)?).map_err(|_| AuthError::Invalid)?;
-        Ok(Verifier { key, tenant_id })
+        Ok(Verifier { key: parse_public_key(text)?, keys_file: None, tenant_id })
+    }
+
+    /// With a file, the keys in it count instead, one a line. It is read for each token, so keys come and go without a restart.
+    pub fn with_keys_file(self, keys_file: Option<PathBuf>) -> Verifier {
+        Verifier { keys_file, ..self }
     }
 
     /// The public key, for roles' configuration.
@@ -176,18 +225,16 @@ impl Verifier {
     }
 
     fn signed_claims(&self, token: &str) -> Option<Claims> {
-        if token.len() > TOKEN_LEN_MAX {
-            return None;
-        }
-        let (text, signature) = token.rsplit_once('.')?;
-        let (header, body) = text.split_once('.')?;
-        let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
-        if header.alg != "EdDSA" {
-            return None;
-        }
-        let signature = Signature::from_slice(&BASE64.decode(signature).ok()?).ok()?;
-        self.key.verify_strict(text.as_bytes(), &signature).ok()?;
-        serde_json::from_slice(&BASE64.decode(body).ok()?).ok()
+        let token = Signed::parse(token)?;
+        let has_signed = |key: VerifyingKey| key.verify_strict(token.text.as_bytes(), &token.signature).is_ok();
+        let is_genuine = match &self.keys_file {
+            None => has_signed(self.key),
+            Some(file) => {
+                let keys = std::fs::read_to_string(file).inspect_err(|error| tracing::error!(%error, "cannot read {}", file.display()));
+                keys.ok()?.lines().flat_map(parse_public_key).any(has_signed)
+            }
+        };
+        is_genuine.then(|| token.claims())?
     }
 }
 
@@ -226,6 +273,29 @@ mod tests {
         assert_eq!(claims.require_timeline(TimelineId([1; 16])), Ok(()));
         assert!(matches!(claims.require_timeline(TimelineId([2; 16])), Err(AuthError::NotCovered { .. })));
         assert!(matches!(claims.require_admin(), Err(AuthError::NotCovered { .. })));
+    }
+
+    #[test]
+    fn a_token_is_renewed_at_half_its_life_and_with_a_new_key() {
+        let (old, new) = (Issuer::generate(), Issuer::generate());
+        let token = |ttl_secs| old.issue("ep-1", Scope::Replica, TENANT, Some(TimelineId([1; 16])), ttl_secs);
+        assert_eq!(old.renew(&token(600), |_| 1000), None);
+        for (issuer, token) in [(&old, token(400)), (&old, token(0)), (&new, token(1000))] {
+            let claims = issuer.verifier(TENANT).verify(&issuer.renew(&token, |_| 1000).unwrap()).unwrap();
+            assert_eq!((claims.scope, claims.timeline_id), (Scope::Replica, Some(TimelineId([1; 16]))));
+            assert!(claims.exp > unix_now() + 900);
+        }
+    }
+
+    #[test]
+    fn only_the_keys_in_the_file_count() {
+        let (old, new, file) = (Issuer::generate(), Issuer::generate(), tempfile::NamedTempFile::new().unwrap());
+        let verifier = old.verifier(TENANT).with_keys_file(Some(file.path().into()));
+        let accepted = |keys: &[&Issuer]| {
+            std::fs::write(&file, keys.iter().map(|key| key.public_key() + "\n").collect::<String>()).unwrap();
+            [&old, &new].map(|issuer| verifier.verify(&issuer.issue("x", Scope::Admin, TENANT, None, 60)).is_ok())
+        };
+        assert_eq!([accepted(&[&old]), accepted(&[&old, &new]), accepted(&[&new])], [[true, false], [true, true], [false, true]]);
     }
 
     #[test]

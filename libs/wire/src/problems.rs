@@ -54,6 +54,11 @@ impl Problems {
         self.all().retain(|(_, other), _| other != subject);
     }
 
+    /// Drops everything: the work that had these problems is another process's now.
+    pub fn clear_all(&self) {
+        self.all().clear();
+    }
+
     /// What is wrong now, sorted by code and subject.
     pub fn list(&self) -> Vec<Problem> {
         let problem = |((code, subject), message): (&(&str, String), &String)| Problem {

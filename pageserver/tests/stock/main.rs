@@ -76,6 +76,7 @@ impl Pageserver {
             node_id: NodeId(9),
             tenant_id: TENANT,
             auth_public_key: issuer.verifier(TENANT).to_hex(),
+            auth_keys_file: None,
             token_file: dir.join("token"),
             data_dir: dir.join("local"),
             listen_pg: free_address(),

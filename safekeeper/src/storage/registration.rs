@@ -101,6 +101,19 @@ impl Registration {
         Registration { object_store: object_store.map(str::to_owned), folder, data_dir: data_dir.into(), bucket: OnceCell::new() }
     }
 
+    /// The same numbers for a whole node, whose files are in `dir`.
+    pub fn of_node(object_store: &str, tenant_id: TenantId, node_id: NodeId, dir: &Path) -> Registration {
+        Registration {
+            folder: format!("{tenant_id}/nodes/node-{node_id}/"),
+            ..Registration::new(Some(object_store), tenant_id, node_id, dir)
+        }
+    }
+
+    /// The highest number that anybody has taken. Takes none.
+    pub async fn newest_number(&self) -> Result<Option<u64>, BucketError> {
+        Ok(self.numbers().await?.pop())
+    }
+
     async fn bucket(&self) -> Result<&dyn Bucket, BucketError> {
         let url = self.object_store.as_deref().ok_or_else(|| BucketError::Refused("no object store is configured".into()))?;
         self.bucket.get_or_try_init(|| bucket::open(url)).await.map(AsRef::as_ref)

@@ -1,0 +1,131 @@
+//! `varve key` and `varve token`
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::json;
+use wire::auth::Scope;
+
+use crate::branch::Branch;
+use crate::cli::node::{Store, await_nodes};
+use crate::cli::{Options, Session, block_on, duration, print, print_json, warn};
+use crate::cluster::Cluster;
+use crate::hosts::roster::Roster;
+use crate::hosts::roster_store::RosterStore;
+use crate::tokens;
+
+/// A node that has no new key after this time is taken to be down. It makes one before anything else when it starts.
+const NODE_PATIENCE: Duration = Duration::from_secs(30);
+/// For the Postgres of a replica to get its new token, and for nodes to hear that a key is retired.
+const SPREAD_TIME: Duration = Duration::from_secs(2);
+
+/// Subcommands of `varve key`.
+#[derive(Subcommand)]
+pub enum Key {
+    /// Exchange the keys that sign tokens while everything runs. Tokens that 'varve token' has printed stop working.
+    Rotate {
+        /// Let them work until 'varve key retire', so that standbys can get new ones first.
+        #[arg(long)]
+        keep_old: bool,
+        #[command(flatten)]
+        store: Store,
+    },
+    /// Refuse tokens from before the last exchange.
+    Retire(Store),
+}
+
+impl Key {
+    /// Runs the subcommand.
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        let (store, rotates, retires) = match self {
+            Key::Rotate { keep_old, store } => (store, true, !keep_old),
+            Key::Retire(store) => (store, false, true),
+        };
+        let cluster = store.object_store.is_none().then(|| Cluster::open(&options.dir)).transpose()?;
+        if let Some(cluster) = cluster.filter(|cluster| cluster.settings.node.is_none()) {
+            rotates.then(|| tokens::rotate(&cluster)).transpose()?;
+            retires.then(|| tokens::retire(&cluster)).transpose()?;
+        } else {
+            block_on(async { change_on_nodes(&store.open(options).await?, rotates, retires).await })?;
+        }
+        if options.json {
+            return print_json(&json!({ "rotated": rotates, "retired": retires }));
+        }
+        print(if retires {
+            "Only tokens of the newest keys are valid."
+        } else {
+            "There are new keys. The old ones are valid until 'varve key retire'."
+        })
+    }
+}
+
+async fn change_on_nodes(store: &RosterStore, rotates: bool, retires: bool) -> anyhow::Result<()> {
+    let begin = |roster: &mut Roster| {
+        roster.key_generation += u32::from(rotates);
+        Ok(roster.key_generation)
+    };
+    let generation = store.update(begin).await?;
+    let behind = |roster: &Roster| {
+        let behind = roster.nodes.iter().filter(|node| node.key.is_some() && node.signs_with < generation);
+        Some(behind.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ")).filter(|names| !names.is_empty())
+    };
+    let begun = Instant::now();
+    let waiting = async || {
+        Ok(behind(&*store.refresh().await?).filter(|_| begun.elapsed() < NODE_PATIENCE).map(|names| format!("waiting for {names}")))
+    };
+    await_nodes(waiting).await?;
+    if let Some(names) = behind(&store.get()) {
+        warn(format_args!("no new key from {names}: a node that is down makes one when it comes back"));
+    }
+    if retires {
+        let retire = |roster: &mut Roster| {
+            roster.key_generation_min = roster.key_generation_min.max(generation);
+            Ok(())
+        };
+        store.update(retire).await?;
+        tokio::time::sleep(SPREAD_TIME).await;
+    }
+    Ok(())
+}
+
+/// Who gets a token.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Holder {
+    /// Everything that the 'varve' command can do.
+    Admin,
+    /// Reading the WAL and the pages of one branch: a stock standby, pg_receivewal.
+    Replica,
+}
+
+/// Options of `varve token`.
+#[derive(Args)]
+pub struct Token {
+    /// Who gets it.
+    #[arg(long = "for", value_name = "WHOM", default_value = "admin")]
+    holder: Holder,
+    /// The branch of a replica [default: main]
+    branch: Option<String>,
+    /// How long it is valid: 12h, 30d [default: 1h; for a replica 365d]
+    #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+    valid: Option<u64>,
+}
+
+impl Token {
+    /// Prints it.
+    pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        let cluster = Cluster::open(&options.dir)?;
+        let tenant_id = cluster.settings.tenant_id;
+        let token = if self.holder == Holder::Replica {
+            let session = Session::open(options)?;
+            let name = self.branch.as_deref().unwrap_or(crate::catalog::MAIN);
+            let branch: Branch = session.wait(session.api.get(&format!("/v1/branches/{name}"), &[]))?;
+            let seconds = self.valid.unwrap_or(365 * 24 * 3600);
+            cluster.issuer()?.issue(&format!("standby-{name}"), Scope::Replica, tenant_id, Some(branch.timeline_id), seconds)
+        } else {
+            self.branch.is_none().then_some(()).context("an administrator's token opens all branches: for one, say --for replica")?;
+            cluster.issuer()?.issue("varve", Scope::Admin, tenant_id, None, self.valid.unwrap_or(3600))
+        };
+        if options.json { print_json(&json!({ "token": token })) } else { print(token) }
+    }
+}

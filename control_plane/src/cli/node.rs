@@ -1,0 +1,221 @@
+//! `varve node`: runs one host's node, and changes which nodes there are. It needs only the object store for that.
+
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use clap::{Args, Subcommand, ValueEnum as _};
+use indicatif::ProgressBar;
+use serde::Serialize;
+use types::NodeId;
+
+use crate::catalog_store::CatalogStore;
+use crate::cli::{DEFAULT_DIR, Options, block_on, exit_with, print, print_json, print_table, role, warn};
+use crate::cluster::{Cluster, object_store_url};
+use crate::hosts::config::ticket_hash;
+use crate::hosts::roster::{NewNode, NodeRole, NodeState};
+use crate::hosts::roster_store::RosterStore;
+use crate::hosts::status::NodeInfo;
+use crate::roles::EndpointKind;
+
+/// Longest that a command waits for the nodes to do what it has asked. They go on without it.
+const PATIENCE: Duration = Duration::from_secs(300);
+const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Options of `varve node`.
+#[derive(Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub struct Node {
+    /// Run the node that this file describes, until SIGTERM. It prints 'ready' once it is.
+    #[arg(long, value_name = "FILE", required = true)]
+    config: Option<PathBuf>,
+    #[command(subcommand)]
+    command: Option<Change>,
+}
+
+#[derive(Subcommand)]
+enum Change {
+    /// Add a node, and print the file for its host. --dir is its folder there [default: /var/lib/varve/NAME]
+    Add(Add),
+    /// List all nodes. 'varve status' shows how they are.
+    List(Store),
+    /// Move endpoints and the pageserver away from a node, before work on its host. Its safekeeper stays a member.
+    Drain(Named),
+    /// Let a drained node take endpoints and the pageserver again.
+    Resume(Named),
+    /// Go on without a node, dead or alive. Its keys and tokens open nothing afterwards.
+    Remove(Named),
+}
+
+/// Names a cluster of nodes.
+#[derive(Args)]
+pub struct Store {
+    /// The cluster's object store [default: that of the node in --dir]
+    #[arg(long, value_name = "s3://...|DIR")]
+    pub object_store: Option<String>,
+}
+
+#[derive(Args)]
+struct Named {
+    /// The node.
+    name: String,
+    #[command(flatten)]
+    store: Store,
+}
+
+#[derive(Args)]
+struct Add {
+    /// Its name.
+    name: String,
+    /// The cluster's object store, as the node will reach it.
+    #[arg(long, value_name = "s3://...|DIR")]
+    object_store: String,
+    /// The name or IP address at which clients and other nodes reach its host.
+    #[arg(long, value_name = "HOST")]
+    address: String,
+    /// What it does, with commas between [default: all]
+    #[arg(long, value_delimiter = ',')]
+    roles: Vec<NodeRole>,
+    /// Hosts that may fail together are in one zone: a rack, a building, the machine that they are guests of.
+    #[arg(long)]
+    zone: Option<String>,
+    /// Add it even if a safekeeper is on that host or in that zone already.
+    #[arg(long)]
+    force: bool,
+}
+
+/// What `varve node add` prints.
+#[derive(Serialize)]
+struct NodeFile {
+    name: String,
+    object_store: String,
+    dir: PathBuf,
+    ticket: String,
+}
+
+impl Store {
+    /// Reads the cluster's roster.
+    pub async fn open(&self, options: &Options) -> anyhow::Result<RosterStore> {
+        let url = match &self.object_store {
+            Some(given) => given.clone(),
+            None if Cluster::exists(&options.dir) => Cluster::open(&options.dir)?.settings.object_store,
+            None => bail!("name the cluster: with --object-store, or on one of its hosts with the node's --dir"),
+        };
+        RosterStore::find(bucket::open(&url).await?).await
+    }
+}
+
+/// Looks again and again until `left` finds nothing that is still to be done, and shows what it finds meanwhile.
+pub async fn await_nodes(mut left: impl AsyncFnMut() -> anyhow::Result<Option<String>>) -> anyhow::Result<()> {
+    let (spinner, begun) = (ProgressBar::new_spinner(), Instant::now());
+    while let Some(left) = left().await? {
+        if begun.elapsed() > PATIENCE {
+            bail!("{left}. The nodes go on with it: 'varve status' on one of them shows what they wait for");
+        }
+        spinner.set_message(left);
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+    spinner.finish_and_clear();
+    Ok(())
+}
+
+impl Node {
+    /// Runs the node, or a subcommand.
+    pub fn run(self, options: &Options) -> ExitCode {
+        let outcome = match self.command {
+            None => return role::run_node(&self.config.unwrap_or_default()),
+            Some(Change::Add(add)) => block_on(add.run(options)),
+            Some(Change::List(store)) => block_on(list(&store, options)),
+            Some(Change::Drain(node)) => block_on(node.set(NodeState::Drained, options)),
+            Some(Change::Resume(node)) => block_on(node.set(NodeState::Active, options)),
+            Some(Change::Remove(node)) => block_on(node.set(NodeState::Leaving, options)),
+        };
+        exit_with(outcome.map(|()| ExitCode::SUCCESS))
+    }
+}
+
+impl Add {
+    async fn run(self, options: &Options) -> anyhow::Result<()> {
+        let Add { name, address, zone, force, .. } = self;
+        let object_store = object_store_url(&self.object_store)?;
+        let is_default = options.dir.as_os_str() == DEFAULT_DIR;
+        let dir = if is_default { PathBuf::from("/var/lib/varve").join(&name) } else { std::path::absolute(&options.dir)? };
+        let ticket = format!("{:032x}", rand::random::<u128>());
+        let roles = if self.roles.is_empty() { NodeRole::value_variants() } else { &self.roles }.iter().copied().collect();
+        let new = NewNode { name: name.clone(), address, zone, roles, ticket_hash: ticket_hash(&ticket), force };
+        let file = NodeFile { name, object_store, dir, ticket };
+        let text = toml::to_string(&file).context("the node's folder has a name that is not UTF-8")?;
+        let store = RosterStore::find(bucket::open(&file.object_store).await?).await?;
+        let node = store.update(|roster| roster.add(&new)).await?;
+        if node.roles != new.roles {
+            warn("another node has the ports for Postgres on that host: this one is no proxy");
+        }
+        // The shell has made the file for everybody to read.
+        let output = std::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+        if output.metadata()?.is_file() {
+            let _ = output.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600));
+        }
+        if options.json {
+            return print_json(&serde_json::json!({ "node": NodeInfo::of(&node), "config": text }));
+        }
+        let (address, roles) = (&node.address, names(&NodeInfo::of(&node)));
+        print(format_args!("# The node at {address}, as {roles}. Run it there: varve node --config FILE\n{}", text.trim_end()))
+    }
+}
+
+fn names(node: &NodeInfo) -> String {
+    node.roles.iter().map(|role| format!("{role:?}").to_lowercase()).collect::<Vec<_>>().join(",")
+}
+
+async fn list(store: &Store, options: &Options) -> anyhow::Result<()> {
+    let nodes: Vec<NodeInfo> = store.open(options).await?.get().nodes.iter().map(NodeInfo::of).collect();
+    if options.json {
+        return print_json(&nodes);
+    }
+    let rows = nodes.iter().map(|node| {
+        let (zone, version) = (node.zone.clone().unwrap_or_default(), node.version.clone().unwrap_or_else(|| "never started".into()));
+        vec![node.name.clone(), node.address.clone(), zone, names(node), format!("{:?}", node.state).to_lowercase(), version]
+    });
+    print_table(&["NODE", "ADDRESS", "ZONE", "ROLES", "STATE", "VERSION"], &rows.collect::<Vec<_>>())
+}
+
+impl Named {
+    /// Says what is wanted of the node, and waits until it is so.
+    async fn set(self, state: NodeState, options: &Options) -> anyhow::Result<()> {
+        let (name, store) = (&self.name, self.store.open(options).await?);
+        let id = store.update(|roster| roster.set_state(name, state)).await?;
+        let scratch = tempfile::tempdir()?;
+        let catalog = CatalogStore::unread(store.bucket().clone(), store.get().tenant_id, scratch.path().join("version"));
+        let outcome = match state {
+            NodeState::Active => "takes endpoints and the pageserver again",
+            NodeState::Drained => {
+                await_nodes(async || Ok(work_left(&store, &catalog, id).await?.map(|work| format!("{work} has not left '{name}' yet"))))
+                    .await?;
+                "is drained: its host can be stopped. 'varve node resume' takes that back"
+            }
+            NodeState::Leaving => {
+                let left = format!("'{name}' has not handed over its work and its vote yet");
+                await_nodes(async || Ok(store.refresh().await?.node(id).map(|_| left.clone()))).await?;
+                "is removed: its folder can be deleted"
+            }
+        };
+        if options.json {
+            return print_json(&serde_json::json!({ "name": name, "node": store.get().node(id).map(NodeInfo::of) }));
+        }
+        print(format_args!("The node '{name}' {outcome}."))
+    }
+}
+
+/// Something that still is on a node, or between two nodes.
+async fn work_left(store: &RosterStore, catalog: &CatalogStore, id: NodeId) -> anyhow::Result<Option<String>> {
+    if store.refresh().await?.pageserver == Some(id) {
+        return Ok(Some("the pageserver".into()));
+    }
+    catalog.catch_up().await?;
+    let Ok(catalog) = catalog.get().await else { return Ok(None) };
+    let mut endpoints = catalog.branches.watched().flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind, branch.placement(kind))));
+    let left = endpoints.find(|(_, _, placement)| placement.should_run && placement.node_id.is_none_or(|node_id| node_id == id));
+    Ok(left.map(|(branch, kind, _)| kind.process_id(&branch.name)))
+}

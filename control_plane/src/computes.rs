@@ -1,0 +1,282 @@
+//! Starts and stops computes on this machine. Which machine an endpoint runs on is not decided here: see `endpoints`.
+
+use std::collections::BTreeMap;
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use compute_ctl::Notes;
+use tokio::time::{Instant, sleep};
+use types::Generation;
+use wire::auth::Scope;
+use wire::compute;
+use wire::http::ApiError;
+use wire::port::free_ports;
+use wire::safekeeper::Ancestor;
+
+use crate::api_client::ApiClient;
+use crate::background::log_tail;
+use crate::blocking::{self, internal};
+use crate::branch::Branch;
+use crate::catalog::{Catalog, CatalogError};
+use crate::private_files::make_private_dir;
+use crate::roles::{EndpointKind, Role};
+use crate::state::SharedState;
+use crate::{local_dirs, postgres, process_start};
+
+/// Longest that a compute may take to accept connections: it waits for a quorum and for the pageserver to catch up.
+const START_PATIENCE: Duration = Duration::from_secs(60);
+/// Longest that a compute may take to stop cleanly before it is killed; nothing committed is lost by that.
+const STOP_PATIENCE: Duration = Duration::from_secs(60);
+/// Longest that a port may stay taken before the endpoint goes to another one.
+const PORT_PATIENCE: Duration = Duration::from_secs(5);
+/// Between two looks at whether a compute is ready, or a port is free.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Starts a branch's compute if it is not running, and returns once it accepts connections. From now on it is started again whenever it
+/// dies.
+pub async fn start(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<(), ApiError> {
+    state.catalog.get().await?.live_branch(branch)?;
+    prepare_replica(state, branch, kind).await?;
+    let id = kind.process_id(branch);
+    let lock = state.process_lock(&id);
+    let _starting = lock.lock().await;
+    state.processes.allow_start(&id).map_err(internal)?;
+    start_locked(state, branch, kind).await
+}
+
+/// Whether the compute `id` could start with the Postgres and the settings that this machine has now.
+pub fn check_settings(state: &SharedState, id: &str) -> anyhow::Result<()> {
+    postgres::check(&state.cluster.current_settings()?.postgres_dir)?;
+    process_start::check_configuration::<compute_ctl::Config>(&state.cluster, Role::Compute, id)
+}
+
+/// Starts a branch's compute that has died, unless somebody stopped or started it meanwhile.
+pub async fn start_again(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<(), ApiError> {
+    prepare_replica(state, branch, kind).await?;
+    let id = kind.process_id(branch);
+    let lock = state.process_lock(&id);
+    let _starting = lock.lock().await;
+    // Without a record its branch was renamed or deleted.
+    if state.processes.is_stopped(&id) || state.processes.find(&id).is_none_or(|process| process.running) {
+        return Ok(());
+    }
+    start_locked(state, branch, kind).await
+}
+
+/// Starts the primary before a replica that [lacks a checkpoint](Branch::lacks_checkpoint), and stops it again unless it should run. Dying
+/// in between leaves it running.
+async fn prepare_replica(state: &SharedState, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
+    if kind != EndpointKind::Replica {
+        return Ok(());
+    }
+    let id = EndpointKind::Primary.process_id(name);
+    let _starting = state.process_lock(&id).lock_owned().await;
+    let catalog = state.catalog.get().await?;
+    let Some(branch) = catalog.live_branch(name).ok().filter(|branch| branch.lacks_checkpoint()) else { return Ok(()) };
+    let should_run = should_run(state, branch, EndpointKind::Primary);
+    state.processes.allow_start(&id).map_err(internal)?;
+    start_locked(state, name, EndpointKind::Primary).await?;
+    if should_run { Ok(()) } else { stop_locked(state, id).await }
+}
+
+/// Needs the lock of the endpoint's process.
+async fn start_locked(state: &SharedState, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
+    let branch = state.catalog.get().await?.branch(name)?.clone();
+    let id = kind.process_id(name);
+    // One that has been killed keeps its lock until its last thread is gone: only an answer is a sign of life.
+    if state.processes.is_running(&id) && await_ready(state, &branch, kind).await? {
+        return Ok(());
+    }
+    let assigned_port = branch.port_of(kind);
+    let port = usable_port(assigned_port).await?;
+    let branch = state
+        .catalog
+        .update(|catalog| {
+            // Whoever deletes it has stopped its endpoint, or does so next.
+            let mut branch = catalog.live_branch(name)?.clone();
+            if kind == EndpointKind::Primary {
+                branch.generation = Generation(branch.generation.0 + 1);
+            }
+            // If another program has the port now, the endpoint keeps it all the same, and uses it again from its next start on.
+            if assigned_port == 0 {
+                branch.set_port_of(kind, port);
+            }
+            catalog.branches.put(branch.clone());
+            Ok(branch)
+        })
+        .await?;
+    launch(state, &branch, kind, port).await
+}
+
+/// Starts the compute that the catalog has placed on this node at its version `placed_at`, unless it has been moved since.
+pub async fn start_placed(state: &SharedState, name: &str, kind: EndpointKind, placed_at: u64) -> Result<(), ApiError> {
+    let id = kind.process_id(name);
+    let _starting = state.process_lock(&id).lock_owned().await;
+    state.processes.allow_start(&id).map_err(internal)?;
+    let mut branch = state.catalog.get().await?.live_branch(name)?.clone();
+    let notes = Notes::in_dir(state.cluster.process_dir(&id));
+    if !state.processes.is_running(&id) || !await_ready(state, &branch, kind).await? {
+        let next_start = |catalog: &mut Catalog| {
+            let mut branch = catalog.live_branch(name)?.clone();
+            if branch.placement(kind).placed_at != placed_at {
+                return Err(CatalogError::Changed(name.into()).into());
+            }
+            if kind == EndpointKind::Primary {
+                branch.may_inherit_subscriptions |= branch.generation == Generation(0) && branch.ancestor.is_some();
+                branch.generation = Generation(branch.generation.0 + 1);
+            }
+            catalog.branches.put(branch.clone());
+            Ok(branch)
+        };
+        branch = state.catalog.update(next_start).await?;
+        make_private_dir(&state.cluster.process_dir(&id), None).map_err(internal)?;
+        notes.forget_inherited_subscriptions();
+        if branch.may_inherit_subscriptions && kind == EndpointKind::Primary {
+            notes.keep_inherited_subscriptions().map_err(|error| internal(error.into()))?;
+        }
+        launch(state, &branch, kind, usable_port(0).await?).await?;
+    }
+    // Before any client gets there, and makes a subscription of its own.
+    if branch.may_inherit_subscriptions && kind == EndpointKind::Primary && !notes.has_inherited_subscriptions() {
+        state.catalog.update_branch(branch.timeline_id, |branch| branch.may_inherit_subscriptions = false).await?;
+    }
+    Ok(())
+}
+
+/// Starts a compute with the branch's generation, and returns once it accepts connections.
+async fn launch(state: &SharedState, branch: &Branch, kind: EndpointKind, port: u16) -> Result<(), ApiError> {
+    let (name, id) = (&branch.name, kind.process_id(&branch.name));
+    let history = state.catalog.get().await?.branches.history(branch);
+    spawn_compute(state, branch, kind, port, history)
+        .await
+        .map_err(|error| ApiError::unavailable("endpoint_start_failed", format!("the endpoint of '{name}' does not start: {error:#}")))?;
+    if !await_ready(state, branch, kind).await? {
+        let log = log_tail(&state.cluster.process_log(&id));
+        return Err(ApiError::unavailable("endpoint_start_failed", format!("the endpoint of '{name}' ended while it started:\n{log}")));
+    }
+    Ok(())
+}
+
+async fn spawn_compute(
+    state: &SharedState,
+    branch: &Branch,
+    kind: EndpointKind,
+    port: u16,
+    ancestors: Vec<Ancestor>,
+) -> anyhow::Result<()> {
+    let cluster = &state.cluster;
+    let settings = cluster.current_settings()?;
+    let id = kind.process_id(&branch.name);
+    let scope = if kind == EndpointKind::Replica { Scope::Replica } else { Scope::Compute };
+    let token_file = process_start::write_token(cluster, &id, scope, Some(branch.timeline_id))?;
+    let dir = cluster.process_dir(&id);
+    // Postgres's own user passes through here to its data, and cannot list or read anything: the files are for their owner only.
+    std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o711))?;
+    let object_folder = settings.object_folder().filter(|folder| folder.exists()).map(PathBuf::from);
+    let config = compute_ctl::Config {
+        endpoint_id: id.clone(),
+        generation: branch.generation,
+        tenant_id: settings.tenant_id,
+        timeline_id: branch.timeline_id,
+        pg_timeline_id: branch.pg_timeline_id,
+        ancestors,
+        auth_public_key: cluster.issuer()?.public_key(),
+        auth_keys_file: Some(cluster.public_keys_file()),
+        token_file,
+        listen_pg: format!("127.0.0.1:{port}"),
+        listen_http: format!("127.0.0.1:{}", free_ports(1)?[0]),
+        local_dir: local_dirs::of_compute(cluster, &id)?,
+        endpoint_dir: Some(dir),
+        postgres_dir: settings.postgres_dir,
+        postgres_user: settings.postgres_user,
+        superuser: compute_ctl::Config::default_superuser(),
+        replica: kind == EndpointKind::Replica,
+        hydrate: toml::Value::from(settings.hydrate).try_into().context("hydrate in cluster.toml")?,
+        hidden: [cluster.dir.clone()].into_iter().chain(object_folder).collect(),
+        safekeepers_file: cluster.safekeepers_file(),
+        pageserver: compute_ctl::Pageserver { listen_pg: settings.pageserver.listen_pg, listen_http: settings.pageserver.listen_http },
+        settings: BTreeMap::new(),
+    };
+    process_start::start(state, Role::Compute, &id, &config).await
+}
+
+/// Waits until a compute accepts connections; `false` if its process is gone.
+async fn await_ready(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Result<bool, ApiError> {
+    let id = kind.process_id(&branch.name);
+    let deadline = Instant::now() + START_PATIENCE;
+    let mut reason = String::from("it does not answer");
+    loop {
+        let Some(process) = state.processes.find(&id).filter(|process| process.running) else { return Ok(false) };
+        let api = ApiClient::new(&process.record.listen_http, &state.cluster, Duration::from_secs(5));
+        if let Ok(status) = api.get::<compute::Status>("/v1/status", &[]).await {
+            if status.state == compute::State::Running {
+                return Ok(true);
+            }
+            reason = status.reason.unwrap_or_else(|| "it is not ready".into());
+        }
+        if Instant::now() > deadline {
+            let log = log_tail(&state.cluster.process_log(&id));
+            let message = format!("the endpoint of '{}' does not start: {reason}\n{log}", branch.name);
+            return Err(ApiError::unavailable("endpoint_start_failed", message));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Stops a branch's compute until somebody starts it; committed data stays.
+pub async fn stop(state: &SharedState, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
+    let id = kind.process_id(name);
+    let lock = state.process_lock(&id);
+    let _stopping = lock.lock().await;
+    stop_locked(state, id).await
+}
+
+/// Stops the compute `id` cleanly, without a note that it shall stay so. Needs its lock.
+pub async fn pause(state: &SharedState, id: String) -> Result<(), ApiError> {
+    let processes = state.processes.clone();
+    blocking::run(move || processes.stop(&id, STOP_PATIENCE)).await
+}
+
+/// Ends the compute `id` at once; committed data stays.
+pub async fn kill(state: &SharedState, id: &str) -> Result<(), ApiError> {
+    let (processes, id) = (state.processes.clone(), id.to_owned());
+    blocking::run(move || processes.keep_stopped(&id).and(processes.stop(&id, Duration::ZERO))).await
+}
+
+/// Whether the management API of the compute `id` answers soon.
+pub async fn answers(state: &SharedState, id: &str) -> bool {
+    let Some(process) = state.processes.find(id) else { return false };
+    let api = ApiClient::new(&process.record.listen_http, &state.cluster, START_PATIENCE);
+    api.get_quickly::<compute::Status>("/v1/status").await.is_ok()
+}
+
+/// Whether a compute ran here before, and nobody stopped it.
+pub fn should_run(state: &SharedState, branch: &Branch, kind: EndpointKind) -> bool {
+    !branch.ephemeral && state.processes.find(&kind.process_id(&branch.name)).is_some_and(|process| state.processes.should_run(&process))
+}
+
+/// Needs the lock of the process `id`.
+async fn stop_locked(state: &SharedState, id: String) -> Result<(), ApiError> {
+    let processes = state.processes.clone();
+    let stop = move || {
+        processes.keep_stopped(&id)?;
+        processes.stop(&id, STOP_PATIENCE)
+    };
+    blocking::run(stop).await
+}
+
+/// The port that an endpoint had before, so that connection strings stay right; another one for the time being if somebody took it. The
+/// Postgres of a compute that was killed needs a moment to let go.
+async fn usable_port(assigned: u16) -> Result<u16, ApiError> {
+    let deadline = Instant::now() + PORT_PATIENCE;
+    while assigned != 0 && Instant::now() < deadline {
+        if TcpListener::bind(("127.0.0.1", assigned)).is_ok() {
+            return Ok(assigned);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    free_ports(1).map(|ports| ports[0]).map_err(|error| ApiError::internal(format!("no free port: {error}")))
+}

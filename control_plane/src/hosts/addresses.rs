@@ -1,0 +1,136 @@
+//! Ports, and the names by which the relay knows services. No IO.
+//!
+//! ```text
+//! at the node's address     5432     Postgres: the endpoint of main
+//!                           7432     other nodes, over TLS
+//!                           7433     its safekeeper, for stock standbys
+//!                           7600...  Postgres: the other endpoints
+//! at its loopback address   7400...  its own roles, and the ways to the management API and the pageserver
+//! ```
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use anyhow::ensure;
+use types::{NodeId, TenantId};
+use wire::nodes::Node;
+
+/// Where clients reach the endpoint of `main`.
+pub const POSTGRES_PORT: u16 = 5432;
+/// Where other nodes reach the first node of a host.
+pub const NODE_PORT: u16 = 7432;
+/// A node's own port, and that for stock standbys after it.
+pub const PORTS_PER_NODE: u16 = 2;
+/// Other endpoints get ports from here on.
+pub const FIRST_BRANCH_PORT: u16 = 7600;
+
+/// The service at which nodes ask each other how they are.
+pub const REPORTS: &str = "reports";
+/// The management API of the node that is in control.
+pub const API: &str = "api";
+
+/// A process's listener for the Postgres protocol.
+pub fn pg_service(id: &str) -> String {
+    format!("{id}/pg")
+}
+
+/// A process's management API.
+pub fn http_service(id: &str) -> String {
+    format!("{id}/http")
+}
+
+/// The socket of an endpoint's Postgres, which asks Varve's own user for no password. No port leads there (hazard H-N5).
+pub fn socket_service(id: &str) -> String {
+    format!("{id}/socket")
+}
+
+/// One node's own management API.
+pub fn api_service(node_id: NodeId) -> String {
+    format!("node-{node_id}/http")
+}
+
+/// `host:port`, with brackets around an IPv6 address.
+pub fn with_port(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// A host's name or IP address as people type it, in one spelling.
+pub fn check_host(text: &str) -> anyhow::Result<String> {
+    let text = text.trim();
+    if let Ok(address) = text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
+        ensure!(!address.is_unspecified(), "{address} is no host: give the address at which the other nodes reach this one");
+        return Ok(address.to_string());
+    }
+    let is_label = |label: &str| !label.is_empty() && label.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter));
+    let name = text.trim_end_matches('.');
+    let is_number = name.chars().all(|letter| letter.is_ascii_digit() || letter == '.');
+    ensure!(
+        name.len() <= 253 && name.split('.').all(is_label) && !is_number,
+        "'{text}' is neither a host's name nor an IP address without a port"
+    );
+    Ok(name.to_ascii_lowercase())
+}
+
+/// What listens on a node's loopback address. Each node has one of its own, so that several on one machine can use the same ports.
+#[derive(Clone, Copy, Debug)]
+pub struct Loopback {
+    address: Ipv4Addr,
+    node_id: NodeId,
+}
+
+impl Loopback {
+    /// That of one node.
+    pub fn of(tenant_id: TenantId, node_id: NodeId) -> Loopback {
+        let [_, _, high, low] = node_id.0.to_be_bytes();
+        Loopback { address: Ipv4Addr::new(127, 64 + tenant_id.0[0] % 128, high, low), node_id }
+    }
+
+    /// `host:port`; with port 0 the kernel chooses one.
+    pub fn at(self, port: u16) -> String {
+        format!("{}:{port}", self.address)
+    }
+
+    fn role_at(self, port: u16) -> Node {
+        Node { node_id: self.node_id, listen_pg: self.at(port), listen_http: self.at(port + 1) }
+    }
+
+    /// Leads to the management API of the node that is in control.
+    pub fn way_to_api(self) -> String {
+        self.at(7400)
+    }
+
+    /// The node's own management API.
+    pub fn api(self) -> String {
+        self.at(7401)
+    }
+
+    /// The node's own safekeeper.
+    pub fn safekeeper(self) -> Node {
+        self.role_at(7402)
+    }
+
+    /// The node's own pageserver.
+    pub fn pageserver(self) -> Node {
+        self.role_at(7404)
+    }
+
+    /// Leads to the pageserver, wherever it is.
+    pub fn way_to_pageserver(self) -> Node {
+        self.role_at(7406)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_have_one_spelling_and_no_port() {
+        for (typed, host) in [(" Db1.Example.org. ", "db1.example.org"), ("[FD00:0::1]", "fd00::1"), ("127.0.0.2", "127.0.0.2")] {
+            assert_eq!(check_host(typed).unwrap(), host);
+        }
+        for wrong in ["", "0.0.0.0", "db:5432", "127.0.0.2:5432", "127.0.0.256", "a b", "http://db"] {
+            assert!(check_host(wrong).is_err(), "{wrong}");
+        }
+        assert_eq!(with_port("fd00::1", 5), "[fd00::1]:5");
+    }
+}

@@ -1,0 +1,170 @@
+//! The start of a node, before anything runs: it finds its entry, makes sure that no copy of it is running, and registers its key.
+//!
+//! # Start numbers (hazard H-N2)
+//! A node takes the next number of `TENANT/nodes/node-ID/` at its start and then with each [`BEAT`], as its safekeeper does for its own
+//! disk. A folder that lacks the newest number, or lies elsewhere than at its last start, is a copy or a new one. Before it writes
+//! anything it watches the numbers for two beats: if they move, the original lives, and the copy ends.
+//!
+//! # Crash story
+//! A key is on the disk before the roster names it. After a crash in between, the next start registers the same key.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use bucket::BucketError;
+use relay::{Identity, Relay};
+use safekeeper::{Registration, Verdict};
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{self, Cluster, SAFEKEEPERS_FILE, SETTINGS_FILE, Settings};
+use crate::hosts::addresses::with_port;
+use crate::hosts::config::{NodeConfig, ticket_hash};
+use crate::hosts::node::Node;
+use crate::hosts::roster::{NodeEntry, NodeRole, Roster};
+use crate::hosts::roster_store::{self, RosterStore};
+use crate::postgres;
+use crate::private_files::{sync_dir, write_private};
+
+/// The node's key for TLS, below its directory.
+pub const NODE_KEY_FILE: &str = "node.key";
+/// Says where the directory lay at the last start.
+const PLACE_FILE: &str = "place";
+/// Between two numbers.
+pub const BEAT: Duration = Duration::from_secs(10);
+/// A node that has started before waits no longer for the object store (hazard H-N13).
+const STORE_PATIENCE: Duration = Duration::from_secs(5);
+
+/// A node that may run.
+pub struct Joined {
+    /// What its parts share.
+    pub node: Node,
+    /// Its directory.
+    pub cluster: Cluster,
+    /// For the other nodes.
+    pub listener: TcpListener,
+    /// Its numbers, and what the object store said of them.
+    pub numbers: (Registration, Verdict),
+}
+
+/// See the module's text. `dir` exists, and no other process uses it.
+pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
+    let (store, has_store) = open_roster(config, dir).await?;
+    let roster = store.get();
+    let entry = roster.named(&config.name).ok().filter(|entry| entry.ticket_hash == ticket_hash(&config.ticket));
+    let entry =
+        entry.with_context(|| format!("this file is that of no node: '{}' was removed. 'varve node add' makes a new one", config.name))?;
+    let listen = config.listen.clone().unwrap_or_else(|| entry.address.clone());
+    let address = with_port(&listen, entry.port);
+    let listener = TcpListener::bind(&address).await.with_context(|| {
+        format!("cannot listen on {address}; if that address is not this host's own, set listen = \"0.0.0.0\" in the node's file")
+    })?;
+    let numbers = Registration::of_node(&config.object_store, roster.tenant_id, entry.node_id, dir);
+    let verdict = take_number(&numbers, dir, &config.name).await?;
+    let node = Node::new(entry.clone(), listen, store, Relay::new(open_identity(dir)?));
+    let cluster = prepare_dir(config, dir, &node, &roster)?;
+    if has_store {
+        let has_fuse = cluster.settings.hydrate != "eager"
+            && compute_ctl::try_fuse_mount(&crate::local_dirs::reachable_by_postgres(&cluster, "fuse-trial")?).is_ok();
+        let (key, version) = (Some(node.relay.public_key().clone()), Some(env!("CARGO_PKG_VERSION").to_owned()));
+        let register = |entry: &mut NodeEntry| (entry.key, entry.version, entry.has_fuse) = (key.clone(), version.clone(), has_fuse);
+        node.roster.update(|roster| roster.node_mut(node.id()).map(register)).await?;
+    }
+    Ok(Joined { node, cluster, listener, numbers: (numbers, verdict) })
+}
+
+/// The roster, and whether it is the object store's newest. Without an answer from there it is the copy of the last start.
+async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterStore, bool)> {
+    let bucket = bucket::open(&config.object_store).await?;
+    if let Some(copy) = roster_store::read_copy(dir)? {
+        let store = RosterStore::resume(bucket, copy, Some(dir));
+        let refreshed = timeout(STORE_PATIENCE, store.refresh()).await.context("the object store does not answer").flatten();
+        let refreshed = refreshed.inspect_err(|error| tracing::warn!("going on with the nodes known before: {error:#}"));
+        return Ok((store, refreshed.is_ok()));
+    }
+    loop {
+        match RosterStore::find(bucket.clone()).await {
+            Ok(found) => return Ok((RosterStore::resume(bucket, Roster::clone(&found.get()), Some(dir)), true)),
+            Err(error) if matches!(error.downcast_ref(), Some(BucketError::Unavailable(_))) => tracing::warn!("waiting: {error:#}"),
+            Err(error) => return Err(error),
+        }
+        sleep(STORE_PATIENCE).await;
+    }
+}
+
+/// Tells one folder on one machine from a copy of it.
+fn place_of(dir: &Path) -> std::io::Result<String> {
+    let machine = ["/etc/machine-id", "/sys/class/dmi/id/product_uuid"].map(|file| std::fs::read_to_string(file).unwrap_or_default());
+    Ok(format!("{}{} {}\n", machine.concat(), dir.display(), std::fs::metadata(dir)?.ino()))
+}
+
+async fn take_number(numbers: &Registration, dir: &Path, name: &str) -> anyhow::Result<Verdict> {
+    let place = place_of(dir)?;
+    let has_moved = std::fs::read_to_string(dir.join(PLACE_FILE)).map_or(true, |last| last != place);
+    if has_moved {
+        await_silence(numbers, name).await?;
+    }
+    let mut verdict = numbers.check().await?;
+    if let Verdict::Stranger { newest } = verdict {
+        if !has_moved {
+            await_silence(numbers, name).await?;
+        }
+        verdict = numbers.begin_after(newest).await?;
+    }
+    ensure!(!matches!(verdict, Verdict::Stranger { .. }), "another copy of the node '{name}' has just started: this one ends");
+    write_private(&dir.join(PLACE_FILE), &place)?;
+    Ok(verdict)
+}
+
+/// Fails if somebody else takes this node's numbers.
+async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()> {
+    let Some(newest) = numbers.newest_number().await? else { return Ok(()) };
+    let patience = 2 * BEAT.as_secs() + 2;
+    tracing::warn!("this folder is new, or a copy: looking for {patience} s whether '{name}' runs elsewhere");
+    for _ in 0..patience {
+        sleep(Duration::from_secs(1)).await;
+        if numbers.newest_number().await? != Some(newest) {
+            bail!("the node '{name}' is running elsewhere, and this is a copy of it: stop that one first, or use 'varve node add'");
+        }
+    }
+    Ok(())
+}
+
+fn open_identity(dir: &Path) -> anyhow::Result<Identity> {
+    let file = dir.join(NODE_KEY_FILE);
+    if !file.exists() {
+        write_private(&file, &Identity::new_secret()?)?;
+        sync_dir(dir)?;
+    }
+    let identity = std::fs::read_to_string(&file).and_then(|secret| Identity::from_secret(&secret));
+    identity.with_context(|| format!("{} cannot be used: delete it, and the node makes a new key", file.display()))
+}
+
+/// Writes the files from which roles and commands learn where they are. They are made anew at each start.
+fn prepare_dir(config: &NodeConfig, dir: &Path, node: &Node, roster: &Roster) -> anyhow::Result<Cluster> {
+    let postgres_user = cluster::POSTGRES_USER.to_owned();
+    let postgres_dir = match &config.postgres_dir {
+        Some(given) => postgres::check(given).map(|_| given.clone())?,
+        // Whoever is in control makes the first data.
+        None if node.entry.is(NodeRole::Compute) || node.entry.is(NodeRole::Control) => postgres::find(cluster::user_ids(&postgres_user)?)?,
+        None => Default::default(),
+    };
+    let hydrate = config.hydrate.clone().unwrap_or_else(|| "auto".into());
+    ensure!(["auto", "lazy", "eager"].contains(&hydrate.as_str()), "hydrate is \"auto\", \"lazy\" or \"eager\", not \"{hydrate}\"");
+    let settings = Settings {
+        tenant_id: roster.tenant_id,
+        object_store: config.object_store.clone(),
+        postgres_dir,
+        postgres_user,
+        hydrate,
+        api: node.loopback.way_to_api(),
+        node: Some(config.name.clone()),
+        pageserver: node.loopback.way_to_pageserver(),
+        configuration: config.configuration.clone(),
+    };
+    write_private(&dir.join(SAFEKEEPERS_FILE), &wire::nodes::Nodes::to_toml(&[]))?;
+    write_private(&dir.join(SETTINGS_FILE), &format!("# Made anew from the node's file at each start.\n{}", toml::to_string(&settings)?))?;
+    Cluster::open(dir)
+}

@@ -1,0 +1,100 @@
+//! What all parts of a running node share. It knows none of them.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use relay::Relay;
+use tokio::sync::watch;
+use types::NodeId;
+use wire::problems::Problems;
+
+use crate::hosts::addresses::Loopback;
+use crate::hosts::roster::NodeEntry;
+use crate::hosts::roster_store::RosterStore;
+use crate::hosts::view::{Report, View};
+
+/// One node of a cluster of several hosts.
+pub struct Node {
+    /// Its entry in the roster at its start. Name, number, address and roles never change.
+    pub entry: NodeEntry,
+    /// The host's name or address at which it listens.
+    pub listen: String,
+    /// Where its roles listen.
+    pub loopback: Loopback,
+    /// All nodes.
+    pub roster: RosterStore,
+    /// Its connections to them.
+    pub relay: Relay,
+    /// What is wrong with the node itself.
+    pub problems: Problems,
+    view: watch::Sender<View>,
+    ways_to_apis: Mutex<BTreeMap<NodeId, String>>,
+}
+
+impl Node {
+    /// A node that has heard nobody yet.
+    pub fn new(entry: NodeEntry, listen: String, roster: RosterStore, relay: Relay) -> Node {
+        let own_id = entry.node_id;
+        let reports = [(own_id, Report { life: rand::random(), ..Report::default() })].into();
+        let view = watch::Sender::new(View { own_id, roster: roster.get(), catalog: None, reports });
+        Node {
+            loopback: Loopback::of(roster.get().tenant_id, own_id),
+            entry,
+            listen,
+            roster,
+            relay,
+            problems: Problems::default(),
+            view,
+            ways_to_apis: Mutex::default(),
+        }
+    }
+
+    /// Its number.
+    pub fn id(&self) -> NodeId {
+        self.entry.node_id
+    }
+
+    /// What it knows now.
+    pub fn view(&self) -> View {
+        self.view.borrow().clone()
+    }
+
+    /// Tells whenever that changes.
+    pub fn subscribe(&self) -> watch::Receiver<View> {
+        self.view.subscribe()
+    }
+
+    /// Returns the first thing that `look` finds, now or after a change.
+    pub async fn until<T>(&self, mut look: impl FnMut(&View) -> Option<T>) -> T {
+        let mut changes = self.subscribe();
+        loop {
+            if let Some(found) = look(&changes.borrow_and_update()) {
+                return found;
+            }
+            // The sender is our own.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Changes what it knows, and wakes whoever waits if that is news.
+    pub fn change_view(&self, change: impl FnOnce(&mut View)) {
+        let versions = |view: &View| (view.roster.version, view.catalog.as_ref().map(|catalog| catalog.version));
+        self.view.send_if_modified(|view| {
+            let before = (versions(view), view.reports.clone());
+            change(view);
+            let has_majority = view.has_majority();
+            view.reports.entry(view.own_id).or_default().has_majority = has_majority;
+            before.0 != versions(view) || before.1 != view.reports
+        });
+    }
+
+    /// Changes what it says about itself.
+    pub fn report(&self, change: impl FnOnce(&mut Report)) {
+        self.change_view(|view| change(view.reports.entry(view.own_id).or_default()));
+    }
+
+    /// By node, the port on loopback that leads to that node's own management API.
+    pub fn ways_to_apis(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
+        self.ways_to_apis.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,334 @@
+//! Which nodes a cluster has, as a value. No IO: `roster_store` keeps it in the object store.
+//!
+//! It holds no secret: only public keys, and hashes of the password and of tickets.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, bail, ensure};
+use relay::{Peer, PublicKey};
+use serde::{Deserialize, Serialize};
+use types::{NodeId, TenantId};
+
+use crate::hosts::addresses::{self, FIRST_BRANCH_PORT, NODE_PORT, PORTS_PER_NODE};
+
+/// Fewer safekeepers do not survive the loss of one.
+pub const SAFEKEEPERS_MIN: usize = 3;
+/// Every node talks to every other one several times a second.
+const NODES_MAX: usize = 100;
+
+/// Something that a node does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeRole {
+    /// It is a member of the WAL quorum.
+    Safekeeper,
+    /// It may be the one that serves pages.
+    Pageserver,
+    /// It may run endpoints.
+    #[value(alias = "computes")]
+    Compute,
+    /// It may be the one that answers the management API, and moves what was on a lost host.
+    Control,
+    /// It leads clients to the endpoints.
+    Proxy,
+}
+
+/// What its owner wants of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeState {
+    /// It does all that its roles say.
+    Active,
+    /// Endpoints and the pageserver leave it. Its safekeeper stays.
+    Drained,
+    /// Its safekeeper leaves too, and then it is forgotten.
+    Leaving,
+}
+
+/// One node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeEntry {
+    /// Its number, which is also its safekeeper's. None comes twice.
+    pub node_id: NodeId,
+    /// Its owner's name for it.
+    pub name: String,
+    /// The name or IP address at which clients and other nodes reach its host.
+    pub address: String,
+    /// The port at which other nodes reach it.
+    pub port: u16,
+    /// Hosts that may fail together are in one zone.
+    pub zone: Option<String>,
+    /// What it does.
+    pub roles: BTreeSet<NodeRole>,
+    /// What its owner wants of it.
+    pub state: NodeState,
+    /// SHA-256 of the ticket in its configuration file.
+    pub ticket_hash: String,
+    /// Its key for TLS; absent until its first start.
+    pub key: Option<PublicKey>,
+    /// Whether its computes can use FUSE, as of its last start.
+    pub has_fuse: bool,
+    /// The version of Varve that it started last.
+    pub version: Option<String>,
+    /// The public halves of the keys with which it signs tokens, by their generation.
+    pub token_keys: BTreeMap<u32, String>,
+    /// The generation of the key with which the tokens of all its processes are signed.
+    pub signs_with: u32,
+    /// Fields that only a newer program knows (hazard H-N18).
+    #[serde(flatten)]
+    pub unknown: serde_json::Map<String, serde_json::Value>,
+}
+
+impl NodeEntry {
+    /// Whether it has this role.
+    pub fn is(&self, role: NodeRole) -> bool {
+        self.roles.contains(&role)
+    }
+
+    /// How to call it, once it has started.
+    pub fn peer(&self) -> Option<Peer> {
+        Some(Peer { address: addresses::with_port(&self.address, self.port), key: self.key.clone()? })
+    }
+
+    /// Whether it is to be a member of the quorum.
+    pub fn should_vote(&self) -> bool {
+        self.is(NodeRole::Safekeeper) && self.state != NodeState::Leaving
+    }
+}
+
+/// What `varve node add` is told.
+#[derive(Clone, Debug)]
+pub struct NewNode {
+    /// See [`NodeEntry::name`].
+    pub name: String,
+    /// See [`NodeEntry::address`].
+    pub address: String,
+    /// See [`NodeEntry::zone`].
+    pub zone: Option<String>,
+    /// See [`NodeEntry::roles`].
+    pub roles: BTreeSet<NodeRole>,
+    /// See [`NodeEntry::ticket_hash`].
+    pub ticket_hash: String,
+    /// Whether it may share its host or zone with another member of the quorum.
+    pub force: bool,
+}
+
+/// All nodes, and what they must agree on before there is a catalog.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Roster {
+    /// Counts the changes; also the object's number in the bucket.
+    pub version: u64,
+    /// Random, so that two objects with the same version can be told apart (hazards H-D10, H-N4).
+    pub nonce: u64,
+    /// The tenant whose data the cluster holds.
+    pub tenant_id: TenantId,
+    /// What Postgres keeps of the first superuser's password (SCRAM-SHA-256).
+    pub password_verifier: String,
+    /// The cluster's window of history.
+    pub history_seconds: u64,
+    /// By rising number.
+    pub nodes: Vec<NodeEntry>,
+    /// The highest number that a node ever got.
+    pub node_id_last: NodeId,
+    /// The node whose pageserver serves the branches. They all descend from `main`, and a tree has one owner.
+    pub pageserver: Option<NodeId>,
+    /// The generation of keys with which all nodes are to sign tokens.
+    pub key_generation: u32,
+    /// Keys of lower generations open nothing any more.
+    pub key_generation_min: u32,
+    /// Fields that only a newer program knows (hazard H-N18).
+    #[serde(flatten)]
+    pub unknown: serde_json::Map<String, serde_json::Value>,
+}
+
+impl Roster {
+    /// That of a cluster without nodes.
+    pub fn new(tenant_id: TenantId, password_verifier: String, history_seconds: u64) -> Roster {
+        Roster {
+            version: 1,
+            nonce: 0,
+            tenant_id,
+            password_verifier,
+            history_seconds,
+            nodes: vec![],
+            node_id_last: NodeId(0),
+            pageserver: None,
+            key_generation: 1,
+            key_generation_min: 1,
+            unknown: serde_json::Map::new(),
+        }
+    }
+
+    /// The node with this number.
+    pub fn node(&self, id: NodeId) -> Option<&NodeEntry> {
+        self.nodes.iter().find(|node| node.node_id == id)
+    }
+
+    /// The same, to be changed.
+    pub fn node_mut(&mut self, id: NodeId) -> anyhow::Result<&mut NodeEntry> {
+        self.nodes.iter_mut().find(|node| node.node_id == id).context("the node was removed from the cluster")
+    }
+
+    /// The node with this name.
+    pub fn named(&self, name: &str) -> anyhow::Result<&NodeEntry> {
+        self.nodes.iter().find(|node| node.name == name).with_context(|| format!("there is no node '{name}': 'varve node list' shows all"))
+    }
+
+    /// What people call the node with this number.
+    pub fn name_of(&self, id: NodeId) -> String {
+        self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
+    }
+
+    /// The public keys whose tokens count.
+    pub fn token_keys(&self) -> Vec<String> {
+        self.nodes.iter().flat_map(|node| node.token_keys.range(self.key_generation_min..)).map(|(_, key)| key.clone()).collect()
+    }
+
+    /// Adds a node that has not started yet.
+    pub fn add(&mut self, new: &NewNode) -> anyhow::Result<NodeEntry> {
+        let NewNode { name, address, zone, mut roles, ticket_hash, force } = new.clone();
+        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+        ensure!(
+            name.starts_with(|letter: char| letter.is_ascii_alphanumeric()) && name.len() <= 63 && name.chars().all(is_plain),
+            "'{name}' cannot be a node's name: use up to 63 letters, digits, '-', '_' and '.', beginning with a letter or digit"
+        );
+        ensure!(self.named(&name).is_err(), "there is a node '{name}' already: for a new file, 'varve node remove {name}' comes first");
+        ensure!(self.nodes.len() < NODES_MAX, "a cluster has at most {NODES_MAX} nodes");
+        let address = addresses::check_host(&address)?;
+        let neighbours: Vec<&NodeEntry> = self.nodes.iter().filter(|node| node.address == address).collect();
+        let is_full = self.nodes.iter().filter(|node| node.should_vote()).count() >= consensus::MEMBERS_MAX;
+        ensure!(
+            !is_full || !roles.contains(&NodeRole::Safekeeper),
+            "the quorum has all the members that it can have: leave the safekeeper out of --roles"
+        );
+        if roles.contains(&NodeRole::Safekeeper) && !force {
+            self.check_apart(&address, zone.as_deref())?;
+        }
+        // One host has one port 5432.
+        if neighbours.iter().any(|node| node.is(NodeRole::Proxy)) {
+            roles.remove(&NodeRole::Proxy);
+        }
+        let mut ports = (NODE_PORT..FIRST_BRANCH_PORT - PORTS_PER_NODE).step_by(PORTS_PER_NODE.into());
+        let port = ports.find(|port| neighbours.iter().all(|node| node.port != *port)).context("that host has too many nodes")?;
+        self.node_id_last = NodeId(self.node_id_last.0 + 1);
+        let node = NodeEntry {
+            node_id: self.node_id_last,
+            name,
+            address,
+            port,
+            zone,
+            roles,
+            state: NodeState::Active,
+            ticket_hash,
+            key: None,
+            has_fuse: false,
+            version: None,
+            token_keys: BTreeMap::new(),
+            signs_with: 0,
+            unknown: serde_json::Map::new(),
+        };
+        self.nodes.push(node.clone());
+        Ok(node)
+    }
+
+    /// Refuses a place where another member of the quorum is.
+    fn check_apart(&self, address: &str, zone: Option<&str>) -> anyhow::Result<()> {
+        for other in self.nodes.iter().filter(|node| node.should_vote()) {
+            let place = match zone {
+                _ if other.address == address => format!("on the host {address}"),
+                Some(zone) if other.zone.as_deref() == Some(zone) => format!("in the zone '{zone}'"),
+                _ => continue,
+            };
+            bail!(
+                "the safekeeper of '{}' is {place} already, and two votes would be lost together. Choose another place, leave the \
+                 safekeeper out of --roles, or say --force",
+                other.name
+            );
+        }
+        Ok(())
+    }
+
+    /// Says what is wanted of a node. Refused if the others could not do its work.
+    pub fn set_state(&mut self, name: &str, state: NodeState) -> anyhow::Result<NodeId> {
+        let node = self.named(name)?.clone();
+        let others = || self.nodes.iter().filter(|other| other.node_id != node.node_id && other.key.is_some());
+        let has_started = node.key.is_some();
+        let needed: &[NodeRole] = match state {
+            NodeState::Active => &[],
+            NodeState::Drained => &[NodeRole::Pageserver, NodeRole::Compute],
+            NodeState::Leaving => &[NodeRole::Pageserver, NodeRole::Compute, NodeRole::Control],
+        };
+        for role in needed.iter().filter(|role| has_started && node.is(**role)) {
+            ensure!(
+                others().any(|other| other.is(*role) && other.state == NodeState::Active),
+                "no other node can take over the role {} of '{name}': add one first, or resume one",
+                format!("{role:?}").to_lowercase()
+            );
+        }
+        if state == NodeState::Leaving && has_started && node.should_vote() {
+            let left = others().filter(|other| other.should_vote()).count();
+            ensure!(
+                left >= SAFEKEEPERS_MIN,
+                "without '{name}' the quorum would have {left} members and stop with the next that fails: add a node and start it first"
+            );
+        }
+        self.node_mut(node.node_id)?.state = state;
+        // One that never started has nothing that could leave.
+        self.nodes.retain(|node| node.key.is_some() || node.state != NodeState::Leaving);
+        Ok(node.node_id)
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use clap::ValueEnum as _;
+
+    use super::*;
+
+    pub fn new_node(name: &str, address: &str) -> NewNode {
+        let roles = NodeRole::value_variants().iter().copied().collect();
+        NewNode { name: name.into(), address: address.into(), zone: None, roles, ticket_hash: String::new(), force: false }
+    }
+
+    /// Nodes `n1`, `n2`... with all roles, which have started.
+    pub fn roster_of(count: u32) -> Roster {
+        let mut roster = Roster::new(TenantId([1; 16]), String::new(), 60);
+        for number in 1..=count {
+            roster.add(&new_node(&format!("n{number}"), &format!("host{number}"))).unwrap();
+            let node = roster.node_mut(NodeId(number)).unwrap();
+            node.key = serde_json::from_value(number.to_string().into()).unwrap();
+            node.has_fuse = true;
+        }
+        roster
+    }
+
+    #[test]
+    fn two_votes_in_one_place_need_force() {
+        let mut roster = roster_of(1);
+        assert!(roster.add(&new_node("b", "HOST1")).unwrap_err().to_string().contains("on the host host1"));
+        let forced = roster.add(&NewNode { force: true, ..new_node("b", "host1") }).unwrap();
+        assert!(forced.port != NODE_PORT && !forced.is(NodeRole::Proxy));
+        let in_zone = |name: &str| NewNode { zone: Some("rack".into()), ..new_node(name, name) };
+        roster.add(&in_zone("c")).unwrap();
+        assert!(roster.add(&in_zone("d")).unwrap_err().to_string().contains("in the zone 'rack'"));
+        roster.add(&NewNode { roles: [NodeRole::Compute].into(), ..in_zone("d") }).unwrap();
+    }
+
+    #[test]
+    fn a_node_leaves_only_if_the_others_can_do_without_it() {
+        let mut roster = roster_of(4);
+        roster.set_state("n1", NodeState::Leaving).unwrap();
+        assert!(roster.set_state("n2", NodeState::Leaving).unwrap_err().to_string().contains("2 members"));
+        roster.set_state("n2", NodeState::Drained).unwrap();
+        roster.set_state("n3", NodeState::Drained).unwrap();
+        assert!(roster.set_state("n4", NodeState::Drained).unwrap_err().to_string().contains("no other node"));
+    }
+
+    #[test]
+    fn a_node_that_never_started_is_gone_at_once_and_its_number_with_it() {
+        let mut roster = roster_of(0);
+        roster.add(&new_node("a", "a")).unwrap();
+        roster.set_state("a", NodeState::Leaving).unwrap();
+        assert_eq!(roster.add(&new_node("a", "a")).unwrap().node_id, NodeId(2));
+    }
+}

@@ -1,0 +1,202 @@
+//! Tells the relay where everything is, and keeps the ports open that lead there.
+//!
+//! Nothing here is durable: the ports that the kernel chooses are new at each start, and so are all roles that use them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use relay::{Route, Routes, Target};
+use tokio::net::TcpListener;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use types::NodeId;
+
+use crate::catalog::MAIN;
+use crate::hosts::addresses::{API, Loopback, POSTGRES_PORT, api_service, http_service, pg_service, socket_service, with_port};
+use crate::hosts::node::Node;
+use crate::hosts::roster::NodeRole;
+use crate::hosts::view::View;
+use crate::processes::ProcessRecord;
+use crate::roles::{EndpointKind, PAGESERVER, safekeeper_id};
+use crate::state::SharedState;
+
+/// How long a client is held while its endpoint starts or moves.
+const CLIENT_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a role is held while the pageserver starts or moves. A safekeeper that is away is waited for by nobody.
+const PAGESERVER_PATIENCE: Duration = Duration::from_secs(1);
+/// A node without a majority ends the sessions of its endpoints after this time: they may be reading the past (hazard H-N19).
+const ALONE_MAX: Duration = Duration::from_secs(10);
+/// Between two attempts to get a port that another program has.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const PORT_TAKEN: &str = "port-taken";
+
+/// Where all services are. `computes` has the records of this node's endpoints that may be used.
+fn routes(view: &View, loopback: Loopback, computes: impl Fn(&str) -> Option<ProcessRecord>) -> Routes {
+    let mut routes = Routes::default();
+    let mut add = |service: String, node_id: NodeId, life: u64, local: Option<Target>| {
+        let remote = || view.roster.node(node_id).filter(|_| view.reports.contains_key(&node_id))?.peer().map(Target::Remote);
+        let target = if node_id == view.own_id { local } else { remote() };
+        routes.services.extend(target.map(|target| (service, Route { target, life })));
+    };
+    let mut add_role = |id: &str, node_id: NodeId, local: wire::nodes::Node| {
+        add(pg_service(id), node_id, 0, Some(Target::Tcp(local.listen_pg)));
+        add(http_service(id), node_id, 0, Some(Target::Tcp(local.listen_http)));
+    };
+    for node in view.roster.nodes.iter().filter(|node| node.is(NodeRole::Safekeeper)) {
+        add_role(&safekeeper_id(node.node_id), node.node_id, loopback.safekeeper());
+    }
+    if let Some(node_id) = view.roster.pageserver {
+        add_role(PAGESERVER, node_id, loopback.pageserver());
+    }
+    for node in &view.roster.nodes {
+        add(api_service(node.node_id), node.node_id, 0, Some(Target::Tcp(loopback.api())));
+    }
+    for (branch, kind) in view.wanted_endpoints() {
+        let life = view.endpoint(branch, kind).and_then(|report| report.life);
+        let (Some(node_id), Some(life)) = (branch.placement(kind).node_id, life) else { continue };
+        let id = kind.process_id(&branch.name);
+        let record = if node_id == view.own_id { computes(&id) } else { None };
+        add(socket_service(&id), node_id, life, record.as_ref().map(|record| Target::Unix(record.socket())));
+        add(pg_service(&id), node_id, life, record.map(|record| Target::Tcp(record.listen_pg)));
+    }
+    // Without anybody in control this node answers itself, so that people can see why.
+    routes.aliases.insert(API.into(), api_service(view.controller().unwrap_or(view.own_id)));
+    routes.trusted = view.roster.nodes.iter().filter_map(|node| node.key.clone()).collect();
+    routes.lost = view.own().misses.iter().filter_map(|id| view.roster.node(*id)?.key.clone()).collect();
+    routes
+}
+
+/// A port that leads to a service.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Way {
+    /// `host:port`; with port 0 the kernel chooses one.
+    address: String,
+    service: String,
+    patience: Duration,
+}
+
+fn inner_way(node: &Node, service: String) -> Way {
+    Way { address: node.loopback.at(0), service, patience: Duration::ZERO }
+}
+
+/// The ports that should be open.
+fn ways(node: &Node, view: &View) -> BTreeSet<Way> {
+    let pageserver = node.loopback.way_to_pageserver();
+    let mut ways = BTreeSet::from([
+        Way { address: node.loopback.way_to_api(), service: API.into(), patience: CLIENT_PATIENCE },
+        Way { address: pageserver.listen_pg, service: pg_service(PAGESERVER), patience: PAGESERVER_PATIENCE },
+        Way { address: pageserver.listen_http, service: http_service(PAGESERVER), patience: PAGESERVER_PATIENCE },
+    ]);
+    for other in view.roster.nodes.iter().filter(|other| other.node_id != node.id() && other.key.is_some()) {
+        ways.insert(inner_way(node, api_service(other.node_id)));
+        let id = safekeeper_id(other.node_id);
+        ways.extend([pg_service(&id), http_service(&id)].map(|service| inner_way(node, service)));
+    }
+    let mut open =
+        |port: u16, id: &str, patience| ways.insert(Way { address: with_port(&node.listen, port), service: pg_service(id), patience });
+    if node.entry.is(NodeRole::Safekeeper) {
+        open(node.entry.port + 1, &safekeeper_id(node.id()), Duration::ZERO);
+    }
+    if node.entry.is(NodeRole::Proxy) {
+        open(POSTGRES_PORT, &EndpointKind::Primary.process_id(MAIN), CLIENT_PATIENCE);
+        for (branch, kind) in view.wanted_endpoints().filter(|(branch, kind)| branch.port_of(*kind) != 0) {
+            open(branch.port_of(kind), &kind.process_id(&branch.name), CLIENT_PATIENCE);
+        }
+    }
+    ways
+}
+
+/// The node's open ports.
+pub struct Routing {
+    state: Arc<SharedState>,
+    node: Arc<Node>,
+    /// Each with the address that it has got.
+    open: BTreeMap<Way, (String, AbortOnDropHandle<()>)>,
+    /// The addresses that could not be had.
+    taken: BTreeSet<String>,
+    majority_seen_at: Instant,
+}
+
+impl Routing {
+    /// Opens the ports that roles need from their start on.
+    pub async fn start(state: Arc<SharedState>, node: Arc<Node>) -> anyhow::Result<Routing> {
+        let mut routing = Routing { state, node, open: BTreeMap::new(), taken: BTreeSet::new(), majority_seen_at: Instant::now() };
+        routing.follow(&routing.node.view()).await?;
+        Ok(routing)
+    }
+
+    /// Follows the view. Never returns.
+    pub async fn run(mut self) {
+        let mut changes = self.node.subscribe();
+        loop {
+            let view = changes.borrow_and_update().clone();
+            match self.follow(&view).await {
+                Ok(()) => self.node.problems.clear("routes-outdated", ""),
+                Err(error) => _ = self.node.problems.set("routes-outdated", "", format!("its roles do not hear of new nodes: {error:#}")),
+            }
+            let _ = timeout(RETRY_PAUSE, changes.changed()).await;
+        }
+    }
+
+    async fn follow(&mut self, view: &View) -> anyhow::Result<()> {
+        if view.has_majority() {
+            self.majority_seen_at = Instant::now();
+        }
+        let is_alone = self.majority_seen_at.elapsed() > ALONE_MAX;
+        let computes = |id: &str| self.state.processes.find(id).filter(|_| !is_alone).map(|process| process.record);
+        self.node.relay.set_routes(routes(view, self.node.loopback, computes));
+        self.open_ports(ways(&self.node, view)).await;
+        self.publish_ports(view)
+    }
+
+    async fn open_ports(&mut self, wanted: BTreeSet<Way>) {
+        for (_, (_, task)) in self.open.extract_if(.., |way, _| !wanted.contains(way)).collect::<Vec<_>>() {
+            // Awaited, since the port may be wanted for another service: the branch was renamed.
+            task.abort();
+            let _ = task.await;
+        }
+        let was_taken = std::mem::take(&mut self.taken);
+        for way in wanted {
+            if self.open.contains_key(&way) {
+                continue;
+            }
+            match TcpListener::bind(&way.address).await.and_then(|listener| Ok((listener.local_addr()?, listener))) {
+                Ok((address, listener)) => {
+                    let task = tokio::spawn(self.node.relay.clone().forward(listener, way.service.clone(), way.patience));
+                    self.open.insert(way, (address.to_string(), AbortOnDropHandle::new(task)));
+                }
+                Err(error) => {
+                    let message =
+                        format!("it cannot listen on {} for {}: {error}. End the program that has the port", way.address, way.service);
+                    self.node.problems.set(PORT_TAKEN, &way.address, message);
+                    self.taken.insert(way.address);
+                }
+            }
+        }
+        was_taken.difference(&self.taken).for_each(|address| self.node.problems.clear(PORT_TAKEN, address));
+    }
+
+    /// Tells the node's roles which ports lead to the other safekeepers, and the node itself which lead to the other nodes.
+    fn publish_ports(&self, view: &View) -> anyhow::Result<()> {
+        let address = |service| Some(self.open.get(&inner_way(&self.node, service))?.0.clone());
+        let apis = view.roster.nodes.iter().filter_map(|other| Some((other.node_id, address(api_service(other.node_id))?)));
+        *self.node.ways_to_apis() = apis.collect();
+        let safekeepers = view.roster.nodes.iter().filter(|node| node.is(NodeRole::Safekeeper)).filter_map(|other| {
+            if other.node_id == view.own_id {
+                return Some(self.node.loopback.safekeeper());
+            }
+            let id = safekeeper_id(other.node_id);
+            Some(wire::nodes::Node {
+                node_id: other.node_id,
+                listen_pg: address(pg_service(&id))?,
+                listen_http: address(http_service(&id))?,
+            })
+        });
+        // Its own first: whoever asks one after the other then waits for no network.
+        let mut safekeepers: Vec<wire::nodes::Node> = safekeepers.collect();
+        safekeepers.sort_by_key(|safekeeper| safekeeper.node_id != view.own_id);
+        let cluster = &self.state.cluster;
+        if cluster.safekeepers.all() == safekeepers { Ok(()) } else { cluster.set_safekeepers(&safekeepers) }
+    }
+}

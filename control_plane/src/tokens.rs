@@ -1,0 +1,110 @@
+//! Keeps the tokens of this machine's processes good: each is signed anew at half its life, and when the signing key has changed.
+//!
+//! ```text
+//! DIR/auth.key    signs tokens
+//! DIR/auth.old    on one machine, the key before it, until that is retired. Nodes have theirs in the roster
+//! DIR/auth.keys   the public keys whose tokens count, one a line
+//! DIR/ID/token    read by the process ID for each connection that it makes
+//! ```
+//! # Crash story
+//! Each file is replaced whole. A new key is accepted before it signs, and the old one until it is retired. The control plane makes
+//! `auth.keys` and the tokens anew from the two secret keys, at its start and every few seconds.
+
+use std::fs::File;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use wire::auth::{Issuer, read_token};
+
+use crate::blocking;
+use crate::cluster::{CONFIG_FILE, Cluster, KEY_FILE, role_token_ttl_secs};
+use crate::private_files::{sync_dir, write_private};
+use crate::processes::{Process, Processes};
+use crate::state::SharedState;
+
+/// `auth.old`, below DIR.
+pub const OLD_KEY_FILE: &str = "auth.old";
+/// The token of a process, in its directory.
+pub const TOKEN_FILE: &str = "token";
+/// Between two looks. A machine that has slept for longer than tokens live can connect again after this time.
+const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const PROBLEM: &str = "tokens-not-renewed";
+
+/// Keeps other threads and processes from changing keys and tokens, until it is dropped.
+pub fn lock(cluster: &Cluster) -> anyhow::Result<File> {
+    let file = File::open(&cluster.dir)?;
+    file.lock()?;
+    Ok(file)
+}
+
+/// Lets the tokens of these public keys count, and no others.
+pub fn accept_keys(cluster: &Cluster, keys: &[String]) -> anyhow::Result<()> {
+    let _changing = lock(cluster)?;
+    write_keys(cluster, keys)
+}
+
+fn write_keys(cluster: &Cluster, keys: &[String]) -> anyhow::Result<()> {
+    let (file, text) = (cluster.public_keys_file(), keys.join("\n"));
+    if std::fs::read_to_string(&file).is_ok_and(|old| old == text) { Ok(()) } else { write_private(&file, &text) }
+}
+
+/// Brings the tokens of running processes up to date, and on one machine the list of keys too.
+pub fn renew(cluster: &Cluster) -> anyhow::Result<()> {
+    let _changing = lock(cluster)?;
+    let issuer = cluster.issuer()?;
+    if cluster.settings.node.is_none() {
+        let old = std::fs::read_to_string(cluster.dir.join(OLD_KEY_FILE)).ok().and_then(|text| Issuer::from_hex(&text).ok());
+        write_keys(cluster, &std::iter::once(&issuer).chain(&old).map(Issuer::public_key).collect::<Vec<_>>())?;
+    }
+    for process in Processes::new(&cluster.dir).list().iter().filter(|process| process.running) {
+        let file = cluster.process_dir(&process.record.id).join(TOKEN_FILE);
+        if let Some(token) = read_token(&file).ok().and_then(|token| issuer.renew(&token, role_token_ttl_secs)) {
+            write_private(&file, &token)?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives a cluster on one machine a new signing key. The one that it had stays valid, and any older one does not.
+pub fn rotate(cluster: &Cluster) -> anyhow::Result<()> {
+    let has_one_key = |process: &Process| {
+        let config = std::fs::read_to_string(cluster.process_dir(&process.record.id).join(CONFIG_FILE));
+        process.running && config.is_ok_and(|config| !config.contains("auth_keys_file"))
+    };
+    if let Some(old) = Processes::new(&cluster.dir).list().into_iter().find(has_one_key) {
+        bail!("an earlier version has started {}, which would refuse a new key: 'varve down' and 'varve up' come first", old.record.id);
+    }
+    let changing = lock(cluster)?;
+    let (old, new) = (cluster.issuer()?, Issuer::generate());
+    write_private(&cluster.dir.join(OLD_KEY_FILE), &old.to_hex())?;
+    sync_dir(&cluster.dir)?;
+    write_keys(cluster, &[new.public_key(), old.public_key()])?;
+    write_private(&cluster.dir.join(KEY_FILE), &new.to_hex())?;
+    sync_dir(&cluster.dir)?;
+    drop(changing);
+    renew(cluster)
+}
+
+/// Makes the key before the last [`rotate`] invalid.
+pub fn retire(cluster: &Cluster) -> anyhow::Result<()> {
+    renew(cluster)?;
+    let file = cluster.dir.join(OLD_KEY_FILE);
+    if file.exists() {
+        std::fs::remove_file(&file).with_context(|| format!("cannot delete {}", file.display()))?;
+        sync_dir(&cluster.dir)?;
+    }
+    renew(cluster)
+}
+
+/// Renews tokens until the control plane ends.
+pub async fn keep_renewing(state: Arc<SharedState>) {
+    loop {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        let cluster = state.cluster.clone();
+        match blocking::run(move || renew(&cluster)).await {
+            Ok(()) => state.problems.clear(PROBLEM, ""),
+            Err(error) => _ = state.problems.set(PROBLEM, "", format!("tokens are not renewed, and run out within days: {error}")),
+        }
+    }
+}
