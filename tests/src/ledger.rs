@@ -10,10 +10,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_postgres::Client;
 
 use crate::Cluster;
 
 const ACCOUNTS: i32 = 100;
+/// A persistent client takes its host for lost after this time.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// A running load.
 pub struct Ledger {
@@ -35,7 +39,17 @@ struct Outcome {
 impl Ledger {
     /// Makes the tables and starts `clients` clients. They end at their first error or when asked to.
     pub async fn start(url: &str, clients: i32) -> Ledger {
-        let setup = Cluster::connect(url).await.expect("a connection");
+        Ledger::start_with(&[url.to_owned()], clients, None).await
+    }
+
+    /// As [`Ledger::start`], with clients that never give up: after an error or a silence they repeat their transaction at the next of the
+    /// `urls`. Each rests for `pause` between two transactions.
+    pub async fn start_persistent(urls: &[String], clients: i32, pause: Duration) -> Ledger {
+        Ledger::start_with(urls, clients, Some(pause)).await
+    }
+
+    async fn start_with(urls: &[String], clients: i32, pause: Option<Duration>) -> Ledger {
+        let setup = Cluster::connect(&urls[0]).await.expect("a connection");
         let tables = format!(
             "CREATE TABLE IF NOT EXISTS entry (client int, number bigint, note text, PRIMARY KEY (client, number));
              CREATE TABLE IF NOT EXISTS account (id int PRIMARY KEY, balance bigint);
@@ -46,13 +60,15 @@ impl Ledger {
         let acknowledged = Arc::new(AtomicU64::new(0));
         let errors = Arc::new(Mutex::new(Vec::new()));
         let clients = (0..clients).map(|client| {
-            let url = url.to_owned();
+            let urls = urls.to_vec();
             let stop = stop.clone();
             let acknowledged = acknowledged.clone();
             let errors = errors.clone();
             tokio::spawn(async move {
                 let mut outcome = Outcome { client, acknowledged: 0, in_doubt: false };
-                if let Err(error) = write_entries(&url, &stop, &acknowledged, &mut outcome).await {
+                if let Some(pause) = pause {
+                    persist(&urls, pause, &stop, &acknowledged, &mut outcome).await;
+                } else if let Err(error) = write_entries(&urls[0], &stop, &acknowledged, &mut outcome).await {
                     errors.lock().expect("errors").push(error.to_string());
                 }
                 outcome
@@ -111,19 +127,36 @@ impl Ledger {
 async fn write_entries(url: &str, stop: &AtomicBool, acknowledged: &AtomicU64, outcome: &mut Outcome) -> Result<(), tokio_postgres::Error> {
     let mut connection = Cluster::connect(url).await?;
     while !stop.load(Ordering::SeqCst) {
-        let number = outcome.acknowledged + 1;
-        // Lower account first: clients never wait for each other in a circle.
-        let from = (outcome.client * 7 + number as i32 * 13) % (ACCOUNTS - 1) + 1;
-        outcome.in_doubt = false;
-        let transaction = connection.transaction().await?;
-        transaction.execute("UPDATE account SET balance = balance - 1 WHERE id = $1", &[&from]).await?;
-        transaction.execute("UPDATE account SET balance = balance + 1 WHERE id = $1", &[&(from + 1)]).await?;
-        transaction.execute("INSERT INTO entry VALUES ($1, $2, repeat('x', 100))", &[&outcome.client, &number]).await?;
-        outcome.in_doubt = true;
-        transaction.commit().await?;
-        outcome.in_doubt = false;
-        outcome.acknowledged = number;
+        write_entry(&mut connection, outcome).await?;
         acknowledged.fetch_add(1, Ordering::SeqCst);
     }
+    Ok(())
+}
+
+async fn persist(urls: &[String], pause: Duration, stop: &AtomicBool, acknowledged: &AtomicU64, outcome: &mut Outcome) {
+    for url in urls.iter().cycle().skip(outcome.client as usize).take_while(|_| !stop.load(Ordering::SeqCst)) {
+        if let Ok(Ok(mut connection)) = timeout(SILENCE_MAX, Cluster::connect(url)).await {
+            while !stop.load(Ordering::SeqCst) && matches!(timeout(SILENCE_MAX, write_entry(&mut connection, outcome)).await, Ok(Ok(()))) {
+                acknowledged.fetch_add(1, Ordering::SeqCst);
+                tokio::time::sleep(pause).await;
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+async fn write_entry(connection: &mut Client, outcome: &mut Outcome) -> Result<(), tokio_postgres::Error> {
+    let number = outcome.acknowledged + 1;
+    // Lower account first: clients never wait for each other in a circle.
+    let from = (outcome.client * 7 + number as i32 * 13) % (ACCOUNTS - 1) + 1;
+    let transaction = connection.transaction().await?;
+    transaction.execute("UPDATE account SET balance = balance - 1 WHERE id = $1", &[&from]).await?;
+    transaction.execute("UPDATE account SET balance = balance + 1 WHERE id = $1", &[&(from + 1)]).await?;
+    let insert = "INSERT INTO entry VALUES ($1, $2, repeat('x', 100)) ON CONFLICT DO NOTHING";
+    let is_new = transaction.execute(insert, &[&outcome.client, &number]).await? == 1;
+    assert!(is_new || outcome.in_doubt, "client {} finds its number {number}, which it has never committed", outcome.client);
+    outcome.in_doubt = true;
+    transaction.commit().await?;
+    (outcome.acknowledged, outcome.in_doubt) = (number, false);
     Ok(())
 }

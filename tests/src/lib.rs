@@ -4,8 +4,10 @@
 //! exist one at a time on a machine ([`Cluster::start`] waits for a lock), since each wants all of it.
 
 mod disk;
+mod hosts;
 mod ledger;
 mod line;
+mod namespaces;
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -20,8 +22,10 @@ use serde_json::Value;
 use tokio_postgres::{Client, NoTls};
 
 pub use disk::{Disk, disk_bytes};
+pub use hosts::Hosts;
 pub use ledger::Ledger;
 pub use line::line;
+pub use namespaces::{in_own_network, isolate, run_network_tool};
 
 /// How long a test waits for something that should happen soon.
 pub const PATIENCE: Duration = Duration::from_secs(60);

@@ -46,6 +46,12 @@ enum Task {
         #[arg(allow_hyphen_values = true)]
         options: Vec<String>,
     },
+    /// Break a cluster of several hosts at random, or time its failovers; needs root.
+    Hosts {
+        /// `chaos` or `failover`; `-- --help` tells more.
+        #[arg(allow_hyphen_values = true)]
+        options: Vec<String>,
+    },
 }
 
 /// The checkout that cargo runs this in; the one that it was built in if it is started by hand.
@@ -107,6 +113,7 @@ fn main() -> ExitCode {
         Task::RedoCheck(args) => redo_check::run(args),
         Task::Bench { parts } => run_release("bench", &parts),
         Task::Soak { options } => run_release("soak", &options),
+        Task::Hosts { options } => run_release("hosts", &options),
     };
     outcome.map_or_else(
         |error| {

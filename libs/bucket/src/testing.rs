@@ -18,7 +18,8 @@ const SECRET: &str = "varve-test-secret";
 /// A running server with its data in a temporary folder; ends when dropped.
 pub struct Weed {
     child: Child,
-    port: u16,
+    /// `host:port`
+    address: String,
     _dir: tempfile::TempDir,
 }
 
@@ -39,11 +40,16 @@ fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
 impl Weed {
     /// Starts a server and waits until it answers.
     pub async fn start() -> Weed {
+        Weed::start_at("127.0.0.1").await
+    }
+
+    /// As [`Weed::start`], at another address of this machine.
+    pub async fn start_at(ip: &str) -> Weed {
         let program = env::var_os("VARVE_TEST_WEED");
         let program = program
             .unwrap_or_else(|| panic!("VARVE_TEST_WEED is not set: run ./test, or set it to what 'vendor/seaweedfs/install' prints"));
         for _ in 0..3 {
-            let mut weed = Weed::spawn(&program).unwrap_or_else(|error| panic!("{} does not start: {error}", program.display()));
+            let mut weed = Weed::spawn(&program, ip).unwrap_or_else(|error| panic!("{} does not start: {error}", program.display()));
             let deadline = Instant::now() + Duration::from_secs(30);
             while Instant::now() < deadline && matches!(weed.child.try_wait(), Ok(None)) {
                 if weed.bucket("ready").list("", 1).await.is_ok() {
@@ -55,7 +61,7 @@ impl Weed {
         panic!("{} does not answer", program.display())
     }
 
-    fn spawn(program: &std::ffi::OsStr) -> std::io::Result<Weed> {
+    fn spawn(program: &std::ffi::OsStr, ip: &str) -> std::io::Result<Weed> {
         let dir = tempfile::tempdir()?;
         const PORTS: [&str; 11] = [
             "s3.port",
@@ -73,18 +79,18 @@ impl Weed {
         let ports = free_ports(PORTS.len())?;
         let mut command = Command::new(program);
         command.arg("mini").arg(format!("-dir={}", dir.path().display())).arg(format!("-bucket={BUCKET}"));
-        command.args(["-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-admin.ui=false", "-webdav=false"]);
+        command.args([&format!("-ip={ip}"), &format!("-ip.bind={ip}"), "-master.telemetry=false", "-admin.ui=false", "-webdav=false"]);
         command.args(["-s3.port.iceberg=0", "-s3.port.lance=0"]);
         command.args(PORTS.iter().zip(&ports).map(|(name, port)| format!("-{name}={port}")));
         command.env("AWS_ACCESS_KEY_ID", KEY).env("AWS_SECRET_ACCESS_KEY", SECRET);
         let child = command.current_dir(dir.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
-        Ok(Weed { child, port: ports[0], _dir: dir })
+        Ok(Weed { child, address: format!("{ip}:{}", ports[0]), _dir: dir })
     }
 
     /// The environment with which [`crate::open`] reaches this server at `s3://varve/PREFIX`, and asks nobody else for credentials.
     pub fn environment(&self) -> [(&'static str, String); 4] {
         [
-            ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}", self.port)),
+            ("AWS_ENDPOINT_URL", format!("http://{}", self.address)),
             ("AWS_ACCESS_KEY_ID", KEY.into()),
             ("AWS_SECRET_ACCESS_KEY", SECRET.into()),
             ("AWS_EC2_METADATA_DISABLED", "true".into()),
@@ -93,7 +99,7 @@ impl Weed {
 
     /// The objects below `prefix`.
     pub fn bucket(&self, prefix: &str) -> S3 {
-        server_at(&format!("http://127.0.0.1:{}", self.port), prefix, Duration::from_secs(60))
+        server_at(&format!("http://{}", self.address), prefix, Duration::from_secs(60))
     }
 }
 

@@ -4,6 +4,7 @@ mod branches;
 mod command_line;
 mod durability;
 mod files_without_wal;
+mod hosts;
 mod old_disks;
 mod owners;
 mod pages;

@@ -19,7 +19,7 @@ fn main() {
     let minutes = arguments.next().unwrap_or(10);
     let seed = arguments.next().unwrap_or_else(rand::random);
     // Must come before the runtime makes threads: a thread stays in the network in which it began.
-    if let Err(reason) = network::isolate() {
+    if let Err(reason) = harness::isolate() {
         eprintln!("chaos breaks a network of its own: {reason}");
         std::process::exit(1);
     }

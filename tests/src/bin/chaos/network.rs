@@ -4,7 +4,7 @@
 //! Packets are told apart by these ports. A role's own requests to others leave from ports that nobody knows. So a role that is cut off can
 //! no longer be asked for anything, but still reaches others itself.
 
-use std::process::Command;
+use harness::run_network_tool as run;
 
 /// Which way packets get lost.
 #[derive(Clone, Copy, Debug)]
@@ -29,24 +29,6 @@ impl Drop for Trouble {
             eprintln!("the network stays broken: {error}");
         }
     }
-}
-
-fn run(command: &[&str]) -> Result<(), String> {
-    let output = Command::new(command[0]).args(&command[1..]).output();
-    let output = output.map_err(|error| format!("cannot run '{}' ({error}): install nftables and iproute2", command[0]))?;
-    if output.status.success() { Ok(()) } else { Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr))) }
-}
-
-/// Leaves the machine's network for a new one, which all later threads and children share.
-pub fn isolate() -> Result<(), String> {
-    // SAFETY: a plain system call that touches no memory of ours.
-    if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
-        return Err(format!("run it as root ({})", std::io::Error::last_os_error()));
-    }
-    run(&["ip", "link", "set", "lo", "up"])?;
-    // If a tool or a kernel module is missing, this shows it before the first fault.
-    run(&["nft", &table("trial", "")])?;
-    run(&["nft", "delete table inet trial"])
 }
 
 fn table(name: &str, rules: &str) -> String {

@@ -1,0 +1,153 @@
+//! One fault after the other, each on hosts that are chosen at random. The cluster grows from three hosts to five on the way.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use harness::{Hosts, Ledger};
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::{Rng as _, SeedableRng as _};
+use tokio::time::sleep;
+
+const HOSTS_MAX: usize = 5;
+/// The whole ledger is compared after so many faults.
+const FAULTS_PER_ROUND: usize = 8;
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    /// As many hosts die as the quorum can spare.
+    KillMinority,
+    /// More do, or all.
+    KillMajority,
+    /// A minority hears no other host, and still reaches clients and the object store.
+    CutMinority,
+    /// Two hosts do not hear each other.
+    CutPair,
+    /// One host reaches only the other hosts.
+    CutStore,
+    /// One host stands still for some seconds.
+    Pause,
+    /// One host comes back with a copy of its disk from before an earlier start, or with an empty one.
+    OldDisk,
+    /// One node is stopped and started, as for an upgrade.
+    Restart,
+    Drain,
+    RotateKeys,
+}
+
+const FAULTS: [Fault; 12] = {
+    use Fault::*;
+    [KillMinority, KillMinority, KillMajority, CutMinority, CutMinority, CutPair, CutStore, Pause, OldDisk, Restart, Drain, RotateKeys]
+};
+
+struct Chaos {
+    hosts: Hosts,
+    random: StdRng,
+    /// Copies of disks, by host.
+    copies: BTreeMap<usize, PathBuf>,
+    /// The longest that a majority had to wait for a commit.
+    worst: Duration,
+}
+
+pub async fn run(length: Duration, seed: u64) {
+    println!("seed {seed}");
+    let begun = Instant::now();
+    let mut chaos =
+        Chaos { hosts: Hosts::start(3).await, random: StdRng::seed_from_u64(seed), copies: BTreeMap::new(), worst: Duration::ZERO };
+    let (mut faults, mut transactions) = (0, 0);
+    while begun.elapsed() < length {
+        let count = chaos.hosts.running().len();
+        let ledger = crate::start_load(&chaos.hosts, count).await;
+        if count < HOSTS_MAX && begun.elapsed() > length * count as u32 / 8 {
+            println!("{:5} s  host {} is added", begun.elapsed().as_secs(), count + 1);
+            chaos.hosts.add(count + 1);
+            chaos.hosts.await_ready();
+        }
+        for _ in 0..FAULTS_PER_ROUND {
+            let fault = *FAULTS.choose(&mut chaos.random).expect("a fault");
+            let mut order = chaos.hosts.running();
+            order.shuffle(&mut chaos.random);
+            println!("{:5} s  {fault:?}, hosts in the order {order:?}", begun.elapsed().as_secs());
+            chaos.inject(fault, &order, &ledger).await;
+            chaos.hosts.await_ready();
+            ledger.progress(100).await;
+            faults += 1;
+        }
+        transactions += ledger.acknowledged();
+        ledger.check(&chaos.hosts.url(1)).await;
+    }
+    println!("{faults} faults, {transactions} acknowledged transactions: nothing lost, doubled or invented");
+    println!("a majority waited at most {:.1?} for a commit", chaos.worst);
+}
+
+impl Chaos {
+    /// Demands a commit through each of these hosts, and that the clients go on.
+    async fn goes_on(&mut self, through: &[usize], ledger: &Ledger) {
+        let begun = Instant::now();
+        for host in through {
+            self.hosts.commit_through(*host).await;
+        }
+        println!("         commits after {:.1?}", begun.elapsed());
+        self.worst = self.worst.max(begun.elapsed());
+        ledger.progress(50).await;
+    }
+
+    async fn linger(&mut self) {
+        sleep(Duration::from_millis(self.random.random_range(0..6000))).await;
+    }
+
+    /// Does something to the first hosts of `order`, and takes it back.
+    async fn inject(&mut self, fault: Fault, order: &[usize], ledger: &Ledger) {
+        let (minority, majority) = order.split_at((order.len() - 1) / 2);
+        let (host, others) = (order[0], &order[1..]);
+        match fault {
+            Fault::KillMinority => {
+                minority.iter().for_each(|host| self.hosts.kill(*host));
+                self.goes_on(majority, ledger).await;
+                minority.iter().for_each(|host| self.hosts.boot(*host));
+            }
+            Fault::KillMajority => {
+                let victims = &order[..self.random.random_range(majority.len()..=order.len())];
+                victims.iter().for_each(|host| self.hosts.kill(*host));
+                self.linger().await;
+                victims.iter().for_each(|host| self.hosts.boot(*host));
+                self.goes_on(order, ledger).await;
+            }
+            Fault::CutMinority | Fault::CutPair | Fault::CutStore => {
+                match fault {
+                    Fault::CutMinority => minority.iter().for_each(|host| self.hosts.cut(*host, majority)),
+                    Fault::CutPair => self.hosts.cut(host, &others[..1]),
+                    _ => self.hosts.cut(host, &[0]),
+                }
+                self.linger().await;
+                self.goes_on(&order[2..], ledger).await;
+                self.hosts.heal();
+            }
+            Fault::Pause => {
+                self.hosts.signal(host, libc::SIGSTOP);
+                self.linger().await;
+                self.hosts.signal(host, libc::SIGCONT);
+                self.goes_on(others, ledger).await;
+            }
+            Fault::OldDisk => {
+                self.hosts.kill(host);
+                self.hosts.replace_disk(host, self.copies.remove(&host));
+                self.hosts.boot(host);
+                self.goes_on(others, ledger).await;
+            }
+            Fault::Restart => {
+                assert!(self.hosts.end(host, libc::SIGTERM).success());
+                self.copies.insert(host, self.hosts.copy_disk(host));
+                self.goes_on(others, ledger).await;
+                self.hosts.boot(host);
+            }
+            Fault::Drain => {
+                self.hosts.varve(others[0], &["node", "drain", &format!("n{host}")]);
+                self.goes_on(order, ledger).await;
+                self.hosts.varve(host, &["node", "resume", &format!("n{host}")]);
+            }
+            Fault::RotateKeys => drop(self.hosts.varve(host, &["key", "rotate"])),
+        }
+    }
+}

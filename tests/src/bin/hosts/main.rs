@@ -1,0 +1,90 @@
+//! Long runs on a cluster of several hosts: `cargo xtask hosts`, as root. Each host is a network namespace, and they share only an S3 server.
+
+mod chaos;
+
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use harness::{Hosts, Ledger, in_own_network};
+
+/// Between two transactions of one client. All hosts share this machine's cores.
+const CLIENT_PAUSE: Duration = Duration::from_millis(5);
+
+#[derive(Parser)]
+enum Run {
+    /// Break hosts at random under load. Nothing acknowledged may be lost, and commits must go on whenever a majority can talk.
+    Chaos {
+        /// For how long.
+        #[arg(long, default_value = "60")]
+        minutes: u64,
+        /// Repeats the faults of another run, but not their timing.
+        #[arg(long, default_value_t = rand::random(), hide_default_value = true)]
+        seed: u64,
+    },
+    /// Kill the host of the endpoint under load, and measure how long it takes until a commit through another host's address.
+    Failover {
+        /// How often.
+        #[arg(long, default_value = "100")]
+        tries: usize,
+    },
+}
+
+fn main() {
+    match Run::parse() {
+        Run::Chaos { minutes, seed } => in_own_network(chaos::run(Duration::from_secs(60 * minutes), seed)),
+        Run::Failover { tries } => in_own_network(time_failovers(tries)),
+    }
+}
+
+/// Clients at the addresses of `count` hosts, whether those exist yet or not.
+async fn start_load(hosts: &Hosts, count: usize) -> Ledger {
+    let urls: Vec<String> = (1..=count).map(|host| hosts.url(host)).collect();
+    Ledger::start_persistent(&urls, 4, CLIENT_PAUSE).await
+}
+
+async fn time_failovers(tries: usize) {
+    let mut hosts = Hosts::start(3).await;
+    let ledger = start_load(&hosts, 3).await;
+    let mut times = Vec::new();
+    for number in 0..tries {
+        ledger.progress(100).await;
+        // Every other time the pageserver is lost with it.
+        let (endpoint, pageserver) = (hosts.host_of("endpoint-main"), hosts.host_of("pageserver"));
+        let with_pageserver = number % 2 == 1 || endpoint == pageserver;
+        if with_pageserver && endpoint != pageserver {
+            gather(&hosts, pageserver).await;
+        }
+        let victim = hosts.host_of("endpoint-main");
+        let begun = Instant::now();
+        hosts.kill(victim);
+        hosts.commit_through(hosts.running()[number / 2 % 2]).await;
+        times.push(begun.elapsed());
+        println!(
+            "{:3}  n{victim} with the endpoint{}: {:.2?}",
+            number + 1,
+            if with_pageserver { " and the pageserver" } else { "" },
+            begun.elapsed()
+        );
+        hosts.boot(victim);
+        hosts.await_ready();
+    }
+    let transactions = ledger.acknowledged();
+    ledger.check(&hosts.url(1)).await;
+    times.sort();
+    println!(
+        "median {:.2?}, worst {:.2?}; {transactions} acknowledged transactions: nothing lost, doubled or invented",
+        times[tries / 2],
+        times[tries - 1]
+    );
+}
+
+/// Brings the endpoint to `host`, by draining the others.
+async fn gather(hosts: &Hosts, host: usize) {
+    let others: Vec<String> = (1..=3).filter(|other| *other != host).map(|other| format!("n{other}")).collect();
+    for verb in ["drain", "resume"] {
+        others.iter().for_each(|name| drop(hosts.varve(host, &["node", verb, name])));
+    }
+    hosts.commit_through(host).await;
+    // Until all nodes have read that they are resumed.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+}

@@ -1,0 +1,295 @@
+//! Clusters of several hosts: they are lost, cut off, restored from copies, drained, added and removed while clients write.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+use harness::{Cluster, Hosts, Ledger, PATIENCE, eventually, in_own_network, query};
+use serde_json::Value;
+
+async fn start_load(hosts: &Hosts) -> Ledger {
+    let urls: Vec<String> = hosts.running().into_iter().map(|host| hosts.url(host)).collect();
+    let ledger = Ledger::start_persistent(&urls, 3, Duration::from_millis(20)).await;
+    ledger.progress(20).await;
+    ledger
+}
+
+/// Commits go on through every running host.
+async fn goes_on(hosts: &Hosts, ledger: &Ledger) {
+    for host in hosts.running() {
+        hosts.commit_through(host).await;
+    }
+    ledger.progress(20).await;
+}
+
+fn others(hosts: &Hosts, host: usize) -> Vec<usize> {
+    hosts.running().into_iter().filter(|other| *other != host).collect()
+}
+
+fn sql(hosts: &Hosts, host: usize, branch: &[&str], sql: &str) -> String {
+    hosts.varve(host, &[&["psql"], branch, &["--", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql]].concat())
+}
+
+fn json(hosts: &Hosts, host: usize, arguments: &[&str]) -> Value {
+    serde_json::from_str(&hosts.varve(host, &[arguments, &["--json"]].concat())).expect("JSON")
+}
+
+fn await_no_problems(hosts: &Hosts) {
+    let problems = || hosts.status(hosts.running()[0])["problems"].clone();
+    let deadline = std::time::Instant::now() + PATIENCE;
+    while problems() != serde_json::json!([]) {
+        assert!(std::time::Instant::now() < deadline, "{:#}", problems());
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+#[test]
+fn each_host_is_lost_in_turn_and_then_two_at_once() {
+    in_own_network(async {
+        let mut hosts = Hosts::start(3).await;
+        let ledger = start_load(&hosts).await;
+        for host in 1..=3 {
+            hosts.kill(host);
+            goes_on(&hosts, &ledger).await;
+            assert!(hosts.status(hosts.running()[0])["problems"].to_string().contains(&format!("varve node remove n{host}")));
+            hosts.boot(host);
+            hosts.await_ready();
+        }
+        // Hazard H-N19: the last host must not go on answering from what may be the past.
+        let last = hosts.host_of("endpoint-main");
+        let session = Cluster::connect(&hosts.url(last)).await.expect("a connection");
+        let lost = others(&hosts, last);
+        lost.iter().for_each(|host| hosts.kill(*host));
+        eventually("a host without a majority ends its sessions", || session.is_closed());
+        assert!(hosts.status(last)["problems"].to_string().contains("no majority"));
+        hosts.boot(lost[0]);
+        goes_on(&hosts, &ledger).await;
+        hosts.boot(lost[1]);
+        await_no_problems(&hosts);
+        ledger.check(&hosts.url(1)).await;
+    });
+}
+
+/// Hazards H-N9, H-N10, H-N13 and H-N19.
+#[test]
+fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
+    in_own_network(async {
+        let mut hosts = Hosts::start(3).await;
+        let ledger = start_load(&hosts).await;
+        let generation = |hosts: &Hosts, host| json(hosts, host, &["endpoint", "list"])[0]["generation"].as_u64().expect("a number");
+        // Each still reaches the object store. The first is in control, and has nothing to lose.
+        let serving = hosts.host_of("endpoint-main");
+        for (host, moves) in [(1, 0), (serving, 1)] {
+            let (before, rest) = (generation(&hosts, 1), others(&hosts, host));
+            let sessions = [Cluster::connect(&hosts.url(host)).await, Cluster::connect(&hosts.url(rest[0])).await];
+            let sessions = sessions.map(|session| session.expect("a connection"));
+            hosts.cut(host, &rest);
+            eventually("connections that lead nowhere end", || sessions.iter().filter(|session| session.is_closed()).count() == 1 + moves);
+            hosts.commit_through(rest[0]).await;
+            ledger.progress(200).await;
+            hosts.heal();
+            hosts.await_ready();
+            assert_eq!(generation(&hosts, 1), before + moves as u64, "the host that was cut off has started nothing");
+        }
+
+        // Both have a majority, and yet no page gets from one to the other.
+        let (serving, pages) = (hosts.host_of("endpoint-main"), hosts.host_of("pageserver"));
+        if serving != pages {
+            hosts.cut(serving, &[pages]);
+            let third = 6 - serving - pages;
+            eventually("the endpoint moves", || {
+                json(&hosts, third, &["endpoint", "list"])[0]["node"].as_str().is_some_and(|node| node != format!("n{serving}"))
+            });
+            hosts.heal();
+        }
+
+        for id in ["pageserver", "endpoint-main"] {
+            let host = hosts.host_of(id);
+            hosts.signal(host, libc::SIGSTOP);
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            hosts.signal(host, libc::SIGCONT);
+            goes_on(&hosts, &ledger).await;
+            hosts.await_ready();
+        }
+
+        // Without the object store a node starts from what it remembers, and votes.
+        let (keeper, pages) = (hosts.host_of("endpoint-main"), hosts.host_of("pageserver"));
+        let idle = (1..=3).find(|host| *host != keeper && *host != pages).expect("a third host");
+        hosts.kill(idle);
+        hosts.cut(idle, &[0]);
+        hosts.boot(idle);
+        eventually("it says what it lacks", || {
+            hosts.status(keeper)["problems"].to_string().contains(&format!("n{idle} cannot use the object store"))
+        });
+        ledger.progress(20).await;
+        hosts.heal();
+        await_no_problems(&hosts);
+        ledger.check(&hosts.url(1)).await;
+    });
+}
+
+/// Hazards H-N1, H-N2 and H-N14.
+#[test]
+fn three_hosts_become_five_and_old_disks_and_removed_nodes_get_no_vote() {
+    in_own_network(async {
+        let mut hosts = Hosts::start(3).await;
+        let ledger = start_load(&hosts).await;
+        let members = |hosts: &Hosts| json(hosts, hosts.running()[0], &["safekeeper", "list"]);
+        let (copy, before) = (hosts.copy_disk(2), members(&hosts));
+        // Its next start makes the copy an old one.
+        assert!(hosts.end(2, libc::SIGTERM).success());
+        hosts.boot(2);
+        hosts.await_ready();
+        hosts.kill(2);
+        hosts.replace_disk(2, Some(copy));
+        hosts.boot(2);
+        hosts.add(4);
+        hosts.add(5);
+        hosts.await_ready();
+        let after = members(&hosts);
+        let disk = |members: &Value| {
+            members.as_array().into_iter().flatten().find(|member| member["node_id"] == 2).expect("a member")["incarnation"].clone()
+        };
+        assert_ne!(disk(&before), disk(&after));
+        assert_eq!(after.to_string().matches("\"member\"").count(), 5, "{after}");
+
+        let first = hosts.host_of("endpoint-main");
+        let second = Some(hosts.host_of("pageserver")).filter(|host| *host != first).unwrap_or(others(&hosts, first)[0]);
+        hosts.kill(first);
+        hosts.kill(second);
+        goes_on(&hosts, &ledger).await;
+        let old_token = hosts.varve(first, &["token"]);
+        let host = hosts.running()[0];
+        assert!(is_accepted(&hosts, host, &old_token));
+        hosts.varve(host, &["node", "remove", &format!("n{first}")]);
+        eventually("the tokens of a removed node open nothing", || !is_accepted(&hosts, host, &old_token));
+        hosts.boot(first);
+        assert!(!hosts.await_end(first).success() && hosts.log(first).contains("was removed"));
+
+        hosts.replace_disk(second, None);
+        hosts.boot(second);
+        hosts.await_ready();
+        hosts.varve(second, &["node", "remove", &format!("n{host}")]);
+        assert!(hosts.await_end(host).success());
+        goes_on(&hosts, &ledger).await;
+        assert!(hosts.refused(second, &["node", "remove", &format!("n{second}")]).contains("add a node"));
+        await_no_problems(&hosts);
+        ledger.check(&hosts.url(second)).await;
+    });
+}
+
+/// Whether a host's safekeeper lets a stock client in with this token.
+fn is_accepted(hosts: &Hosts, host: usize, token: &str) -> bool {
+    let timeline = hosts.status(host)["timelines"][0]["timeline_id"].as_str().expect("an id").to_owned();
+    let url =
+        format!("host={} port=7433 user=standby password={token} options=timeline_id={timeline} replication=true", hosts.address(host));
+    !query(&url, "IDENTIFY_SYSTEM").is_empty()
+}
+
+/// Hazards H-N2, H-N5 and H-N21.
+#[test]
+fn nodes_on_one_machine_are_drained_upgraded_and_given_new_keys_under_load() {
+    in_own_network(async {
+        let mut hosts = Hosts::start_on_loopback(3);
+        for host in 1..=3 {
+            assert_eq!(query(&hosts.url(host), "SELECT 1"), "1");
+            assert_eq!(query(&hosts.url(host).replace(&hosts.password, "wrong"), "SELECT 1"), "");
+            assert_eq!(std::fs::metadata(hosts.config_file(host)).expect("a file").permissions().mode() & 0o077, 0);
+            eventually("it says so", || hosts.log(host).lines().any(|line| line == "ready"));
+        }
+        assert!(
+            hosts.refused(1, &["node", "add", "n9", "--object-store", &hosts.object_store, "--address", "127.0.0.2"]).contains("--force")
+        );
+        assert!(hosts.refused(1, &["up"]).contains("varve node --config"));
+        let ledger = start_load(&hosts).await;
+
+        let old_token = hosts.varve(2, &["token", "--for", "replica", "main"]);
+        hosts.varve(1, &["key", "rotate", "--keep-old"]);
+        let new_token = hosts.varve(2, &["token", "--for", "replica", "main"]);
+        assert!(is_accepted(&hosts, 3, &old_token) && is_accepted(&hosts, 3, &new_token));
+        hosts.varve(0, &["key", "retire", "--object-store", &hosts.object_store]);
+        eventually("the old key is retired", || !is_accepted(&hosts, 3, &old_token));
+        assert!(is_accepted(&hosts, 3, &new_token));
+        let secrets = [hosts.password.clone(), std::fs::read_to_string(hosts.dir(1).join("auth.key")).expect("a key")];
+        let found = std::process::Command::new("grep").args(["-rlF", "-e", &secrets[0], "-e", &secrets[1], &hosts.object_store]).output();
+        assert_eq!(String::from_utf8_lossy(&found.expect("grep runs").stdout), "");
+
+        // VARVE_OTHER_BIN names the version to go to.
+        let other = std::env::var_os("VARVE_OTHER_BIN").map_or_else(harness::varve_binary, Into::into);
+        for host in 1..=3 {
+            hosts.varve(host, &["node", "drain", &format!("n{host}")]);
+            assert!(![hosts.host_of("endpoint-main"), hosts.host_of("pageserver")].contains(&host));
+            assert!(hosts.end(host, libc::SIGTERM).success());
+            goes_on(&hosts, &ledger).await;
+            hosts.boot_with(host, other.clone());
+            hosts.await_ready();
+            hosts.varve(host, &["node", "resume", &format!("n{host}")]);
+        }
+
+        // Its roles end with it.
+        let host = hosts.host_of("endpoint-main");
+        let status = hosts.status(host);
+        let safekeeper = status["processes"].as_array().into_iter().flatten().find(|process| process["id"] == format!("safekeeper-{host}"));
+        let safekeeper = safekeeper.and_then(|process| process["listen_pg"].as_str()).expect("an address");
+        assert!(std::net::TcpStream::connect(safekeeper).is_ok());
+        hosts.end(host, libc::SIGKILL);
+        goes_on(&hosts, &ledger).await;
+        assert!(std::net::TcpStream::connect(safekeeper).is_err());
+        hosts.boot(host);
+
+        let copy =
+            std::fs::read_to_string(hosts.config_file(3)).expect("a file").replace("/n3\"", "/n3.copy\"") + "listen = '127.0.0.99'\n";
+        hosts.copy_disk(3);
+        std::fs::write(hosts.config_file(9), copy).expect("a file");
+        assert!(hosts.refused(0, &["node", "--config", &hosts.config_file(9).display().to_string()]).contains("this is a copy"));
+        await_no_problems(&hosts);
+        ledger.check(&hosts.url(1)).await;
+    });
+}
+
+#[test]
+fn branches_are_made_read_and_restored_from_any_host() {
+    in_own_network(async {
+        let mut hosts = Hosts::start_on_loopback(3);
+        sql(&hosts, 2, &[], "CREATE TABLE t AS SELECT 1 a");
+        sql(&hosts, 3, &[], "ALTER SYSTEM SET temp_buffers = '9MB'");
+        let then = hosts.varve(3, &["lsn"]);
+        sql(&hosts, 1, &[], "INSERT INTO t VALUES (2)");
+        assert_eq!(sql(&hosts, 2, &["--at", &then], "SELECT sum(a) FROM t"), "1");
+        let with_password = |hosts: &Hosts, url: &str| url.replace("postgres@", &format!("postgres:{}@", hosts.password));
+        let replica = json(&hosts, 2, &["endpoint", "start", "--replica"]);
+        assert_ne!(hosts.host_of("replica-main"), hosts.host_of("endpoint-main"));
+        let replica = with_password(&hosts, replica["connection_string"].as_str().expect("an address"));
+
+        // Made while a member is away, which gets it when it comes back.
+        let lost = hosts.host_of("endpoint-main");
+        hosts.kill(lost);
+        let host = hosts.running()[1];
+        hosts.commit_through(host).await;
+        assert_eq!(query(&hosts.url(host), "SHOW temp_buffers"), "9MB");
+        hosts.varve(host, &["branch", "create", "dev"]);
+        let dev = with_password(&hosts, &hosts.varve(host, &["connection-string", "dev"]));
+        assert_eq!(query(&dev, "INSERT INTO t VALUES (10); SELECT sum(a) FROM t"), "13");
+        hosts.boot(lost);
+        await_no_problems(&hosts);
+        eventually("all have the branch", || hosts.status(1)["timelines"][0]["safekeepers"].as_array().is_some_and(|all| all.len() == 3));
+
+        hosts.varve(3, &["branch", "rename", "dev", "test"]);
+        assert_eq!(query(&dev, "SELECT sum(a) FROM t"), "13");
+        hosts.varve(2, &["branch", "restore", "main", "--at", &then, "--keep-as", "before"]);
+        assert_eq!(query(&hosts.url(3), "INSERT INTO t VALUES (100); SELECT sum(a) FROM t"), "101");
+        eventually("the replica follows the restored branch", || query(&replica, "SELECT sum(a) FROM t") == "101");
+        assert_eq!(sql(&hosts, 1, &["before"], "SELECT sum(a) FROM t"), "3");
+        hosts.varve(1, &["endpoint", "restart"]);
+        hosts.varve(2, &["branch", "delete", "test"]);
+        assert_eq!(hosts.varve(3, &["history", "30d"]), "30d");
+        assert_eq!(json(&hosts, 1, &["history"])["seconds"], 30 * 24 * 3600);
+
+        // All at once, as before a cut of power.
+        (1..=3).for_each(|host| hosts.signal_node(host, libc::SIGTERM));
+        (1..=3).for_each(|host| assert!(hosts.await_end(host).success()));
+        (1..=3).for_each(|host| hosts.boot(host));
+        hosts.await_ready();
+        assert_eq!(query(&hosts.url(2), "SELECT sum(a) FROM t"), "101");
+        await_no_problems(&hosts);
+    });
+}
