@@ -67,6 +67,9 @@ pub struct Config {
     pub safekeepers_file: PathBuf,
     /// Where the pageserver listens.
     pub pageserver: Pageserver,
+    /// A replica of the branch on this machine, whose pages a primary is to take over.
+    #[serde(default)]
+    pub standby: Option<Standby>,
     /// Settings for `postgresql.conf`. Those on which durability rests cannot be changed here: Postgres gets them on its command line.
     ///
     /// People write them, so numbers and booleans need no quotes, and names with a dot may be tables, as TOML has it.
@@ -95,6 +98,16 @@ pub struct Pageserver {
     pub listen_pg: String,
     /// `host:port`, management API.
     pub listen_http: String,
+}
+
+/// A running replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Standby {
+    /// `host:port` of its management API.
+    pub listen_http: String,
+    /// Its [`Config::local_dir`].
+    pub local_dir: PathBuf,
 }
 
 /// A value as people write it in TOML.

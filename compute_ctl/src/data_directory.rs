@@ -57,6 +57,19 @@ pub struct DataDirectory {
     pub small_files: Vec<(String, Bytes)>,
     /// Relation forks and SLRU segments.
     pub paged_files: Vec<PagedFile>,
+    /// What a replica had of them as of `base_lsn`, by path.
+    pub warm_files: BTreeMap<String, WarmFile>,
+}
+
+/// A file of which some bytes are on local disk already.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WarmFile {
+    /// Where they are. Whoever uses them moves that file.
+    pub content: PathBuf,
+    /// In bytes.
+    pub size: u64,
+    /// The bytes that are not there.
+    pub remote: Vec<std::ops::Range<u64>>,
 }
 
 /// A file of pages whose content the pageserver has.
@@ -115,6 +128,7 @@ impl DataDirectory {
             links,
             small_files: small_files.into_iter().collect(),
             paged_files,
+            warm_files: BTreeMap::new(),
         })
     }
 }

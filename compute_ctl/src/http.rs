@@ -6,12 +6,14 @@ use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use utoipa::OpenApi;
 use wire::auth::Verifier;
-use wire::compute::Status;
+use wire::compute::{self, Handover, HandoverRequest, Status};
 use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, common_routes, with_errors};
 
+use crate::handover::Asked;
 use crate::status::Board;
 
 #[derive(Clone)]
@@ -19,6 +21,8 @@ struct AppState {
     board: Arc<Board>,
     verifier: Verifier,
     stop: CancellationToken,
+    /// Leads to the replica; absent in a primary.
+    handovers: Option<mpsc::Sender<Asked>>,
 }
 
 impl FromRef<AppState> for Verifier {
@@ -28,7 +32,7 @@ impl FromRef<AppState> for Verifier {
 }
 
 #[derive(OpenApi)]
-#[openapi(info(title = "Varve compute", description = "One Postgres on Varve's storage."), paths(get_status, stop), modifiers(&Conventions))]
+#[openapi(info(title = "Varve compute", description = "One Postgres on Varve's storage."), paths(get_status, stop, hand_over), modifiers(&Conventions))]
 struct ApiDoc;
 
 /// The API's description, as JSON.
@@ -37,9 +41,16 @@ pub fn openapi() -> String {
 }
 
 /// Serves the API until dropped.
-pub async fn serve(listener: TcpListener, board: Arc<Board>, verifier: Verifier, stop: CancellationToken) -> std::io::Result<()> {
+pub async fn serve(
+    listener: TcpListener,
+    board: Arc<Board>,
+    verifier: Verifier,
+    stop: CancellationToken,
+    handovers: Option<mpsc::Sender<Asked>>,
+) -> std::io::Result<()> {
     let routes = common_routes(openapi, metrics).route("/v1/status", get(get_status)).route("/v1/stop", post(self::stop));
-    wire::http::serve(listener, with_errors(routes).with_state(AppState { board, verifier, stop }), std::future::pending()).await
+    let routes = routes.route("/v1/handover", post(hand_over));
+    wire::http::serve(listener, with_errors(routes).with_state(AppState { board, verifier, stop, handovers }), std::future::pending()).await
 }
 
 async fn metrics(state: AppState) -> Result<String, ApiError> {
@@ -59,4 +70,24 @@ async fn get_status(Authenticated(claims): Authenticated, State(state): State<Ap
 async fn stop(_: Admin, State(state): State<AppState>) -> (StatusCode, Json<Status>) {
     state.stop.cancel();
     (StatusCode::ACCEPTED, Json(state.board.status()))
+}
+
+/// For a new primary on this machine: the replica replays the whole log, gives up its pages, and starts anew.
+#[utoipa::path(post, path = "/v1/handover", request_body = HandoverRequest,
+    responses((status = 200, body = Handover), (status = 409, body = ErrorBody)))]
+async fn hand_over(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+    Json(request): Json<HandoverRequest>,
+) -> Result<Json<Handover>, ApiError> {
+    let status = state.board.status();
+    claims.require_timeline(status.timeline_id)?;
+    if !claims.can_write() {
+        claims.require_admin()?;
+    }
+    let refused = |reason: String| ApiError::conflict("no_handover", reason);
+    let (sender, answer) = oneshot::channel();
+    let replica = state.handovers.filter(|_| status.state == compute::State::Running);
+    replica.and_then(|replica| replica.try_send((request, sender)).ok()).ok_or_else(|| refused("this is no running replica".into()))?;
+    answer.await.map_err(anyhow::Error::from).flatten().map(Json).map_err(|error| refused(format!("{error:#}")))
 }

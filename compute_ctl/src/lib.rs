@@ -13,7 +13,7 @@
 //! config          what a compute is told
 //! patience        waiting, on machines that sleep
 //! notes           what a compute leaves for the endpoint's next one
-//! status, http    what a compute says about itself
+//! status          what a compute says about itself
 //! version         which builds of Postgres will do
 //!
 //! isolation       keeps what Postgres starts away from keys and other computes
@@ -35,6 +35,8 @@
 //! old_wal         WAL from before the start, for slots that are behind
 //! fuse, eager     two ways to make a data directory real: pages when they are read, or all of them first
 //! hydrate         chooses between the two
+//! handover        a new primary takes over the pages of a replica
+//! http            the management API
 //!
 //! single_user     SQL before anybody can connect
 //! mend            what the last compute left half done
@@ -54,6 +56,7 @@ mod data_directory;
 mod eager;
 mod epilogue;
 mod fuse;
+mod handover;
 mod http;
 mod hydrate;
 mod isolation;
@@ -80,7 +83,7 @@ mod testing;
 mod trial;
 mod version;
 
-pub use config::{Config, Hydrate, Pageserver};
+pub use config::{Config, Hydrate, Pageserver, Standby};
 /// Whether computes can fetch pages when they need them.
 pub use fuse::{available as fuse_available, try_mount as try_fuse_mount};
 pub use http::openapi;

@@ -46,6 +46,7 @@ pub fn config(dir: &Path) -> Config {
         ancestors: Vec::new(),
         auth_public_key: String::new(),
         auth_keys_file: None,
+        standby: None,
         token_file: dir.join("token"),
         // No address: the socket alone.
         listen_pg: format!(":{SOCKET_PORT}"),

@@ -92,11 +92,14 @@ struct EndpointQuery {
     /// The read replica instead of the one that writes.
     #[serde(default)]
     replica: bool,
+    /// The same, as a standby: from its start until it is stopped so, a new primary starts where it runs, with its pages.
+    #[serde(default)]
+    standby: bool,
 }
 
 impl EndpointQuery {
     fn kind(&self) -> EndpointKind {
-        if self.replica { EndpointKind::Replica } else { EndpointKind::Primary }
+        if self.replica || self.standby { EndpointKind::Replica } else { EndpointKind::Primary }
     }
 }
 
@@ -374,14 +377,26 @@ async fn start_endpoint(
     Path(branch): Path<String>,
     Query(query): Query<EndpointQuery>,
 ) -> Answer<Endpoint> {
-    to_the_end(async move { endpoints::start(&state, &branch, query.kind()).await }).await.map(Json)
+    let start = async move {
+        if query.standby {
+            endpoints::set_standby(&state, &branch, true).await?;
+        }
+        endpoints::start(&state, &branch, query.kind()).await
+    };
+    to_the_end(start).await.map(Json)
 }
 
 /// Stops a branch's compute cleanly.
 #[utoipa::path(post, path = "/v1/endpoints/{branch}/stop", params(("branch" = String, Path), EndpointQuery),
     responses((status = 200, body = Endpoint), (status = 404, body = ErrorBody)))]
 async fn stop_endpoint(_: Admin, State(state): Shared, Path(branch): Path<String>, Query(query): Query<EndpointQuery>) -> Answer<Endpoint> {
-    to_the_end(async move { endpoints::stop(&state, &branch, query.kind()).await }).await.map(Json)
+    let stop = async move {
+        if query.standby {
+            endpoints::set_standby(&state, &branch, false).await?;
+        }
+        endpoints::stop(&state, &branch, query.kind()).await
+    };
+    to_the_end(stop).await.map(Json)
 }
 
 /// Stops a branch's compute cleanly and starts it again. If something is missing that a start needs, it goes on running.

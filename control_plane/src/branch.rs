@@ -136,6 +136,9 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Placement::is_unset")]
     #[schema(ignore, value_type = Object)]
     pub replica_placement: Placement,
+    /// Its read replica is a standby: a primary that starts on that one's machine takes over its pages.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_standby: bool,
     /// No start has confirmed yet that subscriptions which came with it are disabled. Only nodes note that here: the next start may be on
     /// another host (hazard H-P6c).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -174,6 +177,7 @@ impl Branch {
             lease_seconds: None,
             placement: Placement::default(),
             replica_placement: Placement::default(),
+            has_standby: false,
             may_inherit_subscriptions: false,
             unknown: serde_json::Map::new(),
         }

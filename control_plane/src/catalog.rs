@@ -229,7 +229,15 @@ impl Catalog {
             Some(name) => {
                 self.check_new_name(name)?;
                 old.former_ids.push(old.branch_id);
-                old = Branch { name: name.into(), branch_id: draft.branch_id, port: 0, replica_port: 0, expires_at: None, ..old };
+                old = Branch {
+                    name: name.into(),
+                    branch_id: draft.branch_id,
+                    port: 0,
+                    replica_port: 0,
+                    has_standby: false,
+                    expires_at: None,
+                    ..old
+                };
             }
             None => old.hide(),
         }

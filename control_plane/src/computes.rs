@@ -176,6 +176,8 @@ async fn spawn_compute(
     // Postgres's own user passes through here to its data, and cannot list or read anything: the files are for their owner only.
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o711))?;
     let object_folder = settings.object_folder().filter(|folder| folder.exists()).map(PathBuf::from);
+    let replica = state.processes.find(&EndpointKind::Replica.process_id(&branch.name));
+    let standby = replica.filter(|replica| replica.running && branch.has_standby && kind == EndpointKind::Primary);
     let config = compute_ctl::Config {
         endpoint_id: id.clone(),
         generation: branch.generation,
@@ -198,6 +200,8 @@ async fn spawn_compute(
         hidden: [cluster.dir.clone()].into_iter().chain(object_folder).collect(),
         safekeepers_file: cluster.safekeepers_file(),
         pageserver: compute_ctl::Pageserver { listen_pg: settings.pageserver.listen_pg, listen_http: settings.pageserver.listen_http },
+        standby: standby
+            .map(|replica| compute_ctl::Standby { listen_http: replica.record.listen_http, local_dir: replica.record.local_dir }),
         settings: BTreeMap::new(),
     };
     process_start::start(state, Role::Compute, &id, &config).await

@@ -21,6 +21,9 @@ pub struct Endpoint {
     pub branch: String,
     /// Whether it only reads.
     pub replica: bool,
+    /// Whether it is a replica whose pages the next primary takes over.
+    #[serde(default)]
+    pub standby: bool,
     /// `running` or `stopped`.
     pub state: String,
     /// How to connect, with the generated password if the cluster keeps it; only while it is running.
@@ -59,6 +62,7 @@ pub async fn describe(state: &SharedState, branch: &Branch, kind: EndpointKind) 
     Ok(Endpoint {
         branch: branch.name.clone(),
         replica: kind == EndpointKind::Replica,
+        standby: kind == EndpointKind::Replica && branch.has_standby,
         state: if connection_string.is_some() { "running" } else { "stopped" }.into(),
         connection_string,
         generation: branch.generation,
@@ -79,6 +83,15 @@ pub async fn start(state: &SharedState, name: &str, kind: EndpointKind) -> Resul
         None => computes::start(state, name, kind).await?,
     }
     describe_named(state, name, kind).await
+}
+
+/// Says whether a branch's read replica is its standby.
+pub async fn set_standby(state: &SharedState, name: &str, has_standby: bool) -> Result<(), ApiError> {
+    let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    if branch.has_standby == has_standby {
+        return Ok(());
+    }
+    state.catalog.update_branch(branch.timeline_id, |branch| branch.has_standby = has_standby).await
 }
 
 async fn start_on_node(state: &SharedState, node: &Node, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
@@ -106,13 +119,18 @@ pub async fn stop(state: &SharedState, name: &str, kind: EndpointKind) -> Result
 
 /// Stops a branch's compute and starts it again. If something is missing that a start needs, it goes on running instead.
 ///
-/// Dying in between leaves it stopped on purpose, as `varve endpoint stop` does.
+/// Dying in between leaves it stopped on purpose on one machine, as `varve endpoint stop` does. Among nodes, the next in control starts it.
 pub async fn restart(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<Endpoint, ApiError> {
     check_start(state, branch, kind).await.map_err(|error| {
         let message = format!("the endpoint of '{branch}' was not stopped, because it could not start again: {}", error.message);
         ApiError { message, ..error }
     })?;
-    stop(state, branch, kind).await?;
+    if let Some(node) = &state.node {
+        let _placing = placement::lock(state, branch, kind).await;
+        placement::stop(state, node, state.catalog.get().await?.live_branch(branch)?, kind, true).await?;
+    } else {
+        computes::stop(state, branch, kind).await?;
+    }
     start(state, branch, kind).await
 }
 

@@ -47,7 +47,13 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
             found.process = if found.process == CONTROL_PLANE { name.clone() } else { format!("{} on {name}", found.process) };
         }
         findings.add_all(name, node.problems.list());
-        processes.iter_mut().for_each(|process| process.node = Some(name.clone()));
+        for process in &mut processes {
+            process.node = Some(name.clone());
+            if process.record.id == CONTROL_PLANE {
+                // It has registered before it knew its number.
+                process.record.listen_http = node.loopback.api();
+            }
+        }
     } else if let Ok(catalog) = state.catalog.get().await {
         judge_ports(&catalog, &processes, &mut findings);
     }

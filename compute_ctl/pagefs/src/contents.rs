@@ -69,6 +69,18 @@ impl Contents {
         Contents { size, remote, ..Contents::default() }
     }
 
+    /// A file of `size` bytes that another mount has given up. All of it is local, but for the ranges in `remote`.
+    pub fn handed_over(size: u64, remote: &[Range<u64>]) -> Contents {
+        let mut contents = Contents { size, ..Contents::default() };
+        remote.iter().for_each(|range| contents.remote.insert(range.clone()));
+        contents
+    }
+
+    /// Gives the local file up: no page that still arrives goes into it. Returns the ranges that it lacks.
+    pub fn hand_over(&mut self) -> Vec<Range<u64>> {
+        std::mem::take(&mut self.remote).overlap(0..u64::MAX).collect()
+    }
+
     /// Size in bytes, as far as the kernel has told.
     pub fn size(&self) -> u64 {
         self.size
@@ -357,5 +369,14 @@ mod tests {
     fn scattered_reads_are_not_met_ahead() {
         let mut contents = Contents::remote(10_000);
         assert!((0..1000).all(|step| contents.read_ahead(bytes_of(step * 7919 % 10_000)).is_none()));
+    }
+
+    #[test]
+    fn a_page_that_arrives_after_a_handover_does_not_touch_the_new_owners_file() {
+        let mut old = Contents::remote(3);
+        old.written(0..BLOCK);
+        assert_eq!(old.plan(BLOCK..2 * BLOCK), Plan::Fetch(vec![1]));
+        let new = Contents::handed_over(old.size(), &old.hand_over());
+        assert_eq!((old.wanted(&[1]), new.missing(0..3 * BLOCK)), (vec![], vec![1, 2]));
     }
 }

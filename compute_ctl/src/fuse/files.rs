@@ -1,12 +1,14 @@
 //! All files of a mount by name, made from the description of a data directory.
 
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use pagefs::{BLOCKS_PER_SEGMENT, Contents, Object, TABLESPACES_DIRECTORY, Tree};
-use types::FileTag;
+use types::{FileTag, Fork};
+use wire::compute::HandedFile;
 
 use super::mounted_file::{MountedFile, Origin};
 use super::store::Store;
@@ -44,7 +46,7 @@ impl Files {
         Files(RwLock::new(Tree::new(DIRECTORY_MODE, now())))
     }
 
-    /// All of `directory`. Its paged files have nothing but remote bytes.
+    /// All of `directory`. Its paged files have nothing but remote bytes, except the warm ones.
     pub fn build(directory: DataDirectory, store: &Arc<Store>) -> Result<Files, InvalidFile> {
         let files = Files::new();
         // Made now, so that the kernel never remembers that it does not exist.
@@ -66,7 +68,12 @@ impl Files {
                 };
                 let blocks = (paged.blocks - segment * BLOCKS_PER_SEGMENT).min(BLOCKS_PER_SEGMENT);
                 let origin = Origin { file: paged.source, segment };
-                let file = MountedFile::new(store, Some(origin), Contents::remote(blocks));
+                // WAL does not determine the other forks, nor unlogged relations, and a standby has its own ways with SLRUs.
+                let is_logged = paged.file == paged.source && paged.file.fork == Fork::Main && paged.file.as_slru().is_none();
+                let contents = Contents::remote(blocks);
+                let warm = directory.warm_files.get(&path).filter(|warm| is_logged && warm.size == contents.size());
+                let warm = warm.and_then(|warm| MountedFile::from_warm(store, origin, warm).ok());
+                let file = warm.unwrap_or_else(|| MountedFile::new(store, Some(origin), contents));
                 files.add(&path, Object::File(file), FILE_MODE)?;
             }
         }
@@ -107,6 +114,17 @@ impl Files {
     /// The content of the file at `path`, if there is one. Every byte must be local.
     pub fn read_small_file(&self, path: &str) -> io::Result<Option<Bytes>> {
         self.find(path).map(|file| file.read_whole()).transpose()
+    }
+
+    /// Links all files of pages into `directory`, under their places in the answer. None of them may be used afterwards.
+    pub fn hand_over(&self, directory: &Path) -> io::Result<Vec<HandedFile>> {
+        let mut handed = Vec::new();
+        for (path, file) in self.read().files().into_iter().filter(|(path, _)| pagefs::parse(path).is_some()) {
+            if let Some((size, remote)) = file.hand_over(&directory.join(handed.len().to_string()))? {
+                handed.push(HandedFile { path, size, remote: remote.into_iter().map(|range| [range.start, range.end]).collect() });
+            }
+        }
+        Ok(handed)
     }
 
     /// Files of pages in which anything was written since the mount.

@@ -68,7 +68,8 @@ impl LocalFile {
         self.handle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn path(&self) -> PathBuf {
+    /// Where it is, once it was opened.
+    pub fn path(&self) -> PathBuf {
         self.directory.join(self.number.to_string())
     }
 }

@@ -6,11 +6,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fuser::{BackgroundSession, Config, MountOption, Session, SessionACL};
+use futures::FutureExt as _;
 use rustix::process::geteuid;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use types::FileTag;
 use wire::client::Address;
+use wire::compute::HandedFile;
 use wire::problems::Problems;
 
 use super::files::{Files, InvalidFile};
@@ -156,6 +158,21 @@ impl Mounted {
     /// Files of pages in which anything was written since the mount. All of them are known once Postgres has ended.
     pub fn written_files(&self) -> Vec<FileTag> {
         self.files.written()
+    }
+
+    /// Gives all pages to another mount, through `directory`, which is made anew. Postgres must have ended, and this mount ends next.
+    pub async fn hand_over(&self, directory: PathBuf) -> io::Result<Vec<HandedFile>> {
+        let (files, mountpoint) = (self.files.clone(), self.health.mountpoint().to_owned());
+        let handing = spawn_blocking(move || {
+            // Nothing that Postgres wrote may still be with the kernel.
+            rustix::fs::syncfs(std::fs::File::open(mountpoint)?)?;
+            let _ = std::fs::remove_dir_all(&directory);
+            std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(&directory)?;
+            files.hand_over(&directory)
+        });
+        let handed = handing.await??;
+        // A write that failed has ended the mount, and Postgres may not have noticed (hazard H-P4).
+        self.health.failed().now_or_never().map_or(Ok(handed), |reason| Err(io::Error::other(reason)))
     }
 
     /// Protects new replication slots for as long as Postgres runs, and has settings kept from now on: see `slot_guard` and `kept_files`.

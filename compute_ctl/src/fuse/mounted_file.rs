@@ -8,6 +8,7 @@
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -20,6 +21,7 @@ use wire::pages::BLOCKS_PER_REQUEST_MAX;
 use super::disk_space::is_full;
 use super::local_files::LocalFile;
 use super::store::Store;
+use crate::data_directory::WarmFile;
 use crate::page_client::PageClientError;
 
 /// Where a file's remote bytes come from.
@@ -58,6 +60,22 @@ impl MountedFile {
     pub fn new(store: &Arc<Store>, origin: Option<Origin>, contents: Contents) -> Arc<MountedFile> {
         let (local, store) = (store.files.add(), store.clone());
         Arc::new(MountedFile { origin, store, contents: Mutex::new(contents), local, fetch_ended: Notify::new() })
+    }
+
+    /// As [`MountedFile::new`], with bytes that another mount has given up.
+    pub fn from_warm(store: &Arc<Store>, origin: Origin, warm: &WarmFile) -> io::Result<Arc<MountedFile>> {
+        let file = MountedFile::new(store, Some(origin), Contents::handed_over(warm.size, &warm.remote));
+        std::fs::rename(&warm.content, file.local.path()).map(|()| file)
+    }
+
+    /// Gives the local file a second name, for another mount. Returns its size and the ranges that it lacks, unless there is no such file.
+    /// This one must not be used any more.
+    pub fn hand_over(&self, to: &Path) -> io::Result<Option<(u64, Vec<Range<u64>>)>> {
+        let mut contents = self.contents();
+        match std::fs::hard_link(self.local.path(), to) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            linked => linked.map(|()| Some((contents.size(), contents.hand_over()))),
+        }
     }
 
     /// Its size, and which of its bytes are local.

@@ -48,7 +48,8 @@ pub async fn follow_replay(read_lsn: &watch::Sender<Lsn>, socket: &Address, role
     }
 }
 
-async fn replay_lsn(client: &mut Client) -> Option<Lsn> {
+/// How far a replica has replayed; `None` if it does not say.
+pub async fn replay_lsn(client: &mut Client) -> Option<Lsn> {
     let rows = timeout(PATIENCE, client.query("SELECT pg_catalog.pg_last_wal_replay_lsn()")).await.ok()?.ok()?;
     rows.first()?.first()?.as_deref()?.parse().ok()
 }

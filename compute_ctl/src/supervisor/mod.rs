@@ -40,7 +40,7 @@ use self::compute::Compute;
 use crate::owner::Owner;
 use crate::status::Board;
 use crate::version::check_postgres;
-use crate::{Config, http, program};
+use crate::{Config, handover, http, program};
 
 pub use outcome::{EXIT_FENCED, Fenced, exit_code};
 
@@ -51,10 +51,12 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let listener = TcpListener::bind(&config.listen_http).await.with_context(|| format!("cannot listen on {}", config.listen_http))?;
     let board = Arc::new(Board::new(&config));
     let stop = shutdown.child_token();
+    let (handovers, requests) = tokio::sync::mpsc::channel(1);
+    let handovers = config.replica.then_some(handovers);
     let mut compute = Compute::new(config, board.clone(), stop.clone());
     let outcome = tokio::select! {
-        outcome = live(&mut compute) => outcome,
-        outcome = http::serve(listener, board.clone(), verifier, stop) => Err(anyhow!("the management API ended: {outcome:?}")),
+        outcome = live(&mut compute, requests) => outcome,
+        outcome = http::serve(listener, board.clone(), verifier, stop, handovers) => Err(anyhow!("the management API ended: {outcome:?}")),
     };
     board.update(|status| status.state = State::Ended);
     let outcome = outcome.map_err(outcome::name_fencing);
@@ -70,7 +72,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
 }
 
 /// The whole life, as a primary or as a replica.
-async fn live(compute: &mut Compute) -> anyhow::Result<()> {
+async fn live(compute: &mut Compute, requests: handover::Requests) -> anyhow::Result<()> {
     let config = &compute.config;
     let postgres_dir = config.postgres_dir.clone();
     spawn_blocking(move || check_postgres(&postgres_dir)).await??;
@@ -80,5 +82,5 @@ async fn live(compute: &mut Compute) -> anyhow::Result<()> {
         let config = config.clone();
         compute.config.hidden = spawn_blocking(move || program::can_hide(&config)).await?;
     }
-    if compute.config.replica { replica::live(compute, owner).await } else { primary::live(compute, owner).await }
+    if compute.config.replica { replica::live(compute, owner, requests).await } else { primary::live(compute, owner).await }
 }

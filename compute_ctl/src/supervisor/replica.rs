@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::Bytes;
 use pgformat::control::{self, ControlFile};
 use tokio::sync::watch;
@@ -22,14 +22,16 @@ use tokio::time::{sleep, timeout};
 use types::{Lsn, Term};
 use wire::auth::read_token;
 use wire::client::{Address, Client};
-use wire::compute::State;
+use wire::compute::{Handover, HandoverRequest, State};
 use wire::nodes::{Node, Nodes};
 
 use super::compute::Compute;
 use super::start::auto_conf;
 use super::{lease, report};
+use crate::access;
 use crate::command_line::Requirements;
 use crate::data_directory::DataDirectory;
+use crate::handover::{self, Asked, Requests};
 use crate::hydrate::hydrate;
 use crate::launch::Launch;
 use crate::local_dir::LocalDir;
@@ -45,24 +47,27 @@ const NODES_INTERVAL: Duration = Duration::from_secs(5);
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(1);
 /// For one safekeeper to say where its WAL ends.
 const STATUS_PATIENCE: Duration = Duration::from_secs(2);
+/// Between two looks at how far Postgres has replayed, while a new primary waits for that.
+const REPLAY_INTERVAL: Duration = Duration::from_millis(5);
 /// For a fast shutdown.
 const STOP_PATIENCE: Duration = Duration::from_secs(40);
 
 /// Returns without an error when the compute was asked to stop.
-pub async fn live(compute: &mut Compute, owner: Owner) -> anyhow::Result<()> {
+pub async fn live(compute: &mut Compute, owner: Owner, mut requests: Requests) -> anyhow::Result<()> {
+    // Left by a primary that died while it took them.
+    let _ = std::fs::remove_dir_all(handover::directory(&compute.config.local_dir));
     loop {
         let root = compute.config.local_dir.clone();
         let local = spawn_blocking(move || LocalDir::prepare(&root, owner)).await??;
-        let Some(setting) = follow(compute, &local).await? else { return Ok(()) };
-        tracing::warn!("the primary has {setting} now: this replica starts anew with as much");
+        let Some(reason) = follow(compute, &local, &mut requests).await? else { return Ok(()) };
+        tracing::warn!("this replica starts anew: {reason}");
         compute.end().await;
         compute.board.start_anew();
     }
 }
 
-/// Follows the primary until the compute is asked to stop, or the primary has more of a setting than this replica. That setting is
-/// returned.
-async fn follow(compute: &mut Compute, local: &LocalDir) -> anyhow::Result<Option<String>> {
+/// Follows the primary until the compute is asked to stop, or has to start anew. The reason for the latter is returned.
+async fn follow(compute: &mut Compute, local: &LocalDir, requests: &mut Requests) -> anyhow::Result<Option<String>> {
     let stop = compute.stop.clone();
     let nodes = Nodes::open(&compute.config.safekeepers_file)?;
     let (data, owner) = (local.data(), local.owner());
@@ -78,7 +83,13 @@ async fn follow(compute: &mut Compute, local: &LocalDir) -> anyhow::Result<Optio
         status = postmaster.exited() => bail!("the replica's postgres ended by itself ({status}): see its log"),
         () = compute.count_pages() => unreachable!("counting never ends"),
         Err(error) = keep_informed(&compute.config, &nodes, &data, owner, postmaster) => return Err(error),
-        setting = outgrown(&data, owner, &started.primary) => return Ok(Some(setting)),
+        setting = outgrown(&data, owner, &started.primary) => return Ok(Some(format!("the primary has {setting} now"))),
+        (request, answer) = next_handover(requests, &started) => {
+            if answer.send(hand_over(compute, local, request).await).is_err() {
+                let _ = std::fs::remove_dir_all(handover::directory(&compute.config.local_dir));
+            }
+            return Ok(Some("a new primary has asked for its pages".into()));
+        }
         () = lease::follow_replay(&started.read_lsn, &started.socket, started.role.as_deref(), local) => unreachable!("replay never ends"),
         reason = compute.mount_failed() => bail!("the page file system failed: {reason}"),
     }
@@ -87,6 +98,42 @@ async fn follow(compute: &mut Compute, local: &LocalDir) -> anyhow::Result<Optio
     postmaster.stop();
     let _ = timeout(STOP_PATIENCE, postmaster.exited()).await;
     Ok(None)
+}
+
+/// Returns a request for the replica's pages once the log is replayed as far as that says. One for which it is too late is refused.
+async fn next_handover(requests: &mut Requests, started: &Started) -> Asked {
+    while let Some((request, mut answer)) = requests.recv().await {
+        let replayed = async {
+            let mut client = access::connect_for_sql(&started.socket, started.role.as_deref()?, "-c log_statement=none").await.ok()?;
+            while lease::replay_lsn(&mut client).await? < request.end_lsn {
+                sleep(REPLAY_INTERVAL).await;
+            }
+            Some(())
+        };
+        let is_replayed = tokio::select! {
+            biased;
+            () = answer.closed() => false,
+            replayed = timeout(handover::PATIENCE, replayed) => replayed == Ok(Some(())),
+        };
+        if is_replayed {
+            return (request, answer);
+        }
+        let _ = answer.send(Err(anyhow!("it has not replayed the log up to {}", request.end_lsn)));
+    }
+    std::future::pending().await
+}
+
+/// Stops Postgres, and gives its files up if they are the database as of the requested checkpoint (hazard H-N6).
+async fn hand_over(compute: &Compute, local: &LocalDir, request: HandoverRequest) -> anyhow::Result<Handover> {
+    compute.board.update(|status| status.state = State::Stopping);
+    compute.postmaster().stop();
+    let status = timeout(handover::PATIENCE, compute.postmaster().exited()).await.context("its Postgres does not stop in time")?;
+    let (path, owner) = (local.data().join("global/pg_control"), local.owner());
+    let control = ControlFile::decode(&spawn_blocking(move || owner.impersonate(|| std::fs::read(path))).await??)?;
+    let is_exact = control.check_point_lsn == request.checkpoint_lsn && control.min_recovery_point <= request.end_lsn;
+    ensure!(status.success() && is_exact, "its files are not as of the checkpoint at {} ({status})", request.checkpoint_lsn);
+    let mount = compute.mount.as_ref().context("it has no FUSE")?;
+    Ok(Handover { files: mount.hand_over(handover::directory(&compute.config.local_dir)).await? })
 }
 
 /// What a start leaves for the time after it.

@@ -6,7 +6,8 @@
 //!    half done are looked for (`mend`).
 //! 3. *Boot record.* A shutdown checkpoint is planned for the end of the log, so that Postgres will start as after a clean shutdown
 //!    (`boot`). `pg_wal` gets the segment in which the record lies, and older WAL if slots need it (`old_wal`).
-//! 4. *Data directory.* It is mounted, or written (`hydrate`), while the boot record goes through the quorum.
+//! 4. *Data directory.* It is mounted, or written (`hydrate`), while the boot record goes through the quorum. If there is
+//!    a standby, that gives its pages in between (`handover`).
 //! 5. *Work before anybody connects.* In single-user mode, subscriptions are made safe, and what was half done is mended.
 //! 6. *Postgres.* It starts, without those of the user's settings that would prevent it (`launch`).
 //!
@@ -15,7 +16,7 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use wire::client::Address;
 use wire::pages::Snapshot;
@@ -25,6 +26,7 @@ use super::report;
 use crate::boot::{self, Boot, Subscriptions};
 use crate::command_line::has_logical_wal_level;
 use crate::data_directory::DataDirectory;
+use crate::fuse::Mounted;
 use crate::hydrate::hydrate;
 use crate::launch::Launch;
 use crate::local_dir::LocalDir;
@@ -35,7 +37,7 @@ use crate::proposer::Leader;
 use crate::settings::{self, AUTO_CONF};
 use crate::slots::{self, Restored};
 use crate::status::Board;
-use crate::{Config, eager, old_wal};
+use crate::{Config, Hydrate, eager, handover, old_wal};
 
 /// After so many early crashes in a row Postgres starts without the user's libraries.
 const EARLY_CRASHES_MAX: u32 = 2;
@@ -88,13 +90,7 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
 
     // 4. Data directory
     let directory = DataDirectory::from_snapshot(&snapshot, &boot.control, &local.data(), local.links(), launch.configuration())?;
-    let appending = async { Ok(leader.append(boot.base_lsn, boot.checkpoint.bytes.clone().into()).await?) };
-    let hydrating = hydrate(config, board, &local, directory, &pages, Some(slots.to_keep(true)?));
-    let (end_lsn, mount) = tokio::try_join!(appending, hydrating)?;
-    if end_lsn != boot.checkpoint.end {
-        bail!("the boot record ends at {end_lsn} in the quorum, and at {} here", boot.checkpoint.end);
-    }
-    compute.mount = mount;
+    compute.mount = append_and_hydrate(compute, leader, &boot, &local, directory, &pages, slots.to_keep(true)?).await?;
     if slots.had_slots() {
         // In this compute's term: from now on nothing counts that an earlier compute says, should it still run.
         pages.keep_slots(slots.to_keep(compute.mount.is_some())?).await?;
@@ -122,6 +118,34 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     report::left_out_settings(board, launched.left_out);
     let (socket, role) = (launch.socket(), launched.role.unwrap_or_default());
     Ok(Started { local, pages, page_client, socket, role, standby_name, since, has_kept_slots: !snapshot.slots.is_empty() })
+}
+
+/// Has the boot record committed, and makes the data directory real: at the same time, unless a replica is to give its pages first.
+async fn append_and_hydrate(
+    Compute { config, board, .. }: &Compute,
+    leader: &Leader,
+    boot: &Boot,
+    local: &LocalDir,
+    mut directory: DataDirectory,
+    pages: &Arc<dyn PageSource>,
+    kept_slots: Bytes,
+) -> anyhow::Result<Option<Mounted>> {
+    let appending = async {
+        let end_lsn = leader.append(boot.base_lsn, boot.checkpoint.bytes.clone().into()).await?;
+        ensure!(end_lsn == boot.checkpoint.end, "the boot record ends at {end_lsn} in the quorum, and at {} here", boot.checkpoint.end);
+        Ok(())
+    };
+    let Some(standby) = config.standby.as_ref().filter(|_| config.hydrate != Hydrate::Eager) else {
+        return Ok(tokio::try_join!(appending, hydrate(config, board, local, directory, pages, Some(kept_slots)))?.1);
+    };
+    appending.await?;
+    let mut taken = handover::ask(config, standby, boot.checkpoint.lsn, boot.checkpoint.end).await;
+    match &mut taken {
+        Ok(taken) => directory.warm_files = std::mem::take(&mut taken.files),
+        Err(error) => tracing::warn!("starting without the pages of the standby: {error:#}"),
+    }
+    board.step(if taken.is_ok() { "pages of the standby" } else { "waiting for the standby" });
+    hydrate(config, board, local, directory, pages, Some(kept_slots)).await
 }
 
 /// `ALTER SYSTEM`'s file.

@@ -22,6 +22,9 @@ pub struct EndpointName {
     /// Its read replica instead: a hot standby that follows what is committed.
     #[arg(long)]
     replica: bool,
+    /// The same, as a standby: the next primary starts where it runs, with the pages that it has.
+    #[arg(long)]
+    standby: bool,
 }
 
 /// Subcommands of `varve endpoint`.
@@ -42,7 +45,8 @@ impl Endpoint {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let call = |name: &EndpointName, verb: &str| {
-            let path = format!("/v1/endpoints/{}/{verb}?replica={}", name.branch, name.replica);
+            let which = if name.standby { "standby=true".into() } else { format!("replica={}", name.replica) };
+            let path = format!("/v1/endpoints/{}/{verb}?{which}", name.branch);
             session.wait(session.api.post::<EndpointRecord>(&path, &()))
         };
         let endpoint = match self {
@@ -54,7 +58,13 @@ impl Endpoint {
         if options.json {
             return print_json(&endpoint);
         }
-        let kind = if endpoint.replica { "read replica" } else { "endpoint" };
+        let kind = if endpoint.standby {
+            "standby"
+        } else if endpoint.replica {
+            "read replica"
+        } else {
+            "endpoint"
+        };
         let address = endpoint.connection_string.unwrap_or_default();
         print(format!("The {kind} of '{}' is {}. {address}", endpoint.branch, endpoint.state).trim_end())
     }
@@ -66,7 +76,13 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
         return print_json(&endpoints);
     }
     let rows = endpoints.into_iter().map(|endpoint| {
-        let kind = if endpoint.replica { "replica" } else { "primary" };
+        let kind = if endpoint.standby {
+            "standby"
+        } else if endpoint.replica {
+            "replica"
+        } else {
+            "primary"
+        };
         let state = endpoint.node.map_or_else(|| endpoint.state.clone(), |node| format!("{} on {node}", endpoint.state));
         vec![endpoint.branch, kind.into(), state, endpoint.connection_string.unwrap_or_default()]
     });

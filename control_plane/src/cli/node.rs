@@ -84,6 +84,9 @@ struct Add {
     /// Add it even if a safekeeper is on that host or in that zone already.
     #[arg(long)]
     force: bool,
+    /// Let it take the place of the node with this name, whose file and keys are void from now on.
+    #[arg(long)]
+    replace: bool,
 }
 
 /// What `varve node add` prints.
@@ -138,13 +141,13 @@ impl Node {
 
 impl Add {
     async fn run(self, options: &Options) -> anyhow::Result<()> {
-        let Add { name, address, zone, force, .. } = self;
+        let Add { name, address, zone, force, replace, .. } = self;
         let object_store = object_store_url(&self.object_store)?;
         let is_default = options.dir.as_os_str() == DEFAULT_DIR;
         let dir = if is_default { PathBuf::from("/var/lib/varve").join(&name) } else { std::path::absolute(&options.dir)? };
         let ticket = format!("{:032x}", rand::random::<u128>());
         let roles = if self.roles.is_empty() { NodeRole::value_variants() } else { &self.roles }.iter().copied().collect();
-        let new = NewNode { name: name.clone(), address, zone, roles, ticket_hash: ticket_hash(&ticket), force };
+        let new = NewNode { name: name.clone(), address, zone, roles, ticket_hash: ticket_hash(&ticket), force, replace };
         let file = NodeFile { name, object_store, dir, ticket };
         let text = toml::to_string(&file).context("the node's folder has a name that is not UTF-8")?;
         let store = RosterStore::find(bucket::open(&file.object_store).await?).await?;

@@ -52,9 +52,10 @@ pub async fn run(config: NodeConfig, dir: &Path, shutdown: CancellationToken) ->
     tasks.spawn(readiness::run(state.clone(), node.clone()));
     tasks.spawn(control(state.clone(), node.clone()));
     let living = async {
-        let is_removed = node.until(|view| view.roster.node(view.own_id).is_none().then_some(()));
+        let is_removed =
+            node.until(|view| view.roster.node(view.own_id).is_none_or(|now| now.ticket_hash != node.entry.ticket_hash).then_some(()));
         if shutdown.run_until_cancelled(is_removed).await.is_some() {
-            tracing::info!("this node was removed from the cluster: {} can be deleted", dir.display());
+            tracing::info!("this node was removed from the cluster, or replaced");
         }
         stop(&state, &node).await
     };

@@ -24,6 +24,8 @@ pub struct NodeConfig {
     pub listen: Option<String>,
     /// Installation directory of Postgres 17; what is found if absent.
     pub postgres_dir: Option<PathBuf>,
+    /// The user that runs Postgres if root runs the node; `postgres` if absent.
+    pub postgres_user: Option<String>,
     /// `lazy`, `eager` or `auto`: how computes get their pages.
     pub hydrate: Option<String>,
     /// Further keys for the roles, as in `cluster.toml`.

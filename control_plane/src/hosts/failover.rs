@@ -92,13 +92,13 @@ fn due(view: &View) -> Vec<Due> {
     let pageserver =
         origin(owner, is_failing).map(|origin| Due { id: PAGESERVER.into(), endpoint: None, origin, target: view.node_for_pageserver() });
     let endpoints = view.wanted_endpoints().filter_map(|(branch, kind)| {
-        let origin = origin(branch.placement(kind).node_id, view.endpoint(branch, kind).is_some_and(|report| report.is_failing))?;
-        Some(Due {
-            id: kind.process_id(&branch.name),
-            endpoint: Some((branch.clone(), kind)),
-            origin,
-            target: view.node_for_endpoint(branch, kind),
-        })
+        let (node_id, target) = (branch.placement(kind).node_id, || view.node_for_endpoint(branch, kind));
+        // Beside its primary a standby protects nothing. It has given its pages once that serves.
+        let is_spent = kind == EndpointKind::Replica && branch.has_standby && node_id == branch.placement.node_id;
+        let spent = || node_id.filter(|_| is_spent && view.is_serving(branch, EndpointKind::Primary) && target().is_some());
+        let is_failing = view.endpoint(branch, kind).is_some_and(|report| report.is_failing);
+        let origin = origin(node_id, is_failing).or_else(|| Some(Some((spent()?, Reason::Asked))))?;
+        Some(Due { id: kind.process_id(&branch.name), endpoint: Some((branch.clone(), kind)), origin, target: target() })
     });
     pageserver.into_iter().chain(endpoints).collect()
 }

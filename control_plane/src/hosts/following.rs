@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::hosts::node::Node;
@@ -15,22 +15,32 @@ use crate::{tokens, up};
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two looks of the other nodes.
 const LONG_INTERVAL: Duration = Duration::from_secs(10);
-/// Least time between two looks.
-const PAUSE: Duration = Duration::from_millis(10);
 /// A store that takes longer for the roster counts as away.
 const STORE_PATIENCE: Duration = Duration::from_secs(5);
 const PROBLEM: &str = "store-away";
 
+/// The versions of the roster and the catalog that this node has read.
+async fn own_versions(state: &SharedState, node: &Node) -> [u64; 2] {
+    [node.roster.get().version, state.catalog.get().await.map_or(0, |catalog| catalog.version)]
+}
+
+/// Whether some node has read a newer roster or catalog than these.
+fn is_behind(view: &View, [roster, catalog]: [u64; 2]) -> bool {
+    view.reports.values().any(|report| report.roster_version > roster || report.catalog_version > catalog)
+}
+
 /// Reads roster and catalog whenever they may be newer. Never returns.
 pub async fn keep_reading(state: Arc<SharedState>, node: Arc<Node>) {
-    let mut catalog_read_at = None;
+    let mut catalog_due_at = Instant::now();
     loop {
-        let versions = (node.roster.get().version, state.catalog.get().await.map_or(0, |catalog| catalog.version));
         let view = node.view();
-        let is_behind = |view: &View| view.reports.values().any(|report| report.catalog_version > versions.1);
-        let is_due = is_behind(&view) || !view.has_majority() || catalog_read_at.is_none_or(|at: Instant| at.elapsed() > LONG_INTERVAL);
-        let outcome = read(&state, &node, is_due).await;
-        catalog_read_at = if is_due && outcome.is_ok() { Some(Instant::now()) } else { catalog_read_at };
+        let is_due = is_behind(&view, own_versions(&state, &node).await) || !view.has_majority() || Instant::now() >= catalog_due_at;
+        let mut outcome = read(&state, &node, is_due).await;
+        let versions = own_versions(&state, &node).await;
+        if outcome.is_ok() && is_behind(&view, versions) {
+            // A node with a new disk remembers nothing that would show this (hazard H-N4).
+            outcome = Err(anyhow!("it lacks what other nodes have read there, so it is another one, or was restored from a copy"));
+        }
         node.report(|report| report.reaches_store = outcome.is_ok());
         if let Err(error) = outcome {
             let message = format!("it cannot use the object store: {error:#}. Commits go on; nothing starts here, and nothing moves here");
@@ -41,17 +51,20 @@ pub async fn keep_reading(state: Arc<SharedState>, node: Arc<Node>) {
             continue;
         }
         node.problems.clear(PROBLEM, "");
-        sleep(PAUSE).await;
-        let (roster_version, catalog_version) = (node.roster.get().version, state.catalog.get().await.map_or(0, |catalog| catalog.version));
-        let has_news = |view: &View| {
-            view.reports.values().any(|report| report.roster_version > roster_version || report.catalog_version > catalog_version)
-        };
+        catalog_due_at = if is_due { Instant::now() + LONG_INTERVAL } else { catalog_due_at };
         let is_calm = |view: &View| view.controller().is_some_and(|id| id != view.own_id) && view.own().misses.is_empty();
-        let look = async {
+        let next_look = async {
             sleep(SHORT_INTERVAL).await;
             let _ = timeout(LONG_INTERVAL, node.until(|view| (!is_calm(view)).then_some(()))).await;
         };
-        tokio::select! { () = node.until(|view| has_news(view).then_some(())) => {}, () = look => {} }
+        // The own report names what this node writes itself, which needs no reading.
+        let has_news = |view: &View| {
+            is_behind(
+                view,
+                [view.roster.version.max(versions[0]), view.catalog.as_ref().map_or(0, |catalog| catalog.version).max(versions[1])],
+            )
+        };
+        tokio::select! { () = node.until(|view| has_news(view).then_some(())) => {}, () = next_look => {} }
     }
 }
 

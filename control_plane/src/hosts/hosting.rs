@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -46,7 +45,7 @@ struct Hosted {
 /// Follows the view. Never returns.
 pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     let mut changes = node.subscribe();
-    let mut tasks: BTreeMap<String, (u64, CancellationToken, JoinHandle<()>)> = BTreeMap::new();
+    let mut tasks: BTreeMap<String, (u64, CancellationToken)> = BTreeMap::new();
     loop {
         let view = changes.borrow_and_update().clone();
         tasks.retain(|id, _| view.own().endpoints.contains_key(id));
@@ -56,16 +55,18 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
             (id.clone(), Hosted { state: state.clone(), node: node.clone(), branch: branch.name.clone(), kind, id, placed_at })
         });
         let wanted: BTreeMap<String, Hosted> = here.collect();
-        for (id, (placed_at, stop, _)) in &tasks {
+        for (id, (placed_at, stop)) in &tasks {
             if wanted.get(id).is_none_or(|hosted| hosted.placed_at != *placed_at) {
                 stop.cancel();
             }
         }
         for (id, hosted) in wanted {
             tasks.entry(id).or_insert_with(|| {
-                let stop = CancellationToken::new();
+                let (placed_at, stop) = (hosted.placed_at, CancellationToken::new());
+                // It is in the report from now until its task ends.
                 hosted.report(|_| {});
-                (hosted.placed_at, stop.clone(), tokio::spawn(hosted.run(stop)))
+                tokio::spawn(hosted.run(stop.clone()));
+                (placed_at, stop)
             });
         }
         node.report(|report| report.catalog_version = view.catalog.as_ref().map_or(0, |catalog| catalog.version));

@@ -25,8 +25,8 @@ use crate::hosts::config::{NodeConfig, ticket_hash};
 use crate::hosts::node::Node;
 use crate::hosts::roster::{NodeEntry, NodeRole, Roster};
 use crate::hosts::roster_store::{self, RosterStore};
-use crate::postgres;
 use crate::private_files::{sync_dir, write_private};
+use crate::{local_dirs, postgres};
 
 /// The node's key for TLS, below its directory.
 pub const NODE_KEY_FILE: &str = "node.key";
@@ -54,8 +54,9 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
     let (store, has_store) = open_roster(config, dir).await?;
     let roster = store.get();
     let entry = roster.named(&config.name).ok().filter(|entry| entry.ticket_hash == ticket_hash(&config.ticket));
-    let entry =
-        entry.with_context(|| format!("this file is that of no node: '{}' was removed. 'varve node add' makes a new one", config.name))?;
+    let entry = entry.with_context(|| {
+        format!("this file is that of no node: '{}' was removed or replaced. 'varve node add' makes a new one", config.name)
+    })?;
     let listen = config.listen.clone().unwrap_or_else(|| entry.address.clone());
     let address = with_port(&listen, entry.port);
     let listener = TcpListener::bind(&address).await.with_context(|| {
@@ -66,11 +67,10 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
     let node = Node::new(entry.clone(), listen, store, Relay::new(open_identity(dir)?));
     let cluster = prepare_dir(config, dir, &node, &roster)?;
     if has_store {
-        let has_fuse = cluster.settings.hydrate != "eager"
-            && compute_ctl::try_fuse_mount(&crate::local_dirs::reachable_by_postgres(&cluster, "fuse-trial")?).is_ok();
+        let has_fuse = has_fuse(&cluster)?;
         let (key, version) = (Some(node.relay.public_key().clone()), Some(env!("CARGO_PKG_VERSION").to_owned()));
         let register = |entry: &mut NodeEntry| (entry.key, entry.version, entry.has_fuse) = (key.clone(), version.clone(), has_fuse);
-        node.roster.update(|roster| roster.node_mut(node.id()).map(register)).await?;
+        node.roster.update(|roster| node.own_entry(roster).map(register)).await?;
     }
     Ok(Joined { node, cluster, listener, numbers: (numbers, verdict) })
 }
@@ -132,6 +132,13 @@ async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()>
     Ok(())
 }
 
+fn has_fuse(cluster: &Cluster) -> anyhow::Result<bool> {
+    let dir = local_dirs::reachable_by_postgres(cluster, "fuse-trial")?;
+    let has_fuse = cluster.settings.hydrate != "eager" && compute_ctl::try_fuse_mount(&dir).is_ok();
+    let _ = std::fs::remove_dir(&dir);
+    Ok(has_fuse)
+}
+
 fn open_identity(dir: &Path) -> anyhow::Result<Identity> {
     let file = dir.join(NODE_KEY_FILE);
     if !file.exists() {
@@ -144,7 +151,7 @@ fn open_identity(dir: &Path) -> anyhow::Result<Identity> {
 
 /// Writes the files from which roles and commands learn where they are. They are made anew at each start.
 fn prepare_dir(config: &NodeConfig, dir: &Path, node: &Node, roster: &Roster) -> anyhow::Result<Cluster> {
-    let postgres_user = cluster::POSTGRES_USER.to_owned();
+    let postgres_user = config.postgres_user.as_deref().unwrap_or(cluster::POSTGRES_USER).to_owned();
     let postgres_dir = match &config.postgres_dir {
         Some(given) => postgres::check(given).map(|_| given.clone())?,
         // Whoever is in control makes the first data.

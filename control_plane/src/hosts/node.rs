@@ -9,7 +9,7 @@ use types::NodeId;
 use wire::problems::Problems;
 
 use crate::hosts::addresses::Loopback;
-use crate::hosts::roster::NodeEntry;
+use crate::hosts::roster::{NodeEntry, Roster};
 use crate::hosts::roster_store::RosterStore;
 use crate::hosts::view::{Report, View};
 
@@ -52,6 +52,13 @@ impl Node {
     /// Its number.
     pub fn id(&self) -> NodeId {
         self.entry.node_id
+    }
+
+    /// Its entry in a roster, to be changed. That of a node which has replaced it is not its own.
+    pub fn own_entry<'a>(&self, roster: &'a mut Roster) -> anyhow::Result<&'a mut NodeEntry> {
+        let entry = roster.node_mut(self.id())?;
+        anyhow::ensure!(entry.ticket_hash == self.entry.ticket_hash, "the node was replaced");
+        Ok(entry)
     }
 
     /// What it knows now.

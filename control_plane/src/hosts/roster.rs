@@ -111,6 +111,8 @@ pub struct NewNode {
     pub ticket_hash: String,
     /// Whether it may share its host or zone with another member of the quorum.
     pub force: bool,
+    /// Whether it takes the place of the node with its name: another host, or the same with another file.
+    pub replace: bool,
 }
 
 /// All nodes, and what they must agree on before there is a catalog.
@@ -184,15 +186,21 @@ impl Roster {
         self.nodes.iter().flat_map(|node| node.token_keys.range(self.key_generation_min..)).map(|(_, key)| key.clone()).collect()
     }
 
-    /// Adds a node that has not started yet.
+    /// Adds a node that has not started yet. One that replaces another gets its number, and so its seat in the quorum, but none of its keys.
     pub fn add(&mut self, new: &NewNode) -> anyhow::Result<NodeEntry> {
-        let NewNode { name, address, zone, mut roles, ticket_hash, force } = new.clone();
+        let NewNode { name, address, zone, mut roles, ticket_hash, force, replace } = new.clone();
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
         ensure!(
             name.starts_with(|letter: char| letter.is_ascii_alphanumeric()) && name.len() <= 63 && name.chars().all(is_plain),
             "'{name}' cannot be a node's name: use up to 63 letters, digits, '-', '_' and '.', beginning with a letter or digit"
         );
-        ensure!(self.named(&name).is_err(), "there is a node '{name}' already: for a new file, 'varve node remove {name}' comes first");
+        let former = if replace { Some(self.named(&name)?.clone()) } else { None };
+        if let Some(former) = &former {
+            let keeps_vote = former.is(NodeRole::Safekeeper) == roles.contains(&NodeRole::Safekeeper);
+            ensure!(keeps_vote, "a node with a safekeeper is replaced by one with a safekeeper, and one without by one without");
+            self.nodes.retain(|node| node.name != name);
+        }
+        ensure!(self.named(&name).is_err(), "there is a node '{name}' already: to give it another file or host, say --replace");
         ensure!(self.nodes.len() < NODES_MAX, "a cluster has at most {NODES_MAX} nodes");
         let address = addresses::check_host(&address)?;
         let neighbours: Vec<&NodeEntry> = self.nodes.iter().filter(|node| node.address == address).collect();
@@ -210,9 +218,9 @@ impl Roster {
         }
         let mut ports = (NODE_PORT..FIRST_BRANCH_PORT - PORTS_PER_NODE).step_by(PORTS_PER_NODE.into());
         let port = ports.find(|port| neighbours.iter().all(|node| node.port != *port)).context("that host has too many nodes")?;
-        self.node_id_last = NodeId(self.node_id_last.0 + 1);
+        self.node_id_last = NodeId(self.node_id_last.0 + u32::from(former.is_none()));
         let node = NodeEntry {
-            node_id: self.node_id_last,
+            node_id: former.as_ref().map_or(self.node_id_last, |former| former.node_id),
             name,
             address,
             port,
@@ -222,12 +230,13 @@ impl Roster {
             ticket_hash,
             key: None,
             has_fuse: false,
-            version: None,
+            version: former.and_then(|former| former.version),
             token_keys: BTreeMap::new(),
             signs_with: 0,
             unknown: serde_json::Map::new(),
         };
         self.nodes.push(node.clone());
+        self.nodes.sort_by_key(|node| node.node_id);
         Ok(node)
     }
 
@@ -252,7 +261,7 @@ impl Roster {
     pub fn set_state(&mut self, name: &str, state: NodeState) -> anyhow::Result<NodeId> {
         let node = self.named(name)?.clone();
         let others = || self.nodes.iter().filter(|other| other.node_id != node.node_id && other.key.is_some());
-        let has_started = node.key.is_some();
+        let has_started = node.version.is_some();
         let needed: &[NodeRole] = match state {
             NodeState::Active => &[],
             NodeState::Drained => &[NodeRole::Pageserver, NodeRole::Compute],
@@ -274,7 +283,7 @@ impl Roster {
         }
         self.node_mut(node.node_id)?.state = state;
         // One that never started has nothing that could leave.
-        self.nodes.retain(|node| node.key.is_some() || node.state != NodeState::Leaving);
+        self.nodes.retain(|node| node.version.is_some() || node.state != NodeState::Leaving);
         Ok(node.node_id)
     }
 }
@@ -287,7 +296,7 @@ pub mod tests {
 
     pub fn new_node(name: &str, address: &str) -> NewNode {
         let roles = NodeRole::value_variants().iter().copied().collect();
-        NewNode { name: name.into(), address: address.into(), zone: None, roles, ticket_hash: String::new(), force: false }
+        NewNode { name: name.into(), address: address.into(), zone: None, roles, ticket_hash: String::new(), force: false, replace: false }
     }
 
     /// Nodes `n1`, `n2`... with all roles, which have started.
@@ -297,7 +306,7 @@ pub mod tests {
             roster.add(&new_node(&format!("n{number}"), &format!("host{number}"))).unwrap();
             let node = roster.node_mut(NodeId(number)).unwrap();
             node.key = serde_json::from_value(number.to_string().into()).unwrap();
-            node.has_fuse = true;
+            (node.has_fuse, node.version) = (true, Some("1".into()));
         }
         roster
     }
@@ -312,6 +321,15 @@ pub mod tests {
         roster.add(&in_zone("c")).unwrap();
         assert!(roster.add(&in_zone("d")).unwrap_err().to_string().contains("in the zone 'rack'"));
         roster.add(&NewNode { roles: [NodeRole::Compute].into(), ..in_zone("d") }).unwrap();
+    }
+
+    #[test]
+    fn a_replacement_has_the_number_and_none_of_the_keys() {
+        let mut roster = roster_of(3);
+        roster.nodes[1].token_keys.insert(1, "old".into());
+        assert!(roster.add(&new_node("n2", "host2")).unwrap_err().to_string().contains("--replace"));
+        let new = roster.add(&NewNode { replace: true, ..new_node("n2", "host2") }).unwrap();
+        assert_eq!((new.node_id, new.key, roster.token_keys().len(), roster.nodes.len()), (NodeId(2), None, 0, 3));
     }
 
     #[test]

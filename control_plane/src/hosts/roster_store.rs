@@ -103,10 +103,12 @@ impl RosterStore {
         Ok(RosterStore::resume(bucket, roster, None))
     }
 
-    /// Goes on from a roster that was seen before, without asking the store. Newer ones are copied into `dir`.
+    /// Goes on from a roster that was seen before, without asking the store. It is copied into `dir`, and so is each newer one.
     pub fn resume(bucket: Arc<dyn Bucket>, roster: Roster, dir: Option<&Path>) -> RosterStore {
         let copy_file = dir.map(|dir| dir.join(COPY_FILE));
-        RosterStore { bucket, copy_file, current: watch::Sender::new(Arc::new(roster)), turn: Mutex::default() }
+        let store = RosterStore { bucket, copy_file, current: watch::Sender::new(Arc::new(roster.clone())), turn: Mutex::default() };
+        store.remember(roster);
+        store
     }
 
     /// The object store.

@@ -56,7 +56,7 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
             write_private(&cluster.dir.join(NEXT_KEY_FILE), &next.to_hex())?;
             let publish = node.roster.update(|roster| {
                 let oldest = roster.key_generation_min;
-                let keys = &mut roster.node_mut(node.id())?.token_keys;
+                let keys = &mut node.own_entry(roster)?.token_keys;
                 keys.retain(|generation, _| *generation >= oldest);
                 keys.insert(generation, next.public_key());
                 Ok(())
@@ -74,7 +74,7 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     }
     if entry.signs_with != generation {
         tokens::renew(cluster)?;
-        node.roster.update(|roster| roster.node_mut(node.id()).map(|entry| entry.signs_with = generation)).await?;
+        node.roster.update(|roster| node.own_entry(roster).map(|entry| entry.signs_with = generation)).await?;
     }
     Ok(())
 }

@@ -63,7 +63,7 @@ pub struct EndpointReport {
 pub enum Reason {
     /// A majority misses the node.
     Lost,
-    /// The node is drained, or ends.
+    /// The node is drained or ends, or a standby has become the neighbour of its primary.
     Asked,
     /// It does not work there.
     Failing,
@@ -152,7 +152,7 @@ impl View {
 
     /// Why something cannot stay on a node, if it cannot.
     pub fn reason_to_leave(&self, id: NodeId, is_failing: bool) -> Option<Reason> {
-        let Some(node) = self.roster.node(id).filter(|_| !self.is_lost(id)) else { return Some(Reason::Lost) };
+        let Some(node) = self.roster.node(id).filter(|node| node.key.is_some() && !self.is_lost(id)) else { return Some(Reason::Lost) };
         if node.state != NodeState::Active || self.reports.get(&id).is_some_and(|report| report.is_stopping) {
             return Some(Reason::Asked);
         }
@@ -178,7 +178,8 @@ impl View {
         candidates.min_by_key(|node| (node.state, self.load(node.node_id), Reverse(node.node_id))).map(|node| node.node_id)
     }
 
-    /// Where an endpoint should go, if it cannot stay: near the pageserver, away from the branch's other endpoint, to the least load.
+    /// Where an endpoint should go, if it cannot stay: near the pageserver; to its standby, or else away from the branch's other
+    /// endpoint; to the least load.
     ///
     /// A compute without FUSE would forget replication slots at its first crash. So where any node has FUSE, only those run endpoints
     /// (hazard H-N15).
@@ -186,7 +187,9 @@ impl View {
         let needs_fuse = self.roster.nodes.iter().any(|node| node.is(NodeRole::Compute) && node.has_fuse);
         let has_branch = |id| EndpointKind::ALL.into_iter().any(|kind| branch.placement(kind).node_id == Some(id));
         let candidates = self.candidates(NodeRole::Compute, branch.placement(kind).node_id).filter(|node| node.has_fuse || !needs_fuse);
-        let rank = |id| (self.misses_pageserver(id), has_branch(id), self.load(id), Reverse(id));
+        let is_warm = branch.has_standby && kind == EndpointKind::Primary && self.is_serving(branch, EndpointKind::Replica);
+        let standby = branch.replica_placement.node_id.filter(|_| is_warm);
+        let rank = |id| (self.misses_pageserver(id), Some(id) != standby, has_branch(id), self.load(id), Reverse(id));
         candidates.min_by_key(|node| (node.state, rank(node.node_id))).map(|node| node.node_id)
     }
 }

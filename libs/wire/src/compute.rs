@@ -74,3 +74,32 @@ pub struct LostSlot {
     /// Why it could not be kept.
     pub reason: String,
 }
+
+/// Body of `POST /v1/handover`: the last record of the log, a shutdown checkpoint of the primary that asks.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+pub struct HandoverRequest {
+    /// Where it begins.
+    #[schema(value_type = String)]
+    pub checkpoint_lsn: Lsn,
+    /// Where it ends.
+    #[schema(value_type = String)]
+    pub end_lsn: Lsn,
+}
+
+/// The files that a replica has given up, with their content as of that record.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Handover {
+    /// All files of pages of which it had something.
+    pub files: Vec<HandedFile>,
+}
+
+/// One of them.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct HandedFile {
+    /// Below the data directory.
+    pub path: String,
+    /// In bytes.
+    pub size: u64,
+    /// Start and end of each range of bytes that the replica never had.
+    pub remote: Vec<[u64; 2]>,
+}
