@@ -63,12 +63,17 @@ impl Hosts {
 
     /// Adds a host, and starts its node.
     pub fn add(&mut self, host: usize) {
+        self.add_as(host, &[&format!("n{host}")]);
+    }
+
+    /// The same, with a name and options of the caller's for `varve node add`.
+    pub fn add_as(&mut self, host: usize, node: &[&str]) {
         let address = self.address(host);
         if self.weed.is_some() {
             self.namespaces.insert(host, Namespace::plug_in(&format!("cable{host}"), &address));
         }
-        let mut command =
-            self.command(host, &["node", "add", &format!("n{host}"), "--object-store", &self.object_store, "--address", &address]);
+        let mut command = self.command(host, &["node", "add", "--object-store", &self.object_store, "--address", &address]);
+        command.args(node);
         assert!(command.stdout(File::create(self.config_file(host)).expect("a file")).status().expect("varve runs").success());
         self.boot(host);
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use harness::{Cluster, Hosts, Ledger, PATIENCE, eventually, in_own_network, query};
 use serde_json::Value;
+use types::Lsn;
 
 async fn start_load(hosts: &Hosts) -> Ledger {
     let urls: Vec<String> = hosts.running().into_iter().map(|host| hosts.url(host)).collect();
@@ -47,10 +48,22 @@ fn each_host_is_lost_in_turn_and_then_two_at_once() {
     in_own_network(async {
         let mut hosts = Hosts::start(3).await;
         let ledger = start_load(&hosts).await;
+        hosts.varve(1, &["endpoint", "start", "--standby"]);
+        let (primary, standby) = (hosts.host_of("endpoint-main"), hosts.host_of("replica-main"));
+        hosts.kill(primary);
+        goes_on(&hosts, &ledger).await;
+        let log = std::fs::read_to_string(hosts.dir(standby).join("endpoint-main/log")).expect("a start on the standby's host");
+        assert!(log.contains("pages of the standby") && !log.contains("starting without"), "{log}");
+        eventually("a new standby runs on the third host", || hosts.host_of("replica-main") == 6 - primary - standby);
+        hosts.boot(primary);
+        hosts.await_ready();
+        hosts.varve(1, &["endpoint", "stop", "--standby"]);
         for host in 1..=3 {
             hosts.kill(host);
             goes_on(&hosts, &ledger).await;
-            assert!(hosts.status(hosts.running()[0])["problems"].to_string().contains(&format!("varve node remove n{host}")));
+            eventually("it is missed", || {
+                hosts.status(hosts.running()[0])["problems"].to_string().contains(&format!("varve node remove n{host}"))
+            });
             hosts.boot(host);
             hosts.await_ready();
         }
@@ -291,5 +304,31 @@ fn branches_are_made_read_and_restored_from_any_host() {
         hosts.await_ready();
         assert_eq!(query(&hosts.url(2), "SELECT sum(a) FROM t"), "101");
         await_no_problems(&hosts);
+    });
+}
+
+#[test]
+fn new_hosts_go_on_from_the_bucket_alone() {
+    in_own_network(async {
+        let mut hosts = Hosts::start_on_loopback(3);
+        sql(&hosts, 1, &[], "CREATE TABLE t AS SELECT generate_series(1, 1000) a");
+        hosts.varve(1, &["branch", "create", "dev"]);
+        let written: Lsn = hosts.varve(1, &["lsn"]).parse().expect("an LSN");
+        sql(&hosts, 1, &[], "SELECT pg_switch_wal()");
+        let archived = || json(&hosts, 1, &["archive", "verify"])["end_lsn"].as_str().and_then(|lsn| lsn.parse::<Lsn>().ok());
+        eventually("the WAL is in the bucket", || archived() >= Some(written));
+        (1..=3).for_each(|host| hosts.kill(host));
+        (1..=3).for_each(|lost| hosts.add_as(lost + 3, &[&format!("n{lost}"), "--replace"]));
+        eventually("they say what is to be done", || {
+            let status = hosts.status(4);
+            status["problems"].to_string().contains("varve safekeeper recover")
+                && status["nodes"].to_string().matches("\"running\":true").count() == 3
+        });
+        eventually("all safekeepers answer", || hosts.output(5, &["safekeeper", "recover"]).status.success());
+        hosts.commit_through(6).await;
+        assert_eq!(query(&hosts.url(4), "SELECT sum(a) FROM t"), "500500");
+        assert_eq!(sql(&hosts, 5, &["dev"], "SELECT sum(a) FROM t"), "500500");
+        hosts.boot(1);
+        assert!(!hosts.await_end(1).success() && hosts.log(1).contains("replaced"));
     });
 }

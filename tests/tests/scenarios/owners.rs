@@ -74,3 +74,30 @@ fn a_superuser_of_one_branch_is_nobody_on_another() {
         assert!(stolen.contains("denied") && !stolen.contains("password"), "the object store is open to all: {stolen}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_signing_key_is_exchanged_while_clients_write() {
+    let cluster = Cluster::start(&[]);
+    let (url, replica) = (cluster.url("main"), cluster.start_replica());
+    let ledger = harness::Ledger::start(&url, 2).await;
+    let api = cluster.json(&["status"])["api"].as_str().expect("an address").to_owned();
+    let opens = async |token: &str| {
+        let answer = reqwest::Client::new().get(format!("{api}/v1/branches")).bearer_auth(token).send().await;
+        answer.expect("an answer").status().is_success()
+    };
+    let old = cluster.varve(&["token"]);
+    assert!(!opens(&cluster.varve(&["token", "--for", "replica"])).await);
+    cluster.varve(&["key", "rotate", "--keep-old"]);
+    assert!(opens(&old).await && opens(&cluster.varve(&["token"])).await);
+    cluster.varve(&["key", "retire"]);
+    assert!(!opens(&old).await);
+    // Every connection between the roles is made anew, with whatever token each has.
+    for id in ["safekeeper-1", "safekeeper-2", "safekeeper-3", "pageserver"] {
+        cluster.crash(id);
+    }
+    ledger.progress(200).await;
+    cluster.sql("main", "CREATE TABLE later AS SELECT 7 a");
+    harness::eventually("the replica follows", || harness::query(&replica, "TABLE later") == "7");
+    assert_eq!(ledger.errors(), Vec::<String>::new());
+    ledger.check(&url).await;
+}

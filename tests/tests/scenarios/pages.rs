@@ -1,6 +1,8 @@
 //! Compares the pageserver's pages with Postgres's own.
 
-use harness::Cluster;
+use std::time::Duration;
+
+use harness::{Cluster, Ledger, eventually, query};
 use pgformat::mask;
 use pgformat::v17::rmgr;
 use types::{FileTag, Fork};
@@ -42,6 +44,41 @@ async fn every_page_equals_the_pageservers() {
     cluster.sql("main", "VACUUM t");
     let compared = compare_all(&cluster, &cluster.url("main")).await;
     assert!(compared > 1000, "only {compared} pages were compared");
+}
+
+/// Hazard H-N6.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_takes_over_the_pages_of_its_standby_under_load() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE half AS SELECT generate_series(1, 100000) a; CREATE UNLOGGED TABLE brief AS SELECT 1 a");
+    cluster.varve(&["endpoint", "start", "--standby"]);
+    cluster.sql("main", WORKLOAD);
+    cluster.sql("main", "CREATE TABLE warm AS SELECT generate_series(1, 500000) a; UPDATE half SET a = 0 WHERE a % 1000 = 0 AND a < 50000");
+    let url = cluster.url("main");
+    let ledger = Ledger::start_persistent(std::slice::from_ref(&url), 3, Duration::ZERO).await;
+    let status_of = async |id: &str| {
+        let address = cluster.process(id)["listen_http"].as_str().expect("an address").to_owned();
+        let answer = reqwest::Client::new().get(format!("http://{address}/v1/status")).bearer_auth(cluster.varve(&["token"])).send().await;
+        answer.expect("an answer").json::<wire::compute::Status>().await.expect("a status")
+    };
+    for _ in 0..3 {
+        ledger.progress(300).await;
+        // A replica that lags is not waited for.
+        let replica = cluster.start_replica();
+        let count = |url: &str| query(url, "SELECT count(*) FROM entry").parse().unwrap_or(0);
+        let written = count(&url);
+        eventually("the standby has caught up", || count(&replica) >= written && query(&replica, "SELECT count(*) FROM warm") == "500000");
+        cluster.crash("endpoint-main");
+        eventually("the next primary answers", || query(&url, "SELECT sum(a) FROM warm") == "125000250000");
+        tokio::time::sleep(Duration::from_millis(1100)).await;
+        let status = status_of("endpoint-main").await;
+        assert!(status.start.iter().any(|step| step.name == "pages of the standby"), "{:?}", status.start);
+        assert!(status.pages_fetched < Some(1500), "{:?} pages were fetched, and the table has 2213", status.pages_fetched);
+    }
+    ledger.check(&url).await;
+    assert_eq!(cluster.sql("main", "SELECT sum(a), (SELECT count(*) FROM brief) FROM half"), "4998825000|0");
+    cluster.sql("main", "DROP TABLE warm");
+    compare_all(&cluster, &url).await;
 }
 
 /// Compares every page of the database that `url` names, on the branch main, and returns how many there were.

@@ -64,6 +64,7 @@ pub async fn run(length: Duration, seed: u64) {
             chaos.hosts.add(count + 1);
             chaos.hosts.await_ready();
         }
+        chaos.hosts.varve(1, &["endpoint", if chaos.random.random() { "start" } else { "stop" }, "--standby"]);
         for _ in 0..FAULTS_PER_ROUND {
             let fault = *FAULTS.choose(&mut chaos.random).expect("a fault");
             let mut order = chaos.hosts.running();

@@ -5,7 +5,7 @@ mod chaos;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use harness::{Hosts, Ledger, in_own_network};
+use harness::{Hosts, Ledger, eventually, in_own_network};
 
 /// Between two transactions of one client. All hosts share this machine's cores.
 const CLIENT_PAUSE: Duration = Duration::from_millis(5);
@@ -26,13 +26,16 @@ enum Run {
         /// How often.
         #[arg(long, default_value = "100")]
         tries: usize,
+        /// With a standby, whose pages the next primary takes over.
+        #[arg(long)]
+        standby: bool,
     },
 }
 
 fn main() {
     match Run::parse() {
         Run::Chaos { minutes, seed } => in_own_network(chaos::run(Duration::from_secs(60 * minutes), seed)),
-        Run::Failover { tries } => in_own_network(time_failovers(tries)),
+        Run::Failover { tries, standby } => in_own_network(time_failovers(tries, standby)),
     }
 }
 
@@ -42,7 +45,7 @@ async fn start_load(hosts: &Hosts, count: usize) -> Ledger {
     Ledger::start_persistent(&urls, 4, CLIENT_PAUSE).await
 }
 
-async fn time_failovers(tries: usize) {
+async fn time_failovers(tries: usize, standby: bool) {
     let mut hosts = Hosts::start(3).await;
     let ledger = start_load(&hosts, 3).await;
     let mut times = Vec::new();
@@ -55,6 +58,11 @@ async fn time_failovers(tries: usize) {
             gather(&hosts, pageserver).await;
         }
         let victim = hosts.host_of("endpoint-main");
+        if standby {
+            hosts.varve(victim, &["endpoint", "start", "--standby"]);
+            eventually("the standby is on another host", || hosts.host_of("replica-main") != victim);
+            hosts.varve(victim, &["endpoint", "start", "--standby"]);
+        }
         let begun = Instant::now();
         hosts.kill(victim);
         hosts.commit_through(hosts.running()[number / 2 % 2]).await;
