@@ -28,6 +28,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// After so long without a move the doubling begins anew.
 const CALM: Duration = Duration::from_secs(60);
+/// After a majority has found together, those who were alone still miss the others for a moment. Nobody counts as lost for so long.
+const REUNION: Duration = Duration::from_secs(3);
 
 /// The last move of one thing.
 #[derive(Clone, Copy, Debug)]
@@ -131,7 +133,9 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
         }
         let view = changes.borrow_and_update().clone();
         pauses.observe(&view, Instant::now());
-        for due in due(&view).into_iter().filter(|due| due.target.is_some()) {
+        let is_settled = view.majority_since.is_some_and(|since| since.elapsed() > REUNION);
+        let is_certain = |due: &Due| is_settled || due.origin.is_none_or(|(_, reason)| reason != Reason::Lost);
+        for due in due(&view).into_iter().filter(|due| due.target.is_some() && is_certain(due)) {
             let unasked = due.origin.filter(|(_, reason)| *reason != Reason::Asked);
             if moving.contains_key(&due.id) || unasked.is_some_and(|(origin, _)| !pauses.allow(&due.id, origin, Instant::now())) {
                 continue;

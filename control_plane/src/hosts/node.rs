@@ -36,7 +36,7 @@ impl Node {
     pub fn new(entry: NodeEntry, listen: String, roster: RosterStore, relay: Relay) -> Node {
         let own_id = entry.node_id;
         let reports = [(own_id, Report { life: rand::random(), ..Report::default() })].into();
-        let view = watch::Sender::new(View { own_id, roster: roster.get(), catalog: None, reports });
+        let view = watch::Sender::new(View { own_id, roster: roster.get(), catalog: None, reports, majority_since: None });
         Node {
             loopback: Loopback::of(roster.get().tenant_id, own_id),
             entry,
@@ -90,6 +90,7 @@ impl Node {
             let before = (versions(view), view.reports.clone());
             change(view);
             let has_majority = view.has_majority();
+            view.majority_since = has_majority.then(|| view.majority_since.unwrap_or_else(tokio::time::Instant::now));
             view.reports.entry(view.own_id).or_default().has_majority = has_majority;
             before.0 != versions(view) || before.1 != view.reports
         });

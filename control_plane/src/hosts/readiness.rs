@@ -51,6 +51,7 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
     require(!view.own().is_stopping, "it is stopping")?;
     require(view.has_majority(), "it hears no majority of the safekeepers' nodes, so nothing can be committed here")?;
     let Some(catalog) = &view.catalog else {
+        require(!state.catalog.exists().await, "it is reading the catalog")?;
         let new = format!("the first data is made once {SAFEKEEPERS_MIN} nodes with a safekeeper are running");
         return Err(state.catalog.trouble().await.unwrap_or(new));
     };

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use types::NodeId;
 
 use crate::branch::Branch;
@@ -80,6 +81,8 @@ pub struct View {
     pub catalog: Option<Arc<Catalog>>,
     /// The last words of the nodes that it hears, and its own.
     pub reports: BTreeMap<NodeId, Report>,
+    /// When it last came to hear a majority.
+    pub majority_since: Option<Instant>,
 }
 
 impl View {
@@ -209,7 +212,7 @@ pub mod tests {
             (NodeId(id), Report { misses, has_majority, reaches_store: true, ..Report::default() })
         };
         let reports = (1..=count).filter(|id| !is_cut(own, *id)).map(report).collect();
-        View { own_id: NodeId(own), roster: Arc::new(roster_of(count)), catalog: None, reports }
+        View { own_id: NodeId(own), roster: Arc::new(roster_of(count)), catalog: None, reports, majority_since: None }
     }
 
     /// Hazard H-N9, for every way in which five nodes can be cut from each other.
