@@ -147,6 +147,7 @@ fn pageserver_config(state: &SharedState, node: Node, token_file: PathBuf) -> an
         data_dir: cluster.process_dir(PAGESERVER).join("data"),
         safekeepers_file: cluster.safekeepers_file(),
         object_store: cluster.settings.object_store.clone(),
+        object_store_is_probed: state.node.is_some(),
         history_seconds: state.history_seconds()?,
         limits: pageserver::Limits::default(),
     })

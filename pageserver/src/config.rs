@@ -28,6 +28,9 @@ pub struct Config {
     pub listen_http: String,
     /// URL of the object store that keeps the layers: `file:///...` or `s3://bucket/prefix`.
     pub object_store: String,
+    /// Whoever starts it has made sure that this store honours conditional puts. Trying that takes seconds, for which a failover would wait.
+    #[serde(default)]
+    pub object_store_is_probed: bool,
     /// File with the addresses of the safekeepers, see [`wire::nodes`].
     pub safekeepers_file: PathBuf,
     /// How far back timelines without a window of their own can be read, in seconds for which the cluster has run.

@@ -131,7 +131,9 @@ async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, Cluste
         let probed = async {
             let bucket = bucket::open(url).await?;
             bucket::format::check(&*bucket, &config.tenant_id.to_string()).await?;
-            bucket::probe(&*bucket).await?;
+            if !config.object_store_is_probed {
+                bucket::probe(&*bucket).await?;
+            }
             let agenda = Agenda::load(bucket.clone(), config.tenant_id, config.history_seconds);
             let (age, agenda) = tokio::try_join!(ClusterAge::load(bucket.clone(), config.tenant_id), agenda)?;
             Ok((bucket, age, agenda))

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use bucket::BucketError;
+use bucket::{Bucket, BucketError};
 use relay::{Identity, Relay};
 use safekeeper::{Registration, Verdict};
 use tokio::net::TcpListener;
@@ -32,6 +32,8 @@ use crate::{local_dirs, postgres};
 pub const NODE_KEY_FILE: &str = "node.key";
 /// Says where the directory lay at the last start.
 const PLACE_FILE: &str = "place";
+/// Says which object store was found to be good.
+const PROBED_FILE: &str = "probed";
 /// Between two numbers.
 pub const BEAT: Duration = Duration::from_secs(10);
 /// A node that has started before waits no longer for the object store (hazard H-N13).
@@ -63,6 +65,7 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
         format!("cannot listen on {address}; if that address is not this host's own, set listen = \"0.0.0.0\" in the node's file")
     })?;
     let numbers = Registration::of_node(&config.object_store, roster.tenant_id, entry.node_id, dir);
+    probe_once(&**store.bucket(), config, dir).await?;
     let verdict = take_number(&numbers, dir, &config.name).await?;
     let node = Node::new(entry.clone(), listen, store, Relay::new(open_identity(dir)?));
     let cluster = prepare_dir(config, dir, &node, &roster)?;
@@ -98,6 +101,17 @@ async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterS
 fn place_of(dir: &Path) -> std::io::Result<String> {
     let machine = ["/etc/machine-id", "/sys/class/dmi/id/product_uuid"].map(|file| std::fs::read_to_string(file).unwrap_or_default());
     Ok(format!("{}{} {}\n", machine.concat(), dir.display(), std::fs::metadata(dir)?.ino()))
+}
+
+/// Refuses an object store that does not honour conditional puts (hazard H-D11). That is tried whenever the way to it is new.
+async fn probe_once(bucket: &dyn Bucket, config: &NodeConfig, dir: &Path) -> anyhow::Result<()> {
+    let endpoints = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_PROFILE"].map(|name| std::env::var(name).unwrap_or_default());
+    let (file, way) = (dir.join(PROBED_FILE), format!("{} {}\n", config.object_store, endpoints.join(" ")));
+    if std::fs::read_to_string(&file).is_ok_and(|probed| probed == way) {
+        return Ok(());
+    }
+    bucket::probe(bucket).await?;
+    write_private(&file, &way)
 }
 
 async fn take_number(numbers: &Registration, dir: &Path, name: &str) -> anyhow::Result<Verdict> {
