@@ -246,8 +246,13 @@ pub async fn pause(state: &SharedState, id: String) -> Result<(), ApiError> {
 
 /// Ends the compute `id` at once; committed data stays.
 pub async fn kill(state: &SharedState, id: &str) -> Result<(), ApiError> {
-    let (processes, id) = (state.processes.clone(), id.to_owned());
-    blocking::run(move || processes.keep_stopped(&id).and(processes.stop(&id, Duration::ZERO))).await
+    let (processes, cluster, id) = (state.processes.clone(), state.cluster.clone(), id.to_owned());
+    let kill = move || {
+        processes.keep_stopped(&id)?;
+        processes.stop(&id, Duration::ZERO)?;
+        compute_ctl::unmount_below(&local_dirs::of_compute(&cluster, &id)?)
+    };
+    blocking::run(kill).await
 }
 
 /// Whether the management API of the compute `id` answers soon.

@@ -28,6 +28,8 @@ use crate::{blocking, server};
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
 const ENDPOINTS_PATIENCE: Duration = Duration::from_secs(60);
 const STORAGE_PATIENCE: Duration = Duration::from_secs(10);
+/// Nodes that are asked to end together get their signals within this time.
+const SIGNAL_SPREAD: Duration = Duration::from_millis(500);
 
 /// Runs a node in `dir` until `shutdown`, or until it is removed from the cluster. No other process uses that directory.
 pub async fn run(config: NodeConfig, dir: &Path, shutdown: CancellationToken) -> anyhow::Result<()> {
@@ -113,6 +115,7 @@ async fn keep_beating((numbers, mut verdict): (Registration, Verdict)) -> anyhow
 async fn stop(state: &SharedState, node: &Node) -> anyhow::Result<()> {
     node.report(|report| (report.is_stopping, report.is_ready) = (true, false));
     // Also those of other nodes that stop at the same time: they need this one's safekeeper.
+    sleep(SIGNAL_SPREAD).await;
     let have_stopped = |view: &View| view.reports.values().all(|report| !report.is_stopping || report.endpoints.is_empty()).then_some(());
     let _ = timeout(ENDPOINTS_PATIENCE, node.until(have_stopped)).await;
     let (processes, ids) = (state.processes.clone(), [PAGESERVER.to_owned(), safekeeper_id(node.id())]);

@@ -217,6 +217,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_roster_that_a_cluster_has_stored_in_format_1_is_read_whole() {
+        let roster = decode(include_bytes!("roster-format-1")).unwrap();
+        let peers: Vec<String> = roster.nodes.iter().filter_map(|node| Some(node.peer()?.address)).collect();
+        assert_eq!(peers, ["10.74.0.1:7432", "10.74.0.2:7432", "10.74.0.3:7432"]);
+        assert_eq!((roster.version, roster.token_keys().len(), roster.history_seconds), (36, 3, 604_800));
+        assert!(roster.unknown.is_empty() && roster.nodes.iter().all(|node| node.unknown.is_empty()));
+    }
+
     /// Hazard H-N18.
     #[test]
     fn unknown_fields_stay_and_damage_and_newer_formats_are_refused() {

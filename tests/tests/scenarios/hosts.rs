@@ -297,12 +297,13 @@ fn branches_are_made_read_and_restored_from_any_host() {
         assert_eq!(hosts.varve(3, &["history", "30d"]), "30d");
         assert_eq!(json(&hosts, 1, &["history"])["seconds"], 30 * 24 * 3600);
 
-        // All at once, as before a cut of power.
+        // All at once, as before a cut of power: the endpoints still stop cleanly, so no number of a sequence is skipped.
+        assert_eq!(query(&hosts.url(1), "CREATE SEQUENCE s; SELECT nextval('s')"), "1");
         (1..=3).for_each(|host| hosts.signal_node(host, libc::SIGTERM));
         (1..=3).for_each(|host| assert!(hosts.await_end(host).success()));
         (1..=3).for_each(|host| hosts.boot(host));
         hosts.await_ready();
-        assert_eq!(query(&hosts.url(2), "SELECT sum(a) FROM t"), "101");
+        assert_eq!(query(&hosts.url(2), "SELECT sum(a), nextval('s') FROM t"), "101|2");
         await_no_problems(&hosts);
     });
 }

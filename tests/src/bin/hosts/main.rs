@@ -51,7 +51,7 @@ async fn time_failovers(tries: usize, standby: bool) {
     let mut times = Vec::new();
     for number in 0..tries {
         ledger.progress(100).await;
-        // Every other time the pageserver is lost with it.
+        // At least every other time the pageserver is lost with it.
         let (endpoint, pageserver) = (hosts.host_of("endpoint-main"), hosts.host_of("pageserver"));
         let with_pageserver = number % 2 == 1 || endpoint == pageserver;
         if with_pageserver && endpoint != pageserver {
