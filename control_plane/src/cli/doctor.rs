@@ -32,9 +32,12 @@ pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
         Err(error) => report("cluster", Err(format!("{error:#}"))),
         Ok(cluster) => {
             report("cluster", Ok(cluster.dir.display().to_string()));
-            report("Postgres", check_postgres(&cluster));
-            report("FUSE", check_fuse(&cluster));
-            report("isolation", Ok(describe_isolation(&cluster)));
+            // Otherwise it is a node whose roles need none.
+            if !cluster.settings.postgres_dir.as_os_str().is_empty() {
+                report("Postgres", check_postgres(&cluster));
+                report("FUSE", check_fuse(&cluster));
+                report("isolation", Ok(describe_isolation(&cluster)));
+            }
             let free = cluster.free_bytes().map_err(|error| error.to_string());
             report("disk", free.map(|free| format!("{} GiB free", free >> 30)));
             check_processes(options, &cluster, &mut report);
@@ -75,9 +78,6 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
 }
 
 fn check_postgres(cluster: &Cluster) -> Result<String, String> {
-    if cluster.settings.postgres_dir.as_os_str().is_empty() {
-        return Ok("not needed for the roles of this node".into());
-    }
     let version = postgres::check(&cluster.settings.postgres_dir).and_then(|version| cluster.postgres_ids().map(|_| version));
     version.map_err(|error| format!("{error:#}. 'varve up --postgres-dir DIR' names another one"))
 }

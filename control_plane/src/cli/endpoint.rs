@@ -83,7 +83,11 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
         } else {
             "primary"
         };
-        let state = endpoint.node.map_or_else(|| endpoint.state.clone(), |node| format!("{} on {node}", endpoint.state));
+        let state = match endpoint.node {
+            Some(node) if endpoint.connection_string.is_some() => format!("running on {node}"),
+            Some(node) => format!("starting on {node}"),
+            None => endpoint.state,
+        };
         vec![endpoint.branch, kind.into(), state, endpoint.connection_string.unwrap_or_default()]
     });
     print_table(&["BRANCH", "KIND", "STATE", "CONNECTION STRING"], &rows.collect::<Vec<_>>())

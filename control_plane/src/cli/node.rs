@@ -102,12 +102,20 @@ impl Store {
     /// Reads the cluster's roster.
     pub async fn open(&self, options: &Options) -> anyhow::Result<RosterStore> {
         let url = match &self.object_store {
-            Some(given) => given.clone(),
+            Some(given) => object_store_url(given)?,
             None if Cluster::exists(&options.dir) => Cluster::open(&options.dir)?.settings.object_store,
             None => bail!("name the cluster: with --object-store, or on one of its hosts with the node's --dir"),
         };
-        RosterStore::find(bucket::open(&url).await?).await
+        find_roster(&url).await
     }
+}
+
+async fn find_roster(url: &str) -> anyhow::Result<RosterStore> {
+    // Opening a folder would make it.
+    if let Some(folder) = url.strip_prefix("file://").filter(|folder| !std::path::Path::new(folder).exists()) {
+        bail!("there is no folder {folder}: name the one that 'varve init' was given");
+    }
+    RosterStore::find(bucket::open(url).await?).await
 }
 
 /// Looks again and again until `left` finds nothing that is still to be done, and shows what it finds meanwhile.
@@ -150,7 +158,7 @@ impl Add {
         let new = NewNode { name: name.clone(), address, zone, roles, ticket_hash: ticket_hash(&ticket), force, replace };
         let file = NodeFile { name, object_store, dir, ticket };
         let text = toml::to_string(&file).context("the node's folder has a name that is not UTF-8")?;
-        let store = RosterStore::find(bucket::open(&file.object_store).await?).await?;
+        let store = find_roster(&file.object_store).await?;
         let node = store.update(|roster| roster.add(&new)).await?;
         if node.roles != new.roles {
             warn("another node has the ports for Postgres on that host: this one is no proxy");

@@ -63,7 +63,9 @@ impl Psql {
             bail!("psql prints what it is told to: leave --json out, or let Postgres make JSON with row_to_json()");
         }
         let session = Session::open(options)?;
-        let mut command = Command::new(session.cluster.current_settings()?.postgres_dir.join("bin/psql"));
+        let postgres_dir = session.cluster.current_settings()?.postgres_dir;
+        // A node that runs no endpoints may have a client only.
+        let mut command = Command::new(if postgres_dir.as_os_str().is_empty() { "psql".into() } else { postgres_dir.join("bin/psql") });
         command.args(self.arguments);
         let Some(at) = self.at else {
             let way = prepare_connection(&session, &self.branch, &mut command)?;
