@@ -199,10 +199,14 @@ impl Relay {
         // Never on to a third node: two that disagree about a service would send its callers in a circle.
         let route = self.routes.borrow().services.get(service).filter(|route| !matches!(route.target, Target::Remote(_))).cloned();
         let route = route.ok_or_else(|| io::Error::other(format!("'{service}' is not here")))?;
-        let server = self.open(service, &route.target).await?;
-        confirm(&mut caller).await?;
         let is_wanted =
             |routes: &Routes| routes.services.get(service) == Some(&route) && routes.trusted.contains(key) && !routes.lost.contains(key);
+        // Refused, the caller holds its client and tries again. Confirmed and then closed, that client would get an error.
+        if !is_wanted(&self.routes.borrow()) {
+            return Err(io::Error::other("this node still misses the caller"));
+        }
+        let server = self.open(service, &route.target).await?;
+        confirm(&mut caller).await?;
         copy_until(caller, server, self.as_long_as(is_wanted)).await;
         Ok(())
     }

@@ -105,3 +105,15 @@ async fn a_connection_ends_with_its_route_or_with_the_trust_in_its_caller() {
 async fn without_patience_a_client_hears_at_once_that_there_is_no_route() {
     assert!(ends(client_of(&new_relay(), Duration::ZERO).await).await);
 }
+
+#[tokio::test]
+async fn a_client_is_held_while_the_other_node_still_misses_this_one() {
+    let caller = new_relay();
+    let (server, routes, peer) = server_for(&caller).await;
+    server.set_routes(Routes { lost: routes.trusted.clone(), ..routes.clone() });
+    caller.set_routes(routes_to(Target::Remote(peer).into()));
+    let mut client = client_of(&caller, Duration::from_secs(60)).await;
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    server.set_routes(routes);
+    assert!(is_echoed(&mut client).await);
+}
