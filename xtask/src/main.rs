@@ -36,8 +36,14 @@ enum Task {
     RedoCheck(redo_check::Args),
     /// Compare with stock Postgres and with the machine's limits; takes some minutes and wants a quiet machine.
     Bench {
-        /// Only these parts; `--tiny` for a glance.
+        /// Only these parts, which `-- --help` lists; `--tiny` for a glance.
         #[arg(allow_hyphen_values = true)]
+        parts: Vec<String>,
+    },
+    /// Say where the CPU time of a benchmark goes, in Varve and in its peer; needs Linux's perf.
+    Profile {
+        /// One or more parts of `bench`.
+        #[arg(required = true)]
         parts: Vec<String>,
     },
     /// Write three branches for an hour on a small disk while things fail, and compare every page with stock Postgres.
@@ -112,6 +118,7 @@ fn main() -> ExitCode {
         Task::Check { large } => check(large),
         Task::RedoCheck(args) => redo_check::run(args),
         Task::Bench { parts } => run_release("bench", &parts),
+        Task::Profile { parts } => run_release("bench", &[vec!["--profile=target/profiles".into()], parts].concat()),
         Task::Soak { options } => run_release("soak", &options),
         Task::Hosts { options } => run_release("hosts", &options),
     };

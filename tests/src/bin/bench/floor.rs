@@ -123,3 +123,16 @@ pub fn round_trip_floor(question_len: usize, answer_len: usize, size: Size) -> D
         time
     })
 }
+
+/// A new file of 512 bytes, durable with its name.
+pub fn small_file_floor(dir: &Path, count: usize) -> Duration {
+    let dir = tempfile::tempdir_in(dir).expect("a directory");
+    let one = |number: usize| {
+        let start = Instant::now();
+        let mut file = File::create_new(dir.path().join(number.to_string())).expect("a file");
+        file.write_all(&[1; 512]).and_then(|()| file.sync_all()).expect("a durable file");
+        File::open(&dir).and_then(|dir| dir.sync_all()).expect("a durable name");
+        start.elapsed()
+    };
+    median((0..count).map(one).collect())
+}

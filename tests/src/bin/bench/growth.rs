@@ -117,7 +117,8 @@ pub async fn relations(counts: &[usize]) {
     }
 }
 
-async fn create_tables(url: &str, numbers: std::ops::Range<usize>) {
+/// Makes the tables with these numbers, of one row each.
+pub async fn create_tables(url: &str, numbers: std::ops::Range<usize>) {
     let numbers: Vec<usize> = numbers.collect();
     // A backend gets slower with every table that it has seen, which is no cost of the storage.
     for of_backend in numbers.chunks(10 * TABLES_PER_COMMIT) {
@@ -172,11 +173,12 @@ pub async fn branches(counts: &[usize], size: Size) {
 
 /// What the storage roles use while nobody asks them anything.
 async fn at_rest(cluster: &Cluster, figures: &mut Figures, size: Size) {
+    let seconds = 5 * size.seconds;
     let roles = STORAGE_ROLES.map(|id| (id, pid(cluster, id)));
     let cpu_before = roles.map(|(_, pid)| usage(pid).1);
-    tokio::time::sleep(Duration::from_secs(size.seconds.into())).await;
+    tokio::time::sleep(Duration::from_secs(seconds.into())).await;
     for ((id, pid), before) in roles.into_iter().zip(cpu_before) {
-        figures.time(&format!("{id} at rest: CPU a second"), (usage(pid).1 - before) / size.seconds);
+        figures.time(&format!("{id} at rest: CPU a second"), (usage(pid).1 - before) / seconds);
         figures.resources(&format!("{id} at rest"), pid);
     }
 }

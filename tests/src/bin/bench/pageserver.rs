@@ -1,23 +1,24 @@
 //! The pageserver alone: pages over loopback, and how fast it takes in WAL.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use bytes::BytesMut;
-use harness::Cluster;
+use harness::{Cluster, query};
+use rand::{Rng as _, SeedableRng as _};
 use types::{FileTag, Lsn, Term};
 use wire::client::{CopyReader, CopyWriter};
 use wire::pages::{Request, RequestBody, Response, ResponseBody};
 
 use crate::floor::round_trip_floor;
-use crate::{Size, median};
+use crate::servers::Servers;
+use crate::table::{Bench, Goal, Work};
+use crate::{median, microseconds, pgbench};
 
-/// The state of the branch main.
-fn timeline(cluster: &Cluster) -> serde_json::Value {
-    let status = cluster.json(&["status"]);
-    let mut all = status["timelines"].as_array().expect("a list").iter();
-    all.find(|timeline| timeline["branch"] == "main").expect("the branch").clone()
-}
+const PAGE_BYTES: usize = 8192;
+/// Bytes of a request for one page.
+const REQUEST_BYTES: usize = 60;
+/// So many pages are read again and again: 32 MiB, which fit into the pageserver's caches.
+const PAGES: u32 = 4096;
 
 /// Blocks of one large table, asked for over one connection.
 struct Reader {
@@ -25,7 +26,7 @@ struct Reader {
     writer: CopyWriter,
     file: FileTag,
     blocks: u32,
-    seed: u32,
+    random: rand::rngs::SmallRng,
     lsn: Lsn,
 }
 
@@ -35,98 +36,114 @@ impl Reader {
                      FROM pg_database d WHERE datname = current_database()";
         let place = cluster.sql("main", place);
         let (file, blocks) = place.split_once(' ').expect("a file and its size");
+        let blocks = blocks.parse::<u32>().expect("a number").min(PAGES);
         let (reader, writer) = cluster.page_stream("main").await;
         let lsn = cluster.varve(&["lsn"]).parse().expect("an LSN");
-        Reader { reader, writer, file: file.parse().expect("a file"), blocks: blocks.parse().expect("a number"), seed: 1, lsn }
+        Reader { reader, writer, file: file.parse().expect("a file"), blocks, random: rand::rngs::SmallRng::seed_from_u64(1), lsn }
     }
 
-    async fn ask(&mut self, id: u64, count: u32) {
-        // Any spread of blocks will do, as long as it is the same in each run.
-        self.seed = self.seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        let first = self.seed % (self.blocks - count);
+    fn ask(&mut self, id: u64, count: u32) {
+        let first = self.random.random_range(0..=self.blocks - count);
         let body = RequestBody::GetPages { file: self.file, blocks: (first..first + count).collect() };
-        let mut out = BytesMut::new();
-        Request { id, term: Term(0), not_modified_since: self.lsn, read_lsn: Lsn::MAX, body }.encode(&mut out);
-        self.writer.copy_data(&out);
-        self.writer.flush().await.expect("the question leaves");
+        let request = Request { id, term: Term(0), not_modified_since: self.lsn, read_lsn: Lsn::MAX, body };
+        self.writer.put(b'd', |out| request.encode(out));
     }
 
-    /// The time that each of `requests` took, with `depth` of them always under way, and the time for all.
-    async fn run(&mut self, requests: usize, depth: usize, count: u32) -> (Duration, Duration) {
+    /// Asks for `count` pages each in `requests`, with `depth` of them under way. Returns the median time of one, and pages a second.
+    async fn run(&mut self, requests: usize, depth: usize, count: u32) -> (Duration, f64) {
         let begun = Instant::now();
-        let mut sent = BTreeMap::new();
+        let mut sent = HashMap::new();
         let mut times = Vec::new();
-        for id in 0..depth.min(requests) as u64 {
-            sent.insert(id, Instant::now());
-            self.ask(id, count).await;
-        }
         while times.len() < requests {
-            let answer = self.reader.next().await.expect("an answer").expect("an answer");
-            let answer = Response::decode(answer).expect("an answer");
-            assert!(matches!(&answer.body, ResponseBody::Pages { pages, .. } if pages.len() == count as usize * 8192), "{:?}", answer.body);
-            times.push(sent.remove(&answer.id).expect("it was asked").elapsed());
-            let next = (times.len() + sent.len()) as u64;
-            if next < requests as u64 {
-                sent.insert(next, Instant::now());
-                self.ask(next, count).await;
+            for id in times.len() + sent.len()..requests.min(times.len() + depth) {
+                sent.insert(id as u64, Instant::now());
+                self.ask(id as u64, count);
+            }
+            self.writer.flush().await.expect("the questions leave");
+            // As a compute does: all answers that are there, then all questions that are due.
+            let mut arrived = Some(self.reader.next().await);
+            while let Some(message) = arrived {
+                let answer = Response::decode(message.expect("an answer").expect("an answer")).expect("an answer");
+                let has_pages = matches!(&answer.body, ResponseBody::Pages { pages, .. } if pages.len() == count as usize * PAGE_BYTES);
+                assert!(has_pages, "{:?}", answer.body);
+                times.push(sent.remove(&answer.id).expect("it was asked").elapsed());
+                arrived = if sent.is_empty() { None } else { futures::FutureExt::now_or_never(self.reader.next()) };
             }
         }
-        (median(times), begun.elapsed())
+        (median(times), (requests * count as usize) as f64 / begun.elapsed().as_secs_f64())
     }
 }
 
-/// Random pages of `pgbench_accounts`, as they are after some TPC-B.
-pub async fn get_pages(cluster: &Cluster, size: Size) {
-    let mut reader = Reader::connect(cluster).await;
-    let floor = round_trip_floor(60, 8192, size);
-    println!("\nGetPage over loopback, random pages of one table; a bare ping-pong of that size takes {:.0} µs", floor.as_secs_f64() * 1e6);
-    for round in ["first", "again"] {
-        for (depth, count) in [(1, 1), (16, 1), (64, 1), (1, 32)] {
-            let requests = size.samples * 2;
-            let (latency, all) = reader.run(requests, depth, count).await;
-            let rate = (requests * count as usize) as f64 / all.as_secs_f64();
-            println!(
-                "  {round}  {depth:2} under way, {count:2} pages each: median {:6.0} µs, {rate:7.0} pages/s",
-                latency.as_secs_f64() * 1e6
-            );
-        }
-    }
-}
-
-/// Lets the pageserver catch up with an update of every row that it missed.
-pub async fn ingest(cluster: &Cluster) {
-    let counters = || {
-        let row = cluster.sql("main", "SELECT wal_records || ' ' || wal_bytes FROM pg_stat_wal");
-        let (records, bytes) = row.split_once(' ').expect("two numbers");
-        (records.parse::<f64>().expect("a number"), bytes.parse::<f64>().expect("a number"))
-    };
-    let update = |rows: &str| {
-        cluster.sql("main", &format!("UPDATE pgbench_accounts SET abalance = abalance + 1 {rows}; SELECT pg_stat_force_next_flush()"))
-    };
-    // Brings all pages to the compute that the second update needs while the pageserver is frozen.
-    update("WHERE aid = 1");
-    let before = counters();
-    // Not killed: it would come back by itself.
-    cluster.signal_all("pageserver", libc::SIGSTOP);
-    update("");
-    let after = counters();
-    let start = Instant::now();
-    cluster.signal_all("pageserver", libc::SIGCONT);
-    loop {
-        let timeline = timeline(cluster);
-        let lsn = |value: &serde_json::Value| value.as_str().and_then(|text| text.parse::<Lsn>().ok()).unwrap_or_default();
-        if lsn(&timeline["pageserver"]["ingest_lsn"]) >= lsn(&timeline["safekeepers"][0]["commit_lsn"]) {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    let records = after.0 - before.0;
-    let bytes = after.1 - before.1;
-    let seconds = start.elapsed().as_secs_f64();
-    println!(
-        "\nWAL ingest: {:.2} µs per record, {:.2} M records/s, {:.0} MB/s",
-        seconds * 1e6 / records,
-        records / seconds / 1e6,
-        bytes / seconds / 1e6
+/// Random pages of `pgbench_accounts` that were read before.
+pub fn get_pages(bench: &Bench, servers: &Servers) {
+    let size = bench.size;
+    let mut reader = bench.block_on(Reader::connect(&servers.cluster));
+    bench.block_on(reader.run(size.samples, 1, 32));
+    let mut run = |requests, depth, count| bench.measure(|| bench.block_on(reader.run(requests, depth, count)));
+    let floor = |pages: usize| bench.measure(|| round_trip_floor(REQUEST_BYTES, pages * PAGE_BYTES, size));
+    let rate_floor = |pages: usize| pages as f64 / floor(pages).as_secs_f64();
+    let work = |name: &str, unit, goal| Work { name: name.into(), unit, peer: "a bare ping-pong of as many bytes", goal };
+    bench.compare(
+        work("GetPage from memory", "µs", Goal::AtMost(45.0)),
+        |_| microseconds(run(5 * size.samples, 1, 1).0),
+        |_| microseconds(floor(1)),
     );
+    let under_way = work("the same, 16 under way", "pages/s", Goal::AtLeast(100_000.0));
+    bench.compare(under_way, |_| run(25 * size.samples, 16, 1).1, |_| rate_floor(16));
+    let batches = work("the same, in batches of 32", "pages/s", Goal::AtLeast(200_000.0));
+    bench.compare(batches, |_| run(size.samples, 1, 32).1, |_| rate_floor(32));
+}
+
+/// The WAL of one large update, which the pageserver has missed and stock Postgres recovers.
+pub fn ingest(bench: &Bench, servers: &Servers) {
+    let Servers { cluster, url, stock, scale } = servers;
+    let rows = (*scale as usize * pgbench::ACCOUNTS / 8).min(125 * bench.size.samples);
+    let these_rows = |round: usize| format!("aid > {} AND aid <= {}", round * rows, (round + 1) * rows);
+    // Returns how many records it wrote.
+    let update = |url: &str, rows: &str| {
+        let records = || query(url, "SELECT wal_records FROM pg_stat_wal").parse::<f64>().expect("a number");
+        let before = records();
+        query(url, &format!("UPDATE pgbench_accounts SET abalance = 1 WHERE {rows}; SELECT pg_stat_force_next_flush()"));
+        records() - before
+    };
+    let pageserver = cluster.process("pageserver");
+    let position =
+        format!("http://{}/v1/timelines/{}/position", pageserver["listen_http"].as_str().expect("an address"), cluster.timeline_of("main"));
+    let (http, token) = (reqwest::Client::new(), cluster.varve(&["token"]));
+    let ingest_lsn = async || {
+        let position: serde_json::Value = http.get(&position).bearer_auth(&token).send().await.ok()?.json().await.ok()?;
+        position["lsn"].as_str()?.parse::<Lsn>().ok()
+    };
+    let end_lsn = || query(url, "SELECT flush_lsn FROM pg_stat_replication").parse::<Lsn>().expect("a position");
+    let varve = |round| {
+        // Brings the catalogs to the compute that it needs while the pageserver is frozen. The table it has written itself.
+        update(url, "aid = 1");
+        end_lsn();
+        // Not killed: it would come back by itself.
+        cluster.signal_all("pageserver", libc::SIGSTOP);
+        let records = update(url, &these_rows(round));
+        let end_lsn = end_lsn();
+        bench.measure(|| {
+            cluster.signal_all("pageserver", libc::SIGCONT);
+            let start = Instant::now();
+            while bench.block_on(ingest_lsn()).expect("a position") < end_lsn {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            microseconds(start.elapsed()) / records
+        })
+    };
+    // The same records as Varve's.
+    stock.set("full_page_writes", "off");
+    let recovery = |round| {
+        query(&stock.url, "CHECKPOINT");
+        let records = update(&stock.url, &these_rows(round));
+        stock.stop("immediate");
+        bench.measure(|| stock.recover()) * 1e6 / records
+    };
+    bench.compare(
+        Work { name: "WAL ingest".into(), unit: "µs a record", peer: "stock recovery", goal: Goal::AtMost(0.6) },
+        varve,
+        recovery,
+    );
+    stock.set("full_page_writes", "on");
 }

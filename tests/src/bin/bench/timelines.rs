@@ -96,7 +96,7 @@ pub async fn busy(size: Size) {
     let node = Node::start(dir.path(), 1).await;
     let members = [node.member().await];
     println!("\nOne safekeeper, one 512-byte commit after the other in each timeline, against threads that write as many files");
-    let time = Duration::from_secs(u64::from(size.seconds)) / 4;
+    let time = Duration::from_secs(u64::from(size.seconds));
     let mut alone = 0.0;
     for count in [1, 4, 16, 64] {
         let mut leaders = Vec::new();

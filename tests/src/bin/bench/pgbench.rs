@@ -1,0 +1,43 @@
+//! Postgres's own benchmark program.
+
+use harness::postgres_tool;
+
+use crate::servers::Servers;
+use crate::table::{Bench, Goal, Work};
+
+/// Rows of `pgbench_accounts` for each unit of scale.
+pub const ACCOUNTS: usize = 100_000;
+
+/// Makes and fills its tables.
+pub fn load(url: &str, scale: u32) {
+    postgres_tool("pgbench", &["-i", "-q", "-s", &scale.to_string(), url]);
+}
+
+/// A kind of transaction.
+pub struct Script<'a> {
+    pub name: &'a str,
+    /// The arguments that choose it.
+    pub arguments: &'a [&'a str],
+    /// What the stock server is like.
+    pub peer: &'static str,
+}
+
+/// Adds a row for each number of clients in `goals`, with the ratio to aim for.
+pub fn compare(bench: &Bench, servers: &Servers, script: &Script<'_>, goals: &[(u32, f64)]) {
+    for &(clients, ratio) in goals {
+        let name = format!("{}, {clients} client{}", script.name, if clients == 1 { "" } else { "s" });
+        let work = Work { name, unit: "tps", peer: script.peer, goal: Goal::RatioAtLeast(ratio) };
+        let run = |url| bench.measure(|| rate(url, bench.size.seconds, clients, script.arguments));
+        bench.compare(work, |_| run(&servers.url), |_| run(&servers.stock.url));
+    }
+}
+
+/// Transactions a second, without the time to connect.
+fn rate(url: &str, seconds: u32, clients: u32, arguments: &[&str]) -> f64 {
+    // On a busy machine a single second can be over before all clients are connected.
+    let length = if seconds > 1 { format!("--time={seconds}") } else { "--transactions=5".to_owned() };
+    let clients = format!("--client={clients}");
+    let text = postgres_tool("pgbench", &[&["-n", "-M", "prepared", "-j", "2", &clients, &length], arguments, &[url]].concat());
+    let line = text.lines().find(|line| line.starts_with("tps = ")).unwrap_or_else(|| panic!("pgbench reports no tps:\n{text}"));
+    line.split(' ').nth(2).and_then(|number| number.parse().ok()).expect("a number")
+}

@@ -1,0 +1,65 @@
+//! Queries that only read: of pages that the compute has, and of pages that it must fetch.
+
+use std::time::Instant;
+
+use harness::{Cluster, query};
+use rand::{Rng as _, SeedableRng as _};
+
+use crate::pgbench::{self, Script};
+use crate::servers::Servers;
+use crate::table::{Bench, Goal, Work};
+use crate::{median, microseconds};
+
+const SCAN: &str = "SELECT sum(abalance) FROM pgbench_accounts";
+
+/// Lookups in a table that is larger than Postgres's buffers, and all in the kernel's cache.
+pub fn warm(bench: &Bench, servers: &Servers) {
+    for url in servers.urls() {
+        query(url, SCAN);
+    }
+    let script = Script { name: "warm select-only", arguments: &["-S"], peer: "stock" };
+    pgbench::compare(bench, servers, &script, &[(1, 0.97), (4, 0.97)]);
+}
+
+/// Varve's endpoint is restarted before each run, and so has no page. Stock Postgres is restarted, and the kernel forgets its files.
+pub fn cold(bench: &Bench, servers: &Servers) {
+    let compare = |work, read: &dyn Fn(&str, usize) -> f64| {
+        let varve = |round| {
+            servers.cluster.varve(&["endpoint", "stop"]);
+            let url = servers.cluster.url("main");
+            bench.measure(|| read(&url, round))
+        };
+        let stock = |round| {
+            servers.stock.stop("fast");
+            servers.stock.start_cold();
+            bench.measure(|| read(&servers.stock.url, round))
+        };
+        bench.compare(work, varve, stock);
+    };
+    let peer = "stock, caches dropped";
+
+    let bytes: f64 = query(&servers.url, "SELECT pg_relation_size('pgbench_accounts')").parse().expect("a size");
+    let scan = |url: &str, _| {
+        let client = bench.block_on(Cluster::connect(url)).expect("a connection");
+        let start = Instant::now();
+        bench.block_on(client.batch_execute(SCAN)).expect("a sum");
+        bytes / microseconds(start.elapsed())
+    };
+    compare(Work { name: format!("cold scan of {:.1} GB", bytes / 1e9), unit: "MB/s", peer, goal: Goal::RatioAtLeast(1.0) }, &scan);
+
+    let rows = servers.scale as usize * pgbench::ACCOUNTS;
+    let lookups = |url: &str, round| {
+        let client = bench.block_on(Cluster::connect(url)).expect("a connection");
+        let select = bench.block_on(client.prepare("SELECT abalance FROM pgbench_accounts WHERE aid = $1")).expect("a statement");
+        // Other rows in each round, so that the pageserver has not just read them.
+        let mut random = rand::rngs::StdRng::seed_from_u64(round as u64);
+        let one = |_| {
+            let aid = random.random_range(1..=rows as i32);
+            let start = Instant::now();
+            bench.block_on(client.query_one(&select, &[&aid])).expect("a row");
+            start.elapsed()
+        };
+        microseconds(median((0..bench.size.samples).map(one).collect()))
+    };
+    compare(Work { name: "cold SELECT by key".into(), unit: "µs", peer, goal: Goal::AtMost(300.0) }, &lookups);
+}

@@ -1,0 +1,106 @@
+//! Stock Postgres on the bare file system, with its default settings.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+
+use harness::{as_postgres, query};
+
+/// A primary, perhaps with standbys. All of it ends and disappears when this is dropped.
+pub struct Stock {
+    pub url: String,
+    port: u16,
+    /// The data directories of the running servers, the primary's first.
+    servers: Vec<PathBuf>,
+    dir: tempfile::TempDir,
+}
+
+impl Stock {
+    /// One server that syncs each commit.
+    pub fn start() -> Stock {
+        let dir = tempfile::Builder::new().prefix("varve-stock-").tempdir().expect("a directory");
+        std::os::unix::fs::chown(dir.path(), harness::postgres_user(), None).expect("Postgres's directory");
+        let port = harness::free_port();
+        let primary = dir.path().join("primary");
+        as_postgres("initdb", &["-N", "-U", "postgres", "-A", "trust", "--locale=C", "-E", "UTF8", "-D", &primary.to_string_lossy()]);
+        let settings = format!("port = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\n");
+        let configuration = std::fs::OpenOptions::new().append(true).open(primary.join("postgresql.conf"));
+        configuration.and_then(|mut file| file.write_all(settings.as_bytes())).expect("settings");
+        pg_ctl(&primary, &["start"]);
+        Stock { url: format!("postgresql://postgres@127.0.0.1:{port}/postgres"), port, servers: vec![primary], dir }
+    }
+
+    /// Adds two standbys, of which one must have each commit on disk: two copies of three, as in Varve.
+    pub fn add_standbys(&mut self) {
+        for name in ["a", "b"] {
+            let standby = self.dir.path().join(name);
+            let source = format!("host=127.0.0.1 port={} user=postgres application_name={name}", self.port);
+            as_postgres("pg_basebackup", &["-R", "-c", "fast", "-d", &source, "-D", &standby.to_string_lossy()]);
+            pg_ctl(&standby, &["-o", &format!("-p {}", harness::free_port()), "start"]);
+            self.servers.push(standby);
+        }
+        self.set("synchronous_standby_names", "ANY 1 (a, b)");
+        let synchronous = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
+        harness::eventually("both standbys count", || query(&self.url, synchronous) == "2");
+    }
+
+    /// Makes it a single server again.
+    pub fn remove_standbys(&mut self) {
+        self.set("synchronous_standby_names", "");
+        self.servers.drain(1..).for_each(|standby| pg_ctl(&standby, &["-m", "immediate", "stop"]));
+    }
+
+    /// Changes a setting of the primary.
+    pub fn set(&self, name: &str, value: &str) {
+        let change = format!("ALTER SYSTEM SET {name} = '{value}'");
+        harness::postgres_tool("psql", &["-X", "-v", "ON_ERROR_STOP=1", "-c", &change, "-c", "SELECT pg_reload_conf()", &self.url]);
+    }
+
+    /// Stops the primary in one of `pg_ctl`'s modes.
+    pub fn stop(&self, mode: &str) {
+        pg_ctl(&self.servers[0], &["-m", mode, "stop"]);
+    }
+
+    /// Starts the stopped primary. `pg_ctl` looks only ten times a second whether it is ready, so this returns before.
+    pub fn begin_start(&self) {
+        pg_ctl(&self.servers[0], &["-W", "start"]);
+    }
+
+    /// Starts the stopped primary, after the kernel has forgotten all of its files.
+    pub fn start_cold(&self) {
+        forget(&self.servers[0]);
+        pg_ctl(&self.servers[0], &["start"]);
+    }
+
+    /// Starts the primary after an immediate stop, and returns the seconds that Postgres says it took to apply the WAL.
+    pub fn recover(&self) -> f64 {
+        pg_ctl(&self.servers[0], &["start"]);
+        let log = std::fs::read_to_string(self.servers[0].with_extension("log")).expect("a log");
+        let line = log.lines().rfind(|line| line.contains("redo done at")).expect("a recovery");
+        line.rsplit(' ').nth(1).and_then(|seconds| seconds.parse().ok()).expect("a time")
+    }
+}
+
+impl Drop for Stock {
+    fn drop(&mut self) {
+        for server in self.servers.iter().rev().filter(|server| server.join("postmaster.pid").exists()) {
+            pg_ctl(server, &["-m", "immediate", "stop"]);
+        }
+    }
+}
+
+fn pg_ctl(server: &Path, arguments: &[&str]) {
+    let log = server.with_extension("log");
+    as_postgres("pg_ctl", &[&["-D", &*server.to_string_lossy(), "-l", &*log.to_string_lossy()], arguments].concat());
+}
+
+/// Drops all files below `path` from the kernel's cache, and nobody else's.
+fn forget(path: &Path) {
+    if path.is_dir() {
+        return std::fs::read_dir(path).expect("a directory").for_each(|entry| forget(&entry.expect("a file").path()));
+    }
+    let file = File::open(path).expect("a file");
+    // SAFETY: a system call on a descriptor that `file` owns.
+    assert_eq!(unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) }, 0);
+}
