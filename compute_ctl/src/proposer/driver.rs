@@ -4,11 +4,11 @@
 //! Nothing in the loop waits for anything but the next event: slow work runs in the [`background`](super::background) and reports back.
 
 use std::collections::VecDeque;
-use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consensus::{Member, Phase, Proposer, ProposerEffect as Effect, ProposerEvent as Event, Refusal, Reply};
+use futures::FutureExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use types::{Lsn, NodeId, Term};
@@ -24,6 +24,10 @@ use crate::patience::StandstillDetector;
 
 /// How long safekeepers may not know of a commit when no WAL follows that could carry the news to them.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(5);
+/// Longest that WAL is held back from a safekeeper, and so what a commit loses when one of the faster ones suddenly stands still.
+const HOLD_BACK: Duration = Duration::from_millis(4);
+/// Most messages from Postgres that are taken at once, of 128 KiB each at most.
+const MESSAGES_AT_ONCE: usize = 8;
 /// How often an idle leader shows that it lives, and notices that a safekeeper does not.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Time between two heartbeats after which this process, or the whole machine, must have stood still.
@@ -103,6 +107,7 @@ enum Happened {
     FromSafekeeper(Member, Result<FromSafekeeper, String>),
     FromPostgres(FromPostgres),
     Report(Report),
+    ReleaseDue,
     AnnouncementDue,
     HeartbeatDue,
 }
@@ -121,6 +126,8 @@ pub struct Driver {
     problems: Problems,
     /// When safekeepers must hear of the newest commit, if they have not.
     announce_at: Option<Instant>,
+    /// When safekeepers that are held back get their WAL.
+    release_at: Option<Instant>,
     /// Term of the campaign for which others are being asked what is committed.
     comparing: Option<Term>,
     /// Campaigns since the last one that was won.
@@ -146,6 +153,7 @@ impl Driver {
             waiting: config.waiting,
             problems: config.problems,
             announce_at: None,
+            release_at: None,
             comparing: None,
             campaigns: 0,
             campaign_at: Instant::now(),
@@ -164,15 +172,13 @@ impl Driver {
                 Happened::Command(None) => return,
                 Happened::Command(Some(command)) => self.on_command(command),
                 Happened::FromSafekeeper(member, message) => self.on_safekeeper(member, message),
-                Happened::FromPostgres(FromPostgres::Message(message)) => {
-                    let new_end = self.standby.on_message(message);
-                    self.on_extended(new_end)
-                }
-                Happened::FromPostgres(FromPostgres::Abandoned) => {
-                    self.standby.abandon_stream();
+                Happened::FromPostgres(event) => self.on_postgres(event),
+                Happened::Report(report) => self.on_report(report),
+                Happened::ReleaseDue => {
+                    self.release_at = None;
+                    self.safekeepers.release();
                     Ok(())
                 }
-                Happened::Report(report) => self.on_report(report),
                 Happened::AnnouncementDue => {
                     self.announce_at = None;
                     self.step(Event::Announce)
@@ -194,21 +200,19 @@ impl Driver {
 
     /// What a commit waits for comes first.
     async fn wait(&mut self) -> Happened {
-        let announce_at = self.announce_at;
-        let announcement = async move {
-            match announce_at {
-                Some(at) => sleep_until(at).await,
-                None => pending().await,
+        let (mut due_at, mut due) = (self.heartbeat_at, Happened::HeartbeatDue);
+        for (at, earlier) in [(self.announce_at, Happened::AnnouncementDue), (self.release_at, Happened::ReleaseDue)] {
+            if let Some(at) = at.filter(|at| *at < due_at) {
+                (due_at, due) = (at, earlier);
             }
-        };
+        }
         tokio::select! {
             biased;
             (member, message) = self.safekeepers.next() => Happened::FromSafekeeper(member, message),
             event = self.standby.next() => Happened::FromPostgres(event),
             Some(report) = self.reports.recv() => Happened::Report(report),
             command = self.commands.recv() => Happened::Command(command),
-            () = announcement => Happened::AnnouncementDue,
-            () = sleep_until(self.heartbeat_at) => Happened::HeartbeatDue,
+            () = sleep_until(due_at) => due,
         }
     }
 
@@ -263,6 +267,22 @@ impl Driver {
         }
     }
 
+    /// Takes `first` and what has arrived behind it, which then goes to the safekeepers in one piece.
+    fn on_postgres(&mut self, first: FromPostgres) -> Result<(), ProposerError> {
+        let (mut next, mut new_end) = (Some(first), None);
+        for taken in 1..=MESSAGES_AT_ONCE {
+            match next.take() {
+                Some(FromPostgres::Message(message)) => new_end = self.standby.on_message(message).or(new_end),
+                Some(FromPostgres::Abandoned) => self.standby.abandon_stream(),
+                None => break,
+            }
+            if taken < MESSAGES_AT_ONCE {
+                next = self.standby.next().now_or_never();
+            }
+        }
+        self.on_extended(new_end)
+    }
+
     /// The log ends at `new_end` now, if anywhere new: the state machine will have the WAL sent to the safekeepers.
     fn on_extended(&mut self, new_end: Option<Lsn>) -> Result<(), ProposerError> {
         new_end.map_or(Ok(()), |new_end| self.step(Event::Extended(new_end)))
@@ -274,9 +294,11 @@ impl Driver {
         }
         self.outlets.commit_lsn.send_replace(lsn);
         self.standby.on_committed(lsn);
-        if self.core.has_unannounced_commit() && self.announce_at.is_none() {
-            self.announce_at = Some(Instant::now() + ANNOUNCE_DELAY);
-        }
+        let now = Instant::now();
+        // Earlier commits have gone out with the WAL since.
+        self.announce_at = self.core.has_unannounced_commit().then(|| now + ANNOUNCE_DELAY);
+        self.safekeepers.hold_back_slower(lsn);
+        self.release_at.get_or_insert(now + HOLD_BACK);
     }
 
     fn on_safekeeper(&mut self, from: Member, message: Result<FromSafekeeper, String>) -> Result<(), ProposerError> {

@@ -32,6 +32,8 @@ const DONATION_BYTES: u32 = 2 << 20;
 const DONATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most WAL that is copied to a socket in one go: commits wait meanwhile.
 const PART_BYTES: usize = 512 << 10;
+/// Appends are joined up to this length, and only one of less is held back: it is the syncs of small ones that cost.
+const SMALL_BYTES: u64 = 64 << 10;
 
 /// What is needed to connect to any safekeeper.
 #[derive(Clone, Debug)]
@@ -66,12 +68,24 @@ pub struct Link {
     queue: VecDeque<Queued>,
     /// Since when the safekeeper has owed an answer or, while it takes a large record, a sign of life.
     pub unanswered_since: Option<Instant>,
+    /// How far it has said that it has the WAL.
+    pub flush_lsn: Lsn,
+    /// A small append waits for more WAL, since others make up the majority.
+    pub is_held_back: bool,
     /// WAL that was fetched from a donor for this safekeeper, and where it begins.
     pub fetched: Option<(Lsn, Vec<Piece>)>,
 }
 
 fn protocol_error(what: impl Into<String>) -> WireError {
     WireError::Protocol(what.into())
+}
+
+/// One small append that does what `first` and then `second` do.
+fn join(first: &Request, second: &Request) -> Option<Request> {
+    let Request::Append { generation, term, from, to: middle, .. } = *first else { return None };
+    let Request::Append { to, commit_lsn, .. } = *second else { return None };
+    let follows = *second == Request::Append { generation, term, from: middle, to, commit_lsn };
+    (follows && to.bytes_since(from) <= SMALL_BYTES).then_some(Request::Append { generation, term, from, to, commit_lsn })
 }
 
 async fn receive(reader: &mut CopyReader) -> Result<FromSafekeeper, WireError> {
@@ -101,9 +115,17 @@ impl Link {
         let client = Client::connect(&Address::Tcp(address.into()), &parameters, &wire::auth::read_token(&credentials.token_file)?).await?;
         let (mut reader, writer) = client.copy_both("START_PROPOSER").await?;
         match receive(&mut reader).await? {
-            FromSafekeeper::Hello { member, wal_segment_size } if pgformat::segment::is_valid_size(wal_segment_size) => {
-                Ok(Link { member, wal_segment_size, reader, writer, queue: VecDeque::new(), unanswered_since: None, fetched: None })
-            }
+            FromSafekeeper::Hello { member, wal_segment_size } if pgformat::segment::is_valid_size(wal_segment_size) => Ok(Link {
+                member,
+                wal_segment_size,
+                reader,
+                writer,
+                queue: VecDeque::new(),
+                unanswered_since: None,
+                flush_lsn: Lsn::INVALID,
+                is_held_back: false,
+                fetched: None,
+            }),
             other => Err(protocol_error(format!("{other:?} instead of a greeting"))),
         }
     }
@@ -111,12 +133,26 @@ impl Link {
     /// Queues a message. `wal` is the whole WAL of an append, and nothing for other requests.
     pub fn send(&mut self, request: Request, wal: impl Iterator<Item = Piece>) {
         self.unanswered_since.get_or_insert_with(Instant::now);
+        if let Some(Queued { request: Some(last), wal: last_wal }) = self.queue.back_mut()
+            && let Some(both) = join(last, &request)
+        {
+            *last = both;
+            return last_wal.extend(wal);
+        }
         self.queue.push_back(Queued { request: Some(request), wal: wal.collect() });
+    }
+
+    /// Whether all that is queued may wait.
+    fn holds_back(&self) -> bool {
+        let is_small =
+            |queued: &Queued| matches!(queued.request, Some(Request::Append { from, to, .. }) if to.bytes_since(from) < SMALL_BYTES);
+        self.is_held_back && self.queue.len() == 1 && self.queue.iter().all(is_small)
     }
 
     /// Copies queued messages to the socket's buffer until about [`PART_BYTES`] wait there.
     fn fill_buffer(&mut self) -> io::Result<()> {
         while self.writer.queued() < PART_BYTES
+            && !self.holds_back()
             && let Some(Queued { request, wal }) = self.queue.front_mut()
         {
             let (mut part, mut room) = (Vec::new(), PART_BYTES);

@@ -1,6 +1,11 @@
 //! The connections to all safekeepers: who can be reached, who has fallen silent, and whether they make up a quorum.
 //!
 //! All of them are read and written in the proposer's loop, without tasks or queues in between, because a commit passes here twice.
+//!
+//! # The slower minority gets its WAL in batches
+//! A commit waits for a majority, and what the others do meanwhile only takes processors and disks from it. So while commits follow each
+//! other closely, those whose answers were not needed for the last one are *held back*: they get all that has gathered every few
+//! milliseconds. Then they race with the rest again, and whoever is slow or gone is held back next. To the protocol this is a slow network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -9,7 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensus::{Configuration, Member, Request};
+use consensus::{Configuration, Member, Reply, Request};
 use tokio::time::Instant;
 use types::{Lsn, NodeId};
 use wire::frame::WireError;
@@ -105,6 +110,7 @@ impl Safekeepers {
     /// Drops the connection to a safekeeper for this reason, and makes a new one after `delay`.
     pub fn reconnect(&mut self, node_id: NodeId, reason: String, delay: Duration) {
         self.links.remove(&node_id);
+        self.release();
         self.on_unreachable(node_id, reason);
         self.background.connect(node_id, delay);
     }
@@ -158,6 +164,16 @@ impl Safekeepers {
         }
     }
 
+    /// Holds back those that do not have the WAL up to `commit_lsn`, which has just been committed without them.
+    pub fn hold_back_slower(&mut self, commit_lsn: Lsn) {
+        self.links.values_mut().for_each(|link| link.is_held_back = link.flush_lsn < commit_lsn);
+    }
+
+    /// Lets all have what is queued for them, until the next commit.
+    pub fn release(&mut self) {
+        self.links.values_mut().for_each(|link| link.is_held_back = false);
+    }
+
     /// Gives every socket what it takes at once; `next` goes on with the rest.
     pub fn send_now(&mut self) {
         self.links.values_mut().for_each(Link::send_now);
@@ -176,6 +192,9 @@ impl Safekeepers {
             && let Some(link) = self.links.get_mut(&member.node_id)
         {
             link.unanswered_since = None;
+            if let Ok(FromSafekeeper::Reply(Reply::Flushed { flush_lsn, .. })) = message {
+                link.flush_lsn = flush_lsn;
+            }
         }
         (member, message)
     }

@@ -48,6 +48,10 @@ struct Memory {
     deaf: bool,
     /// Messages that were lost.
     lost: usize,
+    /// Requests that came.
+    requests: usize,
+    /// It answers nothing any more, and keeps its connections.
+    is_frozen: bool,
     /// An append whose WAL has not come whole.
     partial: Option<(Request, Vec<u8>)>,
 }
@@ -101,6 +105,8 @@ impl FakeSafekeeper {
             wal: wal.into(),
             deaf: false,
             lost: 0,
+            requests: 0,
+            is_frozen: false,
             partial: None,
         }));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -124,7 +130,7 @@ impl FakeSafekeeper {
                         }
                         writer.flush().await.unwrap();
                         let Ok(Some(ClientMessage::CopyData(body))) = reader.next().await else { return };
-                        if deaf {
+                        if deaf || memory.lock().unwrap().is_frozen {
                             memory.lock().unwrap().lost += 1;
                             continue;
                         }
@@ -142,6 +148,7 @@ fn answer(memory: &Mutex<Memory>, message: ToSafekeeper) -> Vec<FromSafekeeper> 
     match message {
         ToSafekeeper::Request { request, wal } => {
             assert_eq!(memory.partial, None);
+            memory.requests += 1;
             memory.partial = Some((request, wal.into()));
             memory.take_whole()
         }
@@ -268,6 +275,34 @@ async fn an_election_spreads_and_announces_the_newest_log() {
     let committed = leader.append(end, more.clone().into()).await.unwrap();
     assert_eq!(committed, Lsn(end.0 + more.len() as u64));
     assert_eq!((leader.end_lsn(), *leader.commit_lsn().borrow()), (committed, committed));
+}
+
+#[tokio::test]
+async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
+    const COMMITS: usize = 600;
+    for frozen in 0..3 {
+        let (safekeepers, config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
+        let leader = elect(config).await.unwrap();
+        let (mut all, mut prev) = (Vec::new(), Lsn(8));
+        let mut commit = async || {
+            let (wal, start) = records(leader.end_lsn(), prev, 1, "one commit");
+            prev = start;
+            all.extend_from_slice(&wal);
+            // Far less than it takes to give a silent member up.
+            tokio::time::timeout(Duration::from_secs(3), leader.append(leader.end_lsn(), wal.into())).await.unwrap().unwrap();
+        };
+        for _ in 0..COMMITS {
+            commit().await;
+        }
+        let requests: usize = safekeepers.iter().map(|safekeeper| safekeeper.memory.lock().unwrap().requests).sum();
+        assert!(requests < 3 * COMMITS, "{requests} requests: everybody got each commit on its own");
+        safekeepers[frozen].memory.lock().unwrap().is_frozen = true;
+        commit().await;
+        commit().await;
+        for (_, other) in safekeepers.iter().enumerate().filter(|(number, _)| *number != frozen) {
+            assert!(other.memory.lock().unwrap().wal == all);
+        }
+    }
 }
 
 #[tokio::test]
