@@ -149,6 +149,11 @@ impl Client {
 }
 
 impl CopyReader {
+    /// See [`MessageReader::read_ahead`].
+    pub async fn read_ahead(&mut self, len: usize) {
+        self.0.read_ahead(len).await;
+    }
+
     /// The next CopyData body; `None` once the server has said that the copy is over. A connection that just ends is an error, since more
     /// may have been to come. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, WireError> {

@@ -11,6 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 pub const MESSAGE_LEN_MAX: usize = 256 << 20;
 /// Bytes that are read at once, unless a message needs more.
 const READ_SIZE: usize = 64 << 10;
+/// Room beyond what is missing. A read that fills the buffer is followed by another one, which mostly finds nothing.
+const READ_SPARE: usize = 16 << 10;
 /// Longest start-up packet, as in Postgres (`MAX_STARTUP_PACKET_LENGTH`).
 pub const STARTUP_LEN_MAX: usize = 10_000;
 
@@ -92,7 +94,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         while self.buffer.len() < len {
             let missing = len - self.buffer.len();
             // Grow with what has arrived, not with what the peer announced.
-            self.buffer.reserve(missing.min(1 << 20));
+            let spare = if self.len_max == MESSAGE_LEN_MAX { READ_SPARE } else { 0 };
+            self.buffer.reserve(missing.min(1 << 20) + spare);
             if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 if self.buffer.is_empty() {
                     return Ok(false);
@@ -101,6 +104,11 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             }
         }
         Ok(true)
+    }
+
+    /// Lets about `len` bytes arrive for later calls of [`MessageReader::next`], which will also find the end of the connection. Cancel-safe.
+    pub async fn read_ahead(&mut self, len: usize) {
+        let _ = self.fill(len).await;
     }
 
     /// The next message; `None` if the peer closed the connection between two messages. Cancel-safe: a dropped call loses nothing.

@@ -233,6 +233,13 @@ impl Request {
 }
 
 impl Response {
+    /// Appends a [`ResponseBody::Pages`] whose pages do not lie end to end yet.
+    pub fn encode_pages(id: u64, lsn: Lsn, pages: &[Bytes], out: &mut BytesMut) {
+        Response { id, body: ResponseBody::Pages { lsn, pages: Bytes::new() } }.encode(out);
+        out.reserve(pages.len() * BLOCK_SIZE);
+        pages.iter().for_each(|page| out.extend_from_slice(page));
+    }
+
     /// Appends the message to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u64(self.id);

@@ -1,7 +1,7 @@
 //! Settings of our TCP connections, so that a broken network is noticed and repaired soon.
 
 use std::io;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::AsRawFd;
 
 use tokio::net::TcpStream;
 
@@ -17,6 +17,9 @@ const UNACKNOWLEDGED_MAX: libc::c_int = 30_000;
 /// after something was sent to it.
 pub fn make_responsive(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    if stream.peer_addr()?.ip().is_loopback() {
+        send_unpaced(stream);
+    }
     set(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, UNACKNOWLEDGED_MAX)?;
     // Older kernels do not know this option, and keep their default.
     let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_PAUSE_MAX);
@@ -35,10 +38,16 @@ pub fn make_relayed(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-fn set(stream: &TcpStream, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
+/// For a connection within one machine, which has no congestion to control. Where BBR is the default, it would spread a large answer over
+/// many small packets, each of which wakes the reader. Every kernel has Reno; if it is not allowed, things are only slower.
+pub fn send_unpaced(stream: &impl AsRawFd) {
+    let _ = set(stream, libc::IPPROTO_TCP, libc::TCP_CONGESTION, *b"reno");
+}
+
+fn set<T>(stream: &impl AsRawFd, level: libc::c_int, option: libc::c_int, value: T) -> io::Result<()> {
     let value = &raw const value;
-    let size = size_of::<libc::c_int>() as libc::socklen_t;
-    // SAFETY: the descriptor is the stream's, and the value a C int of the size that is given.
+    let size = size_of::<T>() as libc::socklen_t;
+    // SAFETY: the descriptor is the stream's, and the value of the size that is given.
     let outcome = unsafe { libc::setsockopt(stream.as_raw_fd(), level, option, value.cast(), size) };
     if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

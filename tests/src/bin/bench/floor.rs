@@ -102,6 +102,7 @@ pub fn round_trip_floor(question_len: usize, answer_len: usize, size: Size) -> D
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut near = TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
     let (mut far, _) = listener.accept().expect("a connection");
+    [&near, &far].into_iter().for_each(wire::tcp::send_unpaced);
     std::thread::scope(|scope| {
         scope.spawn(move || {
             let mut question = vec![0; question_len];

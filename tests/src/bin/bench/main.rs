@@ -36,6 +36,9 @@ struct Arguments {
     /// Run everything for an instant, to show that it still works.
     #[arg(long)]
     tiny: bool,
+    /// How often Varve and its peer take turns.
+    #[arg(long, default_value_t = REAL.rounds, value_parser = clap::builder::RangedU64ValueParser::<usize>::from(1..=8))]
+    rounds: usize,
     /// Measure once under `perf`, say where the CPU time went, and leave the recordings in this directory.
     #[arg(long, value_name = "DIR")]
     profile: Option<PathBuf>,
@@ -87,19 +90,21 @@ struct Size {
     seconds: u32,
     /// pgbench's scale factor for transactions. Loading and cold reads take five times as much.
     scale: u32,
+    /// Whether each run waits until the machine has nothing else to do.
+    wants_quiet: bool,
 }
 
-const REAL: Size = Size { rounds: 5, samples: 2000, seconds: 2, scale: 20 };
-const TINY: Size = Size { rounds: 1, samples: 10, seconds: 1, scale: 1 };
+const REAL: Size = Size { rounds: 5, samples: 2000, seconds: 2, scale: 20, wants_quiet: true };
+const TINY: Size = Size { rounds: 1, samples: 10, seconds: 1, scale: 1, wants_quiet: false };
 
 fn main() {
-    let Arguments { mut parts, tiny, profile } = Arguments::parse();
+    let Arguments { mut parts, tiny, rounds, profile } = Arguments::parse();
     if parts.is_empty() {
         parts.extend(Part::value_variants().iter().filter(|part| tiny || **part <= Part::Branching));
     }
     parts.sort_unstable();
-    let size = if tiny { TINY } else { REAL };
-    let bench = Bench::new(Size { rounds: if profile.is_some() { 1 } else { size.rounds }, ..size }, profile);
+    let size = if tiny { TINY } else { Size { rounds: if profile.is_some() { 1 } else { rounds }, ..REAL } };
+    let bench = Bench::new(size, profile);
     // Parts that follow each other share their servers. A machine has one cluster at a time.
     let mut servers = None;
     for part in parts {

@@ -75,7 +75,7 @@ impl Bench {
 
     /// Does `work` once the machine is quiet: what one side has left to do in the background must not slow the other down.
     pub fn measure<T>(&self, work: impl FnOnce() -> T) -> T {
-        if self.size.rounds > 1 || self.profiles.is_some() {
+        if self.size.wants_quiet {
             wait_until_quiet();
         }
         self.measure_at_once(work)
