@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::{Bucket, BucketError, Put};
+use crate::{Bucket, BucketError, Put, cached};
 
 /// A temporary file that is older than this and that no writer has locked is left over. Puts look for such files as often.
 const ABANDONED: Duration = Duration::from_secs(5);
@@ -28,6 +28,8 @@ const TEMPORARY: &str = ".tmp";
 /// Objects as files below one folder. Several processes of one machine may share it.
 pub struct Folder {
     shared: Arc<Shared>,
+    /// See [`cached::is_on_local_disk`].
+    is_on_local_disk: bool,
 }
 
 struct Shared {
@@ -59,8 +61,8 @@ impl Folder {
     /// Opens the folder and makes it if needed.
     pub async fn open(root: &Path) -> Result<Folder, BucketError> {
         let shared = Arc::new(Shared { root: root.into(), durable_dirs: Mutex::default(), swept_at: Mutex::default() });
-        let folder = Folder { shared };
-        folder.run("", |shared, _| shared.prepare()).await?;
+        let mut folder = Folder { shared, is_on_local_disk: false };
+        folder.is_on_local_disk = folder.run("", |shared, _| shared.prepare().map(|()| cached::is_on_local_disk(&shared.root))).await?;
         Ok(folder)
     }
 
@@ -221,6 +223,11 @@ impl Bucket for Folder {
 
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
         check_key(key)?;
+        if self.is_on_local_disk
+            && let Some(bytes) = cached::read(&self.shared.root.join(key), &range)
+        {
+            return Ok(bytes);
+        }
         self.run(key, move |shared, key| {
             let file = File::open(shared.root.join(key))?;
             if range.start > range.end || range.end > file.metadata()?.len() {

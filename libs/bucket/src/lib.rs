@@ -11,6 +11,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 
+pub mod cached;
 mod folder;
 pub mod format;
 mod probe;

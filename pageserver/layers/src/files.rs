@@ -1,17 +1,17 @@
 //! What a timeline has in files at one moment: the tree, and the layers in it as they can be read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use types::{Key, Lsn};
+use types::Lsn;
 
 use crate::StorageError;
 use crate::layer::Layer;
 use crate::layer_meta::LayerName;
 use crate::manifest::rules;
-use crate::place::{Place, Span, overlap};
-use crate::search::Search;
+use crate::place::{Span, overlap};
+use crate::search::{Scan, Search};
 use crate::tree::{Run, SharedRun, Tree, bytes_of, slices_in};
 
 /// The slices of a run, ready to be read.
@@ -70,18 +70,23 @@ impl Files {
         Ok(())
     }
 
-    /// Adds the keys in `span` that have a version up to `at` to `keys`, and leaves the first `limit` of all.
-    pub async fn add_keys(&self, keys: &mut BTreeSet<Key>, span: &Span, at: Lsn, limit: usize) -> Result<(), StorageError> {
-        let mut parts = self.parts(span, at).into_iter();
-        loop {
-            while keys.len() > limit {
-                keys.pop_last();
-            }
-            let Some((layer, part)) = parts.next() else { return Ok(()) };
-            let end = keys.last().filter(|_| keys.len() == limit).map_or(span.end, |last| Place::new(last, Lsn::INVALID));
-            if let Some(part) = overlap(&part, &(span.start..end)) {
-                keys.extend(layer.keys(part, at, limit).await?);
+    /// Adds the versions up to `at` to a scan.
+    pub async fn scan(&self, scan: &mut Scan, at: Lsn) -> Result<(), StorageError> {
+        for (layer, part) in self.parts(&scan.span, at).into_iter().rev() {
+            if let Some(part) = overlap(&part, &scan.span) {
+                scan.add(layer.scan(part, at, scan.limit).await?);
             }
         }
+        Ok(())
+    }
+
+    /// Whether there is any version in `span`.
+    pub async fn has_entries(&self, span: &Span) -> Result<bool, StorageError> {
+        for (layer, part) in self.parts(span, Lsn::MAX) {
+            if layer.has_entries(part).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }

@@ -21,7 +21,7 @@ use types::{Key, Lsn};
 
 use crate::Value;
 use crate::layer_meta::{LayerMeta, LayerName};
-use crate::place::{Place, Span};
+use crate::place::{Place, Span, array_at};
 use crate::search::Search;
 use sampler::Sampler;
 
@@ -43,15 +43,15 @@ const FILTER_BITS: usize = 10;
 const FILTER_PROBES: u64 = 6;
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(std::array::from_fn(|index| bytes[at + index]))
+    u32::from_le_bytes(array_at(bytes, at))
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(std::array::from_fn(|index| bytes[at + index]))
+    u64::from_le_bytes(array_at(bytes, at))
 }
 
 fn place_at(bytes: &[u8], at: usize) -> Place {
-    Place(std::array::from_fn(|index| bytes[at + index]))
+    Place(array_at(bytes, at))
 }
 
 /// A key's hash in the filter. Part of the format: must never change.
@@ -343,7 +343,7 @@ impl Block {
 
     /// The numbers of the entries in `span`.
     pub fn entries_in(&self, span: &Span) -> std::ops::Range<usize> {
-        let before = |place: Place| self.offsets.partition_point(|at| self.entries[*at as usize..][..Place::LEN] < place.0[..]);
+        let before = |place: Place| self.offsets.partition_point(|at| place_at(&self.entries, *at as usize) < place);
         before(span.start)..before(span.end)
     }
 

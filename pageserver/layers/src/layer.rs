@@ -4,7 +4,7 @@
 //! removed with the last reader, unless the layer is part of its timeline (`keep`); so a half-written or replaced layer leaves nothing
 //! behind, whatever fails.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use types::{Key, Lsn, TimelineId};
+use types::{Key, Lsn, TimelineId, Version};
 
 use crate::StorageError;
 use crate::context::Context;
 use crate::format::{Block, BlockRef, Index};
 use crate::layer_meta::LayerMeta;
-use crate::place::{Place, Span};
+use crate::place::{Place, Span, overlap};
 use crate::search::Search;
 
 /// Blocks that a merge reads with one request: about two megabytes of entries.
@@ -230,10 +230,9 @@ impl Layer {
         Ok(false)
     }
 
-    /// The first `limit` keys in `span` that have a version up to `at`. Blocks with nothing but further versions of one key are not read.
-    pub async fn keys(&self, mut span: Span, at: Lsn, limit: usize) -> Result<BTreeSet<Key>, StorageError> {
-        let mut keys = BTreeSet::new();
-        while !span.is_empty() && keys.len() < limit {
+    /// The first block that has entries in `span`.
+    async fn first_block(&self, mut span: Span) -> Result<Option<Arc<Block>>, StorageError> {
+        while !span.is_empty() {
             let index_number = self.meta.indexes_in(&span).start;
             let index = self.index(index_number).await?;
             let Some(number) = index.blocks_in(&span).next() else {
@@ -241,22 +240,55 @@ impl Layer {
                 continue;
             };
             let block = self.block(&index, number).await?;
-            while keys.len() < limit
-                && let Some(entry) = block.entries_in(&span).next()
-            {
-                let oldest = block.place(entry);
-                if oldest.lsn() <= at {
-                    keys.insert(oldest.key().ok_or_else(|| StorageError::Corrupt(format!("{}: an entry has no valid key", self.object)))?);
-                }
-                span.start = oldest.key_span().end;
+            if !block.entries_in(&span).is_empty() {
+                return Ok(Some(block));
             }
-            span.start = span.start.max(index.block_span(number).end);
+            span.start = index.block_span(number).end;
         }
-        Ok(keys)
+        Ok(None)
+    }
+
+    /// Whether it has any version in `span`.
+    pub async fn has_entries(&self, span: Span) -> Result<bool, StorageError> {
+        Ok(self.first_block(span).await?.is_some())
+    }
+
+    /// The newest whole version up to `at` of the first `limit` keys in `span` that have one, or of some more. Blocks with nothing but
+    /// older versions of one key are not read.
+    pub async fn scan(&self, mut span: Span, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, StorageError> {
+        let key_of = |place: Place| place.key().ok_or_else(|| StorageError::Corrupt(format!("{}: an entry has no valid key", self.object)));
+        let mut found: Vec<(Key, Version)> = Vec::new();
+        while found.len() < limit
+            && let Some(block) = self.first_block(span.clone()).await?
+        {
+            let entries = block.entries_in(&span);
+            // The last key may go on in further blocks.
+            let last = block.place(entries.end - 1);
+            for entry in entries.take_while(|entry| block.place(*entry).key_bytes() != last.key_bytes()) {
+                let (place, value) = (block.place(entry), block.value(entry));
+                if place.lsn() <= at && value.is_whole() {
+                    let key = key_of(place)?;
+                    found.pop_if(|(before, _)| *before == key);
+                    found.push((key, Version { lsn: place.lsn(), value }));
+                }
+            }
+            let mut search = Search::new(key_of(last)?, Lsn::INVALID);
+            if let Some(own) = overlap(&search.span(at), &span)
+                && self.search(&mut search, &own).await?
+            {
+                let key = search.key;
+                found.extend(search.into_versions().into_iter().next().map(|whole| (key, whole)));
+            }
+            span.start = last.key_span().end;
+        }
+        Ok(found)
     }
 }
 
 async fn read_local(path: &Path, range: Range<u64>) -> std::io::Result<Bytes> {
+    if let Some(bytes) = bucket::cached::read(path, &range) {
+        return Ok(bytes);
+    }
     let path = path.to_owned();
     let read = move || {
         let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(std::io::Error::other)?];

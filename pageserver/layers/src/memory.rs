@@ -1,52 +1,81 @@
 //! The newest versions, in memory: what arrived from WAL and is in no file yet.
+//!
+//! Nearly every version is the newest of a key that has some already: so each key has a list, which is found by hashing and grows at its end.
 
-use std::collections::{BTreeMap, btree_map};
-use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::collections::BTreeSet;
+use std::ops::Bound::{self, Unbounded};
 
 use bytes::{Bytes, BytesMut};
-use types::{Key, Lsn};
+use foldhash::HashMap;
+use types::{Key, Lsn, Version};
 
 use crate::Value;
 use crate::place::Entry;
 use crate::search::Search;
 
-/// Memory of an entry besides its content: 32 bytes of key, 40 of value, and the free room in the map's nodes.
-const ENTRY_BYTES: usize = 110;
+/// Memory of a key without its versions: its places in the map and in the set, with the free room beside them.
+const KEY_BYTES: usize = 110;
 /// Content is copied into blocks of memory of at least and at most this size, so that nothing keeps a large receive buffer alive.
 const BLOCK_BYTES: (usize, usize) = (4 << 10, 1 << 20);
 
-/// Versions in the order of (key, LSN).
+/// Versions by key and LSN.
 #[derive(Default)]
 pub struct MemoryLayer {
-    versions: BTreeMap<(Key, Lsn), Value>,
+    /// Of each key at least one, oldest first.
+    versions: HashMap<Key, Vec<Version>>,
+    /// The keys of `versions`, in their order.
+    keys: BTreeSet<Key>,
     /// The free rest of the last block of memory.
     free: BytesMut,
     /// Bytes of all blocks, including what replaced and removed versions left in them.
     block_bytes: usize,
+    /// Versions for which the lists have room, all together.
+    list_room: usize,
+}
+
+/// Where the version at `lsn` is in a list, or where it belongs.
+fn find(versions: &[Version], lsn: Lsn) -> Result<usize, usize> {
+    match versions.last() {
+        Some(newest) if newest.lsn >= lsn => versions.binary_search_by_key(&lsn, |version| version.lsn),
+        _ => Err(versions.len()),
+    }
 }
 
 impl MemoryLayer {
     /// Adds a version and returns true; changes nothing and returns false if the key has one at this LSN.
     pub fn insert(&mut self, key: Key, lsn: Lsn, value: &Value) -> bool {
-        let copy = self.copy_value(value);
-        match self.versions.entry((key, lsn)) {
-            btree_map::Entry::Occupied(_) => false,
-            btree_map::Entry::Vacant(place) => {
-                place.insert(copy);
-                true
-            }
-        }
+        let value = self.copy_value(value);
+        let versions = self.versions.entry(key).or_insert_with(|| {
+            self.keys.insert(key);
+            self.list_room += 1;
+            Vec::with_capacity(1)
+        });
+        let Err(index) = find(versions, lsn) else { return false };
+        let room_before = versions.capacity();
+        versions.insert(index, Version { lsn, value });
+        self.list_room += versions.capacity() - room_before;
+        true
     }
 
     /// Takes a version back.
     pub fn remove(&mut self, key: Key, lsn: Lsn) {
-        self.versions.remove(&(key, lsn));
+        let Some(versions) = self.versions.get_mut(&key) else { return };
+        versions.retain(|version| version.lsn != lsn);
+        if versions.is_empty() {
+            self.list_room -= versions.capacity();
+            self.versions.remove(&key);
+            self.keys.remove(&key);
+        }
     }
 
-    /// Puts a value in the place of another that means the same: a whole one for a delta.
+    /// Puts a value in the place of another that means the same: a whole one for a delta. Does nothing if there is no other.
     pub fn replace(&mut self, key: Key, lsn: Lsn, value: &Value) {
-        let copy = self.copy_value(value);
-        self.versions.insert((key, lsn), copy);
+        let value = self.copy_value(value);
+        if let Some(versions) = self.versions.get_mut(&key)
+            && let Ok(index) = find(versions, lsn)
+        {
+            versions[index].value = value;
+        }
     }
 
     fn copy_value(&mut self, value: &Value) -> Value {
@@ -69,60 +98,60 @@ impl MemoryLayer {
 
     /// Memory in use.
     pub fn bytes(&self) -> usize {
-        self.block_bytes + self.versions.len() * ENTRY_BYTES
+        self.block_bytes + self.keys.len() * KEY_BYTES + self.list_room * size_of::<Version>()
     }
 
     /// Whether it has no versions.
     pub fn is_empty(&self) -> bool {
-        self.versions.is_empty()
+        self.keys.is_empty()
+    }
+
+    fn versions_of(&self, key: &Key) -> &[Version] {
+        self.versions.get(key).map_or(&[], Vec::as_slice)
     }
 
     /// Whether the key has a version at exactly this LSN.
     pub fn contains(&self, key: Key, lsn: Lsn) -> bool {
-        self.versions.contains_key(&(key, lsn))
+        find(self.versions_of(&key), lsn).is_ok()
+    }
+
+    /// The key's versions up to `at`, newest first.
+    fn versions_until(&self, key: &Key, at: Lsn) -> impl Iterator<Item = &Version> {
+        let versions = self.versions_of(key);
+        versions[..find(versions, at).map_or_else(|index| index, |index| index + 1)].iter().rev()
     }
 
     /// Adds its versions up to `at` to a search.
     pub fn search(&self, search: &mut Search, at: Lsn) {
-        if search.floor < at {
-            let range = (Excluded((search.key, search.floor)), Included((search.key, at)));
-            let _ = self.versions.range(range).rev().any(|((_, lsn), value)| search.add(*lsn, value));
-        }
+        let (key, floor) = (search.key, search.floor);
+        let _ =
+            self.versions_until(&key, at).take_while(|version| version.lsn > floor).any(|version| search.add(version.lsn, &version.value));
     }
 
-    /// The keys from `from` up to `to` that have a version up to `at`, in their order.
-    pub fn keys(&self, from: Bound<Key>, to: Key, at: Lsn) -> impl Iterator<Item = Key> {
-        let from = match from {
-            Included(key) => Included((key, Lsn::INVALID)),
-            Excluded(key) => Excluded((key, Lsn::MAX)),
-            Unbounded => Unbounded,
-        };
-        let first = |from: Bound<(Key, Lsn)>| self.versions.range((from, Unbounded)).next().map(|(place, _)| *place);
-        let oldest = std::iter::successors(first(from), move |(key, _)| first(Excluded((*key, Lsn::MAX))));
-        oldest.take_while(move |(key, _)| *key < to).filter(move |(_, lsn)| *lsn <= at).map(|(key, _)| key)
+    /// The newest whole version up to `at` of each key from `from` up to `to`, in their order.
+    pub fn scan(&self, from: Bound<Key>, to: Key, at: Lsn) -> impl Iterator<Item = (Key, Version)> {
+        let keys = self.keys.range((from, Unbounded)).take_while(move |key| **key < to);
+        keys.filter_map(move |key| Some((*key, self.versions_until(key, at).find(|version| version.value.is_whole())?.clone())))
     }
 
     /// All entries in their order, in pieces of about `piece_bytes`.
     pub fn pieces(&self, piece_bytes: usize) -> impl Iterator<Item = Vec<Entry>> {
-        let mut after = Unbounded;
+        let mut keys = self.keys.iter();
+        // The key at which the last piece ended, and what is left of its versions.
+        let (mut key, mut rest): (Key, &[Version]) = (Key::MIN, &[]);
         std::iter::from_fn(move || {
-            let piece = self.piece(after, piece_bytes);
-            let (key, lsn, _) = piece.last()?;
-            after = Excluded((*key, *lsn));
-            Some(piece)
-        })
-    }
-
-    fn piece(&self, from: Bound<(Key, Lsn)>, piece_bytes: usize) -> Vec<Entry> {
-        let mut piece = Vec::new();
-        let mut bytes = 0;
-        for ((key, lsn), value) in self.versions.range((from, Unbounded)) {
-            if bytes >= piece_bytes {
-                break;
+            let (mut piece, mut bytes) = (Vec::new(), 0);
+            while bytes < piece_bytes {
+                if let Some(version) = rest.split_off_first() {
+                    bytes += version.value.bytes().len() + size_of::<Entry>();
+                    piece.push((key, version.lsn, version.value.clone()));
+                } else if let Some(next) = keys.next() {
+                    (key, rest) = (*next, self.versions_of(next));
+                } else {
+                    break;
+                }
             }
-            bytes += value.bytes().len() + ENTRY_BYTES;
-            piece.push((*key, *lsn, value.clone()));
-        }
-        piece
+            Some(piece).filter(|piece| !piece.is_empty())
+        })
     }
 }

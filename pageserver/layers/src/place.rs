@@ -1,5 +1,6 @@
 //! The order of everything that is stored: by key, then by LSN.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::ops::Range;
 
@@ -17,9 +18,34 @@ pub fn overlap(a: &Span, b: &Span) -> Option<Span> {
     Some(a.start.max(b.start)..a.end.min(b.end)).filter(|both| !both.is_empty())
 }
 
+/// The `N` bytes from `at` on, which must be there.
+#[inline]
+pub fn array_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    let mut array = [0; N];
+    array.copy_from_slice(&bytes[at..at + N]);
+    array
+}
+
 /// A key and an LSN as bytes that sort as the pair does: 18 bytes of [`Key::encode`], then the LSN, big-endian.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Place(pub [u8; Place::LEN]);
+
+/// The order of the bytes. Every read and every merge consists of these comparisons, and two numbers need no call of `memcmp`.
+impl Ord for Place {
+    #[inline]
+    fn cmp(&self, other: &Place) -> Ordering {
+        // The two overlap, where they are equal if the second one matters.
+        let number = |place: &Place, at: usize| u128::from_be_bytes(array_at(&place.0, at));
+        number(self, 0).cmp(&number(other, 0)).then_with(|| number(self, Place::LEN - 16).cmp(&number(other, Place::LEN - 16)))
+    }
+}
+
+impl PartialOrd for Place {
+    #[inline]
+    fn partial_cmp(&self, other: &Place) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl Place {
     /// Bytes of a place.
@@ -58,7 +84,7 @@ impl Place {
 
     /// The encoded key.
     pub fn key_bytes(&self) -> [u8; Key::LEN] {
-        std::array::from_fn(|index| self.0[index])
+        array_at(&self.0, 0)
     }
 
     /// The key; `None` if the bytes encode none, which happens only when a file is damaged.
@@ -68,7 +94,7 @@ impl Place {
 
     /// The LSN.
     pub fn lsn(&self) -> Lsn {
-        Lsn(u64::from_be_bytes(std::array::from_fn(|index| self.0[Key::LEN + index])))
+        Lsn(u64::from_be_bytes(array_at(&self.0, Key::LEN)))
     }
 }
 
@@ -101,5 +127,19 @@ impl<'de> Deserialize<'de> for Place {
             *byte = u8::from_str_radix(&text[2 * index..2 * index + 2], 16).map_err(de::Error::custom)?;
         }
         Ok(Place(bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn places_sort_as_their_bytes() {
+        let with = |(at, byte): (usize, u8)| Place(std::array::from_fn(|index| if index == at { byte } else { 7 }));
+        let places: Vec<Place> = (0..Place::LEN).flat_map(|at| [(at, 0), (at, 7), (at, 255)]).map(with).collect();
+        for (a, b) in places.iter().flat_map(|a| places.iter().map(move |b| (a, b))) {
+            assert_eq!(a.cmp(b), a.0.cmp(&b.0), "{a} and {b}");
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The versions of one key that a read needs, gathered from the newest place down to the newest whole value.
+//! The versions that a read needs, gathered from the newest place down: those of one key, or one of each key in a range.
 
 use types::{Key, Lsn};
 
@@ -31,6 +31,11 @@ impl Search {
         self.found.last().is_some_and(|version| version.value.is_whole())
     }
 
+    /// Whether older versions up to `at` may still count.
+    pub fn goes_on(&self, at: Lsn) -> bool {
+        !self.is_done() && self.floor < at
+    }
+
     /// Takes the next older version. Returns whether the search is done.
     ///
     /// One version can lie in two layers, as a delta in one and made whole in the other. It counts once, and the whole one wins.
@@ -50,5 +55,29 @@ impl Search {
     pub fn into_versions(mut self) -> Vec<Version> {
         self.found.reverse();
         self.found
+    }
+}
+
+/// The newest whole version of each of the first keys in a range.
+pub struct Scan {
+    /// Where it still looks: once it is full, no key behind its last one counts.
+    pub span: Span,
+    /// Most keys that it keeps.
+    pub limit: usize,
+    /// In the order of the keys.
+    pub found: Vec<(Key, Version)>,
+}
+
+impl Scan {
+    /// Takes what an older place has in `span`: its first `limit` keys at least, in their order.
+    pub fn add(&mut self, older: impl IntoIterator<Item = (Key, Version)>) {
+        self.found.extend(older);
+        // It merges the two runs, and leaves the newer version of a key in front.
+        self.found.sort_by_key(|(key, _)| *key);
+        self.found.dedup_by_key(|(key, _)| *key);
+        self.found.truncate(self.limit);
+        if let Some((last, _)) = self.found.last().filter(|_| self.found.len() == self.limit) {
+            self.span.end = Place::new(last, Lsn::INVALID);
+        }
     }
 }

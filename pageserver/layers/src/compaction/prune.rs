@@ -4,8 +4,6 @@
 //! the cutoff. Of a stretch only what this reader sees is kept, as one whole value where that saves space (hazard H-S20). Whatever cannot
 //! be decided because of damage is kept.
 
-use std::collections::BTreeSet;
-
 use types::{BLOCK_SIZE, Key, Lsn};
 
 use crate::backoff::retry;
@@ -135,11 +133,7 @@ impl<'a> Pruner<'a> {
         if let Some(guarded) = hides {
             let span = Place::new(guarded.start(), Lsn::INVALID)..Place::new(guarded.end(), Lsn::MAX);
             let files = self.timeline.files();
-            let has_keys = || async {
-                let mut keys = BTreeSet::new();
-                files.add_keys(&mut keys, &span, Lsn::MAX, 1).await.map(|()| !keys.is_empty())
-            };
-            if Box::pin(retry(has_keys)).await? {
+            if Box::pin(retry(|| files.has_entries(&span))).await? {
                 return Ok(false);
             }
         }

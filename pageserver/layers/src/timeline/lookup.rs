@@ -4,7 +4,6 @@
 //! Whether a position is still kept is checked under the lock under which the files are taken. Those files stay for as long as the read
 //! needs them, wherever the cutoff goes meanwhile.
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +16,7 @@ use types::{Key, Lsn};
 use super::Timeline;
 use super::state::State;
 use crate::place::Place;
-use crate::search::Search;
+use crate::search::{Scan, Search};
 use crate::{StorageError, Version};
 
 /// How long a branch waits for its ancestor to read WAL up to the branch point again after a restart.
@@ -40,7 +39,7 @@ impl Timeline {
     pub(crate) fn search<'a>(&'a self, searches: &'a mut [Search], at: Lsn, looker: Looker) -> BoxFuture<'a, Result<(), StorageError>> {
         async move {
             let mut below = self.search_here(searches, at, looker).await?;
-            while let Some((ancestor, at)) = below.filter(|_| !searches.iter().all(Search::is_done)) {
+            while let Some((ancestor, at)) = below.filter(|(_, at)| searches.iter().any(|search| search.goes_on(*at))) {
                 ancestor.wait_for_lsn(at).await?;
                 below = ancestor.search_here(searches, at, Looker::Reader).await?;
             }
@@ -67,7 +66,7 @@ impl Timeline {
             searches.iter_mut().filter(|search| !search.is_done()).for_each(|search| self.search_memory(&state, search, at));
             (state.files.clone(), below(&state, at))
         };
-        let unfinished = searches.iter_mut().filter(|search| !search.is_done() && search.floor < at);
+        let unfinished = searches.iter_mut().filter(|search| search.goes_on(at));
         let reads: FuturesUnordered<_> = unfinished.map(|search| files.search(search, at)).collect();
         reads.try_collect::<()>().await?;
         Ok(below)
@@ -85,37 +84,30 @@ impl Timeline {
         }
     }
 
-    /// The first `limit` keys in a range that have a version up to `at`, here or in an ancestor.
-    pub(crate) async fn keys(&self, from: Bound<Key>, to: Key, at: Lsn, limit: usize) -> Result<BTreeSet<Key>, StorageError> {
-        let mut keys = BTreeSet::new();
-        let mut below = self.add_keys_here(&mut keys, from, to, at, limit).await?;
-        while let Some((ancestor, at)) = below {
-            ancestor.wait_for_lsn(at).await?;
-            below = ancestor.add_keys_here(&mut keys, from, to, at, limit).await?;
-        }
-        Ok(keys)
-    }
-
-    async fn add_keys_here(
-        &self,
-        keys: &mut BTreeSet<Key>,
-        from: Bound<Key>,
-        to: Key,
-        at: Lsn,
-        limit: usize,
-    ) -> Result<Below, StorageError> {
-        let (files, below) = {
-            let state = self.state();
-            state.check_kept(at)?;
-            keys.extend(state.memory_layers().flat_map(|layer| layer.keys(from, to, at).take(limit)));
-            (state.files.clone(), below(&state, at))
-        };
+    /// The newest whole version up to `at` of the first `limit` keys in a range that have one, here or in an ancestor. It may be distrusted.
+    pub(crate) async fn newest_whole(&self, from: Bound<Key>, to: Key, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, StorageError> {
         let start = match from {
             Bound::Included(key) => Place::new(&key, Lsn::INVALID),
             Bound::Excluded(key) => Place::new(&key, Lsn::MAX).next(),
             Bound::Unbounded => Place::MIN,
         };
-        files.add_keys(keys, &(start..Place::new(&to, Lsn::INVALID)), at, limit).await?;
+        let mut scan = Scan { span: start..Place::new(&to, Lsn::INVALID), limit, found: Vec::new() };
+        let mut below = self.scan_here(&mut scan, from, to, at).await?;
+        while let Some((ancestor, at)) = below {
+            ancestor.wait_for_lsn(at).await?;
+            below = ancestor.scan_here(&mut scan, from, to, at).await?;
+        }
+        Ok(scan.found)
+    }
+
+    async fn scan_here(&self, scan: &mut Scan, from: Bound<Key>, to: Key, at: Lsn) -> Result<Below, StorageError> {
+        let (files, below) = {
+            let state = self.state();
+            state.check_kept(at)?;
+            state.memory_layers().for_each(|layer| scan.add(layer.scan(from, to, at).take(scan.limit)));
+            (state.files.clone(), below(&state, at))
+        };
+        files.scan(scan, at).await?;
         Ok(below)
     }
 

@@ -14,8 +14,6 @@ use crate::{StorageError, Version};
 
 /// A read that finds so many times `deltas_max` deltas in a row leaves a whole value behind.
 const CHAIN_MAX: usize = 4;
-/// Keys that a scan looks at together.
-const KEYS_AT_ONCE: usize = 1000;
 
 impl Timeline {
     /// For each `(key, floor)` its versions with `floor < lsn <= at`, oldest first, beginning with the newest whole one if there is one.
@@ -78,16 +76,20 @@ impl Timeline {
         let mut found = Vec::new();
         let mut from = Bound::Included(from);
         while found.len() < limit {
-            let keys = self.keys(from, to, at, (limit - found.len()).min(KEYS_AT_ONCE)).await?;
-            let Some(last) = keys.last() else { break };
-            from = Bound::Excluded(*last);
-            let mut searches: Vec<Search> = keys.into_iter().map(|key| Search::new(key, Lsn::INVALID)).collect();
-            self.search(&mut searches, at, Looker::Reader).await?;
-            for search in searches {
-                let key = search.key;
-                let oldest = search.into_versions().into_iter().next();
+            let wanted = limit - found.len();
+            let step = self.newest_whole(from, to, at, wanted).await?;
+            let last = step.last().filter(|_| step.len() == wanted).map(|(key, _)| *key);
+            for (key, version) in step {
+                if !self.context.materialize.is_distrusted(&key) {
+                    found.push((key, version));
+                    continue;
+                }
+                // Only a search knows from where on each timeline trusts it.
+                let oldest = self.try_versions(&[(key, Lsn::INVALID)], at).await?.into_iter().flatten().next();
                 found.extend(oldest.filter(|version| version.value.is_whole()).map(|whole| (key, whole)));
             }
+            let Some(last) = last else { break };
+            from = Bound::Excluded(last);
         }
         Ok(found)
     }
