@@ -8,11 +8,11 @@
 //! from before the record is put there first.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use keyspace::{ClusterState, FileCopy, FileSize, Ingest, IngestError, View, ViewError};
 use layers::{StorageError, Value};
 use pgformat::v17::{CUSTOM_RMGR_MIN, rmgr, xlog};
@@ -93,7 +93,7 @@ impl Ingester {
             self.decoder.feed_bytes(at, bytes).map_err(|error| self.decoder_failure(&error))?;
             while let Some(raw) = self.decoder.next().map_err(|error| self.decoder_failure(&error))? {
                 let unsupported = |error: WalError| Failure::Unsupported(format!("the WAL record at {}: {error}", raw.start));
-                let record = Record::decode(raw.bytes.clone()).map_err(unsupported)?;
+                let record = Record::decode(raw.bytes).map_err(unsupported)?;
                 self.ingest_record(raw.start, raw.end, &record)?;
                 *record_count += 1;
             }
@@ -152,7 +152,7 @@ struct Pending {
 
 impl WriteBuffer {
     fn new(timeline: Arc<Timeline>, end: Lsn, prev_record_lsn: Lsn, history: Vec<Reign>) -> WriteBuffer {
-        let pending = Pending { versions: Vec::new(), end, prev_record_lsn, sizes: HashMap::new(), failure: None };
+        let pending = Pending { versions: Vec::new(), end, prev_record_lsn, sizes: HashMap::default(), failure: None };
         WriteBuffer { timeline, runtime: Handle::current(), history, pending: RefCell::new(pending) }
     }
 
@@ -182,7 +182,9 @@ impl WriteBuffer {
             return Ok(());
         }
         let resume_point = ResumePoint { prev_record_lsn: pending.prev_record_lsn, term: term_before(&self.history, end) };
-        let mut versions = std::mem::take(&mut pending.versions);
+        // The next batch will be much like this one.
+        let room = pending.versions.len() + pending.versions.len() / 8;
+        let mut versions = std::mem::replace(&mut pending.versions, Vec::with_capacity(room));
         versions.push((RESUME_POINT, end, Value::Whole(resume_point.encode())));
         if let Err(error) = self.runtime.block_on(self.timeline.store.put(end, versions)) {
             pending.failure = Some(error.clone());

@@ -13,10 +13,9 @@ use layers::{Materialize, Meaning, Version};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Key, KeyKind, Lsn};
 
 use crate::error::ReadError;
-use crate::page_cache::CachedPage;
 
-/// So many records are applied right where a request is served, in some 100 us. More go to other threads, in portions of this size.
-const RECORDS_PER_PORTION: usize = 100;
+/// So many records are applied right where a request is served, in less than a millisecond. More go to other threads, in portions of this size.
+const RECORDS_PER_PORTION: usize = 500;
 
 static ZERO_PAGE: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(vec![0; BLOCK_SIZE]));
 
@@ -33,9 +32,9 @@ pub struct PageVersions {
 /// What became of a [`PageVersions`].
 pub struct BuiltPage {
     /// The page with its LSN, or why it cannot be built.
-    pub page: Result<CachedPage, ReadError>,
-    /// Whether records had to be applied, so that caching the page saves work.
-    pub needed_redo: bool,
+    pub page: Result<(Lsn, Bytes), ReadError>,
+    /// How many records had to be applied: what caching the page would save.
+    pub record_count: usize,
 }
 
 impl PageVersions {
@@ -46,14 +45,14 @@ impl PageVersions {
     }
 
     fn build(self) -> BuiltPage {
-        let needed_redo = self.record_count() > 0;
+        let record_count = self.record_count();
         let lsn = self.versions.last().map_or(Lsn::INVALID, |version| version.lsn);
         let page = match self.versions.last() {
             None => Ok(ZERO_PAGE.clone()),
-            Some(version) if !needed_redo => Ok(version.value.bytes().clone()),
+            Some(version) if record_count == 0 => Ok(version.value.bytes().clone()),
             Some(_) => redo(self.file, self.block, self.versions).map_err(|error| ReadError::unreadable(error.to_string())),
         };
-        BuiltPage { page: page.map(|page| CachedPage { lsn, page }), needed_redo }
+        BuiltPage { page: page.map(|page| (lsn, page)), record_count }
     }
 }
 
@@ -73,7 +72,7 @@ pub async fn build_pages(pages: Vec<PageVersions>) -> Vec<BuiltPage> {
         let built = tokio::task::spawn_blocking(move || portion.into_iter().map(PageVersions::build).collect::<Vec<BuiltPage>>()).await;
         built.unwrap_or_else(|error| {
             let error = ReadError::unreadable(format!("redo broke: {error}. This is a defect: please report it"));
-            (0..page_count).map(|_| BuiltPage { page: Err(error.clone()), needed_redo: false }).collect()
+            (0..page_count).map(|_| BuiltPage { page: Err(error.clone()), record_count: 0 }).collect()
         })
     });
     join_all(running).await.into_iter().flatten().collect()

@@ -1,7 +1,7 @@
 //! Pages that took WAL redo to build, kept in memory so that the next read continues from them.
 //!
-//! An entry says: this is the page with everything up to its LSN applied. A reader asks storage for versions above that LSN and applies
-//! what comes. Pages that are stored whole are not kept: storage has them as quickly.
+//! An entry says: this is the page from its last change up to where it was read. A reader asks storage only for versions after that, which
+//! spares it all older layers, and applies what comes. Pages that are stored whole are not kept: storage has them as quickly.
 //!
 //! An entry that was read before the cutoff does not count: storage may have forgotten that the file was dropped since, and a new file of
 //! the same name would get the old one's page.
@@ -15,8 +15,7 @@ use types::{BLOCK_SIZE, Key, Lsn, TimelineId};
 
 /// The least recently used page goes first.
 pub struct PageCache {
-    /// Each page with the LSN at which it was read.
-    pages: Mutex<LruCache<(TimelineId, Key), (Lsn, CachedPage)>>,
+    pages: Mutex<LruCache<(TimelineId, Key), CachedPage>>,
 }
 
 /// A page as of one of its changes.
@@ -24,6 +23,8 @@ pub struct PageCache {
 pub struct CachedPage {
     /// The LSN of the last change in it.
     pub lsn: Lsn,
+    /// It has no other change up to here.
+    pub read_at: Lsn,
     /// [`BLOCK_SIZE`] bytes.
     pub page: Bytes,
 }
@@ -38,15 +39,15 @@ impl PageCache {
     /// The page that `key` names, if the cache has it as of an LSN in `(floor, at]` and it was read at `cutoff` or later.
     pub fn get(&self, timeline: TimelineId, key: Key, floor: Lsn, at: Lsn, cutoff: Lsn) -> Option<CachedPage> {
         let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        let (read_at, cached) = pages.get(&(timeline, key))?;
-        (*read_at >= cutoff && floor < cached.lsn && cached.lsn <= at).then(|| cached.clone())
+        let cached = pages.get(&(timeline, key))?;
+        (cached.read_at >= cutoff && floor < cached.lsn && cached.lsn <= at).then(|| cached.clone())
     }
 
     /// Keeps a page, unless the cache has it from a later read: readers of the past do not push out what the present needs.
-    pub fn put(&self, timeline: TimelineId, key: Key, read_at: Lsn, cached: CachedPage) {
+    pub fn put(&self, timeline: TimelineId, key: Key, cached: CachedPage) {
         let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
-        if pages.peek(&(timeline, key)).is_none_or(|(kept_read_at, _)| *kept_read_at < read_at) {
-            pages.put((timeline, key), (read_at, cached));
+        if pages.peek(&(timeline, key)).is_none_or(|kept| kept.read_at < cached.read_at) {
+            pages.put((timeline, key), cached);
         }
     }
 }
@@ -60,14 +61,14 @@ mod tests {
     const TIMELINE: TimelineId = TimelineId([1; 16]);
 
     fn page(lsn: u64) -> CachedPage {
-        CachedPage { lsn: Lsn(lsn), page: Bytes::from(vec![lsn as u8; BLOCK_SIZE]) }
+        CachedPage { lsn: Lsn(lsn), read_at: Lsn(lsn), page: Bytes::from(vec![lsn as u8; BLOCK_SIZE]) }
     }
 
     #[test]
     fn only_pages_inside_the_readers_range_count() {
         let (cache, key) = (PageCache::new(1), Key::page(FileTag::new(1663, 5, 1, Fork::Main), 7));
-        cache.put(TIMELINE, key, Lsn(50), page(50));
-        cache.put(TIMELINE, key, Lsn(40), page(40));
+        cache.put(TIMELINE, key, page(50));
+        cache.put(TIMELINE, key, page(40));
         assert_eq!(cache.get(TIMELINE, key, Lsn(49), Lsn(50), Lsn(50)), Some(page(50)));
         assert_eq!(cache.get(TIMELINE, key, Lsn(10), Lsn(49), Lsn(50)), None, "it holds changes that this reader must not see");
         assert_eq!(cache.get(TIMELINE, key, Lsn(50), Lsn(90), Lsn(50)), None, "the file was truncated after it");
@@ -79,7 +80,7 @@ mod tests {
     fn memory_is_bounded() {
         let cache = PageCache::new(1);
         for block in 0..200 {
-            cache.put(TIMELINE, Key::page(FileTag::new(1663, 5, 1, Fork::Main), block), Lsn(50), page(50));
+            cache.put(TIMELINE, Key::page(FileTag::new(1663, 5, 1, Fork::Main), block), page(50));
         }
         assert_eq!(cache.pages.lock().unwrap().len(), 128);
     }

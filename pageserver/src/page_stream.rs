@@ -15,13 +15,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Term};
+use types::{BlockNumber, FileTag, Lsn, Term};
 use wire::auth::Claims;
 use wire::frame::{MessageWriter, WireError};
 use wire::pages::{Request, RequestBody, Response, ResponseBody};
@@ -35,10 +35,10 @@ use crate::timeline::Timeline;
 
 /// Most requests that are answered together. FUSE sends at most 256 at a time; more would only delay the first.
 const BATCH_REQUESTS_MAX: usize = 256;
-/// A batch takes on no further request once it asks for so many pages, so that several batches fit into memory.
-const BATCH_PAGES_MAX: usize = 1024;
+/// A batch takes on no further request once it asks for so many pages, so that they are sent while the processor's cache has them.
+const BATCH_PAGES_MAX: usize = 128;
 /// Batches of one connection that are answered at the same time: one waits for a cold layer while the next reads memory.
-const BATCHES_MAX: usize = 8;
+const BATCHES_MAX: usize = PAGES_MAX / BATCH_PAGES_MAX;
 /// Requests of one connection that wait for something; more are told to come back. Four times what a compute keeps outstanding.
 const WAITING_MAX: usize = 1024;
 /// While so many requests wait, files of replication slots are refused: they can be large, and a compute sends one set at a time.
@@ -81,7 +81,9 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         if writer.queued() < UNSENT_BYTES_MAX {
             session.unsent.clear();
         }
+        // What is furthest along comes first.
         tokio::select! {
+            biased;
             () = closing.cancelled() => return Ok(()),
             sent = writer.flush(), if writer.queued() > 0 => sent?,
             Some(finished) = session.running.next() => {
@@ -128,14 +130,23 @@ fn decode(message: Option<ClientMessage>) -> Result<Option<Request>, WireError> 
     }
 }
 
-fn queue<S: AsyncWrite + Unpin>(writer: &mut MessageWriter<S>, responses: Vec<Response>) {
-    for response in responses {
-        writer.put(b'd', |out| response.encode(out));
+fn queue<S: AsyncWrite + Unpin>(writer: &mut MessageWriter<S>, answers: Vec<Answer>) {
+    for answer in answers {
+        writer.put(b'd', |out| match answer {
+            Answer::Pages { id, lsn, pages } => Response::encode_pages(id, lsn, &pages, out),
+            Answer::Other(response) => response.encode(out),
+        });
     }
 }
 
-fn refusal(id: u64, error: ReadError) -> Response {
-    Response { id, body: ResponseBody::Error { reason: error.reason, message: error.message } }
+/// A [`Response`] that is to be sent. Pages stay where they are until they are copied into the connection's buffer.
+enum Answer {
+    Pages { id: u64, lsn: Lsn, pages: Vec<Bytes> },
+    Other(Response),
+}
+
+fn refusal(id: u64, error: ReadError) -> Answer {
+    Answer::Other(Response { id, body: ResponseBody::Error { reason: error.reason, message: error.message } })
 }
 
 /// A request for pages that has passed all checks.
@@ -151,9 +162,9 @@ type PageMemory = Option<OwnedSemaphorePermit>;
 
 /// Answers that can be sent, with the memory that they take.
 enum Finished {
-    Batch(Vec<Response>, PageMemory),
+    Batch(Vec<Answer>, PageMemory),
     /// A request that had to wait for something.
-    Single(Response, PageMemory),
+    Single(Answer, PageMemory),
 }
 
 /// What one connection is doing.
@@ -176,7 +187,7 @@ struct Session {
 }
 
 impl Session {
-    fn finish(&mut self, finished: Finished) -> Vec<Response> {
+    fn finish(&mut self, finished: Finished) -> Vec<Answer> {
         let (responses, memory) = match finished {
             Finished::Batch(responses, memory) => {
                 self.batches -= 1;
@@ -192,7 +203,7 @@ impl Session {
     }
 
     /// Starts to answer `requests`, and returns the answers that need no work.
-    fn begin(&mut self, requests: Vec<Request>) -> Vec<Response> {
+    fn begin(&mut self, requests: Vec<Request>) -> Vec<Answer> {
         let mut answers = Vec::new();
         let mut batch = Vec::new();
         let newest_term = self.timeline.newest_term();
@@ -215,7 +226,7 @@ impl Session {
                     }
                     // A primary that comes back reads at the end of the log, which is always kept.
                     self.lease.set_lingering(term == Term(0));
-                    answers.push(Response { id, body: ResponseBody::Pages { lsn: read_lsn, pages: Bytes::new() } });
+                    answers.push(Answer::Pages { id, lsn: read_lsn, pages: Vec::new() });
                 }
                 RequestBody::GetPages { file, blocks } if is_term_known && interval.is_answerable(ingest_lsn) => {
                     batch.push(PageRequest { id, interval, file, blocks });
@@ -285,11 +296,11 @@ async fn answer_late(
     interval: Interval,
     body: RequestBody,
     page_memory: Arc<Semaphore>,
-) -> Result<(Response, PageMemory), ReadError> {
+) -> Result<(Answer, PageMemory), ReadError> {
     if let RequestBody::KeepSlots(files) = body {
         timeline.check_term(term, &context.safekeepers).await?;
         context.replication_slots.keep(timeline.id, term, files).await?;
-        return Ok((Response { id, body: ResponseBody::Kept }, None));
+        return Ok((Answer::Other(Response { id, body: ResponseBody::Kept }), None));
     }
     timeline.check_readable()?;
     timeline.check_term(term, &context.safekeepers).await?;
@@ -304,7 +315,7 @@ async fn answer_late(
             if term > Term(0) {
                 snapshot.slots = context.replication_slots.newest(timeline.id).await?;
             }
-            Response { id, body: ResponseBody::Snapshot(Box::new(snapshot)) }
+            Answer::Other(Response { id, body: ResponseBody::Snapshot(Box::new(snapshot)) })
         }
         RequestBody::GetPages { file, blocks } => {
             let request = PageRequest { id, interval, file, blocks };
@@ -315,7 +326,7 @@ async fn answer_late(
 }
 
 /// Answers requests that need no more WAL than is ingested.
-async fn answer_batch(context: &Context, timeline: &Timeline, requests: Vec<PageRequest>) -> Vec<Response> {
+async fn answer_batch(context: &Context, timeline: &Timeline, requests: Vec<PageRequest>) -> Vec<Answer> {
     let _timer = context.metrics.batch_seconds.start_timer();
     let intervals: Vec<Interval> = requests.iter().map(|request| request.interval).collect();
     let answers = group_by_lsn(&intervals, timeline.ingest_lsn()).into_iter().map(async |(lsn, members)| {
@@ -337,28 +348,19 @@ async fn answer_batch(context: &Context, timeline: &Timeline, requests: Vec<Page
 }
 
 /// One response for each of `requests`, as of `lsn`. An error is storage's, and says nothing about any single request.
-async fn answer_at(context: &Context, timeline: &Timeline, lsn: Lsn, requests: &[&PageRequest]) -> Result<Vec<Response>, ReadError> {
+async fn answer_at(context: &Context, timeline: &Timeline, lsn: Lsn, requests: &[&PageRequest]) -> Result<Vec<Answer>, ReadError> {
     timeline.check_readable()?;
-    let blocks_of = |request: &&PageRequest| request.blocks.iter().map(|block| (request.file, *block)).collect::<Vec<_>>();
-    let wanted: Vec<(FileTag, BlockNumber)> = requests.iter().flat_map(blocks_of).collect();
+    let wanted: Vec<(FileTag, BlockNumber)> =
+        requests.iter().flat_map(|request| request.blocks.iter().map(|block| (request.file, *block))).collect();
     let mut pages = timeline.pages(&wanted, lsn, Some(&context.page_cache)).await?.into_iter();
     context.metrics.pages_sent.inc_by(wanted.len() as u64);
     let answer = |request: &&PageRequest| {
         // In two steps: with an error among them, the rest must still be taken, or the next request would get it.
         let own: Vec<Result<Bytes, ReadError>> = pages.by_ref().take(request.blocks.len()).collect();
         match own.into_iter().collect::<Result<Vec<Bytes>, ReadError>>() {
-            Ok(pages) => Response { id: request.id, body: ResponseBody::Pages { lsn, pages: concatenate(pages) } },
+            Ok(pages) => Answer::Pages { id: request.id, lsn, pages },
             Err(error) => refusal(request.id, error),
         }
     };
     Ok(requests.iter().map(answer).collect())
-}
-
-fn concatenate(mut pages: Vec<Bytes>) -> Bytes {
-    if pages.len() == 1 {
-        return pages.remove(0);
-    }
-    let mut joined = BytesMut::with_capacity(pages.len() * BLOCK_SIZE);
-    pages.iter().for_each(|page| joined.extend_from_slice(page));
-    joined.freeze()
 }

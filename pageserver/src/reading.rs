@@ -4,8 +4,6 @@
 //! none from before its file was last truncated or created there (hazards H-P2, H-D9). A block below the file's size without such versions
 //! is all zeros.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bytes::Bytes;
 use keyspace::FileSize;
 use layers::{Value, Version};
@@ -18,6 +16,10 @@ use crate::timeline::Timeline;
 
 /// Keys in one step of a scan: a bound for memory and for how long storage is busy with it.
 const SCAN_STEP: usize = 10_000;
+/// A read of more pages than this is taken for a part of a table scan, whose pages nobody will ask for again soon.
+const SCAN_PAGES: usize = 64;
+/// Of a table scan, the cache keeps only pages that took more records than this.
+const CHEAP_RECORDS: usize = 8;
 
 impl Timeline {
     /// Pages as of `at`, one result for each of `wanted`. An error of the whole is storage's and says nothing about a single page.
@@ -27,49 +29,57 @@ impl Timeline {
         at: Lsn,
         cache: Option<&PageCache>,
     ) -> Result<Vec<Result<Bytes, ReadError>>, ReadError> {
-        let files: BTreeSet<FileTag> = wanted.iter().map(|(file, _)| *file).collect();
-        let files: Vec<FileTag> = files.into_iter().collect();
-        let sizes: BTreeMap<FileTag, Option<FileSize>> = files.iter().copied().zip(self.sizes(&files, at).await?).collect();
+        let mut files: Vec<FileTag> = wanted.iter().map(|(file, _)| *file).collect();
+        files.sort_unstable();
+        files.dedup();
+        let sizes = self.sizes(&files, at).await?;
         // After the sizes: what storage had forgotten when they were read is at or before this.
         let cutoff = self.store.gc_cutoff().max(self.store.origin().lsn());
 
         let mut answers: Vec<Result<Bytes, ReadError>> = Vec::with_capacity(wanted.len());
         // For each page that exists: its place among the answers with what the cache has, and from which LSN on storage is to be searched.
-        let mut existing: Vec<(usize, Option<CachedPage>)> = Vec::new();
-        let mut searches: Vec<(Key, Lsn)> = Vec::new();
+        let mut existing: Vec<(usize, Option<CachedPage>)> = Vec::with_capacity(wanted.len());
+        let mut searches: Vec<(Key, Lsn)> = Vec::with_capacity(wanted.len());
         for (index, (file, block)) in wanted.iter().enumerate() {
-            let size = sizes.get(file).and_then(Option::as_ref);
-            match floor_of(size, *file, *block, at) {
-                Err(error) => answers.push(Err(error)),
-                Ok(floor) => {
-                    let key = Key::page(*file, *block);
-                    let cached = cache.and_then(|cache| cache.get(self.id, key, floor, at, cutoff));
-                    searches.push((key, cached.as_ref().map_or(floor, |cached| cached.lsn)));
-                    existing.push((index, cached));
-                    // Replaced below.
-                    answers.push(Ok(Bytes::new()));
-                }
-            }
+            let size = files.binary_search(file).ok().and_then(|found| sizes[found].as_ref());
+            // A page is filled in below.
+            answers.push(floor_of(size, *file, *block, at).map(|floor| {
+                let key = Key::page(*file, *block);
+                let cached = cache.and_then(|cache| cache.get(self.id, key, floor, at, cutoff));
+                searches.push((key, cached.as_ref().map_or(floor, |cached| cached.read_at.min(at))));
+                existing.push((index, cached));
+                Bytes::new()
+            }));
         }
 
         let found = self.store.versions(&searches, at).await?;
-        let to_build = existing.iter().zip(found).map(|((index, cached), mut versions)| {
-            let (file, block) = wanted[*index];
-            let has_whole_page = matches!(versions.first(), Some(Version { value: Value::Whole(_), .. }));
-            if let Some(cached) = cached
-                && !has_whole_page
-            {
-                versions.insert(0, Version { lsn: cached.lsn, value: Value::Whole(cached.page.clone()) });
+        let (mut to_build, mut places) = (Vec::new(), Vec::new());
+        for ((index, cached), mut versions) in existing.into_iter().zip(found) {
+            let (file, block) = wanted[index];
+            match cached {
+                Some(cached) if versions.is_empty() => {
+                    answers[index] = Ok(cached.page.clone());
+                    if let Some(cache) = cache.filter(|_| cached.read_at < at) {
+                        cache.put(self.id, Key::page(file, block), CachedPage { read_at: at, ..cached });
+                    }
+                    continue;
+                }
+                Some(CachedPage { lsn, page, .. }) if !versions[0].value.is_whole() => {
+                    versions.insert(0, Version { lsn, value: Value::Whole(page) });
+                }
+                _ => {}
             }
-            PageVersions { file, block, versions }
-        });
-        let built = build_pages(to_build.collect()).await;
-        for ((index, _), BuiltPage { page, needed_redo }) in existing.into_iter().zip(built) {
-            if let (Ok(page), Some(cache), true) = (&page, cache, needed_redo) {
+            to_build.push(PageVersions { file, block, versions });
+            places.push(index);
+        }
+
+        let cheap_records = if wanted.len() > SCAN_PAGES { CHEAP_RECORDS } else { 0 };
+        for (index, BuiltPage { page, record_count }) in places.into_iter().zip(build_pages(to_build).await) {
+            if let (Ok((lsn, page)), Some(cache)) = (&page, cache.filter(|_| record_count > cheap_records)) {
                 let (file, block) = wanted[index];
-                cache.put(self.id, Key::page(file, block), at, page.clone());
+                cache.put(self.id, Key::page(file, block), CachedPage { lsn: *lsn, read_at: at, page: page.clone() });
             }
-            answers[index] = page.map(|cached| cached.page);
+            answers[index] = page.map(|(_, page)| page);
         }
         Ok(answers)
     }

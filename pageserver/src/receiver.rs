@@ -189,12 +189,17 @@ struct Batch {
 impl WalStream<'_> {
     async fn follow(&mut self) -> Result<(), StreamEnd> {
         let mut last_wal_at = Instant::now();
+        let mut awaited_lsn = self.timeline.awaited_lsn.subscribe();
         loop {
             let message = tokio::select! {
                 message = timeout(SILENCE_MAX, self.reader.next()) => {
                     message.map_err(|_| WireError::Protocol(format!("the safekeeper was silent for {} seconds", SILENCE_MAX.as_secs())))??
                 }
                 () = following_becomes(self.timeline, false) => return Ok(()),
+                Ok(()) = awaited_lsn.changed() => {
+                    self.acknowledge(true).await?;
+                    continue;
+                }
                 // While WAL is coming, no other safekeeper would serve the waiting reader faster.
                 () = self.timeline.wal_wanted.notified() => if last_wal_at.elapsed() < QUIET_AFTER { continue } else { return Ok(()) },
             };
@@ -237,12 +242,18 @@ impl WalStream<'_> {
 
     /// Makes the records that `pieces` complete readable. Records before a failure are kept.
     async fn ingest(&mut self, pieces: Vec<(Lsn, Bytes)>) -> Result<(), StreamEnd> {
+        let is_behind = pieces.last().is_some_and(|(start, wal)| start.0 + (wal.len() as u64) < self.timeline.commit_lsn().0);
         let mut ingester = self.ingester.take().unwrap_or_else(|| unreachable!("it was put back after the last batch"));
-        let work = tokio::task::spawn_blocking(move || {
+        let mut work = tokio::task::spawn_blocking(move || {
             let outcome = ingester.feed(pieces);
             (ingester, outcome)
         });
-        let (ingester, outcome) = work.await.map_err(|error| {
+        // The next batch arrives meanwhile.
+        let ended = tokio::select! {
+            ended = &mut work => ended,
+            () = self.reader.read_ahead(if is_behind { BATCH_BYTES_MAX } else { 0 }) => work.await,
+        };
+        let (ingester, outcome) = ended.map_err(|error| {
             StreamEnd::Stop(StopReason::Stuck(format!(
                 "WAL after {} breaks ingest: {error}. This is a defect: please report it",
                 self.timeline.ingest_lsn()
@@ -265,16 +276,18 @@ impl WalStream<'_> {
         }
     }
 
-    /// Sends a standby status update: what is ingested counts as written and applied, what is in the object store as flushed. Sends the
-    /// same LSNs twice only if the safekeeper `wants_reply`.
-    async fn acknowledge(&mut self, wants_reply: bool) -> Result<(), StreamEnd> {
+    /// Sends a standby status update: what is ingested counts as written, what is in the object store as flushed. Nothing counts as applied,
+    /// or commits would take the pageserver for a replica. Sends the same LSNs twice only if `is_due`.
+    async fn acknowledge(&mut self, is_due: bool) -> Result<(), StreamEnd> {
         let ingest_lsn = self.timeline.ingest_lsn();
         let remote_consistent_lsn = self.timeline.store.lsns().remote_consistent_lsn;
-        if !wants_reply && self.acknowledged == (ingest_lsn, remote_consistent_lsn) {
+        if !is_due && self.acknowledged == (ingest_lsn, remote_consistent_lsn) {
             return Ok(());
         }
         self.acknowledged = (ingest_lsn, remote_consistent_lsn);
-        let status = StandbyStatus { written_lsn: ingest_lsn, flushed_lsn: remote_consistent_lsn, applied_lsn: ingest_lsn, reply: false };
+        // A safekeeper gathers WAL for a while before it sends it, unless it is asked for an answer.
+        let reply = *self.timeline.awaited_lsn.borrow() > ingest_lsn;
+        let status = StandbyStatus { written_lsn: ingest_lsn, flushed_lsn: remote_consistent_lsn, applied_lsn: Lsn::INVALID, reply };
         self.writer.put(b'd', |out| status.encode(out));
         Ok(self.writer.flush().await.map_err(WireError::from)?)
     }

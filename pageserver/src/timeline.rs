@@ -120,6 +120,8 @@ pub struct Timeline {
     pub closing: CancellationToken,
     /// Notified when a reader waits for WAL that does not come: the receiver then looks for a safekeeper that has more.
     pub wal_wanted: Notify,
+    /// The end of the WAL for which a reader has begun to wait last. While that is not ingested, the receiver asks its safekeeper to hurry.
+    pub awaited_lsn: watch::Sender<Lsn>,
     /// Whether the receiver is to receive WAL. Otherwise it has no connection.
     pub following: watch::Sender<bool>,
     /// Held by the receiver for as long as it may store something.
@@ -159,6 +161,7 @@ impl Timeline {
             store,
             closing,
             wal_wanted: Notify::new(),
+            awaited_lsn: watch::Sender::new(Lsn::INVALID),
             following: watch::Sender::new(false),
             receiving: tokio::sync::Mutex::default(),
             leases: Leases::default(),
@@ -320,6 +323,7 @@ impl Timeline {
         if self.ingest_lsn() < lsn {
             self.check_visible()?;
             self.set_following(true);
+            self.awaited_lsn.send_replace(lsn);
         }
         let mut progress = self.progress.subscribe();
         let deadline = Instant::now() + WAIT_MAX;

@@ -11,7 +11,7 @@ use types::{BlockNumber, FileTag, Fork, Value};
 
 use crate::changes::Changes;
 use crate::error::Fault;
-use crate::page::{self, PageChange};
+use crate::page::PageChange;
 
 /// Stores the record for each page that it names. `hints_are_logged`: the cluster has checksums or `wal_log_hints`.
 pub fn store_record(record: &Record, hints_are_logged: bool, changes: &mut Changes<'_>) -> Result<(), Fault> {
@@ -30,8 +30,7 @@ pub fn store_record(record: &Record, hints_are_logged: bool, changes: &mut Chang
         if !has_image && record.rmid == rmgr::XLOG && record.kind() == xlog::FPI_FOR_HINT {
             continue;
         }
-        let stored = record.encode_for_block(block.id).ok_or(Fault::Malformed("two block references with one id"))?;
-        let stored = page::encode_record(&stored);
+        let stored = changes.encoder.encode(&record, block);
         // A record that brings the page's image, or initialises the page, does not need the old one.
         let value = if has_image || block.will_init { Value::Whole(stored) } else { Value::Delta(stored) };
         changes.put_page(block.file, block.block, value)?;

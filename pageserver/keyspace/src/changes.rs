@@ -2,14 +2,13 @@
 //! one.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 use types::{BlockNumber, FileTag, Key, KeyKind, Lsn, Value};
 
 use crate::FileSize;
 use crate::error::Fault;
-use crate::page::{self, PageChange};
+use crate::page::{self, PageChange, RecordEncoder};
 use crate::view::{View, ViewError};
 
 /// Pages that a record copies without holding them (`CREATE DATABASE .. STRATEGY file_copy`, `ALTER DATABASE .. SET TABLESPACE`).
@@ -33,34 +32,50 @@ pub struct Changes<'a> {
     /// End of the record: the LSN of its versions.
     pub end: Lsn,
     view: &'a dyn View,
-    values: BTreeMap<Key, Value>,
+    /// Makes the values that store the record itself.
+    pub encoder: &'a mut RecordEncoder,
+    /// The versions of earlier records, then from `first` on those of this one, in which a key may still come twice.
+    out: &'a mut Vec<(Key, Lsn, Value)>,
+    first: usize,
     /// Sizes of the files whose size the record changes.
     sizes: BTreeMap<FileTag, FileSize>,
     copies: Vec<FileCopy>,
 }
 
 impl<'a> Changes<'a> {
-    /// For the record in `[start, end)`. `view` shows everything before it.
-    pub fn new(start: Lsn, end: Lsn, view: &'a dyn View) -> Changes<'a> {
-        Changes { start, end, view, values: BTreeMap::new(), sizes: BTreeMap::new(), copies: Vec::new() }
+    /// For the record in `[start, end)`, whose versions will be added to `out`. `view` shows everything before it.
+    pub fn new(
+        start: Lsn,
+        end: Lsn,
+        view: &'a dyn View,
+        encoder: &'a mut RecordEncoder,
+        out: &'a mut Vec<(Key, Lsn, Value)>,
+    ) -> Changes<'a> {
+        Changes { start, end, view, encoder, first: out.len(), out, sizes: BTreeMap::new(), copies: Vec::new() }
     }
 
-    /// Adds all versions to `out`, and returns the files that are to be copied.
-    pub fn finish(self, out: &mut Vec<(Key, Lsn, Value)>) -> Vec<FileCopy> {
-        let sizes = self.sizes.into_iter().map(|(file, size)| (Key::size(file), Value::Whole(size.encode())));
-        out.extend(self.values.into_iter().chain(sizes).map(|(key, value)| (key, self.end, value)));
+    /// Completes the versions, and returns the files that are to be copied.
+    pub fn finish(self) -> Vec<FileCopy> {
+        let own = &mut self.out[self.first..];
+        // Changes of one key keep their order.
+        own.sort_by_key(|(key, _, _)| *key);
+        if own.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+            for (key, lsn, value) in self.out.split_off(self.first) {
+                match self.out[self.first..].last_mut() {
+                    Some((last, _, earlier)) if *last == key => *earlier = page::join(earlier, value),
+                    _ => self.out.push((key, lsn, value)),
+                }
+            }
+        }
+        if !self.sizes.is_empty() {
+            self.out.extend(self.sizes.iter().map(|(file, size)| (Key::size(*file), self.end, Value::Whole(size.encode()))));
+        }
         self.copies
     }
 
     /// Puts a value. If the record has changed the key before, both changes become one value.
     pub fn put(&mut self, key: Key, value: Value) {
-        match self.values.entry(key) {
-            Entry::Vacant(place) => drop(place.insert(value)),
-            Entry::Occupied(mut place) => {
-                let joined = page::join(place.get(), value);
-                place.insert(joined);
-            }
-        }
+        self.out.push((key, self.end, value));
     }
 
     /// Puts a small thing that is no page.

@@ -6,6 +6,7 @@ use types::{Key, Lsn, Value};
 
 use crate::changes::{Changes, FileCopy};
 use crate::error::{Fault, IngestError};
+use crate::page::RecordEncoder;
 use crate::state::ClusterState;
 use crate::view::View;
 use crate::{block_references, checkpoints, databases, epilogue, relations, slru, transactions};
@@ -14,12 +15,13 @@ use crate::{block_references, checkpoints, databases, epilogue, relations, slru,
 #[derive(Clone, Debug)]
 pub struct Ingest {
     state: ClusterState,
+    encoder: RecordEncoder,
 }
 
 impl Ingest {
     /// Goes on from `state`, which belongs to the end of the last ingested record.
-    pub const fn new(state: ClusterState) -> Ingest {
-        Ingest { state }
+    pub fn new(state: ClusterState) -> Ingest {
+        Ingest { state, encoder: RecordEncoder::default() }
     }
 
     /// The cluster's counters and settings after the last record.
@@ -29,7 +31,7 @@ impl Ingest {
 
     /// Adds to `out` the versions that the record in `[start, end)` makes, all of them at `end`, one for each key, and returns the files
     /// that are to be copied. `view` shows everything up to `start`, versions from earlier calls included. After an error throw this
-    /// `Ingest` away.
+    /// `Ingest` away, and what it has added.
     pub fn apply(
         &mut self,
         start: Lsn,
@@ -38,10 +40,10 @@ impl Ingest {
         view: &dyn View,
         out: &mut Vec<(Key, Lsn, Value)>,
     ) -> Result<Vec<FileCopy>, IngestError> {
-        let mut changes = Changes::new(start, end, view);
+        let mut changes = Changes::new(start, end, view, &mut self.encoder, out);
         redo(&mut self.state, record, &mut changes).map_err(|fault| fault.of(record, start))?;
         self.state.save(&mut changes);
-        Ok(changes.finish(out))
+        Ok(changes.finish())
     }
 }
 

@@ -18,8 +18,8 @@
 //! 11 several     per change: its length u32 | the change, one of the above; a length of zero is padding
 //! ```
 
-use bytes::Bytes;
-use pgformat::wal::{Record, WalError};
+use bytes::{Bytes, BytesMut};
+use pgformat::wal::{BlockRef, Record, WalError};
 use pgformat::{Cursor, Page, Short};
 use redo::{RedoError, visibility_map as vm};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Value, Xid};
@@ -154,11 +154,36 @@ pub fn unreadable_copy(at: Lsn, file: FileTag, block: BlockNumber) -> Value {
     PageChange::Unreadable(at, &format!("Database/CREATE_FILE_COPY of page {block} of {file}, which cannot be read,")).encode()
 }
 
-/// What is stored of a record for one of its pages: `record` is the result of `Record::encode_for_block`.
-pub fn encode_record(record: &[u8]) -> Bytes {
-    // It must not have the length of a page.
-    let head: &[u8] = if record.len() + 1 == BLOCK_SIZE { &[tag::PADDED_RECORD, 0] } else { &[tag::RECORD] };
-    [head, record].concat().into()
+/// Makes the values that store records. They share blocks of memory: an allocation for each would be a fifth of all that ingest does.
+#[derive(Clone, Debug, Default)]
+pub struct RecordEncoder {
+    /// The value that is being put together.
+    value: Vec<u8>,
+    /// The free rest of the last block.
+    free: BytesMut,
+}
+
+impl RecordEncoder {
+    const BLOCK_BYTES: usize = 64 << 10;
+
+    /// What is stored of a record for `block`, one of its pages.
+    pub fn encode(&mut self, record: &Record, block: &BlockRef) -> Bytes {
+        self.value.clear();
+        self.value.push(tag::RECORD);
+        record.put_for_block(block, &mut self.value);
+        // It must not have the length of a page.
+        if self.value.len() == BLOCK_SIZE {
+            self.value.splice(..1, [tag::PADDED_RECORD, 0]);
+        }
+        if self.value.len() > Self::BLOCK_BYTES {
+            return std::mem::take(&mut self.value).into();
+        }
+        if self.free.capacity() < self.value.len() {
+            self.free = BytesMut::with_capacity(Self::BLOCK_BYTES);
+        }
+        self.free.extend_from_slice(&self.value);
+        self.free.split().freeze()
+    }
 }
 
 /// One value for two changes of a page by one record: `first`, then `second`.
@@ -183,7 +208,7 @@ pub fn join(first: &Value, second: Value) -> Value {
 /// and is all zeros.
 pub fn page(file: FileTag, block: BlockNumber, versions: impl IntoIterator<Item = (Lsn, Value)>) -> Result<Box<Page>, PageError> {
     let mut page = Box::new([0; BLOCK_SIZE]);
-    for (lsn, version) in versions {
+    for (index, (lsn, version)) in versions.into_iter().enumerate() {
         let outcome = match version {
             Value::Whole(bytes) => match <&Page>::try_from(&bytes[..]) {
                 Ok(whole) => {
@@ -191,7 +216,9 @@ pub fn page(file: FileTag, block: BlockNumber, versions: impl IntoIterator<Item 
                     Ok(())
                 }
                 Err(_) => {
-                    page.fill(0);
+                    if index > 0 {
+                        page.fill(0);
+                    }
                     apply(&bytes, lsn, file, block, &mut page)
                 }
             },
@@ -298,10 +325,16 @@ mod tests {
     /// A stored record must never have the length of a page.
     #[test]
     fn a_record_as_long_as_a_page_is_no_page() {
-        for length in [8190, 8191, 8192] {
-            assert_ne!(encode_record(&vec![1; length]).len(), BLOCK_SIZE, "{length}");
-        }
-        assert_eq!(encode_record(&[7; 8191])[..3], [2, 0, 7]);
+        let file = FileTag::new(1663, 5, 1, types::Fork::Main);
+        let encode = |data_len: usize| {
+            let block = BlockRef { id: 0, file, block: 0, will_init: true, data: vec![7; data_len].into(), image: None };
+            let (main, blocks) = (Bytes::new(), vec![block.clone()]);
+            let record = Record { xid: 9, info: 0, rmid: 10, prev: Lsn::INVALID, main, blocks, origin: None, toplevel_xid: None };
+            RecordEncoder::default().encode(&record, &block)
+        };
+        let fitting = BLOCK_SIZE - encode(0).len();
+        assert_eq!([fitting - 1, fitting, fitting + 1].map(|len| encode(len).len()), [BLOCK_SIZE - 1, BLOCK_SIZE + 1, BLOCK_SIZE + 1]);
+        assert_eq!(encode(fitting)[..3], [tag::PADDED_RECORD, 0, 10]);
     }
 
     #[test]

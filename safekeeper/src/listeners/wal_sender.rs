@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use consensus::Reign;
 use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use types::Lsn;
 use wire::frame::{MessageWriter, WireError};
 use wire::replication::{FromSender, StandbyStatus};
@@ -20,9 +20,10 @@ const CHUNK_LEN_MAX: u64 = 128 << 10;
 const WAL_PAGE_SIZE: u64 = 8192;
 /// A reader that got nothing for so long is told that this safekeeper lives. Stock receivers give up after 60 s.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Shortest time between two messages of new WAL. No commit waits for those who read here, and each message wakes up all programs on the
-/// way.
-const SEND_INTERVAL_MIN: Duration = Duration::from_millis(2);
+/// Shortest time between two messages of new WAL to a replica. Each message wakes up all programs on the way, beside the commits.
+const REPLICA_INTERVAL: Duration = Duration::from_millis(2);
+/// The same for readers that only store WAL, such as the pageserver. One that asks for an answer gets the next WAL at once.
+const STORE_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A stream of WAL to one reader.
 pub struct WalSender<'a> {
@@ -55,7 +56,9 @@ impl<'a> WalSender<'a> {
     {
         let wal = self.timeline.reader();
         let mut published = self.timeline.subscribe();
-        let mut sent_at = Instant::now() - SEND_INTERVAL_MIN;
+        let mut interval = STORE_INTERVAL;
+        // No new WAL is sent before this.
+        let mut pause_end = None;
         loop {
             let (commit_lsn, newest_reign) = {
                 let published = published.borrow_and_update();
@@ -67,7 +70,7 @@ impl<'a> WalSender<'a> {
                 return Ok(None);
             }
             let keepalive = FromSender::Keepalive { end_lsn: commit_lsn, reply: false };
-            let has_more = self.sent_lsn < commit_lsn;
+            let has_more = self.sent_lsn < commit_lsn && pause_end.is_none();
             if has_more {
                 if let Err(error) = self.send_chunk(&wal, commit_lsn, &mut writer) {
                     // As in Postgres: `undefined_file` and `io_error`.
@@ -76,7 +79,7 @@ impl<'a> WalSender<'a> {
                     return Err(error.into());
                 }
                 writer.flush().await?;
-                sent_at = Instant::now();
+                pause_end = (self.sent_lsn >= commit_lsn).then(|| Instant::now() + interval);
             }
             tokio::select! {
                 biased;
@@ -86,8 +89,10 @@ impl<'a> WalSender<'a> {
                         // Readers that only store WAL apply none.
                         if status.applied_lsn.is_valid() {
                             self.reader.has_applied(&self.name, status.applied_lsn);
+                            interval = REPLICA_INTERVAL;
                         }
                         if status.reply {
+                            pause_end = None;
                             writer.put(b'd', |out| keepalive.encode(out));
                             writer.flush().await?;
                         }
@@ -99,13 +104,13 @@ impl<'a> WalSender<'a> {
                     _ => return Ok(None),
                 },
                 () = std::future::ready(()), if has_more => {}
-                changed = published.changed() => {
+                () = sleep_until(pause_end.unwrap_or_else(Instant::now)), if pause_end.is_some() => pause_end = None,
+                changed = published.changed(), if pause_end.is_none() => {
                     if changed.is_err() {
                         put_error(&mut writer, "FATAL", "57P01", "the timeline is no longer served here");
                         writer.flush().await?;
                         return Ok(None);
                     }
-                    tokio::time::sleep_until(sent_at + SEND_INTERVAL_MIN).await;
                 }
                 () = tokio::time::sleep(KEEPALIVE_INTERVAL) => {
                     writer.put(b'd', |out| keepalive.encode(out));

@@ -185,6 +185,22 @@ async fn a_subscriber_misses_nothing_of_a_killed_publisher() {
     assert_eq!(cluster.problems(), "[]");
 }
 
+/// The pageserver streams WAL as a replica does, but no client reads from it.
+#[tokio::test(flavor = "multi_thread")]
+async fn remote_apply_does_not_wait_for_the_pageserver() {
+    let cluster = Cluster::start(&[]);
+    let writer = Cluster::connect(&cluster.url("main")).await.expect("a connection");
+    writer.batch_execute("CREATE TABLE t (a int); SET synchronous_commit = remote_apply").await.expect("a table");
+    let insert = async || tokio::time::timeout(std::time::Duration::from_secs(5), writer.batch_execute("INSERT INTO t VALUES (1)")).await;
+    insert().await.expect("an answer").expect("a commit");
+    // Returns once the pageserver has that commit, and has said so.
+    cluster.varve(&["branch", "create", "child"]);
+    cluster.signal_all("pageserver", libc::SIGSTOP);
+    let outcome = insert().await;
+    cluster.signal_all("pageserver", libc::SIGCONT);
+    outcome.expect("an answer").expect("a commit");
+}
+
 /// What a session committed with `remote_apply`, it finds on the replica at once, also while that changes from one safekeeper to another.
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_read_their_writes_on_a_replica() {

@@ -73,9 +73,10 @@ pub struct Record {
 }
 
 /// Lengths in bytes of a block's parts. The parts themselves follow behind all headers.
+#[derive(Clone, Copy, Default)]
 struct Lengths {
-    image: usize,
-    data: usize,
+    image: u16,
+    data: u16,
 }
 
 impl Record {
@@ -107,7 +108,7 @@ impl Record {
             return Err(WalError::Malformed("its length field is wrong"));
         }
         let mut record = Record { xid, info, rmid, prev, main: Bytes::new(), blocks: Vec::new(), origin: None, toplevel_xid: None };
-        let mut lengths: Vec<Lengths> = Vec::new();
+        let mut lengths = [Lengths::default(); BLOCK_ID_MAX as usize + 1];
         let (mut main_length, mut payload) = (0, 0);
         // As in DecodeXLogRecord: the headers end where the rest is exactly as long as they promise.
         while fields.rest().len() > payload {
@@ -126,9 +127,10 @@ impl Record {
                 TOPLEVEL_XID => record.toplevel_xid = Some(fields.u32()?),
                 id if id <= BLOCK_ID_MAX => {
                     let (block, length) = block_header(id, &mut fields, record.blocks.last())?;
-                    payload += length.image + length.data;
+                    payload += usize::from(length.image) + usize::from(length.data);
+                    // Ids rise, so there is a place for each.
+                    lengths[record.blocks.len()] = length;
                     record.blocks.push(block);
-                    lengths.push(length);
                 }
                 _ => return Err(WalError::Malformed("unknown kind of content")),
             }
@@ -143,9 +145,9 @@ impl Record {
         };
         for (block, length) in record.blocks.iter_mut().zip(&lengths) {
             if let Some(image) = &mut block.image {
-                image.data = part(length.image);
+                image.data = part(length.image.into());
             }
-            block.data = part(length.data);
+            block.data = part(length.data.into());
         }
         record.main = part(main_length);
         Ok(record)
@@ -154,10 +156,14 @@ impl Record {
     /// The compact form: all that redo of one block needs. It has the main data, and only the names of the other blocks. `None` if there is
     /// no such block.
     pub fn encode_for_block(&self, block_id: u8) -> Option<Bytes> {
-        let kept = self.block(block_id)?;
+        let mut out = Vec::new();
+        self.put_for_block(self.block(block_id)?, &mut out);
+        Some(out.into())
+    }
+
+    /// Appends [the compact form](Record::encode_for_block) for `kept`, which is one of its blocks.
+    pub fn put_for_block(&self, kept: &BlockRef, out: &mut Vec<u8>) {
         let image = kept.image.as_ref().filter(|image| image.apply);
-        let capacity = 16 + 18 * self.blocks.len() + self.main.len() + kept.data.len() + image.map_or(0, |image| image.data.len() + 7);
-        let mut out = Vec::with_capacity(capacity);
         out.extend_from_slice(&[self.rmid, self.info]);
         out.extend_from_slice(&self.xid.to_le_bytes());
         let mut length = self.main.len();
@@ -167,7 +173,7 @@ impl Record {
         }
         out.extend_from_slice(&[length as u8, self.blocks.len() as u8]);
         for block in &self.blocks {
-            let is_kept = block.id == block_id;
+            let is_kept = block.id == kept.id;
             let other_rel = block.file.with_fork(Fork::Main) != kept.file.with_fork(Fork::Main);
             out.push(block.id | if is_kept { KEPT } else { 0 } | if other_rel { OTHER_REL } else { 0 });
             let image = image.filter(|_| is_kept);
@@ -180,7 +186,7 @@ impl Record {
                 out.extend_from_slice(&block.block.to_le_bytes());
             }
             if let Some(image) = image {
-                image.encode_header(&mut out);
+                image.encode_header(out);
             }
         }
         out.extend_from_slice(&self.main);
@@ -188,7 +194,6 @@ impl Record {
             out.extend_from_slice(&image.data);
         }
         out.extend_from_slice(&kept.data);
-        Some(out.into())
     }
 
     /// Reads back what [`Record::encode_for_block`] wrote for page `block` of `file`; gives the record and that page's block id.
@@ -254,7 +259,7 @@ fn block_header(id: u8, fields: &mut Cursor<'_>, last: Option<&BlockRef>) -> Res
     }
     let flags = fields.u8()?;
     let fork = Fork::from_number(flags & FORK_MASK).ok_or(WalError::Malformed("unknown fork"))?;
-    let data = usize::from(fields.u16()?);
+    let data = fields.u16()?;
     if (data != 0) != (flags & HAS_DATA != 0) {
         return Err(WalError::Malformed("length and flag of a block's data contradict each other"));
     }
@@ -272,7 +277,7 @@ fn block_header(id: u8, fields: &mut Cursor<'_>, last: Option<&BlockRef>) -> Res
     };
     let block = fields.u32()?;
     let will_init = flags & WILL_INIT != 0;
-    Ok((BlockRef { id, file, block, will_init, data: Bytes::new(), image }, Lengths { image: image_length, data }))
+    Ok((BlockRef { id, file, block, will_init, data: Bytes::new(), image }, Lengths { image: image_length as u16, data }))
 }
 
 const _: () = assert!(RECORD_HEADER_SIZE == 24);
