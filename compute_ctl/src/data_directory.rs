@@ -118,7 +118,9 @@ impl DataDirectory {
         for path in small_files.keys() {
             directories.extend(parents(path).map(str::to_owned));
         }
-        for paged in &paged_files {
+        // One file for each directory. Postgres has all files of a database or none; of SLRUs, not every fork.
+        let is_beside = |a: &PagedFile, b: &PagedFile| a.file.spc != 0 && (a.file.spc, a.file.db) == (b.file.spc, b.file.db);
+        for paged in paged_files.chunk_by(is_beside).flat_map(<[PagedFile]>::first) {
             let path = pagefs::path(paged.file, 0).ok_or_else(|| DamagedSnapshot(format!("it has a file {}", paged.file)))?;
             directories.extend(parents(&path).map(str::to_owned));
         }

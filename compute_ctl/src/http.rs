@@ -1,20 +1,25 @@
 //! The management API of one compute, `/v1/...`, and its metrics.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
+use serde::Deserialize;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
-use utoipa::OpenApi;
+use utoipa::{IntoParams, OpenApi};
 use wire::auth::Verifier;
 use wire::compute::{self, Handover, HandoverRequest, Status};
-use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, common_routes, with_errors};
+use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Query, common_routes, with_errors};
 
 use crate::handover::Asked;
 use crate::status::Board;
+
+/// See [`StatusQuery::wait`].
+const START_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 struct AppState {
@@ -29,6 +34,13 @@ impl FromRef<AppState> for Verifier {
     fn from_ref(state: &AppState) -> Verifier {
         state.verifier.clone()
     }
+}
+
+/// Query of `get_status`.
+#[derive(Deserialize, IntoParams)]
+struct StatusQuery {
+    /// While the compute is starting, answer only when that is over, or after a second.
+    wait: Option<bool>,
 }
 
 #[derive(OpenApi)]
@@ -58,11 +70,17 @@ async fn metrics(state: AppState) -> Result<String, ApiError> {
 }
 
 /// What this compute does, and why it waits if it does.
-#[utoipa::path(get, path = "/v1/status", responses((status = 200, body = Status), (status = 401, body = ErrorBody)))]
-async fn get_status(Authenticated(claims): Authenticated, State(state): State<AppState>) -> Result<Json<Status>, ApiError> {
-    let status = state.board.status();
-    claims.require_timeline(status.timeline_id)?;
-    Ok(Json(status))
+#[utoipa::path(get, path = "/v1/status", params(StatusQuery), responses((status = 200, body = Status), (status = 401, body = ErrorBody)))]
+async fn get_status(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+    Query(query): Query<StatusQuery>,
+) -> Result<Json<Status>, ApiError> {
+    claims.require_timeline(state.board.status().timeline_id)?;
+    if query.wait == Some(true) {
+        let _ = tokio::time::timeout(START_WAIT, state.board.started()).await;
+    }
+    Ok(Json(state.board.status()))
 }
 
 /// Stops Postgres cleanly, and then this process. Answers at once; the API is gone when everything is over.

@@ -13,7 +13,7 @@ use crate::Config;
 
 /// The supervisor writes it, the management API reads it.
 pub struct Board {
-    status: Mutex<Status>,
+    status: watch::Sender<Status>,
     /// The proposer's term and commit LSN, once there is one.
     proposer: Mutex<Option<(watch::Receiver<Term>, watch::Receiver<Lsn>)>>,
     /// Why there is no quorum, while there is none. The proposer writes it.
@@ -43,7 +43,7 @@ impl Board {
             problems: Vec::new(),
         };
         Board {
-            status: Mutex::new(status),
+            status: watch::Sender::new(status),
             proposer: Mutex::new(None),
             waiting: watch::Sender::new(None),
             last_step: Mutex::new(Instant::now()),
@@ -53,7 +53,7 @@ impl Board {
 
     /// Everything, as it is now.
     pub fn status(&self) -> Status {
-        let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut status = self.status.borrow().clone();
         if let Some((term, commit_lsn)) = &*self.proposer.lock().unwrap_or_else(PoisonError::into_inner) {
             (status.term, status.commit_lsn) = (*term.borrow(), *commit_lsn.borrow());
         }
@@ -66,7 +66,13 @@ impl Board {
 
     /// Changes what the management API answers.
     pub fn update(&self, change: impl FnOnce(&mut Status)) {
-        change(&mut self.status.lock().unwrap_or_else(PoisonError::into_inner));
+        self.status.send_modify(change);
+    }
+
+    /// Returns once the compute is not starting any more.
+    pub async fn started(&self) {
+        // It fails only if the sender is gone, and that lives in `self`.
+        let _ = self.status.subscribe().wait_for(|status| status.state != State::Starting).await;
     }
 
     /// Another start begins, in the same process.

@@ -212,10 +212,10 @@ async fn await_ready(state: &SharedState, branch: &Branch, kind: EndpointKind) -
     let id = kind.process_id(&branch.name);
     let deadline = Instant::now() + START_PATIENCE;
     let mut reason = String::from("it does not answer");
+    let api = ApiClient::new("", &state.cluster, Duration::from_secs(5));
     loop {
         let Some(process) = state.processes.find(&id).filter(|process| process.running) else { return Ok(false) };
-        let api = ApiClient::new(&process.record.listen_http, &state.cluster, Duration::from_secs(5));
-        if let Ok(status) = api.get::<compute::Status>("/v1/status", &[]).await {
+        if let Ok(status) = api.at(&process.record.listen_http).get::<compute::Status>("/v1/status", &[("wait", "true".into())]).await {
             if status.state == compute::State::Running {
                 return Ok(true);
             }

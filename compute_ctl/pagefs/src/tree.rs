@@ -5,6 +5,7 @@
 //! unlocking the tree: that may take time.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Number of a file, directory or link. Never used twice.
 pub type Inode = u64;
@@ -59,10 +60,17 @@ pub struct Node<F> {
     is_named: bool,
     /// How often the kernel was told of this inode and has not forgotten it.
     lookups: u64,
-    /// A directory's names, each with its place in listings.
-    names: BTreeMap<String, (u64, Inode)>,
-    /// The names by place. A place is never used twice, so a listing that is read in pieces misses and repeats nothing.
-    places: BTreeMap<u64, String>,
+    /// `None` until a directory has had a name. Apart, since there may be hundreds of thousands of files.
+    listing: Option<Box<Listing>>,
+}
+
+/// The names in a directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Listing {
+    /// Each with its place in listings.
+    names: BTreeMap<Arc<str>, (u64, Inode)>,
+    /// The same by place. A place is never used twice, so a listing that is read in pieces misses and repeats nothing.
+    places: BTreeMap<u64, (Arc<str>, Inode)>,
 }
 
 /// One line of a listing.
@@ -95,7 +103,7 @@ impl<F> Tree<F> {
     fn insert(&mut self, object: Object<F>, mode: u16, modified: u64) -> Inode {
         let inode = self.next;
         self.next += 1;
-        let node = Node { object, mode, modified, is_named: true, lookups: 0, names: BTreeMap::new(), places: BTreeMap::new() };
+        let node = Node { object, mode, modified, is_named: true, lookups: 0, listing: None };
         self.nodes.insert(inode, node);
         inode
     }
@@ -117,7 +125,7 @@ impl<F> Tree<F> {
 
     /// What `name` in `parent` names.
     pub fn lookup(&self, parent: Inode, name: &str) -> Option<Inode> {
-        self.nodes.get(&parent)?.names.get(name).map(|(_, inode)| *inode)
+        self.nodes.get(&parent)?.listing.as_ref()?.names.get(name).map(|(_, inode)| *inode)
     }
 
     /// What `path` from the root names. Links are not followed.
@@ -127,7 +135,7 @@ impl<F> Tree<F> {
 
     /// Makes `name` in `parent`.
     pub fn add(&mut self, parent: Inode, name: &str, object: Object<F>, mode: u16, modified: u64) -> Result<Inode, TreeError> {
-        if self.directory(parent)?.names.contains_key(name) {
+        if self.directory(parent)?.listing.as_ref().is_some_and(|listing| listing.names.contains_key(name)) {
             return Err(TreeError::Exists);
         }
         let inode = self.insert(object, mode, modified);
@@ -146,26 +154,29 @@ impl<F> Tree<F> {
                 None => self.add(parent, step, Object::Directory, directory_mode, modified)?,
             };
         }
-        match self.lookup(parent, name) {
-            Some(inode) if matches!(object, Object::Directory) && self.directory(inode).is_ok() => Ok(inode),
-            _ => self.add(parent, name, object, mode, modified),
+        if matches!(object, Object::Directory)
+            && let Some(inode) = self.lookup(parent, name).filter(|inode| self.directory(*inode).is_ok())
+        {
+            return Ok(inode);
         }
+        self.add(parent, name, object, mode, modified)
     }
 
     fn link(&mut self, parent: Inode, name: &str, inode: Inode) {
         let place = self.next_place;
         self.next_place += 1;
         if let Some(directory) = self.nodes.get_mut(&parent) {
-            directory.names.insert(name.into(), (place, inode));
-            directory.places.insert(place, name.into());
+            let (listing, name) = (directory.listing.get_or_insert_default(), Arc::<str>::from(name));
+            listing.names.insert(name.clone(), (place, inode));
+            listing.places.insert(place, (name, inode));
         }
     }
 
     fn unlink(&mut self, parent: Inode, name: &str) {
-        if let Some(directory) = self.nodes.get_mut(&parent)
-            && let Some((place, _)) = directory.names.remove(name)
+        if let Some(listing) = self.nodes.get_mut(&parent).and_then(|directory| directory.listing.as_mut())
+            && let Some((place, _)) = listing.names.remove(name)
         {
-            directory.places.remove(&place);
+            listing.places.remove(&place);
         }
     }
 
@@ -201,7 +212,7 @@ impl<F> Tree<F> {
     /// Whether `inode` may lose its name to somebody who takes it for a directory, or not.
     fn check_removal(&self, inode: Inode, is_directory: bool) -> Result<(), TreeError> {
         match (self.directory(inode), is_directory) {
-            (Ok(node), true) if node.names.is_empty() => Ok(()),
+            (Ok(node), true) if node.listing.as_ref().is_none_or(|listing| listing.names.is_empty()) => Ok(()),
             (Ok(_), true) => Err(TreeError::NotEmpty),
             (Ok(_), false) => Err(TreeError::IsDirectory),
             (Err(_), true) => Err(TreeError::NotDirectory),
@@ -229,9 +240,9 @@ impl<F> Tree<F> {
 
     /// The names in `directory` behind `place`; behind zero are all.
     pub fn entries(&self, directory: Inode, place: u64) -> Result<impl Iterator<Item = Entry<'_>>, TreeError> {
-        let directory = self.directory(directory)?;
-        let behind = directory.places.range(place.saturating_add(1)..);
-        Ok(behind.filter_map(|(place, name)| directory.names.get(name).map(|(_, inode)| Entry { place: *place, name, inode: *inode })))
+        let listing = self.directory(directory)?.listing.iter();
+        let behind = listing.flat_map(move |listing| listing.places.range(place.saturating_add(1)..));
+        Ok(behind.map(|(place, (name, inode))| Entry { place: *place, name, inode: *inode }))
     }
 
     /// Notes that the kernel was told of `inode`, once more.
@@ -252,8 +263,10 @@ impl<F> Tree<F> {
     pub fn files(&self) -> Vec<(String, &F)> {
         let (mut files, mut directories) = (Vec::new(), vec![(String::new(), ROOT)]);
         while let Some((path, directory)) = directories.pop() {
-            for (name, (_, inode)) in self.nodes.get(&directory).into_iter().flat_map(|node| &node.names) {
-                let path = if path.is_empty() { name.clone() } else { format!("{path}/{name}") };
+            for (name, (_, inode)) in
+                self.nodes.get(&directory).and_then(|node| node.listing.as_ref()).into_iter().flat_map(|listing| &listing.names)
+            {
+                let path = if path.is_empty() { name.to_string() } else { format!("{path}/{name}") };
                 match self.nodes.get(inode).map(|node| &node.object) {
                     Some(Object::Directory) => directories.push((path, *inode)),
                     Some(Object::File(file)) => files.push((path, file)),

@@ -209,8 +209,13 @@ where
     F: Future<Output = anyhow::Result<()>>,
 {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let workers = if role == Role::Safekeeper { cores.max(safekeeper::WORKERS_MIN) } else { cores };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build()?;
+    let workers = match role {
+        Role::Safekeeper => cores.max(safekeeper::WORKERS_MIN),
+        // A page that Postgres waits for passes through several tasks, and each of them would wake a second thread for nothing.
+        Role::Compute => 1,
+        Role::ControlPlane | Role::Pageserver => cores,
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers).thread_name(role.name()).enable_all().build()?;
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
