@@ -6,7 +6,7 @@
 //!    [`standby`].
 //! 2. `standby` finds where records end and puts the WAL into its `window`.
 //! 3. The [`driver`] tells the state machine `consensus::Proposer` that the log is longer. The answer is one message for each safekeeper,
-//!    and they all leave at once, with the WAL (`safekeepers`, `link`).
+//!    with the WAL (`safekeepers`, `link`). Those for the fastest majority leave at once, the others in batches a moment later.
 //! 4. A safekeeper answers when the WAL is on its disk. With the answers of a majority the state machine says that it is committed.
 //! 5. `standby` acknowledges it to Postgres, and the client's `COMMIT` returns.
 //!

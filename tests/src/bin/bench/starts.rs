@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
 use harness::Cluster;
 
 use crate::api::Api;
@@ -79,9 +80,9 @@ pub fn branches(bench: &Bench) {
         );
     };
     compare("a branch through the API".into(), 0);
-    // Not each at a position of its own, which would take longer than all else.
-    for number in bench.size.rounds * each_round..many {
-        bench.block_on(api.create_branch(&format!("b{number}")));
-    }
+    // Several at once and not each at a position of its own, which would take longer than all else.
+    let others = futures::stream::iter(bench.size.rounds * each_round..many);
+    let api = &api;
+    bench.block_on(others.for_each_concurrent(8, |number| async move { _ = api.create_branch(&format!("b{number}")).await }));
     compare(format!("the same after {many} others"), many);
 }

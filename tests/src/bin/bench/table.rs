@@ -85,7 +85,9 @@ impl Bench {
     pub fn measure_at_once<T>(&self, work: impl FnOnce() -> T) -> T {
         let recording = self.profiles.as_ref().map(|dir| Recording::start(dir, &self.title.borrow()));
         let outcome = work();
-        recording.map(Recording::report);
+        if let Some(recording) = recording {
+            recording.report();
+        }
         outcome
     }
 
