@@ -123,7 +123,7 @@ async fn a_drop_is_remembered_while_its_pages_are_stored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scan_that_the_cutoff_overtakes_is_refused() {
+async fn a_scan_that_the_cutoff_overtakes_ends_with_what_it_began_on() {
     let (site, timeline) = Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
     let first = put(&timeline, (0..10).map(|number| (note(number), Value::Whole("note".into())))).await;
     put(&timeline, (0..10).map(|number| (note(number), Value::Whole("".into())))).await;
@@ -133,7 +133,9 @@ async fn a_scan_that_the_cutoff_overtakes_is_refused() {
     let mut scan = Box::pin(timeline.scan(note(0), note(10), first, 100));
     assert!(futures::poll!(&mut scan).is_pending());
     site.storage.advance_cutoff(&timeline, Lsn::MAX).await.unwrap();
-    assert!(matches!(scan.await, Err(StorageError::Expired { .. })));
+    let found: Vec<Value> = scan.await.unwrap().into_iter().map(|(_, version)| version.value).collect();
+    assert_eq!(found, vec![Value::Whole("note".into()); 10]);
+    assert!(matches!(timeline.scan(note(0), note(10), first, 100).await, Err(StorageError::Expired { .. })));
 }
 
 /// H-S8.
