@@ -1,5 +1,5 @@
-//! A module for stock Postgres 17: `LOAD` sets `failover` for the replication slot that the setting `varve.slot` names, also while it is in
-//! use.
+//! A module for stock Postgres 17 to 19: `LOAD` sets `failover` for the replication slot that the setting `varve.slot` names, also while it
+//! is in use.
 //!
 //! Postgres's own command, `ALTER_REPLICATION_SLOT`, can do that only while nobody uses the slot, and takes it away from its owner
 //! meanwhile. `src/slot_guard.rs` says why and when this is loaded. `build.rs` compiles this file, without any library, and `compute_ctl`
@@ -28,17 +28,25 @@ pub struct Magic {
     name_len: c_int,
     float8_by_value: c_int,
     abi: [u8; 32],
+    /// From 18: pointers to the name and the version of the module, which may be null.
+    names: [usize; 2],
 }
 
-static MAGIC: Magic = Magic {
-    len: size_of::<Magic>() as c_int,
-    version: 1700,
-    arguments_max: 100,
-    index_keys_max: 32,
-    name_len: 64,
-    float8_by_value: 1,
-    abi: *b"PostgreSQL\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0",
-};
+const fn magic(major: c_int) -> Magic {
+    Magic {
+        len: (if major < 18 { core::mem::offset_of!(Magic, names) } else { size_of::<Magic>() }) as c_int,
+        version: major * 100,
+        arguments_max: 100,
+        index_keys_max: 32,
+        name_len: 64,
+        float8_by_value: 1,
+        abi: *b"PostgreSQL\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0",
+        names: [0; 2],
+    }
+}
+
+/// The majors whose slots are laid out as this module thinks.
+static MAGIC: [Magic; 3] = [magic(17), magic(18), magic(19)];
 
 /// From a slot's name to its `failover`, in memory as on disk: bytes 16 and 194 of the file.
 const NAME_TO_FAILOVER: usize = 178;
@@ -49,7 +57,14 @@ const NAME_AT: usize = 24;
 
 #[unsafe(no_mangle)]
 pub extern "C" fn Pg_magic_func() -> *const Magic {
-    &MAGIC
+    // SAFETY: every Postgres has this setting, and its text has five digits or more.
+    let major = unsafe { GetConfigOption(c"server_version_num".as_ptr(), false, false).cast::<[u8; 2]>().read() };
+    // Any other major gets one that it refuses.
+    match major {
+        [b'1', b'9'] => &MAGIC[2],
+        [b'1', b'8'] => &MAGIC[1],
+        _ => &MAGIC[0],
+    }
 }
 
 /// # Safety

@@ -6,6 +6,7 @@
 
 use std::fs;
 
+use types::Major;
 use wire::client::{Address, Client};
 use wire::frame::WireError;
 
@@ -19,9 +20,27 @@ CREATE ROLE varve_compute;
 ALTER ROLE varve_compute SUPERUSER LOGIN REPLICATION CONNECTION LIMIT -1;
 ";
 
-/// Options of compute_ctl's own connections: nothing that `ALTER SYSTEM` or `ALTER ROLE` says may end them or stand in their way.
-pub const OPTIONS: &str =
-    "-c statement_timeout=0 -c transaction_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 -c default_transaction_read_only=off";
+/// Where compute_ctl reaches its own Postgres.
+#[derive(Clone, Debug)]
+pub struct Socket {
+    /// The socket file.
+    pub address: Address,
+    /// The major that listens there. It refuses a connection with an option that it does not know.
+    pub major: Major,
+}
+
+impl Socket {
+    /// Options of compute_ctl's own connections: nothing that `ALTER SYSTEM` or `ALTER ROLE` says may end them or stand in their way.
+    /// Neither may triggers on logins, which exist from 17.
+    fn options(&self, is_for_sql: bool) -> String {
+        let mut options =
+            String::from("-c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 -c default_transaction_read_only=off");
+        if self.major >= Major::V17 {
+            options += if is_for_sql { " -c transaction_timeout=0 -c event_triggers=off" } else { " -c transaction_timeout=0" };
+        }
+        options
+    }
+}
 
 /// Databases in which compute_ctl runs SQL. Any will do, and these exist unless somebody dropped them.
 const DATABASES: [&str; 2] = ["postgres", "template1"];
@@ -57,19 +76,20 @@ pub fn own_login() -> Option<String> {
 }
 
 /// Connects for physical replication, which needs no database: nothing that users do to theirs matters.
-pub async fn connect(socket: &Address, role: &str) -> Result<Client, WireError> {
-    let parameters = [("user", role), ("replication", "true"), ("application_name", "compute_ctl"), ("options", OPTIONS)];
-    Client::connect(socket, &parameters, "").await
+pub async fn connect(socket: &Socket, role: &str) -> Result<Client, WireError> {
+    let options = socket.options(false);
+    let parameters = [("user", role), ("replication", "true"), ("application_name", "compute_ctl"), ("options", &options)];
+    Client::connect(&socket.address, &parameters, "").await
 }
 
 /// Connects to some database, with further `options`.
-pub async fn connect_for_sql(socket: &Address, role: &str, options: &str) -> Result<Client, WireError> {
-    // Event triggers and libraries that users attach to every connection do not belong here.
-    let options = format!("{OPTIONS} {options} -c event_triggers=off -c session_preload_libraries= -c local_preload_libraries=");
+pub async fn connect_for_sql(socket: &Socket, role: &str, options: &str) -> Result<Client, WireError> {
+    // Libraries that users attach to every connection do not belong here.
+    let options = format!("{} {options} -c session_preload_libraries= -c local_preload_libraries=", socket.options(true));
     let mut last_error = WireError::Protocol("there is no database".into());
     for database in DATABASES {
         let parameters = [("user", role), ("database", database), ("application_name", "compute_ctl"), ("options", options.as_str())];
-        match Client::connect(socket, &parameters, "").await {
+        match Client::connect(&socket.address, &parameters, "").await {
             Ok(client) => return Ok(client),
             Err(error) => last_error = error,
         }
@@ -78,7 +98,7 @@ pub async fn connect_for_sql(socket: &Address, role: &str, options: &str) -> Res
 }
 
 /// The role as which compute_ctl can connect, or `None` if the cluster's owner has locked it out.
-pub async fn find_role(socket: &Address, superuser: &str) -> Result<Option<String>, WireError> {
+pub async fn find_role(socket: &Socket, superuser: &str) -> Result<Option<String>, WireError> {
     for role in [superuser, OWN_ROLE] {
         match connect(socket, role).await {
             Ok(mut client) => {

@@ -2,7 +2,7 @@
 //!
 //! A snapshot ends at a record boundary. The *boot record*, a genuine shutdown checkpoint, is written behind it and goes through the quorum
 //! like any WAL; `pg_control` points at it. Its counters and settings are those *as of the snapshot*, so that Postgres itself logs what has
-//! changed since (hazard H-P12). Postgres 17 reads nothing before that record, but for the page headers around it.
+//! changed since (hazard H-P12). Postgres reads nothing before that record, but for the page headers around it.
 //!
 //! Pure: no IO.
 
@@ -77,7 +77,7 @@ impl Boot {
     /// `is_still_inherited`: an earlier start could not disable the subscriptions that came with the branch.
     pub fn plan(snapshot: &Snapshot, timeline: PgTimelineId, now: i64, is_still_inherited: bool) -> Result<Boot, BootError> {
         let mut control = ControlFile::decode(&snapshot.control_file)?;
-        let identity = WalIdentity { system_id: control.system_id, timeline, segment_size: control.segment_size() };
+        let identity = WalIdentity { major: control.major, system_id: control.system_id, timeline, segment_size: control.segment_size() };
         let last = control.check_point.clone();
         let subscriptions = match may_have_subscriptions(snapshot)? {
             false => Subscriptions::None,

@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 
 use pgformat::control;
+use types::Major;
 
 use crate::settings::{BACKENDS_MAX, Settings, parse_count, parse_wal_level};
 
@@ -20,6 +21,8 @@ const WAL_KEEP_MEGABYTES: f64 = 64.0;
 /// What tells this Postgres from others: where it is, where it listens, and whose acknowledgement its commits wait for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
+    /// Its major: a setting that it does not know would stop it.
+    pub major: Major,
     /// PGDATA.
     pub data_directory: PathBuf,
     /// Comma-separated host names or addresses.
@@ -43,9 +46,9 @@ pub struct Requirements {
     pub primary: control::Settings,
 }
 
-/// Whether Postgres will run with the `wal_level` that logical decoding needs.
-pub fn has_logical_wal_level(effective: &Settings) -> bool {
-    effective.get("wal_level").is_some_and(|level| level.eq_ignore_ascii_case("logical"))
+/// Whether a user of this Postgres can have logical slots. From 19 they need no `wal_level` of their own.
+pub fn allows_logical_slots(effective: &Settings, major: Major) -> bool {
+    major >= Major::V19 || effective.get("wal_level").is_some_and(|level| level.eq_ignore_ascii_case("logical"))
 }
 
 /// A `wal_keep_size` that is enough for a second start, unless the user has set that much anyway.
@@ -95,11 +98,8 @@ pub fn command_line(effective: &Settings, requirements: Requirements, instance: 
         ("wal_level", wal_level.into()),
         ("wal_log_hints", "off".into()),
         ("archive_mode", "off".into()),
-        ("summarize_wal", "off".into()),
         ("wal_init_zero", "off".into()),
         ("wal_recycle", "off".into()),
-        // Logical slots made with `failover` send nothing that the quorum does not have (hazard H-P17). This is the proposer's slot.
-        ("synchronized_standby_slots", "varve".into()),
         // If the proposer's slot were invalidated, the quorum would never get some WAL. The supervisor watches the disk instead.
         ("max_slot_wal_keep_size", "-1".into()),
         ("wal_sender_timeout", "60s".into()),
@@ -107,7 +107,15 @@ pub fn command_line(effective: &Settings, requirements: Requirements, instance: 
         ("pre_auth_delay", "0".into()),
         ("post_auth_delay", "0".into()),
     ];
-    let settings = settings.into_iter().map(|(name, value)| format!("{name}={value}"));
+    let newer = [
+        (Major::V17, "summarize_wal", "off"),
+        // Logical slots made with `failover` send nothing that the quorum does not have (hazard H-P17). This is the proposer's slot.
+        (Major::V17, "synchronized_standby_slots", "varve"),
+        // As `max_slot_wal_keep_size`.
+        (Major::V18, "idle_replication_slot_timeout", "0"),
+    ];
+    let newer = newer.into_iter().filter(|(since, ..)| *since <= instance.major).map(|(_, name, value)| (name, value.to_owned()));
+    let settings = settings.into_iter().chain(newer).map(|(name, value)| format!("{name}={value}"));
     settings.chain(room(effective, requirements)).collect()
 }
 
@@ -147,6 +155,7 @@ mod tests {
 
     fn line(user: &[(&str, &str)], requirements: Requirements) -> Vec<String> {
         let instance = Instance {
+            major: Major::V17,
             data_directory: "/x/data".into(),
             listen_addresses: "127.0.0.1".into(),
             port: 5432,

@@ -43,7 +43,7 @@ pub struct Config {
     /// write there.
     #[serde(default)]
     pub endpoint_dir: Option<PathBuf>,
-    /// Installation directory of Postgres 17, with `bin/postgres`.
+    /// Installation directory of the branch's major of Postgres, with `bin/postgres`.
     pub postgres_dir: PathBuf,
     /// The user that runs Postgres if root runs compute_ctl: Postgres refuses to run as root. Otherwise it runs as whoever runs
     /// compute_ctl.

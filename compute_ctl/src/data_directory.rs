@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use pagefs::{TABLESPACE_VERSION_DIRECTORY, TABLESPACES_DIRECTORY};
+use pagefs::TABLESPACES_DIRECTORY;
 use pgformat::control::ControlFile;
-use types::{BlockNumber, FileTag, Fork, Lsn, Oid};
+use pgformat::layout::tablespace_directory;
+use types::{BlockNumber, FileTag, Fork, Lsn, Major, Oid};
 use wire::pages::Snapshot;
 
 /// Every directory that Postgres misses at some time if it is absent, even if only at the first checkpoint.
@@ -47,6 +48,8 @@ pub struct DamagedSnapshot(pub String);
 /// All of PGDATA. Paths are relative to it, without a leading slash.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DataDirectory {
+    /// The major of Postgres that it is for.
+    pub major: Major,
     /// Paged files have their content as of this LSN.
     pub base_lsn: Lsn,
     /// Every directory, parents before what is in them. Mode 0700.
@@ -111,7 +114,7 @@ impl DataDirectory {
 
         let mut directories: BTreeSet<String> = DIRECTORIES.iter().map(|path| (*path).to_owned()).collect();
         for oid in tablespaces {
-            let path = format!("{TABLESPACES_DIRECTORY}/{oid}/{TABLESPACE_VERSION_DIRECTORY}");
+            let path = format!("{TABLESPACES_DIRECTORY}/{oid}/{}", tablespace_directory(control.major));
             directories.extend(parents(&path).map(str::to_owned));
             directories.insert(path);
         }
@@ -121,10 +124,12 @@ impl DataDirectory {
         // One file for each directory. Postgres has all files of a database or none; of SLRUs, not every fork.
         let is_beside = |a: &PagedFile, b: &PagedFile| a.file.spc != 0 && (a.file.spc, a.file.db) == (b.file.spc, b.file.db);
         for paged in paged_files.chunk_by(is_beside).flat_map(<[PagedFile]>::first) {
-            let path = pagefs::path(paged.file, 0).ok_or_else(|| DamagedSnapshot(format!("it has a file {}", paged.file)))?;
+            let path =
+                pagefs::path(control.major, paged.file, 0).ok_or_else(|| DamagedSnapshot(format!("it has a file {}", paged.file)))?;
             directories.extend(parents(&path).map(str::to_owned));
         }
         Ok(DataDirectory {
+            major: control.major,
             base_lsn: snapshot.lsn,
             directories: directories.into_iter().collect(),
             links,

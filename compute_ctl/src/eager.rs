@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use pagefs::BLOCKS_PER_SEGMENT;
-use types::{BLOCK_SIZE, BlockNumber};
+use types::{BLOCK_SIZE, BlockNumber, Major};
 use wire::pages::BLOCKS_PER_REQUEST_MAX;
 
 use crate::boot::WalFile;
@@ -30,7 +30,7 @@ pub async fn write(root: &Path, directory: &DataDirectory, pages: &Arc<dyn PageS
     let (skeleton, path) = (directory.clone(), root.to_owned());
     tokio::task::spawn_blocking(move || write_skeleton(&path, &skeleton, owner)).await??;
     let pieces: Vec<Piece> = directory.paged_files.iter().copied().flat_map(pieces).collect();
-    let fetches = pieces.into_iter().map(|piece| fetch(root.to_owned(), piece, pages.clone(), directory.base_lsn));
+    let fetches = pieces.into_iter().map(|piece| fetch(root.to_owned(), directory.major, piece, pages.clone(), directory.base_lsn));
     futures::stream::iter(fetches).buffer_unordered(REQUESTS_MAX).try_collect::<()>().await
 }
 
@@ -54,7 +54,7 @@ fn write_skeleton(root: &Path, directory: &DataDirectory, owner: Owner) -> anyho
     for paged in &directory.paged_files {
         for segment in 0..=paged.blocks.saturating_sub(1) / BLOCKS_PER_SEGMENT {
             let blocks = (paged.blocks - segment * BLOCKS_PER_SEGMENT).min(BLOCKS_PER_SEGMENT);
-            let path = segment_path(root, paged, segment)?;
+            let path = segment_path(root, directory.major, paged, segment)?;
             create(&path, owner)?
                 .set_len(u64::from(blocks) * BLOCK_SIZE as u64)
                 .with_context(|| format!("cannot write {}", path.display()))?;
@@ -84,8 +84,8 @@ fn create(path: &Path, owner: Owner) -> anyhow::Result<fs::File> {
     Ok(file)
 }
 
-fn segment_path(root: &Path, paged: &PagedFile, segment: u32) -> io::Result<PathBuf> {
-    let name = pagefs::path(paged.file, segment);
+fn segment_path(root: &Path, major: Major, paged: &PagedFile, segment: u32) -> io::Result<PathBuf> {
+    let name = pagefs::path(major, paged.file, segment);
     name.map(|name| root.join(name)).ok_or_else(|| io::Error::other(format!("no file has the name {}", paged.file)))
 }
 
@@ -102,10 +102,10 @@ fn pieces(paged: PagedFile) -> impl Iterator<Item = Piece> {
     (0..paged.blocks).step_by(BLOCKS_PER_REQUEST_MAX).map(move |first| Piece { paged, first, count: step.min(paged.blocks - first) })
 }
 
-async fn fetch(root: PathBuf, piece: Piece, pages: Arc<dyn PageSource>, base_lsn: types::Lsn) -> anyhow::Result<()> {
+async fn fetch(root: PathBuf, major: Major, piece: Piece, pages: Arc<dyn PageSource>, base_lsn: types::Lsn) -> anyhow::Result<()> {
     let blocks: Vec<BlockNumber> = (piece.first..piece.first + piece.count).collect();
     let content: Bytes = pages.get_pages(piece.paged.source, &blocks, base_lsn).await?;
-    let path = segment_path(&root, &piece.paged, piece.first / BLOCKS_PER_SEGMENT)?;
+    let path = segment_path(&root, major, &piece.paged, piece.first / BLOCKS_PER_SEGMENT)?;
     let offset = u64::from(piece.first % BLOCKS_PER_SEGMENT) * BLOCK_SIZE as u64;
     tokio::task::spawn_blocking(move || -> anyhow::Result<()> {
         let file = fs::OpenOptions::new().write(true).open(&path)?;

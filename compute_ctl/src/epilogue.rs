@@ -30,7 +30,7 @@ use pgformat::wal::BlockImage;
 use pgformat::{Page, page};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Major};
 use wire::pages::BLOCKS_PER_REQUEST_MAX;
 
 use crate::owner::Owner;
@@ -107,8 +107,12 @@ pub async fn keep_slots(pages: &Arc<dyn PageSource>, data_dir: PathBuf, owner: O
 
 /// The epilogue's WAL from `at` on, behind the shutdown checkpoint to which `control` points.
 fn encode(control: &ControlFile, at: Lsn, files: Vec<(&str, Bytes)>, changed: Vec<LocalPage>) -> anyhow::Result<Vec<u8>> {
-    let identity =
-        WalIdentity { system_id: control.system_id, timeline: control.check_point.timeline, segment_size: control.segment_size() };
+    let identity = WalIdentity {
+        major: control.major,
+        system_id: control.system_id,
+        timeline: control.check_point.timeline,
+        segment_size: control.segment_size(),
+    };
     let mut writer = WalWriter::new(identity, at, control.check_point_lsn);
     for (path, content) in files {
         writer.append(&NewRecord::message(&format!("{FILE_PREFIX}{path}"), &content))?;
@@ -132,6 +136,8 @@ type Found = (ControlFile, Vec<(&'static str, Bytes)>, Vec<LocalPage>);
 
 fn read_data_directory(data_dir: &Path, written: &[FileTag]) -> anyhow::Result<Found> {
     let control = read_small(data_dir, "global/pg_control")?.context("there is no pg_control")?;
+    let control = ControlFile::decode(&control)?;
+    let major = control.major;
     let mut files = Vec::new();
     for path in KEPT_FILES {
         files.extend(read_small(data_dir, path)?.map(|content| (path, content)));
@@ -139,7 +145,7 @@ fn read_data_directory(data_dir: &Path, written: &[FileTag]) -> anyhow::Result<F
     let mut pages = Vec::new();
     for file in written.iter().filter(|file| file.fork == Fork::Init) {
         let len = pages.len();
-        read_pages(data_dir, *file, &mut pages)?;
+        read_pages(data_dir, major, *file, &mut pages)?;
         // A fork that does not fit is left out as a whole.
         if pages.len() > PAGES_MAX || pages.len() - len > IMAGES_PER_RECORD {
             pages.truncate(len);
@@ -147,11 +153,13 @@ fn read_data_directory(data_dir: &Path, written: &[FileTag]) -> anyhow::Result<F
     }
     for file in written {
         match file.fork {
-            Fork::Fsm | Fork::Main if pages.len() < PAGES_MAX && !is_unlogged(data_dir, *file) => read_pages(data_dir, *file, &mut pages)?,
+            Fork::Fsm | Fork::Main if pages.len() < PAGES_MAX && !is_unlogged(data_dir, major, *file) => {
+                read_pages(data_dir, major, *file, &mut pages)?
+            }
             _ => {}
         }
     }
-    Ok((ControlFile::decode(&control)?, files, pages))
+    Ok((control, files, pages))
 }
 
 /// A file that exists and is not too long.
@@ -161,13 +169,13 @@ fn read_small(data_dir: &Path, path: &str) -> std::io::Result<Option<Bytes>> {
     is_small.then(|| fs::read(&path).map(Bytes::from)).transpose()
 }
 
-fn is_unlogged(data_dir: &Path, file: FileTag) -> bool {
-    pagefs::path(file.with_fork(Fork::Init), 0).is_some_and(|path| data_dir.join(path).exists())
+fn is_unlogged(data_dir: &Path, major: Major, file: FileTag) -> bool {
+    pagefs::path(major, file.with_fork(Fork::Init), 0).is_some_and(|path| data_dir.join(path).exists())
 }
 
 /// All pages of a free space map and of an init fork; the page of a sequence; nothing of any other file.
-fn read_pages(data_dir: &Path, file: FileTag, pages: &mut Vec<LocalPage>) -> anyhow::Result<()> {
-    let Some(path) = pagefs::path(file, 0).filter(|_| file.spc != 0) else { return Ok(()) };
+fn read_pages(data_dir: &Path, major: Major, file: FileTag, pages: &mut Vec<LocalPage>) -> anyhow::Result<()> {
+    let Some(path) = pagefs::path(major, file, 0).filter(|_| file.spc != 0) else { return Ok(()) };
     // It may have been dropped since it was written.
     let Ok(opened) = File::open(data_dir.join(&path)) else { return Ok(()) };
     let blocks = opened.metadata()?.size() / BLOCK_SIZE as u64;
@@ -201,7 +209,8 @@ async fn changed_pages(source: &Arc<dyn PageSource>, mut candidates: Vec<LocalPa
         let stored = timeout_at(deadline, source.get_pages(part[0].0, &blocks, at)).await.ok().and_then(Result::ok).unwrap_or_default();
         for (index, (file, block, content)) in part.iter().enumerate() {
             let stored = stored.get(index * BLOCK_SIZE..(index + 1) * BLOCK_SIZE);
-            if stored.is_none_or(|stored| stored[8..] != content[8..]) {
+            // LSN and checksum aside.
+            if stored.is_none_or(|stored| stored[10..] != content[10..]) {
                 changed.push((*file, *block, content.clone()));
             }
         }
@@ -248,12 +257,12 @@ mod tests {
         decoder.feed(snapshot.lsn, &wal).unwrap();
         let mut seen = Vec::new();
         while let Some(raw) = decoder.next().unwrap() {
-            let record = Record::decode(raw.bytes).unwrap();
-            let message = LogicalMessage::decode(&record.main).ok().filter(|_| record.rmid == pgformat::v17::rmgr::LOGICAL_MESSAGE);
+            let record = Record::decode(raw.bytes, control.major).unwrap();
+            let message = LogicalMessage::decode(&record.main).ok().filter(|_| record.rmid == pgformat::records::rmgr::LOGICAL_MESSAGE);
             if let Some(message) = &message {
                 assert!(message.database == 0 && !message.transactional && record.xid == 0);
             }
-            seen.push(message.map_or_else(|| pgformat::v17::record_name(record.rmid, record.info), |message| message.prefix));
+            seen.push(message.map_or_else(|| record.name(), |message| message.prefix));
         }
         assert_eq!(seen, ["varve-file:postgresql.auto.conf", "varve-epilogue:done", "XLOG/FPI", "XLOG/CHECKPOINT_SHUTDOWN"]);
     }

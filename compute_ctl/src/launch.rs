@@ -15,8 +15,9 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
-use wire::client::Address;
+use types::Major;
 
+use crate::access::Socket;
 use crate::boot::Subscriptions;
 use crate::command_line::{self, Instance, Requirements};
 use crate::local_dir::LocalDir;
@@ -66,17 +67,19 @@ pub struct Launched {
 }
 
 impl<'a> Launch<'a> {
-    /// A start in `local`, with what `config` and `ALTER SYSTEM` have set; `auto_conf` is the latter's file. Commits wait for the standby
+    /// A start of `major` in `local`, with what `config` and `ALTER SYSTEM` have set; `auto_conf` is the latter's file. Commits wait for the standby
     /// `standby_name`. `postgresql_conf` makes that file of the configuration's settings.
     pub fn new(
         config: &'a Config,
         local: &'a LocalDir,
+        major: Major,
         standby_name: &str,
         auto_conf: Bytes,
         postgresql_conf: &'a (dyn Fn(&Settings) -> String + Sync),
     ) -> anyhow::Result<Launch<'a>> {
         let (listen_addresses, port) = split_address(&config.listen_pg)?;
         let instance = Instance {
+            major,
             data_directory: local.data(),
             listen_addresses,
             port,
@@ -84,7 +87,7 @@ impl<'a> Launch<'a> {
             standby_name: standby_name.into(),
         };
         let altered = settings::parse_auto_conf(&String::from_utf8_lossy(&auto_conf));
-        let (settings, unusable) = settings::user_settings(&config.settings, &altered, config.replica);
+        let (settings, unusable) = settings::user_settings(&config.settings, &altered, major, config.replica);
         // A replica does not take over everything that its primary's file says.
         let auto_conf =
             if config.replica { settings::auto_conf(&settings::made_in(&settings, Source::AlterSystem)).into() } else { auto_conf };
@@ -108,13 +111,13 @@ impl<'a> Launch<'a> {
     }
 
     /// Where compute_ctl itself connects to this Postgres.
-    pub fn socket(&self) -> Address {
-        self.local.socket(self.instance.port)
+    pub fn socket(&self) -> Socket {
+        Socket { address: self.local.socket(self.instance.port), major: self.instance.major }
     }
 
     /// Files of the data directory that say how Postgres runs, and who may connect.
     pub fn configuration(&self) -> Vec<(String, Bytes)> {
-        let postgresql_conf = (self.postgresql_conf)(&settings::made_in(&self.settings, Source::Configuration));
+        let postgresql_conf = (self.postgresql_conf)(&settings::configured(&self.settings, self.instance.major));
         let access = access::configuration(&self.config.superuser, access::own_login().as_deref());
         let mut files: Vec<(String, Bytes)> = access.into_iter().map(|(name, content)| (name, content.into())).collect();
         files.push(("postgresql.conf".into(), postgresql_conf.into()));
@@ -258,7 +261,7 @@ impl<'a> Launch<'a> {
     }
 
     async fn write_settings(&self, settings: &[UserSetting]) -> anyhow::Result<()> {
-        let conf = (self.postgresql_conf)(&settings::made_in(settings, Source::Configuration));
+        let conf = (self.postgresql_conf)(&settings::configured(settings, self.instance.major));
         self.write_file("postgresql.conf", conf.into()).await?;
         let (path, owner) = (self.local.data().join(AUTO_CONF), self.local.owner());
         let auto_conf = settings::auto_conf(&settings::made_in(settings, Source::AlterSystem));
@@ -426,7 +429,12 @@ mod tests {
         let left_out: Vec<&str> = launched.left_out.iter().map(|left_out| left_out.setting.name.as_str()).collect();
         assert_eq!(left_out, ["session_preload_libraries", "shared_preload_libraries"], "{launched:?}");
         assert_eq!(std::fs::read_to_string(&file).unwrap(), auto_conf, "the user's text stays");
-        let client = access::connect(&stock.local.socket(5432), access::OWN_ROLE).await.unwrap().query("SHOW work_mem").await.unwrap();
+        let client = access::connect(&Socket { address: stock.local.socket(5432), major: crate::testing::major() }, access::OWN_ROLE)
+            .await
+            .unwrap()
+            .query("SHOW work_mem")
+            .await
+            .unwrap();
         assert_eq!(client, [[Some("7MB".to_owned())]]);
         launch.stop(&mut postmaster).await;
         let output =

@@ -91,4 +91,4 @@ pub use local_dir::unmount_below;
 pub use notes::Notes;
 pub use program::{check_isolation, name_user};
 pub use supervisor::{EXIT_FENCED, Fenced, exit_code, run};
-pub use version::{UnfitPostgres, check_postgres};
+pub use version::{PostgresVersion, UnfitPostgres, check_postgres};

@@ -113,11 +113,12 @@ async fn databases_with_unusable_indexes(catalogs: &Catalogs<'_>) -> anyhow::Res
     for (file, _) in catalogs.sizes.iter().filter(|(file, blocks)| file.fork == Fork::Init && **blocks == 0) {
         empty_forks.entry(file.db).or_default().insert(file.rel);
     }
+    let major = pgformat::control::ControlFile::decode(&catalogs.snapshot.control_file)?.major;
     let mut found = Vec::new();
     for (db, files) in empty_forks {
         // Tables have empty init forks as well: only the catalog tells. If it cannot be read, Postgres will be asked.
         let has_index = match catalogs.read(db, PG_CLASS).await {
-            Ok(pg_class) => pg_class.iter().any(|(block, page)| pg_catalog::has_unlogged_index(page, *block, &files)),
+            Ok(pg_class) => pg_class.iter().any(|(block, page)| pg_catalog::has_unlogged_index(major, page, *block, &files)),
             Err(error) if prevents_start(&error) => return Err(error),
             Err(error) => {
                 tracing::warn!("cannot see whether database {db} has indexes on unlogged tables: {error:#}");

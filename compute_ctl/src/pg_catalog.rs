@@ -3,12 +3,12 @@
 //! Nothing here knows which transactions committed, so every version of a row counts that is still there: answers may name too much, never
 //! too little.
 //!
-//! Pure. Layouts are those of Postgres 17 (`FormData_pg_class`, `FormData_pg_database`, `HeapTupleHeaderData`).
+//! Pure. Layouts are Postgres's (`FormData_pg_class`, `FormData_pg_database`, `HeapTupleHeaderData`).
 
 use std::collections::BTreeSet;
 
-use pgformat::{Page, page};
-use types::{BlockNumber, Oid};
+use pgformat::{Layout, Page, page};
+use types::{BlockNumber, Major, Oid};
 
 /// Oid of `pg_class`.
 pub const PG_CLASS: Oid = 1259;
@@ -47,9 +47,11 @@ fn oid_at(fields: &[u8], at: usize) -> Option<Oid> {
 }
 
 /// Whether a page of `pg_class` has an index on an unlogged table that is in one of `files`.
-pub fn has_unlogged_index(content: &Page, block: BlockNumber, files: &BTreeSet<Oid>) -> bool {
-    // 88 relfilenode | 114 relpersistence | 115 relkind
-    let is_one = |row: Row<'_>| row.fields.get(114..116) == Some(b"ui") && oid_at(row.fields, 88).is_some_and(|file| files.contains(&file));
+pub fn has_unlogged_index(major: Major, content: &Page, block: BlockNumber, files: &BTreeSet<Oid>) -> bool {
+    // 88 relfilenode | .. | relpersistence | relkind
+    let at = Layout::of(major).relpersistence_at;
+    let is_one =
+        |row: Row<'_>| row.fields.get(at..at + 2) == Some(b"ui") && oid_at(row.fields, 88).is_some_and(|file| files.contains(&file));
     rows(content, block).any(is_one)
 }
 
@@ -116,7 +118,7 @@ mod tests {
             fields
         };
         let content = page_of(&[(class(7, b"ur"), 1), (class(8, b"ui"), 2), (class(9, b"pi"), 3)]);
-        let found = |file| has_unlogged_index(&content, 0, &BTreeSet::from([file]));
+        let found = |file| has_unlogged_index(Major::V17, &content, 0, &BTreeSet::from([file]));
         assert_eq!([7, 8, 9].map(found), [false, true, false]);
     }
 

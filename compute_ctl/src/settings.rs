@@ -8,6 +8,8 @@
 
 use std::collections::BTreeMap;
 
+use types::Major;
+
 /// The file that `ALTER SYSTEM` writes, below PGDATA.
 pub const AUTO_CONF: &str = "postgresql.auto.conf";
 
@@ -50,6 +52,7 @@ const RESERVED: &[&str] = &[
     "fsync",
     "hba_file",
     "ident_file",
+    "idle_replication_slot_timeout",
     "listen_addresses",
     "max_slot_wal_keep_size",
     "port",
@@ -95,7 +98,7 @@ pub const BACKENDS_MAX: u32 = 0x3_ffff;
 ///
 /// `configuration` are the configuration's settings, `auto_conf` those that `ALTER SYSTEM` made. A replica finds those of its primary
 /// there, and takes over only what suits it.
-pub fn user_settings(configuration: &Settings, auto_conf: &Settings, is_replica: bool) -> (Vec<UserSetting>, Vec<LeftOut>) {
+pub fn user_settings(configuration: &Settings, auto_conf: &Settings, major: Major, is_replica: bool) -> (Vec<UserSetting>, Vec<LeftOut>) {
     let sources = [(Source::Configuration, configuration), (Source::AlterSystem, auto_conf)];
     let all = sources.into_iter().flat_map(|(source, settings)| {
         settings.iter().map(move |(name, value)| UserSetting { source, name: name.to_ascii_lowercase(), value: value.clone() })
@@ -106,7 +109,7 @@ pub fn user_settings(configuration: &Settings, auto_conf: &Settings, is_replica:
         if is_replica && setting.source == Source::AlterSystem && is_for_primary {
             continue;
         }
-        match objection(&setting) {
+        match objection(&setting, major) {
             None => usable.push(setting),
             Some(reason) => left_out.push(LeftOut { setting, reason }),
         }
@@ -121,7 +124,7 @@ fn is_name(name: &str) -> bool {
 }
 
 /// Why a setting cannot work here, whatever the machine.
-fn objection(setting: &UserSetting) -> Option<String> {
+fn objection(setting: &UserSetting, major: Major) -> Option<String> {
     let (name, value) = (setting.name.as_str(), setting.value.as_str());
     if !is_name(name) || value.contains('\0') {
         return Some("Postgres knows no such names".into());
@@ -132,6 +135,10 @@ fn objection(setting: &UserSetting) -> Option<String> {
             Some("it cannot be changed: Varve's durability or its supervision of Postgres rests on it".into())
         }
         "wal_level" if parse_wal_level(value).is_none() => Some("the quorum needs 'replica' or 'logical'".into()),
+        // Hazard H-P17: only `synchronized_standby_slots` holds logical decoding back to what is committed.
+        "wal_level" if major < Major::V17 && parse_wal_level(value) == Some("logical") => {
+            Some("logical decoding needs PostgreSQL 17 or later: earlier ones would send changes that the quorum does not have yet".into())
+        }
         "max_wal_senders" | "max_replication_slots" | "max_prepared_transactions" if parse_count(value).is_none() => {
             Some(format!("a number from 0 to {BACKENDS_MAX} is needed"))
         }
@@ -169,6 +176,17 @@ pub fn effective<'a>(settings: impl IntoIterator<Item = &'a UserSetting>) -> Set
 /// Those among `settings` that were made in one place.
 pub fn made_in(settings: &[UserSetting], source: Source) -> Settings {
     effective(settings.iter().filter(|setting| setting.source == source))
+}
+
+/// What goes into `postgresql.conf`: those among `settings` that the configuration has, and defaults that only `major` knows.
+pub fn configured(settings: &[UserSetting], major: Major) -> Settings {
+    // From 18 other processes read for the backends, each one range at a time: as many as the mount shall fetch at once.
+    let workers = match major {
+        Major::V15 | Major::V16 | Major::V17 => None,
+        Major::V18 => Some("io_workers"),
+        Major::V19 => Some("io_max_workers"),
+    };
+    workers.map(|name| (name.to_owned(), "16".to_owned())).into_iter().chain(made_in(settings, Source::Configuration)).collect()
 }
 
 /// All libraries that are loaded before a session's first statement, as a value for `shared_preload_libraries`.
@@ -227,7 +245,7 @@ mod tests {
     fn objections(settings: &Settings, source: Source) -> Vec<String> {
         let none = Settings::new();
         let (configuration, auto_conf) = if source == Source::Configuration { (settings, &none) } else { (&none, settings) };
-        let (_, left_out) = user_settings(configuration, auto_conf, false);
+        let (_, left_out) = user_settings(configuration, auto_conf, Major::V17, false);
         left_out.into_iter().map(|left_out| left_out.setting.name).collect()
     }
 
@@ -243,13 +261,19 @@ mod tests {
     }
 
     #[test]
+    fn logical_decoding_is_refused_where_nothing_holds_it_back() {
+        let left_out = |major| user_settings(&Settings::new(), &settings(&[("wal_level", "Logical")]), major, false).1.len();
+        assert_eq!(Major::ALL.map(left_out), [1, 1, 0, 0, 0]);
+    }
+
+    #[test]
     fn alter_system_outranks_the_configuration() {
         let (configured, altered) =
             (settings(&[("WORK_MEM", "1MB"), ("jit", "off")]), settings(&[("work_mem", "2MB"), ("primary_conninfo", "x")]));
-        let (all, _) = user_settings(&configured, &altered, false);
+        let (all, _) = user_settings(&configured, &altered, Major::V17, false);
         assert_eq!(effective(&all), settings(&[("work_mem", "2MB"), ("jit", "off"), ("primary_conninfo", "x")]));
         assert_eq!(made_in(&all, Source::Configuration), settings(&[("work_mem", "1MB"), ("jit", "off")]));
-        let (all, _) = user_settings(&configured, &altered, true);
+        let (all, _) = user_settings(&configured, &altered, Major::V17, true);
         assert_eq!(made_in(&all, Source::AlterSystem), settings(&[("work_mem", "2MB")]), "a replica follows whom it is told to");
     }
 

@@ -13,11 +13,10 @@
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
-use wire::client::Address;
 use wire::frame::WireError;
 use wire::problems::Problems;
 
-use crate::access;
+use crate::access::{self, Socket};
 
 /// Where the module is, below PGDATA. Base backups leave out what is in this directory.
 pub const MODULE_PATH: &str = "pg_dynshmem/varve_slot_failover.so";
@@ -41,7 +40,7 @@ pub struct Request {
 }
 
 /// Answers `requests` for as long as Postgres runs.
-pub async fn run(requests: &mut mpsc::Receiver<Request>, socket: &Address, superuser: &str, problems: &Problems) {
+pub async fn run(requests: &mut mpsc::Receiver<Request>, socket: &Socket, superuser: &str, problems: &Problems) {
     let mut failed_at: Option<Instant> = None;
     // The sender lives as long as the mount.
     while let Some(Request { slot, done }) = requests.recv().await {
@@ -69,7 +68,7 @@ pub async fn run(requests: &mut mpsc::Receiver<Request>, socket: &Address, super
     }
 }
 
-async fn protect(slot: &str, socket: &Address, superuser: &str) -> Result<bool, WireError> {
+async fn protect(slot: &str, socket: &Socket, superuser: &str) -> Result<bool, WireError> {
     let mut client = access::connect_for_sql(socket, superuser, &format!("-c varve.slot={slot}")).await?;
     client.query(&format!("LOAD '{MODULE_PATH}'")).await?;
     let query = "SELECT failover FROM pg_catalog.pg_replication_slots WHERE slot_name = pg_catalog.current_setting('varve.slot')";

@@ -64,6 +64,12 @@ pub fn config(dir: &Path) -> Config {
     }
 }
 
+/// The major of [`postgres_dir`].
+pub fn major() -> types::Major {
+    static MAJOR: OnceLock<types::Major> = OnceLock::new();
+    *MAJOR.get_or_init(|| crate::check_postgres(&postgres_dir()).unwrap().major)
+}
+
 /// A data directory that `initdb` made and nothing ever started.
 pub struct StockFiles(pub PathBuf);
 
@@ -142,7 +148,7 @@ pub fn read_pages(path: &Path, blocks: &[BlockNumber]) -> Bytes {
 #[async_trait]
 impl PageSource for StockFiles {
     async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber], _since: Lsn) -> Result<Bytes, PageClientError> {
-        Ok(read_pages(&self.0.join(pagefs::path(file, 0).unwrap()), blocks))
+        Ok(read_pages(&self.0.join(pagefs::path(major(), file, 0).unwrap()), blocks))
     }
 
     async fn keep_slots(&self, _: Bytes) -> Result<(), PageClientError> {
@@ -177,7 +183,7 @@ impl Stock {
     /// A start with what `ALTER SYSTEM` left in its file.
     pub fn launch(&self, auto_conf: &str) -> Launch<'_> {
         let auto_conf = Bytes::copy_from_slice(auto_conf.as_bytes());
-        Launch::new(&self.config, &self.local, "varve_test", auto_conf, &settings::postgresql_conf).unwrap()
+        Launch::new(&self.config, &self.local, major(), "varve_test", auto_conf, &settings::postgresql_conf).unwrap()
     }
 
     /// A session that does not wait for a quorum.

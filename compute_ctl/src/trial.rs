@@ -44,6 +44,7 @@ impl Trials {
         control: &[u8],
         requirements: Requirements,
     ) -> anyhow::Result<Trials> {
+        let major = pgformat::control::ControlFile::decode(control)?.major;
         fs::create_dir(&directory)?;
         fs::set_permissions(&directory, fs::Permissions::from_mode(0o700))?;
         if owner.is_other_user {
@@ -53,7 +54,7 @@ impl Trials {
             for name in data_directory::DIRECTORIES.iter().copied().chain(["pg_wal"]) {
                 fs::DirBuilder::new().mode(0o700).create(directory.join(name))?;
             }
-            replace_file(&directory, "PG_VERSION", b"17\n")?;
+            replace_file(&directory, "PG_VERSION", format!("{major}\n").as_bytes())?;
             replace_file(&directory.join("global"), "pg_control", control)?;
             for (name, content) in access::configuration(&config.superuser, None) {
                 replace_file(&directory, &name, content.as_bytes())?;
@@ -61,6 +62,7 @@ impl Trials {
             Ok(())
         })?;
         let instance = Instance {
+            major,
             data_directory: directory.clone(),
             listen_addresses: String::new(),
             port: 5432,
@@ -96,7 +98,7 @@ impl Trials {
 
     fn write_settings(&self, settings: &[UserSetting]) -> anyhow::Result<()> {
         let directory = &self.directory;
-        let postgresql_conf = settings::postgresql_conf(&settings::made_in(settings, Source::Configuration));
+        let postgresql_conf = settings::postgresql_conf(&settings::configured(settings, self.instance.major));
         let auto_conf = settings::auto_conf(&settings::made_in(settings, Source::AlterSystem));
         self.owner.impersonate(|| -> anyhow::Result<()> {
             for stale in ["postmaster.opts", "postmaster.pid"] {

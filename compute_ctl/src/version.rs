@@ -3,11 +3,27 @@
 use std::path::Path;
 use std::process::Command;
 
-/// The major version whose WAL and files Varve reads.
-const MAJOR: u32 = 17;
-/// Older minors may let a commit return before the checkpointer has told backends that there is a synchronous standby (release notes of
-/// 17.5). With `fsync=off` that standby is all that makes a commit durable.
-const MINOR_MIN: u32 = 5;
+use types::Major;
+
+/// The first minor that cannot let a commit return before the checkpointer has told backends that there is a synchronous standby (release
+/// notes of 17.5). With `fsync=off` that standby is all that makes a commit durable.
+const fn minor_min(major: Major) -> u32 {
+    match major {
+        Major::V15 => 13,
+        Major::V16 => 9,
+        Major::V17 => 5,
+        Major::V18 | Major::V19 => 0,
+    }
+}
+
+/// A Postgres that computes can use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PostgresVersion {
+    /// Its major.
+    pub major: Major,
+    /// What `postgres --version` prints.
+    pub printed: String,
+}
 
 /// Why an installation of Postgres cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,15 +37,18 @@ pub enum UnfitPostgres {
         error: String,
     },
     /// It is of another major version, which lays out its data differently.
-    #[error("{0} does not work here: PostgreSQL 17 is needed")]
+    #[error("{0} does not work here: one of PostgreSQL 15 to 19 is needed")]
     OtherMajor(String),
     /// It is too old a minor version, which can lose commits.
-    #[error("{0} may confirm a commit before it is durable, which PostgreSQL 17.5 mended: install 17.5 or later")]
-    LosesCommits(String),
+    #[error("{0} may confirm a commit before it is durable, which PostgreSQL {1} mended: install {1} or later")]
+    LosesCommits(String, String),
+    /// It is from before its major's formats were fixed.
+    #[error("{0} is a beta or a version in development, whose files no release can read: install a release")]
+    Unfinished(String),
 }
 
-/// The version of the Postgres that is installed in `dir`, as it prints it, or why no compute may use it.
-pub fn check_postgres(dir: &Path) -> Result<String, UnfitPostgres> {
+/// The version of the Postgres that is installed in `dir`, or why no compute may use it.
+pub fn check_postgres(dir: &Path) -> Result<PostgresVersion, UnfitPostgres> {
     let program = dir.join("bin/postgres");
     let missing = |error: String| UnfitPostgres::Missing { program: program.display().to_string(), error };
     let output = Command::new(&program).arg("--version").output().map_err(|error| missing(error.to_string()))?;
@@ -40,17 +59,18 @@ pub fn check_postgres(dir: &Path) -> Result<String, UnfitPostgres> {
 }
 
 /// Decides by what `postgres --version` prints: `postgres (PostgreSQL) 17.5 (Debian 17.5-1)`, `17beta1`, `17.4.1-vendor`.
-fn judge(printed: &str) -> Result<String, UnfitPostgres> {
+fn judge(printed: &str) -> Result<PostgresVersion, UnfitPostgres> {
     let printed = printed.trim();
     let version = printed.split_whitespace().find(|word| word.starts_with(|first: char| first.is_ascii_digit())).unwrap_or_default();
     let number = |text: &str| text.split(|letter: char| !letter.is_ascii_digit()).next().and_then(|digits| digits.parse::<u32>().ok());
-    // Versions before the first release have no minor number. They are too old as well.
+    // Versions before the first release have no minor number.
     let minor = version.trim_start_matches(|letter: char| letter.is_ascii_digit()).strip_prefix('.').and_then(number).unwrap_or(0);
     let name = if version.is_empty() { format!("'{printed}'") } else { format!("PostgreSQL {version}") };
-    match number(version) {
-        Some(MAJOR) if minor >= MINOR_MIN => Ok(printed.to_owned()),
-        Some(MAJOR) => Err(UnfitPostgres::LosesCommits(name)),
-        _ => Err(UnfitPostgres::OtherMajor(name)),
+    match number(version).and_then(|major| Major::try_from(major).ok()) {
+        None => Err(UnfitPostgres::OtherMajor(name)),
+        Some(major) if minor < minor_min(major) => Err(UnfitPostgres::LosesCommits(name, format!("{major}.{}", minor_min(major)))),
+        Some(_) if !version.contains('.') && !version.contains("rc") => Err(UnfitPostgres::Unfinished(name)),
+        Some(major) => Ok(PostgresVersion { major, printed: printed.to_owned() }),
     }
 }
 
@@ -62,14 +82,18 @@ mod tests {
     fn minors_that_lose_commits_are_refused() {
         for good in ["17.5 (Debian 17.5-1.pgdg120+1)", "17.11", "17.10 (Ubuntu 17.10-1)", "17.5.1-vendor", "17.6+deb13"] {
             let printed = format!("postgres (PostgreSQL) {good}\n");
-            assert_eq!(judge(&printed), Ok(printed.trim().to_owned()));
+            assert_eq!(judge(&printed), Ok(PostgresVersion { major: Major::V17, printed: printed.trim().to_owned() }));
         }
-        for bad in ["17.0", "17.4 (Debian 17.4-1.pgdg120+2)", "17.4.1-vendor", "17beta1", "17rc1", "17devel", "17"] {
+        for bad in ["17.0", "17.4 (Debian 17.4-1.pgdg120+2)", "17.4.1-vendor", "17beta1", "17rc1", "17devel", "17", "15.12", "16.8"] {
             let error = judge(&format!("postgres (PostgreSQL) {bad}")).unwrap_err();
-            assert!(matches!(error, UnfitPostgres::LosesCommits(_)), "{bad}: {error}");
+            assert!(matches!(error, UnfitPostgres::LosesCommits(..)), "{bad}: {error}");
             assert!(error.to_string().contains(bad.split(' ').next().unwrap()), "{error}");
         }
-        for other in ["16.9", "18.0", "18beta1", "170.5", "", "devel"] {
+        let majors =
+            ["15.13", "16.9", "17.5", "18.0", "19rc1"].map(|first| judge(&format!("postgres (PostgreSQL) {first}")).unwrap().major);
+        assert_eq!(majors, Major::ALL);
+        assert!(matches!(judge("postgres (PostgreSQL) 19beta1"), Err(UnfitPostgres::Unfinished(_))));
+        for other in ["14.20", "20.0", "170.5", "", "devel"] {
             assert!(matches!(judge(&format!("postgres (PostgreSQL) {other}")), Err(UnfitPostgres::OtherMajor(_))), "{other}");
         }
     }

@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use consensus::Configuration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use types::{Generation, PgTimelineId, TenantId, TimelineId};
+use types::{Generation, Major, PgTimelineId, TenantId, TimelineId};
 use wire::http::ApiError;
 use wire::safekeeper::Boundary;
 
@@ -35,6 +35,9 @@ pub struct Catalog {
     pub system_id: u64,
     /// Bytes in a WAL segment.
     pub wal_segment_size: u32,
+    /// The major of Postgres that made the first data, and so that of every branch.
+    #[serde(default, skip_serializing_if = "Major::is_implied")]
+    pub postgres_version: Major,
     /// The first superuser's password as generated; a user may have changed it since. Empty in a cluster of nodes.
     pub password: String,
     /// The WAL quorum of every timeline. Deciding a change of it is putting the next catalog.
@@ -278,6 +281,7 @@ pub mod tests {
             tenant_id: TenantId([9; 16]),
             system_id: 5,
             wal_segment_size: 16 << 20,
+            postgres_version: Major::V17,
             password: String::new(),
             quorum: Configuration { generation: Generation(1), members: vec![], successors: vec![] },
             recovery_generation: None,

@@ -26,8 +26,10 @@ use crate::branch::{Branch, BranchId, Stage};
 use crate::branch_tree::BranchTree;
 use crate::catalog::Catalog;
 
-/// The newest format that this program understands, and the one that it writes.
-const FORMAT: u64 = 2;
+/// The newest format that this program understands: [`FORMAT_FOR_17`] with a `postgres_version`.
+const FORMAT: u64 = 3;
+/// What it writes for a cluster of PostgreSQL 17, which programs that know no other major can go on with.
+const FORMAT_FOR_17: u64 = 2;
 /// A snapshot follows after so many edits, or after one edit for every [`BRANCHES_PER_EDIT`] branches if that is more.
 pub const EDITS_MIN: u64 = 64;
 /// Snapshots add so many branches to the average change, however many there are. With a smaller number, a start has more edits to read.
@@ -121,7 +123,7 @@ impl Object {
         let content: Content = match parse::<Head>(bytes)?.format {
             Some(newer) if newer > FORMAT => return Err(CatalogFileError::Newer(newer)),
             Some(_) if checked.is_none() => return Err(damaged("it has no checksum")),
-            Some(FORMAT) => parse(bytes)?,
+            Some(FORMAT_FOR_17 | FORMAT) => parse(bytes)?,
             _ => from_format_1(parse(bytes)?)?,
         };
         let cluster = Catalog::deserialize(&content.cluster).map_err(damaged)?;
@@ -190,9 +192,10 @@ impl CatalogFile {
     /// The object that makes `catalog` the version after `before`, and what reading it will give.
     pub fn write(before: Option<&CatalogFile>, mut catalog: Catalog) -> (CatalogFile, Bytes) {
         let unknown = before.map(|before| before.unknown.clone()).unwrap_or_default();
+        let format = if catalog.postgres_version.is_implied() { FORMAT_FOR_17 } else { FORMAT };
         let mut content = Content {
-            format: FORMAT,
-            version: format!("the catalog has format {FORMAT}, and needs a newer Varve"),
+            format,
+            version: format!("the catalog has format {format}, and needs a newer Varve"),
             previous: before.map(|before| before.checksum.clone()),
             snapshot: catalog.version,
             cluster: value_of(&catalog),
@@ -220,7 +223,7 @@ impl CatalogFile {
         let checksum = checksum(fields.as_bytes());
         let bytes = format!("{BEGINNING}{checksum}\",{fields}").into();
         let catalog = Arc::new(catalog);
-        (CatalogFile { catalog, replaced, replaceable, snapshot: content.snapshot, format: FORMAT, checksum, unknown }, bytes)
+        (CatalogFile { catalog, replaced, replaceable, snapshot: content.snapshot, format, checksum, unknown }, bytes)
     }
 
     /// What a snapshot can replace once `next` follows this version. The first and the last version of an epoch stay for ever: see
@@ -235,7 +238,7 @@ impl CatalogFile {
 
     /// Whether older programs can still read it.
     pub fn has_old_format(&self) -> bool {
-        self.format < FORMAT
+        self.format < FORMAT_FOR_17
     }
 
     /// Whether its last object has all branches.
@@ -379,8 +382,8 @@ pub mod tests {
             assert!(read(None, &damaged).is_err(), "a changed byte at {at}");
         }
         assert!(read(None, &written.as_bytes()[..written.len() - 1]).is_err());
-        let newer = FIRST.replace("\"epoch\": 1,", "\"epoch\": 1, \"format\": 3,");
+        let newer = FIRST.replace("\"epoch\": 1,", "\"epoch\": 1, \"format\": 4,");
         let message = read(None, newer.as_bytes()).unwrap_err().to_string();
-        assert!(message.contains("format is 3") && message.contains("newer"), "{message}");
+        assert!(message.contains("format is 4") && message.contains("newer"), "{message}");
     }
 }

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
-use types::{NodeId, TenantId, TimelineId};
+use types::{Major, NodeId, TenantId, TimelineId};
 use wire::auth::{Issuer, Scope, Verifier};
 use wire::nodes::{Node, Nodes};
 use wire::pageserver::HISTORY_SECONDS_DEFAULT;
@@ -82,8 +82,14 @@ pub struct Settings {
     pub tenant_id: TenantId,
     /// `file:///...` or `s3://bucket/prefix`.
     pub object_store: String,
-    /// Installation directory of Postgres 17.
+    /// Installation directory of Postgres.
     pub postgres_dir: PathBuf,
+    /// The major that is installed there. A cluster keeps the one that it was made with.
+    #[serde(default, skip_serializing_if = "Major::is_implied")]
+    pub postgres_version: Major,
+    /// Whether the first data is to be made with checksums in its pages. Later the data itself says so.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub data_checksums: bool,
     /// The user that runs Postgres when Varve runs as root.
     pub postgres_user: String,
     /// `lazy`, `eager` or `auto`: how computes get their pages.
@@ -114,6 +120,10 @@ pub struct NewCluster {
     pub object_store: Option<String>,
     /// See [`Settings::postgres_dir`].
     pub postgres_dir: Option<PathBuf>,
+    /// See [`Settings::postgres_version`].
+    pub postgres_version: Option<Major>,
+    /// See [`Settings::data_checksums`].
+    pub data_checksums: bool,
     /// See [`Settings::hydrate`].
     pub hydrate: Option<String>,
 }
@@ -157,10 +167,7 @@ impl Cluster {
         };
         let postgres_user = POSTGRES_USER.to_owned();
         let postgres_ids = user_ids(&postgres_user)?;
-        let postgres_dir = match &new.postgres_dir {
-            Some(given) => postgres::check(given).map(|_| std::path::absolute(given))??,
-            None => postgres::find(postgres_ids)?,
-        };
+        let postgres = postgres::choose(new.postgres_dir.as_deref(), postgres_ids, new.postgres_version)?;
         // The control plane (which is no node, and only needs an address), the pageserver and the safekeepers: all at once, so that no two
         // of them get the same port.
         let mut nodes = new_nodes([0, 1].into_iter().chain(1..=SAFEKEEPERS))?;
@@ -170,7 +177,9 @@ impl Cluster {
         let settings = Settings {
             tenant_id: TenantId(rand::random()),
             object_store,
-            postgres_dir,
+            postgres_dir: postgres.dir,
+            postgres_version: postgres.version.major,
+            data_checksums: new.data_checksums,
             postgres_user,
             hydrate: new.hydrate.clone().unwrap_or_else(|| "auto".into()),
             api,

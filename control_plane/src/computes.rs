@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use compute_ctl::Notes;
 use tokio::time::{Instant, sleep};
-use types::Generation;
+use types::{Generation, Major};
 use wire::auth::Scope;
 use wire::compute;
 use wire::http::ApiError;
@@ -49,7 +49,8 @@ pub async fn start(state: &SharedState, branch: &str, kind: EndpointKind) -> Res
 
 /// Whether the compute `id` could start with the Postgres and the settings that this machine has now.
 pub fn check_settings(state: &SharedState, id: &str) -> anyhow::Result<()> {
-    postgres::check(&state.cluster.current_settings()?.postgres_dir)?;
+    let settings = state.cluster.current_settings()?;
+    postgres::check(&settings.postgres_dir, Some(settings.postgres_version))?;
     process_start::check_configuration::<compute_ctl::Config>(&state.cluster, Role::Compute, id)
 }
 
@@ -149,8 +150,8 @@ pub async fn start_placed(state: &SharedState, name: &str, kind: EndpointKind, p
 /// Starts a compute with the branch's generation, and returns once it accepts connections.
 async fn launch(state: &SharedState, branch: &Branch, kind: EndpointKind, port: u16) -> Result<(), ApiError> {
     let (name, id) = (&branch.name, kind.process_id(&branch.name));
-    let history = state.catalog.get().await?.branches.history(branch);
-    spawn_compute(state, branch, kind, port, history)
+    let catalog = state.catalog.get().await?;
+    spawn_compute(state, branch, kind, port, catalog.branches.history(branch), catalog.postgres_version)
         .await
         .map_err(|error| ApiError::unavailable("endpoint_start_failed", format!("the endpoint of '{name}' does not start: {error:#}")))?;
     if !await_ready(state, branch, kind).await? {
@@ -166,10 +167,16 @@ async fn spawn_compute(
     kind: EndpointKind,
     port: u16,
     ancestors: Vec<Ancestor>,
+    major: Major,
 ) -> anyhow::Result<()> {
     let cluster = &state.cluster;
     let settings = cluster.current_settings()?;
     let id = kind.process_id(&branch.name);
+    // A node has chosen its Postgres before it could read the catalog.
+    let postgres_dir = match settings.postgres_version == major {
+        true => settings.postgres_dir.clone(),
+        false => postgres::find(cluster.postgres_ids()?, Some(major))?.dir,
+    };
     let scope = if kind == EndpointKind::Replica { Scope::Replica } else { Scope::Compute };
     let token_file = process_start::write_token(cluster, &id, scope, Some(branch.timeline_id))?;
     let dir = cluster.process_dir(&id);
@@ -192,7 +199,7 @@ async fn spawn_compute(
         listen_http: format!("127.0.0.1:{}", free_ports(1)?[0]),
         local_dir: local_dirs::of_compute(cluster, &id)?,
         endpoint_dir: Some(dir),
-        postgres_dir: settings.postgres_dir,
+        postgres_dir,
         postgres_user: settings.postgres_user,
         superuser: compute_ctl::Config::default_superuser(),
         replica: kind == EndpointKind::Replica,

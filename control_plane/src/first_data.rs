@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context as _, bail};
 use consensus::{Configuration, Member};
 use jiff::Timestamp;
-use types::{Generation, PgTimelineId, TimelineId};
+use types::{Generation, Major, PgTimelineId, TimelineId};
 use wire::http::ApiError;
 use wire::safekeeper::Boundary;
 
@@ -48,6 +48,7 @@ pub async fn create(state: &SharedState, members: Vec<Member>) -> Result<(), Api
         tenant_id: state.cluster.settings.tenant_id,
         system_id: imported.system_id,
         wal_segment_size: imported.wal_segment_size,
+        postgres_version: imported.postgres_version,
         password,
         quorum: quorum.map_err(|error| ApiError::internal(error.to_string()))?,
         recovery_generation: None,
@@ -77,8 +78,8 @@ async fn initdb(cluster: &Cluster, password: &str) -> Result<Vec<u8>, ApiError> 
     blocking::run(make).await
 }
 
-/// The locale is Postgres's own C.UTF-8: sort order then never changes with the machine's C library, so an index stays right when its pages
-/// are read on another machine (hazard H-P20f). Other locales can be chosen for each database.
+/// The locale is Postgres's own C.UTF-8, and plain C before 17: sort order then never changes with the machine's C library, so an index
+/// stays right when its pages are read on another machine (hazard H-P20f). Other locales can be chosen for each database.
 fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Result<Vec<u8>> {
     if scratch.exists() {
         std::fs::remove_dir_all(scratch).with_context(|| format!("cannot clear {}", scratch.display()))?;
@@ -89,7 +90,16 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
     write_private(&password_file, password)?;
     let data = scratch.join("data");
     let mut command = Command::new(cluster.settings.postgres_dir.join("bin/initdb"));
-    command.args(["--username=postgres", "--encoding=UTF8", "--locale-provider=builtin", "--builtin-locale=C.UTF-8", "--locale=C"]);
+    command.args(["--username=postgres", "--encoding=UTF8", "--locale=C"]);
+    let major = cluster.settings.postgres_version;
+    if major >= Major::V17 {
+        command.args(["--locale-provider=builtin", "--builtin-locale=C.UTF-8"]);
+    }
+    if cluster.settings.data_checksums {
+        command.arg("--data-checksums");
+    } else if major >= Major::V18 {
+        command.arg("--no-data-checksums");
+    }
     command.args(["--auth-local=trust", "--auth-host=scram-sha-256", "--no-sync", "--no-instructions"]);
     command.arg(format!("--pwfile={}", password_file.display())).arg("--pgdata").arg(&data);
     command.env_clear().env("PATH", "/usr/bin:/bin").env("LC_ALL", "C").current_dir("/");

@@ -9,7 +9,7 @@ use consensus::Member;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
-use types::{Lsn, TimelineId};
+use types::{Lsn, Major, TimelineId};
 use wire::http::ApiError;
 use wire::problems::Problem;
 use wire::{pageserver, safekeeper};
@@ -63,6 +63,10 @@ pub struct BranchStatus {
     /// Its timeline.
     #[schema(value_type = String)]
     pub timeline_id: TimelineId,
+    /// The major of Postgres whose data it has.
+    #[serde(default)]
+    #[schema(value_type = u32)]
+    pub postgres_version: Major,
     /// Each safekeeper that answers.
     pub safekeepers: Vec<safekeeper::TimelineState>,
     /// The pageserver, if it answers and is not just opening the timeline.
@@ -205,6 +209,7 @@ fn describe_timelines(catalog: &Catalog, safekeepers: &[SafekeeperReport], pages
         let mut timeline = BranchStatus {
             branch: branch.name.clone(),
             timeline_id: id,
+            postgres_version: catalog.postgres_version,
             safekeepers: safekeepers.iter().filter_map(|report| report.timelines.get(&id).cloned()).collect(),
             asleep: pageserver.is_some_and(|report| !report.timelines.contains_key(&id)),
             // One that is being opened has no positions yet.

@@ -62,6 +62,7 @@ fn new_timeline(catalog: &Catalog, branch: &Branch) -> NewTimeline {
         system_id: catalog.system_id,
         pg_timeline_id: branch.pg_timeline_id,
         wal_segment_size: catalog.wal_segment_size,
+        postgres_version: catalog.postgres_version,
         configuration: catalog.quorum.clone(),
         term: branch.quorum_term,
         ancestors: catalog.branches.history(branch),

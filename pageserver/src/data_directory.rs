@@ -60,17 +60,18 @@ pub fn inspect(dir: &Path) -> Result<(Imported, Attributes), DataDirectoryError>
             control.state
         ));
     }
-    if control.data_checksums() {
-        return refuse("data checksums are not supported: switch them off with 'pg_checksums --disable'".into());
-    }
     if std::fs::read_dir(dir.join("pg_tblspc")).is_ok_and(|mut entries| entries.next().is_some()) {
         return refuse("tablespaces cannot be imported: move their tables to pg_default first".into());
     }
     let (prev_record_lsn, lsn) = last_record(dir, &control)?;
     let (system_id, wal_segment_size) = (control.system_id, control.segment_size());
-    let imported = Imported { lsn, prev_record_lsn, system_id, wal_segment_size };
+    let (postgres_version, data_checksums) = (control.major, control.data_checksums());
+    let imported = Imported { lsn, prev_record_lsn, system_id, wal_segment_size, postgres_version };
     let pg_timeline_id = control.check_point.timeline;
-    Ok((imported, Attributes { pg_timeline_id, system_id, wal_segment_size, prev_record_lsn, unfinished: false }))
+    Ok((
+        imported,
+        Attributes { pg_timeline_id, system_id, wal_segment_size, postgres_version, data_checksums, prev_record_lsn, unfinished: false },
+    ))
 }
 
 /// Start and end of the shutdown checkpoint, which is the last record.
@@ -78,7 +79,7 @@ fn last_record(dir: &Path, control: &ControlFile) -> Result<(Lsn, Lsn), DataDire
     let start = control.check_point_lsn;
     let segment_size = control.segment_size();
     let damaged = |reason: String| DataDirectoryError::Refused(format!("the last checkpoint at {start}: {reason}"));
-    let mut decoder = StreamDecoder::new(start, segment_size);
+    let mut decoder = StreamDecoder::new(start, segment_size).of(control.major);
     let mut number = start.segment_number(segment_size);
     loop {
         let name = segment::file_name(control.check_point.timeline, number, segment_size);
@@ -104,20 +105,20 @@ struct PageSegment {
 }
 
 /// Sends everything in the directory that is kept, in parts of about 8 MiB. Blocks until each is taken.
-pub fn read_content(dir: &Path, parts: &mpsc::Sender<Part>) -> Result<(), DataDirectoryError> {
+pub fn read_content(dir: &Path, attributes: Attributes, parts: &mpsc::Sender<Part>) -> Result<(), DataDirectoryError> {
     let (small_files, mut segments) = list_files(dir)?;
     segments.sort_unstable();
     let mut writer = PartWriter { parts, part: Vec::new(), bytes: 0 };
     for path in small_files {
         if std::fs::metadata(dir.join(&path))?.len() <= SMALL_FILE_MAX {
-            let kept = keyspace::import(&path, &std::fs::read(dir.join(&path))?);
+            let kept = keyspace::import(attributes.postgres_version, &path, &std::fs::read(dir.join(&path))?);
             for (key, value) in kept.map_err(|error| DataDirectoryError::Refused(format!("{path}: {error}")))? {
                 let Value::Whole(value) = value else { unreachable!("small files are stored whole") };
                 writer.push(key, value)?;
             }
         }
     }
-    read_pages(dir, &segments, &mut writer)?;
+    read_pages(dir, &segments, attributes.data_checksums, &mut writer)?;
     writer.send()
 }
 
@@ -146,7 +147,7 @@ fn list_files(dir: &Path) -> io::Result<(Vec<String>, Vec<PageSegment>)> {
     Ok((small_files, segments))
 }
 
-fn read_pages(dir: &Path, segments: &[PageSegment], writer: &mut PartWriter<'_>) -> Result<(), DataDirectoryError> {
+fn read_pages(dir: &Path, segments: &[PageSegment], has_checksums: bool, writer: &mut PartWriter<'_>) -> Result<(), DataDirectoryError> {
     // Unlogged relations are emptied by every start: their main fork begins as a copy of the init fork (hazard H-P15).
     let init_forks = segments.iter().filter(|segment| segment.file.fork == Fork::Init);
     let unlogged: BTreeSet<FileTag> = init_forks.map(|segment| segment.file.with_fork(Fork::Main)).collect();
@@ -154,7 +155,7 @@ fn read_pages(dir: &Path, segments: &[PageSegment], writer: &mut PartWriter<'_>)
         let is_emptied = file.fork != Fork::Init && unlogged.contains(&file.with_fork(Fork::Main));
         let mut blocks = number * pagefs::BLOCKS_PER_SEGMENT;
         if !is_emptied {
-            blocks += read_segment(&dir.join(path), *file, blocks, writer)?;
+            blocks += read_segment(&dir.join(path), *file, blocks, has_checksums && file.as_slru().is_none(), writer)?;
         }
         let is_last_of_file = segments.get(index + 1).is_none_or(|next| next.file != *file);
         if is_last_of_file && (!is_emptied || file.fork == Fork::Main) {
@@ -166,7 +167,13 @@ fn read_pages(dir: &Path, segments: &[PageSegment], writer: &mut PartWriter<'_>)
 
 /// Sends the pages of one segment, whose first one is block `first`, and returns how many it has. Pages of zeros are left out: storage
 /// needs none.
-fn read_segment(path: &Path, file: FileTag, first: BlockNumber, writer: &mut PartWriter<'_>) -> Result<BlockNumber, DataDirectoryError> {
+fn read_segment(
+    path: &Path,
+    file: FileTag,
+    first: BlockNumber,
+    has_checksums: bool,
+    writer: &mut PartWriter<'_>,
+) -> Result<BlockNumber, DataDirectoryError> {
     let len = std::fs::metadata(path)?.len();
     let blocks = BlockNumber::try_from(len / BLOCK_SIZE as u64).unwrap_or(BlockNumber::MAX);
     if !len.is_multiple_of(BLOCK_SIZE as u64) || blocks > pagefs::BLOCKS_PER_SEGMENT {
@@ -174,10 +181,18 @@ fn read_segment(path: &Path, file: FileTag, first: BlockNumber, writer: &mut Par
     }
     let mut reader = io::BufReader::with_capacity(1 << 20, File::open(path)?);
     for block in first..first + blocks {
-        let mut page = vec![0; BLOCK_SIZE];
+        let mut page = [0; BLOCK_SIZE];
         reader.read_exact(&mut page)?;
+        // Readers get each page with a new checksum, so damage that is let in here would never show. Postgres takes a damaged page of a
+        // map for zeros.
+        if has_checksums && !pgformat::checksum::is_right(&page, block) {
+            if matches!(file.fork, Fork::Fsm | Fork::Vm) {
+                continue;
+            }
+            return Err(DataDirectoryError::Refused(format!("block {block} in {} has a wrong checksum: it is damaged", path.display())));
+        }
         if page.iter().any(|byte| *byte != 0) {
-            writer.push(Key::page(file, block), page.into())?;
+            writer.push(Key::page(file, block), Bytes::copy_from_slice(&page))?;
         }
     }
     Ok(blocks)

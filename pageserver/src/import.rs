@@ -63,7 +63,7 @@ async fn create(context: &Context, id: TimelineId, dir: &Path, imported: Importe
     if !Attributes::of(&store)?.unfinished {
         return Err(ApiError::conflict("timeline_exists", format!("timeline {id} exists already: import into a new one")));
     }
-    let outcome = match fill(&store, dir, imported).await {
+    let outcome = match fill(&store, dir, imported, attributes).await {
         Ok(()) => store.set_attributes(attributes.to_json(&Window::default())).await.map_err(change_failed),
         error => error,
     };
@@ -75,12 +75,12 @@ async fn create(context: &Context, id: TimelineId, dir: &Path, imported: Importe
 }
 
 /// Stores the content of `dir`, and returns once the object store has it.
-async fn fill(store: &layers::Timeline, dir: &Path, imported: Imported) -> Result<(), ApiError> {
+async fn fill(store: &layers::Timeline, dir: &Path, imported: Imported, attributes: Attributes) -> Result<(), ApiError> {
     let lsn = imported.lsn;
     // Two parts ahead: reading files and storing them go on at the same time.
     let (sender, mut parts) = mpsc::channel::<Part>(2);
     let dir = dir.to_owned();
-    let reading = tokio::task::spawn_blocking(move || data_directory::read_content(&dir, &sender));
+    let reading = tokio::task::spawn_blocking(move || data_directory::read_content(&dir, attributes, &sender));
     while let Some(part) = parts.recv().await {
         store.put(lsn, part.into_iter().map(|(key, value)| (key, lsn, value)).collect()).await.map_err(change_failed)?;
     }

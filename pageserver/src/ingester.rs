@@ -15,10 +15,10 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use keyspace::{ClusterState, FileCopy, FileSize, Ingest, IngestError, View, ViewError};
 use layers::{StorageError, Value};
-use pgformat::v17::{CUSTOM_RMGR_MIN, rmgr, xlog};
+use pgformat::records::{CUSTOM_RMGR_MIN, rmgr, xlog};
 use pgformat::wal::{Record, StreamDecoder, WalError};
 use tokio::runtime::Handle;
-use types::{BlockNumber, FileTag, Key, KeyKind, Lsn};
+use types::{BlockNumber, FileTag, Key, KeyKind, Lsn, Major};
 use wire::pages::Reason;
 
 use crate::error::ReadError;
@@ -55,6 +55,7 @@ impl From<IngestError> for Failure {
 
 /// Ingests one stream of WAL.
 pub struct Ingester {
+    major: Major,
     decoder: StreamDecoder,
     ingest: Ingest,
     buffer: WriteBuffer,
@@ -68,14 +69,15 @@ impl Ingester {
     /// Ready for the record after `from`, where `resume_point` is. `history` says which term wrote the WAL that will come; a safekeeper
     /// ends the stream before that changes.
     pub async fn load(timeline: Arc<Timeline>, from: Lsn, resume_point: ResumePoint, history: Vec<Reign>) -> Result<Ingester, ReadError> {
-        let decoder = StreamDecoder::new(from, timeline.attributes.wal_segment_size).after(resume_point.prev_record_lsn);
+        let major = timeline.attributes.postgres_version;
+        let decoder = StreamDecoder::new(from, timeline.attributes.wal_segment_size).of(major).after(resume_point.prev_record_lsn);
         let buffer = WriteBuffer::new(timeline, from, resume_point.prev_record_lsn, history);
         let loading = tokio::task::spawn_blocking(move || ClusterState::load(&buffer).map(|state| (state, buffer)));
         let (state, buffer) = loading
             .await
             .map_err(|error| ReadError::unreadable(error.to_string()))?
             .map_err(|error| ReadError::unreadable(format!("the cluster's state at {from}: {error}")))?;
-        Ok(Ingester { decoder, ingest: Ingest::new(state), buffer, versions: Vec::new(), has_begun: false })
+        Ok(Ingester { major, decoder, ingest: Ingest::new(state), buffer, versions: Vec::new(), has_begun: false })
     }
 
     /// Ingests the records that `pieces` of WAL complete, and returns how many that were. Records before a failure are stored; after one,
@@ -93,7 +95,7 @@ impl Ingester {
             self.decoder.feed_bytes(at, bytes).map_err(|error| self.decoder_failure(&error))?;
             while let Some(raw) = self.decoder.next().map_err(|error| self.decoder_failure(&error))? {
                 let unsupported = |error: WalError| Failure::Unsupported(format!("the WAL record at {}: {error}", raw.start));
-                let record = Record::decode(raw.bytes).map_err(unsupported)?;
+                let record = Record::decode(raw.bytes, self.major).map_err(unsupported)?;
                 self.ingest_record(raw.start, raw.end, &record)?;
                 *record_count += 1;
             }

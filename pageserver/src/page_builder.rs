@@ -62,6 +62,16 @@ fn redo(file: FileTag, block: BlockNumber, versions: Vec<Version>) -> Result<Byt
     Ok(Bytes::from(page))
 }
 
+/// `page` with the checksum that it has as this block. What is stored has none, or that of an earlier version. SLRUs never have one.
+pub fn with_checksum(file: FileTag, block: BlockNumber, page: Bytes) -> Bytes {
+    let Ok(mut copy) = pgformat::Page::try_from(&page[..]) else { return page };
+    if file.as_slru().is_some() {
+        return page;
+    }
+    pgformat::checksum::set(&mut copy, block);
+    Bytes::copy_from_slice(&copy)
+}
+
 /// Builds all pages, in their order. Much work is spread over threads.
 pub async fn build_pages(pages: Vec<PageVersions>) -> Vec<BuiltPage> {
     if pages.iter().map(PageVersions::record_count).sum::<usize>() <= RECORDS_PER_PORTION {

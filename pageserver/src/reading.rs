@@ -10,7 +10,7 @@ use layers::{Value, Version};
 use types::{BlockNumber, FileTag, Key, KeyKind, Lsn};
 
 use crate::error::ReadError;
-use crate::page_builder::{BuiltPage, PageVersions, build_pages};
+use crate::page_builder::{BuiltPage, PageVersions, build_pages, with_checksum};
 use crate::page_cache::{CachedPage, PageCache};
 use crate::timeline::Timeline;
 
@@ -75,8 +75,9 @@ impl Timeline {
 
         let cheap_records = if wanted.len() > SCAN_PAGES { CHEAP_RECORDS } else { 0 };
         for (index, BuiltPage { page, record_count }) in places.into_iter().zip(build_pages(to_build).await) {
+            let (file, block) = wanted[index];
+            let page = page.map(|(lsn, page)| (lsn, if self.attributes.data_checksums { with_checksum(file, block, page) } else { page }));
             if let (Ok((lsn, page)), Some(cache)) = (&page, cache.filter(|_| record_count > cheap_records)) {
-                let (file, block) = wanted[index];
                 cache.put(self.id, Key::page(file, block), CachedPage { lsn: *lsn, read_at: at, page: page.clone() });
             }
             answers[index] = page.map(|(_, page)| page);

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use types::{Lsn, NodeId, PgTimelineId, Term, TimelineId};
+use types::{Lsn, Major, NodeId, PgTimelineId, Term, TimelineId};
 use wire::pages::Reason;
 
 use crate::error::ReadError;
@@ -36,6 +36,12 @@ pub struct Attributes {
     pub system_id: u64,
     /// Bytes in a WAL segment.
     pub wal_segment_size: u32,
+    /// The major of Postgres whose WAL and pages it has.
+    #[serde(default, skip_serializing_if = "Major::is_implied")]
+    pub postgres_version: Major,
+    /// Its Postgres checks the checksum of each page that it reads.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub data_checksums: bool,
     /// Start of the record that ends where the timeline begins.
     pub prev_record_lsn: Lsn,
     /// Its import has not ended. Nobody was told that the timeline exists, so the next start deletes it.

@@ -227,7 +227,7 @@ impl Proposer {
 }
 
 fn records(lengths: &[usize]) -> (Vec<u8>, Lsn) {
-    let identity = WalIdentity { system_id: 7, timeline: PgTimelineId(1), segment_size: 1 << 24 };
+    let identity = WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(1), segment_size: 1 << 24 };
     let mut writer = WalWriter::new(identity, START, PREV);
     for length in lengths {
         writer.append(&NewRecord::message("test", &vec![5; *length])).unwrap();

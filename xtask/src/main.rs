@@ -32,7 +32,7 @@ enum Task {
         #[arg(long)]
         large: bool,
     },
-    /// Compare our redo with the page images in the WAL of a directory.
+    /// Compare our redo with Postgres: with the page images in the WAL of a directory, or on all the tests of one major.
     RedoCheck(redo_check::Args),
     /// Compare with stock Postgres and with the machine's limits; takes some minutes and wants a quiet machine.
     Bench {
@@ -90,9 +90,33 @@ fn ci() -> anyhow::Result<()> {
     run("cargo", &["build", "--workspace", "--all-targets", "--locked"])?;
     let has_nextest = Command::new("cargo").args(["nextest", "--version"]).output().is_ok_and(|output| output.status.success());
     run("cargo", if has_nextest { &["nextest", "run", "--workspace", "--locked"] } else { &["test", "--workspace", "--locked"] })?;
+    if has_nextest {
+        on_other_major()?;
+    }
     // The benchmarks still work; their figures mean nothing here.
     run("target/debug/bench", &["--tiny"])?;
     run("target/debug/soak", &["--tiny"])
+}
+
+/// Runs the tests that depend on the major of Postgres once more, with the two installations exchanged.
+fn on_other_major() -> anyhow::Result<()> {
+    let named = |name: &str| std::env::var(name).with_context(|| format!("{name} is not set: run ./test"));
+    let first = format!("VARVE_TEST_POSTGRES={}", named("VARVE_TEST_OTHER_POSTGRES")?);
+    let second = format!("VARVE_TEST_OTHER_POSTGRES={}", named("VARVE_TEST_POSTGRES")?);
+    run("env", &[&first, &second, "cargo", "nextest", "run", "--workspace", "--locked", "--profile", "other-major"])
+}
+
+/// Runs all of redo's judge on `postgres`: a major that is built from its source, or an installation's directory.
+fn judge_major(postgres: &str) -> anyhow::Result<()> {
+    let mut dir = postgres.to_owned();
+    if postgres.parse::<u32>().is_ok() {
+        let mut build = Command::new(root().join("vendor/postgres/build"));
+        let built = build.args(["--tests", postgres]).stderr(std::process::Stdio::inherit()).output()?;
+        anyhow::ensure!(built.status.success(), "PostgreSQL {postgres} cannot be built: name the directory of an installed one instead");
+        dir = String::from_utf8(built.stdout)?.trim_end().to_owned();
+    }
+    let test = ["cargo", "test", "--locked", "-p", "redo", "--test", "judge", "--", "--include-ignored", "--nocapture", "--test-threads=1"];
+    run("env", &[&[format!("VARVE_TEST_POSTGRES={dir}").as_str()], &test[..]].concat())
 }
 
 fn check(large: bool) -> anyhow::Result<()> {
@@ -116,7 +140,8 @@ fn main() -> ExitCode {
         Task::Tidy => tidy::check(&root()),
         Task::Deps => deps::check(&root()),
         Task::Check { large } => check(large),
-        Task::RedoCheck(args) => redo_check::run(args),
+        Task::RedoCheck(redo_check::Args { dir: Some(dir), .. }) => redo_check::run(&dir),
+        Task::RedoCheck(redo_check::Args { postgres, .. }) => judge_major(&postgres.unwrap_or_default()),
         Task::Bench { parts } => run_release("bench", &parts),
         Task::Profile { parts } => run_release("bench", &[vec!["--profile=target/profiles".into()], parts].concat()),
         Task::Soak { options } => run_release("soak", &options),

@@ -11,12 +11,16 @@ use redo::judge::{Judge, segment_start};
 #[derive(clap::Args)]
 pub struct Args {
     /// Directory with WAL segments, for example `pg_wal` of a stopped server.
-    dir: PathBuf,
+    #[arg(required_unless_present = "postgres", conflicts_with = "postgres")]
+    pub dir: Option<PathBuf>,
+    /// Has this Postgres write the WAL first, by our workload and its own test suites: a major, or the directory of an installation.
+    #[arg(long, value_name = "N|DIR")]
+    pub postgres: Option<String>,
 }
 
 /// Fails if any page differs.
-pub fn run(args: Args) -> anyhow::Result<()> {
-    let judge = judge(&args.dir)?;
+pub fn run(dir: &Path) -> anyhow::Result<()> {
+    let judge = judge(dir)?;
     print!("{judge}");
     match judge.wrong() {
         0 => Ok(()),

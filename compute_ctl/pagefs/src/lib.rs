@@ -21,6 +21,6 @@ mod tree;
 mod warm;
 
 pub use contents::{Contents, Plan};
-pub use names::{BLOCKS_PER_SEGMENT, TABLESPACE_VERSION_DIRECTORY, TABLESPACES_DIRECTORY, parse, path};
+pub use names::{BLOCKS_PER_SEGMENT, TABLESPACES_DIRECTORY, parse, path};
 pub use tree::{Entry, Inode, Node, Object, ROOT, Tree, TreeError};
 pub use warm::needed_first;

@@ -1,12 +1,11 @@
 //! Paths of files of pages below PGDATA, as `common/relpath.c` and `access/transam/slru.c` build them.
 
-use types::{BlockNumber, FileTag, Fork, Oid, SlruKind};
+use pgformat::Layout;
+use pgformat::layout::tablespace_directory;
+use types::{BlockNumber, FileTag, Fork, Major, Oid, SlruKind};
 
 /// Blocks in a segment file of a relation fork (`RELSEG_SIZE`): 1 GiB. Builds with another size are refused.
 pub const BLOCKS_PER_SEGMENT: BlockNumber = 131_072;
-
-/// `TABLESPACE_VERSION_DIRECTORY`: "PG_", the major version, and the version of the catalogs, which is fixed within a major version.
-pub const TABLESPACE_VERSION_DIRECTORY: &str = "PG_17_202406281";
 
 /// Where the files of user tablespaces really are. `pg_tblspc/OID` leads to `varve_tblspc/OID` below the same data directory and never
 /// outside, whatever `CREATE TABLESPACE` says: there a later compute would find an older one's files (hazard H-P9).
@@ -18,16 +17,17 @@ const SEGMENTS_MAX: u32 = u32::MAX / BLOCKS_PER_SEGMENT + 1;
 /// The path, relative to PGDATA, of the segment file of `file` that starts with block `segment` * [`BLOCKS_PER_SEGMENT`].
 ///
 /// `None` if Postgres has no such file: an unknown SLRU, or a further segment of one.
-pub fn path(file: FileTag, segment: u32) -> Option<String> {
+pub fn path(major: Major, file: FileTag, segment: u32) -> Option<String> {
     let FileTag { spc, db, rel, fork } = file;
     if spc == 0 {
         let (kind, number) = file.as_slru()?;
-        return (segment == 0 && fork == Fork::Main).then(|| format!("{}/{number:04X}", kind.directory()));
+        let digits = if kind == SlruKind::MultiMembers && Layout::of(major).has_long_multixact_offsets { 15 } else { 4 };
+        return (segment == 0 && fork == Fork::Main).then(|| format!("{}/{number:0digits$X}", kind.directory()));
     }
     let directory = match spc {
         FileTag::DEFAULT_TABLESPACE => format!("base/{db}"),
         FileTag::GLOBAL_TABLESPACE => "global".into(),
-        _ => format!("{TABLESPACES_DIRECTORY}/{spc}/{TABLESPACE_VERSION_DIRECTORY}/{db}"),
+        _ => format!("{TABLESPACES_DIRECTORY}/{spc}/{}/{db}", tablespace_directory(major)),
     };
     let suffix = fork.suffix();
     match segment {
@@ -42,13 +42,18 @@ pub fn path(file: FileTag, segment: u32) -> Option<String> {
 pub fn parse(path: &str) -> Option<(FileTag, u32)> {
     let (directory, name) = path.rsplit_once('/')?;
     if let Some(kind) = SlruKind::ALL.into_iter().find(|kind| kind.directory() == directory) {
-        let is_number = (4..=6).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'F'));
+        let is_long = kind == SlruKind::MultiMembers && name.len() == 15;
+        let is_number = (is_long || (4..=6).contains(&name.len())) && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'F'));
         return is_number.then(|| u32::from_str_radix(name, 16).ok()).flatten().map(|number| (FileTag::slru(kind, number), 0));
     }
     let (spc, db) = match directory.split('/').collect::<Vec<_>>()[..] {
         ["global"] => (FileTag::GLOBAL_TABLESPACE, 0),
         ["base", db] => (FileTag::DEFAULT_TABLESPACE, oid(db)?),
-        [TABLESPACES_DIRECTORY | "pg_tblspc", spc, TABLESPACE_VERSION_DIRECTORY, db] => (oid(spc)?, oid(db)?),
+        [TABLESPACES_DIRECTORY | "pg_tblspc", spc, version, db]
+            if Major::ALL.into_iter().any(|major| version == tablespace_directory(major)) =>
+        {
+            (oid(spc)?, oid(db)?)
+        }
         _ => return None,
     };
     let (name, segment) = match name.split_once('.') {
@@ -88,8 +93,11 @@ mod tests {
             ("pg_multixact/members/14078", FileTag::slru(SlruKind::MultiMembers, 0x14078), 0),
         ] {
             assert_eq!(parse(text), Some((file, segment)));
-            assert_eq!(path(file, segment).as_deref(), Some(text));
+            assert_eq!(path(Major::V17, file, segment).as_deref(), Some(text));
         }
+        let members = FileTag::slru(SlruKind::MultiMembers, 10);
+        assert_eq!(path(Major::V19, members, 0).unwrap(), "pg_multixact/members/00000000000000A");
+        assert_eq!(parse("pg_multixact/members/00000000000000A"), Some((members, 0)));
     }
 
     #[test]
@@ -109,22 +117,22 @@ mod tests {
             "base/5/99999999999",
             "base/pgsql_tmp/1",
             "global/pg_control",
-            "pg_tblspc/16500/PG_16_202307071/5/16384",
+            "pg_tblspc/16500/PG_14_202107181/5/16384",
             "pg_subtrans/0000",
             "pg_xact/000a",
             "pg_xact/000",
         ] {
             assert_eq!(parse(text), None, "{text}");
         }
-        assert_eq!(path(FileTag::new(0, 9, 1, Fork::Main), 0), None);
-        assert_eq!(path(FileTag::slru(SlruKind::Xact, 1), 1), None);
+        assert_eq!(path(Major::V17, FileTag::new(0, 9, 1, Fork::Main), 0), None);
+        assert_eq!(path(Major::V17, FileTag::slru(SlruKind::Xact, 1), 1), None);
     }
 
     proptest! {
         #[test]
         fn names_round_trip(spc in prop_oneof![Just(1663u32), 16384u32..], db in 1u32.., rel in 1u32.., fork in 0u8..4, segment in 0..SEGMENTS_MAX) {
             let file = FileTag::new(spc, db, rel, Fork::from_number(fork).unwrap());
-            prop_assert_eq!(parse(&path(file, segment).unwrap()), Some((file, segment)));
+            prop_assert_eq!(parse(&path(Major::V17, file, segment).unwrap()), Some((file, segment)));
         }
     }
 }

@@ -10,13 +10,16 @@ use crate::data_directory::DataDirectory;
 fn the_plan_of_a_start() {
     let mut snapshot = crate::testing::snapshot_of_stock_initdb();
     snapshot.small_files.push(("pg_tblspc/16400".into(), Bytes::from_static(b"/mnt/fast")));
-    snapshot.small_files.push(("pg_tblspc/16401/PG_17_202406281/5/PG_VERSION".into(), Bytes::from_static(b"17\n")));
+    let version = pgformat::layout::tablespace_directory(crate::testing::major());
+    snapshot.small_files.push((format!("pg_tblspc/16401/{version}/5/PG_VERSION"), Bytes::new()));
     let boot = Boot::plan(&snapshot, PgTimelineId(7), 1_700_000_000, false).unwrap();
     assert_eq!(boot.checkpoint.check_point.prev_timeline, PgTimelineId(1), "the branch says what it leaves");
     let links = vec![("pg_wal".into(), PathBuf::from("/w"))];
     let directory = DataDirectory::from_snapshot(&snapshot, &boot.control, Path::new("/d"), links, vec![]).unwrap();
     assert!(directory.links.contains(&("pg_tblspc/16400".into(), "/d/varve_tblspc/16400".into())), "an empty tablespace has its directory");
-    for path in ["varve_tblspc/16400/PG_17_202406281", "varve_tblspc/16401/PG_17_202406281/5", "base/1", "base/5", "pg_logical/snapshots"] {
+    for path in
+        [&format!("varve_tblspc/16400/{version}"), &format!("varve_tblspc/16401/{version}/5"), "base/1", "base/5", "pg_logical/snapshots"]
+    {
         assert!(directory.directories.iter().any(|other| other == path), "{path}");
     }
     assert_eq!(boot.subscriptions, Subscriptions::None);

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use pagefs::{BLOCKS_PER_SEGMENT, Contents, Object, TABLESPACES_DIRECTORY, Tree};
-use types::{FileTag, Fork};
+use types::{FileTag, Fork, Major};
 use wire::compute::HandedFile;
 
 use super::mounted_file::{MountedFile, Origin};
@@ -28,7 +28,11 @@ pub struct InvalidFile {
 }
 
 /// See the module's text.
-pub struct Files(RwLock<Tree<Arc<MountedFile>>>);
+pub struct Files {
+    /// The major of Postgres whose names they have.
+    pub major: Major,
+    tree: RwLock<Tree<Arc<MountedFile>>>,
+}
 
 /// Now, in nanoseconds since 1970.
 pub fn now() -> u64 {
@@ -42,13 +46,13 @@ pub fn nanoseconds(time: SystemTime) -> u64 {
 
 impl Files {
     /// No files.
-    pub fn new() -> Files {
-        Files(RwLock::new(Tree::new(DIRECTORY_MODE, now())))
+    pub fn new(major: Major) -> Files {
+        Files { major, tree: RwLock::new(Tree::new(DIRECTORY_MODE, now())) }
     }
 
     /// All of `directory`. Its paged files have nothing but remote bytes, except the warm ones.
     pub fn build(directory: DataDirectory, store: &Arc<Store>) -> Result<Files, InvalidFile> {
-        let files = Files::new();
+        let files = Files::new(directory.major);
         // Made now, so that the kernel never remembers that it does not exist.
         files.add(TABLESPACES_DIRECTORY, Object::Directory, DIRECTORY_MODE)?;
         for path in directory.directories {
@@ -63,7 +67,7 @@ impl Files {
         }
         for paged in directory.paged_files {
             for segment in 0..paged.blocks.div_ceil(BLOCKS_PER_SEGMENT).max(1) {
-                let Some(path) = pagefs::path(paged.file, segment) else {
+                let Some(path) = pagefs::path(files.major, paged.file, segment) else {
                     return Err(InvalidFile { path: paged.file.to_string(), reason: "Postgres has no such file".into() });
                 };
                 let blocks = (paged.blocks - segment * BLOCKS_PER_SEGMENT).min(BLOCKS_PER_SEGMENT);
@@ -94,12 +98,12 @@ impl Files {
 
     /// The tree of names, to look at.
     pub fn read(&self) -> RwLockReadGuard<'_, Tree<Arc<MountedFile>>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.tree.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The tree of names, to change.
     pub fn write(&self) -> RwLockWriteGuard<'_, Tree<Arc<MountedFile>>> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.tree.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The file at `path`, if there is one.

@@ -14,7 +14,7 @@ use fuser::{
     OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen,
     ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
 };
-use pagefs::{Contents, Inode, Object, ROOT, TABLESPACE_VERSION_DIRECTORY, TABLESPACES_DIRECTORY, Tree, TreeError};
+use pagefs::{Contents, Inode, Object, ROOT, TABLESPACES_DIRECTORY, Tree, TreeError};
 use tokio::runtime::Handle;
 
 use super::files::{DIRECTORY_MODE, Files, nanoseconds, now};
@@ -157,12 +157,13 @@ impl PageFs {
             return Err(Errno::EPERM);
         }
         let own = format!("{TABLESPACES_DIRECTORY}/{oid}");
-        let path = format!("{own}/{TABLESPACE_VERSION_DIRECTORY}");
+        let version = pgformat::layout::tablespace_directory(self.files.major);
+        let path = format!("{own}/{version}");
         self.files.write().add_path(&path, Object::Directory, DIRECTORY_MODE, DIRECTORY_MODE, now()).map_err(errno)?;
         let target = self.health.mountpoint().join(own).to_str().ok_or(Errno::EILSEQ)?.to_owned();
         let attr = self.add(parent, name, Object::Link(target), 0o777)?;
         // Postgres has made this directory in the user's. Left there, it would say that the place is taken, to later computes as well.
-        let leftover = location.join(TABLESPACE_VERSION_DIRECTORY);
+        let leftover = location.join(version);
         self.runtime.spawn_blocking(move || std::fs::remove_dir(leftover));
         Ok(attr)
     }

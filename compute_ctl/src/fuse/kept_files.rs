@@ -14,11 +14,11 @@ use pagefs::{Inode, ROOT};
 use pgformat::slot;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
-use wire::client::Address;
 use wire::problems::Problems;
 
 use super::files::Files as MountedFiles;
 use super::health::Health;
+use crate::access::Socket;
 use crate::page_client::{PageClientError, PageSource};
 use crate::settings::AUTO_CONF;
 use crate::slot_guard::{self, Request};
@@ -137,7 +137,7 @@ impl KeptFiles {
     }
 
     /// Protects new slots for as long as Postgres runs, and keeps settings from now on: users may connect.
-    pub async fn guard_slots(&self, socket: &Address, superuser: &str) {
+    pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
         let mut requests = self.guard.lock().await;
         self.settings().may_be_users = true;
         self.keep_settings().await;
@@ -238,7 +238,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn nobody_waits_for_a_guard_that_has_gone() {
-        let (files, health) = (Arc::new(MountedFiles::new()), Arc::new(Health::new("/nonexistent".into())));
+        let (files, health) = (Arc::new(MountedFiles::new(types::Major::V17)), Arc::new(Health::new("/nonexistent".into())));
         let pages = Arc::new(StockFiles("/".into()));
         let kept = KeptFiles::new(files, health, pages, Bytes::new(), Bytes::new(), Problems::default());
         let waited = async || {

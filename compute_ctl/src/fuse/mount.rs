@@ -11,7 +11,6 @@ use rustix::process::geteuid;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use types::FileTag;
-use wire::client::Address;
 use wire::compute::HandedFile;
 use wire::problems::Problems;
 
@@ -22,6 +21,7 @@ use super::kept_files::KeptFiles;
 use super::kernel;
 use super::reader::Reader;
 use super::store::Store;
+use crate::access::Socket;
 use crate::data_directory::DataDirectory;
 use crate::page_client::PageSource;
 use crate::settings::AUTO_CONF;
@@ -177,7 +177,7 @@ impl Mounted {
 
     /// Protects new replication slots for as long as Postgres runs, and has settings kept from now on: see `slot_guard` and `kept_files`.
     /// Never returns.
-    pub async fn guard_slots(&self, socket: &Address, superuser: &str) {
+    pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
         if let Some(kept) = &self.kept {
             kept.guard_slots(socket, superuser).await;
         }

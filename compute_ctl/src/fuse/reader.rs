@@ -71,7 +71,7 @@ impl Reader {
     /// Fetches what Postgres will need to start. `sizes` are those of all files of pages.
     pub fn warm_up(&self, files: &Files, sizes: &[(FileTag, BlockNumber)]) {
         for (file, blocks) in pagefs::needed_first(sizes) {
-            if let Some(file) = pagefs::path(file, 0).and_then(|path| files.find(&path)) {
+            if let Some(file) = pagefs::path(files.major, file, 0).and_then(|path| files.find(&path)) {
                 self.read_ahead(&file, u64::from(blocks.start) * BLOCK_SIZE as u64..u64::from(blocks.end) * BLOCK_SIZE as u64);
             }
         }

@@ -89,6 +89,7 @@ impl Setup {
             problems: Problems::default(),
         };
         let directory = DataDirectory {
+            major: types::Major::V17,
             base_lsn: Lsn(0x1000),
             directories: vec!["pg_tblspc".into(), "base/5".into()],
             small_files: vec![("PG_VERSION".into(), Bytes::from_static(b"17\n"))],
@@ -165,7 +166,7 @@ async fn a_mounted_file_behaves_as_a_plain_one() {
 async fn names_behave_as_postgres_expects() {
     let setup = Setup::new(4).await;
     let user_dir = setup.dir.path().join("user");
-    fs::create_dir_all(user_dir.join(pagefs::TABLESPACE_VERSION_DIRECTORY)).unwrap();
+    fs::create_dir_all(user_dir.join("PG_17_202406281")).unwrap();
     let location = user_dir.clone();
     let work = move |mount: &Path| {
         assert_eq!(fs::read(mount.join("PG_VERSION")).unwrap(), b"17\n");
@@ -188,7 +189,7 @@ async fn names_behave_as_postgres_expects() {
         symlink(&location, mount.join("pg_tblspc/16500")).unwrap();
         let target = fs::read_link(mount.join("pg_tblspc/16500")).unwrap();
         assert!(target.starts_with(mount), "{target:?}");
-        fs::create_dir(mount.join("pg_tblspc/16500").join(pagefs::TABLESPACE_VERSION_DIRECTORY).join("5")).unwrap();
+        fs::create_dir(mount.join("pg_tblspc/16500").join("PG_17_202406281").join("5")).unwrap();
         assert_eq!(symlink("/etc", mount.join("base/5/etc")).unwrap_err().raw_os_error(), Some(libc::EPERM));
         fs::remove_dir_all(mount.join("base")).unwrap();
     };

@@ -31,7 +31,7 @@ fn member(node: u32) -> Member {
 
 /// `count` records from `at` on.
 fn records(at: Lsn, prev: Lsn, count: usize, text: &str) -> (Vec<u8>, Lsn) {
-    let identity = WalIdentity { system_id: 7, timeline: PgTimelineId(1), segment_size: SEGMENT_SIZE };
+    let identity = WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(1), segment_size: SEGMENT_SIZE };
     let mut writer = WalWriter::new(identity, at, prev);
     for _ in 0..count {
         writer.append(&NewRecord::message("test", text.as_bytes())).unwrap();

@@ -4,11 +4,15 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, bail};
+use pgformat::control::ControlFile;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-use wire::client::Address;
+use types::Major;
+use wire::pages::Snapshot;
 
 use crate::Config;
+use crate::access::Socket;
 use crate::fuse::Mounted;
 use crate::postmaster::Postmaster;
 use crate::status::Board;
@@ -24,6 +28,8 @@ pub struct Compute {
     pub board: Arc<Board>,
     /// Cancelled when it is to end.
     pub stop: CancellationToken,
+    /// The major of the Postgres that it was told to run, once that was asked.
+    pub installed_major: Option<Major>,
     /// PGDATA, if it is a mount.
     pub mount: Option<Mounted>,
     /// Its Postgres, once that was started.
@@ -33,7 +39,17 @@ pub struct Compute {
 impl Compute {
     /// A compute of which nothing runs yet.
     pub fn new(config: Config, board: Arc<Board>, stop: CancellationToken) -> Compute {
-        Compute { config, board, stop, mount: None, postmaster: None }
+        Compute { config, board, stop, installed_major: None, mount: None, postmaster: None }
+    }
+
+    /// The major of the branch's data, unless the installed Postgres is of another: then nothing must be tried with it.
+    pub fn major_of(&self, snapshot: &Snapshot) -> anyhow::Result<Major> {
+        let major = ControlFile::decode(&snapshot.control_file).context("the snapshot's pg_control")?.major;
+        if let Some(installed) = self.installed_major.filter(|installed| *installed != major) {
+            let dir = self.config.postgres_dir.display();
+            bail!("the branch is of PostgreSQL {major}, but {dir} has {installed}: name another with 'varve up --postgres-dir DIR'");
+        }
+        Ok(major)
     }
 
     /// The running Postgres. To be called after a start only.
@@ -58,7 +74,7 @@ impl Compute {
     }
 
     /// Protects new replication slots for as long as Postgres runs. Never returns.
-    pub async fn guard_slots(&self, socket: &Address, superuser: &str) {
+    pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
         match &self.mount {
             Some(mount) => mount.guard_slots(socket, superuser).await,
             None => pending().await,

@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use types::Lsn;
-use wire::client::{Address, Client};
+use wire::client::Client;
 
-use crate::access;
+use crate::access::{self, Socket};
 use crate::local_dir::LocalDir;
 use crate::page_client::PageClient;
 use crate::slots::SLOTS_DIRECTORY;
@@ -27,7 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Keeps `read_lsn` at what a replica has replayed (hazard H-S17). Never returns.
 ///
 /// Where compute_ctl may not log in, the last restartpoint stands for that: it is some minutes older.
-pub async fn follow_replay(read_lsn: &watch::Sender<Lsn>, socket: &Address, role: Option<&str>, local: &LocalDir) {
+pub async fn follow_replay(read_lsn: &watch::Sender<Lsn>, socket: &Socket, role: Option<&str>, local: &LocalDir) {
     let advance = |replayed: Lsn| read_lsn.send_modify(|lsn| *lsn = replayed.max(*lsn));
     loop {
         if let Some(role) = role

@@ -75,7 +75,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
 async fn live(compute: &mut Compute, requests: handover::Requests) -> anyhow::Result<()> {
     let config = &compute.config;
     let postgres_dir = config.postgres_dir.clone();
-    spawn_blocking(move || check_postgres(&postgres_dir)).await??;
+    compute.installed_major = Some(spawn_blocking(move || check_postgres(&postgres_dir)).await??.major);
     let identity = format!("{} {} {}", config.tenant_id, config.timeline_id, config.endpoint_id);
     let owner = Owner::of_compute(&config.postgres_user, &identity)?;
     if !owner.is_other_user && !config.hidden.is_empty() {

@@ -87,7 +87,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     };
     let (compute, postmaster) = (&*compute, compute.postmaster());
     let stopping = CancellationToken::new();
-    let mut streaming = pin!(leader.stream(started.socket.clone(), &started.role, &started.standby_name, stopping.clone()));
+    let mut streaming = pin!(leader.stream(started.socket.address.clone(), &started.role, &started.standby_name, stopping.clone()));
     compute.board.update(|status| status.state = State::Running);
     tracing::info!(listen = compute.config.listen_pg, start = compute.board.start_summary(), "ready");
     let wal_dir = started.local.join("wal");

@@ -28,7 +28,7 @@ use wire::nodes::{Node, Nodes};
 use super::compute::Compute;
 use super::start::auto_conf;
 use super::{lease, report};
-use crate::access;
+use crate::access::{self, Socket};
 use crate::command_line::Requirements;
 use crate::data_directory::DataDirectory;
 use crate::handover::{self, Asked, Requests};
@@ -143,7 +143,7 @@ struct Started {
     /// The newest LSN as of which pages may be fetched.
     read_lsn: watch::Sender<Lsn>,
     /// Where compute_ctl connects to Postgres.
-    socket: Address,
+    socket: Socket,
     /// The role as which it does, if it may.
     role: Option<String>,
     /// Its connections are the lease. A replica that has all its pages still needs one, for the WAL that it has not replayed.
@@ -165,7 +165,7 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
 
     let control = boot::standby_control(&snapshot, config.pg_timeline_id)?;
     let postgresql_conf = |settings: &Settings| postgresql_conf(config, settings, &nodes.all(), &token);
-    let mut launch = Launch::new(config, local, "none", auto_conf(&snapshot), &postgresql_conf)?;
+    let mut launch = Launch::new(config, local, compute.major_of(&snapshot)?, "none", auto_conf(&snapshot), &postgresql_conf)?;
     launch.requirements = Requirements { primary: control.settings, ..boot::requirements(&snapshot, 0) };
     let mut configuration = launch.configuration();
     configuration.push(("standby.signal".into(), Bytes::new()));

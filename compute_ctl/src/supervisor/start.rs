@@ -18,13 +18,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use wire::client::Address;
 use wire::pages::Snapshot;
 
 use super::compute::Compute;
 use super::report;
+use crate::access::Socket;
 use crate::boot::{self, Boot, Subscriptions};
-use crate::command_line::has_logical_wal_level;
+use crate::command_line::allows_logical_slots;
 use crate::data_directory::DataDirectory;
 use crate::fuse::Mounted;
 use crate::hydrate::hydrate;
@@ -51,7 +51,7 @@ pub struct Started {
     /// The same, for its lease.
     pub page_client: Arc<PageClient>,
     /// Where compute_ctl connects to Postgres.
-    pub socket: Address,
+    pub socket: Socket,
     /// The role as which it does.
     pub role: String,
     /// The name in Postgres's `synchronous_standby_names`.
@@ -75,8 +75,9 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     // 2. What the last compute left
     slots::restore_settings(&mut snapshot);
     let standby_name = format!("varve_{:032x}", rand::random::<u128>());
-    let mut launch = Launch::new(config, &local, &standby_name, auto_conf(&snapshot), &settings::postgresql_conf)?;
-    let mut slots = slots::restore(&snapshot.slots, snapshot.lsn, has_logical_wal_level(&launch.settings()));
+    let major = compute.major_of(&snapshot)?;
+    let mut launch = Launch::new(config, &local, major, &standby_name, auto_conf(&snapshot), &settings::postgresql_conf)?;
+    let mut slots = slots::restore(&snapshot.slots, snapshot.lsn, allows_logical_slots(&launch.settings(), major));
     report::lost_slots(board, &slots.lost);
     snapshot.small_files.extend(slots.files.iter().cloned());
     let mendings = plan_mending(board, &mut snapshot, &pages).await?;

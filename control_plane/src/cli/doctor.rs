@@ -35,6 +35,7 @@ pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
             // Otherwise it is a node whose roles need none.
             if !cluster.settings.postgres_dir.as_os_str().is_empty() {
                 report("Postgres", check_postgres(&cluster));
+                report("installed", Ok(describe_installed(&cluster)));
                 report("FUSE", check_fuse(&cluster));
                 report("isolation", Ok(describe_isolation(&cluster)));
             }
@@ -78,8 +79,17 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
 }
 
 fn check_postgres(cluster: &Cluster) -> Result<String, String> {
-    let version = postgres::check(&cluster.settings.postgres_dir).and_then(|version| cluster.postgres_ids().map(|_| version));
+    let version = postgres::check(&cluster.settings.postgres_dir, Some(cluster.settings.postgres_version));
+    let version = version.and_then(|found| cluster.postgres_ids().map(|_| found.version.printed));
     version.map_err(|error| format!("{error:#}. 'varve up --postgres-dir DIR' names another one"))
+}
+
+/// What `varve up --postgres-version` can choose from.
+fn describe_installed(cluster: &Cluster) -> String {
+    let (usable, unfit) = postgres::installed(cluster.postgres_ids().ok().flatten());
+    let usable = usable.iter().map(|found| format!("PostgreSQL {} in {}", found.version.major, found.dir.display()));
+    let all: Vec<String> = usable.chain(unfit).collect();
+    if all.is_empty() { "no PostgreSQL in the usual places".into() } else { all.join("; ") }
 }
 
 /// Whether a superuser of one branch can reach more than that branch. It is no trouble if so: that depends on who is made a superuser.

@@ -8,6 +8,7 @@ use clap::Args;
 use futures::StreamExt as _;
 use indicatif::ProgressBar;
 use serde::Serialize;
+use types::Major;
 
 use crate::catalog::MAIN;
 use crate::cli::{Options, Session, duration, print, print_json, warn};
@@ -27,10 +28,16 @@ pub struct Up {
     /// Where a new cluster keeps its data for the long term: a folder or s3://BUCKET/PREFIX [default: DIR/objects]
     #[arg(long, value_name = "DIR|s3://...")]
     object_store: Option<String>,
-    /// Installation directory of PostgreSQL 17; endpoints of an existing cluster use it from their next start [default: VARVE_POSTGRES, or
+    /// Installation directory of PostgreSQL; endpoints of an existing cluster use it from their next start [default: VARVE_POSTGRES, or
     /// what is found]
     #[arg(long, value_name = "DIR")]
     postgres_dir: Option<PathBuf>,
+    /// The major of PostgreSQL for a new cluster, from 15 to 19 [default: that of --postgres-dir or VARVE_POSTGRES, or the newest installed]
+    #[arg(long, value_name = "N")]
+    postgres_version: Option<Major>,
+    /// Gives a new cluster checksums in its pages, which Postgres checks at each read
+    #[arg(long)]
+    data_checksums: bool,
     /// How computes get their pages, from their next start: lazy (FUSE), eager (all before the start), or auto
     #[arg(long, value_name = "HOW", value_parser = ["auto", "lazy", "eager"])]
     hydrate: Option<String>,
@@ -81,6 +88,8 @@ impl Up {
             let new = NewCluster {
                 object_store: self.object_store.clone(),
                 postgres_dir: self.postgres_dir.clone(),
+                postgres_version: self.postgres_version,
+                data_checksums: self.data_checksums,
                 hydrate: self.hydrate.clone(),
             };
             return Cluster::create(dir, &new);
@@ -93,6 +102,13 @@ impl Up {
                 "the cluster in {} exists and keeps its data in {present}: leave --object-store out, or name another --dir for a new cluster",
                 dir.display()
             );
+        }
+        let (present, advice) = (cluster.settings.postgres_version, "name another --dir for a new cluster, and move the data with pg_dump");
+        if let Some(other) = self.postgres_version.filter(|major| *major != present) {
+            bail!("the cluster in {} is of PostgreSQL {present}, and cannot become {other}: {advice}", dir.display());
+        }
+        if self.data_checksums && !cluster.settings.data_checksums {
+            bail!("the cluster in {} was made without data checksums, and cannot get them: {advice}", dir.display());
         }
         self.change_settings(&cluster)?;
         Cluster::open(dir)
@@ -122,13 +138,13 @@ impl Up {
 
     /// The given installation, or the one that the cluster has, or another if that was removed.
     fn choose_postgres(&self, cluster: &Cluster) -> anyhow::Result<PathBuf> {
+        let major = Some(cluster.settings.postgres_version);
         if let Some(given) = &self.postgres_dir {
-            postgres::check(given)?;
-            return Ok(std::path::absolute(given)?);
+            return Ok(postgres::check(given, major)?.dir);
         }
         let present = &cluster.settings.postgres_dir;
-        let Err(reason) = postgres::check(present) else { return Ok(present.clone()) };
-        let found = postgres::find(cluster.postgres_ids()?).with_context(|| format!("{reason:#}"))?;
+        let Err(reason) = postgres::check(present, major) else { return Ok(present.clone()) };
+        let found = postgres::find(cluster.postgres_ids()?, major).with_context(|| format!("{reason:#}"))?.dir;
         warn(format_args!("{reason:#}. Going on with the one in {}", found.display()));
         Ok(found)
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use serde::Deserialize;
+use types::Major;
 
 use crate::cluster::{Configuration, HISTORY_KEY};
 
@@ -22,8 +23,10 @@ pub struct NodeConfig {
     pub ticket: String,
     /// The IP address to listen at, if the node's address is not one of this host's own.
     pub listen: Option<String>,
-    /// Installation directory of Postgres 17; what is found if absent.
+    /// Installation directory of Postgres; what is found if absent.
     pub postgres_dir: Option<PathBuf>,
+    /// The major of Postgres to look for; the newest installed if absent. The first node's becomes that of the cluster.
+    pub postgres_version: Option<Major>,
     /// The user that runs Postgres if root runs the node; `postgres` if absent.
     pub postgres_user: Option<String>,
     /// `lazy`, `eager` or `auto`: how computes get their pages.

@@ -166,18 +166,19 @@ fn open_identity(dir: &Path) -> anyhow::Result<Identity> {
 /// Writes the files from which roles and commands learn where they are. They are made anew at each start.
 fn prepare_dir(config: &NodeConfig, dir: &Path, node: &Node, roster: &Roster) -> anyhow::Result<Cluster> {
     let postgres_user = config.postgres_user.as_deref().unwrap_or(cluster::POSTGRES_USER).to_owned();
-    let postgres_dir = match &config.postgres_dir {
-        Some(given) => postgres::check(given).map(|_| given.clone())?,
-        // Whoever is in control makes the first data.
-        None if node.entry.is(NodeRole::Compute) || node.entry.is(NodeRole::Control) => postgres::find(cluster::user_ids(&postgres_user)?)?,
-        None => Default::default(),
-    };
+    // Whoever is in control makes the first data.
+    let needs_postgres = config.postgres_dir.is_some() || node.entry.is(NodeRole::Compute) || node.entry.is(NodeRole::Control);
+    let choose = || postgres::choose(config.postgres_dir.as_deref(), cluster::user_ids(&postgres_user)?, config.postgres_version);
+    let (postgres_dir, postgres_version) =
+        needs_postgres.then(choose).transpose()?.map(|found| (found.dir, found.version.major)).unwrap_or_default();
     let hydrate = config.hydrate.clone().unwrap_or_else(|| "auto".into());
     ensure!(["auto", "lazy", "eager"].contains(&hydrate.as_str()), "hydrate is \"auto\", \"lazy\" or \"eager\", not \"{hydrate}\"");
     let settings = Settings {
         tenant_id: roster.tenant_id,
         object_store: config.object_store.clone(),
         postgres_dir,
+        postgres_version,
+        data_checksums: false,
         postgres_user,
         hydrate,
         api: node.loopback.way_to_api(),

@@ -17,8 +17,11 @@ fn segment(number: u64) -> Segment {
 
 /// Segments 1 to 4 and the beginning of the fifth: 15 records.
 fn wal() -> Vec<Bytes> {
-    let mut writer =
-        WalWriter::new(WalIdentity { system_id: 7, timeline: PgTimelineId(1), segment_size: SIZE }, segment(1).start(), Lsn(8));
+    let mut writer = WalWriter::new(
+        WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(1), segment_size: SIZE },
+        segment(1).start(),
+        Lsn(8),
+    );
     for fill in 1..=15 {
         writer.append(&NewRecord::message("test", &vec![fill; 300_000])).unwrap();
     }

@@ -5,8 +5,8 @@ use types::Lsn;
 
 use crate::control::CheckPoint;
 use crate::encode::{NewRecord, WalIdentity, WalWriter, page_header};
+use crate::records::{rmgr, xlog};
 use crate::segment;
-use crate::v17::{rmgr, xlog};
 use crate::wal::{PAGE_SIZE, PageHeader, WalError};
 
 /// A shutdown checkpoint, ready to be appended to a WAL stream.
@@ -27,7 +27,7 @@ pub struct ShutdownCheckPoint {
 pub fn shutdown_checkpoint(identity: WalIdentity, at: Lsn, prev: Lsn, counters: &CheckPoint) -> Result<ShutdownCheckPoint, WalError> {
     let mut writer = WalWriter::new(identity, at, prev);
     let check_point = CheckPoint { redo: writer.next_start(), timeline: identity.timeline, oldest_active_xid: 0, ..counters.clone() };
-    let main = check_point.encode().to_vec();
+    let main = check_point.encode(identity.major);
     let lsn = writer.append(&NewRecord { xid: 0, rmid: rmgr::XLOG, info: xlog::CHECKPOINT_SHUTDOWN, main, images: Vec::new() })?;
     let end = writer.end();
     Ok(ShutdownCheckPoint { lsn, check_point, bytes: writer.into_bytes(), end })

@@ -1,8 +1,8 @@
 //! `global/pg_control` and the content of checkpoint records.
 
-use types::{BLOCK_SIZE, Lsn, Oid, PgTimelineId, Xid};
+use types::{BLOCK_SIZE, Lsn, Major, Oid, PgTimelineId, Xid};
 
-use crate::{Cursor, Page, Short, segment, v17};
+use crate::{Cursor, Layout, Page, Short, segment};
 
 /// Why a control file is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -10,9 +10,9 @@ pub enum ControlError {
     /// It is not as long as Postgres writes it.
     #[error("pg_control ends too early")]
     Short,
-    /// Another major version.
-    #[error("pg_control has version {0}; only PostgreSQL 17 (version 1700) is supported")]
-    Version(u32),
+    /// Versions of the control file and of the catalogs that no known major has.
+    #[error("pg_control has version {0} and catalog version {1}, which no release of PostgreSQL 15 to 19 that Varve knows has")]
+    Version(u32, u32),
     /// Bits changed since Postgres wrote it.
     #[error("pg_control has a wrong checksum")]
     Checksum,
@@ -37,6 +37,8 @@ impl From<Short> for ControlError {
 /// 36 next multixact | 40 next multixact offset | 44 oldest xid | 48 its database | 52 oldest multixact | 56 its database | 60 pad
 /// 64 time i64 | 72 oldest, 76 newest xid with a commit timestamp | 80 oldest active xid | 84 pad
 /// ```
+/// 15 and 16 have zeros for `wal_level`. 19 has eight bytes more: at 24 whether logical decoding is on, u8 and pad; and the multixact offset
+/// is a u64, which makes up for the pad before the time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckPoint {
     /// Where replay starts.
@@ -49,6 +51,8 @@ pub struct CheckPoint {
     pub full_page_writes: bool,
     /// `wal_level`: 0 minimal, 1 replica, 2 logical.
     pub wal_level: i32,
+    /// From 19: WAL is fit for logical decoding, which a slot can bring about whatever `wal_level` is.
+    pub logical_decoding: bool,
     /// Next transaction id, with its epoch in the high half.
     pub next_xid: u64,
     /// Next object id.
@@ -56,7 +60,7 @@ pub struct CheckPoint {
     /// Next multixact id.
     pub next_multi: u32,
     /// Next free place among multixact members.
-    pub next_multi_offset: u32,
+    pub next_multi_offset: u64,
     /// Oldest `datfrozenxid`.
     pub oldest_xid: Xid,
     /// Database with the oldest `datfrozenxid`.
@@ -76,11 +80,13 @@ pub struct CheckPoint {
 }
 
 impl CheckPoint {
-    /// Bytes of an encoded checkpoint.
-    pub const SIZE: usize = 88;
-
     /// Reads the main data of a checkpoint record.
-    pub fn decode(bytes: &[u8]) -> Result<CheckPoint, Short> {
+    pub fn decode(bytes: &[u8], major: Major) -> Result<CheckPoint, Short> {
+        let layout = Layout::of(major);
+        // One that is too long is another major's, whose fields lie elsewhere.
+        if bytes.len() != layout.check_point_size {
+            return Err(Short);
+        }
         let mut fields = Cursor::new(bytes);
         let redo = Lsn(fields.u64()?);
         let timeline = PgTimelineId(fields.u32()?);
@@ -89,37 +95,48 @@ impl CheckPoint {
         fields.take(3)?;
         let mut check_point =
             CheckPoint { redo, timeline, prev_timeline, full_page_writes, wal_level: fields.i32()?, ..CheckPoint::default() };
+        if major >= Major::V19 {
+            check_point.logical_decoding = fields.take(8)?[0] != 0;
+        }
         check_point.next_xid = fields.u64()?;
         check_point.next_oid = fields.u32()?;
         check_point.next_multi = fields.u32()?;
-        check_point.next_multi_offset = fields.u32()?;
+        check_point.next_multi_offset = if layout.has_long_multixact_offsets { fields.u64()? } else { fields.u32()?.into() };
         check_point.oldest_xid = fields.u32()?;
         check_point.oldest_xid_db = fields.u32()?;
         check_point.oldest_multi = fields.u32()?;
         check_point.oldest_multi_db = fields.u32()?;
-        fields.take(4)?;
+        if !layout.has_long_multixact_offsets {
+            fields.take(4)?;
+        }
         check_point.time = fields.i64()?;
         check_point.oldest_commit_ts_xid = fields.u32()?;
         check_point.newest_commit_ts_xid = fields.u32()?;
         check_point.oldest_active_xid = fields.u32()?;
-        fields.take(4)?;
         Ok(check_point)
     }
 
     /// The main data of a checkpoint record.
-    pub fn encode(&self) -> [u8; CheckPoint::SIZE] {
-        let mut out = Fields { bytes: [0; CheckPoint::SIZE], at: 0 };
+    pub fn encode(&self, major: Major) -> Vec<u8> {
+        let layout = Layout::of(major);
+        let mut out = Fields { bytes: [0; 96], at: 0 };
         out.put(&self.redo.0.to_le_bytes());
         out.u32(self.timeline.0);
         out.u32(self.prev_timeline.0);
         out.u32(u32::from(self.full_page_writes));
         out.put(&self.wal_level.to_le_bytes());
+        if major >= Major::V19 {
+            out.put(&u64::from(self.logical_decoding).to_le_bytes());
+        }
         out.put(&self.next_xid.to_le_bytes());
-        let numbers = [self.next_oid, self.next_multi, self.next_multi_offset, self.oldest_xid, self.oldest_xid_db];
-        numbers.into_iter().chain([self.oldest_multi, self.oldest_multi_db, 0]).for_each(|number| out.u32(number));
+        out.u32(self.next_oid);
+        out.u32(self.next_multi);
+        out.put(&self.next_multi_offset.to_le_bytes()[..if layout.has_long_multixact_offsets { 8 } else { 4 }]);
+        [self.oldest_xid, self.oldest_xid_db, self.oldest_multi, self.oldest_multi_db].into_iter().for_each(|number| out.u32(number));
+        out.at = out.at.next_multiple_of(8);
         out.put(&self.time.to_le_bytes());
         [self.oldest_commit_ts_xid, self.newest_commit_ts_xid, self.oldest_active_xid].into_iter().for_each(|xid| out.u32(xid));
-        out.bytes
+        out.bytes[..layout.check_point_size].to_vec()
     }
 }
 
@@ -191,7 +208,8 @@ pub enum DbState {
     InProduction = 6,
 }
 
-/// The control file (`ControlFileData`): 296 bytes, CRC-32C over the first 288 at 288, zeros up to 8192.
+/// The control file (`ControlFileData`), then a CRC-32C of it, then zeros up to 8192. Places are those of 15 to 17: later majors have more
+/// facts of the build, and in 19 all that follows the checkpoint lies 8 bytes later.
 ///
 /// ```text
 /// 0 system id u64 | 8 version | 12 catalog version | 16 state | 24 time i64 | 32 checkpoint u64 | 40 its copy (88) | 128 unlogged LSN u64
@@ -204,8 +222,8 @@ pub enum DbState {
 pub struct ControlFile {
     /// The cluster's `system_identifier`.
     pub system_id: u64,
-    /// `catversion.h`
-    pub catalog_version: u32,
+    /// Who wrote it, by the versions of the file and of the catalogs.
+    pub major: Major,
     /// What the cluster is doing.
     pub state: DbState,
     /// Seconds since 1970 of the last change of this file.
@@ -228,8 +246,8 @@ pub struct ControlFile {
     pub backup_end_required: bool,
     /// Settings as of the last time that WAL reported them.
     pub settings: Settings,
-    /// Bytes 204 to 288 as Postgres wrote them: sizes of the build, checksums, nonce.
-    build: [u8; 84],
+    /// The rest up to the CRC, as Postgres wrote it: sizes of the build, checksums, nonce.
+    build: Vec<u8>,
 }
 
 impl ControlFile {
@@ -239,18 +257,18 @@ impl ControlFile {
         let system_id = fields.u64()?;
         let version = fields.u32()?;
         let catalog_version = fields.u32()?;
-        if version != v17::CONTROL_VERSION {
-            return Err(ControlError::Version(version));
-        }
-        let content = bytes.get(..288).ok_or(ControlError::Short)?;
-        if Cursor::new(&bytes[288..]).u32()? != crc32c::crc32c(content) {
+        let major = Layout::find(|layout| (layout.control_version, layout.catalog_version) == (version, catalog_version));
+        let major = major.ok_or(ControlError::Version(version, catalog_version))?;
+        let layout = Layout::of(major);
+        let content = bytes.get(..layout.control_crc_at).ok_or(ControlError::Short)?;
+        if Cursor::new(&bytes[content.len()..]).u32()? != crc32c::crc32c(content) {
             return Err(ControlError::Checksum);
         }
         let state = state(fields.i32()?)?;
         fields.take(4)?;
         let time = fields.i64()?;
         let check_point_lsn = Lsn(fields.u64()?);
-        let check_point = CheckPoint::decode(fields.take(CheckPoint::SIZE)?)?;
+        let check_point = CheckPoint::decode(fields.take(layout.check_point_size)?, major)?;
         let unlogged_lsn = Lsn(fields.u64()?);
         let min_recovery_point = Lsn(fields.u64()?);
         let min_recovery_timeline = PgTimelineId(fields.u32()?);
@@ -269,7 +287,7 @@ impl ControlFile {
         settings.track_commit_timestamp = fields.u32()? & 0xFF != 0;
         let control = ControlFile {
             system_id,
-            catalog_version,
+            major,
             state,
             time,
             check_point_lsn,
@@ -281,7 +299,7 @@ impl ControlFile {
             backup_end,
             backup_end_required,
             settings,
-            build: fields.array()?,
+            build: content[bytes.len() - fields.rest().len()..].to_vec(),
         };
         control.check_build()?;
         Ok(control)
@@ -289,12 +307,16 @@ impl ControlFile {
 
     fn check_build(&self) -> Result<(), ControlError> {
         let block_size = BLOCK_SIZE as u32;
-        for (offset, expected, name) in [
-            (204, 8, "alignment"),
-            (216, block_size, "block size"),
-            (220, 131_072, "relation file size"),
-            (224, block_size, "WAL block size"),
-        ] {
+        let layout = Layout::of(self.major);
+        let start = layout.control_crc_at - self.build.len();
+        let mut usual = vec![
+            (start, 8, "alignment"),
+            (start + 12, block_size, "block size"),
+            (start + 16, 131_072, "relation file size"),
+            (layout.control_wal_block_size_at, block_size, "WAL block size"),
+        ];
+        usual.extend((self.major >= Major::V19).then_some((start + 20, types::SLRU_PAGES_PER_SEGMENT, "SLRU file size")));
+        for (offset, expected, name) in usual {
             if self.build_number(offset) != expected {
                 return Err(ControlError::Build(name));
             }
@@ -303,28 +325,29 @@ impl ControlFile {
     }
 
     fn build_number(&self, offset: usize) -> u32 {
-        let at = offset - 204;
+        let at = offset + self.build.len() - Layout::of(self.major).control_crc_at;
         u32::from_le_bytes([self.build[at], self.build[at + 1], self.build[at + 2], self.build[at + 3]])
     }
 
     /// Bytes of a WAL segment.
     pub fn segment_size(&self) -> u32 {
-        self.build_number(228)
+        self.build_number(Layout::of(self.major).control_wal_block_size_at + 4)
     }
 
     /// Whether pages carry checksums.
     pub fn data_checksums(&self) -> bool {
-        self.build_number(252) != 0
+        self.build_number(Layout::of(self.major).control_checksums_at) != 0
     }
 
     /// The file as Postgres writes it.
     pub fn encode(&self) -> Box<Page> {
         let mut out = Fields { bytes: [0; BLOCK_SIZE], at: 0 };
         out.put(&self.system_id.to_le_bytes());
-        [v17::CONTROL_VERSION, self.catalog_version, self.state as u32, 0].into_iter().for_each(|number| out.u32(number));
+        let layout = Layout::of(self.major);
+        [layout.control_version, layout.catalog_version, self.state as u32, 0].into_iter().for_each(|number| out.u32(number));
         out.put(&self.time.to_le_bytes());
         out.put(&self.check_point_lsn.0.to_le_bytes());
-        out.put(&self.check_point.encode());
+        out.put(&self.check_point.encode(self.major));
         out.put(&self.unlogged_lsn.0.to_le_bytes());
         out.put(&self.min_recovery_point.0.to_le_bytes());
         out.put(&u64::from(self.min_recovery_timeline.0).to_le_bytes());
@@ -339,7 +362,7 @@ impl ControlFile {
         counts.for_each(|count| out.put(&count.to_le_bytes()));
         out.u32(u32::from(settings.track_commit_timestamp));
         out.put(&self.build);
-        let checksum = crc32c::crc32c(&out.bytes[..288]);
+        let checksum = crc32c::crc32c(&out.bytes[..out.at]);
         out.u32(checksum);
         Box::new(out.bytes)
     }

@@ -3,15 +3,17 @@
 //! What comes out is the raw stream from the place where writing began, exactly as a walsender would send it, so it goes to safekeepers
 //! and into segment files like any other WAL.
 
-use types::{BlockNumber, FileTag, Lsn, PgTimelineId, Xid};
+use types::{BlockNumber, FileTag, Lsn, Major, PgTimelineId, Xid};
 
+use crate::records::{logical_message, rmgr, xlog};
 use crate::segment;
-use crate::v17::{logical_message, rmgr, xlog};
 use crate::wal::{BlockImage, LogicalMessage, LongHeader, PAGE_SIZE, PageHeader, RECORD_HEADER_SIZE, RECORD_SIZE_MAX, WalError};
 
 /// Which cluster's WAL is written, and how it is cut into files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalIdentity {
+    /// The major of Postgres that will read it.
+    pub major: Major,
     /// The cluster's `system_identifier`.
     pub system_id: u64,
     /// Timeline in page headers.
@@ -166,6 +168,7 @@ pub(crate) fn page_header(identity: &WalIdentity, page: Lsn, remaining: u32) -> 
     let first_of_segment = page.segment_offset(identity.segment_size) == 0;
     let long = LongHeader { system_id: identity.system_id, segment_size: identity.segment_size };
     PageHeader {
+        major: identity.major,
         flags: u16::from(remaining != 0),
         timeline: identity.timeline,
         address: page,

@@ -7,7 +7,7 @@
 use types::{BLOCK_SIZE, BlockNumber};
 
 use crate::page::{self, HEADER_SIZE, u16_at, u32_at};
-use crate::v17::rmgr;
+use crate::records::rmgr;
 use crate::{Page, wal::WalError};
 
 const PAGE_HINTS: u16 = 0x0001 | 0x0002 | page::ALL_VISIBLE;

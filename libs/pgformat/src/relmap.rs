@@ -3,29 +3,35 @@
 //! ```text
 //! 0 magic 0x592717 | 4 number of pairs | 8 64 pairs of u32: catalog's oid, relfilenumber | 520 CRC-32C of all before
 //! ```
+//! In 15 it has 512 bytes: 62 pairs, the CRC at 504, and padding.
 
 use types::Oid;
 
 use crate::Cursor;
 
-/// Bytes of the file.
+/// Bytes of the file, from 16 on.
 pub const SIZE: usize = 524;
 const MAGIC: u32 = 0x0059_2717;
 const PAIRS_MAX: usize = 64;
 
 /// The file is damaged or of another version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a relation map of PostgreSQL 17")]
+#[error("not a relation map of PostgreSQL 15 to 19")]
 pub struct NotARelationMap;
 
 /// Reads and checks the file: pairs of catalog and relfilenumber.
 pub fn decode(bytes: &[u8]) -> Result<Vec<(Oid, Oid)>, NotARelationMap> {
     let error = |_| NotARelationMap;
-    let content = bytes.get(..SIZE - 4).filter(|_| bytes.len() == SIZE).ok_or(NotARelationMap)?;
+    let pairs_max = match bytes.len() {
+        SIZE => PAIRS_MAX,
+        512 => 62,
+        _ => return Err(NotARelationMap),
+    };
+    let (content, checksum) = bytes.split_at(8 + 8 * pairs_max);
     let mut fields = Cursor::new(bytes);
     let magic = fields.u32().map_err(error)?;
     let count = fields.u32().map_err(error)? as usize;
-    if magic != MAGIC || count > PAIRS_MAX || Cursor::new(&bytes[SIZE - 4..]).u32() != Ok(crc32c::crc32c(content)) {
+    if magic != MAGIC || count > pairs_max || Cursor::new(checksum).u32() != Ok(crc32c::crc32c(content)) {
         return Err(NotARelationMap);
     }
     (0..count).map(|_| Ok((fields.u32().map_err(error)?, fields.u32().map_err(error)?))).collect()

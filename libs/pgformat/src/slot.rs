@@ -9,8 +9,11 @@
 
 use types::{Lsn, Oid};
 
+use crate::Layout;
+
 const MAGIC: u32 = 0x0105_1CA1;
-const VERSION: u32 = 5;
+/// Earlier versions have neither `synced` nor `failover`.
+const FIRST_WITH_FAILOVER: u32 = 5;
 const LEN: usize = 200;
 /// `RS_PERSISTENT`
 const PERSISTENT: u32 = 0;
@@ -35,7 +38,7 @@ pub struct Slot {
     pub failover: bool,
 }
 
-/// A file that is no slot of Postgres 17.
+/// A file that is no slot of a known major.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this is no state of a replication slot: {0}")]
 pub struct SlotError(&'static str);
@@ -47,7 +50,8 @@ pub fn decode(file: &[u8]) -> Result<Slot, SlotError> {
     }
     let u32_at = |at: usize| u32::from_le_bytes(std::array::from_fn(|index| file[at + index]));
     let lsn_at = |at: usize| Lsn(u64::from_le_bytes(std::array::from_fn(|index| file[at + index])));
-    if u32_at(0) != MAGIC || u32_at(8) != VERSION {
+    let version = u32_at(8);
+    if u32_at(0) != MAGIC || Layout::find(|layout| layout.slot_version == version).is_none() {
         return Err(SlotError("it is of another version"));
     }
     if u32_at(4) != crc32c::crc32c(&file[8..]) {
@@ -59,15 +63,19 @@ pub fn decode(file: &[u8]) -> Result<Slot, SlotError> {
         database: u32_at(80),
         is_persistent: u32_at(84) == PERSISTENT,
         restart_lsn: lsn_at(96),
-        is_invalidated: u32_at(104) != 0,
+        // Version 2 has the LSN at which that happened.
+        is_invalidated: if version == 2 { lsn_at(104).is_valid() } else { u32_at(104) != 0 },
         confirmed_flush_lsn: lsn_at(112),
-        failover: file[FAILOVER_AT] != 0,
+        failover: version >= FIRST_WITH_FAILOVER && file[FAILOVER_AT] != 0,
     })
 }
 
 /// The same state with `failover` set.
 pub fn with_failover(file: &[u8]) -> Result<Vec<u8>, SlotError> {
     decode(file)?;
+    if u32::from(file[8]) < FIRST_WITH_FAILOVER {
+        return Err(SlotError("its version has no failover"));
+    }
     let mut file = file.to_vec();
     file[FAILOVER_AT] = 1;
     let checksum = crc32c::crc32c(&file[8..]);

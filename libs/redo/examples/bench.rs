@@ -7,10 +7,10 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use bytes::Bytes;
-use pgformat::v17::{INIT_PAGE, btree, heap, heap2, rmgr};
+use pgformat::records::{INIT_PAGE, btree, heap, heap2, rmgr};
 use pgformat::wal::{BlockRef, Record};
 use pgformat::{Page, page};
-use types::{BLOCK_SIZE, FileTag, Fork, Lsn};
+use types::{BLOCK_SIZE, FileTag, Fork, Lsn, Major};
 
 const FILE: FileTag = FileTag::new(1663, 5, 16384, Fork::Main);
 /// Tuples or index entries that a page holds in these runs.
@@ -20,7 +20,8 @@ fn stored((rmid, info): (u8, u8), main: &[u8], data: &[u8]) -> Bytes {
     let data = Bytes::copy_from_slice(data);
     let block = BlockRef { id: 0, file: FILE, block: 0, will_init: info & INIT_PAGE != 0, data, image: None };
     let main = Bytes::copy_from_slice(main);
-    let record = Record { xid: 700, info, rmid, prev: Lsn::INVALID, main, blocks: vec![block], origin: None, toplevel_xid: None };
+    let record =
+        Record { major: Major::V17, xid: 700, info, rmid, prev: Lsn::INVALID, main, blocks: vec![block], origin: None, toplevel_xid: None };
     record.encode_for_block(0).unwrap()
 }
 
@@ -49,7 +50,7 @@ fn measure(name: &str, base: &Page, history: &[Bytes]) {
     for _ in 0..rounds {
         let mut page = *base;
         for (index, stored) in history.iter().enumerate() {
-            let (record, id) = Record::decode_stored(stored, FILE, 0).unwrap();
+            let (record, id) = Record::decode_stored(stored, Major::V17, FILE, 0).unwrap();
             redo::apply(&record, id, Lsn(index as u64 + 1), &mut page).unwrap();
         }
         assert_eq!(page::lsn(black_box(&page)), Lsn(history.len() as u64));

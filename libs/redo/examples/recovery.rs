@@ -64,6 +64,7 @@ fn replay(wal: &std::path::Path, from: Lsn) -> Replayed {
     let mut decoder = None;
     for_each_segment(wal, |start, size, content| {
         let decoder = decoder.get_or_insert_with(|| StreamDecoder::new(from, size));
+        let major = pgformat::wal::PageHeader::decode(content, start, size).unwrap().major;
         if start.0 + u64::from(size) <= from.0 {
             return true;
         }
@@ -71,7 +72,7 @@ fn replay(wal: &std::path::Path, from: Lsn) -> Replayed {
         while let Ok(Some(raw)) = decoder.next() {
             replayed.records += 1;
             replayed.bytes += raw.end.bytes_since(raw.start);
-            let record = Record::decode(raw.bytes).unwrap();
+            let record = Record::decode(raw.bytes, major).unwrap();
             for block in &record.blocks {
                 let page = replayed.page(block.file, block.block);
                 if block.will_init || block.image.is_some() {

@@ -2,8 +2,8 @@
 //!
 //! A page's special space: `4 flags u16 | 6 type of page u16`.
 
-use pgformat::v17::INIT_PAGE;
-use pgformat::v17::brin::{CREATE_INDEX, DESUMMARIZE, INSERT, REVMAP_EXTEND, SAMEPAGE_UPDATE, UPDATE};
+use pgformat::records::INIT_PAGE;
+use pgformat::records::brin::{CREATE_INDEX, DESUMMARIZE, INSERT, REVMAP_EXTEND, SAMEPAGE_UPDATE, UPDATE};
 use pgformat::{Cursor, Page};
 use types::BlockNumber;
 

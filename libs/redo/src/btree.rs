@@ -5,7 +5,7 @@
 
 mod posting;
 
-use pgformat::v17::btree::{
+use pgformat::records::btree::{
     DEDUP, DELETE, INSERT_LEAF, INSERT_META, INSERT_POST, INSERT_UPPER, MARK_PAGE_HALFDEAD, META_CLEANUP, NEWROOT, SPLIT_L, SPLIT_R,
     UNLINK_PAGE, UNLINK_PAGE_META, VACUUM,
 };
@@ -233,6 +233,9 @@ fn delete(target: &Target<'_>, page: &mut Page, skip: usize) -> Result<Change, F
     page::delete_items(page, deleted)?;
     let special = page::special(page, SPECIAL_SIZE)?;
     page.change_u16(special + FLAGS, HAS_GARBAGE, 0)?;
+    if target.kind() == VACUUM && target.major() >= types::Major::V18 {
+        page.put_u16(special + CYCLE_ID, 0)?;
+    }
     Ok(Change::Stamp)
 }
 

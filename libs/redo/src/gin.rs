@@ -5,7 +5,7 @@
 
 mod posting;
 
-use pgformat::v17::gin::{
+use pgformat::records::gin::{
     CREATE_PTREE, DELETE_LISTPAGE, DELETE_PAGE, INSERT, INSERT_LISTPAGE, SPLIT, UPDATE_META_PAGE, VACUUM_DATA_LEAF_PAGE, VACUUM_PAGE,
 };
 use pgformat::{Cursor, Page};

@@ -3,7 +3,7 @@
 //! A page's special space: `0 node sequence number (an LSN, high half first) | 8 right link u32 | 12 flags u16 | 14 page id u16`.
 
 use pgformat::Page;
-use pgformat::v17::gist::{DELETE, PAGE_DELETE, PAGE_SPLIT, PAGE_UPDATE};
+use pgformat::records::gist::{DELETE, PAGE_DELETE, PAGE_SPLIT, PAGE_UPDATE};
 use types::{BlockNumber, Lsn};
 
 use crate::btree::tuple_size;
@@ -99,20 +99,27 @@ fn update(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
         page::delete_items(page, numbers)?;
         let special = page::special(page, SPECIAL_SIZE)?;
         if page.u16_at(special + FLAGS)? & LEAF != 0 {
-            change_flags(page, 0, TUPLES_DELETED)?;
+            change_flags(page, 0, tuples_deleted(target))?;
         }
     }
     if add_items(page, data.rest())? == inserted.into() { Ok(Change::Stamp) } else { Err(Fault::Other("wrong number of items")) }
 }
 
-/// `conflict horizon u32 | items u16 | of a catalog u8 | pad | offset numbers`
+/// The flag that a leaf gets when it loses tuples. Nothing reads it, and from 19 nothing sets it.
+fn tuples_deleted(target: &Target<'_>) -> u16 {
+    if target.major() < types::Major::V19 { TUPLES_DELETED } else { 0 }
+}
+
+/// `conflict horizon u32 | items u16 | from 16: of a catalog u8, pad | offset numbers`
 fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let mut main = target.main();
     main.u32()?;
     let items = main.u16()?;
-    main.u16()?;
+    if target.major() >= types::Major::V16 {
+        main.u16()?;
+    }
     page::delete_items(page, numbers(main.take(usize::from(items) * 2)?))?;
-    change_flags(page, HAS_GARBAGE, TUPLES_DELETED)?;
+    change_flags(page, HAS_GARBAGE, tuples_deleted(target))?;
     Ok(Change::Stamp)
 }
 

@@ -4,7 +4,7 @@
 //! 8 bucket u32 | 12 flags u16 | 14 page id u16`.
 
 use pgformat::Page;
-use pgformat::v17::hash::{
+use pgformat::records::hash::{
     ADD_OVFL_PAGE, DELETE, INIT_BITMAP_PAGE, INIT_META_PAGE, INSERT, MOVE_PAGE_CONTENTS, SPLIT_ALLOCATE_PAGE, SPLIT_CLEANUP,
     SPLIT_COMPLETE, SPLIT_PAGE, SQUEEZE_PAGE, UPDATE_META_PAGE, VACUUM_ONE_PAGE,
 };
@@ -326,7 +326,7 @@ fn squeeze(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault
             if written_is_prev {
                 relink(page, NEXT, next)?;
             }
-            Ok(if items > 0 || written_is_prev { Change::Stamp } else { Change::Keep })
+            Ok(if items > 0 || written_is_prev || target.major() < types::Major::V17 { Change::Stamp } else { Change::Keep })
         }
         2 => init(page, NO_BLOCK, u32::MAX, UNUSED_PAGE),
         3 => relink(page, NEXT, next),

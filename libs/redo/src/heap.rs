@@ -5,10 +5,10 @@
 
 use std::ops::Range;
 
-use pgformat::v17::INIT_PAGE;
-use pgformat::v17::heap::{CONFIRM, DELETE, HOT_UPDATE, INPLACE, INSERT, LOCK, UPDATE};
+use pgformat::records::INIT_PAGE;
+use pgformat::records::heap::{CONFIRM, DELETE, HOT_UPDATE, INPLACE, INSERT, LOCK, UPDATE};
 use pgformat::{Cursor, Page};
-use types::{BlockNumber, Xid};
+use types::{BlockNumber, Major, Xid};
 
 use crate::bytes::{Fields as _, NO_BLOCK, TID_SIZE, tid};
 use crate::page::{self, ItemState, Place};
@@ -29,6 +29,7 @@ const XMAX_KEYSHR_LOCK: u16 = 0x0010;
 const COMBOCID: u16 = 0x0020;
 const XMAX_EXCL_LOCK: u16 = 0x0040;
 const XMAX_LOCK_ONLY: u16 = 0x0080;
+const XMIN_FROZEN: u16 = 0x0300;
 const XMAX_IS_MULTI: u16 = 0x1000;
 /// Everything about `xmax`, hints included, and the two bits of old `VACUUM FULL`.
 const XMAX_BITS: u16 = 0xC000 | 0x0C00 | XMAX_KEYSHR_LOCK | XMAX_EXCL_LOCK | XMAX_LOCK_ONLY | XMAX_IS_MULTI;
@@ -130,10 +131,21 @@ fn insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let header = TupleHeader::read(&mut data)?;
     let body = add_tuple(page, number, &header, (target.record.xid, 0), target.block.block, data.rest().len())?;
     page[body].copy_from_slice(data.rest());
+    if header.infomask & XMIN_FROZEN != XMIN_FROZEN {
+        note_new_tuple(target, page);
+    }
     if flags & VM_CLEARED != 0 {
         page::change_flags(page, page::ALL_VISIBLE, 0);
     }
     Ok(Change::Stamp)
+}
+
+/// From 19 a new tuple makes its page worth pruning, so that a reader marks it all-visible.
+fn note_new_tuple(target: &Target<'_>, page: &mut Page) {
+    // Ids below 3 are no transactions.
+    if target.major() >= Major::V19 && target.record.xid >= 3 {
+        page::set_prunable(page, target.record.xid);
+    }
 }
 
 /// Sets a tuple's `xmax` with the five bits that records keep of its meaning (`fix_infomask_from_infobits`).
@@ -158,7 +170,8 @@ fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let xmax = main.u32()?;
     let number = main.u16()?;
     let infobits = main.u8()?;
-    let flags = known_flags(main.u8()?, 0x1F)?;
+    // 19 has one more, which is for logical decoding.
+    let flags = known_flags(main.u8()?, if target.major() >= Major::V19 { 0x3F } else { 0x1F })?;
     let tuple = tuple_mut(page, number)?;
     // A failed speculative insertion is undone by taking away its creator.
     if flags & DELETE_IS_SUPER != 0 {
@@ -270,6 +283,7 @@ fn update_new(target: &Target<'_>, page: &mut Page, record: &Update, old: Option
         page.copy_within(old.start + old_hoff..old.start + old_hoff + prefix, prefix_at);
         page.copy_within(old.end - suffix..old.end, suffix_at);
     }
+    note_new_tuple(target, page);
     if record.flags & NEW_VM_CLEARED != 0 {
         page::change_flags(page, page::ALL_VISIBLE, 0);
     }

@@ -20,14 +20,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use pgformat::control::Settings;
-use pgformat::v17::{heap2, rmgr, smgr, xlog};
+use pgformat::records::{rmgr, smgr, xlog};
 use pgformat::wal::{BlockRef, PageHeader, Record, StreamDecoder, WalError};
 use pgformat::{Cursor, Page, mask, segment};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn};
 
 use crate::bytes::Fields as _;
 use crate::page::{self, HEADER_SIZE, ItemState};
-use crate::{VISIBLE_STAMPS_HEAP_PAGE, apply, visibility_map};
+use crate::{apply, visibility_map, with_logged_hints};
 
 /// One page in this many is rebuilt in other ways too.
 const SAMPLE: u32 = 8;
@@ -78,7 +78,7 @@ pub struct Judge {
     pages: BTreeMap<(FileTag, BlockNumber), Entry>,
     /// Relations whose creation is in the WAL: pages of theirs that no record has shown yet are empty.
     created: BTreeSet<FileTag>,
-    /// Whether the server has `wal_log_hints` on.
+    /// Whether the server has `wal_log_hints` or data checksums.
     log_hints: bool,
     tallies: BTreeMap<String, Tally>,
 }
@@ -105,7 +105,10 @@ impl Judge {
         self.decoder.feed(at, bytes)?;
         loop {
             match self.decoder.next() {
-                Ok(Some(raw)) => self.judge(Record::decode(raw.bytes)?, raw.end),
+                Ok(Some(raw)) => {
+                    let major = self.decoder.major().ok_or(WalError::Malformed("it lies before the first page header"))?;
+                    self.judge(Record::decode(raw.bytes, major)?, raw.end);
+                }
                 Ok(None) => return Ok(true),
                 Err(WalError::Zeros { .. }) => return Ok(false),
                 Err(error) => return Err(error),
@@ -144,12 +147,17 @@ impl Judge {
             (rmgr::XLOG, xlog::PARAMETER_CHANGE) => {
                 self.log_hints = Settings::decode(&record.main).is_ok_and(|settings| settings.wal_log_hints)
             }
-            (rmgr::HEAP2, heap2::VISIBLE) if self.log_hints => {
-                let mut main = record.main.to_vec();
-                main.iter_mut().skip(4).take(1).for_each(|flags| *flags |= VISIBLE_STAMPS_HEAP_PAGE);
-                record.main = main.into();
-            }
+            // No record tells of checksums, but this one is written only if hints are logged.
+            (rmgr::XLOG, xlog::FPI_FOR_HINT) => self.log_hints = true,
+            _ if self.log_hints => record = with_logged_hints(&record).unwrap_or(record),
             _ => {}
+        }
+        for clear in visibility_map::implied_clears(&record).into_iter().flatten().flatten() {
+            if let Some(entry) = self.pages.get_mut(&(clear.map, visibility_map::map_block(clear.heap_block))) {
+                for page in [&mut entry.page].into_iter().chain(&mut entry.from_image) {
+                    visibility_map::clear(page, clear.heap_block, clear.bits);
+                }
+            }
         }
         if record.blocks.is_empty() {
             return;
@@ -234,10 +242,10 @@ impl Judge {
             return result.map(|()| if has_image { Verdict::Image } else { Verdict::NotShown });
         };
         let result = result.and_then(|()| {
-            // Zero if Postgres emptied the page itself before it logged that.
+            // Zero if Postgres emptied the page itself before it logged that. 1 is what it leaves in a GiST index that it has just built.
             let true_lsn = page::lsn(&truth);
             let our_lsn = page::lsn(&before);
-            if let Some((name, end)) = entry.last_record.as_ref().filter(|_| true_lsn != our_lsn && true_lsn.is_valid()) {
+            if let Some((name, end)) = entry.last_record.as_ref().filter(|_| true_lsn != our_lsn && true_lsn > Lsn(1)) {
                 return Err(format!("before it pd_lsn was {true_lsn}, not {our_lsn} (last changed by {name} ending at {end})"));
             }
             compare(record.rmid, block, &entry.page, &truth)
@@ -285,7 +293,7 @@ enum Verdict {
 /// Brings an entry's page up to date by the compact form of the record, and checks the other ways to the same page.
 fn rebuild(record: &Record, block: &BlockRef, end: Lsn, entry: &mut Entry) -> Result<(), String> {
     let stored = record.encode_for_block(block.id).ok_or("the record has lost its block")?;
-    let (compact, id) = Record::decode_stored(&stored, block.file, block.block).map_err(|error| error.to_string())?;
+    let (compact, id) = Record::decode_stored(&stored, record.major, block.file, block.block).map_err(|error| error.to_string())?;
     let mut again = (block.block.is_multiple_of(SAMPLE)).then(|| entry.page.clone());
     apply(&compact, id, end, &mut entry.page).map_err(|error| error.to_string())?;
     if let Some(again) = &mut again {
@@ -296,7 +304,9 @@ fn rebuild(record: &Record, block: &BlockRef, end: Lsn, entry: &mut Entry) -> Re
     }
     if let Some(other) = &mut entry.from_image {
         let result = apply(&compact, id, end, other).map_err(|error| error.to_string());
-        let result = result.and_then(|()| compare(record.rmid, block, &entry.page, other));
+        // A hint without an image changes nothing, and does not say which kind of page has hints where.
+        let is_bare_hint = record.rmid == rmgr::XLOG && block.image.is_none();
+        let result = result.and_then(|()| if is_bare_hint { Ok(()) } else { compare(record.rmid, block, &entry.page, other) });
         let lsn = page::lsn(other);
         let expected_lsn = page::lsn(&entry.page);
         let difference = result.err().or_else(|| (lsn != expected_lsn).then(|| format!("pd_lsn {lsn} and {expected_lsn}")));

@@ -1,4 +1,4 @@
-//! CORE: WAL record + page -> page, as PostgreSQL 17's own recovery would leave it.
+//! CORE: WAL record + page -> page, as the recovery of the record's major of PostgreSQL would leave it.
 //!
 //! [`apply`] brings one page of one record up to date. It never needs another page, nor another block's data, so pages can be rebuilt one
 //! by one, in any order, anywhere. It knows pages of relations only. SLRUs, relation sizes, the free space map, and the bits of the
@@ -24,22 +24,23 @@ mod heap;
 mod heap2;
 pub mod judge;
 pub mod page;
+mod prune;
 mod sequence;
 mod spgist;
 pub mod visibility_map;
 mod xlog;
 
-pub use heap2::VISIBLE_STAMPS_HEAP_PAGE;
+pub use heap2::with_logged_hints;
 
-use pgformat::v17::rmgr;
+use pgformat::records::rmgr;
 use pgformat::wal::{BlockRef, Record, WalError};
 use pgformat::{Cursor, Page, Short};
-use types::{BlockNumber, Lsn};
+use types::{BlockNumber, Lsn, Major};
 
 /// Why a page could not be brought up to date. Its content is then undefined: throw it away.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RedoError {
-    /// Postgres 17.11 has no such record, or no such block in it: a newer release wrote it, or an extension with a resource manager of its
+    /// Its major has no such record, or no such block in it: a newer release wrote it, or an extension with a resource manager of its
     /// own.
     #[error("redo of block {block_id} of WAL record {record} is not supported")]
     Unsupported {
@@ -72,8 +73,8 @@ pub enum Fault {
     /// See [`RedoError::Unsupported`].
     #[error("not supported")]
     Unsupported,
-    /// Flag bits without a meaning in Postgres 17.11; a newer release may know them.
-    #[error("flags {0:#04x} have bits that PostgreSQL 17.11 does not know")]
+    /// Flag bits without a known meaning in the record's major; a newer release may know them.
+    #[error("flags {0:#04x} have bits without a known meaning")]
     UnknownFlags(u32),
     /// The page's header contradicts itself.
     #[error("the page's header is invalid: lower {lower}, upper {upper}, special {special}")]
@@ -125,6 +126,10 @@ impl Target<'_> {
     /// The kind of record within its resource manager.
     fn kind(&self) -> u8 {
         self.record.kind()
+    }
+
+    fn major(&self) -> Major {
+        self.record.major
     }
 
     /// The record's own data.

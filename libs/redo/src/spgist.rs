@@ -9,7 +9,7 @@
 //! dead   state 2 bits, size 30 | 4 u16 | 6 where the tuple went | 12 xid u32
 //! ```
 
-use pgformat::v17::spgist::{ADD_LEAF, ADD_NODE, MOVE_LEAFS, PICKSPLIT, SPLIT_TUPLE, VACUUM_LEAF, VACUUM_REDIRECT, VACUUM_ROOT};
+use pgformat::records::spgist::{ADD_LEAF, ADD_NODE, MOVE_LEAFS, PICKSPLIT, SPLIT_TUPLE, VACUUM_LEAF, VACUUM_REDIRECT, VACUUM_ROOT};
 use pgformat::{Cursor, Page};
 use types::{BlockNumber, Xid};
 
@@ -392,7 +392,8 @@ fn vacuum_redirect(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     let mut main = target.main();
     let redirections = main.u16()?;
     let first = main.u16()?;
-    main.take(6)?;
+    // The conflict horizon, and from 16 whether it is a catalog.
+    main.take(if target.major() >= types::Major::V16 { 6 } else { 4 })?;
     for number in numbers(main.take(usize::from(redirections) * 2)?) {
         let tuple = page::item_mut(page, number.into())?;
         let header = tuple.u32_at(0)?;

@@ -1,9 +1,9 @@
 //! Hazards of redo that no run of Postgres shows by itself, and bytes that Postgres never wrote.
 
 use ::bytes::Bytes;
-use pgformat::v17::{heap, heap2, rmgr};
+use pgformat::records::{heap, heap2, rmgr};
 use proptest::prelude::*;
-use types::{BLOCK_SIZE, FileTag, Fork};
+use types::{BLOCK_SIZE, FileTag, Fork, Major};
 
 use super::*;
 use crate::bytes::Fields as _;
@@ -16,7 +16,7 @@ fn block(id: u8, fork: Fork, data: &[u8]) -> BlockRef {
 
 fn record(rmid: u8, info: u8, main: &[u8], blocks: Vec<BlockRef>) -> Record {
     let main = Bytes::copy_from_slice(main);
-    Record { xid: 700, info, rmid, prev: Lsn::INVALID, main, blocks, origin: None, toplevel_xid: None }
+    Record { major: Major::V17, xid: 700, info, rmid, prev: Lsn::INVALID, main, blocks, origin: None, toplevel_xid: None }
 }
 
 /// `offset u16 | flags u8`, and a tuple with one attribute byte.
@@ -43,7 +43,7 @@ fn a_page_that_has_the_record_is_left_alone() {
 
     // A page that the record starts from nothing needs no such care.
     let mut init = insert(1, 0);
-    init.info |= pgformat::v17::INIT_PAGE;
+    init.info |= pgformat::records::INIT_PAGE;
     init.blocks[0].will_init = true;
     page::set_lsn(&mut again, Lsn(500));
     apply(&init, 0, Lsn(100), &mut again).unwrap();
@@ -53,7 +53,7 @@ fn a_page_that_has_the_record_is_left_alone() {
 #[test]
 fn visibility_moves_the_lsn_of_the_heap_page_only_if_hints_are_logged() {
     // H-P1, H-P20e. `conflict horizon u32 | flags u8`; block 0 is the map's page, block 1 the heap's.
-    for (extra, lsn) in [(0, Lsn(50)), (VISIBLE_STAMPS_HEAP_PAGE, Lsn(100))] {
+    for (extra, lsn) in [(0, Lsn(50)), (visibility_map::STAMPS_HEAP_PAGE, Lsn(100))] {
         let visible =
             record(rmgr::HEAP2, heap2::VISIBLE, &[0, 0, 0, 0, 3 | extra], vec![block(0, Fork::Vm, &[]), block(1, Fork::Main, &[])]);
         let mut page = heap_page();

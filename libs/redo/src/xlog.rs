@@ -1,7 +1,7 @@
 //! Full-page images without any other change: `XLOG_FPI` and `XLOG_FPI_FOR_HINT`.
 
 use pgformat::Page;
-use pgformat::v17::xlog::FPI_FOR_HINT;
+use pgformat::records::xlog::FPI_FOR_HINT;
 
 use crate::{Change, Fault, Target};
 

@@ -1,7 +1,8 @@
 //! Postgres judges redo: a server runs `workload.sql` with `wal_consistency_checking=all`, then every page is rebuilt and compared. A copy
 //! of the server from before the workload recovers from the same WAL and is compared too.
 //!
-//! `VARVE_TEST_POSTGRES` names the installation directory of a stock PostgreSQL 17 (`vendor/postgres/build --tests` prints it).
+//! `VARVE_TEST_POSTGRES` names the installation directory of a stock PostgreSQL (`vendor/postgres/build --tests` prints it). For one
+//! that lacks Postgres's own tests, `VARVE_TEST_SUITES` names another whose tests it shall run.
 
 #![expect(clippy::disallowed_types, clippy::unwrap_used, reason = "a test may do IO, and fails by panicking")]
 
@@ -15,19 +16,20 @@ use std::process::Child;
 use pgformat::Page;
 use redo::judge::Judge;
 use server::{Server, for_each_segment};
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Major};
 
 /// Every record carries its pages.
 const SETTINGS: &[&str] = &[
     "wal_consistency_checking=all",
     "full_page_writes=off",
     "wal_level=logical",
-    "wal_compression=lz4",
     "wal_recycle=off",
     "wal_keep_size=1TB",
     "max_wal_size=1TB",
     "checkpoint_timeout=1d",
     "autovacuum=off",
+    // A test of another major may never end.
+    "statement_timeout=2min",
     "fsync=off",
     "listen_addresses=",
     "shared_buffers=256MB",
@@ -35,7 +37,7 @@ const SETTINGS: &[&str] = &[
 
 const BLOCKS_PER_SEGMENT: u32 = 131_072;
 
-/// Every type of record that changes a page.
+/// Every type of record that changes a page, but for those of [`heap2_types`].
 const RECORD_TYPES: &[&str] = &[
     "BRIN/CREATE_INDEX",
     "BRIN/DESUMMARIZE",
@@ -98,10 +100,6 @@ const RECORD_TYPES: &[&str] = &[
     "Heap2/LOCK_UPDATED",
     "Heap2/MULTI_INSERT",
     "Heap2/MULTI_INSERT+INIT",
-    "Heap2/PRUNE_ON_ACCESS",
-    "Heap2/PRUNE_VACUUM_CLEANUP",
-    "Heap2/PRUNE_VACUUM_SCAN",
-    "Heap2/VISIBLE",
     "SPGist/ADD_LEAF",
     "SPGist/ADD_NODE",
     "SPGist/MOVE_LEAFS",
@@ -114,6 +112,15 @@ const RECORD_TYPES: &[&str] = &[
     "XLOG/FPI",
     "XLOG/FPI_FOR_HINT",
 ];
+
+/// The types for pruning, freezing and visibility.
+const fn heap2_types(major: Major) -> &'static [&'static str] {
+    match major {
+        Major::V15 | Major::V16 => &["Heap2/PRUNE", "Heap2/VACUUM", "Heap2/FREEZE_PAGE", "Heap2/VISIBLE"],
+        Major::V17 | Major::V18 => &["Heap2/PRUNE_ON_ACCESS", "Heap2/PRUNE_VACUUM_CLEANUP", "Heap2/PRUNE_VACUUM_SCAN", "Heap2/VISIBLE"],
+        Major::V19 => &["Heap2/PRUNE_ON_ACCESS", "Heap2/PRUNE_VACUUM_CLEANUP", "Heap2/PRUNE_VACUUM_SCAN"],
+    }
+}
 
 /// Runs a script of this directory.
 fn psql(server: &Server, script: &str) {
@@ -167,8 +174,10 @@ fn judge_workload(workload: impl FnOnce(&Server, &Path)) -> (Server, Judge, Lsn)
     let postgres = postgres.expect("VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build --tests' prints");
     let server = Server::new(&postgres, SETTINGS);
     let start = server.check_point_lsn();
-    server.start("");
-    workload(&server, &postgres);
+    // Not every build has the faster one.
+    let has_lz4 = server.command("postgres").args(["-D", "data", "-C", "wal_compression", "-c", "wal_compression=lz4"]).output().unwrap();
+    server.start(if has_lz4.status.success() { "-c wal_compression=lz4" } else { "-c wal_compression=pglz" });
+    workload(&server, &std::env::var_os("VARVE_TEST_SUITES").map_or(postgres, PathBuf::from));
     server.stop("fast");
     let end = server.check_point_lsn();
     let mut replica = recover(&server, end);
@@ -188,7 +197,8 @@ fn postgres_agrees_with_every_page() {
     let verdict = judge(&wal, Some(verdict), end, Lsn::MAX);
     println!("{verdict}");
     assert_eq!(verdict.wrong(), 0);
-    let missing: Vec<_> = RECORD_TYPES.iter().filter(|name| !verdict.tallies().contains_key(**name)).collect();
+    let types = RECORD_TYPES.iter().chain(heap2_types(server.control_file().major));
+    let missing: Vec<_> = types.filter(|name| !verdict.tallies().contains_key(**name)).collect();
     assert!(missing.is_empty(), "the workload no longer writes {missing:?}");
     hostile::mutate(&wal, 1);
 }

@@ -6,11 +6,13 @@
 mod ids;
 mod key;
 mod lsn;
+mod major;
 mod relation;
 mod value;
 
 pub use ids::{Generation, IdError, Incarnation, NodeId, PgTimelineId, TenantId, Term, TimelineId};
 pub use key::{Key, KeyKind};
 pub use lsn::{Lsn, LsnError};
+pub use major::{Major, UnknownMajor};
 pub use relation::{BLOCK_SIZE, BlockNumber, FileTag, FileTagError, Fork, Oid, SLRU_PAGES_PER_SEGMENT, SlruKind, Xid};
 pub use value::{Value, Version};

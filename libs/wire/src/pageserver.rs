@@ -4,7 +4,7 @@ use std::fmt;
 
 use consensus::Committed;
 use serde::{Deserialize, Serialize};
-use types::{Lsn, NodeId, PgTimelineId, Term, TimelineId};
+use types::{Lsn, Major, NodeId, PgTimelineId, Term, TimelineId};
 use utoipa::ToSchema;
 
 use crate::problems::Problem;
@@ -141,6 +141,10 @@ pub struct Imported {
     pub system_id: u64,
     /// Bytes in a WAL segment.
     pub wal_segment_size: u32,
+    /// The major of Postgres; 17 if absent.
+    #[serde(default, skip_serializing_if = "Major::is_implied")]
+    #[schema(value_type = u32)]
+    pub postgres_version: Major,
 }
 
 /// `GET /v1/timelines/{id}/position`: the end of the WAL that the pageserver has applied.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use consensus::{Configuration, Member, PeerState, Report, Standing};
 use serde::{Deserialize, Serialize};
-use types::{Generation, Incarnation, Lsn, NodeId, PgTimelineId, Term, TimelineId};
+use types::{Generation, Incarnation, Lsn, Major, NodeId, PgTimelineId, Term, TimelineId};
 use utoipa::ToSchema;
 
 use crate::pageserver::Applied;
@@ -143,6 +143,10 @@ pub struct NewTimeline {
     pub pg_timeline_id: PgTimelineId,
     /// Bytes in a WAL segment.
     pub wal_segment_size: u32,
+    /// The major of Postgres; 17 if absent.
+    #[serde(default, skip_serializing_if = "Major::is_implied")]
+    #[schema(value_type = u32)]
+    pub postgres_version: Major,
     /// The quorum, by disks: a safekeeper with another disk is no member.
     #[schema(value_type = Object)]
     pub configuration: Configuration,

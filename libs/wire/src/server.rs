@@ -179,8 +179,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
         };
         let claims = verifier.verify(&token)?;
         self.writer.put(b'R', |out| out.put_u32(0));
+        // The oldest major: Postgres's tools refuse a server that is newer than they are, and physical replication is the same in all.
         for (name, value) in
-            [("server_version", "17.0"), ("client_encoding", "UTF8"), ("integer_datetimes", "on"), ("standard_conforming_strings", "on")]
+            [("server_version", "15.0"), ("client_encoding", "UTF8"), ("integer_datetimes", "on"), ("standard_conforming_strings", "on")]
         {
             self.writer.put(b'S', |out| {
                 out.put_slice(name.as_bytes());

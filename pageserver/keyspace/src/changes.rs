@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use types::{BlockNumber, FileTag, Key, KeyKind, Lsn, Value};
+use types::{BlockNumber, FileTag, Key, KeyKind, Lsn, Major, Value};
 
 use crate::FileSize;
 use crate::error::Fault;
@@ -27,6 +27,8 @@ pub struct FileCopy {
 
 /// The versions that one record makes.
 pub struct Changes<'a> {
+    /// The major that wrote the record.
+    pub major: Major,
     /// Start of the record: at or after every version so far, before all of this record's.
     pub start: Lsn,
     /// End of the record: the LSN of its versions.
@@ -45,13 +47,14 @@ pub struct Changes<'a> {
 impl<'a> Changes<'a> {
     /// For the record in `[start, end)`, whose versions will be added to `out`. `view` shows everything before it.
     pub fn new(
+        major: Major,
         start: Lsn,
         end: Lsn,
         view: &'a dyn View,
         encoder: &'a mut RecordEncoder,
         out: &'a mut Vec<(Key, Lsn, Value)>,
     ) -> Changes<'a> {
-        Changes { start, end, view, encoder, first: out.len(), out, sizes: BTreeMap::new(), copies: Vec::new() }
+        Changes { major, start, end, view, encoder, first: out.len(), out, sizes: BTreeMap::new(), copies: Vec::new() }
     }
 
     /// Completes the versions, and returns the files that are to be copied.

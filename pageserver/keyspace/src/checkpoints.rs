@@ -2,8 +2,9 @@
 
 use pgformat::Cursor;
 use pgformat::control::{CheckPoint, Settings};
-use pgformat::v17::{standby, xlog};
+use pgformat::records::{standby, xlog};
 use pgformat::wal::Record;
+use types::Major;
 
 use crate::changes::Changes;
 use crate::error::Fault;
@@ -15,13 +16,15 @@ pub fn xlog_redo(state: &mut ClusterState, record: &Record, changes: &mut Change
     let mut fields = Cursor::new(&record.main);
     match record.kind() {
         xlog::CHECKPOINT_SHUTDOWN => {
-            state.take_shutdown_checkpoint(changes.start, CheckPoint::decode(&record.main)?);
+            state.take_shutdown_checkpoint(changes.start, CheckPoint::decode(&record.main, record.major)?);
             epilogue::discard(changes)?;
         }
-        xlog::CHECKPOINT_ONLINE => state.take_online_checkpoint(changes.start, &CheckPoint::decode(&record.main)?),
+        xlog::CHECKPOINT_ONLINE => state.take_online_checkpoint(changes.start, &CheckPoint::decode(&record.main, record.major)?),
         xlog::NEXTOID => state.set_next_oid(fields.u32()?),
         xlog::PARAMETER_CHANGE => change_settings(state, Settings::decode(&record.main)?, changes)?,
         xlog::FPW_CHANGE => state.set_full_page_writes(fields.u8()? != 0),
+        xlog::LOGICAL_DECODING_STATUS_CHANGE if record.major >= Major::V19 => state.set_logical_decoding(fields.u8()? != 0),
+        xlog::ASSIGN_LSN if record.major >= Major::V19 => {}
         xlog::NOOP
         | xlog::SWITCH
         | xlog::BACKUP_END

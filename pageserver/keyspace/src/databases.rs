@@ -1,6 +1,6 @@
 //! Databases, tablespaces and relation maps.
 
-use pgformat::v17::{dbase, relmap, tblspc};
+use pgformat::records::{dbase, relmap, tblspc};
 use pgformat::wal::Record;
 use pgformat::{Cursor, relmap as map_file};
 use types::{FileTag, Key, Oid};

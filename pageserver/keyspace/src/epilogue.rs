@@ -5,7 +5,7 @@
 //! own: a compute that dies in the middle leaves the previous ones valid, and the next compute's first record, a shutdown checkpoint,
 //! throws the unfinished ones away.
 
-use pgformat::v17::logical_message;
+use pgformat::records::logical_message;
 use pgformat::wal::{LogicalMessage, Record};
 use types::Key;
 

@@ -9,7 +9,7 @@ use crate::view::ViewError;
 /// Why a record could not be ingested. Nothing after it may be ingested either.
 #[derive(Debug, thiserror::Error)]
 pub enum IngestError {
-    /// A kind of record that PostgreSQL 17.11 does not have, of a resource manager whose work cannot be left out.
+    /// A kind of record that is not known of its major, of a resource manager whose work cannot be left out.
     #[error("unsupported WAL record {name} at {at}: it was written by a newer PostgreSQL")]
     Unsupported {
         /// Resource manager and kind.

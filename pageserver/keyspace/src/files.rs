@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use pgformat::control::{ControlError, ControlFile, DbState};
-use pgformat::{Cursor, relmap};
-use types::{FileTag, Key, Lsn, Oid, Value, Xid};
+use pgformat::layout::tablespace_directory;
+use pgformat::{Cursor, Layout, relmap};
+use types::{FileTag, Key, Lsn, Major, Oid, Value, Xid};
 
 use crate::epilogue::KEPT_FILES;
 use crate::keys;
@@ -14,10 +15,6 @@ use crate::view::ViewError;
 /// First bytes of `pg_logical/replorigin_checkpoint` (`REPLICATION_STATE_MAGIC`).
 const ORIGINS_MAGIC: u32 = 0x1257_DADE;
 const ORIGINS_PATH: &str = "pg_logical/replorigin_checkpoint";
-/// The content of every `PG_VERSION`.
-const VERSION: &[u8] = b"17\n";
-/// The part of `pg_control` that is not zeros.
-const CONTROL_FILE_SIZE: usize = 296;
 
 /// Why a data directory cannot be imported.
 #[derive(Debug, thiserror::Error)]
@@ -43,24 +40,26 @@ pub enum ImportError {
 #[error(transparent)]
 pub struct SnapshotError(#[from] ViewError);
 
-/// The versions that a small file of a cleanly stopped data directory makes. `path` is below PGDATA; files of relations and SLRUs are not
-/// for here. A tablespace is the symbolic link `pg_tblspc/OID` with its target as `content`. Most other files are not kept: they make no
-/// versions.
-pub fn import(path: &str, content: &[u8]) -> Result<Vec<(Key, Value)>, ImportError> {
+/// The versions that a small file of a cleanly stopped data directory of `major` makes. `path` is below PGDATA; files of relations and SLRUs
+/// are not for here. A tablespace is the symbolic link `pg_tblspc/OID` with its target as `content`. Most other files are not kept: they
+/// make no versions.
+pub fn import(major: Major, path: &str, content: &[u8]) -> Result<Vec<(Key, Value)>, ImportError> {
     let refused = |reason| ImportError::File { path: path.into(), reason };
     let one = |key: Key, content: &[u8]| Ok(vec![(key, Value::Whole(keys::present(content)))]);
     let parts: Vec<&str> = path.split('/').collect();
-    match (parts.as_slice(), directory(&parts)) {
+    match (parts.as_slice(), directory(&parts, major)) {
         (["global", "pg_control"], _) => {
             let control = ControlFile::decode(content)?;
             if control.state != DbState::ShutDown {
                 return Err(ImportError::NotShutDown);
             }
-            let mut versions = one(keys::CONTROL_FILE, &control.encode()[..CONTROL_FILE_SIZE])?;
+            // The rest is zeros.
+            let len = (Layout::of(control.major).control_crc_at + 4).next_multiple_of(8);
+            let mut versions = one(keys::CONTROL_FILE, &control.encode()[..len])?;
             versions.extend(ClusterState::imported(control).encode().map(|(key, value)| (key, Value::Whole(value))));
             Ok(versions)
         }
-        ([.., "PG_VERSION"], _) if content != VERSION => Err(refused("only clusters of PostgreSQL 17 can be imported")),
+        ([.., "PG_VERSION"], _) if content != version_file(major) => Err(refused("it names another major than the control file")),
         ([_, .., "PG_VERSION"], Some((spc, db))) => one(keys::database(spc, db), &[]),
         ([.., "pg_filenode.map"], Some((spc, db))) => {
             relmap::decode(content).map_err(|_| refused("the relation map is damaged"))?;
@@ -68,7 +67,7 @@ pub fn import(path: &str, content: &[u8]) -> Result<Vec<(Key, Value)>, ImportErr
         }
         (["pg_tblspc", oid], _) => one(keys::tablespace(oid.parse().map_err(|_| refused("no tablespace has such a name"))?), content),
         (["pg_twophase", name], _) => {
-            let (epoch, xid) = prepared_transaction(name).ok_or_else(|| refused("no prepared transaction has such a name"))?;
+            let (epoch, xid) = prepared_transaction(name, major).ok_or_else(|| refused("no prepared transaction has such a name"))?;
             one(keys::prepared(epoch, xid), content)
         }
         _ if path == ORIGINS_PATH => {
@@ -88,19 +87,25 @@ pub fn imported_at(value: &Bytes) -> Option<i64> {
     control.check_point.time.checked_mul(1_000_000)
 }
 
+/// The content of every `PG_VERSION`.
+fn version_file(major: Major) -> Bytes {
+    format!("{major}\n").into()
+}
+
 /// Tablespace and database of a file in a database's directory.
-fn directory(parts: &[&str]) -> Option<(Oid, Oid)> {
+fn directory(parts: &[&str], major: Major) -> Option<(Oid, Oid)> {
     match parts {
         ["global", _] => Some((FileTag::GLOBAL_TABLESPACE, 0)),
         ["base", db, _] => Some((FileTag::DEFAULT_TABLESPACE, db.parse().ok()?)),
-        ["pg_tblspc", spc, version, db, _] if version.starts_with("PG_17_") => Some((spc.parse().ok()?, db.parse().ok()?)),
+        ["pg_tblspc", spc, version, db, _] if *version == tablespace_directory(major) => Some((spc.parse().ok()?, db.parse().ok()?)),
         _ => None,
     }
 }
 
 /// Epoch and id of a prepared transaction, from the name of its state file.
-fn prepared_transaction(name: &str) -> Option<(u32, Xid)> {
-    let number = u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16)?;
+fn prepared_transaction(name: &str, major: Major) -> Option<(u32, Xid)> {
+    let digits = if Layout::of(major).prepared_names_have_epoch { 16 } else { 8 };
+    let number = u64::from_str_radix(name, 16).ok().filter(|_| name.len() == digits)?;
     Some(((number >> 32) as u32, number as u32))
 }
 
@@ -136,7 +141,7 @@ fn encode_origins<'a>(origins: impl Iterator<Item = (&'a u16, &'a Lsn)>) -> Byte
 pub fn small_files(entries: &[(Key, Bytes)]) -> Result<(Bytes, Vec<(String, Bytes)>), SnapshotError> {
     let state = ClusterState::read(entries)?;
     let control = state.control_file();
-    let version = Bytes::from_static(VERSION);
+    let version = version_file(control.major);
     let mut files = vec![("PG_VERSION".into(), version.clone())];
     if !state.origins().is_empty() {
         files.push((ORIGINS_PATH.into(), encode_origins(state.origins().iter())));
@@ -147,7 +152,7 @@ pub fn small_files(entries: &[(Key, Bytes)]) -> Result<(Bytes, Vec<(String, Byte
     let directory = |spc: Oid, db: Oid| match spc {
         FileTag::GLOBAL_TABLESPACE => "global".into(),
         FileTag::DEFAULT_TABLESPACE => format!("base/{db}"),
-        _ => format!("pg_tblspc/{spc}/PG_17_{}/{db}", control.catalog_version),
+        _ => format!("pg_tblspc/{spc}/{}/{db}", tablespace_directory(control.major)),
     };
     for (key, value) in entries {
         let Some(content) = keys::content(value) else { continue };
@@ -155,6 +160,7 @@ pub fn small_files(entries: &[(Key, Bytes)]) -> Result<(Bytes, Vec<(String, Byte
             keys::DATABASE => (format!("{}/PG_VERSION", directory(key.db, key.rel)), version.clone()),
             keys::RELATION_MAP => (format!("{}/pg_filenode.map", directory(key.db, key.rel)), content),
             keys::TABLESPACE => (format!("pg_tblspc/{}", key.db), content),
+            keys::PREPARED if !Layout::of(control.major).prepared_names_have_epoch => (format!("pg_twophase/{:08X}", key.rel), content),
             keys::PREPARED => (format!("pg_twophase/{:08X}{:08X}", key.db, key.rel), content),
             keys::KEPT_FILE => match KEPT_FILES.get(key.db as usize) {
                 Some(path) => ((*path).into(), content),

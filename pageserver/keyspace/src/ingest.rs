@@ -1,6 +1,6 @@
 //! From a record to versions: hands it to the file that knows its resource manager, as Postgres's recovery does.
 
-use pgformat::v17::{CUSTOM_RMGR_MIN, rmgr};
+use pgformat::records::{CUSTOM_RMGR_MIN, rmgr};
 use pgformat::wal::Record;
 use types::{Key, Lsn, Value};
 
@@ -40,7 +40,7 @@ impl Ingest {
         view: &dyn View,
         out: &mut Vec<(Key, Lsn, Value)>,
     ) -> Result<Vec<FileCopy>, IngestError> {
-        let mut changes = Changes::new(start, end, view, &mut self.encoder, out);
+        let mut changes = Changes::new(record.major, start, end, view, &mut self.encoder, out);
         redo(&mut self.state, record, &mut changes).map_err(|fault| fault.of(record, start))?;
         self.state.save(&mut changes);
         Ok(changes.finish())

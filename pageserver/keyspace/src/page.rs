@@ -16,13 +16,16 @@
 //! 9 commit time  time i64 | origin u16 | per transaction: index on the page u16      pg_commit_ts
 //! 10 unreadable  start of the record u64 | its name                           redo does not know the record
 //! 11 several     per change: its length u32 | the change, one of the above; a length of zero is padding
+//! 12 record      major u8 | as 1, which is for PostgreSQL 17
+//! 13 record      major u8 | as 2
+//! 14 offsets     as 7, with offsets of u64                                           pg_multixact/offsets of 19
 //! ```
 
 use bytes::{Bytes, BytesMut};
 use pgformat::wal::{BlockRef, Record, WalError};
 use pgformat::{Cursor, Page, Short};
 use redo::{RedoError, visibility_map as vm};
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Value, Xid};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Major, UnknownMajor, Value, Xid};
 
 use crate::{free_space_map, slru_layout as slru};
 
@@ -40,6 +43,9 @@ mod tag {
     pub const COMMIT_TIME: u8 = 9;
     pub const UNREADABLE: u8 = 10;
     pub const SEVERAL: u8 = 11;
+    pub const RECORD_OF_MAJOR: u8 = 12;
+    pub const PADDED_RECORD_OF_MAJOR: u8 = 13;
+    pub const LONG_OFFSETS: u8 = 14;
 }
 
 /// Why a page cannot be rebuilt. It is never guessed.
@@ -60,6 +66,8 @@ enum Reason {
     Redo(#[from] RedoError),
     #[error("the stored record is damaged: {0}")]
     Record(#[from] WalError),
+    #[error(transparent)]
+    Major(#[from] UnknownMajor),
     #[error("the stored version is damaged")]
     Damaged,
 }
@@ -84,6 +92,8 @@ pub enum PageChange<'a> {
     Status(u8, &'a [u16]),
     /// In `pg_multixact/offsets`: for each index on the page, where the multixact's members begin.
     Offsets(&'a [(u16, u32)]),
+    /// The same where offsets have 64 bits.
+    LongOffsets(&'a [(u16, u64)]),
     /// In `pg_multixact/members`: members from this index on, each with its status.
     Members(u16, &'a [(Xid, u8)]),
     /// In `pg_commit_ts`: the transactions with these indexes on the page were committed at this time, with this replication origin.
@@ -120,6 +130,13 @@ impl PageChange<'_> {
             }
             PageChange::Offsets(entries) => {
                 out.push(tag::OFFSETS);
+                for (index, offset) in *entries {
+                    out.extend_from_slice(&index.to_le_bytes());
+                    out.extend_from_slice(&offset.to_le_bytes());
+                }
+            }
+            PageChange::LongOffsets(entries) => {
+                out.push(tag::LONG_OFFSETS);
                 for (index, offset) in *entries {
                     out.extend_from_slice(&index.to_le_bytes());
                     out.extend_from_slice(&offset.to_le_bytes());
@@ -169,11 +186,16 @@ impl RecordEncoder {
     /// What is stored of a record for `block`, one of its pages.
     pub fn encode(&mut self, record: &Record, block: &BlockRef) -> Bytes {
         self.value.clear();
-        self.value.push(tag::RECORD);
+        let major = record.major as u8;
+        let (plain, padded): (&[u8], &[u8]) = match record.major.is_implied() {
+            true => (&[tag::RECORD], &[tag::PADDED_RECORD, 0]),
+            false => (&[tag::RECORD_OF_MAJOR, major], &[tag::PADDED_RECORD_OF_MAJOR, major, 0]),
+        };
+        self.value.extend_from_slice(plain);
         record.put_for_block(block, &mut self.value);
         // It must not have the length of a page.
         if self.value.len() == BLOCK_SIZE {
-            self.value.splice(..1, [tag::PADDED_RECORD, 0]);
+            self.value.splice(..plain.len(), padded.iter().copied());
         }
         if self.value.len() > Self::BLOCK_BYTES {
             return std::mem::take(&mut self.value).into();
@@ -234,9 +256,10 @@ fn apply(bytes: &Bytes, lsn: Lsn, file: FileTag, block: BlockNumber, page: &mut 
     let mut fields = Cursor::new(bytes);
     match fields.u8()? {
         tag::ZEROS => page.fill(0),
-        kind @ (tag::RECORD | tag::PADDED_RECORD) => {
-            let start = if kind == tag::RECORD { 1 } else { 2 };
-            let (record, id) = Record::decode_stored(&bytes.slice(start.min(bytes.len())..), file, block)?;
+        kind @ (tag::RECORD | tag::PADDED_RECORD | tag::RECORD_OF_MAJOR | tag::PADDED_RECORD_OF_MAJOR) => {
+            let major = if kind < tag::RECORD_OF_MAJOR { Major::default() } else { Major::try_from(u32::from(fields.u8()?))? };
+            fields.take(matches!(kind, tag::PADDED_RECORD | tag::PADDED_RECORD_OF_MAJOR).into())?;
+            let (record, id) = Record::decode_stored(&bytes.slice_ref(fields.rest()), major, file, block)?;
             redo::apply(&record, id, lsn, page)?;
         }
         tag::CLEAR_VISIBILITY => {
@@ -255,7 +278,12 @@ fn apply(bytes: &Bytes, lsn: Lsn, file: FileTag, block: BlockNumber, page: &mut 
         }
         tag::OFFSETS => {
             while !fields.rest().is_empty() {
-                slru::set_offset(page, fields.u16()?, fields.u32()?)?;
+                slru::set_offset(page, fields.u16()?, fields.take(4)?)?;
+            }
+        }
+        tag::LONG_OFFSETS => {
+            while !fields.rest().is_empty() {
+                slru::set_offset(page, fields.u16()?, fields.take(8)?)?;
             }
         }
         tag::MEMBERS => {
@@ -326,15 +354,20 @@ mod tests {
     #[test]
     fn a_record_as_long_as_a_page_is_no_page() {
         let file = FileTag::new(1663, 5, 1, types::Fork::Main);
-        let encode = |data_len: usize| {
+        let encode = |major, data_len: usize| {
             let block = BlockRef { id: 0, file, block: 0, will_init: true, data: vec![7; data_len].into(), image: None };
             let (main, blocks) = (Bytes::new(), vec![block.clone()]);
-            let record = Record { xid: 9, info: 0, rmid: 10, prev: Lsn::INVALID, main, blocks, origin: None, toplevel_xid: None };
+            let record = Record { major, xid: 9, info: 0, rmid: 10, prev: Lsn::INVALID, main, blocks, origin: None, toplevel_xid: None };
             RecordEncoder::default().encode(&record, &block)
         };
-        let fitting = BLOCK_SIZE - encode(0).len();
-        assert_eq!([fitting - 1, fitting, fitting + 1].map(|len| encode(len).len()), [BLOCK_SIZE - 1, BLOCK_SIZE + 1, BLOCK_SIZE + 1]);
-        assert_eq!(encode(fitting)[..3], [tag::PADDED_RECORD, 0, 10]);
+        for (major, start) in [(Major::V17, &[tag::PADDED_RECORD, 0, 10][..]), (Major::V18, &[tag::PADDED_RECORD_OF_MAJOR, 18, 0, 10])] {
+            let fitting = BLOCK_SIZE - encode(major, 0).len();
+            let lengths = [fitting - 1, fitting, fitting + 1].map(|len| encode(major, len).len());
+            assert_eq!(lengths, [BLOCK_SIZE - 1, BLOCK_SIZE + 1, BLOCK_SIZE + 1]);
+            assert!(encode(major, fitting).starts_with(start));
+        }
+        let unknown = page(file, 0, [(Lsn(1), Value::Whole(Bytes::from_static(&[tag::RECORD_OF_MAJOR, 20, 10])))]);
+        assert!(unknown.unwrap_err().to_string().contains("PostgreSQL 20 is not supported"));
     }
 
     #[test]
@@ -367,6 +400,7 @@ mod tests {
             &[11, 1],
             &[11, 9, 0, 0, 0, 0],
             &[12],
+            &[15],
             &[],
         ] {
             assert!(page(FILE, 0, [(Lsn(1), Value::Delta(Bytes::copy_from_slice(bytes)))]).is_err(), "{bytes:?}");

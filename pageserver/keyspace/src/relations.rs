@@ -1,6 +1,6 @@
 //! Creation, truncation and deletion of relations.
 
-use pgformat::v17::smgr;
+use pgformat::records::smgr;
 use pgformat::wal::Record;
 use pgformat::{Cursor, Short};
 use redo::visibility_map as vm;

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use pgformat::v17::{dbase, rmgr, xlog};
+use pgformat::records::{dbase, rmgr, xlog};
 use pgformat::wal::Record;
 use pgformat::{Cursor, page};
 use types::{BLOCK_SIZE, FileTag, Fork, Key, Oid};

@@ -3,10 +3,10 @@
 //! Pages of SLRUs carry no LSN; recovery applies every record. A page that is missing counts as zeros, as in recovery (`SimpleLruReadPage`
 //! with `InRecovery`), since Postgres creates some without WAL (hazard H-P12).
 
-use pgformat::v17::{clog, commit_ts, multixact};
+use pgformat::records::{clog, commit_ts, multixact};
 use pgformat::wal::Record;
-use pgformat::{Cursor, Short};
-use types::{SLRU_PAGES_PER_SEGMENT, SlruKind, Xid};
+use pgformat::{Cursor, Layout, Short};
+use types::{Major, SLRU_PAGES_PER_SEGMENT, SlruKind, Xid};
 
 use crate::changes::Changes;
 use crate::error::Fault;
@@ -30,15 +30,18 @@ fn page_exists(changes: &Changes<'_>, kind: SlruKind, page: u32) -> Result<bool,
     Ok(changes.blocks(file)? > block)
 }
 
-/// Reads a page number, an i64 that fits the kind's pages.
-fn page_number(kind: SlruKind, fields: &mut Cursor<'_>) -> Result<u32, Fault> {
-    let page = u32::try_from(fields.i64()?).ok().filter(|page| *page <= u32::MAX / entries_per_page(kind));
+/// Reads a page number, which must fit the kind's pages.
+fn page_number(kind: SlruKind, major: Major, fields: &mut Cursor<'_>) -> Result<u32, Fault> {
+    let layout = Layout::of(major);
+    let page = if layout.slru_page_number_size == 8 { fields.u64()? } else { fields.u32()?.into() };
+    let never_wraps = kind == SlruKind::MultiMembers && layout.has_long_multixact_offsets;
+    let page = u32::try_from(page).ok().filter(|page| never_wraps || *page <= u32::MAX / entries_per_page(kind, major));
     page.ok_or(Fault::Malformed("a page number that its SLRU does not have"))
 }
 
 /// Deletes segments that lie wholly before the page `cutoff` on the circle (`SimpleLruTruncate`). `first` is the lowest ordinary id.
 fn truncate(changes: &mut Changes<'_>, kind: SlruKind, cutoff: u32, first: u32) -> Result<(), Fault> {
-    let size = entries_per_page(kind);
+    let size = entries_per_page(kind, changes.major);
     let page_precedes = |page: u32, other: u32| {
         let entry = page.wrapping_mul(size).wrapping_add(first + 1);
         let other = other.wrapping_mul(size).wrapping_add(first + 1);
@@ -59,9 +62,9 @@ fn remove_segments(changes: &mut Changes<'_>, kind: SlruKind, is_obsolete: impl 
     Ok(())
 }
 
-/// `pg_xact`: new pages and truncation. `page i64`, and for truncation `oldest xid u32 | its database u32`, which checkpoints repeat.
+/// `pg_xact`: new pages and truncation. `page`, and for truncation `oldest xid u32 | its database u32`, which checkpoints repeat.
 pub fn clog_redo(record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
-    let page = page_number(SlruKind::Xact, &mut Cursor::new(&record.main))?;
+    let page = page_number(SlruKind::Xact, record.major, &mut Cursor::new(&record.main))?;
     match record.kind() {
         clog::ZEROPAGE => change_page(changes, SlruKind::Xact, page, &PageChange::Zero),
         clog::TRUNCATE => truncate(changes, SlruKind::Xact, page, FIRST_XID),
@@ -69,10 +72,10 @@ pub fn clog_redo(record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault
     }
 }
 
-/// `pg_commit_ts`: new pages; truncation, `page i64 | oldest xid u32`.
+/// `pg_commit_ts`: new pages; truncation, `page | oldest xid u32`.
 pub fn commit_ts_redo(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
     let mut fields = Cursor::new(&record.main);
-    let page = page_number(SlruKind::CommitTs, &mut fields)?;
+    let page = page_number(SlruKind::CommitTs, record.major, &mut fields)?;
     match record.kind() {
         commit_ts::ZEROPAGE => change_page(changes, SlruKind::CommitTs, page, &PageChange::Zero),
         commit_ts::TRUNCATE => {
@@ -88,7 +91,7 @@ pub fn multixact_redo(state: &mut ClusterState, record: &Record, changes: &mut C
     let mut fields = Cursor::new(&record.main);
     match record.kind() {
         multixact::ZERO_OFF_PAGE => {
-            let page = page_number(SlruKind::MultiOffsets, &mut fields)?;
+            let page = page_number(SlruKind::MultiOffsets, record.major, &mut fields)?;
             // Already made by the multixact before it, which may have written its first entry.
             if state.take_early_offsets_page() == Some(page) {
                 return Ok(());
@@ -96,7 +99,7 @@ pub fn multixact_redo(state: &mut ClusterState, record: &Record, changes: &mut C
             change_page(changes, SlruKind::MultiOffsets, page, &PageChange::Zero)
         }
         multixact::ZERO_MEM_PAGE => {
-            let page = page_number(SlruKind::MultiMembers, &mut fields)?;
+            let page = page_number(SlruKind::MultiMembers, record.major, &mut fields)?;
             change_page(changes, SlruKind::MultiMembers, page, &PageChange::Zero)
         }
         multixact::CREATE_ID => create_multixact(state, fields, changes),
@@ -105,10 +108,11 @@ pub fn multixact_redo(state: &mut ClusterState, record: &Record, changes: &mut C
     }
 }
 
-/// A new multixact: `id u32 | offset u32 | count i32 | per member: xid u32, status u32` (`RecordNewMultiXact` of 17.11).
+/// A new multixact: `id u32 | offset u32, in 19 pad and u64 | count i32 | per member: xid u32, status u32` (`RecordNewMultiXact`).
 fn create_multixact(state: &mut ClusterState, mut fields: Cursor<'_>, changes: &mut Changes<'_>) -> Result<(), Fault> {
+    let is_long = Layout::of(changes.major).has_long_multixact_offsets;
     let id = fields.u32()?;
-    let offset = fields.u32()?;
+    let offset = if is_long { fields.u32().and_then(|_pad| fields.u64())? } else { fields.u32()?.into() };
     let count = fields.u32()?;
     let mut list = Cursor::new(fields.take((count as usize).checked_mul(8).ok_or(Short)?)?);
     let mut members = Vec::with_capacity(count as usize);
@@ -119,64 +123,81 @@ fn create_multixact(state: &mut ClusterState, mut fields: Cursor<'_>, changes: &
         members.push((xid, status));
     }
     let next = id.wrapping_add(1).max(FIRST_MULTI);
-    put_offsets(state, (id, offset), (next, offset.wrapping_add(count).max(1)), changes)?;
-    put_members(offset, &members, changes)?;
-    state.advance_multixact(next, offset.wrapping_add(count));
+    let next_offset = put_members(offset, &members, changes)?;
+    put_offsets(state, (id, offset), (next, next_offset.max(1)), changes)?;
+    state.advance_multixact(next, next_offset);
     Ok(())
 }
 
 /// Writes where the members of a multixact begin, and where those of the next one do, which is where its own end. Both are pairs of id and
 /// offset. Offset 0 means "not set", so it is never given to anyone.
-fn put_offsets(state: &mut ClusterState, this: (u32, u32), next: (u32, u32), changes: &mut Changes<'_>) -> Result<(), Fault> {
+fn put_offsets(state: &mut ClusterState, this: (u32, u64), next: (u32, u64), changes: &mut Changes<'_>) -> Result<(), Fault> {
     const KIND: SlruKind = SlruKind::MultiOffsets;
-    let (page, index) = place(KIND, this.0);
-    let (next_page, next_index) = place(KIND, next.0);
+    let put = |changes: &mut Changes<'_>, page, entries: &[(u16, u64)]| {
+        if Layout::of(changes.major).has_long_multixact_offsets {
+            return change_page(changes, KIND, page, &PageChange::LongOffsets(entries));
+        }
+        let entries: Vec<(u16, u32)> = entries.iter().map(|(index, offset)| (*index, *offset as u32)).collect();
+        change_page(changes, KIND, page, &PageChange::Offsets(&entries))
+    };
+    let (page, index) = place(KIND, changes.major, this.0);
+    let (next_page, next_index) = place(KIND, changes.major, next.0);
     if page == next_page {
-        return change_page(changes, KIND, page, &PageChange::Offsets(&[(index, this.1), (next_index, next.1)]));
+        return put(changes, page, &[(index, this.1), (next_index, next.1)]);
     }
     // Older releases create the next page only with its first multixact; that record must not wipe what is written here.
     if !page_exists(changes, KIND, next_page)? {
         change_page(changes, KIND, next_page, &PageChange::Zero)?;
         state.set_early_offsets_page(next_page);
     }
-    change_page(changes, KIND, page, &PageChange::Offsets(&[(index, this.1)]))?;
-    change_page(changes, KIND, next_page, &PageChange::Offsets(&[(next_index, next.1)]))
+    put(changes, page, &[(index, this.1)])?;
+    put(changes, next_page, &[(next_index, next.1)])
 }
 
-/// Writes the members of a multixact, which may lie on several pages.
-fn put_members(mut offset: u32, mut members: &[(Xid, u8)], changes: &mut Changes<'_>) -> Result<(), Fault> {
+/// The page of `pg_multixact/members` that holds the member at `offset`.
+fn members_page(offset: u64) -> Result<u32, Fault> {
+    u32::try_from(offset / u64::from(MEMBERS_PER_PAGE)).map_err(|_| Fault::Malformed("more members of multixacts than Varve can number"))
+}
+
+/// Writes the members of a multixact, which may lie on several pages, and returns the offset behind them.
+fn put_members(mut offset: u64, mut members: &[(Xid, u8)], changes: &mut Changes<'_>) -> Result<u64, Fault> {
+    let wraps_at = if Layout::of(changes.major).has_long_multixact_offsets { u64::MAX } else { 1 << 32 };
     while !members.is_empty() {
-        let (page, index) = place(SlruKind::MultiMembers, offset);
+        let page = members_page(offset)?;
+        let index = offset % u64::from(MEMBERS_PER_PAGE);
         // The last page of all ends early, where the numbers wrap around.
-        let room = (MEMBERS_PER_PAGE - u32::from(index)).min((u32::MAX - offset).saturating_add(1)) as usize;
+        let room = (u64::from(MEMBERS_PER_PAGE) - index).min(wraps_at - offset) as usize;
         let (here, later) = members.split_at(members.len().min(room));
-        change_page(changes, SlruKind::MultiMembers, page, &PageChange::Members(index, here))?;
-        offset = offset.wrapping_add(here.len() as u32);
+        change_page(changes, SlruKind::MultiMembers, page, &PageChange::Members(index as u16, here))?;
+        offset = (offset + here.len() as u64) % wraps_at;
         members = later;
     }
-    Ok(())
+    Ok(offset)
 }
 
-/// `database u32 | multixacts: from u32, up to u32 | members: from u32, up to u32`
+/// `database u32 | multixacts: from u32, up to u32 | members: from u32, up to u32`; in 19 `database u32 | oldest multixact u32 | oldest
+/// member u64`.
 fn truncate_multixacts(state: &mut ClusterState, mut fields: Cursor<'_>, changes: &mut Changes<'_>) -> Result<(), Fault> {
+    let segment = |offset: u64| members_page(offset).map(|page| page / SLRU_PAGES_PER_SEGMENT);
     let database = fields.u32()?;
-    let _oldest_before = fields.u32()?;
-    let oldest = fields.u32()?;
-    let segment = |offset: u32| place(SlruKind::MultiMembers, offset).0 / SLRU_PAGES_PER_SEGMENT;
-    let from = segment(fields.u32()?);
-    let to = segment(fields.u32()?);
+    let (oldest, from, to) = if Layout::of(changes.major).has_long_multixact_offsets {
+        (fields.u32()?, 0, segment(fields.u64()?.saturating_sub(1))?)
+    } else {
+        let _oldest_before = fields.u32()?;
+        (fields.u32()?, segment(fields.u32()?.into())?, segment(fields.u32()?.into())?)
+    };
     state.set_oldest_multixact(oldest, database);
     remove_segments(changes, SlruKind::MultiMembers, |segment| match from <= to {
         true => (from..to).contains(&segment),
         false => segment >= from || segment < to,
     })?;
     let before = if oldest == FIRST_MULTI { u32::MAX } else { oldest.wrapping_sub(1) };
-    truncate(changes, SlruKind::MultiOffsets, place(SlruKind::MultiOffsets, before).0, FIRST_MULTI)
+    truncate(changes, SlruKind::MultiOffsets, place(SlruKind::MultiOffsets, changes.major, before).0, FIRST_MULTI)
 }
 
 /// Makes sure that `pg_commit_ts` has the page of `xid`, as `ActivateCommitTs` does without WAL (hazard H-P12).
 pub fn activate_commit_ts(changes: &mut Changes<'_>, xid: Xid) -> Result<(), Fault> {
-    let (page, _) = place(SlruKind::CommitTs, xid);
+    let (page, _) = place(SlruKind::CommitTs, changes.major, xid);
     if page_exists(changes, SlruKind::CommitTs, page)? {
         return Ok(());
     }
@@ -190,12 +211,14 @@ pub fn deactivate_commit_ts(changes: &mut Changes<'_>) -> Result<(), Fault> {
 
 /// Marks transactions as committed (1) or aborted (2).
 pub fn set_status(changes: &mut Changes<'_>, status: u8, xids: impl Iterator<Item = Xid>) -> Result<(), Fault> {
-    for_each_page(SlruKind::Xact, xids, |page, indexes| change_page(changes, SlruKind::Xact, page, &PageChange::Status(status, indexes)))
+    for_each_page(SlruKind::Xact, changes.major, xids, |page, indexes| {
+        change_page(changes, SlruKind::Xact, page, &PageChange::Status(status, indexes))
+    })
 }
 
 /// Notes when transactions were committed.
 pub fn set_commit_time(changes: &mut Changes<'_>, time: i64, origin: u16, xids: impl Iterator<Item = Xid>) -> Result<(), Fault> {
-    for_each_page(SlruKind::CommitTs, xids, |page, indexes| {
+    for_each_page(SlruKind::CommitTs, changes.major, xids, |page, indexes| {
         change_page(changes, SlruKind::CommitTs, page, &PageChange::CommitTime(time, origin, indexes))
     })
 }
@@ -203,13 +226,14 @@ pub fn set_commit_time(changes: &mut Changes<'_>, time: i64, origin: u16, xids: 
 /// Calls `change` for each run of `entries` that lie on one page, with their indexes there.
 fn for_each_page(
     kind: SlruKind,
+    major: Major,
     entries: impl Iterator<Item = u32>,
     mut change: impl FnMut(u32, &[u16]) -> Result<(), Fault>,
 ) -> Result<(), Fault> {
     let mut indexes: Vec<u16> = Vec::new();
     let mut current = None;
     for entry in entries {
-        let (page, index) = place(kind, entry);
+        let (page, index) = place(kind, major, entry);
         match current {
             Some(old) if old != page => {
                 change(old, &indexes)?;

@@ -1,12 +1,10 @@
 //! Pages of SLRUs: which page and which bytes belong to a transaction, a multixact or a member of one.
 
-use pgformat::{Page, Short};
-use types::{BLOCK_SIZE, BlockNumber, FileTag, SLRU_PAGES_PER_SEGMENT, SlruKind, Xid};
+use pgformat::{Layout, Page, Short};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Major, SLRU_PAGES_PER_SEGMENT, SlruKind, Xid};
 
 /// Transactions on a page of `pg_xact`: two bits each.
 pub const XACTS_PER_PAGE: u32 = BLOCK_SIZE as u32 * 4;
-/// Multixacts on a page of `pg_multixact/offsets`: four bytes each.
-const OFFSETS_PER_PAGE: u32 = BLOCK_SIZE as u32 / 4;
 /// Members on a page of `pg_multixact/members`: groups of four status bytes and four xids.
 pub const MEMBERS_PER_PAGE: u32 = BLOCK_SIZE as u32 / 20 * 4;
 /// Transactions on a page of `pg_commit_ts`: time i64, origin u16.
@@ -15,18 +13,18 @@ const COMMIT_TIMES_PER_PAGE: u32 = BLOCK_SIZE as u32 / 10;
 const _: () = assert!(MEMBERS_PER_PAGE == 1636 && COMMIT_TIMES_PER_PAGE == 819 && XACTS_PER_PAGE == 32768);
 
 /// Entries on a page of `kind`.
-pub const fn entries_per_page(kind: SlruKind) -> u32 {
+pub const fn entries_per_page(kind: SlruKind, major: Major) -> u32 {
     match kind {
         SlruKind::Xact => XACTS_PER_PAGE,
-        SlruKind::MultiOffsets => OFFSETS_PER_PAGE,
+        SlruKind::MultiOffsets => BLOCK_SIZE as u32 / if Layout::of(major).has_long_multixact_offsets { 8 } else { 4 },
         SlruKind::MultiMembers => MEMBERS_PER_PAGE,
         SlruKind::CommitTs => COMMIT_TIMES_PER_PAGE,
     }
 }
 
 /// The page that holds `entry` of `kind`, and the entry's index on it.
-pub const fn place(kind: SlruKind, entry: u32) -> (u32, u16) {
-    (entry / entries_per_page(kind), (entry % entries_per_page(kind)) as u16)
+pub const fn place(kind: SlruKind, major: Major, entry: u32) -> (u32, u16) {
+    (entry / entries_per_page(kind, major), (entry % entries_per_page(kind, major)) as u16)
 }
 
 /// The segment file that holds a page, and the page's number in it.
@@ -51,9 +49,9 @@ pub fn set_status(page: &mut Page, index: u16, status: u8) -> Result<(), Short> 
     Ok(())
 }
 
-/// Sets where a multixact's members begin.
-pub fn set_offset(page: &mut Page, index: u16, offset: u32) -> Result<(), Short> {
-    bytes_at(page, usize::from(index) * 4, 4)?.copy_from_slice(&offset.to_le_bytes());
+/// Sets where a multixact's members begin. All entries of the page are as long as `offset`.
+pub fn set_offset(page: &mut Page, index: u16, offset: &[u8]) -> Result<(), Short> {
+    bytes_at(page, usize::from(index) * offset.len(), offset.len())?.copy_from_slice(offset);
     Ok(())
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use pgformat::control::{CheckPoint, ControlFile, DbState, Settings};
 use pgformat::wal::{PAGE_SIZE, PageHeader};
-use pgformat::{Cursor, Short};
-use types::{Key, Lsn, PgTimelineId, Xid};
+use pgformat::{Cursor, Layout, Short};
+use types::{Key, Lsn, Major, PgTimelineId, Xid};
 
 use crate::changes::Changes;
 use crate::sequences::Sequences;
@@ -84,9 +84,9 @@ impl ClusterState {
         let mut state = ClusterState::decode(control, &state).map_err(|_| error("counters"))?;
         if let Some(multixact) = find(keys::MULTIXACT) {
             let mut fields = Cursor::new(&multixact);
-            let mut number = || fields.u32().map_err(|_| error("multixact counters"));
-            state.counters.next_multi = number()?;
-            state.counters.next_multi_offset = number()?;
+            state.counters.next_multi = fields.u32().map_err(|_| error("multixact counters"))?;
+            let offset = if state.layout().has_long_multixact_offsets { fields.u64() } else { fields.u32().map(u64::from) };
+            state.counters.next_multi_offset = offset.map_err(|_| error("multixact counters"))?;
         }
         if let Some(last) = find(keys::LAST_COMMIT) {
             state.last_commit = Some(Lsn(Cursor::new(&last).u64().map_err(|_| error("last commit"))?));
@@ -101,7 +101,7 @@ impl ClusterState {
 
     fn decode(control: ControlFile, bytes: &[u8]) -> Result<ClusterState, Short> {
         let mut fields = Cursor::new(bytes);
-        let counters = CheckPoint::decode(fields.take(CheckPoint::SIZE)?)?;
+        let counters = CheckPoint::decode(fields.take(Layout::of(control.major).check_point_size)?, control.major)?;
         let settings = Settings::decode(fields.take(28)?)?;
         let early_offsets_page = Some(fields.u32()?).filter(|page| *page != u32::MAX);
         let latest_time = fields.i64()?;
@@ -133,9 +133,20 @@ impl ClusterState {
         let early_offsets_page = self.early_offsets_page.unwrap_or(u32::MAX).to_le_bytes();
         let latest_time = self.latest_time.to_le_bytes();
         let check_point_lsn = self.check_point_lsn.0.to_le_bytes();
-        let state = [&self.counters.encode()[..], &self.settings.encode(), &early_offsets_page, &latest_time, &check_point_lsn].concat();
-        let multixact = [self.counters.next_multi.to_le_bytes(), self.counters.next_multi_offset.to_le_bytes()].concat();
+        let state = [&self.counters.encode(self.major())[..], &self.settings.encode(), &early_offsets_page, &latest_time, &check_point_lsn]
+            .concat();
+        let offset = &self.counters.next_multi_offset.to_le_bytes()[..if self.layout().has_long_multixact_offsets { 8 } else { 4 }];
+        let multixact = [&self.counters.next_multi.to_le_bytes(), offset].concat();
         [(keys::STATE, keys::present(&state)), (keys::MULTIXACT, keys::present(&multixact))]
+    }
+
+    /// The major of Postgres that the cluster is of.
+    pub const fn major(&self) -> Major {
+        self.control.major
+    }
+
+    const fn layout(&self) -> &'static Layout {
+        Layout::of(self.major())
     }
 
     /// Puts what the record changed.
@@ -200,10 +211,11 @@ impl ClusterState {
         self.counters.next_xid as Xid
     }
 
-    /// The epoch of a transaction that is not in the future.
-    pub(crate) fn epoch(&self, xid: Xid) -> u32 {
+    /// The key of a prepared transaction that is not in the future. Where the name of its file has no epoch, that is zero.
+    pub(crate) fn prepared_key(&self, xid: Xid) -> Key {
         let next = self.counters.next_xid;
-        ((next >> 32) as u32).wrapping_sub(u32::from(xid > next as u32))
+        let epoch = ((next >> 32) as u32).wrapping_sub(u32::from(xid > next as u32));
+        keys::prepared(if self.layout().prepared_names_have_epoch { epoch } else { 0 }, xid)
     }
 
     /// Makes sure that `next_xid` is beyond `xid` (`AdvanceNextFullTransactionIdPastXid`).
@@ -228,12 +240,20 @@ impl ClusterState {
         self.changed = true;
     }
 
-    pub(crate) fn advance_multixact(&mut self, next: u32, next_offset: u32) {
+    pub(crate) const fn set_logical_decoding(&mut self, is_on: bool) {
+        self.counters.logical_decoding = is_on;
+        self.changed = true;
+    }
+
+    pub(crate) fn advance_multixact(&mut self, next: u32, next_offset: u64) {
         if precedes(self.counters.next_multi, next) {
             self.counters.next_multi = next;
             self.multixact_changed = true;
         }
-        if precedes(self.counters.next_multi_offset, next_offset) {
+        let offset = self.counters.next_multi_offset;
+        let is_later =
+            if self.layout().has_long_multixact_offsets { offset < next_offset } else { precedes(offset as u32, next_offset as u32) };
+        if is_later {
             self.counters.next_multi_offset = next_offset;
             self.multixact_changed = true;
         }

@@ -1,8 +1,8 @@
 //! The ends of transactions, prepared transactions, and replication origins.
 
-use pgformat::v17::{XACT_HAS_INFO, XACT_MASK, replorigin, xact};
+use pgformat::records::{XACT_HAS_INFO, XACT_MASK, replorigin, xact};
 use pgformat::wal::Record;
-use pgformat::{Cursor, Short};
+use pgformat::{Cursor, Layout, Short};
 use types::{FileTag, Lsn, Xid};
 
 use crate::changes::Changes;
@@ -45,10 +45,10 @@ fn list<'a>(fields: &mut Cursor<'a>, size: usize) -> Result<&'a [u8], Short> {
 }
 
 impl<'a> End<'a> {
-    fn decode(info: u8, main: &'a [u8]) -> Result<End<'a>, Short> {
-        let mut fields = Cursor::new(main);
+    fn decode(record: &'a Record) -> Result<End<'a>, Short> {
+        let mut fields = Cursor::new(&record.main);
         let mut end = End { time: fields.i64()?, subxacts: &[], relations: Vec::new(), prepared: None, origin: None };
-        let flags = if info & XACT_HAS_INFO != 0 { fields.u32()? } else { 0 };
+        let flags = if record.info & XACT_HAS_INFO != 0 { fields.u32()? } else { 0 };
         if flags & HAS_DATABASE != 0 {
             fields.take(8)?;
         }
@@ -62,7 +62,7 @@ impl<'a> End<'a> {
             }
         }
         if flags & HAS_DROPPED_STATS != 0 {
-            list(&mut fields, 12)?;
+            list(&mut fields, Layout::of(record.major).dropped_statistics_size)?;
         }
         if flags & HAS_INVALIDATIONS != 0 {
             list(&mut fields, 16)?;
@@ -76,7 +76,8 @@ impl<'a> End<'a> {
         if flags & HAS_ORIGIN != 0 {
             end.origin = Some((Lsn(fields.u64()?), fields.i64()?));
         }
-        Ok(end)
+        // With a wrong idea of one part's length, all behind it would be taken from the wrong place.
+        if fields.rest().is_empty() { Ok(end) } else { Err(Short) }
     }
 
     /// `xid`, then its subtransactions.
@@ -118,12 +119,12 @@ fn prepare_transaction(state: &mut ClusterState, record: &Record, changes: &mut 
     state.note_commit(time, changes);
     let checksum = crc32c::crc32c(&record.main).to_le_bytes();
     let file = [&record.main[..], &checksum].concat();
-    changes.put_whole(keys::prepared(state.epoch(xid), xid), keys::present(&file));
+    changes.put_whole(state.prepared_key(xid), keys::present(&file));
     Ok(())
 }
 
 fn end_transaction(state: &mut ClusterState, record: &Record, is_commit: bool, changes: &mut Changes<'_>) -> Result<(), Fault> {
-    let end = End::decode(record.info, &record.main)?;
+    let end = End::decode(record)?;
     let xid = end.prepared.unwrap_or(record.xid);
     if xid == 0 {
         return Err(Fault::Malformed("no transaction"));
@@ -142,7 +143,7 @@ fn end_transaction(state: &mut ClusterState, record: &Record, is_commit: bool, c
         state.advance_origin(origin, lsn, false, changes);
     }
     if end.prepared.is_some() {
-        changes.put_whole(keys::prepared(state.epoch(xid), xid), keys::absent());
+        changes.put_whole(state.prepared_key(xid), keys::absent());
     }
     for relation in end.relations {
         state.sequences.forget(relation, changes);

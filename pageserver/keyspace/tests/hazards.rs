@@ -7,12 +7,12 @@ mod store;
 use bytes::Bytes;
 use pgformat::control::{CheckPoint, Settings};
 use pgformat::encode::NewRecord;
-use pgformat::v17::{dbase, heap, heap2, multixact, replorigin, rmgr, smgr, xact, xlog};
+use pgformat::records::{dbase, heap, heap2, multixact, replorigin, rmgr, smgr, xact, xlog};
 use pgformat::wal::{BlockImage, BlockRef, Record};
 use pgformat::{Page, page};
 use redo::visibility_map as vm;
 use store::Store;
-use types::{BLOCK_SIZE, FileTag, Fork, Key, Lsn, SlruKind};
+use types::{BLOCK_SIZE, FileTag, Fork, Key, Lsn, Major, SlruKind};
 
 const HEAP: FileTag = FileTag::new(1663, 5, 16384, Fork::Main);
 const VM: FileTag = HEAP.with_fork(Fork::Vm);
@@ -22,7 +22,7 @@ fn control_file() -> Vec<u8> {
     let mut file = vec![0; BLOCK_SIZE];
     let mut put = |at: usize, number: u32| file[at..at + 4].copy_from_slice(&number.to_le_bytes());
     let sizes = [(204, 8), (216, 8192), (220, 131_072), (224, 8192), (228, 16 << 20)];
-    let counters = [(8, 1700), (16, 1), (64, 800), (72, 20_000), (76, 1), (84, 730), (92, 1)];
+    let counters = [(8, 1700), (12, 202_406_281), (16, 1), (64, 800), (72, 20_000), (76, 1), (84, 730), (92, 1)];
     sizes.into_iter().chain(counters).for_each(|(at, number)| put(at, number));
     let checksum = crc32c::crc32c(&file[..288]);
     file[288..292].copy_from_slice(&checksum.to_le_bytes());
@@ -35,7 +35,7 @@ fn store(files: Vec<(FileTag, Vec<u8>)>) -> Store {
 
 fn record(rmid: u8, info: u8, main: &[u8]) -> Record {
     let main = Bytes::copy_from_slice(main);
-    Record { xid: 0, info, rmid, prev: Lsn::INVALID, main, blocks: Vec::new(), origin: None, toplevel_xid: None }
+    Record { major: Major::V17, xid: 0, info, rmid, prev: Lsn::INVALID, main, blocks: Vec::new(), origin: None, toplevel_xid: None }
 }
 
 fn with_block(mut record: Record, file: FileTag, block: u32) -> Record {
@@ -191,11 +191,11 @@ fn custom_resource_managers_make_their_pages_unreadable() {
 }
 
 fn message(prefix: &str, content: &[u8]) -> Record {
-    Record::decode(NewRecord::message(prefix, content).encode(Lsn(8)).unwrap().into()).unwrap()
+    Record::decode(NewRecord::message(prefix, content).encode(Lsn(8)).unwrap().into(), Major::V17).unwrap()
 }
 
 fn checkpoint() -> Record {
-    record(rmgr::XLOG, xlog::CHECKPOINT_SHUTDOWN, &CheckPoint { next_xid: 900, ..CheckPoint::default() }.encode())
+    record(rmgr::XLOG, xlog::CHECKPOINT_SHUTDOWN, &CheckPoint { next_xid: 900, ..CheckPoint::default() }.encode(Major::V17))
 }
 
 /// H-D5, H-D35: an epilogue counts only if it is complete and cannot have been written with SQL, and only for known paths.
@@ -286,7 +286,7 @@ fn replication_progress_is_kept() {
     apply(&mut store, &commit);
     let file = store.small_files().remove("pg_logical/replorigin_checkpoint").unwrap();
     assert_eq!(file[4..20], [3, 0, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0]);
-    assert_eq!(keyspace::import("pg_logical/replorigin_checkpoint", &file).unwrap().len(), 1);
+    assert_eq!(keyspace::import(Major::V17, "pg_logical/replorigin_checkpoint", &file).unwrap().len(), 1);
     apply(&mut store, &record(rmgr::REPLORIGIN, replorigin::DROP, &[3, 0]));
     assert!(!store.small_files().contains_key("pg_logical/replorigin_checkpoint"));
 }

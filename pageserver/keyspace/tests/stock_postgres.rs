@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 
 use cluster::Cluster;
 use pgformat::control::ControlFile;
-use pgformat::v17::{XACT_MASK, rmgr, xact, xlog};
+use pgformat::records::{XACT_MASK, rmgr, xact, xlog};
 use pgformat::{Page, mask, page, wal::Record};
 use store::Store;
-use types::{BLOCK_SIZE, FileTag, Fork, Lsn};
+use types::{BLOCK_SIZE, FileTag, Fork, Lsn, Major, SlruKind};
 
 const OPTIONS: &str = "-c wal_level=logical -c fsync=off -c autovacuum=off -c wal_keep_size=1GB -c track_commit_timestamp=on \
     -c max_prepared_transactions=5 -c allow_in_place_tablespaces=on -c max_wal_size=4GB";
@@ -38,7 +38,9 @@ fn pages(file: &[u8]) -> Vec<&Page> {
 
 /// One relation's file on disk against the store.
 fn compare_relation(store: &Store, file: FileTag, access_method: u8, on_disk: &[u8]) -> Result<usize, String> {
-    let stored = store.blocks(file).ok_or("the store does not know it")? as usize;
+    // From 19 a reader makes a visibility map, without WAL as long as it sets no bit.
+    let stored = store.blocks(file).or((file.fork == Fork::Vm).then_some(0)).ok_or("the store does not know it")? as usize;
+    let has_checksums = store.control_file().data_checksums();
     let on_disk = pages(on_disk);
     if on_disk.len() < stored {
         return Err(format!("{} pages on disk, {stored} in the store", on_disk.len()));
@@ -46,7 +48,8 @@ fn compare_relation(store: &Store, file: FileTag, access_method: u8, on_disk: &[
     for (block, expected) in on_disk.iter().enumerate() {
         if block >= stored {
             // Postgres extends files in bulk without WAL.
-            if !page::is_new(expected) {
+            let is_empty_map = file.fork == Fork::Vm && expected[page::HEADER_SIZE..].iter().all(|byte| *byte == 0);
+            if !page::is_new(expected) && !is_empty_map {
                 return Err(format!("page {block} is not in the store"));
             }
             continue;
@@ -55,6 +58,12 @@ fn compare_relation(store: &Store, file: FileTag, access_method: u8, on_disk: &[
         // The metapage of SP-GiST caches page numbers without WAL.
         if page::is_new(&found) && page::is_new(&expected) || (access_method == rmgr::SPGIST && block == 0) {
             continue;
+        }
+        if has_checksums {
+            let mut again = expected;
+            again[8..10].fill(0);
+            pgformat::checksum::set(&mut again, block as u32);
+            assert!(again == expected && !pgformat::checksum::is_right(&again, block as u32 + 1), "checksum of page {block} of {file}");
         }
         if page::lsn(&expected) != page::lsn(&found) {
             return Err(format!("page {block} has LSN {} on disk and {} in the store", page::lsn(&expected), page::lsn(&found)));
@@ -112,20 +121,60 @@ fn compare_slrus(cluster: &Cluster, store: &Store) {
 
 #[test]
 fn the_store_equals_what_postgres_left_on_disk() {
-    compare(&Cluster::new(&[]), "-c full_page_writes=off");
+    let cluster = Cluster::new(&[]);
+    if ControlFile::decode(&cluster.read("global/pg_control")).unwrap().data_checksums() {
+        cluster.disable_checksums();
+    }
+    compare(&cluster, "-c full_page_writes=off");
 }
 
-/// An imported cluster may have what ours never have: checksums (so hints are logged, H-P20e), and compressed images of pages.
+/// With checksums hints are logged (H-P20e). Images of pages are compressed.
 #[test]
 fn it_does_so_with_checksums_and_page_images() {
     compare(&Cluster::new(&["--data-checksums"]), "-c full_page_writes=on -c wal_compression=pglz -c checkpoint_timeout=30s");
 }
 
-fn compare(cluster: &Cluster, options: &str) {
+/// Which files go is not in the records: recovery works it out, in 19 by other rules.
+#[test]
+fn the_same_files_of_multixacts_are_deleted() {
+    let cluster = Cluster::new(&[]);
+    let (mut store, start, major) = import(&cluster);
+    cluster.start(OPTIONS);
+    let make = |count: u32| {
+        format!(
+            "do $$ begin perform from m for key share;
+                for i in 1..{count} loop begin perform from m where id = i for share; exception when division_by_zero then end; end loop;
+            end $$;"
+        )
+    };
+    let table = "alter database template0 allow_connections true; create table m (id int primary key); insert into m select generate_series(1, 70000);";
+    cluster.sql("postgres", &format!("{table} {}", make(70_000)));
+    ["template0", "template1", "postgres"].into_iter().for_each(|database| _ = cluster.sql(database, "vacuum freeze"));
+    cluster.sql("postgres", &make(10));
+    cluster.stop();
+    for raw in cluster.wal(start) {
+        store.apply(raw.start, raw.end, &Record::decode(raw.bytes, major).unwrap()).unwrap();
+    }
+    compare_slrus(&cluster, &store);
+    for kind in [SlruKind::MultiOffsets, SlruKind::MultiMembers] {
+        let on_disk: Vec<FileTag> = cluster.slru_files().into_iter().map(|(file, _)| file).collect();
+        let first_on_disk = (0..9).find(|segment| on_disk.contains(&FileTag::slru(kind, *segment)));
+        assert!(first_on_disk > Some(0), "Postgres has deleted nothing of {kind:?}");
+        assert_eq!((0..9).find(|segment| store.blocks(FileTag::slru(kind, *segment)).is_some()), first_on_disk, "{kind:?}");
+    }
+}
+
+/// A store with the files of a cluster that is stopped, and where its WAL goes on.
+fn import(cluster: &Cluster) -> (Store, Lsn, Major) {
     let control = ControlFile::decode(&cluster.read("global/pg_control")).unwrap();
-    let start = Lsn(control.check_point_lsn.0 + 114).align_up();
+    let start = Lsn(control.check_point_lsn.0 + 26 + pgformat::Layout::of(control.major).check_point_size as u64).align_up();
     let small = cluster.files().into_iter().map(|path| (path.clone(), cluster.read(&path))).collect();
-    let mut store = Store::import(small, cluster.relation_files().into_iter().chain(cluster.slru_files()).collect(), start);
+    let store = Store::import(small, cluster.relation_files().into_iter().chain(cluster.slru_files()).collect(), start);
+    (store, start, control.major)
+}
+
+fn compare(cluster: &Cluster, options: &str) {
+    let (mut store, start, major) = import(cluster);
     cluster.start(&format!("{OPTIONS} {options}"));
     cluster.sql("postgres", include_str!("workload.sql"));
     let (before, target, after) = cluster.commits_around_a_time();
@@ -139,7 +188,7 @@ fn compare(cluster: &Cluster, options: &str) {
         .collect();
     cluster.stop();
 
-    let wal: Vec<_> = cluster.wal(start).into_iter().map(|raw| (raw.start, raw.end, Record::decode(raw.bytes).unwrap())).collect();
+    let wal: Vec<_> = cluster.wal(start).into_iter().map(|raw| (raw.start, raw.end, Record::decode(raw.bytes, major).unwrap())).collect();
     let ((last, last_end, checkpoint), earlier) = wal.split_last().unwrap();
     for (start, end, record) in earlier {
         store.apply(*start, *end, record).unwrap();

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use pgformat::Page;
 use pgformat::control::ControlFile;
-use pgformat::v17::rmgr;
+use pgformat::records::rmgr;
 use pgformat::wal::StreamDecoder;
 use pgformat::{mask, page, segment};
 use types::{BLOCK_SIZE, FileTag, Fork, Lsn};

@@ -366,7 +366,8 @@ async fn the_interval_decides(pageserver: &Pageserver, end: Lsn, files: &[(FileT
     let snapshot = stream.ask(Term(1), end, end, vec![RequestBody::GetSnapshot]).await;
     let ResponseBody::Snapshot(snapshot) = &snapshot[0] else { panic!("{snapshot:?}") };
     assert_eq!((snapshot.lsn, snapshot.control_file.len()), (end, BLOCK_SIZE));
-    assert!(snapshot.small_files.iter().any(|(path, content)| path == "PG_VERSION" && content.as_ref() == b"17\n"));
+    let major = pgformat::control::ControlFile::decode(&snapshot.control_file).unwrap().major;
+    assert!(snapshot.small_files.contains(&("PG_VERSION".into(), format!("{major}\n").into())));
     assert!(snapshot.prev_record_lsn < end && snapshot.files.len() > 500);
 }
 

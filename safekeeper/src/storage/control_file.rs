@@ -14,7 +14,7 @@ use consensus::{Configuration, History, Saved};
 use pgformat::encode::WalIdentity;
 use pgformat::segment;
 use serde::{Deserialize, Serialize};
-use types::{Lsn, PgTimelineId, Term, TimelineId};
+use types::{Lsn, Major, PgTimelineId, Term, TimelineId};
 use wire::safekeeper::{Ancestor, NewTimeline};
 
 use crate::storage::disk;
@@ -35,6 +35,9 @@ pub struct Identity {
     pub pg_timeline_id: PgTimelineId,
     /// Bytes in a segment file.
     pub wal_segment_size: u32,
+    /// The major of Postgres that writes the WAL.
+    #[serde(default, skip_serializing_if = "Major::is_implied")]
+    pub postgres_version: Major,
     /// Postgres timelines that hold this one's past, oldest first.
     #[serde(default)]
     pub ancestors: Vec<Ancestor>,
@@ -43,7 +46,12 @@ pub struct Identity {
 impl Identity {
     /// What the headers of WAL pages say.
     pub const fn wal(&self) -> WalIdentity {
-        WalIdentity { system_id: self.system_id, timeline: self.pg_timeline_id, segment_size: self.wal_segment_size }
+        WalIdentity {
+            major: self.postgres_version,
+            system_id: self.system_id,
+            timeline: self.pg_timeline_id,
+            segment_size: self.wal_segment_size,
+        }
     }
 
     /// Number of the segment that holds the byte at `lsn`.
@@ -70,7 +78,8 @@ impl Identity {
 /// Content of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlFile {
-    /// Version of this format: 1, or 2 with a `local_from_lsn`. A program that does not know that field would take holes for WAL.
+    /// Version of this format: 1; 2 with a `local_from_lsn`; 3 with a `postgres_version`. A program that does not know these fields would
+    /// take holes for WAL, or make up page headers of the wrong major.
     pub version: u32,
     /// What never changes.
     pub identity: Identity,
@@ -108,10 +117,11 @@ impl ControlFile {
             system_id: new.system_id,
             pg_timeline_id: new.pg_timeline_id,
             wal_segment_size: new.wal_segment_size,
+            postgres_version: new.postgres_version,
             ancestors: new.ancestors,
         };
         Ok(ControlFile {
-            version: 1,
+            version: if identity.postgres_version.is_implied() { 1 } else { 3 },
             identity,
             configuration,
             term: new.term,
@@ -126,7 +136,7 @@ impl ControlFile {
     /// Notes that this disk has no WAL before `lsn`.
     pub fn give_up_before(&mut self, lsn: Lsn) {
         if lsn > self.local_from_lsn {
-            (self.version, self.local_from_lsn) = (2, lsn);
+            (self.version, self.local_from_lsn) = (self.version.max(2), lsn);
         }
     }
 
@@ -139,7 +149,7 @@ impl ControlFile {
             return Err(damaged("wrong checksum".into()));
         }
         let control: ControlFile = serde_json::from_str(json).map_err(|error| damaged(error.to_string()))?;
-        if !(1..=2).contains(&control.version) {
+        if !(1..=3).contains(&control.version) {
             return Err(damaged(format!("version {} is newer than this program", control.version)));
         }
         // The checksum is right, but a person may have edited the file, and the state machine relies on the order of reigns.

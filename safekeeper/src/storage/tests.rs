@@ -19,7 +19,15 @@ const PREV: Lsn = Lsn(0x50_1200);
 
 fn identity() -> Identity {
     let (system_id, pg_timeline_id) = (7, PgTimelineId(3));
-    Identity { start_lsn: START, prev_record_lsn: PREV, system_id, pg_timeline_id, wal_segment_size: SEGMENT_SIZE, ancestors: vec![] }
+    Identity {
+        start_lsn: START,
+        prev_record_lsn: PREV,
+        system_id,
+        pg_timeline_id,
+        wal_segment_size: SEGMENT_SIZE,
+        postgres_version: types::Major::V17,
+        ancestors: vec![],
+    }
 }
 
 /// Records from `START` on with texts of these lengths, and where each one starts and ends.
@@ -135,7 +143,7 @@ fn boundaries_are_found_from_any_position() {
 
 #[test]
 fn a_boundary_is_found_behind_a_segment_switch() {
-    use pgformat::v17::{rmgr, xlog};
+    use pgformat::records::{rmgr, xlog};
     let mut log = Log::new();
     let mut writer = WalWriter::new(identity().wal(), START, PREV);
     writer.append(&NewRecord { xid: 0, rmid: rmgr::XLOG, info: xlog::SWITCH, main: vec![], images: vec![] }).unwrap();

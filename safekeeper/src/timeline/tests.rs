@@ -27,6 +27,7 @@ impl Fixture {
     fn with_context(context: Context) -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let identity = Identity {
+            postgres_version: types::Major::V17,
             start_lsn: START,
             prev_record_lsn: PREV,
             system_id: 7,
@@ -84,7 +85,11 @@ fn append(term: u64, from: Lsn, wal: &[u8]) -> Request {
 }
 
 fn log(text: &str, lengths: &[usize]) -> Vec<u8> {
-    let mut writer = WalWriter::new(WalIdentity { system_id: 7, timeline: PgTimelineId(3), segment_size: 1 << 20 }, START, PREV);
+    let mut writer = WalWriter::new(
+        WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(3), segment_size: 1 << 20 },
+        START,
+        PREV,
+    );
     for length in lengths {
         writer.append(&NewRecord::message("test", &text.bytes().cycle().take(*length).collect::<Vec<u8>>())).unwrap();
     }

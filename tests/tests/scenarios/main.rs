@@ -5,6 +5,7 @@ mod command_line;
 mod durability;
 mod files_without_wal;
 mod hosts;
+mod majors;
 mod old_disks;
 mod owners;
 mod pages;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use harness::{Cluster, Ledger, eventually, query};
 use pgformat::mask;
-use pgformat::v17::rmgr;
+use pgformat::records::rmgr;
 use types::{FileTag, Fork};
 
 const WORKLOAD: &str = "

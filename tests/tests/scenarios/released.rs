@@ -8,7 +8,7 @@ use harness::{Cluster, varve_binary};
 use serde_json::Value;
 
 /// The folders of `tests/released`.
-const RELEASES: [u32; 2] = [1, 2];
+const RELEASES: [u32; 3] = [1, 2, 3];
 
 fn recorded(release: u32, name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("released/{release}/{name}"))
@@ -40,6 +40,14 @@ fn what_was_stored_in_format_2_opens_whole() {
         cluster.varve(&["archive", "verify", branch]);
     }
     assert_eq!(cluster.refused(&["lsn", "parent"]).0, 3, "it stays deleted");
+}
+
+/// It is of PostgreSQL 18 with data checksums, so catalog, safekeepers and stored records name their major. `varve up` finds a fitting
+/// Postgres by itself.
+#[test]
+fn what_was_stored_for_another_major_opens_whole() {
+    let facts = "SELECT current_setting('server_version_num')::int / 10000, current_setting('data_checksums')";
+    assert_eq!(open_and_ask(3).sql("child", facts), "18|on");
 }
 
 /// Starts the cluster of a release, which must answer as it did then.

@@ -21,7 +21,7 @@ struct Cluster {
 impl PageSource for Cluster {
     async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber], _: Lsn) -> Result<Bytes, PageClientError> {
         tokio::time::sleep(self.latency_max.mul_f64(rand::random())).await;
-        let path = pagefs::path(file, 0).unwrap();
+        let path = pagefs::path(crate::testing::major(), file, 0).unwrap();
         // In the cluster itself, tablespaces are where their links lead.
         Ok(read_pages(&self.data.join(path.replace(TABLESPACES_DIRECTORY, "pg_tblspc")), blocks))
     }
@@ -34,7 +34,7 @@ impl PageSource for Cluster {
 impl Cluster {
     /// Everything in the cluster but WAL, which is on plain disk and linked.
     fn describe(&self, wal: PathBuf) -> DataDirectory {
-        let mut all = DataDirectory { links: vec![("pg_wal".into(), wal)], ..DataDirectory::default() };
+        let mut all = DataDirectory { major: crate::testing::major(), links: vec![("pg_wal".into(), wal)], ..DataDirectory::default() };
         self.collect("", &mut all);
         all
     }

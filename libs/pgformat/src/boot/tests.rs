@@ -4,7 +4,8 @@ use super::*;
 use crate::encode::WalIdentity;
 
 const SEGMENT: u32 = 16 << 20;
-const IDENTITY: WalIdentity = WalIdentity { system_id: 0x1122_3344_5566_7788, timeline: PgTimelineId(1), segment_size: SEGMENT };
+const IDENTITY: WalIdentity =
+    WalIdentity { major: types::Major::V17, system_id: 0x1122_3344_5566_7788, timeline: PgTimelineId(1), segment_size: SEGMENT };
 
 fn counters() -> CheckPoint {
     CheckPoint {

@@ -33,14 +33,21 @@ fn damage_and_foreign_clusters_are_refused() {
     assert_eq!(ControlFile::decode(&damaged), Err(ControlError::Checksum));
     let mut older = file();
     older[8] = 0x14;
-    assert_eq!(
-        ControlFile::decode(&older).unwrap_err().to_string(),
-        "pg_control has version 1556; only PostgreSQL 17 (version 1700) is supported"
-    );
+    assert_eq!(ControlFile::decode(&older), Err(ControlError::Version(1556, 202_406_281)));
     let mut large_blocks = file();
     large_blocks[217] = 0x40;
     let checksum = crc32c::crc32c(&large_blocks[..288]);
     large_blocks[288..292].copy_from_slice(&checksum.to_le_bytes());
     assert_eq!(ControlFile::decode(&large_blocks), Err(ControlError::Build("block size")));
     (0..300).for_each(|length| assert!(length >= 292 || ControlFile::decode(&file()[..length]).is_err()));
+}
+
+#[test]
+fn no_checkpoint_is_read_by_the_layout_of_another_major() {
+    let check_point =
+        CheckPoint { next_xid: 7 << 32, next_multi_offset: 5 << 32, logical_decoding: true, time: 9, ..CheckPoint::default() };
+    let bytes = check_point.encode(Major::V19);
+    assert_eq!((bytes[24], bytes[36], bytes[52], bytes[72]), (1, 7, 5, 9));
+    assert_eq!(CheckPoint::decode(&bytes, Major::V19), Ok(check_point));
+    assert_eq!(CheckPoint::decode(&bytes, Major::V18), Err(Short));
 }

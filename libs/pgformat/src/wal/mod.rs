@@ -12,7 +12,7 @@ pub use page_header::{LongHeader, PageHeader};
 pub use record::{BlockRef, Record};
 pub use stream::{RawRecord, StreamDecoder};
 
-use types::Lsn;
+use types::{Lsn, Major};
 
 use crate::Short;
 
@@ -48,6 +48,16 @@ pub enum WalError {
         at: Lsn,
         /// What is wrong.
         reason: &'static str,
+    },
+    /// A page of another major than the stream is of.
+    #[error("the WAL page at {at} is of PostgreSQL {found}, in the WAL of PostgreSQL {expected}")]
+    OtherMajor {
+        /// Start of the page.
+        at: Lsn,
+        /// The stream's major.
+        expected: Major,
+        /// The page's.
+        found: Major,
     },
     /// A record that breaks the format or its checksum.
     #[error("invalid WAL record at {at}: {reason}")]

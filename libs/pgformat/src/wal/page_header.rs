@@ -5,17 +5,14 @@
 //! first page of a segment: 24 system identifier u64 | 32 segment size u32 | 36 page size u32
 //! ```
 
-use types::{Lsn, PgTimelineId};
+use types::{Lsn, Major, PgTimelineId};
 
 use super::{PAGE_SIZE, WalError};
-use crate::{Cursor, v17};
+use crate::{Cursor, Layout};
 
 /// The first page of a segment begins with bytes of a record from the page before.
 pub const FIRST_IS_CONTRECORD: u16 = 0x0001;
 const LONG_HEADER: u16 = 0x0002;
-/// The record that should continue here was lost in a crash; another one begins instead.
-pub const FIRST_IS_OVERWRITE_CONTRECORD: u16 = 0x0008;
-const ALL_FLAGS: u16 = 0x000F;
 
 /// What only the first page of a segment says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +26,8 @@ pub struct LongHeader {
 /// Header of one WAL page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageHeader {
+    /// Who wrote it, by its magic number.
+    pub major: Major,
     /// `XLP_*` bits, without the one for a long header.
     pub flags: u16,
     /// Timeline of the page's first record.
@@ -66,10 +65,8 @@ impl PageHeader {
         if magic == 0 && flags == 0 && address.0 == 0 {
             return Err(WalError::Zeros { at });
         }
-        if magic != v17::WAL_PAGE_MAGIC {
-            return Err(wrong("it is not WAL of PostgreSQL 17"));
-        }
-        if flags & !ALL_FLAGS != 0 {
+        let major = Layout::find(|layout| layout.wal_page_magic == magic).ok_or(wrong("it is not WAL of PostgreSQL 15 to 19"))?;
+        if flags & !Layout::of(major).wal_page_flags != 0 {
             return Err(wrong("unknown flags"));
         }
         if address != at {
@@ -92,13 +89,18 @@ impl PageHeader {
             }
             long = Some(LongHeader { system_id, segment_size });
         }
-        Ok(PageHeader { flags: flags & !LONG_HEADER, timeline, address, remaining, long })
+        Ok(PageHeader { major, flags: flags & !LONG_HEADER, timeline, address, remaining, long })
+    }
+
+    /// Whether the record that should continue here was lost in a crash, and another one begins instead.
+    pub const fn overwrites_contrecord(&self) -> bool {
+        self.flags & Layout::of(self.major).overwrite_contrecord != 0
     }
 
     /// Appends the header's bytes to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let long_flag = if self.long.is_some() { LONG_HEADER } else { 0 };
-        out.extend_from_slice(&v17::WAL_PAGE_MAGIC.to_le_bytes());
+        out.extend_from_slice(&Layout::of(self.major).wal_page_magic.to_le_bytes());
         out.extend_from_slice(&(self.flags | long_flag).to_le_bytes());
         out.extend_from_slice(&self.timeline.0.to_le_bytes());
         out.extend_from_slice(&self.address.0.to_le_bytes());

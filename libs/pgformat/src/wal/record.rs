@@ -11,11 +11,11 @@
 //! ```
 
 use bytes::Bytes;
-use types::{BlockNumber, FileTag, Fork, Lsn, Xid};
+use types::{BlockNumber, FileTag, Fork, Lsn, Major, Xid};
 
 use super::image::BlockImage;
 use super::{RECORD_HEADER_SIZE, WalError};
-use crate::{Cursor, v17};
+use crate::{Cursor, records};
 
 const FORK_MASK: u8 = 0x0F;
 const HAS_IMAGE: u8 = 0x10;
@@ -54,6 +54,8 @@ pub struct BlockRef {
 /// A decoded WAL record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
+    /// Whose rules say what it means. The record itself does not tell: the pages of WAL around it do.
+    pub major: Major,
     /// Transaction that wrote it, or zero.
     pub xid: Xid,
     /// Kind of record within its resource manager (high four bits) and `XLR_*` flags (low ones).
@@ -82,7 +84,7 @@ struct Lengths {
 impl Record {
     /// Kind of record within its resource manager, without flags.
     pub const fn kind(&self) -> u8 {
-        self.info & v17::INFO_MASK
+        self.info & records::INFO_MASK
     }
 
     /// The reference with this id.
@@ -92,11 +94,11 @@ impl Record {
 
     /// The record's name as `pg_waldump` prints it, for messages: `Heap/INSERT`.
     pub fn name(&self) -> String {
-        v17::record_name(self.rmid, self.info)
+        records::record_name(self.major, self.rmid, self.info)
     }
 
     /// Takes a whole record apart. Its checksum was checked by [`super::StreamDecoder`]; the parts are slices of `bytes`.
-    pub fn decode(bytes: Bytes) -> Result<Record, WalError> {
+    pub fn decode(bytes: Bytes, major: Major) -> Result<Record, WalError> {
         let mut fields = Cursor::new(&bytes);
         let length = fields.u32()? as usize;
         let xid = fields.u32()?;
@@ -107,7 +109,7 @@ impl Record {
         if length != bytes.len() {
             return Err(WalError::Malformed("its length field is wrong"));
         }
-        let mut record = Record { xid, info, rmid, prev, main: Bytes::new(), blocks: Vec::new(), origin: None, toplevel_xid: None };
+        let mut record = Record { major, xid, info, rmid, prev, main: Bytes::new(), blocks: Vec::new(), origin: None, toplevel_xid: None };
         let mut lengths = [Lengths::default(); BLOCK_ID_MAX as usize + 1];
         let (mut main_length, mut payload) = (0, 0);
         // As in DecodeXLogRecord: the headers end where the rest is exactly as long as they promise.
@@ -197,7 +199,7 @@ impl Record {
     }
 
     /// Reads back what [`Record::encode_for_block`] wrote for page `block` of `file`; gives the record and that page's block id.
-    pub fn decode_stored(bytes: &Bytes, file: FileTag, block: BlockNumber) -> Result<(Record, u8), WalError> {
+    pub fn decode_stored(bytes: &Bytes, major: Major, file: FileTag, block: BlockNumber) -> Result<(Record, u8), WalError> {
         let mut fields = Cursor::new(bytes);
         let rmid = fields.u8()?;
         let info = fields.u8()?;
@@ -249,7 +251,7 @@ impl Record {
             image.data = bytes.slice(image_start..data_start);
         }
         let main = bytes.slice(main_start..image_start);
-        Ok((Record { xid, info, rmid, prev: Lsn::INVALID, main, blocks, origin: None, toplevel_xid: None }, id))
+        Ok((Record { major, xid, info, rmid, prev: Lsn::INVALID, main, blocks, origin: None, toplevel_xid: None }, id))
     }
 }
 

@@ -10,11 +10,11 @@
 use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
-use types::Lsn;
+use types::{Lsn, Major};
 
-use super::page_header::{FIRST_IS_CONTRECORD, FIRST_IS_OVERWRITE_CONTRECORD, PageHeader};
+use super::page_header::{FIRST_IS_CONTRECORD, PageHeader};
 use super::{PAGE_SIZE, RECORD_HEADER_SIZE, RECORD_SIZE_MAX, WalError};
-use crate::{segment, v17};
+use crate::{records, segment};
 
 /// One whole record and its place.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +55,8 @@ enum State {
 pub struct StreamDecoder {
     /// Bytes of a WAL segment.
     segment_size: u32,
+    /// The major that all pages must be of: as demanded, or that of the first one.
+    major: Option<Major>,
     /// Whether records are given out with their content.
     keeps_content: bool,
     /// Whether checksums are computed and compared.
@@ -85,6 +87,7 @@ impl StreamDecoder {
     pub fn new(start: Lsn, segment_size: u32) -> StreamDecoder {
         StreamDecoder {
             segment_size,
+            major: None,
             keeps_content: true,
             verifies_checksums: true,
             checksum: 0,
@@ -122,6 +125,17 @@ impl StreamDecoder {
     #[must_use]
     pub fn after(self, prev: Lsn) -> StreamDecoder {
         StreamDecoder { prev_record_lsn: Some(prev), ..self }
+    }
+
+    /// Demands that the WAL is of `major`. Otherwise the first page header decides.
+    #[must_use]
+    pub fn of(self, major: Major) -> StreamDecoder {
+        StreamDecoder { major: Some(major), ..self }
+    }
+
+    /// Whose WAL this is, once that is known.
+    pub const fn major(&self) -> Option<Major> {
+        self.major
     }
 
     /// End of what was fed: where the next piece must start.
@@ -229,6 +243,10 @@ impl StreamDecoder {
         }
         let page = self.at;
         let header = PageHeader::decode(&self.page_header, page, self.segment_size)?;
+        let expected = *self.major.get_or_insert(header.major);
+        if header.major != expected {
+            return Err(WalError::OtherMajor { at: page, expected, found: header.major });
+        }
         self.page_header.clear();
         self.at.0 += size as u64;
         let wrong = |reason| Err(WalError::PageHeader { at: page, reason });
@@ -241,7 +259,7 @@ impl StreamDecoder {
             }
             State::Seek => self.state = State::Boundary,
             // The writer crashed inside this record; after its recovery it marked the place and began anew (hazard H-P20c).
-            State::Inside { .. } if header.flags & FIRST_IS_OVERWRITE_CONTRECORD != 0 => self.state = State::Boundary,
+            State::Inside { .. } if header.overwrites_contrecord() => self.state = State::Boundary,
             State::Inside { .. } if !continues => return wrong("the record before it is not continued"),
             State::Inside { total, done, .. } if header.remaining != total - done => {
                 return wrong("the record before it has another length");
@@ -332,7 +350,7 @@ impl StreamDecoder {
             _ => self.prev_record_lsn = Some(start),
         }
         let mut end = self.at.align_up();
-        if rmid == v17::rmgr::XLOG && info & v17::INFO_MASK == v17::xlog::SWITCH {
+        if rmid == records::rmgr::XLOG && info & records::INFO_MASK == records::xlog::SWITCH {
             end = segment::round_up(end, self.segment_size);
         }
         Ok(self.skip_padding(RawRecord { start, end, bytes }))

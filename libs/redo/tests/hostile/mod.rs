@@ -45,8 +45,9 @@ pub fn mutate(wal: &Path, seed: u64) -> u64 {
             count += 1;
             let mut bytes = BytesMut::from(&raw.bytes[..]);
             spoiler.spoil(&mut bytes[4..]);
-            let spoiled = Record::decode(bytes.freeze());
-            let mut record = Record::decode(raw.bytes).unwrap();
+            let major = decoder.major().unwrap();
+            let spoiled = Record::decode(bytes.freeze(), major);
+            let mut record = Record::decode(raw.bytes, major).unwrap();
             for index in 0..record.blocks.len() {
                 let Some(image) = record.blocks[index].image.take().filter(|image| !image.apply) else { continue };
                 let mut page = image.restore().unwrap();

@@ -30,9 +30,15 @@ impl Server {
             chown(dir.path(), Some(uid), Some(gid)).unwrap();
         }
         let server = Server { bin: postgres.join("bin"), dir, user };
-        let mut initdb = vec!["-D", "data", "-U", "postgres", "-A", "trust", "--no-sync", "--no-instructions", "--no-locale", "-E", "UTF8"];
-        settings.iter().for_each(|setting| initdb.extend(["-c", setting]));
-        server.run("initdb", &initdb);
+        server
+            .run("initdb", &["-D", "data", "-U", "postgres", "-A", "trust", "--no-sync", "--no-instructions", "--no-locale", "-E", "UTF8"]);
+        let file = server.path("data/postgresql.conf");
+        let lines = settings.iter().map(|setting| format!("{}'\n", setting.replacen('=', "='", 1)));
+        std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &lines.collect::<String>()).unwrap();
+        // With checksums hints move LSNs, which recovery leaves alone: far fewer pages could be compared.
+        if server.control_file().data_checksums() {
+            server.run("pg_checksums", &["--disable", "--no-sync", "data"]);
+        }
         server.run("/bin/cp", &["-a", "data", "replica"]);
         server
     }
@@ -66,7 +72,12 @@ impl Server {
 
     /// Start of the last checkpoint's record, where a clean stop ended the WAL.
     pub fn check_point_lsn(&self) -> Lsn {
-        ControlFile::decode(&std::fs::read(self.path("data/global/pg_control")).unwrap()).unwrap().check_point_lsn
+        self.control_file().check_point_lsn
+    }
+
+    /// Its `pg_control`.
+    pub fn control_file(&self) -> ControlFile {
+        ControlFile::decode(&std::fs::read(self.path("data/global/pg_control")).unwrap()).unwrap()
     }
 
     /// Stops it: `fast`, or `immediate` as if it had crashed.

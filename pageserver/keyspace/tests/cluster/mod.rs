@@ -32,6 +32,10 @@ impl Cluster {
         cluster
     }
 
+    pub fn disable_checksums(&self) {
+        self.run("pg_checksums", &["--disable", "--no-sync", &self.data_text()], "");
+    }
+
     fn is_root(&self) -> bool {
         Command::new("id").arg("-u").output().unwrap().stdout == b"0\n"
     }

@@ -74,8 +74,10 @@ impl Store {
     /// The first versions: a cleanly stopped data directory, whose last record ends at `end`.
     pub fn import(small: Vec<(String, Vec<u8>)>, files: Vec<(FileTag, Vec<u8>)>, end: Lsn) -> Store {
         let mut versions = Versions::default();
+        let control = small.iter().find(|(path, _)| path == "global/pg_control").unwrap();
+        let major = ControlFile::decode(&control.1).unwrap().major;
         for (path, content) in small {
-            for (key, value) in keyspace::import(&path, &content).unwrap() {
+            for (key, value) in keyspace::import(major, &path, &content).unwrap() {
                 versions.put(key, end, value);
             }
         }

@@ -75,7 +75,7 @@ pub async fn idle(size: Size) {
     println!("  made in {:.1} s: {:.2} ms each", start.elapsed().as_secs_f64(), start.elapsed().as_secs_f64() * 1e3 / count as f64);
     report(&mut node, "never written", count, empty, size).await;
 
-    let identity = WalIdentity { system_id: 7, timeline: PgTimelineId(1), segment_size: 1 << 24 };
+    let identity = WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(1), segment_size: 1 << 24 };
     let mut writer = WalWriter::new(identity, START.0, START.1);
     writer.append(&NewRecord::message("bench", &[1; 10_000])).expect("a record");
     let wal = Bytes::from(writer.into_bytes());

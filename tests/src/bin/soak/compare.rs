@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::BytesMut;
-use pgformat::v17::rmgr;
+use pgformat::records::rmgr;
 use pgformat::{Page, mask, page};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Term};
 use wire::client::{CopyReader, CopyWriter};

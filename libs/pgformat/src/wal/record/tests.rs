@@ -24,6 +24,7 @@ fn with_blocks() -> Record {
         image: (id == 2).then(|| image.clone()),
     };
     Record {
+        major: Major::V17,
         xid: 777,
         info: 0x30,
         rmid: 11,
@@ -45,7 +46,7 @@ fn a_stored_record_keeps_one_block_and_names_the_others() {
     let record = with_blocks();
     for block in &record.blocks {
         let stored = record.encode_for_block(block.id).unwrap();
-        let (back, id) = Record::decode_stored(&stored, block.file, block.block).unwrap();
+        let (back, id) = Record::decode_stored(&stored, Major::V17, block.file, block.block).unwrap();
         assert_eq!(id, block.id);
         assert_eq!(back.main, record.main);
         for (found, expected) in back.blocks.iter().zip(&record.blocks) {
@@ -60,7 +61,7 @@ fn a_stored_record_keeps_one_block_and_names_the_others() {
             }
         }
         for length in 0..stored.len().min(240) {
-            let _ = Record::decode_stored(&stored.slice(..length), block.file, block.block);
+            let _ = Record::decode_stored(&stored.slice(..length), Major::V17, block.file, block.block);
         }
     }
     assert_eq!(record.encode_for_block(3), None);
@@ -81,10 +82,10 @@ fn images_survive_the_way_through_wal() {
     let compressed =
         BlockImage { compression: Compression::Lz4, data: lz4_flex::block::compress(&image.data).into(), apply: false, ..image.clone() };
     let new = NewRecord::pages(vec![(FILE, 7, image.clone()), (FILE, 8, compressed.clone())]);
-    let record = Record::decode(new.encode(Lsn(8)).unwrap().into()).unwrap();
+    let record = Record::decode(new.encode(Lsn(8)).unwrap().into(), Major::V17).unwrap();
     assert_eq!(record.name(), "XLOG/FPI");
     assert_eq!(record.blocks.iter().map(|block| block.image.clone().unwrap()).collect::<Vec<_>>(), [image, compressed]);
-    let (stored, _) = Record::decode_stored(&record.encode_for_block(1).unwrap(), FILE, 8).unwrap();
+    let (stored, _) = Record::decode_stored(&record.encode_for_block(1).unwrap(), Major::V17, FILE, 8).unwrap();
     assert_eq!(stored.blocks[1].image, None, "an image for comparison only is not stored");
 }
 
@@ -95,7 +96,7 @@ fn contradictory_headers_are_refused() {
         let mut bytes = vec![0; 24];
         bytes.extend_from_slice(content);
         bytes[0] = bytes.len() as u8;
-        Record::decode(bytes.into())
+        Record::decode(bytes.into(), Major::V17)
     };
     assert!(record(&[255, 2, 1, 1]).is_ok());
     for (content, what) in [

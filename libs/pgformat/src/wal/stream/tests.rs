@@ -3,10 +3,10 @@ use types::PgTimelineId;
 
 use super::*;
 use crate::encode::{NewRecord, WalIdentity, WalWriter};
-use crate::v17::{logical_message, rmgr, xlog};
+use crate::records::{logical_message, rmgr, xlog};
 
 const SEGMENT: u32 = 1 << 20;
-const IDENTITY: WalIdentity = WalIdentity { system_id: 7, timeline: PgTimelineId(1), segment_size: SEGMENT };
+const IDENTITY: WalIdentity = WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(1), segment_size: SEGMENT };
 const PREV: Lsn = Lsn(0x10_0028);
 
 fn record(length: usize) -> NewRecord {
@@ -63,7 +63,7 @@ proptest! {
         prop_assert_eq!(found.iter().map(|record| record.start).collect::<Vec<_>>(), starts);
         prop_assert_eq!(found.last().unwrap().end, at);
         for (record, length) in found.iter().zip(&lengths).filter(|_| kind == 0) {
-            prop_assert_eq!(crate::wal::Record::decode(record.bytes.clone()).unwrap().main.len(), *length);
+            prop_assert_eq!(crate::wal::Record::decode(record.bytes.clone(), Major::V17).unwrap().main.len(), *length);
         }
         // Reading again from any boundary gives the rest.
         let middle = &found[found.len() / 2];
@@ -90,7 +90,7 @@ proptest! {
             prop_assert_eq!(place(&checked.next()), place(&found));
             let Ok(Some(record)) = found else { break };
             prop_assert_eq!(record.start, starts[count]);
-            let _ = crate::wal::Record::decode(record.bytes);
+            let _ = crate::wal::Record::decode(record.bytes, Major::V17);
             count += 1;
         }
     }
@@ -99,7 +99,7 @@ proptest! {
     fn hostile_content_never_panics(bytes: Vec<u8>) {
         let mut record = (bytes.len() as u32 + 4).to_le_bytes().to_vec();
         record.extend_from_slice(&bytes);
-        let _ = crate::wal::Record::decode(record.into());
+        let _ = crate::wal::Record::decode(record.into(), Major::V17);
     }
 }
 
@@ -134,7 +134,7 @@ fn a_record_lost_in_a_crash_is_passed() {
     let mut writer = WalWriter::new(IDENTITY, page, starts[0]);
     let first = writer.append(&NewRecord { info: xlog::OVERWRITE_CONTRECORD, main: vec![0; 16], ..switch() }).unwrap();
     let mut after = writer.into_bytes();
-    after[2] = FIRST_IS_OVERWRITE_CONTRECORD as u8;
+    after[2] = 0x08;
     let mut decoder = StreamDecoder::new(start, SEGMENT).after(PREV);
     decoder.feed(start, &bytes).unwrap();
     decoder.feed(page, &after).unwrap();
@@ -186,4 +186,28 @@ fn memory_follows_the_bytes_that_came() {
     decoder.feed(start, &[&RECORD_SIZE_MAX.to_le_bytes()[..], &[1; 996]].concat()).unwrap();
     assert_eq!(decoder.next(), Ok(None));
     assert!(decoder.gathered.capacity() < 10_000);
+}
+
+/// 19 moved the flag, and gave its old bit no meaning.
+#[test]
+fn pages_are_read_by_their_own_major_and_a_stream_has_one() {
+    let page = Lsn(0x18_2000);
+    let written = |major| {
+        let mut writer = WalWriter::new(WalIdentity { major, ..IDENTITY }, page, PREV);
+        writer.append(&record(100)).unwrap();
+        writer.into_bytes()
+    };
+    for (major, flag, overwrites) in
+        [(Major::V18, 8, Ok(true)), (Major::V18, 4, Ok(false)), (Major::V19, 4, Ok(true)), (Major::V19, 8, Err(()))]
+    {
+        let mut bytes = written(major);
+        bytes[2] = flag;
+        assert_eq!(PageHeader::decode(&bytes, page, SEGMENT).map(|header| header.overwrites_contrecord()).map_err(drop), overwrites);
+    }
+    let mut decoder = StreamDecoder::new(page, SEGMENT).of(Major::V17);
+    decoder.feed(page, &written(Major::V18)).unwrap();
+    assert_eq!(decoder.next(), Err(WalError::OtherMajor { at: page, expected: Major::V17, found: Major::V18 }));
+    let mut unknown = written(Major::V19);
+    unknown[0] += 1;
+    assert!(PageHeader::decode(&unknown, page, SEGMENT).unwrap_err().to_string().contains("not WAL of PostgreSQL 15 to 19"));
 }

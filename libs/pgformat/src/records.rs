@@ -1,10 +1,7 @@
-//! What differs between major versions of Postgres, for version 17: magic numbers, resource managers and their kinds of records
-//! (access/rmgrlist.h and the headers of the access methods). Other majors get a module like this one.
+//! Resource managers and their kinds of records (access/rmgrlist.h and the headers of the access methods), of all majors.
 
-/// First bytes of every WAL page (`XLOG_PAGE_MAGIC`).
-pub const WAL_PAGE_MAGIC: u16 = 0xD116;
-/// Version of `pg_control` (`PG_CONTROL_VERSION`).
-pub const CONTROL_VERSION: u32 = 1700;
+use types::Major;
+
 /// The bits of a record's info byte that belong to its resource manager.
 pub const INFO_MASK: u8 = 0xF0;
 /// Kind of a transaction record: `xact` uses the highest bit as a flag.
@@ -42,7 +39,7 @@ resource_managers! {
     0 XLOG "XLOG" xlog {
         CHECKPOINT_SHUTDOWN = 0x00 CHECKPOINT_ONLINE = 0x10 NOOP = 0x20 NEXTOID = 0x30 SWITCH = 0x40 BACKUP_END = 0x50
         PARAMETER_CHANGE = 0x60 RESTORE_POINT = 0x70 FPW_CHANGE = 0x80 END_OF_RECOVERY = 0x90 FPI_FOR_HINT = 0xA0 FPI = 0xB0
-        OVERWRITE_CONTRECORD = 0xD0 CHECKPOINT_REDO = 0xE0
+        ASSIGN_LSN = 0xC0 OVERWRITE_CONTRECORD = 0xD0 CHECKPOINT_REDO = 0xE0 LOGICAL_DECODING_STATUS_CHANGE = 0xF0
     }
     1 XACT "Transaction" xact {
         COMMIT = 0x00 PREPARE = 0x10 ABORT = 0x20 COMMIT_PREPARED = 0x30 ABORT_PREPARED = 0x40 ASSIGNMENT = 0x50 INVALIDATIONS = 0x60
@@ -88,8 +85,18 @@ resource_managers! {
     21 LOGICAL_MESSAGE "LogicalMessage" logical_message { MESSAGE = 0x00 }
 }
 
+/// What three kinds of `Heap2` records are in 15 and 16, where pruning and freezing are apart.
+pub mod old_heap2 {
+    /// `Heap2/PRUNE`
+    pub const PRUNE: u8 = 0x10;
+    /// `Heap2/VACUUM`
+    pub const VACUUM: u8 = 0x20;
+    /// `Heap2/FREEZE_PAGE`
+    pub const FREEZE_PAGE: u8 = 0x30;
+}
+
 /// The name of a kind of record, for messages: `Heap/INSERT+INIT`, `custom_rmgr_130/10`.
-pub fn record_name(rmid: u8, info: u8) -> String {
+pub fn record_name(major: Major, rmid: u8, info: u8) -> String {
     let mut kind = info & INFO_MASK;
     let mut init = "";
     match rmid {
@@ -100,7 +107,14 @@ pub fn record_name(rmid: u8, info: u8) -> String {
         }
         _ => {}
     }
-    match names(rmid, kind) {
+    let is_old_heap2 = rmid == rmgr::HEAP2 && major < Major::V17;
+    let names = match kind {
+        old_heap2::PRUNE if is_old_heap2 => Some(("Heap2", Some("PRUNE"))),
+        old_heap2::VACUUM if is_old_heap2 => Some(("Heap2", Some("VACUUM"))),
+        old_heap2::FREEZE_PAGE if is_old_heap2 => Some(("Heap2", Some("FREEZE_PAGE"))),
+        _ => names(rmid, kind),
+    };
+    match names {
         Some((manager, Some(name))) => format!("{manager}/{name}{init}"),
         Some((manager, None)) => format!("{manager}/{kind:02X}{init}"),
         None if rmid >= CUSTOM_RMGR_MIN => format!("custom_rmgr_{rmid}/{kind:02X}"),
@@ -114,11 +128,12 @@ mod tests {
 
     #[test]
     fn names_are_those_of_pg_waldump() {
-        assert_eq!(record_name(rmgr::HEAP, 0x80), "Heap/INSERT+INIT");
-        assert_eq!(record_name(rmgr::XACT, 0x80), "Transaction/COMMIT");
-        assert_eq!(record_name(rmgr::GIN, gin::VACUUM_DATA_LEAF_PAGE | 0x02), "Gin/VACUUM_DATA_LEAF_PAGE");
-        assert_eq!(record_name(rmgr::LOGICAL_MESSAGE, 0), "LogicalMessage/MESSAGE");
-        assert_eq!(record_name(130, 0x10), "custom_rmgr_130/10");
-        assert_eq!(record_name(40, 0), "rmgr_40/00");
+        assert_eq!(record_name(Major::V17, rmgr::HEAP, 0x80), "Heap/INSERT+INIT");
+        assert_eq!(record_name(Major::V17, rmgr::XACT, 0x80), "Transaction/COMMIT");
+        assert_eq!(record_name(Major::V17, rmgr::GIN, gin::VACUUM_DATA_LEAF_PAGE | 0x02), "Gin/VACUUM_DATA_LEAF_PAGE");
+        assert_eq!(record_name(Major::V17, rmgr::LOGICAL_MESSAGE, 0), "LogicalMessage/MESSAGE");
+        assert_eq!(record_name(Major::V17, 130, 0x10), "custom_rmgr_130/10");
+        assert_eq!(record_name(Major::V17, 40, 0), "rmgr_40/00");
+        assert_eq!(record_name(Major::V16, rmgr::HEAP2, 0x30), "Heap2/FREEZE_PAGE");
     }
 }
