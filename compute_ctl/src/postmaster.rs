@@ -1,18 +1,21 @@
 //! One postmaster and everything that it starts: started, signalled and, if need be, killed as a whole.
 //!
 //! # After a crash
-//! When this process dies, however suddenly, the kernel sends the postmaster SIGQUIT, which ends all backends at once. If both die so
-//! quickly that something stays alive, the next start finds it through the file that [`Postmaster::start`] writes, and kills it.
+//! When this process dies, however suddenly, the kernel sends the postmaster SIGQUIT, which ends all backends at once. A stopped postmaster
+//! is continued for that: it has a process group of its own, and the kernel sends SIGCONT to a stopped group that loses its parent. What
+//! still lives then, because the postmaster was killed too or a program left it, is ended by [`kill_left_over`].
 //!
-//! # Programs that Postgres starts
-//! `COPY … PROGRAM` and extensions may start programs that leave their parents, and so cannot be found below the postmaster. All of them
-//! inherit a mark in their environment. A program that clears its environment is not found: only a container or a user of its own would
-//! stop it.
+//! # The mark
+//! Every process that comes from Postgres inherits a mark, by which it is found when its parent is gone. The mark is a number in the limit
+//! on file locks (`RLIMIT_LOCKS`), which Linux does not enforce. The environment would not do: it reads as empty while a process is in
+//! `exec`, backends overwrite theirs with their title, and programs may clear it. It serves only as a second mark, for systems that have
+//! set that limit too low to hold the number. A program that sheds both on purpose is not found: only a container would stop it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -20,10 +23,12 @@ use std::process::{Child, Command, ExitStatus};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal, set_parent_process_death_signal};
+use rustix::process::{
+    Pid, PidfdFlags, Resource, Rlimit, Signal, getpid, getppid, pidfd_open, pidfd_send_signal, set_parent_process_death_signal, setrlimit,
+};
 use tokio::sync::{oneshot, watch};
 
-/// Environment variable that marks a process as started by a compute. Its value is the path of that compute's file about the postmaster.
+/// Environment variable that is the second mark. Its value is the path of that compute's file about the postmaster.
 const MARK: &str = "VARVE_POSTMASTER";
 /// How long killed processes may take to be gone. One that waits for a disk cannot die earlier.
 const KILL_PATIENCE: Duration = Duration::from_secs(10);
@@ -45,8 +50,6 @@ impl Postmaster {
     /// This takes a thread that lives as long as the postmaster. The kernel tells a child of its parent's death when the *thread* ends that
     /// made the child, and a runtime's threads come and go.
     pub async fn start(mut command: Command, pid_file: &Path) -> io::Result<Postmaster> {
-        // SAFETY: one system call that touches nothing of the parent's. It runs after the change of user, which would clear the setting.
-        unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::QUIT))?)) };
         mark(&mut command, pid_file);
         let (started, starting) = oneshot::channel();
         let (ended, exited) = watch::channel(None);
@@ -122,9 +125,27 @@ impl Drop for Postmaster {
     }
 }
 
-/// Lets [`kill_left_over`] find what becomes of `command`, and all that it starts.
+/// Ties `command` to this process: it gets SIGQUIT when the thread that spawns it ends, and [`kill_left_over`] finds it with all that it
+/// starts. Call this after the change of user has been set up, which would clear the signal.
 pub fn mark(command: &mut Command, pid_file: &Path) {
-    command.env(MARK, pid_file);
+    let (parent, number) = (getpid(), Some(mark_number(pid_file)));
+    command.env(MARK, pid_file).process_group(0);
+    let tie = move || {
+        // If the system's own limit is lower, the environment has to do.
+        let _ = setrlimit(Resource::Locks, Rlimit { current: number, maximum: number });
+        set_parent_process_death_signal(Some(Signal::QUIT))?;
+        // A parent that has died since the fork sends no signal any more.
+        if getppid() == Some(parent) { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ESRCH)) }
+    };
+    // SAFETY: system calls alone, which touch nothing of the parent's.
+    unsafe { command.pre_exec(tie) };
+}
+
+/// The mark of the compute with this file: far above any limit that a person would set, and below "unlimited".
+fn mark_number(pid_file: &Path) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    pid_file.hash(&mut hasher);
+    hasher.finish() >> 2 | 1 << 62
 }
 
 /// Kills what an earlier compute left alive, if anything: `pid_file` is the one given to [`Postmaster::start`].
@@ -142,8 +163,10 @@ fn kill_postmaster(pid_file: &Path) -> io::Result<()> {
     if start_time(pid).as_deref() != Some(started) {
         return Ok(());
     }
-    let process = open_process(pid)?;
-    kill_tree(pid, &process);
+    // It may have ended by itself since.
+    if let Ok(process) = open_process(pid) {
+        kill_tree(pid, &process);
+    }
     match start_time(pid) {
         Some(time) if time == started => Err(io::Error::other(format!("process {pid} of an earlier compute does not die"))),
         _ => Ok(()),
@@ -180,53 +203,90 @@ fn send_signal(process: &OwnedFd, signal: Signal) {
 
 /// Kills a postmaster and all processes below it.
 ///
-/// Backends are in sessions of their own and may start programs (`COPY FROM PROGRAM`), so no signal reaches all of them at once. The
-/// postmaster is stopped first, so that it starts no more while its children are looked for, and killed last, since they are recognised by
-/// their parent.
+/// Backends are in sessions of their own, so no signal reaches all of them at once. They are looked for first, while their parent still
+/// shows them. One that is forked in between is left to [`kill_strays`]: freezing the postmaster with SIGSTOP would prevent that, but
+/// could leave it stopped for ever if this process died next.
 fn kill_tree(pid: i32, postmaster: &OwnedFd) {
-    send_signal(postmaster, Signal::STOP);
+    let children: Vec<OwnedFd> = descendants(pid).into_iter().filter_map(|child| open_process(child).ok()).collect();
+    let all = || std::iter::once(postmaster).chain(&children);
+    all().for_each(|process| send_signal(process, Signal::KILL));
+
     let deadline = Instant::now() + KILL_PATIENCE;
-    while Instant::now() < deadline {
-        let children = descendants(pid);
-        if children.is_empty() {
-            break;
-        }
-        for child in children {
-            // The number still means this process: a dead backend keeps its own until the postmaster, which is stopped, waits for it.
-            if let Ok(process) = open_process(child) {
-                send_signal(&process, Signal::KILL);
-            }
-        }
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    send_signal(postmaster, Signal::KILL);
-    while Instant::now() < deadline && proc_stat(pid).is_some_and(|stat| stat.state != 'Z') {
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    all().for_each(|process| await_end(process, deadline));
 }
 
-/// Kills programs that a postmaster started and that left their parents.
+/// Returns when the process has ended, or at `deadline`.
+fn await_end(process: &OwnedFd, deadline: Instant) {
+    let mut ended = libc::pollfd { fd: process.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+    // SAFETY: one structure that outlives the call.
+    while unsafe { libc::poll(&raw mut ended, 1, 100) } <= 0 && Instant::now() < deadline {}
+}
+
+/// Kills every process that has the mark of `pid_file`, and returns when they are gone.
 fn kill_strays(pid_file: &Path) {
-    let mark = [MARK.as_bytes(), b"=", pid_file.as_os_str().as_bytes()].concat();
-    let is_marked = |pid: &i32| {
-        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        environment.split(|byte| *byte == 0).any(|variable| variable == mark) && start_time(*pid).is_some()
-    };
     let deadline = Instant::now() + KILL_PATIENCE;
-    while Instant::now() < deadline {
-        // Opened before the mark is looked at once more, so that the signal cannot go to another process that has got the same number.
-        let strays = pids().filter(is_marked).filter_map(|pid| Some((pid, open_process(pid).ok()?))).filter(|(pid, _)| is_marked(pid));
-        let mut has_found_any = false;
-        for (pid, process) in strays {
-            tracing::info!(pid, "killing a program that postgres started");
-            send_signal(&process, Signal::KILL);
-            has_found_any = true;
+    let mut seen = BTreeSet::new();
+    let mut killed = Vec::new();
+
+    // A marked process may fork after the list was read, and end before it is looked at. So the list is read again until all that is new
+    // in it is known to be somebody else's.
+    let mut may_have_missed = true;
+    while may_have_missed && Instant::now() < deadline {
+        may_have_missed = false;
+        for pid in pids().filter(|pid| seen.insert(*pid)) {
+            // Opened before the mark is looked at, so that the signal cannot go to another process that has got the same number.
+            let process = open_process(pid);
+            match (process, has_mark(pid, pid_file)) {
+                (_, Some(false)) => continue,
+                (Ok(process), Some(true)) if pidfd_send_signal(&process, Signal::KILL).is_ok() => killed.push(process),
+                _ => {}
+            }
+            may_have_missed = true;
         }
-        if !has_found_any {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(1));
     }
+
+    if !killed.is_empty() {
+        tracing::info!(count = killed.len(), "killed processes that postgres had left behind");
+    }
+    killed.iter().for_each(|process| await_end(process, deadline));
+}
+
+/// Whether a process has the mark of `pid_file`; `None` if the process is gone.
+fn has_mark(pid: i32, pid_file: &Path) -> Option<bool> {
+    let limits = match fs::read_to_string(format!("/proc/{pid}/limits")) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Some(false),
+        read => read.ok()?,
+    };
+    let hard_limit = limits.lines().find_map(|line| line.strip_prefix("Max file locks")?.split_whitespace().nth(1))?;
+    if hard_limit.parse() == Ok(mark_number(pid_file)) {
+        return Some(true);
+    }
+
+    let variable = [MARK.as_bytes(), b"=", pid_file.as_os_str().as_bytes()].concat();
+    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    Some(environment.split(|byte| *byte == 0).any(|other| other == variable))
+}
+
+/// Whether the process or thread `pid` is this process, or comes from it. If that cannot be found out, the answer is yes.
+pub fn is_ours(pid: u32) -> bool {
+    /// No chain of parents is so long, unless numbers are reused while it is read.
+    const DEPTH_MAX: usize = 1000;
+
+    if Path::new(&format!("/proc/self/task/{pid}")).exists() {
+        return true;
+    }
+    let (own, mut pid) = (getpid().as_raw_nonzero().get(), pid as i32);
+    for _ in 0..DEPTH_MAX {
+        // 0 stands for the parent of the first process, and for processes outside of this container.
+        if pid == 0 {
+            return false;
+        }
+        match proc_stat(pid) {
+            Some(stat) if stat.parent != own => pid = stat.parent,
+            _ => break,
+        }
+    }
+    true
 }
 
 fn pids() -> impl Iterator<Item = i32> {
@@ -234,7 +294,8 @@ fn pids() -> impl Iterator<Item = i32> {
 }
 
 struct ProcStat {
-    state: char,
+    /// It has ended, though its parent may not have collected it yet.
+    is_dead: bool,
     parent: i32,
     start_time: String,
 }
@@ -243,18 +304,19 @@ struct ProcStat {
 fn proc_stat(pid: i32) -> Option<ProcStat> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
-    Some(ProcStat { state: fields.first()?.chars().next()?, parent: fields.get(1)?.parse().ok()?, start_time: (*fields.get(19)?).into() })
+    let is_dead = matches!(*fields.first()?, "Z" | "X");
+    Some(ProcStat { is_dead, parent: fields.get(1)?.parse().ok()?, start_time: (*fields.get(19)?).into() })
 }
 
 /// When a process started, in the kernel's ticks: together with its number it names one process for good.
 fn start_time(pid: i32) -> Option<String> {
-    proc_stat(pid).filter(|stat| stat.state != 'Z').map(|stat| stat.start_time)
+    proc_stat(pid).filter(|stat| !stat.is_dead).map(|stat| stat.start_time)
 }
 
 /// Processes below `root` that are not dead yet.
 fn descendants(root: i32) -> Vec<i32> {
     let alive: BTreeMap<i32, i32> =
-        pids().filter_map(|pid| proc_stat(pid).filter(|stat| stat.state != 'Z').map(|stat| (pid, stat.parent))).collect();
+        pids().filter_map(|pid| proc_stat(pid).filter(|stat| !stat.is_dead).map(|stat| (pid, stat.parent))).collect();
     let is_below = |mut pid: i32| {
         // Bounded by the number of processes: a loop could only come from numbers reused while we read.
         for _ in 0..alive.len() {
@@ -329,6 +391,27 @@ mod tests {
         std::mem::forget(postgres);
         kill_left_over(&pid_file).unwrap();
         wait_gone(stray);
+    }
+
+    /// A backend overwrites its environment, and that of any process reads as empty during `exec`.
+    #[tokio::test]
+    async fn programs_are_found_without_their_environment() {
+        let dir = tempfile::tempdir().unwrap();
+        let (pid_file, stray_file) = (dir.path().join("pid"), dir.path().join("stray"));
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", "env -i setsid sleep 100 & echo $! >\"$0\""]).arg(&stray_file);
+        let postgres = Postmaster::start(command, &pid_file).await.unwrap();
+        assert!(postgres.exited().await.success());
+        let stray: i32 = fs::read_to_string(&stray_file).unwrap().trim().parse().unwrap();
+        while fs::read_to_string(format!("/proc/{stray}/comm")).unwrap().trim() != "sleep" {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        assert!(!is_ours(stray as u32) && is_ours(std::process::id()));
+
+        kill_left_over(&dir.path().join("another compute's")).unwrap();
+        assert!(start_time(stray).is_some());
+        drop(postgres);
+        assert!(start_time(stray).is_none());
     }
 
     #[tokio::test]
