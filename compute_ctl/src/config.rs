@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Deserializer, Serialize};
 use types::{Generation, PgTimelineId, TenantId, TimelineId};
 use wire::safekeeper::Ancestor;
+use wire::sockets::Sockets;
 
 /// Configuration of one compute, for one start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +38,9 @@ pub struct Config {
     pub listen_pg: String,
     /// `host:port` of the management API.
     pub listen_http: String,
+    /// The cluster's private folder of Unix sockets, see `wire::sockets`. Without it, tokens are sent over TCP.
+    #[serde(default)]
+    pub socket_dir: Option<PathBuf>,
     /// Directory for everything on local disk. A start begins by deleting all that is in it.
     pub local_dir: PathBuf,
     /// Where a compute leaves notes for the endpoint's next one. It stays as long as the endpoint, and Postgres's user must not be able to
@@ -151,6 +155,11 @@ fn default_postgres_user() -> String {
 }
 
 impl Config {
+    /// How it listens, and reaches other roles.
+    pub fn sockets(&self) -> Sockets {
+        Sockets::new(self.socket_dir.clone())
+    }
+
     /// The one that `initdb` makes.
     pub fn default_superuser() -> String {
         "postgres".into()

@@ -54,9 +54,9 @@ impl Drop for Taken {
 /// Asks `standby` for its pages as of the committed boot record at `checkpoint_lsn`, which ends at `end_lsn`.
 pub async fn ask(config: &Config, standby: &Standby, checkpoint_lsn: Lsn, end_lsn: Lsn) -> anyhow::Result<Taken> {
     let mut taken = Taken { files: BTreeMap::new(), directory: directory(&standby.local_dir) };
-    let client = reqwest::Client::builder().no_proxy().timeout(PATIENCE).build()?;
-    let request = client.post(format!("http://{}/v1/handover", standby.listen_http)).bearer_auth(read_token(&config.token_file)?);
-    let answer = request.json(&HandoverRequest { checkpoint_lsn, end_lsn }).send().await.context("it does not answer in time")?;
+    let request = wire::sockets::request(reqwest::Method::POST, &standby.listen_http, "/v1/handover").timeout(PATIENCE);
+    let request = request.bearer_auth(read_token(&config.token_file)?).json(&HandoverRequest { checkpoint_lsn, end_lsn });
+    let answer = config.sockets().send(&standby.listen_http, request).await.context("it does not answer in time")?;
     ensure!(answer.status().is_success(), "{}", answer.text().await?);
     for (number, file) in answer.json::<Handover>().await?.files.into_iter().enumerate() {
         let remote = file.remote.into_iter().map(|[start, end]| start..end).collect();

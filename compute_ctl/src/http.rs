@@ -7,13 +7,13 @@ use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use serde::Deserialize;
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use utoipa::{IntoParams, OpenApi};
 use wire::auth::Verifier;
 use wire::compute::{self, Handover, HandoverRequest, Status};
 use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Query, common_routes, with_errors};
+use wire::listener::Listener;
 
 use crate::handover::Asked;
 use crate::status::Board;
@@ -54,15 +54,20 @@ pub fn openapi() -> String {
 
 /// Serves the API until dropped.
 pub async fn serve(
-    listener: TcpListener,
+    listener: Listener,
     board: Arc<Board>,
     verifier: Verifier,
     stop: CancellationToken,
     handovers: Option<mpsc::Sender<Asked>>,
-) -> std::io::Result<()> {
+) {
     let routes = common_routes(openapi, metrics).route("/v1/status", get(get_status)).route("/v1/stop", post(self::stop));
     let routes = routes.route("/v1/handover", post(hand_over));
-    wire::http::serve(listener, with_errors(routes).with_state(AppState { board, verifier, stop, handovers }), std::future::pending()).await
+    wire::http_server::serve(
+        listener,
+        with_errors(routes).with_state(AppState { board, verifier, stop, handovers }),
+        CancellationToken::new(),
+    )
+    .await;
 }
 
 async fn metrics(state: AppState) -> Result<String, ApiError> {

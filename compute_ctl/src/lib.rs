@@ -33,6 +33,7 @@
 //! slots           replication slots, which outlive their compute
 //! slot_guard      protects new slots while Postgres runs
 //! old_wal         WAL from before the start, for slots that are behind
+//! wal_relay       connects a replica's WAL receiver to a safekeeper
 //! fuse, eager     two ways to make a data directory real: pages when they are read, or all of them first
 //! hydrate         chooses between the two
 //! handover        a new primary takes over the pages of a replica
@@ -82,6 +83,7 @@ mod supervisor;
 mod testing;
 mod trial;
 mod version;
+mod wal_relay;
 
 pub use config::{Config, Hydrate, Pageserver, Standby};
 /// Whether computes can fetch pages when they need them.

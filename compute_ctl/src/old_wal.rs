@@ -16,10 +16,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use types::{Lsn, PgTimelineId, TimelineId};
 use wire::auth::read_token;
-use wire::client::{Address, Client};
+use wire::client::Client;
 use wire::nodes::Nodes;
 use wire::problems::Problems;
 use wire::replication::FromSender;
+use wire::sockets::Sockets;
 
 use crate::Config;
 use crate::local_dir::LocalDir;
@@ -55,6 +56,7 @@ struct CannotWrite;
 pub async fn give(config: &Config, local: &LocalDir, wal: Range<Lsn>, segment_size: u32, problems: &Problems) -> anyhow::Result<()> {
     let old_wal = OldWal {
         nodes: Nodes::open(&config.safekeepers_file)?,
+        sockets: config.sockets(),
         token: read_token(&config.token_file)?,
         timeline_id: config.timeline_id,
         pg_timeline_id: config.pg_timeline_id,
@@ -79,6 +81,7 @@ pub async fn give(config: &Config, local: &LocalDir, wal: Range<Lsn>, segment_si
 /// Where WAL comes from and goes to.
 struct OldWal {
     nodes: Nodes,
+    sockets: Sockets,
     token: String,
     timeline_id: TimelineId,
     pg_timeline_id: PgTimelineId,
@@ -132,7 +135,7 @@ impl OldWal {
         let options = format!("timeline_id={}", self.timeline_id);
         let parameters = [("user", "compute"), ("replication", "true"), ("options", options.as_str())];
         let connect = async {
-            let client = Client::connect(&Address::Tcp(address.into()), &parameters, &self.token).await?;
+            let client = Client::connect(&self.sockets.address(address), &parameters, &self.token).await?;
             client.copy_both(&format!("START_REPLICATION PHYSICAL {from}")).await
         };
         let (mut reader, _writer) = tokio::time::timeout(SILENCE_MAX, connect).await??;

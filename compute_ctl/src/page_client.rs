@@ -23,7 +23,6 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use types::{BlockNumber, FileTag, Lsn, Term};
-use wire::client::Address;
 use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Snapshot};
 use wire::problems::Problems;
 
@@ -92,7 +91,7 @@ pub struct PageClient {
 impl PageClient {
     /// Starts to connect and returns at once; errors show with the first question. Call it inside a tokio runtime.
     pub fn new(config: &Config, term: watch::Receiver<Term>, commit_lsn: watch::Receiver<Lsn>, problems: Problems) -> Arc<PageClient> {
-        let address = Address::Tcp(config.pageserver.listen_pg.clone());
+        let address = config.sockets().address(&config.pageserver.listen_pg);
         PageClient::start(Destination::new(address, config.token_file.clone(), config.timeline_id, term, commit_lsn, problems))
     }
 

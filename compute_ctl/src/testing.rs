@@ -51,6 +51,7 @@ pub fn config(dir: &Path) -> Config {
         // No address: the socket alone.
         listen_pg: format!(":{SOCKET_PORT}"),
         listen_http: nowhere(),
+        socket_dir: None,
         local_dir: dir.join("local"),
         endpoint_dir: None,
         postgres_dir: std::env::var_os("VARVE_TEST_POSTGRES").map(PathBuf::from).unwrap_or_default(),

@@ -6,8 +6,11 @@ use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use wire::http::ErrorBody;
+use wire::sockets::{self, Sockets};
 
 use crate::cluster::Cluster;
+use crate::processes::Processes;
+use crate::roles::CONTROL_PLANE;
 
 /// Longest that [`ApiClient::get_quickly`] waits.
 const QUICK_PATIENCE: Duration = Duration::from_secs(2);
@@ -48,14 +51,18 @@ fn root_cause(error: &reqwest::Error) -> String {
     while let Some(source) = cause.source() {
         cause = source;
     }
-    cause.to_string()
+    match cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
+        Some(std::io::ErrorKind::NotFound | std::io::ErrorKind::ConnectionRefused) => "it is not running".into(),
+        _ => cause.to_string(),
+    }
 }
 
 /// One server's API.
 #[derive(Clone)]
 pub struct ApiClient {
-    http: reqwest::Client,
+    sockets: Sockets,
     address: String,
+    timeout: Duration,
     /// Gives the token for the next call.
     token: std::sync::Arc<dyn Fn() -> String + Send + Sync>,
 }
@@ -63,12 +70,24 @@ pub struct ApiClient {
 impl ApiClient {
     /// The API at `address` (`host:port`), for an administrator of `cluster`. A call may take `patience`, unless its method says otherwise.
     pub fn new(address: &str, cluster: &Cluster, patience: Duration) -> ApiClient {
+        let sockets = cluster.sockets();
         let cluster = cluster.clone();
         // A new one each time, since the key may have been exchanged. Without one the server refuses the call.
         let token =
             std::sync::Arc::new(move || cluster.admin_token().inspect_err(|error| tracing::error!("{error:#}")).unwrap_or_default());
-        let http = reqwest::Client::builder().timeout(patience).connect_timeout(Duration::from_secs(2)).no_proxy().build();
-        ApiClient { http: http.unwrap_or_default(), address: address.into(), token }
+        ApiClient { sockets, address: address.into(), timeout: patience, token }
+    }
+
+    /// The API of the control plane of `cluster`.
+    ///
+    /// The program may have been upgraded while the cluster runs. A control plane from before there were sockets is called at its port,
+    /// which no other program can have while it lives.
+    pub fn of_control_plane(cluster: &Cluster, timeout: Duration) -> ApiClient {
+        let api = ApiClient::new(&cluster.settings.api, cluster, timeout);
+        if Processes::new(&cluster.dir).find(CONTROL_PLANE).is_some_and(|process| process.runs_without_sockets()) {
+            return ApiClient { sockets: Sockets::default(), ..api };
+        }
+        api
     }
 
     /// The API of another server that takes the same token.
@@ -77,12 +96,12 @@ impl ApiClient {
     }
 
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        self.http.request(method, format!("http://{}{path}", self.address)).bearer_auth((self.token)())
+        sockets::request(method, &self.address, path).timeout(self.timeout).bearer_auth((self.token)())
     }
 
     async fn send(&self, request: RequestBuilder) -> Result<reqwest::Response, CallError> {
         let unreachable = |source| CallError::Unreachable { address: self.address.clone(), source };
-        let response = request.send().await.map_err(unreachable)?;
+        let response = self.sockets.send(&self.address, request).await.map_err(unreachable)?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);

@@ -7,6 +7,7 @@
 //! DIR/auth.keys          the public keys whose tokens count, read by all roles (see `tokens`)
 //! DIR/catalog.version    the newest version of the catalog that was seen in the object store
 //! DIR/run/ID.json        one running process each, locked by it for as long as it lives (see `processes`)
+//! DIR/sockets/           the Unix socket of each listener, for this user alone (see `wire::sockets`)
 //! DIR/ID/                configuration, token, log and data of one process: safekeeper-1, pageserver, endpoint-main...
 //! DIR/objects/           the object store, unless another one was given
 //! ```
@@ -22,6 +23,7 @@ use wire::auth::{Issuer, Scope, Verifier};
 use wire::nodes::{Node, Nodes};
 use wire::pageserver::HISTORY_SECONDS_DEFAULT;
 use wire::port::free_ports;
+use wire::sockets::Sockets;
 
 use crate::postgres;
 use crate::private_files::write_private;
@@ -41,6 +43,8 @@ pub const CONFIG_FILE: &str = "config.toml";
 pub const POSTGRES_USER: &str = "postgres";
 /// The folder below DIR that is the object store of a cluster without another one.
 pub const OBJECTS_DIR: &str = "objects";
+/// The folder below DIR with the Unix sockets.
+pub const SOCKETS_DIR: &str = "sockets";
 /// The key of `[configuration.pageserver]` with the cluster's window of history.
 pub const HISTORY_KEY: &str = "history_seconds";
 
@@ -217,6 +221,16 @@ impl Cluster {
     /// The path of `safekeepers.toml`.
     pub fn safekeepers_file(&self) -> PathBuf {
         self.dir.join(SAFEKEEPERS_FILE)
+    }
+
+    /// The path of `sockets/`.
+    pub fn socket_dir(&self) -> PathBuf {
+        self.dir.join(SOCKETS_DIR)
+    }
+
+    /// How the cluster's processes listen, and are reached.
+    pub fn sockets(&self) -> Sockets {
+        Sockets::new(Some(self.socket_dir()))
     }
 
     /// The path of `auth.keys`.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::cluster::{Cluster, KEY_FILE, OBJECTS_DIR, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE};
+use crate::cluster::{Cluster, KEY_FILE, OBJECTS_DIR, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR};
 use crate::roles::{self, EndpointKind};
 use crate::tokens::OLD_KEY_FILE;
 
@@ -77,7 +77,7 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
     // Left by a crash in `write_private`.
     let is_unfinished =
         name.strip_suffix(".new").is_some_and(|name| files.contains(&name) || ["cluster", "safekeepers", "auth"].contains(&name));
-    files.contains(&name) || is_unfinished || ["run", OBJECTS_DIR, "initdb"].contains(&name)
+    files.contains(&name) || is_unfinished || ["run", SOCKETS_DIR, OBJECTS_DIR, "initdb"].contains(&name)
 }
 
 /// Deletes a file, a directory with everything in it, or a link without what it leads to. It may be gone already.

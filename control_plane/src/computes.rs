@@ -197,6 +197,7 @@ async fn spawn_compute(
         token_file,
         listen_pg: format!("127.0.0.1:{port}"),
         listen_http: format!("127.0.0.1:{}", free_ports(1)?[0]),
+        socket_dir: Some(cluster.socket_dir()),
         local_dir: local_dirs::of_compute(cluster, &id)?,
         endpoint_dir: Some(dir),
         postgres_dir,

@@ -34,19 +34,22 @@ pub async fn start(cluster: &Cluster) -> anyhow::Result<()> {
     let processes = Processes::new(&cluster.dir);
     let log = log_file(&cluster.dir);
     let dir = cluster.dir.to_str().context("the cluster's directory has a name that is not UTF-8")?;
-    let api = ApiClient::new(&cluster.settings.api, cluster, Duration::from_secs(2));
     for id in [CLUSTER, CONTROL_PLANE] {
         processes.allow_start(id)?;
     }
     let mut child = None;
     let deadline = Instant::now() + API_PATIENCE;
     loop {
-        // Both count: a killed process looks alive until its last thread is gone, and another program may answer at that port.
+        // Both count: a killed process looks alive until its last thread is gone.
+        let api = ApiClient::of_control_plane(cluster, Duration::from_secs(2));
         let is_running = processes.is_running(CONTROL_PLANE);
         if is_running && api.get_bytes("/healthz", &[]).await.is_ok() {
             return Ok(());
         }
         if child.is_none() && !is_running {
+            if let Some(earlier) = processes.list().into_iter().find(Process::runs_without_sockets) {
+                bail!("{} still runs an earlier version of Varve: run 'varve down', then 'varve up'", earlier.record.id);
+            }
             child = Some(spawn_role(Role::ControlPlane, &["--dir", dir], &log)?);
         }
         // If it ended because somebody else started one at the same moment, that one will do.

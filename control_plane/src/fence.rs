@@ -33,7 +33,10 @@ pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Bra
     let mut votes = FuturesUnordered::new();
     for node in state.cluster.safekeepers.all() {
         let request = Request::Vote { generation: quorum.generation, term };
-        votes.push(tokio::time::timeout(PATIENCE, ask_for_vote(node.listen_pg, &token, branch.timeline_id, request)));
+        votes.push(tokio::time::timeout(
+            PATIENCE,
+            ask_for_vote(state.cluster.sockets().address(&node.listen_pg), &token, branch.timeline_id, request),
+        ));
     }
     let mut voters = Vec::new();
     let mut reason = String::from("they do not answer");
@@ -52,10 +55,10 @@ pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Bra
 }
 
 /// Returns the member that has voted.
-async fn ask_for_vote(address: String, token: &str, id: TimelineId, request: Request) -> anyhow::Result<Member> {
+async fn ask_for_vote(address: Address, token: &str, id: TimelineId, request: Request) -> anyhow::Result<Member> {
     let options = format!("timeline_id={id}");
     let parameters = [("user", CONTROL_PLANE), ("replication", "true"), ("options", options.as_str()), (STANDING_PARAMETER, "on")];
-    let client = Client::connect(&Address::Tcp(address), &parameters, token).await?;
+    let client = Client::connect(&address, &parameters, token).await?;
     let (mut reader, mut writer) = client.copy_both("START_PROPOSER").await?;
     let mut message = BytesMut::new();
     ToSafekeeper::Request { request, wal: bytes::Bytes::new() }.encode(&mut message);

@@ -54,6 +54,10 @@ pub struct ProcessRecord {
     pub listen_pg: String,
     /// The management API, `host:port`.
     pub listen_http: String,
+    /// The folder with a Unix socket for each of its own listeners, named after the address. Earlier versions have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub socket_dir: Option<PathBuf>,
     /// Where it keeps its files.
     #[schema(value_type = String)]
     pub local_dir: PathBuf,
@@ -75,6 +79,7 @@ impl ProcessRecord {
             pid: std::process::id(),
             listen_pg: listen_pg.into(),
             listen_http: listen_http.into(),
+            socket_dir: None,
             local_dir: local_dir.into(),
             started_at: Some(Timestamp::now()),
             exit_code: None,
@@ -98,6 +103,13 @@ pub struct Process {
     /// The node that it belongs to, if the cluster has several hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+}
+
+impl Process {
+    /// Whether it runs, and is of a version that listens on TCP only.
+    pub fn runs_without_sockets(&self) -> bool {
+        self.running && self.record.socket_dir.is_none()
+    }
 }
 
 /// The `run` directory.

@@ -1,15 +1,20 @@
 //! A running control plane: its management API, and what it does in the background.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use wire::listener::Listener;
+use wire::sockets::Sockets;
 
 use crate::cluster::Cluster;
 use crate::state::SharedState;
 use crate::{api, chores, expiry, status, supervision, tokens, up};
+
+/// Between two searches for sockets that killed computes have left. Each start of a compute takes a new one.
+const STALE_SOCKETS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Runs the control plane of a cluster on one machine until `shutdown`.
 pub async fn run(cluster: Cluster, shutdown: CancellationToken) -> anyhow::Result<()> {
@@ -43,13 +48,27 @@ pub fn start_cluster_work(state: &Arc<SharedState>) -> JoinSet<()> {
 pub async fn serve(state: Arc<SharedState>, address: String, shutdown: CancellationToken) -> anyhow::Result<()> {
     let supervising = tokio::spawn(supervision::supervise(state.clone(), shutdown.clone()));
     let renewing = tokens::keep_renewing(state.clone());
+    let sockets = state.cluster.sockets();
     let router = api::router(state)?;
     // Last: whoever can connect may count on an answer.
-    let listener = TcpListener::bind(&address).await.with_context(|| format!("cannot listen on {address}"))?;
-    let serving = async { Ok(wire::http::serve(listener, router, shutdown.cancelled_owned()).await?) };
+    let listener = Listener::bind(&address, &sockets).await?;
+    let serving = async {
+        wire::http_server::serve(listener, router, shutdown).await;
+        Ok(())
+    };
     let supervised = async { supervising.await.context("supervision failed") };
     tokio::select! {
         served = async { tokio::try_join!(serving, supervised) } => served.map(drop),
         () = renewing => unreachable!("renewing never ends"),
+        () = keep_deleting_stale(&sockets) => unreachable!("deleting sockets never ends"),
+    }
+}
+
+async fn keep_deleting_stale(sockets: &Sockets) {
+    loop {
+        if let Err(error) = sockets.delete_stale().await {
+            tracing::warn!("sockets of processes that have ended are not deleted: {error}");
+        }
+        tokio::time::sleep(STALE_SOCKETS_INTERVAL).await;
     }
 }

@@ -10,6 +10,7 @@ use wire::auth::Scope;
 use wire::http::ApiError;
 use wire::nodes::Node;
 
+use crate::api_client::ApiClient;
 use crate::background::start_failure;
 use crate::blocking::internal;
 use crate::cluster::Cluster;
@@ -121,6 +122,7 @@ fn safekeeper_config(cluster: &Cluster, node: Node, token_file: PathBuf) -> anyh
         node_id: node.node_id,
         listen_pg: node.listen_pg,
         listen_http: node.listen_http,
+        socket_dir: Some(cluster.socket_dir()),
         tenant_id: cluster.settings.tenant_id,
         auth_public_key: cluster.issuer()?.public_key(),
         auth_keys_file: Some(cluster.public_keys_file()),
@@ -140,6 +142,7 @@ fn pageserver_config(state: &SharedState, node: Node, token_file: PathBuf) -> an
         node_id: node.node_id,
         listen_pg: node.listen_pg,
         listen_http: node.listen_http,
+        socket_dir: Some(cluster.socket_dir()),
         tenant_id: cluster.settings.tenant_id,
         auth_public_key: cluster.issuer()?.public_key(),
         auth_keys_file: Some(cluster.public_keys_file()),
@@ -155,12 +158,11 @@ fn pageserver_config(state: &SharedState, node: Node, token_file: PathBuf) -> an
 
 async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result<()> {
     let id = role.id();
-    let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(2)).build()?;
+    let api = ApiClient::new(role.listen_http(), &state.cluster, Duration::from_secs(2));
     let deadline = Instant::now() + START_PATIENCE;
     let mut tried_again = false;
     loop {
-        let answer = http.get(format!("http://{}/healthz", role.listen_http())).send().await;
-        if answer.is_ok_and(|answer| answer.status().is_success()) {
+        if api.get_bytes("/healthz", &[]).await.is_ok() {
             return Ok(());
         }
         let is_running = state.processes.is_running(&id);

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use types::{NodeId, TenantId};
+use wire::sockets::Sockets;
 
 /// Configuration of a pageserver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +27,9 @@ pub struct Config {
     pub listen_pg: String,
     /// `host:port` of the management API.
     pub listen_http: String,
+    /// The cluster's private folder of Unix sockets, see `wire::sockets`. Without it, tokens are sent over TCP.
+    #[serde(default)]
+    pub socket_dir: Option<PathBuf>,
     /// URL of the object store that keeps the layers: `file:///...` or `s3://bucket/prefix`.
     pub object_store: String,
     /// Whoever starts it has made sure that this store honours conditional puts. Trying that takes seconds, for which a failover would wait.
@@ -39,6 +43,13 @@ pub struct Config {
     /// How much memory and local disk may be used.
     #[serde(default)]
     pub limits: Limits,
+}
+
+impl Config {
+    /// How it listens, and reaches other roles.
+    pub fn sockets(&self) -> Sockets {
+        Sockets::new(self.socket_dir.clone())
+    }
 }
 
 const fn default_history_seconds() -> u64 {

@@ -71,6 +71,7 @@ pub struct Context {
 impl Context {
     /// Opens the object store. One that does not answer is waited for; one that does not keep its promises is refused (hazard H-D11).
     pub async fn open(config: Config, stopping: CancellationToken) -> anyhow::Result<Arc<Context>> {
+        let sockets = config.sockets();
         let scratch_dir = config.data_dir.join("scratch");
         // Archives that a killed process was unpacking.
         let _ = std::fs::remove_dir_all(&scratch_dir);
@@ -89,7 +90,7 @@ impl Context {
             history_seconds: config.history_seconds,
             idle_time: Duration::from_secs(config.limits.idle_seconds.into()),
             replication_slots: ReplicationSlots::new(bucket, config.tenant_id),
-            safekeepers: Safekeepers::new(Nodes::open(&config.safekeepers_file)?, config.token_file)?,
+            safekeepers: Safekeepers::new(Nodes::open(&config.safekeepers_file)?, config.token_file, sockets),
             page_cache: PageCache::new(config.limits.pages_mib),
             metrics: Metrics::new()?,
             problems: Problems::default(),

@@ -69,9 +69,8 @@ mod window;
 
 use std::time::Duration;
 
-use anyhow::Context as _;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use wire::listener::Listener;
 
 pub use config::{Config, Limits};
 pub use http::openapi;
@@ -84,21 +83,21 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a pageserver until `shutdown` is cancelled.
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
-    let pg = TcpListener::bind(&config.listen_pg).await.with_context(|| format!("cannot listen on {}", config.listen_pg))?;
-    let http = TcpListener::bind(&config.listen_http).await.with_context(|| format!("cannot listen on {}", config.listen_http))?;
+    let pg = Listener::bind(&config.listen_pg, &config.sockets()).await?;
+    let http = Listener::bind(&config.listen_http, &config.sockets()).await?;
     let Some(context) = shutdown.run_until_cancelled(Context::open(config, shutdown.clone())).await.transpose()? else { return Ok(()) };
     let timelines = Timelines::new(context.clone());
     watcher::start(&timelines);
-    tracing::info!(pg = %pg.local_addr()?, http = %http.local_addr()?, "serving");
+    tracing::info!(pg = pg.address(), http = http.address(), "serving");
     context.tasks.spawn(page_service::serve(timelines.clone(), pg));
-    let serving = wire::http::serve(http, http::router(timelines), context.stopping.clone().cancelled_owned());
-    let outcome = tokio::select! {
-        outcome = serving => outcome.context("the management API failed"),
+    let serving = wire::http_server::serve(http, http::router(timelines), context.stopping.clone());
+    tokio::select! {
+        () = serving => {}
         // Connections that stay open do not hold up the end.
-        () = async { context.stopping.cancelled().await; tokio::time::sleep(STOP_TIMEOUT).await } => Ok(()),
-    };
+        () = async { context.stopping.cancelled().await; tokio::time::sleep(STOP_TIMEOUT).await } => {}
+    }
     stop(&context).await;
-    outcome
+    Ok(())
 }
 
 /// Ends all tasks, then saves what is only in memory, so that the next start has less WAL to read.

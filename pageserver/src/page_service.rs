@@ -4,15 +4,13 @@
 //! belongs to [`page_stream`]. The other commands are for people. One connection's trouble ends that connection and nothing else.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use layers::Version;
-use tokio::net::{TcpListener, TcpStream};
 use types::{BlockNumber, FileTag, Lsn, TimelineId};
 use wire::auth::Claims;
 use wire::frame::WireError;
+use wire::listener::{Accepted, Listener, Socket};
 use wire::server::{ClientMessage, ColumnType, Server};
-use wire::tcp::make_responsive;
 
 use crate::error::ReadError;
 use crate::page_stream;
@@ -27,33 +25,17 @@ const NOT_ALLOWED: &str = "42501";
 const FAILED: &str = "55000";
 
 /// Accepts connections until the process stops.
-pub async fn serve(timelines: Arc<Timelines>, listener: TcpListener) {
+pub async fn serve(timelines: Arc<Timelines>, mut listener: Listener) {
     let context = timelines.context.clone();
-    loop {
-        let accepted = tokio::select! {
-            () = context.stopping.cancelled() => return,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted {
-            Ok((stream, peer)) => {
-                let timelines = timelines.clone();
-                let stopping = context.stopping.clone();
-                context.tasks.spawn(async move {
-                    let ended = tokio::select! {
-                        () = stopping.cancelled() => Ok(()),
-                        ended = serve_connection(&timelines, stream) => ended,
-                    };
-                    if let Err(error) = ended {
-                        tracing::info!(%peer, %error, "page service connection ended");
-                    }
-                });
+    while let Some(accepted) = context.stopping.run_until_cancelled(listener.accept()).await {
+        let timelines = timelines.clone();
+        let stopping = context.stopping.clone();
+        let peer = accepted.peer;
+        context.tasks.spawn(async move {
+            if let Some(Err(error)) = stopping.run_until_cancelled(serve_connection(&timelines, accepted)).await {
+                tracing::info!(%peer, %error, "page service connection ended");
             }
-            Err(error) => {
-                // Out of file descriptors, mostly: others have to end first.
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        }
+        });
     }
 }
 
@@ -81,9 +63,8 @@ fn parse(query: &str) -> Option<Command> {
     }
 }
 
-async fn serve_connection(timelines: &Timelines, stream: TcpStream) -> Result<(), WireError> {
-    make_responsive(&stream)?;
-    let Some((mut server, startup)) = Server::accept(stream, &timelines.context.verifier).await? else { return Ok(()) };
+async fn serve_connection(timelines: &Timelines, accepted: Accepted) -> Result<(), WireError> {
+    let Some((mut server, startup)) = Server::log_in(accepted, &timelines.context.verifier).await? else { return Ok(()) };
     while let Some(message) = server.next().await? {
         let query = match message {
             ClientMessage::Query(query) => query,
@@ -109,7 +90,7 @@ async fn serve_connection(timelines: &Timelines, stream: TcpStream) -> Result<()
 }
 
 /// Answers the commands for people.
-async fn show(server: &mut Server<TcpStream>, timelines: &Timelines, claims: &Claims, command: Command) -> Result<(), WireError> {
+async fn show(server: &mut Server<Socket>, timelines: &Timelines, claims: &Claims, command: Command) -> Result<(), WireError> {
     let allowed = match command {
         Command::ShowVersions { timeline, .. } => claims.require_timeline(timeline),
         Command::ShowTimelines | Command::PageStream(_) => claims.require_admin(),

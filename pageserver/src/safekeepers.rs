@@ -9,10 +9,11 @@ use futures::future::join_all;
 use serde::Deserialize;
 use tokio::time::timeout;
 use types::{Lsn, Term, TimelineId};
-use wire::client::{Address, Client, Row};
+use wire::client::{Client, Row};
 use wire::frame::WireError;
 use wire::nodes::{Node, Nodes};
 use wire::safekeeper::Boundary;
+use wire::sockets::{Sockets, request};
 
 /// Questions and answers are a few bytes: a safekeeper that has not answered by then counts as down.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -80,7 +81,7 @@ impl WalStatus {
 pub struct Safekeepers {
     nodes: Nodes,
     token_file: PathBuf,
-    http: reqwest::Client,
+    sockets: Sockets,
 }
 
 /// A safekeeper that has answered.
@@ -95,8 +96,8 @@ pub struct Candidate {
 
 impl Safekeepers {
     /// Connects to nobody yet.
-    pub fn new(nodes: Nodes, token_file: PathBuf) -> reqwest::Result<Safekeepers> {
-        Ok(Safekeepers { nodes, token_file, http: reqwest::Client::builder().no_proxy().timeout(ANSWER_TIMEOUT).build()? })
+    pub fn new(nodes: Nodes, token_file: PathBuf, sockets: Sockets) -> Safekeepers {
+        Safekeepers { nodes, token_file, sockets }
     }
 
     /// Asks all safekeepers at once what they know of a timeline's WAL. One result for each.
@@ -123,7 +124,7 @@ impl Safekeepers {
         let token = wire::auth::read_token(&self.token_file).map_err(WireError::from)?;
         let options = format!("timeline_id={id}");
         let parameters = [("user", "varve"), ("application_name", "pageserver"), ("replication", "true"), ("options", options.as_str())];
-        let mut client = Client::connect(&Address::Tcp(node.listen_pg.clone()), &parameters, &token).await?;
+        let mut client = Client::connect(&self.sockets.address(&node.listen_pg), &parameters, &token).await?;
         match client.query("TIMELINE_STATUS").await {
             Ok(rows) => Ok(Candidate { node: node.clone(), status: WalStatus::decode(&rows)?, client }),
             Err(WireError::Server { code, .. }) if code == UNDEFINED_OBJECT => Err(AskError::NoTimeline),
@@ -146,8 +147,9 @@ impl Safekeepers {
     async fn record_boundary_from(&self, node: &Node, id: TimelineId, lsn: Lsn) -> Result<Boundary, AskError> {
         let http = |error: reqwest::Error| AskError::Http(error.to_string());
         let token = wire::auth::read_token(&self.token_file).map_err(WireError::from)?;
-        let url = format!("http://{}/v1/timelines/{id}/boundary", node.listen_http);
-        let response = self.http.get(url).query(&[("lsn", lsn.to_string())]).bearer_auth(token).send().await.map_err(http)?;
+        let request = request(reqwest::Method::GET, &node.listen_http, &format!("/v1/timelines/{id}/boundary"));
+        let request = request.query(&[("lsn", lsn.to_string())]).bearer_auth(token).timeout(ANSWER_TIMEOUT);
+        let response = self.sockets.send(&node.listen_http, request).await.map_err(http)?;
         if !response.status().is_success() {
             return Err(AskError::Http(response.text().await.map_err(http)?));
         }

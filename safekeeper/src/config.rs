@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use types::{NodeId, TenantId};
+use wire::sockets::Sockets;
 
 /// Configuration of one safekeeper.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +27,9 @@ pub struct Config {
     pub listen_pg: String,
     /// `host:port` of the management API.
     pub listen_http: String,
+    /// The cluster's private folder of Unix sockets, see `wire::sockets`. Without it, tokens are sent over TCP.
+    #[serde(default)]
+    pub socket_dir: Option<PathBuf>,
     /// File with the addresses of all safekeepers, see `wire::nodes`.
     pub safekeepers_file: PathBuf,
     /// Where WAL is archived: a folder or `s3://BUCKET/PREFIX`. Without it WAL stays on this disk until that is full.
@@ -43,6 +47,11 @@ pub struct Config {
 }
 
 impl Config {
+    /// How it listens, and reaches other roles.
+    pub fn sockets(&self) -> Sockets {
+        Sockets::new(self.socket_dir.clone())
+    }
+
     /// Sixteen segments of the usual size.
     pub const fn default_wal_keep_bytes() -> u64 {
         256 << 20

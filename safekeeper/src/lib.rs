@@ -31,9 +31,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use wire::auth::Verifier;
+use wire::listener::Listener;
 
 use jobs::peers::Peers;
 use jobs::{archiver, heartbeat, leaderless_commit, skip_ahead, sleep};
@@ -57,12 +57,8 @@ const CALL_PATIENCE: Duration = Duration::from_secs(1);
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key is not a public key")?;
     let verifier = verifier.with_keys_file(config.auth_keys_file.clone());
-    let pg = TcpListener::bind(&config.listen_pg).await.with_context(|| format!("cannot listen on {}", config.listen_pg))?;
-    let http = TcpListener::bind(&config.listen_http).await.with_context(|| format!("cannot listen on {}", config.listen_http))?;
-    run_on(config, verifier, pg, http, shutdown).await
-}
-
-async fn run_on(config: Config, verifier: Verifier, pg: TcpListener, http: TcpListener, shutdown: CancellationToken) -> anyhow::Result<()> {
+    let pg = Listener::bind(&config.listen_pg, &config.sockets()).await?;
+    let http = Listener::bind(&config.listen_http, &config.sockets()).await?;
     if let Some(url) = &config.object_store {
         bucket::format::check_if_reachable(url, &config.tenant_id.to_string()).await?;
     }
@@ -74,7 +70,7 @@ async fn run_on(config: Config, verifier: Verifier, pg: TcpListener, http: TcpLi
     tracing::info!(node_id = %timelines.member().node_id, incarnation = %timelines.member().incarnation, "ready");
 
     let router = http::router(timelines.clone(), peers.clone(), verifier.clone());
-    let mut management = tokio::spawn(wire::http::serve(http, router, shutdown.clone().cancelled_owned()));
+    let mut management = tokio::spawn(wire::http_server::serve(http, router, shutdown.clone()));
     let mut jobs = vec![
         tokio::spawn(leaderless_commit::run(timelines.clone(), peers.clone(), shutdown.clone())),
         tokio::spawn(sleep::run(timelines.clone(), shutdown.clone())),

@@ -143,6 +143,7 @@ impl Cluster {
                 data_dir: dir.path().join(peer.node_id.to_string()),
                 listen_pg: peer.listen_pg.clone(),
                 listen_http: peer.listen_http.clone(),
+                socket_dir: None,
                 safekeepers_file: safekeepers_file.clone(),
                 object_store: Some(dir.path().join("store").display().to_string()),
                 wal_keep_bytes: 0,

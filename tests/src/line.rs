@@ -1,29 +1,35 @@
-//! A relay between two processes that can fall silent, as when a switch breaks: nothing arrives any more, and neither side gets an error.
+//! Puts TCP between two processes of a cluster, which otherwise meet at a Unix socket, so that a test can break what lies between them.
+
+use std::path::Path;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 
-/// Listens at the address that it returns, and relays connections to `address`. While `silent` is true it holds back all that arrives.
-pub async fn line(address: String, silent: watch::Receiver<bool>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let here = listener.local_addr().expect("an address").to_string();
+/// Returns an address to tell the roles of the cluster in `cluster_dir` in place of `address`. Their connections to it are relayed to the TCP port there.
+///
+/// While `silent` is true it holds back all that arrives, as when a switch breaks: neither side gets an error.
+pub fn line(cluster_dir: &Path, address: &str, silent: watch::Receiver<bool>) -> String {
+    let alias = address.replace("127.0.0.1:", "127.0.0.2:");
+    let listener = UnixListener::bind(cluster_dir.join("sockets").join(&alias)).expect("a socket");
+    let address = address.to_owned();
     tokio::spawn(async move {
         while let Ok((near, _)) = listener.accept().await {
-            let Ok(far) = TcpStream::connect(&address).await else { continue };
-            near.set_nodelay(true).and_then(|()| far.set_nodelay(true)).expect("no delay");
-            let ((near_reader, near_writer), (far_reader, far_writer)) = (near.into_split(), far.into_split());
-            let there = carry(near_reader, far_writer, silent.clone());
-            let back = carry(far_reader, near_writer, silent.clone());
+            let (address, silent) = (address.clone(), silent.clone());
             tokio::spawn(async move {
+                let Ok(far) = TcpStream::connect(&address).await else { return };
+                // This fails if the other side has closed already, and so does the first read.
+                let _ = wire::tcp::make_responsive(&far);
+                let (near_reader, near_writer) = near.into_split();
+                let (far_reader, far_writer) = far.into_split();
                 tokio::select! {
-                    () = there => {}
-                    () = back => {}
+                    () = carry(near_reader, far_writer, silent.clone()) => {}
+                    () = carry(far_reader, near_writer, silent) => {}
                 }
             });
         }
     });
-    here
+    alias
 }
 
 async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, mut silent: watch::Receiver<bool>) {

@@ -5,6 +5,7 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 use types::{BLOCK_SIZE, Fork, SlruKind, TenantId, TimelineId};
 use wire::auth::{Issuer, Scope, Verifier};
+use wire::client::Address;
 use wire::pages::{Request, RequestBody, Response, ResponseBody};
 use wire::server::{ClientMessage, Server};
 

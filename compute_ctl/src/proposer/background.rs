@@ -69,12 +69,14 @@ impl Background {
     pub fn new(config: &Config) -> (Background, mpsc::UnboundedReceiver<Report>) {
         let (reports, receiver) = mpsc::unbounded_channel();
         let credentials = Credentials {
+            sockets: config.sockets.clone(),
             timeline_id: config.timeline_id,
             token_file: config.token_file.clone(),
             name: config.name.clone(),
             spill_dir: config.spill_dir.clone(),
         };
         let witnesses = Witnesses {
+            sockets: config.sockets.clone(),
             pageserver: config.pageserver.clone(),
             safekeepers: config.safekeepers.clone(),
             timeline_id: config.timeline_id,

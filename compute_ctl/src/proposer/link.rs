@@ -16,9 +16,10 @@ use futures::FutureExt as _;
 use pgformat::wal::StreamDecoder;
 use tokio::time::Instant;
 use types::{Lsn, Term, TimelineId};
-use wire::client::{Address, Client, CopyReader, CopyWriter};
+use wire::client::{Client, CopyReader, CopyWriter};
 use wire::frame::WireError;
 use wire::proposer::{FromSafekeeper, STANDING_PARAMETER, ToSafekeeper};
+use wire::sockets::Sockets;
 
 use super::spill::{Piece, Spill};
 use super::window::{Window, last_record};
@@ -38,6 +39,8 @@ const SMALL_BYTES: u64 = 64 << 10;
 /// What is needed to connect to any safekeeper.
 #[derive(Clone, Debug)]
 pub struct Credentials {
+    /// How safekeepers are reached.
+    pub sockets: Sockets,
     /// The timeline whose WAL is written or read.
     pub timeline_id: TimelineId,
     /// File with the token that gives the right to do so.
@@ -112,7 +115,8 @@ impl Link {
             ("options", options.as_str()),
             (STANDING_PARAMETER, "on"),
         ];
-        let client = Client::connect(&Address::Tcp(address.into()), &parameters, &wire::auth::read_token(&credentials.token_file)?).await?;
+        let client =
+            Client::connect(&credentials.sockets.address(address), &parameters, &wire::auth::read_token(&credentials.token_file)?).await?;
         let (mut reader, writer) = client.copy_both("START_PROPOSER").await?;
         match receive(&mut reader).await? {
             FromSafekeeper::Hello { member, wal_segment_size } if pgformat::segment::is_valid_size(wal_segment_size) => Ok(Link {

@@ -50,6 +50,7 @@ use tokio::sync::watch;
 use types::{Generation, Lsn, TimelineId};
 use wire::nodes::Nodes;
 use wire::problems::Problems;
+use wire::sockets::Sockets;
 
 pub use leader::{Leader, elect};
 
@@ -64,6 +65,8 @@ pub struct Config {
     pub name: String,
     /// Where safekeepers listen. The quorum's configuration, which they keep themselves, says which of them have a vote.
     pub safekeepers: Nodes,
+    /// How they and the pageserver are reached.
+    pub sockets: Sockets,
     /// Number of the endpoint's start. A later start deposes an earlier one, never the other way round (hazard H-N10).
     pub generation: Generation,
     /// `host:port` of the pageserver's management API: it knows of commits that a safekeeper with a restored disk has forgotten. `None` in

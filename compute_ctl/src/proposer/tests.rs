@@ -184,6 +184,7 @@ async fn quorum(logs: &[(u64, &[u8])]) -> (Vec<FakeSafekeeper>, Config) {
         token_file,
         name: "test".into(),
         safekeepers: Nodes::open(file.path()).unwrap(),
+        sockets: Sockets::default(),
         generation: Generation(0),
         pageserver: None,
         patience: Some(Duration::from_secs(20)),
@@ -311,8 +312,13 @@ async fn a_donor_that_falls_silent_is_given_up() {
     let (safekeepers, config) = quorum(&[(1, &wal)]).await;
     safekeepers[0].memory.lock().unwrap().deaf = true;
     let (address, end) = (safekeepers[0].place.listen_pg.clone(), Lsn(START.0 + wal.len() as u64));
-    let credentials =
-        link::Credentials { timeline_id: TIMELINE, token_file: config.token_file, name: config.name, spill_dir: config.spill_dir };
+    let credentials = link::Credentials {
+        sockets: config.sockets,
+        timeline_id: TIMELINE,
+        token_file: config.token_file,
+        name: config.name,
+        spill_dir: config.spill_dir,
+    };
     let fetching = tokio::spawn(async move { link::fetch(&address, &credentials, Term(1), START, end).await });
     until(|| safekeepers[0].memory.lock().unwrap().lost > 0).await;
     // From here on the clock jumps whenever everybody waits.

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use consensus::Committed;
 use futures::future::join_all;
-use reqwest::{Client, Error};
+use reqwest::{Error, Method};
 use types::TimelineId;
 use wire::nodes::Nodes;
+use wire::sockets::{Sockets, request};
 
 /// Longest that all answers together may take.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -21,6 +22,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Whom to ask about which timeline.
 #[derive(Clone, Debug)]
 pub struct Witnesses {
+    /// How all of them are reached.
+    pub sockets: Sockets,
     /// `host:port` of the pageserver's management API; `None` in tests without a pageserver.
     pub pageserver: Option<String>,
     /// Safekeepers, which can read the archive.
@@ -35,10 +38,9 @@ impl Witnesses {
     /// Every position that somebody knows to be committed; `None` if the pageserver does not answer.
     pub async fn ask(self) -> Option<Vec<Committed>> {
         let pageserver = self.pageserver.as_deref()?;
-        let client = Client::builder().no_proxy().timeout(PATIENCE).build().ok()?;
         let applied = async {
             loop {
-                match self.get(&client, pageserver, "position").await {
+                match self.get(pageserver, "position").await {
                     Ok(applied) => return applied,
                     Err(error) => tracing::debug!("the pageserver does not tell what it has applied: {error}"),
                 }
@@ -46,17 +48,17 @@ impl Witnesses {
             }
         };
         let safekeepers = self.safekeepers.all();
-        let archived = join_all(safekeepers.iter().map(|node| self.get(&client, &node.listen_http, "archived")));
+        let archived = join_all(safekeepers.iter().map(|node| self.get(&node.listen_http, "archived")));
         // The archive is nearly always behind the pageserver: its answer is not worth a longer wait.
         let archived = async { tokio::time::timeout(ARCHIVE_PATIENCE, archived).await.unwrap_or_default() };
         let (applied, archived) = tokio::time::timeout(PATIENCE, async { tokio::join!(applied, archived) }).await.ok()?;
         Some(std::iter::once(applied).chain(archived.into_iter().flatten()).collect())
     }
 
-    async fn get(&self, client: &Client, address: &str, what: &str) -> Result<Committed, Error> {
-        let url = format!("http://{address}/v1/timelines/{}/{what}", self.timeline_id);
+    async fn get(&self, address: &str, what: &str) -> Result<Committed, Error> {
+        let request = request(Method::GET, address, &format!("/v1/timelines/{}/{what}", self.timeline_id));
         // Without a token the answer is a refusal.
         let token = wire::auth::read_token(&self.token_file).unwrap_or_default();
-        client.get(url).bearer_auth(token).send().await?.error_for_status()?.json().await
+        self.sockets.send(address, request.bearer_auth(token)).await?.error_for_status()?.json().await
     }
 }

@@ -30,11 +30,11 @@ mod start;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
-use tokio::net::TcpListener;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use wire::auth::Verifier;
 use wire::compute::State;
+use wire::listener::Listener;
 
 use self::compute::Compute;
 use crate::owner::Owner;
@@ -48,7 +48,7 @@ pub use outcome::{EXIT_FENCED, Fenced, exit_code};
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key")?;
     let verifier = verifier.with_keys_file(config.auth_keys_file.clone());
-    let listener = TcpListener::bind(&config.listen_http).await.with_context(|| format!("cannot listen on {}", config.listen_http))?;
+    let listener = Listener::bind(&config.listen_http, &config.sockets()).await?;
     let board = Arc::new(Board::new(&config));
     let stop = shutdown.child_token();
     let (handovers, requests) = tokio::sync::mpsc::channel(1);
@@ -56,7 +56,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let mut compute = Compute::new(config, board.clone(), stop.clone());
     let outcome = tokio::select! {
         outcome = live(&mut compute, requests) => outcome,
-        outcome = http::serve(listener, board.clone(), verifier, stop, handovers) => Err(anyhow!("the management API ended: {outcome:?}")),
+        () = http::serve(listener, board.clone(), verifier, stop, handovers) => Err(anyhow!("the management API ended")),
     };
     board.update(|status| status.state = State::Ended);
     let outcome = outcome.map_err(outcome::name_fencing);

@@ -67,6 +67,7 @@ async fn elect(config: &Config, board: &Board) -> anyhow::Result<Leader> {
         token_file: config.token_file.clone(),
         name: format!("{} (generation {})", config.endpoint_id, config.generation),
         safekeepers: Nodes::open(&config.safekeepers_file)?,
+        sockets: config.sockets(),
         generation: config.generation,
         pageserver: Some(config.pageserver.listen_http.clone()),
         patience: None,

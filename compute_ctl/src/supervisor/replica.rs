@@ -8,7 +8,6 @@
 //! A standby must have room for whatever its primary may do: with a smaller `max_connections`, say, its recovery stands still, and its
 //! clients see the past. So it starts with no less than its primary has, and starts anew when the primary gets more.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +20,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use types::{Lsn, Term};
 use wire::auth::read_token;
-use wire::client::{Address, Client};
+use wire::client::Client;
 use wire::compute::{Handover, HandoverRequest, State};
-use wire::nodes::{Node, Nodes};
+use wire::nodes::Nodes;
 
 use super::compute::Compute;
 use super::start::auto_conf;
@@ -35,14 +34,12 @@ use crate::handover::{self, Asked, Requests};
 use crate::hydrate::hydrate;
 use crate::launch::Launch;
 use crate::local_dir::LocalDir;
-use crate::owner::{Owner, replace_file};
+use crate::owner::Owner;
 use crate::page_client::{PageClient, PageSource};
-use crate::postmaster::Postmaster;
-use crate::settings::{self, Settings, Source};
+use crate::settings::{self, Settings};
+use crate::wal_relay::{self, WalRelay};
 use crate::{Config, boot};
 
-/// Between two looks at where the safekeepers are.
-const NODES_INTERVAL: Duration = Duration::from_secs(5);
 /// Between two looks at the primary's settings.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(1);
 /// For one safekeeper to say where its WAL ends.
@@ -71,8 +68,11 @@ async fn follow(compute: &mut Compute, local: &LocalDir, requests: &mut Requests
     let stop = compute.stop.clone();
     let nodes = Nodes::open(&compute.config.safekeepers_file)?;
     let (data, owner) = (local.data(), local.owner());
+    // Postgres may need WAL before it accepts connections.
+    let mut relaying = std::pin::pin!(WalRelay::bind(&compute.config, &nodes, local)?.run());
     let started = tokio::select! {
         started = start(compute, &nodes, local) => started?,
+        reason = &mut relaying => return Err(reason),
         () = stop.cancelled() => return Ok(None),
     };
     let (compute, postmaster) = (&*compute, compute.postmaster());
@@ -82,7 +82,7 @@ async fn follow(compute: &mut Compute, local: &LocalDir, requests: &mut Requests
         () = stop.cancelled() => {}
         status = postmaster.exited() => bail!("the replica's postgres ended by itself ({status}): see its log"),
         () = compute.count_pages() => unreachable!("counting never ends"),
-        Err(error) = keep_informed(&compute.config, &nodes, &data, owner, postmaster) => return Err(error),
+        reason = relaying => return Ok(Some(format!("{reason:#}"))),
         setting = outgrown(&data, owner, &started.primary) => return Ok(Some(format!("the primary has {setting} now"))),
         (request, answer) = next_handover(requests, &started) => {
             if answer.send(hand_over(compute, local, request).await).is_err() {
@@ -164,7 +164,7 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
     board.step("snapshot");
 
     let control = boot::standby_control(&snapshot, config.pg_timeline_id)?;
-    let postgresql_conf = |settings: &Settings| postgresql_conf(config, settings, &nodes.all(), &token);
+    let postgresql_conf = |settings: &Settings| postgresql_conf(config, settings);
     let mut launch = Launch::new(config, local, compute.major_of(&snapshot)?, "none", auto_conf(&snapshot), &postgresql_conf)?;
     launch.requirements = Requirements { primary: control.settings, ..boot::requirements(&snapshot, 0) };
     let mut configuration = launch.configuration();
@@ -176,11 +176,6 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
     let launched = launch.start(&mut compute.postmaster).await?;
     board.step("postgres");
     let socket = launch.socket();
-    // `keep_informed` writes the configuration's settings again. With one unknown name among them, Postgres would take over nothing.
-    let left_out = launched.left_out.iter().map(|left_out| &left_out.setting);
-    let refused: Vec<&str> =
-        left_out.filter(|setting| setting.source == Source::Configuration).map(|setting| setting.name.as_str()).collect();
-    compute.config.settings.retain(|name, _| !refused.iter().any(|refused| refused.eq_ignore_ascii_case(name)));
     report::left_out_settings(&compute.board, launched.left_out);
     Ok(Started { primary: control.settings, read_lsn, socket, role: launched.role, _pages: pages })
 }
@@ -193,7 +188,7 @@ async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Resul
     for safekeeper in nodes.all() {
         let status = async {
             let parameters = [("user", "replica"), ("options", options.as_str()), ("application_name", config.endpoint_id.as_str())];
-            let mut client = Client::connect(&Address::Tcp(safekeeper.listen_pg.clone()), &parameters, token).await?;
+            let mut client = Client::connect(&config.sockets().address(&safekeeper.listen_pg), &parameters, token).await?;
             client.query("TIMELINE_STATUS").await
         };
         match timeout(STATUS_PATIENCE, status).await {
@@ -211,40 +206,13 @@ async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Resul
     Ok(lsn)
 }
 
-/// `postgresql.conf`, with the user's `settings`. What it says of the safekeepers may not go onto the command line, which everybody on the
-/// machine can read: there is a token in it.
-fn postgresql_conf(config: &Config, settings: &Settings, safekeepers: &[Node], token: &str) -> String {
-    let addresses = safekeepers.iter().filter_map(|node| node.listen_pg.rsplit_once(':'));
-    let (hosts, ports): (Vec<&str>, Vec<&str>) = addresses.map(|(host, port)| (host.trim_matches(['[', ']']), port)).unzip();
-    let source = format!(
-        "host={} port={} user={} password={token} options=timeline_id={} connect_timeout=5",
-        hosts.join(","),
-        ports.join(","),
-        config.endpoint_id,
-        config.timeline_id
-    );
+/// `postgresql.conf`, with the user's `settings`.
+fn postgresql_conf(config: &Config, settings: &Settings) -> String {
+    let source = wal_relay::conninfo(config);
     format!(
         "{}hot_standby = on\nprimary_conninfo = '{source}'\nrecovery_target_timeline = 'current'\nwal_retrieve_retry_interval = '200ms'\n",
         settings::postgresql_conf(settings)
     )
-}
-
-/// Tells Postgres of safekeepers that come and go and of each new token, for as long as it runs.
-async fn keep_informed(config: &Config, nodes: &Nodes, data: &Path, owner: Owner, postmaster: &Postmaster) -> anyhow::Result<Infallible> {
-    let mut told = None;
-    loop {
-        sleep(NODES_INTERVAL).await;
-        let (safekeepers, token) = (nodes.all(), read_token(&config.token_file)?);
-        let text = postgresql_conf(config, &config.settings, &safekeepers, &token);
-        let now = Some((safekeepers, token));
-        if now == told {
-            continue;
-        }
-        let data = data.to_owned();
-        spawn_blocking(move || owner.impersonate(|| replace_file(&data, "postgresql.conf", text.as_bytes()))).await??;
-        postmaster.reload();
-        told = now;
-    }
 }
 
 /// Settings that a standby needs at least as large as its primary (`CheckRequiredParameterValues`, xlogrecovery.c).

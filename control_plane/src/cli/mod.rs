@@ -100,7 +100,7 @@ impl Session {
     fn new(cluster: Cluster) -> anyhow::Result<Session> {
         // A key that cannot be used is said here, and not as a refusal of the API.
         cluster.issuer()?;
-        let api = ApiClient::new(&cluster.settings.api, &cluster, PATIENCE);
+        let api = ApiClient::of_control_plane(&cluster, PATIENCE);
         Ok(Session { cluster, api, runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()? })
     }
 

@@ -13,10 +13,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::{Options, exit_with};
-use crate::cluster::{self, Cluster};
+use crate::cluster::{self, Cluster, SOCKETS_DIR};
 use crate::hosts::agent;
 use crate::hosts::config::NodeConfig;
-use crate::processes::{CLUSTER, ProcessRecord, Processes};
+use crate::processes::{CLUSTER, ProcessRecord, Processes, Registration};
 use crate::roles::{CONTROL_PLANE, Role};
 use crate::{api, control_plane_process, server};
 
@@ -71,14 +71,27 @@ pub fn with_current_spelling(arguments: impl IntoIterator<Item = OsString>) -> V
 }
 
 impl RunRole {
+    fn role(&self) -> Role {
+        match self {
+            RunRole::ControlPlane => Role::ControlPlane,
+            RunRole::Safekeeper(_) => Role::Safekeeper,
+            RunRole::Pageserver(_) => Role::Pageserver,
+            RunRole::Compute(_) => Role::Compute,
+        }
+    }
+
     /// Runs the role, and returns its exit code.
     pub fn run(&self, options: &Options) -> ExitCode {
         start_logging();
-        let (role, outcome) = match self {
-            RunRole::ControlPlane => (Role::ControlPlane, run_control_plane(&options.dir)),
-            RunRole::Safekeeper(arguments) => (Role::Safekeeper, arguments.run_safekeeper()),
-            RunRole::Pageserver(arguments) => (Role::Pageserver, arguments.run_pageserver()),
-            RunRole::Compute(arguments) => (Role::Compute, arguments.run_compute()),
+        let role = self.role();
+        // Roles are started as /proc/self/exe, and `top` would call each of them "exe". Linux keeps 15 letters of the name.
+        let _ = std::fs::write("/proc/self/comm", format!("varve-{}", role.name()));
+
+        let outcome = match self {
+            RunRole::ControlPlane => run_control_plane(&options.dir),
+            RunRole::Safekeeper(arguments) => arguments.run_safekeeper(),
+            RunRole::Pageserver(arguments) => arguments.run_pageserver(),
+            RunRole::Compute(arguments) => arguments.run_compute(),
         };
         if let Err(error) = &outcome {
             tracing::error!("{} ends: {error:#}", role.name());
@@ -106,7 +119,7 @@ pub fn run_node(config_file: &Path) -> ExitCode {
         ensure!(!is_foreign, "{} belongs to another node or cluster: give this node a folder of its own", dir.display());
         let processes = Processes::new(&dir);
         processes.allow_start(CLUSTER)?;
-        let registration = processes.register(ProcessRecord::own(CONTROL_PLANE, Role::ControlPlane, "", "", &dir));
+        let registration = register(&dir, ProcessRecord::own(CONTROL_PLANE, Role::ControlPlane, "", "", &dir));
         let registration = registration.with_context(|| format!("the node in {} cannot start", dir.display()))?;
         let outcome = run_in_runtime(Role::ControlPlane, CancellationToken::new(), |shutdown| Box::pin(agent::run(config, &dir, shutdown)));
         registration.end(exit_code(&outcome));
@@ -115,11 +128,16 @@ pub fn run_node(config_file: &Path) -> ExitCode {
     exit_with(run().map(|()| ExitCode::SUCCESS))
 }
 
+/// Makes this process known to the cluster in `dir`.
+fn register(dir: &Path, record: ProcessRecord) -> anyhow::Result<Registration> {
+    Processes::new(dir).register(ProcessRecord { socket_dir: Some(dir.join(SOCKETS_DIR)), ..record })
+}
+
 fn run_control_plane(dir: &Path) -> anyhow::Result<()> {
     let cluster = Cluster::open(dir)?;
     cluster.check_local()?;
     let record = ProcessRecord::own(CONTROL_PLANE, Role::ControlPlane, "", &cluster.settings.api, &cluster.dir);
-    let registration = Processes::new(&cluster.dir).register(record)?;
+    let registration = register(&cluster.dir, record)?;
     let Ended { outcome, .. } = run_until_signalled(Role::ControlPlane, |shutdown| server::run(cluster, shutdown));
     registration.end(exit_code(&outcome));
     outcome
@@ -162,7 +180,7 @@ impl RoleArguments {
         let Some(cluster_dir) = &self.cluster else { return run_until_signalled(role, start).outcome };
         let id = record.id.clone();
         let processes = Processes::new(cluster_dir);
-        let registration = processes.register(record)?;
+        let registration = register(cluster_dir, record)?;
         if cluster::read_settings(cluster_dir).is_ok_and(|settings| settings.node.is_some()) {
             control_plane_process::end_with_node(cluster_dir)?;
         } else if role != Role::Compute {

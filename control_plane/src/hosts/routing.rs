@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use relay::{Route, Routes, Target};
-use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use types::NodeId;
+use wire::client::Address;
+use wire::listener::Listener;
+use wire::sockets::Sockets;
 
 use crate::catalog::MAIN;
 use crate::hosts::addresses::{API, Loopback, POSTGRES_PORT, api_service, http_service, pg_service, socket_service, with_port};
@@ -32,7 +34,11 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const PORT_TAKEN: &str = "port-taken";
 
 /// Where all services are. `computes` has the records of this node's endpoints that may be used.
-fn routes(view: &View, loopback: Loopback, computes: impl Fn(&str) -> Option<ProcessRecord>) -> Routes {
+fn routes(view: &View, loopback: Loopback, sockets: &Sockets, computes: impl Fn(&str) -> Option<ProcessRecord>) -> Routes {
+    let listener = |address: &str| match sockets.address(address) {
+        Address::Tcp(address) => Some(Target::Tcp(address)),
+        Address::Unix(path) => Some(Target::Unix(path)),
+    };
     let mut routes = Routes::default();
     let mut add = |service: String, node_id: NodeId, life: u64, local: Option<Target>| {
         let remote = || view.roster.node(node_id).filter(|_| view.reports.contains_key(&node_id))?.peer().map(Target::Remote);
@@ -40,8 +46,8 @@ fn routes(view: &View, loopback: Loopback, computes: impl Fn(&str) -> Option<Pro
         routes.services.extend(target.map(|target| (service, Route { target, life })));
     };
     let mut add_role = |id: &str, node_id: NodeId, local: wire::nodes::Node| {
-        add(pg_service(id), node_id, 0, Some(Target::Tcp(local.listen_pg)));
-        add(http_service(id), node_id, 0, Some(Target::Tcp(local.listen_http)));
+        add(pg_service(id), node_id, 0, listener(&local.listen_pg));
+        add(http_service(id), node_id, 0, listener(&local.listen_http));
     };
     for node in view.roster.nodes.iter().filter(|node| node.is(NodeRole::Safekeeper)) {
         add_role(&safekeeper_id(node.node_id), node.node_id, loopback.safekeeper());
@@ -50,7 +56,7 @@ fn routes(view: &View, loopback: Loopback, computes: impl Fn(&str) -> Option<Pro
         add_role(PAGESERVER, node_id, loopback.pageserver());
     }
     for node in &view.roster.nodes {
-        add(api_service(node.node_id), node.node_id, 0, Some(Target::Tcp(loopback.api())));
+        add(api_service(node.node_id), node.node_id, 0, listener(&loopback.api()));
     }
     for (branch, kind) in view.wanted_endpoints() {
         let life = view.endpoint(branch, kind).and_then(|report| report.life);
@@ -74,27 +80,30 @@ struct Way {
     address: String,
     service: String,
     patience: Duration,
+    /// Varve's own programs send tokens this way, so it has a Unix socket too.
+    is_for_roles: bool,
 }
 
 fn inner_way(node: &Node, service: String) -> Way {
-    Way { address: node.loopback.at(0), service, patience: Duration::ZERO }
+    Way { address: node.loopback.at(0), service, patience: Duration::ZERO, is_for_roles: true }
 }
 
 /// The ports that should be open.
 fn ways(node: &Node, view: &View) -> BTreeSet<Way> {
     let pageserver = node.loopback.way_to_pageserver();
     let mut ways = BTreeSet::from([
-        Way { address: node.loopback.way_to_api(), service: API.into(), patience: CLIENT_PATIENCE },
-        Way { address: pageserver.listen_pg, service: pg_service(PAGESERVER), patience: PAGESERVER_PATIENCE },
-        Way { address: pageserver.listen_http, service: http_service(PAGESERVER), patience: PAGESERVER_PATIENCE },
+        Way { address: node.loopback.way_to_api(), service: API.into(), patience: CLIENT_PATIENCE, is_for_roles: true },
+        Way { address: pageserver.listen_pg, service: pg_service(PAGESERVER), patience: PAGESERVER_PATIENCE, is_for_roles: true },
+        Way { address: pageserver.listen_http, service: http_service(PAGESERVER), patience: PAGESERVER_PATIENCE, is_for_roles: true },
     ]);
     for other in view.roster.nodes.iter().filter(|other| other.node_id != node.id() && other.key.is_some()) {
         ways.insert(inner_way(node, api_service(other.node_id)));
         let id = safekeeper_id(other.node_id);
         ways.extend([pg_service(&id), http_service(&id)].map(|service| inner_way(node, service)));
     }
-    let mut open =
-        |port: u16, id: &str, patience| ways.insert(Way { address: with_port(&node.listen, port), service: pg_service(id), patience });
+    let mut open = |port: u16, id: &str, patience| {
+        ways.insert(Way { address: with_port(&node.listen, port), service: pg_service(id), patience, is_for_roles: false })
+    };
     if node.entry.is(NodeRole::Safekeeper) {
         open(node.entry.port + 1, &safekeeper_id(node.id()), Duration::ZERO);
     }
@@ -145,7 +154,7 @@ impl Routing {
         }
         let is_alone = self.majority_seen_at.elapsed() > ALONE_MAX;
         let computes = |id: &str| self.state.processes.find(id).filter(|_| !is_alone).map(|process| process.record);
-        self.node.relay.set_routes(routes(view, self.node.loopback, computes));
+        self.node.relay.set_routes(routes(view, self.node.loopback, &self.state.cluster.sockets(), computes));
         self.open_ports(ways(&self.node, view)).await;
         self.publish_ports(view)
     }
@@ -161,14 +170,15 @@ impl Routing {
             if self.open.contains_key(&way) {
                 continue;
             }
-            match TcpListener::bind(&way.address).await.and_then(|listener| Ok((listener.local_addr()?, listener))) {
-                Ok((address, listener)) => {
+            let sockets = if way.is_for_roles { self.state.cluster.sockets() } else { Sockets::default() };
+            match Listener::bind(&way.address, &sockets).await {
+                Ok(listener) => {
+                    let address = listener.address().to_owned();
                     let task = tokio::spawn(self.node.relay.clone().forward(listener, way.service.clone(), way.patience));
-                    self.open.insert(way, (address.to_string(), AbortOnDropHandle::new(task)));
+                    self.open.insert(way, (address, AbortOnDropHandle::new(task)));
                 }
                 Err(error) => {
-                    let message =
-                        format!("it cannot listen on {} for {}: {error}. End the program that has the port", way.address, way.service);
+                    let message = format!("it {error}. End the program that has the port, which is for {}", way.service);
                     self.node.problems.set(PORT_TAKEN, &way.address, message);
                     self.taken.insert(way.address);
                 }

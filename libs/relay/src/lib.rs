@@ -1,13 +1,13 @@
 //! Carries connections to services on other hosts. It knows names of services, and nothing of what is said to them.
 //!
-//! Roles listen and connect on loopback only. For a service that may be elsewhere, they connect to a port of their own node:
+//! Roles connect only within their machine. For a service that may be elsewhere, they connect to a socket of their own node:
 //!
 //! ```text
-//! compute ─► loopback port of "safekeeper-2" ─► TLS ─► the other node's port ─► its safekeeper
+//! compute ─► Unix socket for "safekeeper-2" ──► TLS ─► the other node's port ─► its safekeeper
 //!            Relay::forward                            Relay::accept_peers
 //! ```
 //! A connection lasts as long as its [`Route`]. So when a host is lost or a service moves, everybody who was connected to it hears so at
-//! once, and connects again to the same port (hazard H-N19).
+//! once, and connects again to the same socket (hazard H-N19).
 //!
 //! # Between two nodes
 //! TLS 1.3, in which both sides show a raw public key (RFC 7250) that the other one must know. Then the caller sends the name of a service
@@ -27,6 +27,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use wire::client::{Stream, connect_unix};
+use wire::listener::Listener;
 use wire::tcp::make_relayed;
 
 pub use routes::{Peer, Route, Routes, Target};
@@ -109,11 +110,14 @@ impl Relay {
 
     /// Leads every connection of `listener` to a service. While that has no route, or does not answer, a client is held for `patience`.
     /// Never returns.
-    pub async fn forward(self, listener: TcpListener, service: String, patience: Duration) {
+    pub async fn forward(self, listener: Listener, service: String, patience: Duration) {
+        let mut listener = listener.for_relay();
         let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
         // The semaphore is never closed.
         while let Ok(turn) = clients.clone().acquire_owned().await {
-            let carrying = self.clone().carry(Box::new(accept(&listener).await), service.clone(), patience);
+            // Logging in is the service's business.
+            let client = listener.accept().await.socket;
+            let carrying = self.clone().carry(Box::new(client), service.clone(), patience);
             tokio::spawn(carrying.map(|()| drop(turn)));
         }
     }

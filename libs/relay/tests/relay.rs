@@ -6,6 +6,8 @@ use std::time::Duration;
 use relay::{Identity, Peer, Relay, Route, Routes, Target};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use wire::listener::Listener;
+use wire::sockets::Sockets;
 
 const SERVICE: &str = "echo";
 
@@ -41,7 +43,8 @@ async fn server_for(caller: &Relay) -> (Relay, Routes, Peer) {
 }
 
 async fn client_of(relay: &Relay, patience: Duration) -> TcpStream {
-    let (listener, address) = listen().await;
+    let listener = Listener::bind("127.0.0.1:0", &Sockets::default()).await.expect("a port");
+    let address = listener.address().to_owned();
     tokio::spawn(relay.clone().forward(listener, SERVICE.into(), patience));
     TcpStream::connect(address).await.expect("a connection")
 }

@@ -23,6 +23,24 @@ pub enum Address {
     Unix(PathBuf),
 }
 
+impl Address {
+    /// A new connection, on which nothing has been said yet.
+    pub async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+        match self {
+            Address::Tcp(address) => {
+                let stream = TcpStream::connect(address).await?;
+                make_responsive(&stream)?;
+                Ok(Box::new(stream))
+            }
+            // A server that has ended takes its file with it. That is the same as a closed port.
+            Address::Unix(path) => match connect_unix(path).await {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(io::Error::from_raw_os_error(libc::ECONNREFUSED)),
+                connected => Ok(Box::new(connected?)),
+            },
+        }
+    }
+}
+
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -55,15 +73,7 @@ impl Client {
     ///
     /// `parameters` go into the start-up packet: at least `user`; `replication=true` for a physical replication connection.
     pub async fn connect(address: &Address, parameters: &[(&str, &str)], password: &str) -> Result<Client, WireError> {
-        let stream: Box<dyn Stream> = match address {
-            Address::Tcp(address) => {
-                let stream = TcpStream::connect(address).await?;
-                make_responsive(&stream)?;
-                Box::new(stream)
-            }
-            Address::Unix(path) => Box::new(connect_unix(path).await?),
-        };
-        Client::start_up(stream, parameters, password).await
+        Client::start_up(address.connect().await?, parameters, password).await
     }
 
     /// As [`Client::connect`], over a stream that is connected already.

@@ -3,18 +3,15 @@
 //! Handlers take [`Json`], [`Path`] and [`Query`] from here, not from axum: whatever is wrong with a request, the answer is an
 //! [`ErrorBody`].
 
-use std::net::SocketAddr;
-
 use axum::Router;
 use axum::extract::rejection::{JsonRejection, PathRejection, QueryRejection};
-use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Request, State};
+use axum::extract::{FromRequest, FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpListener;
 use utoipa::PartialSchema as _;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn, PathItem};
 use utoipa::openapi::schema::{ObjectBuilder, Type};
@@ -22,6 +19,7 @@ use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
 
 use crate::auth::{AuthError, Claims, Verifier};
+use crate::http_server::{Caller, REQUEST_TIMEOUT};
 
 /// The body of every answer that is not a success.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -98,7 +96,13 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         // Only objects: serde would also take a list of the fields' values, and so `[1]` for `{"seconds": 1}`.
-        let axum::Json(fields) = axum::Json::<serde_json::Map<String, serde_json::Value>>::from_request(request, state).await?;
+        let reading = axum::Json::<serde_json::Map<String, serde_json::Value>>::from_request(request, state);
+        let Ok(read) = tokio::time::timeout(REQUEST_TIMEOUT, reading).await else {
+            let message = format!("the request's body has not arrived after {} seconds", REQUEST_TIMEOUT.as_secs());
+            return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "request_timeout", message));
+        };
+        let axum::Json(fields) = read?;
+
         // Read by axum again, whose errors name the field.
         Ok(Json(axum::Json::from_bytes(serde_json::Value::Object(fields).to_string().as_bytes())?.0))
     }
@@ -168,11 +172,6 @@ where
         .route("/v1/openapi.json", get(move || async move { ([(header::CONTENT_TYPE, "application/json")], description()) }))
 }
 
-/// Serves `router` until `shutdown`, and tells it the callers' addresses, which [`Monitor`] needs.
-pub async fn serve(listener: TcpListener, router: Router, shutdown: impl Future<Output = ()> + Send + 'static) -> std::io::Result<()> {
-    axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>()).with_graceful_shutdown(shutdown).await
-}
-
 /// Adds to an API's description what holds for each of its calls: the token, and the errors that any of them may answer with.
 pub struct Conventions;
 
@@ -220,7 +219,11 @@ where
         let verifier = <Verifier as axum::extract::FromRef<S>>::from_ref(state);
         let header = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let token = header.and_then(|value| value.strip_prefix("Bearer ")).ok_or(AuthError::Missing)?;
-        Ok(Authenticated(verifier.verify(token)?))
+        let claims = verifier.verify(token)?;
+        if let Some(caller) = parts.extensions.get::<Caller>() {
+            caller.login.succeed();
+        }
+        Ok(Authenticated(claims))
     }
 }
 
@@ -260,7 +263,7 @@ fn describe_variables(route: &str, path: &mut PathItem) {
     }
 }
 
-/// Extractor for what monitoring reads: a caller on this machine, or one with a token. The router must be served by [`serve`].
+/// Extractor for what monitoring reads: a caller on this machine, or one with a token.
 #[derive(Clone, Copy, Debug)]
 pub struct Monitor;
 
@@ -272,8 +275,7 @@ where
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let peer = parts.extensions.get::<ConnectInfo<SocketAddr>>().map(|ConnectInfo(peer)| peer.ip());
-        if !peer.is_some_and(|peer| peer.is_loopback()) {
+        if !parts.extensions.get::<Caller>().is_some_and(|caller| caller.peer.is_local()) {
             Authenticated::from_request_parts(parts, state).await?;
         }
         Ok(Monitor)

@@ -11,6 +11,8 @@
 //! - [`compute`], [`safekeeper`] and [`pageserver`]: what each of these management APIs takes and answers
 //! - [`problems`]: what needs somebody's attention, in the same form from every role
 //! - [`nodes`]: where the safekeepers listen
+//! - [`listener`] and [`sockets`]: the two sides of a role's port and its private Unix socket
+//! - [`http_server`]: serves a management API there
 //! - [`port`]: free ports for listeners whose address must be known before they listen
 //! - [`tcp`]: settings of connections
 //!
@@ -21,6 +23,8 @@ pub mod client;
 pub mod compute;
 pub mod frame;
 pub mod http;
+pub mod http_server;
+pub mod listener;
 pub mod nodes;
 pub mod pages;
 pub mod pageserver;
@@ -30,4 +34,5 @@ pub mod proposer;
 pub mod replication;
 pub mod safekeeper;
 pub mod server;
+pub mod sockets;
 pub mod tcp;

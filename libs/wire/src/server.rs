@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadHalf, WriteHalf};
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 use types::TimelineId;
 
 use crate::auth::{AuthError, Claims, Verifier};
 use crate::frame::{Message, MessageReader, MessageWriter, WireError, take_string};
+use crate::listener::{Accepted, Socket};
 
 const PROTOCOL_3: u32 = 3 << 16;
 const SSL_REQUEST: u32 = 80_877_103;
@@ -21,9 +21,6 @@ const CANCEL_REQUEST: u32 = 80_877_102;
 /// Time that a client has for its token, once connected. Honest ones need some milliseconds, and a busy machine is no reason to turn them
 /// away.
 const AUTHENTICATION_PATIENCE: Duration = Duration::from_secs(20);
-/// Limits how many connections of a process authenticate at a time. Further ones wait for their turn, so that strangers can take no more
-/// than 30 MB of memory.
-static AUTHENTICATING: Semaphore = Semaphore::const_new(1000);
 
 /// Column types that our answers use, by Postgres's oid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,20 +119,24 @@ impl<S: Unpin> Server<S> {
     }
 }
 
+impl Server<Socket> {
+    /// [`Server::accept`] for a connection of a [`Listener`](crate::listener::Listener), which may need its place for a newer one.
+    pub async fn log_in(accepted: Accepted, verifier: &Verifier) -> Result<Option<(Server<Socket>, Startup)>, WireError> {
+        let outcome = accepted.login.unless_evicted(Server::accept(accepted.socket, verifier)).await;
+        outcome.unwrap_or_else(|| Err(WireError::protocol("no token yet, and too many other clients are waiting to log in")))
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     /// Carries out start-up and authentication; `None` if the peer left or only sent a cancel request.
     ///
     /// A failure has been reported to the client when this returns. Until the token is known to be good, the client gets little time and
     /// memory.
     pub async fn accept(stream: S, verifier: &Verifier) -> Result<Option<(Server<S>, Startup)>, WireError> {
-        let deadline = Instant::now() + AUTHENTICATION_PATIENCE;
         let late = |_| WireError::protocol(format!("no token after {} seconds", AUTHENTICATION_PATIENCE.as_secs()));
-        // The semaphore is never closed.
-        let turn = timeout_at(deadline, AUTHENTICATING.acquire()).await.map_err(late)?;
         let (reader, writer) = tokio::io::split(stream);
         let mut server = Server { reader: MessageReader::unauthenticated(reader), writer: MessageWriter::new(writer) };
-        let startup = timeout_at(deadline, server.start_up(verifier)).await.map_err(late).flatten();
-        drop(turn);
+        let startup = timeout(AUTHENTICATION_PATIENCE, server.start_up(verifier)).await.map_err(late).flatten();
         match startup {
             Ok(startup) => {
                 server.reader.allow_long_messages();

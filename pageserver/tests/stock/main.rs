@@ -77,6 +77,7 @@ impl Pageserver {
             tenant_id: TENANT,
             auth_public_key: issuer.verifier(TENANT).to_hex(),
             auth_keys_file: None,
+            socket_dir: None,
             object_store_is_probed: false,
             token_file: dir.join("token"),
             data_dir: dir.join("local"),

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use reqwest::Method;
 use types::{NodeId, TimelineId};
 use wire::auth::read_token;
 use wire::http::ApiError;
 use wire::nodes::Nodes;
 use wire::safekeeper::TimelineState;
+use wire::sockets::{Sockets, request};
 
 use crate::config::Config;
 
@@ -26,7 +28,7 @@ pub struct Peers {
     nodes: Nodes,
     /// This safekeeper's own token. It is read for each request, because it is replaced from time to time.
     token_file: PathBuf,
-    http: reqwest::Client,
+    sockets: Sockets,
 }
 
 impl Peers {
@@ -36,7 +38,7 @@ impl Peers {
             own_id: config.node_id,
             nodes: Nodes::open(&config.safekeepers_file)?,
             token_file: config.token_file.clone(),
-            http: reqwest::Client::builder().no_proxy().timeout(STATE_TIMEOUT).build()?,
+            sockets: config.sockets(),
         })
     }
 
@@ -48,8 +50,8 @@ impl Peers {
         let token = &read_token(&self.token_file).map_err(named)?;
         let others = self.nodes.all().into_iter().filter(|node| node.node_id != self.own_id);
         let requests = others.map(|peer| async move {
-            let url = format!("http://{}/v1/timelines/{id}", peer.listen_http);
-            let answer = self.http.get(url).bearer_auth(token).send().await.ok()?;
+            let request = request(Method::GET, &peer.listen_http, &format!("/v1/timelines/{id}"));
+            let answer = self.sockets.send(&peer.listen_http, request.bearer_auth(token).timeout(STATE_TIMEOUT)).await.ok()?;
             answer.error_for_status().ok()?.json::<TimelineState>().await.ok()
         });
         Ok(join_all(requests).await.into_iter().flatten().collect())
@@ -61,8 +63,8 @@ impl Peers {
         let peer = peer.ok_or_else(|| ApiError::bad_request("unknown_donor", format!("there is no other safekeeper {donor}")))?;
         let token = read_token(&self.token_file).map_err(|error| ApiError::internal(format!("cannot read the own token: {error}")))?;
         let failed = |error: reqwest::Error| ApiError::unavailable("donor", format!("safekeeper {donor} does not give its copy: {error}"));
-        let url = format!("http://{}/v1/timelines/{id}/{path}", peer.listen_http);
-        let answer = self.http.get(url).bearer_auth(&token).timeout(COPY_TIMEOUT).send().await;
+        let request = request(Method::GET, &peer.listen_http, &format!("/v1/timelines/{id}/{path}"));
+        let answer = self.sockets.send(&peer.listen_http, request.bearer_auth(&token).timeout(COPY_TIMEOUT)).await;
         answer.and_then(reqwest::Response::error_for_status).map_err(failed)?.bytes().await.map_err(failed)
     }
 }

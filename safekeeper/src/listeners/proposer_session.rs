@@ -10,13 +10,13 @@ use bytes::Bytes;
 use consensus::{Event, Refusal, Reply, Request, Standing};
 use futures::FutureExt as _;
 use tokio::io::WriteHalf;
-use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use types::{Generation, Lsn, Term};
 use wire::frame::{MessageWriter, WireError};
+use wire::listener::{DetachedSocket, Socket};
 use wire::proposer::{FromSafekeeper, ToSafekeeper, WAL_PART_LEN_MAX};
 use wire::server::{ClientMessage, CopyReader, Server};
 
@@ -51,8 +51,8 @@ struct Session {
     timeline: Arc<Timeline>,
     /// The safekeeper's main runtime, for reading old WAL that may have to come from the object store.
     main_runtime: Handle,
-    reader: CopyReader<TcpStream>,
-    writer: MessageWriter<WriteHalf<TcpStream>>,
+    reader: CopyReader<Socket>,
+    writer: MessageWriter<WriteHalf<Socket>>,
     partial: Option<PartialAppend>,
     /// When the last answer was sent.
     answered_at: Instant,
@@ -69,15 +69,10 @@ fn stopped(stopped: Stopped) -> WireError {
 }
 
 /// Serves a proposer until it leaves, or until the returned future is dropped. `sessions` counts it until it touches no file any more.
-pub async fn serve(
-    timeline: Arc<Timeline>,
-    server: Server<TcpStream>,
-    sessions: &TaskTracker,
-    knows_standing: bool,
-) -> Result<(), WireError> {
-    // A tokio socket belongs to one runtime. As a plain one it can change to the new thread's.
+pub async fn serve(timeline: Arc<Timeline>, server: Server<Socket>, sessions: &TaskTracker, knows_standing: bool) -> Result<(), WireError> {
+    // A tokio socket belongs to one runtime. Detached, it can change to the new thread's.
     let (stream, buffered) = server.into_parts();
-    let stream = stream.into_std()?;
+    let stream = DetachedSocket::new(stream)?;
     let main_runtime = Handle::current();
     let session_token = sessions.token();
     let stop = CancellationToken::new();
@@ -85,7 +80,7 @@ pub async fn serve(
     let (outcome_sender, outcome) = oneshot::channel();
     std::thread::Builder::new().name("proposer".into()).spawn(move || {
         let serve = async {
-            let (reader, writer) = Server::from_parts(TcpStream::from_std(stream)?, buffered).copy_both().await?;
+            let (reader, writer) = Server::from_parts(stream.attach()?, buffered).copy_both().await?;
             let mut session = Session {
                 timeline: timeline.clone(),
                 main_runtime,

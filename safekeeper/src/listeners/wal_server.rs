@@ -3,22 +3,20 @@
 //! This accepts connections and answers short commands. Writing is the business of `proposer_session`, streaming that of `wal_sender`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use consensus::Reign;
 use pgformat::segment;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use types::{Lsn, PgTimelineId};
 use wire::auth::Verifier;
 use wire::frame::WireError;
+use wire::listener::{Accepted, Listener};
 use wire::proposer::STANDING_PARAMETER;
 use wire::server::{ClientMessage, ColumnType, Server, Startup};
-use wire::tcp::make_responsive;
 
 use crate::listeners::proposer_session;
 use crate::listeners::replication_command::Command;
@@ -26,31 +24,23 @@ use crate::listeners::wal_sender::WalSender;
 use crate::timeline::{Published, Timeline};
 use crate::timelines::Timelines;
 
-/// Pause after a connection could not be accepted. Most likely the process is out of file descriptors, and others must leave first.
-const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Serves connections until `shutdown`. When it returns, none of them touches a file any more.
-pub async fn run(listener: TcpListener, timelines: Arc<Timelines>, verifier: Verifier, shutdown: CancellationToken) {
+pub async fn run(mut listener: Listener, timelines: Arc<Timelines>, verifier: Verifier, shutdown: CancellationToken) {
     let mut connections = JoinSet::new();
     let proposers = TaskTracker::new();
     loop {
         tokio::select! {
             () = shutdown.cancelled() => break,
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => {
-                    let (timelines, verifier, proposers) = (timelines.clone(), verifier.clone(), proposers.clone());
-                    connections.spawn(async move {
-                        if let Err(error) = serve(&timelines, verifier, stream, &proposers).await {
-                            tracing::info!(%peer, "connection ended: {error}");
-                        }
-                    });
-                }
-                Err(error) => {
-                    tracing::warn!("cannot accept a connection: {error}");
-                    tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
-                }
-            },
+            accepted = listener.accept() => {
+                let (timelines, verifier, proposers) = (timelines.clone(), verifier.clone(), proposers.clone());
+                let peer = accepted.peer;
+                connections.spawn(async move {
+                    if let Err(error) = serve(&timelines, verifier, accepted, &proposers).await {
+                        tracing::info!(%peer, "connection ended: {error}");
+                    }
+                });
+            }
         }
     }
     connections.shutdown().await;
@@ -59,9 +49,8 @@ pub async fn run(listener: TcpListener, timelines: Arc<Timelines>, verifier: Ver
 }
 
 /// Serves one connection to its end. `proposers` counts those that write.
-async fn serve(timelines: &Timelines, verifier: Verifier, stream: TcpStream, proposers: &TaskTracker) -> Result<(), WireError> {
-    make_responsive(&stream)?;
-    let Some((mut server, startup)) = Server::accept(stream, &verifier).await? else { return Ok(()) };
+async fn serve(timelines: &Timelines, verifier: Verifier, accepted: Accepted, proposers: &TaskTracker) -> Result<(), WireError> {
+    let Some((mut server, startup)) = Server::log_in(accepted, &verifier).await? else { return Ok(()) };
     let timeline = match find_timeline(timelines, &startup) {
         Ok(timeline) => timeline,
         Err((code, message)) => return refuse_all(server, code, &message).await,

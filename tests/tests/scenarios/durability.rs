@@ -326,7 +326,7 @@ async fn a_compute_that_was_cut_off_promises_nothing_that_its_successor_lacks() 
     let mut places = std::fs::read_to_string(cluster.dir.join("safekeepers.toml")).expect("where the safekeepers are");
     for node in 1..=3 {
         let address = cluster.process(&format!("safekeeper-{node}"))["listen_pg"].as_str().expect("an address").to_owned();
-        places = places.replace(&address, &harness::line(address.clone(), silent.clone()).await);
+        places = places.replace(&address, &harness::line(&cluster.dir, &address, silent.clone()));
     }
     std::fs::write(cluster.dir.join("lines.toml"), places).expect("a file");
     cluster.configure("compute", &format!("safekeepers_file = \"{}\"", cluster.dir.join("lines.toml").display()));

@@ -13,6 +13,7 @@ mod postgres;
 mod released;
 mod restore;
 mod standbys;
+mod strangers;
 mod suites;
 mod supervision;
 mod wal_archive;

@@ -46,6 +46,7 @@ async fn compare_replica(replica: &str, primary: &str) {
 async fn run(length: Duration, mut random: StdRng) {
     let begun = Instant::now();
     let cluster = Cluster::start_on_own_disk();
+    let _lines = network::put_between_roles(&cluster);
     let replica = cluster.start_replica();
     let (mut rounds, mut faults, mut transactions) = (0, 0, 0);
     while begun.elapsed() < length {

@@ -1,0 +1,94 @@
+//! Serves a management API on a [`Listener`], and closes the connections of clients that say nothing. It knows no route.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::Request;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::listener::{Accepted, Listener, Login, Peer};
+
+/// Longest that a client may take to begin a request and send its header, and again for a JSON body. Prometheus and curl connect anew.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest header of a request, and so the memory that a client without a token can take. A token has less than 1 KiB.
+const HEADER_BYTES_MAX: usize = 128 << 10;
+
+/// The connection on which a request has arrived. It is among the extensions of each request.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    pub peer: Peer,
+    pub login: Arc<Login>,
+}
+
+/// Serves `router` until `shutdown`, and then until the requests under way are answered.
+pub async fn serve(mut listener: Listener, router: Router, shutdown: CancellationToken) {
+    let connections = TaskTracker::new();
+    while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
+        connections.spawn(serve_connection(accepted, router.clone(), shutdown.clone()));
+    }
+
+    drop(listener);
+    connections.close();
+    connections.wait().await;
+}
+
+async fn serve_connection(Accepted { socket, peer, login }: Accepted, router: Router, shutdown: CancellationToken) {
+    let login = Arc::new(login);
+    let caller = Caller { peer, login: login.clone() };
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(caller.clone());
+        router.call(request)
+    });
+
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).max_buf_size(HEADER_BYTES_MAX);
+    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(socket), service));
+    let serving = async {
+        if let Some(outcome) = shutdown.run_until_cancelled(connection.as_mut()).await {
+            return outcome;
+        }
+        connection.as_mut().graceful_shutdown();
+        connection.await
+    };
+    if let Some(Err(error)) = login.unless_evicted(serving).await {
+        tracing::debug!(%peer, "a connection to the management API ended: {error}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::post;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
+
+    use super::*;
+    use crate::http::Json;
+    use crate::sockets::Sockets;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_falls_silent_is_dropped() {
+        let listener = Listener::bind("127.0.0.1:0", &Sockets::default()).await.unwrap();
+        let address = listener.address().to_owned();
+        let router = Router::new().route("/", post(async |_: Json<serde_json::Value>| "ok"));
+        tokio::spawn(serve(listener, router, CancellationToken::new()));
+
+        let header = "POST / HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n";
+        let whole = format!("{header}{{}}");
+        for (sent, answer) in [("", ""), (&header[..20], ""), (header, "HTTP/1.1 408"), (&whole, "HTTP/1.1 200")] {
+            let mut client = TcpStream::connect(&address).await.unwrap();
+            client.write_all(sent.as_bytes()).await.unwrap();
+            // The clock jumps to the next timer whenever all tasks wait, so this has no timeout of its own. Without the server's, it hangs.
+            let mut received = String::new();
+            client.read_to_string(&mut received).await.unwrap();
+            assert!(received.starts_with(answer), "after {sent:?}: {received}");
+        }
+    }
+}
