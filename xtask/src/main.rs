@@ -12,6 +12,9 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context as _, bail};
 use clap::{Parser, Subcommand};
 
+/// Where `./test` has put the installations of Postgres. The last is empty if the distribution has none.
+const POSTGRES_VARIABLES: [&str; 3] = ["VARVE_TEST_POSTGRES", "VARVE_TEST_OTHER_POSTGRES", "VARVE_TEST_DISTRIBUTION_POSTGRES"];
+
 #[derive(Parser)]
 struct Arguments {
     #[command(subcommand)]
@@ -88,22 +91,30 @@ fn ci() -> anyhow::Result<()> {
     // The end-to-end tests start the varve program. Built together with the tests: alone it would be built from other features of its libraries,
     // which takes as long again.
     run("cargo", &["build", "--workspace", "--all-targets", "--locked"])?;
-    let has_nextest = Command::new("cargo").args(["nextest", "--version"]).output().is_ok_and(|output| output.status.success());
-    run("cargo", if has_nextest { &["nextest", "run", "--workspace", "--locked"] } else { &["test", "--workspace", "--locked"] })?;
-    if has_nextest {
-        on_other_major()?;
+    run("cargo", &["nextest", "run", "--workspace", "--locked"])?;
+
+    let [own, other, distribution] =
+        POSTGRES_VARIABLES.map(|name| std::env::var(name).with_context(|| format!("{name} is not set: run ./test")));
+    let (own, distribution) = (own?, distribution?);
+    run_profile("other-major", &other?, &own)?;
+    if !distribution.is_empty() {
+        run_profile("distribution", &distribution, &own)?;
     }
+
     // The benchmarks still work; their figures mean nothing here.
     run("target/debug/bench", &["--tiny"])?;
-    run("target/debug/soak", &["--tiny"])
+    run("target/debug/soak", &["--tiny"])?;
+    if distribution.is_empty() {
+        println!("\nNOT RUN: the tests on the distribution's own PostgreSQL, since it has none that Varve supports. All others passed.");
+    }
+    Ok(())
 }
 
-/// Runs the tests that depend on the major of Postgres once more, with the two installations exchanged.
-fn on_other_major() -> anyhow::Result<()> {
-    let named = |name: &str| std::env::var(name).with_context(|| format!("{name} is not set: run ./test"));
-    let first = format!("VARVE_TEST_POSTGRES={}", named("VARVE_TEST_OTHER_POSTGRES")?);
-    let second = format!("VARVE_TEST_OTHER_POSTGRES={}", named("VARVE_TEST_POSTGRES")?);
-    run("env", &[&first, &second, "cargo", "nextest", "run", "--workspace", "--locked", "--profile", "other-major"])
+/// Runs the tests of a profile in `.config/nextest.toml` on the installation `postgres`.
+fn run_profile(profile: &str, postgres: &str, other: &str) -> anyhow::Result<()> {
+    let first = format!("VARVE_TEST_POSTGRES={postgres}");
+    let second = format!("VARVE_TEST_OTHER_POSTGRES={other}");
+    run("env", &[&first, &second, "cargo", "nextest", "run", "--workspace", "--locked", "--profile", profile])
 }
 
 /// Runs all of redo's judge on `postgres`: a major that is built from its source, or an installation's directory.

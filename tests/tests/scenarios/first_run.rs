@@ -1,0 +1,33 @@
+//! The README's `./run`, without its build: the program under test and the Postgres under test take the place of what it would make.
+
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Command;
+
+use harness::Cluster;
+
+#[test]
+fn run_shows_the_main_job_and_names_what_an_old_postgres_lacks() {
+    let cluster = Cluster::start(&[]);
+    let major = cluster.sql("main", "SHOW server_version_num").parse::<u32>().expect("a number") / 10_000;
+
+    let checkout = tempfile::tempdir().expect("a directory");
+    let (root, copy) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), checkout.path());
+    std::fs::create_dir_all(copy.join("target/release")).expect("a directory");
+    symlink(harness::varve_binary(), copy.join("target/release/varve")).expect("a link");
+    symlink("/bin/true", copy.join("cargo")).expect("a link");
+    for name in ["run", "vendor"] {
+        symlink(root.join(name), copy.join(name)).expect("a link");
+    }
+
+    let path = format!("{}:{}", copy.display(), std::env::var("PATH").expect("a PATH"));
+    let mut run = Command::new(copy.join("run"));
+    run.env("PATH", path).env("VARVE_DIR", &cluster.dir).env("VARVE_POSTGRES", harness::postgres_dir()).env_remove("VARVE_PROFILE");
+    let output = run.output().expect("./run runs");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{printed}{}", String::from_utf8_lossy(&output.stderr));
+    for line in ["main: apple\n", "dev:  apple, pear, quince\n", "then: apple, pear\n"] {
+        assert!(printed.contains(line), "{printed}");
+    }
+    assert_eq!(printed.contains("vendor/postgres/build 18"), major < 17, "{printed}");
+}
