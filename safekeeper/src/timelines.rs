@@ -6,6 +6,8 @@
 //! A timeline that nobody holds and that has no work left *sleeps*: only what the API says of it stays in memory, and jobs do not see it.
 //! [`Timelines::get`] wakes it. Nothing on the disk says who sleeps: a start looks at each control file and at the end of each log.
 
+mod tombstones;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -68,7 +70,7 @@ impl Entry {
     }
 }
 
-/// All timelines that this disk ever had.
+/// All timelines that this disk has or remembers.
 #[derive(Default)]
 struct Entries {
     all: BTreeMap<TimelineId, Entry>,
@@ -95,6 +97,8 @@ pub struct Timelines {
     pub copying: tokio::sync::Mutex<()>,
     data_dir: DataDir,
     entries: RwLock<Entries>,
+    /// See [`tombstones`]. Taken before any other lock.
+    catalog_version_min: RwLock<u64>,
     /// See [`Timelines::stop_all`].
     is_stopped: AtomicBool,
     /// One of them is held while a timeline is created, woken or deleted, always the same one for the same timeline. Others need not wait
@@ -130,6 +134,7 @@ impl Timelines {
         Ok(Timelines {
             context,
             copying: tokio::sync::Mutex::new(()),
+            catalog_version_min: RwLock::new(data_dir.catalog_version_min()?),
             data_dir,
             entries: RwLock::new(entries),
             is_stopped: AtomicBool::new(false),
@@ -302,7 +307,7 @@ impl Timelines {
         self.refuse_old_quorum(id, &control.configuration)?;
         match self.get_locked(id, &lock) {
             // Its quorum may have changed since, or be about to. That is the business of another request: see `jobs::membership`.
-            Ok(timeline) if timeline.identity == control.identity => return Ok(timeline),
+            Ok(timeline) if has_same_beginning(&timeline.identity, &control.identity) => return Ok(timeline),
             Ok(_) => return Err(ApiError::conflict("timeline_differs", format!("timeline {id} exists with another beginning"))),
             Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
             Err(_) => {}
@@ -396,6 +401,11 @@ impl Timelines {
             timeline.go_idle();
         }
     }
+}
+
+/// Whether two identities are those of one timeline. Its list of ancestors gets shorter in the catalog when their data is gone.
+fn has_same_beginning(ours: &Identity, asked: &Identity) -> bool {
+    *ours == Identity { ancestors: ours.ancestors.clone(), ..asked.clone() }
 }
 
 /// Does work that blocks on the disk in a thread that may block. It is carried through even if nobody waits for the result any more.

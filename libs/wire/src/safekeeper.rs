@@ -159,6 +159,28 @@ pub struct NewTimeline {
     pub ancestors: Vec<Ancestor>,
 }
 
+/// `GET /v1/tombstones`: what a safekeeper remembers of deleted timelines.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Tombstones {
+    /// The timelines that cannot be made again.
+    #[schema(value_type = Vec<String>)]
+    pub timeline_ids: Vec<TimelineId>,
+    /// No timeline is made for an older version of the catalog than this.
+    pub catalog_version_min: u64,
+}
+
+/// Body of `POST /v1/tombstones/forget`.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ForgetTombstones {
+    /// The timelines whose tombstones are to go.
+    #[schema(value_type = Vec<String>)]
+    pub timeline_ids: Vec<TimelineId>,
+    /// A version of the catalog that was read after the tombstones, and has none of these timelines. It is the next `catalog_version_min`.
+    pub catalog_version: u64,
+    /// The `catalog_version_min` that came with the tombstones. The request is refused if that has changed.
+    pub replaces: u64,
+}
+
 /// A part of a branch's past that another Postgres timeline holds: a line of Postgres's timeline history file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
-use axum::routing::{get, put};
+use axum::routing::{get, post, put};
 use consensus::Committed;
 use serde::Deserialize;
 use types::{Lsn, Term, TimelineId};
 use utoipa::{IntoParams, OpenApi};
 use wire::auth::Verifier;
 use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors};
-use wire::safekeeper::{Boundary, LostTimeline, Membership, NewTimeline, Status, TimelineState};
+use wire::safekeeper::{Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, Status, TimelineState, Tombstones};
 
 use crate::jobs::membership::{self, Snapshot};
 use crate::jobs::peers::Peers;
@@ -47,6 +47,14 @@ struct At {
     lsn: Lsn,
 }
 
+/// Parameter of `PUT /v1/timelines/{id}`.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct FromCatalog {
+    /// The version of the catalog in which the caller has found the timeline.
+    catalog_version: Option<u64>,
+}
+
 /// Parameters of `GET /v1/timelines/{id}/wal`.
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -68,6 +76,8 @@ struct Part {
         get_timeline,
         create_timeline,
         delete_timeline,
+        list_tombstones,
+        forget_tombstones,
         get_boundary,
         set_membership,
         retire_copy,
@@ -91,6 +101,8 @@ pub fn openapi() -> String {
 pub fn router(timelines: Arc<Timelines>, peers: Peers, verifier: Verifier) -> Router {
     let routes = common_routes(openapi, get_metrics)
         .route("/v1/status", get(status))
+        .route("/v1/tombstones", get(list_tombstones))
+        .route("/v1/tombstones/forget", post(forget_tombstones))
         .route("/v1/timelines", get(list_timelines))
         .route("/v1/timelines/{id}", get(get_timeline).put(create_timeline).delete(delete_timeline))
         .route("/v1/timelines/{id}/boundary", get(get_boundary))
@@ -161,16 +173,17 @@ async fn get_timeline(
 
 /// Makes a timeline. Repeating it changes nothing.
 #[utoipa::path(
-    put, path = "/v1/timelines/{id}", request_body = NewTimeline,
+    put, path = "/v1/timelines/{id}", params(FromCatalog), request_body = NewTimeline,
     responses((status = 200, body = TimelineState), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody), (status = 410, body = ErrorBody))
 )]
 async fn create_timeline(
     _: Admin,
     State(state): State<AppState>,
     Path(id): Path<TimelineId>,
+    Query(FromCatalog { catalog_version }): Query<FromCatalog>,
     Json(new): Json<NewTimeline>,
 ) -> Answer<TimelineState> {
-    let timeline = on_disk(move || state.timelines.create(id, new)).await?;
+    let timeline = on_disk(move || state.timelines.create_for_catalog(id, new, catalog_version)).await?;
     Ok(Json(timeline.state()))
 }
 
@@ -178,6 +191,19 @@ async fn create_timeline(
 #[utoipa::path(delete, path = "/v1/timelines/{id}", responses((status = 200), (status = 403, body = ErrorBody)))]
 async fn delete_timeline(_: Admin, State(state): State<AppState>, Path(id): Path<TimelineId>) -> Answer<serde_json::Value> {
     on_disk(move || state.timelines.delete(id)).await?;
+    Ok(Json(serde_json::json!({})))
+}
+
+/// The timelines that are remembered as deleted.
+#[utoipa::path(get, path = "/v1/tombstones", responses((status = 200, body = Tombstones), (status = 403, body = ErrorBody)))]
+async fn list_tombstones(_: Admin, State(state): State<AppState>) -> Answer<Tombstones> {
+    on_disk(move || Ok(state.timelines.tombstones())).await.map(Json)
+}
+
+/// Forgets deleted timelines that the catalog has forgotten. From then on no timeline is made for an older catalog.
+#[utoipa::path(post, path = "/v1/tombstones/forget", request_body = ForgetTombstones, responses((status = 200), (status = 409, body = ErrorBody)))]
+async fn forget_tombstones(_: Admin, State(state): State<AppState>, Json(request): Json<ForgetTombstones>) -> Answer<serde_json::Value> {
+    on_disk(move || state.timelines.forget(&request)).await?;
     Ok(Json(serde_json::json!({})))
 }
 

@@ -5,6 +5,7 @@
 //! registration.json       proves that this is the newest state of this disk, see `registration`
 //! lock                    locked for as long as a process uses the directory
 //! known/ID                a mark. Empty: this member belongs to that timeline's quorum. "deleted" or "retired GENERATION": a tombstone
+//! known/catalog_version   stands for the tombstones that were removed, see `timelines::tombstones`
 //! timelines/ID/           control file and WAL segments
 //! earlier/INCARNATION/    `known` and `timelines` of a member that this disk once was, until the quorum has given it newer copies
 //! ```
@@ -37,6 +38,7 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 const FORMAT_FILE: &str = "format.json";
 const TIMELINES: &str = "timelines";
 const KNOWN: &str = "known";
+const CATALOG_VERSION_FILE: &str = "catalog_version";
 const EARLIER: &str = "earlier";
 /// Content of a deleted timeline's mark.
 const DELETED: &str = "deleted";
@@ -214,6 +216,31 @@ impl DataDir {
     /// Ends this disk's part in a timeline's quorum, for that generation and all before it. Repeating it is harmless.
     pub fn retire(&self, id: TimelineId, generation: Generation) -> std::io::Result<()> {
         self.bury(id, &format!("{RETIRED}{generation}"))
+    }
+
+    /// Removes the tombstone of a deleted timeline. If a crash brings it back, it is removed again.
+    pub fn forget(&self, id: TimelineId) -> std::io::Result<()> {
+        // The deletion may have failed half-way, and a start would take files without a mark for a new timeline.
+        if self.timeline_dir(id).exists() {
+            self.remove_files(id)?;
+        }
+        match fs::remove_file(self.mark_path(id)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    /// The oldest version of the catalog for which timelines are made. A damaged file refuses all, until the control plane replaces it.
+    pub fn catalog_version_min(&self) -> std::io::Result<u64> {
+        match fs::read(self.path.join(KNOWN).join(CATALOG_VERSION_FILE)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
+            content => Ok(String::from_utf8_lossy(&content?).parse().unwrap_or(u64::MAX)),
+        }
+    }
+
+    /// Sets [`DataDir::catalog_version_min`] durably.
+    pub fn set_catalog_version_min(&self, version: u64) -> std::io::Result<()> {
+        disk::replace_file(&self.path.join(KNOWN), CATALOG_VERSION_FILE, version.to_string().as_bytes())
     }
 
     fn bury(&self, id: TimelineId, tombstone: &str) -> std::io::Result<()> {
