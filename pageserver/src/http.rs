@@ -8,7 +8,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{DefaultBodyLimit, FromRef, State};
 use axum::http::{HeaderMap, HeaderValue, header};
-use axum::routing::{get, put};
+use axum::routing::{get, post, put};
 use bytes::Bytes;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use types::{BlockNumber, FileTag, Lsn, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
 use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors};
-use wire::pageserver::{Applied, AtLsn, History, Imported, NewTimeline, SetHistory, Space, Status, TimelineStatus};
+use wire::pageserver::{Applied, AtLsn, History, Imported, NewTimeline, SetHistory, Space, Status, TimelineIds, TimelineStatus};
 
 use crate::error::{ReadError, change_failed};
 use crate::point_in_time;
@@ -81,7 +81,22 @@ pub struct FileEntry {
         title = "Varve pageserver",
         description = "Timelines and their pages at any LSN. Every call under /v1 needs a token: `Authorization: Bearer ...`."
     ),
-    paths(status, get_timeline, put_timeline, delete_timeline, import, lsn_at, page, files, position, get_history, put_history, hide, space),
+    paths(
+        status,
+        get_timeline,
+        put_timeline,
+        delete_timeline,
+        deleted_timelines,
+        import,
+        lsn_at,
+        page,
+        files,
+        position,
+        get_history,
+        put_history,
+        hide,
+        space
+    ),
     components(schemas(ErrorBody)),
     modifiers(&Conventions)
 )]
@@ -96,6 +111,7 @@ pub fn openapi() -> String {
 pub fn router(timelines: Arc<Timelines>) -> Router {
     let routes = common_routes(openapi, metrics)
         .route("/v1/status", get(status))
+        .route("/v1/deleted_timelines", post(deleted_timelines))
         .route("/v1/timelines/{id}", get(get_timeline).put(put_timeline).delete(delete_timeline))
         .route("/v1/timelines/{id}/import", put(import).layer(DefaultBodyLimit::disable()))
         .route("/v1/timelines/{id}/history", get(get_history).put(put_history))
@@ -145,6 +161,21 @@ async fn put_timeline(
 async fn delete_timeline(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<serde_json::Value> {
     run_to_the_end(async move { timelines.delete(id).await }).await?;
     Ok(Json(serde_json::json!({ "deleted": id })))
+}
+
+/// Which of these timelines were deleted, as hidden ones are when nothing stands on them any more. Wakes none.
+#[utoipa::path(post, path = "/v1/deleted_timelines", request_body = TimelineIds, responses((status = 200, body = TimelineIds), (status = 503, body = ErrorBody)))]
+async fn deleted_timelines(_: Admin, State(AppState(timelines)): State<AppState>, Json(asked): Json<TimelineIds>) -> Answer<TimelineIds> {
+    run_to_the_end(async move {
+        let mut timeline_ids = Vec::new();
+        for id in asked.timeline_ids {
+            if timelines.is_deleted(id).await? {
+                timeline_ids.push(id);
+            }
+        }
+        Ok(Json(TimelineIds { timeline_ids }))
+    })
+    .await
 }
 
 /// Takes a timeline away from its users. It keeps what its branches need, and is deleted once it has none. Succeeds if it is gone.

@@ -3,7 +3,7 @@
 //! The object store knows which timelines exist; here is only which of them are awake. A timeline is opened when somebody wants it, and
 //! `upkeep.rs` puts it to sleep again. Nothing here has to survive a crash: the agenda tells the next start which timelines have work left.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -34,12 +34,14 @@ pub struct Timelines {
     /// What they share.
     pub context: Arc<Context>,
     entries: Mutex<BTreeMap<TimelineId, Arc<Entry>>>,
+    /// Timelines that [`Timelines::is_deleted`] has looked up, and that this process has not deleted since.
+    not_deleted: Mutex<BTreeSet<TimelineId>>,
 }
 
 impl Timelines {
     /// All of them asleep.
     pub fn new(context: Arc<Context>) -> Arc<Timelines> {
-        Arc::new(Timelines { context, entries: Mutex::default() })
+        Arc::new(Timelines { context, entries: Mutex::default(), not_deleted: Mutex::default() })
     }
 
     /// A timeline, which is woken if it sleeps. It receives WAL only once somebody waits for some.
@@ -157,10 +159,33 @@ impl Timelines {
 
     /// Deletes a timeline from storage, then from the agenda. Repeating it does what is left.
     async fn delete_layers(&self, id: TimelineId) -> Result<(), StorageError> {
-        match self.context.storage.delete(id).await {
+        let outcome = self.context.storage.delete(id).await;
+        self.not_deleted().remove(&id);
+        match outcome {
             Ok(()) | Err(StorageError::NotFound(_)) => Ok(self.context.agenda.set(id, None).await?),
             Err(error) => Err(error),
         }
+    }
+
+    /// Whether a timeline was deleted. It is not woken, and only the first call for it asks the object store.
+    pub async fn is_deleted(&self, id: TimelineId) -> Result<bool, ReadError> {
+        // Noted first, so that a deletion during the lookup takes the note away.
+        if !self.not_deleted().insert(id) {
+            return Ok(false);
+        }
+        let found = match self.context.storage.is_deleted(id).await {
+            // Its users hear of the damage. It must not keep the answer about other timelines from the caller.
+            Err(StorageError::Corrupt(_)) => Ok(false),
+            found => found,
+        };
+        if !matches!(found, Ok(false)) {
+            self.not_deleted().remove(&id);
+        }
+        Ok(found?)
+    }
+
+    fn not_deleted(&self) -> MutexGuard<'_, BTreeSet<TimelineId>> {
+        self.not_deleted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The status of this process and the timelines that are awake.

@@ -175,6 +175,14 @@ pub struct AtLsn {
     pub lsn: Lsn,
 }
 
+/// Body and answer of `POST /v1/deleted_timelines`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TimelineIds {
+    /// The timelines.
+    #[schema(value_type = Vec<String>)]
+    pub timeline_ids: Vec<TimelineId>,
+}
+
 /// Body of `PUT /v1/timelines/{id}/history`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

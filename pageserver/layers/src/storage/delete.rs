@@ -49,6 +49,11 @@ impl Storage {
         Ok(())
     }
 
+    /// Whether the newest manifest of a timeline says that it is deleted. Opens nothing.
+    pub async fn is_deleted(&self, id: TimelineId) -> Result<bool, StorageError> {
+        Ok(self.newest_manifest(id).await?.is_some_and(|newest| newest.content.head.deleted))
+    }
+
     /// Sees to it that the newest manifest says "deleted", and returns what it says.
     async fn write_last_manifest(&self, id: TimelineId) -> Result<Content, StorageError> {
         match self.open_timeline(id).await {
