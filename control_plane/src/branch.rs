@@ -45,6 +45,20 @@ pub struct Position {
     pub lsn: Lsn,
 }
 
+/// How much history the pageserver keeps of one timeline. `retention.rs` computes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retention {
+    /// In seconds; absent for the cluster's window.
+    pub seconds: Option<u64>,
+}
+
+impl Retention {
+    /// In seconds, if the cluster's window is `cluster_seconds`.
+    pub fn length(self, cluster_seconds: u64) -> u64 {
+        self.seconds.unwrap_or(cluster_seconds)
+    }
+}
+
 /// Where an endpoint runs in a cluster of several hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
@@ -121,6 +135,10 @@ pub struct Branch {
     /// The pageserver may not know `history_seconds` yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub history_pending: bool,
+    /// What the pageserver keeps of its timeline, where `history_seconds` does not tell: see [`Branch::known_retention`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(ignore, value_type = Object)]
+    pub retention: Option<Retention>,
     /// When it is deleted by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -173,6 +191,7 @@ impl Branch {
             stage: Stage::Complete,
             history_seconds: None,
             history_pending: false,
+            retention: None,
             expires_at: None,
             lease_seconds: None,
             placement: Placement::default(),
@@ -218,6 +237,37 @@ impl Branch {
     /// Whether a restore or reset has given it its timeline.
     pub fn was_switched(&self) -> bool {
         self.branch_id.0 != self.pg_timeline_id.0
+    }
+
+    /// Whether a restore made this timeline out of `ancestor`'s own past, so that both are the past of one branch.
+    ///
+    /// Restores and `--keep-as` hand `parent_id` on unchanged. All other timelines in a lineage belong to the parent or to its ancestors,
+    /// which have other parents.
+    pub fn continues(&self, ancestor: &Branch) -> bool {
+        self.parent_id == ancestor.parent_id
+    }
+
+    /// The retention that the pageserver has for its timeline; `None` if that is not known.
+    pub fn known_retention(&self) -> Option<Retention> {
+        if self.history_pending { None } else { self.retention.or(self.implied_retention()) }
+    }
+
+    /// Notes what [`Branch::known_retention`] is to say.
+    pub fn note_retention(&mut self, known: Option<Retention>) {
+        self.history_pending = known.is_none();
+        self.retention = if known == self.implied_retention() { None } else { known };
+    }
+
+    /// The retention of a timeline of which nothing is noted. Earlier versions noted nothing, and gave kept timelines other values.
+    fn implied_retention(&self) -> Option<Retention> {
+        if self.former_ids.is_empty() { Some(Retention { seconds: self.history_seconds }) } else { None }
+    }
+
+    /// Sets its window. The pageserver does not hear of that here.
+    pub fn set_history(&mut self, seconds: Option<u64>) {
+        let known = self.known_retention();
+        self.history_seconds = seconds;
+        self.note_retention(known);
     }
 
     /// A replica begins at a checkpoint of its own timeline, which a restored branch lacks until its primary has run.

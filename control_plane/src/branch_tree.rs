@@ -8,7 +8,7 @@ use std::sync::Arc;
 use types::{Lsn, TimelineId};
 use wire::safekeeper::Ancestor;
 
-use crate::branch::{Branch, BranchId, Stage};
+use crate::branch::{Branch, BranchId, Position, Stage};
 use crate::shared_map::SharedMap;
 
 /// Most names that [`BranchTree::heirs`] gives.
@@ -44,7 +44,8 @@ impl BranchTree {
         }
         let is_unfinished = branch.deleting || branch.stage != Stage::Complete || branch.history_pending;
         let is_placed = branch.placement.should_run || branch.replica_placement.should_run;
-        if is_unfinished || is_placed || branch.ephemeral || branch.expires_at.is_some() {
+        let is_shared = branch.retention.is_some() || !branch.former_ids.is_empty();
+        if is_unfinished || is_placed || is_shared || branch.ephemeral || branch.expires_at.is_some() {
             self.watched.insert(id, branch.clone());
         }
         self.by_timeline.insert(id, branch);
@@ -107,7 +108,8 @@ impl BranchTree {
         self.by_name.values().map(Arc::as_ref)
     }
 
-    /// Those that need looking after: they are deleted, will expire, run on a node, or storage has yet to learn something about them.
+    /// Those that need looking after: they are deleted, will expire, run on a node, may hold the past of other branches, or storage has yet
+    /// to learn something about them.
     pub fn watched(&self) -> impl Iterator<Item = &Branch> {
         self.watched.values().map(Arc::as_ref)
     }
@@ -152,5 +154,45 @@ impl BranchTree {
     /// child, since the ancestor's window may have passed it.
     pub fn owner_of(&self, branch: &Branch, lsn: Lsn) -> TimelineId {
         self.lineage(branch).find(|owner| lsn >= owner.start_lsn || owner.ancestor.is_none()).unwrap_or(branch).timeline_id
+    }
+
+    /// The timelines on which a restore or reset of `branch` to `at` can stand, the best one first and `at.timeline_id` last.
+    ///
+    /// Where a timeline begins, it has nothing but its ancestor's data. Standing on that ancestor lets the timeline in between be deleted,
+    /// so repeated restores to one moment do not pile up (hazard H-S57). Another user-visible branch is never skipped: it is the parent.
+    pub fn ancestors_for_switch(&self, branch: &Branch, at: Position) -> Vec<TimelineId> {
+        let mut candidates = vec![at.timeline_id];
+        let Some(owner) = self.get(at.timeline_id) else { return candidates };
+        for (timeline, ancestor) in self.lineage(owner).zip(self.lineage(owner).skip(1)) {
+            let is_replaceable = timeline.deleting || branch.continues(timeline);
+            if timeline.start_lsn != at.lsn || !is_replaceable || ancestor.stage == Stage::Gone {
+                break;
+            }
+            candidates.push(ancestor.timeline_id);
+        }
+        candidates.reverse();
+        candidates
+    }
+
+    /// The ancestor of a timeline that is [gone](Stage::Gone), if that ancestor is gone too.
+    pub fn gone_ancestor(&self, timeline: &Branch) -> Option<&Branch> {
+        let ancestor = self.get(timeline.ancestor?.timeline_id)?;
+        if timeline.stage == Stage::Gone && ancestor.stage == Stage::Gone { Some(ancestor) } else { None }
+    }
+
+    /// Lets a timeline that is gone stand for the gone ones right before it, which can then be forgotten (hazard H-S58).
+    ///
+    /// One entry must stay between a branch and an ancestor that is still stored. Without it, Postgres's history file would lead a
+    /// recovery along that ancestor's WAL beyond the point where the branch's history left it. The entry that stays has no WAL, so such a
+    /// recovery stops with an error.
+    pub fn merge_gone_ancestors(&mut self, id: TimelineId) {
+        let Some(mut timeline) = self.get(id).cloned() else { return };
+        while let Some(older) = self.gone_ancestor(&timeline) {
+            timeline.ancestor = older.ancestor;
+            timeline.start_lsn = older.start_lsn;
+            timeline.prev_record_lsn = older.prev_record_lsn;
+            timeline.created_at = older.created_at;
+        }
+        self.put(timeline);
     }
 }

@@ -168,25 +168,6 @@ impl Catalog {
         if children.is_empty() { Ok(()) } else { Err(CatalogError::HasChildren { name: branch.name.clone(), children }) }
     }
 
-    /// The window that the pageserver must keep of a branch's timeline, in seconds; `None` for the cluster's. It is the longest of its own
-    /// and of those of restored branches whose past lies there.
-    pub fn window_to_keep(&self, branch: &Branch, cluster_seconds: u64) -> Option<u64> {
-        let stands_on_it = |former: &&Branch| self.branches.lineage(former).any(|earlier| earlier.timeline_id == branch.timeline_id);
-        let formers = branch.former_ids.iter().filter_map(|id| self.branches.live(*id)).filter(stands_on_it);
-        formers.fold(branch.history_seconds, |longest, former| match (longest, former.history_seconds) {
-            (None, None) => None,
-            (one, other) => Some(one.unwrap_or(cluster_seconds).max(other.unwrap_or(cluster_seconds))),
-        })
-    }
-
-    /// Notes that [`Catalog::window_to_keep`] may change for the kept timelines in which a branch's past lies, and returns them.
-    pub fn review_kept_windows(&mut self, branch: &Branch) -> Vec<TimelineId> {
-        let kept = self.branches.lineage(branch).filter(|earlier| earlier.former_ids.contains(&branch.branch_id));
-        let ids: Vec<TimelineId> = kept.map(|kept| kept.timeline_id).collect();
-        ids.iter().for_each(|id| self.branches.change(*id, |kept| kept.history_pending = true));
-        ids
-    }
-
     /// Whether a new branch may have this name.
     pub fn check_new_name(&self, name: &str) -> Result<(), CatalogError> {
         let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
@@ -214,7 +195,7 @@ impl Catalog {
         let mut old = self.same_branch(seen)?.clone();
         let draft = self.branches.get(draft).filter(|draft| draft.stage == Stage::Draft && old.generation == seen.generation);
         let draft = draft.ok_or_else(|| CatalogError::Changed(seen.name.clone()))?;
-        let new = Branch {
+        let mut new = Branch {
             timeline_id: draft.timeline_id,
             pg_timeline_id: draft.pg_timeline_id,
             ancestor: draft.ancestor,
@@ -224,9 +205,9 @@ impl Catalog {
             quorum_term: draft.quorum_term,
             stage: Stage::Complete,
             former_ids: vec![],
-            history_pending: draft.history_seconds != old.history_seconds,
             ..old.clone()
         };
+        new.note_retention(draft.known_retention());
         EndpointKind::ALL.into_iter().for_each(|kind| old.set_placement(kind, Placement::default()));
         match keep_as {
             Some(name) => {
@@ -244,7 +225,6 @@ impl Catalog {
             }
             None => old.hide(),
         }
-        self.review_kept_windows(seen);
         self.branches.put(old);
         self.branches.put(new.clone());
         Ok(new)
@@ -358,19 +338,12 @@ pub mod tests {
     }
 
     #[test]
-    fn a_restored_branch_keeps_its_children_and_its_past() {
+    fn a_restored_branch_keeps_its_children() {
         let mut catalog = catalog();
         let seen = catalog.branch(MAIN).unwrap().clone();
         let draft = add_draft(&mut catalog, 4);
         let main = catalog.switch_timeline(&seen, draft, Some("old")).unwrap();
         assert!(matches!(catalog.check_childless(&main), Err(CatalogError::HasChildren { children, .. }) if children == ["dev"]));
-        for (of_main, of_old, kept) in
-            [(None, None, None), (None, Some(1), Some(7)), (Some(30), None, Some(30)), (Some(1), Some(2), Some(2))]
-        {
-            catalog.branches.change(draft, |main| main.history_seconds = of_main);
-            catalog.branches.change(seen.timeline_id, |old| old.history_seconds = of_old);
-            assert_eq!(catalog.window_to_keep(catalog.branch("old").unwrap(), 7), kept);
-        }
     }
 
     #[test]

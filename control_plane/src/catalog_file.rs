@@ -71,6 +71,9 @@ struct Content {
     removed: Vec<TimelineId>,
     /// In a snapshot, the versions that can be deleted once it counts.
     replaces: Vec<u64>,
+    /// Its writer keeps `Branch::retention` up to date. Earlier versions copy that field, and change the pageserver's retention regardless.
+    #[serde(default)]
+    notes_retention: bool,
 }
 
 /// A snapshot or an edit that was read.
@@ -183,6 +186,11 @@ impl CatalogFile {
         // All go first, since a name may pass from one to another.
         content.branches.iter().map(|branch| branch.timeline_id).chain(content.removed).for_each(|id| branches.remove(id));
         content.branches.into_iter().for_each(|branch| branches.put(branch));
+        if !content.notes_retention {
+            let noted: Vec<TimelineId> =
+                branches.watched().filter(|branch| branch.retention.is_some()).map(|branch| branch.timeline_id).collect();
+            noted.into_iter().for_each(|id| branches.change(id, |branch| branch.note_retention(None)));
+        }
         branches.take_changed();
         let unknown = Unknown::of(content.cluster, &value_of(&cluster)).unwrap_or_default();
         let catalog = Arc::new(Catalog { branches, ..cluster });
@@ -199,6 +207,7 @@ impl CatalogFile {
             previous: before.map(|before| before.checksum.clone()),
             snapshot: catalog.version,
             cluster: value_of(&catalog),
+            notes_retention: true,
             ..Content::default()
         };
         unknown.restore(&mut content.cluster);
@@ -291,6 +300,7 @@ pub mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::branch::Retention;
     use crate::catalog::tests::{add_draft, catalog};
 
     /// As the first release wrote it.
@@ -342,6 +352,25 @@ pub mod tests {
         assert!(found.catalog.branches.all().eq(second.catalog.branches.all()));
         let (another, _) = CatalogFile::write(None, Catalog { nonce: 1, ..catalog() });
         assert!(read(Some(another), &edit).is_err() && read(None, &edit).is_err());
+    }
+
+    /// H-S55
+    #[test]
+    fn noted_retention_is_not_believed_after_an_earlier_version_has_written() {
+        let main = TimelineId([1; 16]);
+        let retention = Some(Retention { seconds: Some(60) });
+        let mut catalog = catalog();
+        catalog.branches.change(main, |main| main.note_retention(retention));
+        let (first, snapshot) = CatalogFile::write(None, catalog);
+        let edit = String::from_utf8(change(&first, |_| {}).1.into()).unwrap();
+        let known_after = |edit: &str| {
+            let file = read(read(None, &snapshot).ok(), edit.as_bytes()).unwrap();
+            file.catalog.branches.get(main).unwrap().known_retention()
+        };
+        assert_eq!(known_after(&edit), retention);
+
+        let fields = edit[BEGINNING.len() + CHECKSUM_LEN + 2..].replace(",\"notes_retention\":true", "");
+        assert_eq!(known_after(&format!("{BEGINNING}{}\",{fields}", checksum(fields.as_bytes()))), None);
     }
 
     #[test]

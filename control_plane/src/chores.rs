@@ -5,21 +5,19 @@
 //!
 //! # Deleted parents (hazard H-S8)
 //! A deleted branch with children is reduced on the pageserver to what they need, once all of them exist there. Its WAL goes with its last
-//! child, or earlier if the pageserver has handed all its pages down and deleted it.
+//! child, or earlier if the pageserver has handed all its pages down and deleted it: `garbage` notices that.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use futures::StreamExt as _;
 use tokio::time::{Instant, sleep};
-use types::{Lsn, TimelineId};
+use types::TimelineId;
 use wire::http::ApiError;
 
-use crate::blocking::internal;
 use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
+use crate::retention::reconciler;
 use crate::state::SharedState;
 use crate::{endpoints, membership};
 
@@ -27,8 +25,6 @@ use crate::{endpoints, membership};
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Between two looks for deleted parents that the pageserver has dropped. A timeline stays awake for longer.
-const DROPPED_INTERVAL: Duration = Duration::from_secs(20);
 /// Chores that are done at the same time.
 const PARALLEL: usize = 16;
 
@@ -43,10 +39,10 @@ enum Chore {
     Delete,
     /// Make its timeline where that is missing.
     Complete,
-    /// Tell the pageserver its window of history.
-    SendWindow,
     /// Tell the pageserver to keep only what its children need.
     Reduce,
+    /// Let one entry of the catalog stand for this timeline and its ancestor, which are both gone.
+    MergeGone,
 }
 
 impl Chore {
@@ -58,8 +54,8 @@ impl Chore {
             _ if branch.deleting && !branch.is_hidden() => Some(Chore::FreeName),
             _ if branch.deleting && children().next().is_none() => Some(Chore::Delete),
             Stage::Incomplete => Some(Chore::Complete),
-            _ if branch.history_pending => Some(Chore::SendWindow),
             Stage::Complete if branch.deleting && !children().any(may_lack_storage) => Some(Chore::Reduce),
+            Stage::Gone if catalog.branches.gone_ancestor(branch).is_some() => Some(Chore::MergeGone),
             _ => None,
         }
     }
@@ -70,8 +66,7 @@ impl Chore {
             Chore::Complete => {
                 ("branch-incomplete", format!("the storage of '{name}' is not complete ('varve branch delete' gives it up)"))
             }
-            Chore::SendWindow => ("history-pending", format!("the new window of history of '{name}' does not count yet")),
-            Chore::GiveUp | Chore::FreeName | Chore::Delete | Chore::Reduce => {
+            Chore::GiveUp | Chore::FreeName | Chore::Delete | Chore::Reduce | Chore::MergeGone => {
                 ("deletion", format!("data of the deleted branch '{name}', or from before it was restored, is still there"))
             }
         }
@@ -97,6 +92,10 @@ pub async fn keep_doing(state: Arc<SharedState>) {
         let due = state.catalog.get().await.map(|catalog| due(&catalog)).unwrap_or_default();
         let attempts = futures::stream::iter(due).map(|(id, chore)| attempt_in_background(&state, id, chore));
         let succeeded: Vec<bool> = attempts.buffer_unordered(PARALLEL).collect().await;
+        if let Err(error) = reconciler::reconcile_in_background(&state).await {
+            // It is a problem of the cluster already: the branch's, or the object store's.
+            tracing::debug!("retention is reconciled later: {error}");
+        }
         // One chore may make way for the next: a parent is deleted after its children.
         let pause = if succeeded.contains(&true) { Duration::ZERO } else { PAUSE };
         tokio::select! {
@@ -112,27 +111,24 @@ async fn attempt_in_background(state: &SharedState, id: TimelineId, chore: Chore
     attempt(state, id, chore).await.is_ok()
 }
 
-/// Makes what storage lacks of a branch, and tells the pageserver its window. Needs the change lock.
+/// Makes what storage lacks of a branch. Needs the change lock.
 pub async fn complete(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
-    attempt(state, id, Chore::Complete).await?;
-    attempt(state, id, Chore::SendWindow).await
+    attempt(state, id, Chore::Complete).await
 }
 
-/// As [`complete`], for all branches that need it. What fails stays a problem of the cluster.
+/// As [`complete`], for all branches that need it, and gives all timelines their retention. What fails stays a problem of the cluster.
 pub async fn complete_all(state: &SharedState, catalog: &Catalog) {
     for (id, _) in due(catalog) {
         let _ = complete(state, id).await;
     }
+    let _ = reconciler::reconcile_and_report(state).await;
 }
 
 /// Deletes a branch for its users, and leaves its data to [`keep_doing`]. Needs the change lock.
 ///
 /// The branch is marked first, and loses its name when no process of it is left.
 pub async fn begin_deletion(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
-    let mark = |catalog: &mut Catalog| {
-        catalog.review_kept_windows(branch);
-        Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?)
-    };
+    let mark = |catalog: &mut Catalog| Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?);
     state.catalog.update(mark).await?;
     state.problems.clear_subject(&branch.name);
     let freed = attempt(state, branch.timeline_id, Chore::FreeName).await;
@@ -197,17 +193,16 @@ async fn perform(state: &SharedState, catalog: &Catalog, branch: &Branch, chore:
             state.storage.commit_lsn(id, &catalog.quorum).await?;
             advance(state, id, Stage::Incomplete, Stage::Complete).await
         }
-        Chore::SendWindow => {
-            let of_cluster = state.history_seconds().map_err(internal)?;
-            match state.storage.set_history(id, catalog.window_to_keep(branch, of_cluster)).await {
-                Err(error) if branch.deleting && matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE) => {}
-                outcome => outcome?,
-            }
-            state.catalog.update_branch(id, |now| now.history_pending = now.history_seconds != branch.history_seconds).await
-        }
         Chore::Reduce => {
             state.storage.hide(id).await?;
             advance(state, id, Stage::Complete, Stage::Reduced).await
+        }
+        Chore::MergeGone => {
+            let merge = |catalog: &mut Catalog| {
+                catalog.branches.merge_gone_ancestors(id);
+                Ok(())
+            };
+            state.catalog.update(merge).await
         }
     }
 }
@@ -217,44 +212,11 @@ pub async fn advance(state: &SharedState, id: TimelineId, from: Stage, to: Stage
     state.catalog.update_branch(id, |branch| branch.stage = if branch.stage == from { to } else { branch.stage }).await
 }
 
-/// Deletes the WAL of deleted parents that the pageserver has dropped, until the control plane ends.
-pub async fn keep_deleting_dropped(state: Arc<SharedState>) {
-    loop {
-        sleep(DROPPED_INTERVAL).await;
-        if let Err(error) = delete_dropped(&state).await {
-            // The role that is away is a problem of the cluster already.
-            tracing::debug!("deleted parents are looked at later: {error:#}");
-        }
-    }
-}
-
-/// Only a timeline that is awake takes over its ancestors' pages: so only their ancestors are asked for.
-async fn delete_dropped(state: &SharedState) -> anyhow::Result<()> {
-    let catalog = state.catalog.get().await?;
-    if !catalog.branches.watched().any(|branch| branch.stage == Stage::Reduced) {
-        return Ok(());
-    }
-    let awake = state.storage.pageserver_report().await?.timelines;
-    let mut asleep = BTreeSet::new();
-    for branch in awake.keys().filter_map(|id| catalog.branches.get(*id)).filter(|branch| !branch.deleting) {
-        let reduced = catalog.branches.lineage(branch).filter(|ancestor| ancestor.stage == Stage::Reduced);
-        asleep.extend(reduced.map(|ancestor| ancestor.timeline_id).filter(|id| !awake.contains_key(id)));
-    }
-    for id in asleep {
-        if state.storage.pageserver_lacks(id).await {
-            state.storage.delete_timeline(id).await?;
-            // Whoever recovers a descendant from the archive must hear that this WAL has expired, not that the archive ends here.
-            let settings = &state.cluster.settings;
-            let archive = archive::Archive::new(bucket::open(&settings.object_store).await?, settings.tenant_id);
-            archive.trim(id, Lsn::MAX, catalog.wal_segment_size).await?;
-            advance(state, id, Stage::Reduced, Stage::Gone).await?;
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use types::Lsn;
+    use wire::safekeeper::Boundary;
+
     use super::*;
     use crate::catalog::tests::{add_draft, catalog};
 
@@ -275,6 +237,34 @@ mod tests {
         assert_eq!(after(test, Branch::hide), [(test, Chore::Delete)]);
         catalog.branches.remove(test);
         assert_eq!(due(&catalog), [(dev, Chore::Delete)]);
+    }
+
+    /// H-S58
+    #[test]
+    fn the_catalog_keeps_one_entry_for_timelines_that_are_gone() {
+        let mut catalog = catalog();
+        for round in 4..=40 {
+            // `test` is restored to its present, and the pageserver drops what it was before.
+            let test = catalog.branch("test").unwrap().clone();
+            let start = Boundary { lsn: Lsn(100 * u64::from(round)), prev_record_lsn: Lsn(0) };
+            let mut draft = catalog.next_branch("test", TimelineId([round; 16]), test.timeline_id, start, test.created_at);
+            draft.hide();
+            catalog.branches.put(Branch { stage: Stage::Draft, ..draft });
+            catalog.switch_timeline(&test, TimelineId([round; 16]), None).unwrap();
+            catalog.branches.change(test.timeline_id, |old| old.stage = Stage::Gone);
+            while let Some((id, chore)) = due(&catalog).pop() {
+                match chore {
+                    Chore::MergeGone => catalog.branches.merge_gone_ancestors(id),
+                    Chore::Delete => catalog.branches.remove(id),
+                    other => panic!("{other:?}"),
+                }
+            }
+        }
+
+        assert_eq!(catalog.branches.len(), 4);
+        let history = catalog.branches.history(catalog.branch("test").unwrap());
+        let ends: Vec<(u32, u64)> = history.iter().map(|entry| (entry.pg_timeline_id.0, entry.lsn.0)).collect();
+        assert_eq!(ends, [(1, 200), (2, 300), (39, 4000)], "the WAL of 'dev' counts only up to where 'test' left it");
     }
 
     #[test]

@@ -40,6 +40,8 @@
 //!   endpoints              the same, on whichever host
 //!   history                finds the position in WAL of a moment
 //!   membership             changes the members of the quorum
+//!   retention              how much history each timeline keeps (pure), and its reconciler
+//!   garbage                removes what deleted timelines leave behind
 //!   chores                 brings storage in line with the catalog's branches
 //!   window, space          how far back history reaches, and what it holds
 //!   expiry                 deletes branches whose time is over
@@ -82,6 +84,7 @@ mod expiry;
 mod fence;
 mod findings;
 mod first_data;
+mod garbage;
 mod history;
 mod hosts;
 mod lag;
@@ -95,6 +98,7 @@ mod process_start;
 mod processes;
 mod restarts;
 mod restore;
+mod retention;
 mod roles;
 mod server;
 mod shared_map;

@@ -11,12 +11,14 @@
 //! Files of endpoints carry their branch's name. They are copied to a new name before the catalog has it, and deleted under the old one
 //! afterwards; what a crash leaves belongs to no branch, and `varve up` deletes it.
 
+use axum::http::StatusCode;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
 use wire::http::ApiError;
+use wire::safekeeper::Boundary;
 
-use crate::branch::{Branch, Stage};
+use crate::branch::{Branch, Position, Stage};
 use crate::catalog::{Catalog, CatalogError, MAIN};
 use crate::catalog_store::may_count;
 use crate::endpoints::Paused;
@@ -119,7 +121,25 @@ async fn replace_timeline(
 
 async fn make_draft(state: &SharedState, branch: &Branch, source: &Branch, at: Option<Moment>) -> Result<TimelineId, ApiError> {
     chores::complete(state, source.timeline_id).await?;
-    let (ancestor, start) = history::branch_point(state, source, at).await?;
+    let (owner, start) = history::branch_point(state, source, at).await?;
+    let ancestors = state.catalog.get().await?.branches.ancestors_for_switch(branch, Position { timeline_id: owner, lsn: start.lsn });
+    for ancestor in ancestors.into_iter().filter(|ancestor| *ancestor != owner) {
+        match make_draft_on(state, branch, source, ancestor, start).await {
+            // The pageserver has moved this ancestor's pages into the next timeline. The draft that failed is deleted later.
+            Err(error) if matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE) => {}
+            outcome => return outcome,
+        }
+    }
+    make_draft_on(state, branch, source, owner, start).await
+}
+
+async fn make_draft_on(
+    state: &SharedState,
+    branch: &Branch,
+    source: &Branch,
+    ancestor: TimelineId,
+    start: Boundary,
+) -> Result<TimelineId, ApiError> {
     let add = |catalog: &mut Catalog| {
         catalog.same_branch(source)?;
         let mut draft = catalog.next_branch(&branch.name, TimelineId(rand::random()), ancestor, start, Timestamp::now());

@@ -11,7 +11,7 @@ use wire::sockets::Sockets;
 
 use crate::cluster::Cluster;
 use crate::state::SharedState;
-use crate::{api, chores, expiry, status, supervision, tokens, up};
+use crate::{api, chores, expiry, garbage, status, supervision, tokens, up};
 
 /// Between two searches for sockets that killed computes have left. Each start of a compute takes a new one.
 const STALE_SOCKETS_INTERVAL: Duration = Duration::from_secs(600);
@@ -38,7 +38,7 @@ pub fn start_cluster_work(state: &Arc<SharedState>) -> JoinSet<()> {
     up::protect_objects(state);
     let mut tasks = JoinSet::new();
     tasks.spawn(chores::keep_doing(state.clone()));
-    tasks.spawn(chores::keep_deleting_dropped(state.clone()));
+    tasks.spawn(garbage::keep_collecting(state.clone()));
     tasks.spawn(expiry::keep_looking(state.clone()));
     tasks.spawn(status::keep_looking(state.clone()));
     tasks

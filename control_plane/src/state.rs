@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bucket::Bucket;
 use tokio::sync::Notify;
 use wire::problems::Problems;
 
@@ -24,6 +25,8 @@ pub struct SharedState {
     pub processes: Processes,
     /// Clients of the safekeepers and the pageserver.
     pub storage: Storage,
+    /// The object store.
+    pub bucket: Arc<dyn Bucket>,
     /// Branches, their endpoints and the members of the quorum.
     pub catalog: CatalogStore,
     /// Held while branches are made or deleted, and while the quorum changes: so no child appears under a branch that is being deleted, for
@@ -43,14 +46,19 @@ impl SharedState {
     /// Opens the catalog; starts nothing.
     pub async fn open(cluster: Cluster, node: Option<Arc<Node>>) -> anyhow::Result<SharedState> {
         let version_file = cluster.dir.join("catalog.version");
+        let bucket = match &node {
+            Some(node) => node.roster.bucket().clone(),
+            None => bucket::open(&cluster.settings.object_store).await?,
+        };
         let catalog = match &node {
             // Its safekeeper must not wait for the object store (hazard H-N13).
-            Some(node) => CatalogStore::unread(node.roster.bucket().clone(), cluster.settings.tenant_id, version_file),
-            None => CatalogStore::open(bucket::open(&cluster.settings.object_store).await?, cluster.settings.tenant_id, version_file).await,
+            Some(_) => CatalogStore::unread(bucket.clone(), cluster.settings.tenant_id, version_file),
+            None => CatalogStore::open(bucket.clone(), cluster.settings.tenant_id, version_file).await,
         };
         Ok(SharedState {
             processes: Processes::new(&cluster.dir),
             storage: Storage::new(&cluster),
+            bucket,
             catalog,
             cluster,
             node,

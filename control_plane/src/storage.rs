@@ -11,9 +11,9 @@ use serde::de::IgnoredAny;
 use types::{Lsn, NodeId, Term, TimelineId};
 use wire::http::ApiError;
 use wire::nodes::{Node, Nodes};
-use wire::pageserver::{self, Applied, AtLsn, History, Imported, SetHistory, Space};
+use wire::pageserver::{self, Applied, AtLsn, History, Imported, SetHistory, Space, TimelineIds};
 use wire::problems::Problem;
-use wire::safekeeper::{self, Boundary, LostTimeline, Membership, NewTimeline, TimelineState};
+use wire::safekeeper::{self, Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, TimelineState, Tombstones};
 
 use crate::api_client::{ApiClient, CallError};
 use crate::branch::Branch;
@@ -22,6 +22,9 @@ use crate::cluster::Cluster;
 
 /// Longest that a call may take, unless it is made with `get_quickly` or deletes data.
 const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Timelines in one question whether they are deleted. The pageserver may have to read a manifest for each.
+const LOOKUP_STEP: usize = 64;
 
 /// What one safekeeper reports about itself and its timelines.
 pub struct SafekeeperReport {
@@ -223,9 +226,15 @@ impl Storage {
         self.pageserver.put::<IgnoredAny>(&format!("/v1/timelines/{id}/hidden"), &()).await.map(drop).map_err(relay)
     }
 
-    /// Whether the pageserver answers that it has no such timeline. If it has, that wakes up.
-    pub async fn pageserver_lacks(&self, id: TimelineId) -> bool {
-        self.pageserver.get::<IgnoredAny>(&format!("/v1/timelines/{id}"), &[]).await.is_err_and(|error| error.is_not_found())
+    /// Those of these timelines that the pageserver has deleted. None of them wakes up.
+    pub async fn deleted_on_pageserver(&self, ids: &[TimelineId]) -> Result<Vec<TimelineId>, ApiError> {
+        let mut deleted = Vec::new();
+        for some in ids.chunks(LOOKUP_STEP) {
+            let asked = TimelineIds { timeline_ids: some.to_vec() };
+            let answer: TimelineIds = self.pageserver.post("/v1/deleted_timelines", &asked).await.map_err(relay)?;
+            deleted.extend(answer.timeline_ids);
+        }
+        Ok(deleted)
     }
 
     /// One page as it was at `lsn`, or as the pageserver has it now.
@@ -252,7 +261,8 @@ impl Storage {
     pub async fn create_on_pageserver(&self, branch: &Branch) -> Result<(), ApiError> {
         let prev_record_lsn = branch.prev_record_lsn;
         let ancestor = branch.ancestor.map(|at| pageserver::Ancestor { timeline_id: at.timeline_id, lsn: at.lsn, prev_record_lsn });
-        let body = pageserver::NewTimeline { pg_timeline_id: branch.pg_timeline_id, ancestor, history_seconds: branch.history_seconds };
+        let history_seconds = branch.known_retention().map_or(branch.history_seconds, |retention| retention.seconds);
+        let body = pageserver::NewTimeline { pg_timeline_id: branch.pg_timeline_id, ancestor, history_seconds };
         let path = format!("/v1/timelines/{}", branch.timeline_id);
         self.pageserver.put::<serde_json::Value>(&path, &body).await.map(|_| ()).map_err(relay)
     }
@@ -260,7 +270,7 @@ impl Storage {
     /// Makes a branch's timeline on these safekeepers. A majority of them is enough; `varve up` repeats it for the others.
     pub async fn create_on_safekeepers(&self, catalog: &Catalog, branch: &Branch, members: &[Member]) -> Result<(), ApiError> {
         let body = new_timeline(catalog, branch);
-        let path = format!("/v1/timelines/{}", branch.timeline_id);
+        let path = format!("/v1/timelines/{}?catalog_version={}", branch.timeline_id, catalog.version);
         let puts = members.iter().map(async |member| {
             let api = self.safekeeper(member.node_id)?.api;
             api.put::<serde_json::Value>(&path, &body).await.map_err(relay)
@@ -334,6 +344,16 @@ impl SafekeeperClient {
     async fn timelines(&self) -> anyhow::Result<BTreeMap<TimelineId, TimelineState>> {
         let answer = self.api.get_bytes("/v1/timelines", &[]).await?;
         Ok(tokio::task::spawn_blocking(move || TimelineState::read_list(&answer)).await??)
+    }
+
+    /// What it remembers of deleted timelines.
+    pub async fn tombstones(&self) -> Result<Tombstones, CallError> {
+        self.api.get_quickly("/v1/tombstones").await
+    }
+
+    /// Lets it forget deleted timelines.
+    pub async fn forget_tombstones(&self, request: &ForgetTombstones) -> Result<(), ApiError> {
+        self.api.post::<IgnoredAny>("/v1/tombstones/forget", request).await.map(drop).map_err(relay)
     }
 
     /// One of its timelines.

@@ -1,22 +1,19 @@
-//! How far back history reaches: in the whole cluster, and in single branches. The pageserver acts on it; here it is decided and handed on.
+//! How far back history reaches: in the whole cluster, and in single branches. `retention` turns that into what each timeline keeps.
 //!
 //! The cluster's window is part of the pageserver's configuration in `cluster.toml`, so that it counts from that one's first moment. Dying
 //! between changing the file and restarting the pageserver leaves the old window until the next `varve up`. A branch's window is in the
-//! catalog, marked as pending until the pageserver has it. Either way, whoever sets one gets the answer only once it counts.
+//! catalog. Either way, the caller gets the answer only once the new window counts.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use types::TimelineId;
 use wire::http::ApiError;
 use wire::pageserver::History;
 
 use crate::blocking::{self, internal};
-use crate::branch::{Branch, Stage};
-use crate::catalog::Catalog;
-use crate::catalog_store::may_count;
 use crate::cluster::history_in;
 use crate::hosts::node::Node;
+use crate::retention::reconciler;
 use crate::roles::{PAGESERVER, Role};
 use crate::state::SharedState;
 use crate::storage_roles::{self, StorageRole};
@@ -54,18 +51,27 @@ pub fn of_cluster(state: &SharedState) -> Result<Period, ApiError> {
 pub async fn set_for_cluster(state: &SharedState, window: Period) -> Result<Period, ApiError> {
     check_seconds(Some(window.seconds))?;
     let _changing = state.change_lock.lock().await;
+    let has_data = state.catalog.exists().await;
+    if has_data {
+        state.catalog.refresh().await?;
+        reconciler::extend_for_cluster(state, reconciler::cluster_seconds(state)?, window.seconds).await?;
+    }
+
     if let Some(node) = &state.node {
-        set_in_roster(state, node, window.seconds).await?;
+        set_in_roster(node, window.seconds).await?;
     } else {
         state.cluster.set_history(window.seconds).map_err(internal)?;
         apply_to_pageserver(state).await?;
+    }
+
+    if has_data {
+        reconciler::reconcile_and_report(state).await.map_err(reconciler::only_noted)?;
     }
     of_cluster(state)
 }
 
 /// The node that has the pageserver restarts it when it reads this.
-async fn set_in_roster(state: &SharedState, node: &Node, seconds: u64) -> Result<(), ApiError> {
-    let shared = review_shared(state).await?;
+async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
     let set = node.roster.update(|roster| {
         roster.history_seconds = seconds;
         Ok(())
@@ -73,17 +79,7 @@ async fn set_in_roster(state: &SharedState, node: &Node, seconds: u64) -> Result
     set.await.map_err(internal)?;
     let counts = node.until(|view| (view.reports.get(&view.roster.pageserver?)?.history_seconds == Some(seconds)).then_some(()));
     let late = |_| ApiError::unavailable("storage_unreachable", "the new window is noted, and counts once a pageserver runs");
-    tokio::time::timeout(STOP_PATIENCE, counts).await.map_err(late)?;
-    send(state, shared).await
-}
-
-/// Timelines that several branches share may have got the cluster's window as a number of their own. Marks them, and returns them.
-async fn review_shared(state: &SharedState) -> Result<Vec<TimelineId>, ApiError> {
-    let review = |catalog: &mut Catalog| {
-        let restored: Vec<Branch> = catalog.live_branches().filter(|branch| branch.was_switched()).cloned().collect();
-        Ok(restored.iter().flat_map(|branch| catalog.review_kept_windows(branch)).collect())
-    };
-    if state.catalog.exists().await { state.catalog.update(review).await } else { Ok(vec![]) }
+    tokio::time::timeout(STOP_PATIENCE, counts).await.map_err(late)
 }
 
 /// Restarts the pageserver if `cluster.toml` has another window than it. Needs the change lock.
@@ -96,12 +92,10 @@ pub async fn apply_to_pageserver(state: &SharedState) -> Result<(), ApiError> {
     // It is not stopped if it could not start again.
     process_start::check_configuration::<pageserver::Config>(&state.cluster, Role::Pageserver, PAGESERVER).map_err(internal)?;
     state.catalog.refresh().await?;
-    let shared = review_shared(state).await?;
     let processes = state.processes.clone();
     blocking::run(move || processes.stop(PAGESERVER, STOP_PATIENCE)).await?;
     drop(stopping);
-    storage_roles::start_all(state, &[StorageRole::Pageserver(state.cluster.settings.pageserver.clone())]).await?;
-    send(state, shared).await
+    storage_roles::start_all(state, &[StorageRole::Pageserver(state.cluster.settings.pageserver.clone())]).await
 }
 
 /// A branch's window, and the oldest moment that can be read.
@@ -114,26 +108,10 @@ pub async fn of_branch(state: &SharedState, name: &str) -> Result<History, ApiEr
 pub async fn set_for_branch(state: &SharedState, name: &str, seconds: Option<u64>) -> Result<History, ApiError> {
     check_seconds(seconds)?;
     let _changing = state.change_lock.lock().await;
-    let set = |catalog: &mut Catalog| {
-        let branch = &catalog.live_branch(name)?.clone();
-        let own = catalog.branches.lineage(branch).filter(|earlier| earlier.branch_id == branch.branch_id && earlier.stage != Stage::Gone);
-        let ids: Vec<TimelineId> = own.map(|branch| branch.timeline_id).collect();
-        for id in &ids {
-            catalog.branches.change(*id, |branch| (branch.history_seconds, branch.history_pending) = (seconds, true));
-        }
-        Ok([ids, catalog.review_kept_windows(branch)].concat())
-    };
-    send(state, state.catalog.update(set).await.map_err(may_count)?).await?;
+    chores::complete(state, state.catalog.get().await?.live_branch(name)?.timeline_id).await?;
+    let outcome = reconciler::set_window(state, name, seconds, reconciler::cluster_seconds(state)?).await;
+    // What a failure has left is finished or undone in the background.
+    state.chores.notify_one();
+    outcome?;
     of_branch(state, name).await
-}
-
-/// Tells the pageserver the pending windows of these timelines.
-async fn send(state: &SharedState, ids: Vec<TimelineId>) -> Result<(), ApiError> {
-    for id in ids {
-        chores::complete(state, id).await.map_err(|error| ApiError {
-            message: format!("the new window is noted, and counts only once the pageserver has it: {error}"),
-            ..error
-        })?;
-    }
-    Ok(())
 }

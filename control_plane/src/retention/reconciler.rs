@@ -1,0 +1,189 @@
+//! Makes the pageserver keep what [`super`] computes. Callers hold the change lock.
+//!
+//! The catalog notes each timeline's retention once the pageserver has it, so timelines that are right cost no request and stay asleep.
+//!
+//! # Crash story
+//! An update has three steps: the catalog says that the retention is unknown, the pageserver gets it, the catalog notes it. After a crash
+//! in between it is unknown, and is sent again.
+//!
+//! A window becomes longer on the pageserver before the catalog promises it, and shorter only after the catalog has given it up (hazard
+//! H-S56). A crash therefore leaves too much history, never too little, and the next [`reconcile`] ends that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use types::TimelineId;
+use wire::http::ApiError;
+
+use super::Updates;
+use crate::blocking::internal;
+use crate::branch::Retention;
+use crate::catalog::Catalog;
+use crate::catalog_store::may_count;
+use crate::cluster::history_in;
+use crate::process_start;
+use crate::roles::PAGESERVER;
+use crate::state::SharedState;
+
+/// The code of the problem of a branch whose retention the pageserver has not taken.
+const PROBLEM: &str = "history-pending";
+
+/// Why updates have failed, by timeline.
+type Failures = BTreeMap<TimelineId, ApiError>;
+
+/// What the reconciler acts on. Tests put a model in the place of the cluster.
+pub trait Backend {
+    /// The catalog as of now.
+    async fn catalog(&self) -> Result<Arc<Catalog>, ApiError>;
+    /// Changes the catalog durably. `change` may be called again on a newer catalog.
+    async fn update_catalog<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError>;
+    /// Gives the pageserver a timeline's retention, durably.
+    async fn set_retention(&self, id: TimelineId, retention: Retention) -> Result<(), ApiError>;
+}
+
+impl Backend for SharedState {
+    async fn catalog(&self) -> Result<Arc<Catalog>, ApiError> {
+        self.catalog.get().await
+    }
+
+    async fn update_catalog<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError> {
+        self.catalog.update(change).await
+    }
+
+    async fn set_retention(&self, id: TimelineId, retention: Retention) -> Result<(), ApiError> {
+        self.storage.set_history(id, retention.seconds).await
+    }
+}
+
+/// The cluster's window, in seconds. While `cluster.toml` has another one than the running pageserver, the longer of the two counts.
+pub fn cluster_seconds(state: &SharedState) -> Result<u64, ApiError> {
+    let configured = state.history_seconds().map_err(internal);
+    if state.node.is_some() {
+        return configured;
+    }
+    match process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)? {
+        Some(running) => Ok(history_in(&running).max(configured.unwrap_or_default())),
+        None => configured,
+    }
+}
+
+/// Gives all timelines the retention that the catalog asks for, as far as the pageserver takes it.
+pub async fn reconcile(backend: &impl Backend, cluster_seconds: u64) -> Result<Failures, ApiError> {
+    apply(backend, |catalog| super::updates(catalog, cluster_seconds)).await
+}
+
+/// Sets the window of the branch `name`, and returns once it counts. Trouble with timelines on which the branch does not stand is no error.
+pub async fn set_window(backend: &impl Backend, name: &str, seconds: Option<u64>, cluster_seconds: u64) -> Result<(), ApiError> {
+    let catalog = backend.catalog().await?;
+    let branch = catalog.live_branch(name)?;
+    let lineage: BTreeSet<TimelineId> = catalog.branches.lineage(branch).map(|timeline| timeline.timeline_id).collect();
+    let in_lineage = |mut updates: Updates| {
+        updates.retain(|id, _| lineage.contains(id));
+        updates
+    };
+
+    let extensions = |now: &Catalog| {
+        let mut next = now.clone();
+        next.branches.change(branch.timeline_id, |branch| branch.set_history(seconds));
+        in_lineage(super::extensions(now, &next, cluster_seconds))
+    };
+    all_done(apply(backend, extensions).await).map_err(not_changed)?;
+
+    let promise = |catalog: &mut Catalog| Ok(catalog.change_branch(branch, |branch| branch.set_history(seconds))?);
+    backend.update_catalog(promise).await.map_err(may_count)?;
+
+    all_done(apply(backend, |catalog| in_lineage(super::updates(catalog, cluster_seconds))).await).map_err(only_noted)
+}
+
+/// The first step of changing the cluster's window: timelines that have it as a number get the longer of the two. [`reconcile`] is the last.
+pub async fn extend_for_cluster(backend: &impl Backend, seconds_now: u64, seconds_next: u64) -> Result<(), ApiError> {
+    let longer = seconds_now.max(seconds_next);
+    all_done(apply(backend, |catalog| super::extensions(catalog, catalog, longer)).await).map_err(not_changed)
+}
+
+/// As [`reconcile`]. What fails is a problem of the cluster until a later call has done it.
+pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
+    let failures = reconcile(state, cluster_seconds(state)?).await?;
+    let catalog = state.catalog.get().await?;
+
+    let mut names = BTreeSet::new();
+    for (id, error) in &failures {
+        let Some(name) = catalog.branches.get(*id).map(|timeline| timeline.name_for_users()) else { continue };
+        let message = format!("the new window of history of '{name}' does not count yet. It is tried again: {error}");
+        if state.problems.set(PROBLEM, name, &message) {
+            tracing::warn!("{message}");
+        }
+        names.insert(name);
+    }
+    for problem in state.problems.list() {
+        if problem.code == PROBLEM && !names.contains(problem.subject.as_str()) {
+            state.problems.clear(PROBLEM, &problem.subject);
+        }
+    }
+    all_done(Ok(failures))
+}
+
+/// As [`reconcile_and_report`], for a caller without the change lock. It takes that lock only if there is something to do.
+pub async fn reconcile_in_background(state: &SharedState) -> Result<(), ApiError> {
+    let has_problem = state.problems.list().iter().any(|problem| problem.code == PROBLEM);
+    if !has_problem && super::updates(&*state.catalog.get().await?, cluster_seconds(state)?).is_empty() {
+        return Ok(());
+    }
+    let _changing = state.change_lock.lock().await;
+    reconcile_and_report(state).await
+}
+
+/// Does the updates that `plan` finds in the catalog. One that fails does not stop the others.
+async fn apply(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Result<Failures, ApiError> {
+    if plan(&*backend.catalog().await?).is_empty() {
+        return Ok(Failures::new());
+    }
+
+    // The plan is made again on the newest catalog: an outdated one could shorten what another control plane has promised since.
+    let begin = |catalog: &mut Catalog| {
+        let updates = plan(catalog);
+        for id in updates.keys() {
+            catalog.branches.change(*id, |timeline| timeline.note_retention(None));
+        }
+        Ok(updates)
+    };
+    let mut updates = backend.update_catalog(begin).await?;
+
+    let catalog = backend.catalog().await?;
+    let mut failures = Failures::new();
+    for (id, retention) in &updates {
+        let Err(error) = backend.set_retention(*id, *retention).await else { continue };
+        // The pageserver deletes a hidden timeline by itself once nothing stands on it.
+        let is_hidden = catalog.branches.get(*id).is_none_or(|timeline| timeline.deleting);
+        if !(is_hidden && matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE)) {
+            failures.insert(*id, error);
+        }
+    }
+
+    updates.retain(|id, _| !failures.contains_key(id));
+    let finish = |catalog: &mut Catalog| {
+        for (id, retention) in &updates {
+            catalog.branches.change(*id, |timeline| timeline.note_retention(Some(*retention)));
+        }
+        Ok(())
+    };
+    if !updates.is_empty() {
+        backend.update_catalog(finish).await?;
+    }
+    Ok(failures)
+}
+
+/// The first failure, if there is one.
+fn all_done(outcome: Result<Failures, ApiError>) -> Result<(), ApiError> {
+    outcome?.into_values().next().map_or(Ok(()), Err)
+}
+
+fn not_changed(error: ApiError) -> ApiError {
+    ApiError { message: format!("the window stays as it was: {error}"), ..error }
+}
+
+/// Adds to an error that the catalog, or the cluster's configuration, has the new window all the same.
+pub fn only_noted(error: ApiError) -> ApiError {
+    ApiError { message: format!("the new window is noted, and counts only once the pageserver has it: {error}"), ..error }
+}
