@@ -106,14 +106,13 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
 
         // Both have a majority, and yet no page gets from one to the other.
         let (serving, pages) = (hosts.host_of("endpoint-main"), hosts.host_of("pageserver"));
-        if serving != pages {
-            hosts.cut(serving, &[pages]);
-            let third = 6 - serving - pages;
-            eventually("the endpoint moves", || {
-                json(&hosts, third, &["endpoint", "list"])[0]["node"].as_str().is_some_and(|node| node != format!("n{serving}"))
-            });
-            hosts.heal();
-        }
+        assert_ne!(serving, pages, "the endpoint has moved to the host with the least load");
+        hosts.cut(serving, &[pages]);
+        let third = 6 - serving - pages;
+        eventually("the endpoint moves", || {
+            json(&hosts, third, &["endpoint", "list"])[0]["node"].as_str().is_some_and(|node| node != format!("n{serving}"))
+        });
+        hosts.heal();
 
         for id in ["pageserver", "endpoint-main"] {
             let host = hosts.host_of(id);
