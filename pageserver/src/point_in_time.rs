@@ -1,10 +1,11 @@
 //! Which LSN a moment means, for branches that begin in the past, and which moment is the oldest.
 //!
-//! `keyspace` has the rule and its reasons (`pageserver/keyspace/src/commit_times.rs`); this file reads what the rule needs and says why a
-//! moment has no answer. Commit times from before the window are gone, so an earlier moment would be taken for the oldest that is left:
-//! it is refused (hazard H-S14).
+//! `keyspace` has the rule and its reasons (`pageserver/keyspace/src/commit_times.rs`, `clock_steps.rs`); this file reads what the rule
+//! needs and says why a moment has no answer. Commit times from before the window are gone, so an earlier moment would be taken for the
+//! oldest that is left: it is refused (hazard H-S14).
 
 use jiff::{SignedDuration, Timestamp};
+use keyspace::{ClockSteps, CommitIndex, Searched};
 use layers::{Value, Version};
 use types::{Key, Lsn};
 use wire::http::ApiError;
@@ -37,7 +38,7 @@ pub async fn lsn_at(lineage: &[InUse], time: Timestamp, safekeepers: &Safekeeper
     timeline.wait_for(timeline.ask_for_commit_lsn(safekeepers).await?).await?;
     let (oldest, _leases) = hold_oldest(lineage).await?;
     check_is_kept(time, oldest, Timestamp::now())?;
-    let lsn = timeline.last_commit_until(time).await?.max(oldest.lsn);
+    let lsn = timeline.last_commit_until(time, oldest).await?.max(oldest.lsn);
     for holder in lineage {
         holder.leases.expect_reader(lsn);
         if holder.store.origin().lsn() <= lsn {
@@ -52,10 +53,10 @@ fn check_is_kept(time: Timestamp, oldest: Edge, now: Timestamp) -> Result<(), Ap
     let lsn = oldest.lsn;
     let message = match oldest.time {
         Some(oldest) if oldest <= time => return Ok(()),
-        // Only a commit that raises the highest time is stored with its time.
+        // No later commit has shown yet that the clock was corrected.
         Some(oldest) if oldest.duration_since(now) > CLOCK_TOLERANCE => format!(
-            "a transaction committed while a clock wrongly showed {oldest:.0}, so the commits after it cannot be found by their time until \
-             then. The history is there: name an LSN from {lsn} on. pg_waldump shows the LSN and time of each commit"
+            "the last transactions committed while a clock wrongly showed {oldest:.0}. Times can be used again from the next commit with \
+             a correct clock on. The history is there: name an LSN from {lsn} on. pg_waldump shows the LSN and time of each commit"
         ),
         Some(oldest) => format!("{time} is before the oldest moment that is kept: this history begins at {oldest}, at the LSN {lsn}"),
         None => format!("it is not known when this history begins: name an LSN from {lsn} on"),
@@ -86,8 +87,10 @@ async fn hold_oldest(lineage: &[InUse]) -> Result<(Edge, Vec<Lease>), ReadError>
         return Ok((edge, leases));
     }
     // Commits have the time of the compute's clock, which may be ahead of this one.
-    let last_commit =
-        timeline.cluster_state(edge.lsn).await?.latest_commit_time().and_then(|micros| Timestamp::from_microsecond(micros).ok());
+    let steps = timeline.clock_steps(timeline.ingest_lsn()).await?;
+    let latest_time = timeline.cluster_state(edge.lsn).await?.latest_commit_time();
+    let now = Timestamp::now().as_microsecond();
+    let last_commit = latest_time.and_then(|latest| Timestamp::from_microsecond(steps.time_reached(edge.lsn, latest, now)).ok());
     let time = match (edge.time.filter(|time| *time <= Timestamp::now()), last_commit) {
         (Some(time), _) => last_commit.max(Some(time)),
         // This clock tells nothing, or was wrong then. The last commit is known to the second.
@@ -97,37 +100,57 @@ async fn hold_oldest(lineage: &[InUse]) -> Result<(Edge, Vec<Lease>), ReadError>
     Ok((Edge { lsn: edge.lsn, time }, leases))
 }
 
+impl CommitIndex for Timeline {
+    type Error = ReadError;
+
+    async fn commits(&self, from: Key, to: Key, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, ReadError> {
+        Ok(self.store.scan(from, to, at, limit).await?)
+    }
+}
+
 impl Timeline {
-    /// The end of the last commit that no commit later than `time` precedes. The first release did not store the last commit of all: then
-    /// the end of the WAL stands for it.
-    async fn last_commit_until(&self, time: Timestamp) -> Result<Lsn, ReadError> {
+    /// The end of the last commit that no commit later than `time` precedes, in a history that begins at `oldest`.
+    async fn last_commit_until(&self, time: Timestamp, oldest: Edge) -> Result<Lsn, ReadError> {
         let head = self.ingest_lsn();
-        let first_later = self.first_version(keyspace::commits_after(time.as_microsecond()), head).await?;
-        match first_later {
+        let steps = self.clock_steps(head).await?;
+        let searched = Searched {
+            oldest_lsn: oldest.lsn,
+            oldest_time: self.cluster_state(oldest.lsn).await?.latest_commit_time().or(oldest.time.map(Timestamp::as_microsecond)),
+            head,
+            latest_time: self.cluster_state(head).await?.latest_commit_time().unwrap_or(i64::MAX),
+            now: Timestamp::now().as_microsecond(),
+        };
+
+        match steps.first_commit_after(time.as_microsecond(), &searched, self).await? {
+            // The first release did not store the last commit of all: then the end of the WAL stands for it.
             None => Ok(self.newest_value(keyspace::LAST_COMMIT, head).await?.map_or(head, |(lsn, _)| lsn)),
             Some((_, Version { value: Value::Whole(value), .. })) if let Some(lsn) = keyspace::boundary_before(&value) => Ok(lsn),
             Some((key, _)) => Err(ReadError::unreadable(format!("the commit time stored as {key:?} is damaged"))),
         }
     }
 
+    /// The moment at which the imported cluster had been stopped, or that of the first commit if that is earlier. Only for a history of
+    /// which no commit has been given up.
+    async fn first_moment(&self) -> Result<Option<Timestamp>, ReadError> {
+        let head = self.ingest_lsn().min(self.hidden_end());
+        let imported_at = self.newest_value(keyspace::CONTROL_FILE, head).await?.and_then(|(_, value)| keyspace::imported_at(&value));
+
+        // A clock that was set back later does not make the history begin earlier.
+        let at = self.clock_steps(head).await?.first_lsn().unwrap_or(head);
+        let (from, to) = keyspace::commits_until(imported_at.unwrap_or(i64::MAX));
+        let micros = self.commits(from, to, at, 1).await?.first().map(|(key, _)| keyspace::commit_time(key)).or(imported_at);
+        Ok(micros.and_then(|micros| Timestamp::from_microsecond(micros).ok()))
+    }
+
+    async fn clock_steps(&self, at: Lsn) -> Result<ClockSteps, ReadError> {
+        let Some((lsn, value)) = self.newest_value(keyspace::CLOCK_STEPS, at).await? else { return Ok(ClockSteps::default()) };
+        ClockSteps::decode(&value).ok_or_else(|| ReadError::unreadable(format!("the steps of the clock stored at {lsn} are damaged")))
+    }
+
     async fn ask_for_commit_lsn(&self, safekeepers: &Safekeepers) -> Result<Lsn, ReadError> {
         let answers = safekeepers.ask_all(self.id).await.into_iter().flatten();
         let commit_lsn = answers.map(|candidate| candidate.status.commit_lsn).max();
         commit_lsn.ok_or_else(|| ReadError::busy("no safekeeper answers, so the end of the history is not known"))
-    }
-
-    /// The newest version of the first key in `[from, to)` that has any.
-    async fn first_version(&self, (from, to): (Key, Key), at: Lsn) -> Result<Option<(Key, Version)>, ReadError> {
-        Ok(self.store.scan(from, to, at, 1).await?.into_iter().next())
-    }
-
-    /// The moment at which the imported cluster had been stopped, or that of the first commit if that is earlier.
-    async fn first_moment(&self) -> Result<Option<Timestamp>, ReadError> {
-        let head = self.ingest_lsn().min(self.hidden_end());
-        let imported_at = self.newest_value(keyspace::CONTROL_FILE, head).await?.and_then(|(_, value)| keyspace::imported_at(&value));
-        let earlier = self.first_version(keyspace::commits_until(imported_at.unwrap_or(i64::MAX)), head).await?;
-        let micros = earlier.map(|(key, _)| keyspace::commit_time(&key)).or(imported_at);
-        Ok(micros.and_then(|micros| Timestamp::from_microsecond(micros).ok()))
     }
 }
 

@@ -3,9 +3,9 @@
 //! What comes out is the raw stream from the place where writing began, exactly as a walsender would send it, so it goes to safekeepers
 //! and into segment files like any other WAL.
 
-use types::{BlockNumber, FileTag, Lsn, Major, PgTimelineId, Xid};
+use types::{BlockNumber, FileTag, Lsn, Major, Oid, PgTimelineId, Xid};
 
-use crate::records::{logical_message, rmgr, xlog};
+use crate::records::{XACT_HAS_INFO, dbase, logical_message, rmgr, xact, xlog};
 use crate::segment;
 use crate::wal::{BlockImage, LogicalMessage, LongHeader, PAGE_SIZE, PageHeader, RECORD_HEADER_SIZE, RECORD_SIZE_MAX, WalError};
 
@@ -48,6 +48,26 @@ impl NewRecord {
     /// Whole pages, with no other meaning (`XLOG_FPI`).
     pub fn pages(images: Vec<(FileTag, BlockNumber, BlockImage)>) -> NewRecord {
         NewRecord { xid: 0, rmid: rmgr::XLOG, info: xlog::FPI, main: Vec::new(), images }
+    }
+
+    /// The rollback of a transaction or subtransaction at `unix_seconds`, which deletes all forks of `relations` (`xl_xact_abort`).
+    pub fn abort(xid: Xid, unix_seconds: i64, relations: &[FileTag]) -> NewRecord {
+        /// Seconds from 1970 to 2000, where Postgres's timestamps start.
+        const POSTGRES_EPOCH: i64 = 946_684_800;
+        /// `XACT_XINFO_HAS_RELFILELOCATORS`
+        const HAS_RELATIONS: u32 = 1 << 2;
+
+        let time = unix_seconds.saturating_sub(POSTGRES_EPOCH).saturating_mul(1_000_000);
+        let locators = relations.iter().flat_map(|file| [file.spc, file.db, file.rel]);
+        let numbers = [HAS_RELATIONS, relations.len() as u32].into_iter().chain(locators);
+        let main = time.to_le_bytes().into_iter().chain(numbers.flat_map(u32::to_le_bytes)).collect();
+        NewRecord { xid, rmid: rmgr::XACT, info: xact::ABORT | XACT_HAS_INFO, main, images: Vec::new() }
+    }
+
+    /// The deletion of a database's directory in one tablespace (`xl_dbase_drop_rec`).
+    pub fn drop_database(db: Oid, spc: Oid) -> NewRecord {
+        let main = [db, 1, spc].into_iter().flat_map(u32::to_le_bytes).collect();
+        NewRecord { xid: 0, rmid: rmgr::DBASE, info: dbase::DROP, main, images: Vec::new() }
     }
 
     /// The record's bytes, without page headers, for a place behind the record that starts at `prev`.

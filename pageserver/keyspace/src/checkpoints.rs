@@ -17,6 +17,7 @@ pub fn xlog_redo(state: &mut ClusterState, record: &Record, changes: &mut Change
     match record.kind() {
         xlog::CHECKPOINT_SHUTDOWN => {
             state.take_shutdown_checkpoint(changes.start, CheckPoint::decode(&record.main, record.major)?);
+            state.uncommitted_files.forget_unlisted(state.oldest_xid(), changes);
             epilogue::discard(changes)?;
         }
         xlog::CHECKPOINT_ONLINE => state.take_online_checkpoint(changes.start, &CheckPoint::decode(&record.main, record.major)?),

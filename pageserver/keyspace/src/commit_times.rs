@@ -7,13 +7,27 @@
 //! Times do not rise along the WAL: clocks step back, and a transaction takes its time before its place in WAL. But the first commit later
 //! than T is also the first one at which the *highest time so far* is later than T. So one key for each commit that raises the highest time
 //! is enough. The first key after T has the answer as its value: the end of the commit before that one. If there is no such key, the last
-//! commit of all is the answer ([`crate::LAST_COMMIT`]).
+//! commit of all is the answer ([`crate::LAST_COMMIT`]). After a large step back of the clock the highest time starts again: see
+//! `clock_steps`.
 
 use bytes::Bytes;
 use types::{Key, KeyKind, Lsn};
 
 /// Microseconds from 1970 to 2000, where Postgres's timestamps start.
 const POSTGRES_EPOCH: i64 = 946_684_800_000_000;
+
+/// The highest commit time is stored when its second changes.
+pub const SECOND: i64 = 1_000_000;
+
+/// Microseconds since 2000, from microseconds since 1970.
+pub const fn postgres_time(unix_micros: i64) -> i64 {
+    unix_micros.saturating_sub(POSTGRES_EPOCH)
+}
+
+/// The inverse of [`postgres_time`].
+pub const fn unix_time(time: i64) -> i64 {
+    time.saturating_add(POSTGRES_EPOCH)
+}
 
 /// The key of a commit with this time (Postgres's, microseconds since 2000).
 pub const fn key(time: i64) -> Key {
@@ -26,24 +40,17 @@ pub const fn time_of(key: &Key) -> i64 {
     ((key.spc as u64) << 32 | key.db as u64) as i64 ^ i64::MIN
 }
 
-/// The range of keys of commits later than a time, in microseconds since 1970. If the range is empty, no commit is later; otherwise the
-/// value of its first key goes to [`boundary_before`].
-pub const fn commits_after(unix_micros: i64) -> (Key, Key) {
-    let after = unix_micros.saturating_sub(POSTGRES_EPOCH).saturating_add(1);
-    (key(after), Key { kind: KeyKind::Size, ..Key::MIN })
-}
-
 /// The range of keys of commits up to a time, in microseconds since 1970. If it is empty, the time is before all known commits.
 pub const fn commits_until(unix_micros: i64) -> (Key, Key) {
-    (key(i64::MIN), commits_after(unix_micros).0)
+    (key(i64::MIN), key(postgres_time(unix_micros).saturating_add(1)))
 }
 
 /// When a commit was, given its key: microseconds since 1970.
 pub const fn commit_time(key: &Key) -> i64 {
-    time_of(key).saturating_add(POSTGRES_EPOCH)
+    unix_time(time_of(key))
 }
 
-/// The end of the last commit before the one that a key of [`commits_after`] stands for, given that key's value.
+/// The end of the last commit before the one that a key stands for, given that key's value.
 pub fn boundary_before(value: &[u8]) -> Option<Lsn> {
     value.try_into().ok().map(|bytes| Lsn(u64::from_le_bytes(bytes)))
 }
@@ -63,10 +70,7 @@ mod tests {
             assert!(key(times[0]) < key(times[1]));
             assert_eq!(time_of(&key(times[0])), times[0]);
         }
-        let (from, to) = commits_after(POSTGRES_EPOCH + 5);
-        assert_eq!(from, key(6), "a commit at exactly the target still happened");
         assert_eq!(commits_until(POSTGRES_EPOCH + 5), (key(i64::MIN), key(6)));
         assert_eq!(commit_time(&key(5)), POSTGRES_EPOCH + 5);
-        assert!(key(i64::MAX) < to);
     }
 }

@@ -10,6 +10,7 @@ use crate::epilogue::KEPT_FILES;
 use crate::keys;
 use crate::sequences::{SEQUENCES_PATH, Sequences};
 use crate::state::ClusterState;
+use crate::uncommitted_files::UNCOMMITTED_PATH;
 use crate::view::ViewError;
 
 /// First bytes of `pg_logical/replorigin_checkpoint` (`REPLICATION_STATE_MAGIC`).
@@ -148,6 +149,9 @@ pub fn small_files(entries: &[(Key, Bytes)]) -> Result<(Bytes, Vec<(String, Byte
     }
     if let Some(content) = Sequences::read(entries).file() {
         files.push((SEQUENCES_PATH.into(), content));
+    }
+    if let Some(content) = state.uncommitted_files.file(entries, state.last_commit(), state.oldest_xid()..state.next_xid()) {
+        files.push((UNCOMMITTED_PATH.into(), content));
     }
     let directory = |spc: Oid, db: Oid| match spc {
         FileTag::GLOBAL_TABLESPACE => "global".into(),

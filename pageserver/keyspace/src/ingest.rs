@@ -51,11 +51,12 @@ impl Ingest {
 fn redo(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
     state.advance_next_xid_past(record.xid);
     state.sequences.note_record(record, changes)?;
+    state.uncommitted_files.note_record(record, state.last_commit(), changes)?;
     match record.rmid {
         rmgr::XLOG => checkpoints::xlog_redo(state, record, changes)?,
         rmgr::XACT => transactions::xact_redo(state, record, changes)?,
         rmgr::SMGR => relations::smgr_redo(record, changes)?,
-        rmgr::CLOG => slru::clog_redo(record, changes)?,
+        rmgr::CLOG => slru::clog_redo(state, record, changes)?,
         rmgr::DBASE => databases::dbase_redo(record, changes)?,
         rmgr::TBLSPC => databases::tblspc_redo(record, changes)?,
         rmgr::MULTIXACT => slru::multixact_redo(state, record, changes)?,

@@ -16,6 +16,7 @@ pub const ORIGIN: u32 = 5;
 pub const PENDING_FILE: u32 = 6;
 pub const KEPT_FILE: u32 = 7;
 pub const SEQUENCE: u32 = 8;
+pub const UNCOMMITTED_FILE: u32 = 9;
 
 const fn meta(spc: u32, db: u32, rel: u32) -> Key {
     Key { kind: KeyKind::Meta, spc, db, rel, fork: 0, block: 0 }
@@ -29,6 +30,10 @@ pub const CONTROL_FILE: Key = meta(CLUSTER, 1, 0);
 pub const MULTIXACT: Key = meta(CLUSTER, 2, 0);
 /// End of the last commit, prepared transaction or clean stop. Its newest version has this LSN itself, too.
 pub const LAST_COMMIT: Key = meta(CLUSTER, 3, 0);
+/// What [`LAST_COMMIT`] was when the list of uncommitted files was last brought up to date.
+pub const CHECKED_COMMIT: Key = meta(CLUSTER, 4, 0);
+/// Where the times of commits stepped back ([`crate::ClockSteps`]).
+pub const CLOCK_STEPS: Key = meta(CLUSTER, 5, 0);
 
 /// A database's directory in a tablespace.
 pub const fn database(spc: Oid, db: Oid) -> Key {
@@ -68,6 +73,11 @@ pub const fn kept_file(index: u32) -> Key {
 /// Numbers that a sequence has in hand. The caller adds its tablespace as the block number.
 pub const fn sequence(db: Oid, rel: Oid) -> Key {
     meta(SEQUENCE, db, rel)
+}
+
+/// The transaction that created a file and has not ended. The caller adds the file's tablespace as the block number.
+pub const fn uncommitted_file(db: Oid, rel: Oid) -> Key {
+    meta(UNCOMMITTED_FILE, db, rel)
 }
 
 /// The range of all keys of one kind.

@@ -62,12 +62,17 @@ fn remove_segments(changes: &mut Changes<'_>, kind: SlruKind, is_obsolete: impl 
     Ok(())
 }
 
-/// `pg_xact`: new pages and truncation. `page`, and for truncation `oldest xid u32 | its database u32`, which checkpoints repeat.
-pub fn clog_redo(record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
-    let page = page_number(SlruKind::Xact, record.major, &mut Cursor::new(&record.main))?;
+/// `pg_xact`: new pages and truncation. `page`, and for truncation `oldest xid u32 | its database u32`.
+pub fn clog_redo(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
+    let mut fields = Cursor::new(&record.main);
+    let page = page_number(SlruKind::Xact, record.major, &mut fields)?;
     match record.kind() {
         clog::ZEROPAGE => change_page(changes, SlruKind::Xact, page, &PageChange::Zero),
-        clog::TRUNCATE => truncate(changes, SlruKind::Xact, page, FIRST_XID),
+        clog::TRUNCATE => {
+            // Otherwise `pg_xact_status` would look for the deleted files until the next checkpoint.
+            state.advance_oldest_xid(fields.u32()?, fields.u32()?);
+            truncate(changes, SlruKind::Xact, page, FIRST_XID)
+        }
         _ => Err(Fault::Unsupported),
     }
 }

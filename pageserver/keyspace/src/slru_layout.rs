@@ -8,7 +8,7 @@ pub const XACTS_PER_PAGE: u32 = BLOCK_SIZE as u32 * 4;
 /// Members on a page of `pg_multixact/members`: groups of four status bytes and four xids.
 pub const MEMBERS_PER_PAGE: u32 = BLOCK_SIZE as u32 / 20 * 4;
 /// Transactions on a page of `pg_commit_ts`: time i64, origin u16.
-const COMMIT_TIMES_PER_PAGE: u32 = BLOCK_SIZE as u32 / 10;
+pub const COMMIT_TIMES_PER_PAGE: u32 = BLOCK_SIZE as u32 / 10;
 
 const _: () = assert!(MEMBERS_PER_PAGE == 1636 && COMMIT_TIMES_PER_PAGE == 819 && XACTS_PER_PAGE == 32768);
 

@@ -9,22 +9,23 @@ use pgformat::{Cursor, Layout, Short};
 use types::{Key, Lsn, Major, PgTimelineId, Xid};
 
 use crate::changes::Changes;
+use crate::clock_steps::{ClockSteps, STEP_MIN};
+use crate::commit_times::SECOND;
 use crate::sequences::Sequences;
-use crate::slru_layout::{XACTS_PER_PAGE, precedes};
+use crate::slru_layout::{COMMIT_TIMES_PER_PAGE, XACTS_PER_PAGE, precedes};
+use crate::uncommitted_files::UncommittedFiles;
 use crate::view::{View, ViewError};
 use crate::{commit_times, keys};
 
 /// `next_xid` is stored in steps of so many transactions. It may be too high, which wastes a few ids after a crash, and never too low,
 /// which would lose data. It never needs a page of `pg_xact` that does not exist: the step divides the number of transactions on a page, so
-/// at most the first transaction of the next page is next, and with that one Postgres makes the page.
+/// at most the first transaction of the next page is next, and with that one Postgres makes the page. Pages of
+/// `pg_commit_ts` have another size, so a step also ends where one of them does (hazard H-P51).
 const XID_STEP: u64 = 128;
 const _: () = assert!((XACTS_PER_PAGE as u64).is_multiple_of(XID_STEP));
 
 /// The first transaction id that is not special.
 const FIRST_XID: Xid = 3;
-
-/// The highest commit time is stored when its second changes.
-const SECOND: i64 = 1_000_000;
 
 /// Counters and settings after one record. Written into the store when they change, as versions of their own, so that they can be loaded as
 /// of any LSN.
@@ -43,16 +44,19 @@ pub struct ClusterState {
     settings: Settings,
     /// A page of `pg_multixact/offsets` that exists although its record is still to come.
     early_offsets_page: Option<u32>,
-    /// The highest time of a commit so far, in Postgres's microseconds since 2000.
+    /// The highest time of a commit since the last of `clock_steps`, in Postgres's microseconds since 2000.
     latest_time: i64,
     /// `latest_time` as it was last stored.
     stored_time: i64,
+    clock_steps: ClockSteps,
     /// End of the last commit or clean stop, if one is known: [`keys::LAST_COMMIT`].
     last_commit: Option<Lsn>,
     /// How far each replication origin has been replayed.
     origins: BTreeMap<u16, Lsn>,
     /// Sequences that could give a number twice.
     pub(crate) sequences: Sequences,
+    /// Files of transactions that have not ended.
+    pub(crate) uncommitted_files: UncommittedFiles,
     /// Whether [`keys::STATE`] has to be stored again.
     changed: bool,
     /// Whether [`keys::MULTIXACT`] has to be stored again.
@@ -64,12 +68,17 @@ impl ClusterState {
     pub fn load(view: &dyn View) -> Result<ClusterState, ViewError> {
         let (from, _) = keys::range(keys::CLUSTER);
         let (_, to) = keys::range(keys::ORIGIN);
-        let mut state = ClusterState::read(&view.scan(from, to)?)?;
+        let mut entries = view.scan(from, to)?;
+        let (from, to) = keys::range(keys::UNCOMMITTED_FILE);
+        entries.extend(view.scan(from, to)?);
+        let mut state = ClusterState::read(&entries)?;
         state.sequences = Sequences::load(view)?;
+
         // The highest time may have risen since it was stored, but not into another second.
         let next_second = (state.latest_time.div_euclid(SECOND) + 1).saturating_mul(SECOND);
         let later = view.scan(commit_times::key(state.latest_time.saturating_add(1)), commit_times::key(next_second))?;
-        if let Some((key, _)) = later.last() {
+        let is_after_last_step = |value| commit_times::boundary_before(value).is_some_and(|lsn| lsn >= state.clock_steps.last_lsn());
+        if let Some((key, _)) = later.iter().rfind(|(_, value)| is_after_last_step(value)) {
             state.latest_time = commit_times::time_of(key);
         }
         Ok(state)
@@ -91,6 +100,10 @@ impl ClusterState {
         if let Some(last) = find(keys::LAST_COMMIT) {
             state.last_commit = Some(Lsn(Cursor::new(&last).u64().map_err(|_| error("last commit"))?));
         }
+        if let Some((_, steps)) = entries.iter().find(|(key, _)| *key == keys::CLOCK_STEPS) {
+            state.clock_steps = ClockSteps::decode(steps).ok_or_else(|| error("list of clock steps"))?;
+        }
+        state.uncommitted_files = UncommittedFiles::read(entries);
         for (key, value) in entries.iter().filter(|(key, _)| key.spc == keys::ORIGIN) {
             if let Some(value) = keys::content(value) {
                 state.origins.insert(key.db as u16, Lsn(Cursor::new(&value).u64().map_err(|_| error("replication origin"))?));
@@ -120,9 +133,11 @@ impl ClusterState {
             early_offsets_page: None,
             latest_time: i64::MIN,
             stored_time: i64::MIN,
+            clock_steps: ClockSteps::default(),
             last_commit: None,
             origins: BTreeMap::new(),
             sequences: Sequences::default(),
+            uncommitted_files: UncommittedFiles::default(),
             changed: false,
             multixact_changed: false,
         }
@@ -151,6 +166,7 @@ impl ClusterState {
 
     /// Puts what the record changed.
     pub(crate) fn save(&mut self, changes: &mut Changes<'_>) {
+        self.uncommitted_files.save(self.last_commit(), changes);
         if !self.changed && !self.multixact_changed {
             return;
         }
@@ -187,9 +203,15 @@ impl ClusterState {
         control
     }
 
-    /// The highest time of a commit so far, in microseconds since 1970. After [`ClusterState::read`] only its second is exact.
+    /// The highest time of a commit since the clock last stepped back, in microseconds since 1970. After [`ClusterState::read`] only its
+    /// second is exact.
     pub fn latest_commit_time(&self) -> Option<i64> {
         (self.latest_time > i64::MIN).then(|| commit_times::commit_time(&commit_times::key(self.latest_time)))
+    }
+
+    /// The end of the last commit, prepared transaction or clean stop; zero if none is known.
+    pub(crate) fn last_commit(&self) -> Lsn {
+        self.last_commit.unwrap_or(Lsn::INVALID)
     }
 
     /// How far each replication origin has been replayed.
@@ -211,6 +233,11 @@ impl ClusterState {
         self.counters.next_xid as Xid
     }
 
+    /// The oldest transaction whose status `pg_xact` has.
+    pub(crate) const fn oldest_xid(&self) -> Xid {
+        self.counters.oldest_xid
+    }
+
     /// The key of a prepared transaction that is not in the future. Where the name of its file has no epoch, that is zero.
     pub(crate) fn prepared_key(&self, xid: Xid) -> Key {
         let next = self.counters.next_xid;
@@ -225,7 +252,13 @@ impl ClusterState {
             return;
         }
         let epoch = (next >> 32) + u64::from(xid < next as u32);
-        let beyond = ((epoch << 32 | u64::from(xid)) + 1).next_multiple_of(XID_STEP);
+        let after = u64::from(xid) + 1;
+        let mut rounded = after.next_multiple_of(XID_STEP);
+        if self.tracks_commit_times() {
+            rounded = rounded.min(after.next_multiple_of(COMMIT_TIMES_PER_PAGE.into()));
+        }
+
+        let beyond = (epoch << 32) + rounded;
         self.counters.next_xid = if beyond as u32 == 0 { beyond + u64::from(FIRST_XID) } else { beyond };
         self.changed = true;
     }
@@ -277,8 +310,16 @@ impl ClusterState {
         self.early_offsets_page.take()
     }
 
+    pub(crate) fn advance_oldest_xid(&mut self, xid: Xid, database: u32) {
+        if precedes(self.counters.oldest_xid, xid) {
+            self.counters.oldest_xid = xid;
+            self.counters.oldest_xid_db = database;
+            self.changed = true;
+        }
+    }
+
     pub(crate) fn advance_oldest_commit_ts(&mut self, xid: Xid) {
-        if self.counters.oldest_commit_ts_xid != 0 && precedes(self.counters.oldest_commit_ts_xid, xid) {
+        if self.counters.oldest_commit_ts_xid != 0 && xid != 0 && precedes(self.counters.oldest_commit_ts_xid, xid) {
             self.counters.oldest_commit_ts_xid = xid;
             self.changed = true;
         }
@@ -303,13 +344,11 @@ impl ClusterState {
             counters.oldest_multi = check_point.oldest_multi;
             counters.oldest_multi_db = check_point.oldest_multi_db;
         }
-        if precedes(counters.oldest_xid, check_point.oldest_xid) {
-            counters.oldest_xid = check_point.oldest_xid;
-            counters.oldest_xid_db = check_point.oldest_xid_db;
-        }
         counters.wal_level = check_point.wal_level;
         counters.full_page_writes = check_point.full_page_writes;
         self.changed = true;
+        self.advance_oldest_xid(check_point.oldest_xid, check_point.oldest_xid_db);
+        self.advance_oldest_commit_ts(check_point.oldest_commit_ts_xid);
         self.advance_multixact(check_point.next_multi, check_point.next_multi_offset);
     }
 
@@ -334,10 +373,16 @@ impl ClusterState {
 
     /// Notes the time of a commit, for [`commit_times`], and its end.
     pub(crate) fn note_commit(&mut self, time: i64, changes: &mut Changes<'_>) {
-        if time > self.latest_time {
-            self.latest_time = time;
+        let has_stepped_back = self.latest_time.saturating_sub(time) > STEP_MIN;
+        if time > self.latest_time || has_stepped_back {
             // The last commit is unknown before the first one, and until there is one after an upgrade from the first release.
             let before = self.last_commit.unwrap_or_else(|| self.boundary(changes.start));
+            if has_stepped_back {
+                self.clock_steps.push(before, self.latest_time, time);
+                changes.put_whole(keys::CLOCK_STEPS, self.clock_steps.encode());
+            }
+
+            self.latest_time = time;
             changes.put_whole(commit_times::key(time), commit_times::value(before));
             self.changed |= time.div_euclid(SECOND) != self.stored_time.div_euclid(SECOND);
         }

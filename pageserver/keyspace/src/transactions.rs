@@ -32,6 +32,8 @@ struct End<'a> {
     subxacts: &'a [u8],
     /// Relations that are deleted with it.
     relations: Vec<FileTag>,
+    /// Whether it has invalidations, as every commit has that changes a catalog.
+    changes_catalogs: bool,
     /// The prepared transaction that ends; otherwise it is the record's own.
     prepared: Option<Xid>,
     /// Position and time at the place that this transaction was replicated from.
@@ -47,7 +49,8 @@ fn list<'a>(fields: &mut Cursor<'a>, size: usize) -> Result<&'a [u8], Short> {
 impl<'a> End<'a> {
     fn decode(record: &'a Record) -> Result<End<'a>, Short> {
         let mut fields = Cursor::new(&record.main);
-        let mut end = End { time: fields.i64()?, subxacts: &[], relations: Vec::new(), prepared: None, origin: None };
+        let mut end =
+            End { time: fields.i64()?, subxacts: &[], relations: Vec::new(), changes_catalogs: false, prepared: None, origin: None };
         let flags = if record.info & XACT_HAS_INFO != 0 { fields.u32()? } else { 0 };
         if flags & HAS_DATABASE != 0 {
             fields.take(8)?;
@@ -66,6 +69,7 @@ impl<'a> End<'a> {
         }
         if flags & HAS_INVALIDATIONS != 0 {
             list(&mut fields, 16)?;
+            end.changes_catalogs = true;
         }
         if flags & HAS_TWOPHASE != 0 {
             end.prepared = Some(fields.u32()?);
@@ -79,12 +83,12 @@ impl<'a> End<'a> {
         // With a wrong idea of one part's length, all behind it would be taken from the wrong place.
         if fields.rest().is_empty() { Ok(end) } else { Err(Short) }
     }
+}
 
-    /// `xid`, then its subtransactions.
-    fn xids(&self, xid: Xid) -> impl Iterator<Item = Xid> {
-        let subxacts = self.subxacts.chunks_exact(4).map(|xid| u32::from_le_bytes([xid[0], xid[1], xid[2], xid[3]]));
-        std::iter::once(xid).chain(subxacts)
-    }
+/// `xid`, then the ids in `subxacts`.
+fn with_subxacts(xid: Xid, subxacts: &[u8]) -> impl Iterator<Item = Xid> {
+    let subxacts = subxacts.chunks_exact(4).map(|xid| u32::from_le_bytes([xid[0], xid[1], xid[2], xid[3]]));
+    std::iter::once(xid).chain(subxacts)
 }
 
 /// Commits, aborts and prepared transactions.
@@ -107,16 +111,44 @@ pub fn xact_redo(state: &mut ClusterState, record: &Record, changes: &mut Change
     }
 }
 
-/// Keeps the state file of a prepared transaction, which is the record's data with a checksum. At byte 8 it has the transaction u32, its
-/// database u32 and the time i64.
+/// What a `PREPARE` record says in its header (`xl_xact_prepare`), which is the same in all majors.
+///
+/// ```text
+/// 8 transaction u32 | 16 time i64 | 28 subtransactions i32 | 54 length of the name u16 | 56 position at the origin u64
+/// 72 the name, padded to 8 bytes | the ids of the subtransactions | ..
+/// ```
+struct Prepare<'a> {
+    xid: Xid,
+    time: i64,
+    origin_lsn: Lsn,
+    subxacts: &'a [u8],
+}
+
+impl<'a> Prepare<'a> {
+    fn decode(record: &'a Record) -> Result<Prepare<'a>, Short> {
+        let at = |offset: usize| record.main.get(offset..).map(Cursor::new).ok_or(Short);
+        let subxact_count = at(28)?.u32()? as usize;
+        let name_len = usize::from(at(54)?.u16()?);
+        let subxacts = at(72 + name_len.next_multiple_of(8))?.take(subxact_count.checked_mul(4).ok_or(Short)?)?;
+        Ok(Prepare { xid: at(8)?.u32()?, time: at(16)?.i64()?, origin_lsn: Lsn(at(56)?.u64()?), subxacts })
+    }
+}
+
+/// Keeps the state file of a prepared transaction, which is the record's data with a checksum (`PrepareRedoAdd`).
 fn prepare_transaction(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
-    let mut fields = Cursor::new(&record.main);
-    fields.take(8)?;
-    let xid = fields.u32()?;
-    let _database = fields.u32()?;
-    let time = fields.i64()?;
-    state.advance_next_xid_past(xid);
+    let Prepare { xid, time, origin_lsn, subxacts } = Prepare::decode(record)?;
+    for xid in with_subxacts(xid, subxacts) {
+        state.advance_next_xid_past(xid);
+        state.uncommitted_files.forget_created_by(xid, changes);
+    }
+    state.uncommitted_files.forget_unknown_creators(changes);
     state.note_commit(time, changes);
+
+    // A subscriber must not be sent this transaction again (hazard H-P52).
+    if let Some(origin @ 1..) = record.origin {
+        state.advance_origin(origin, origin_lsn, false, changes);
+    }
+
     let checksum = crc32c::crc32c(&record.main).to_le_bytes();
     let file = [&record.main[..], &checksum].concat();
     changes.put_whole(state.prepared_key(xid), keys::present(&file));
@@ -129,15 +161,24 @@ fn end_transaction(state: &mut ClusterState, record: &Record, is_commit: bool, c
     if xid == 0 {
         return Err(Fault::Malformed("no transaction"));
     }
-    end.xids(xid).for_each(|xid| state.advance_next_xid_past(xid));
+
+    let xids = || with_subxacts(xid, end.subxacts);
+    for xid in xids() {
+        state.advance_next_xid_past(xid);
+        state.uncommitted_files.forget_created_by(xid, changes);
+    }
+    if end.changes_catalogs {
+        state.uncommitted_files.forget_unknown_creators(changes);
+    }
+
     if is_commit {
         state.note_commit(end.time, changes);
     }
-    slru::set_status(changes, if is_commit { COMMITTED } else { ABORTED }, end.xids(xid))?;
+    slru::set_status(changes, if is_commit { COMMITTED } else { ABORTED }, xids())?;
     let origin = record.origin.unwrap_or(0);
     if is_commit && state.tracks_commit_times() {
         let time = end.origin.map_or(end.time, |(_, time)| time);
-        slru::set_commit_time(changes, time, origin, end.xids(xid))?;
+        slru::set_commit_time(changes, time, origin, xids())?;
     }
     if let (Some((lsn, _)), 1..) = (end.origin, origin) {
         state.advance_origin(origin, lsn, false, changes);
@@ -147,6 +188,7 @@ fn end_transaction(state: &mut ClusterState, record: &Record, is_commit: bool, c
     }
     for relation in end.relations {
         state.sequences.forget(relation, changes);
+        state.uncommitted_files.forget(relation, changes);
         relations::remove(changes, relation)?;
     }
     Ok(())

@@ -1,19 +1,19 @@
 //! The WAL of a stock Postgres, ingested from its first record on, must give what Postgres itself left on disk when it stopped: every page
-//! of every table and index, sizes, transaction status, relation maps, prepared transactions, counters.
+//! of every table and index, sizes, transaction status, relation maps, prepared transactions, replication origins, counters.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod cluster;
 mod store;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::Cluster;
-use pgformat::control::ControlFile;
+use pgformat::control::{CheckPoint, ControlFile};
 use pgformat::records::{XACT_MASK, rmgr, xact, xlog};
 use pgformat::{Page, mask, page, wal::Record};
 use store::Store;
-use types::{BLOCK_SIZE, FileTag, Fork, Lsn, Major, SlruKind};
+use types::{BLOCK_SIZE, FileTag, Fork, KeyKind, Lsn, Major, SlruKind};
 
 const OPTIONS: &str = "-c wal_level=logical -c fsync=off -c autovacuum=off -c wal_keep_size=1GB -c track_commit_timestamp=on \
     -c max_prepared_transactions=5 -c allow_in_place_tablespaces=on -c max_wal_size=4GB";
@@ -162,6 +162,87 @@ fn the_same_files_of_multixacts_are_deleted() {
         assert!(first_on_disk > Some(0), "Postgres has deleted nothing of {kind:?}");
         assert_eq!((0..9).find(|segment| store.blocks(FileTag::slru(kind, *segment)).is_some()), first_on_disk, "{kind:?}");
     }
+}
+
+/// H-P52: the store after a crash against what Postgres's own crash recovery makes of the same WAL.
+#[test]
+fn the_store_equals_what_crash_recovery_leaves() {
+    const ORIGINS: &str = "pg_logical/replorigin_checkpoint";
+    let cluster = Cluster::new(&[]);
+    let (mut store, start, major) = import(&cluster);
+    cluster.start(OPTIONS);
+    cluster.sql("postgres", include_str!("crash.sql"));
+    cluster.crash();
+    for raw in cluster.wal(start) {
+        store.apply(raw.start, raw.end, &Record::decode(raw.bytes, major).unwrap()).unwrap();
+    }
+    cluster.start(OPTIONS);
+    cluster.stop();
+
+    // Status, multixacts and commit times.
+    compare_slrus(&cluster, &store);
+
+    // Postgres writes origins in the order of its memory.
+    let small_files = store.small_files();
+    let origins = |file: &[u8]| file[4..].chunks_exact(16).map(<[u8]>::to_vec).collect::<BTreeSet<_>>();
+    assert_eq!(origins(&small_files[ORIGINS]), origins(&cluster.read(ORIGINS)));
+    assert!(origins(&small_files[ORIGINS]).len() >= 5, "15 logs no origin with a plain rollback; all others count");
+
+    let is_prepared = |path: &String| path.starts_with("pg_twophase/");
+    let prepared: Vec<_> = cluster.files().into_iter().filter(is_prepared).map(|path| (path.clone(), cluster.read(&path))).collect();
+    assert_eq!(prepared.len(), 1);
+    assert_eq!(small_files.into_iter().filter(|(path, _)| is_prepared(path)).collect::<Vec<_>>(), prepared);
+
+    // The next transaction and the newest with a commit time may be a little too high. Recovery writes a checkpoint of its own.
+    let (found, control) = (store.control_file(), ControlFile::decode(&cluster.read("global/pg_control")).unwrap());
+    let (found_counters, exact) = (found.check_point, control.check_point);
+    assert!((exact.next_xid..exact.next_xid + 128).contains(&found_counters.next_xid));
+    assert!((exact.newest_commit_ts_xid..found_counters.next_xid as u32).contains(&found_counters.newest_commit_ts_xid));
+    let CheckPoint { next_xid, newest_commit_ts_xid, redo, time, .. } = exact;
+    assert_eq!((CheckPoint { next_xid, newest_commit_ts_xid, redo, time, ..found_counters }, found.settings), (exact, control.settings));
+}
+
+/// H-P25: wherever a compute dies, the list of uncommitted files has no file that is in use, and all that a rollback would delete.
+#[test]
+fn the_files_listed_as_uncommitted_are_those_that_a_rollback_deletes() {
+    let cluster = Cluster::new(&[]);
+    let (mut store, start, major) = import(&cluster);
+    cluster.start(OPTIONS);
+    cluster.sql("postgres", include_str!("new_files.sql"));
+    cluster.stop();
+
+    let main_forks = |store: &Store| store.files().into_iter().filter(|file| file.fork == Fork::Main).collect::<BTreeSet<_>>();
+    let listed = |store: &Store| store.uncommitted_files().into_iter().map(|(_, file)| file).collect::<BTreeSet<_>>();
+    let (mut in_use, mut rolled_back, mut directories) = (main_forks(&store), 0, BTreeSet::new());
+    for raw in cluster.wal(start) {
+        let record = Record::decode(raw.bytes, major).unwrap();
+        let is_abort = record.rmid == rmgr::XACT && record.info & XACT_MASK == xact::ABORT;
+        let before = is_abort.then(|| (main_forks(&store), listed(&store)));
+        let keys = store.apply(raw.start, raw.end, &record).unwrap();
+        if keys.iter().all(|key| key.kind != KeyKind::Meta) {
+            continue;
+        }
+
+        if let Some((files_before, listed_before)) = before {
+            let deleted = &files_before - &main_forks(&store);
+            assert_eq!(&listed_before - &listed(&store), deleted, "the abort at {}", raw.start);
+            rolled_back += deleted.len();
+        }
+        // There is one session, so every file is in use once a transaction is committed or prepared.
+        if keys.contains(&keyspace::LAST_COMMIT) {
+            in_use = main_forks(&store);
+            assert_eq!(listed(&store), BTreeSet::new(), "after the commit at {}", raw.start);
+        }
+        if record.rmid == rmgr::RELMAP {
+            let db = u32::from_le_bytes(record.main[..4].try_into().unwrap());
+            let mapped = pgformat::relmap::decode(&record.main[12..]).unwrap();
+            in_use.extend(main_forks(&store).into_iter().filter(|file| file.db == db && mapped.iter().any(|(_, rel)| *rel == file.rel)));
+        }
+        assert!(listed(&store).is_disjoint(&in_use), "at {}", raw.start);
+        directories.extend(listed(&store).into_iter().filter(|file| file.rel == 0));
+    }
+    assert!(rolled_back >= 30, "only {rolled_back} files were rolled back");
+    assert_eq!(directories.len(), 2, "two databases were created");
 }
 
 /// A store with the files of a cluster that is stopped, and where its WAL goes on.

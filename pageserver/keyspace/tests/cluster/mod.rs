@@ -84,6 +84,11 @@ impl Cluster {
         self.run("pg_ctl", &["stop", "-w", "-m", "fast", "-D", &self.data_text()], "");
     }
 
+    /// Stops it without a checkpoint: the next start runs crash recovery.
+    pub fn crash(&self) {
+        self.run("pg_ctl", &["stop", "-w", "-m", "immediate", "-D", &self.data_text()], "");
+    }
+
     pub fn sql(&self, database: &str, text: &str) -> String {
         let socket = self.directory.path().display().to_string();
         self.run("psql", &["-X", "-q", "-At", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-h", &socket, "-d", database], text)
@@ -191,7 +196,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if self.data().join("postmaster.pid").exists() {
-            self.run("pg_ctl", &["stop", "-w", "-m", "immediate", "-D", &self.data_text()], "");
+            self.crash();
         }
     }
 }

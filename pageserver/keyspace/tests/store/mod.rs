@@ -3,13 +3,16 @@
 #![allow(dead_code, reason = "each test binary uses another part")]
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use keyspace::{ClusterState, FileCopy, FileSize, Ingest, IngestError, View, ViewError};
+use keyspace::{ClockSteps, ClusterState, CommitIndex, FileCopy, FileSize, Ingest, IngestError, Searched, View, ViewError};
 use pgformat::Page;
 use pgformat::control::ControlFile;
 use pgformat::wal::Record;
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Key, KeyKind, Lsn, Value};
+use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Key, KeyKind, Lsn, Value, Version, Xid};
 
 #[derive(Clone, Default)]
 struct Versions(BTreeMap<Key, Vec<(Lsn, Value)>>);
@@ -67,6 +70,18 @@ impl Versions {
         let versions = &versions[versions.partition_point(|(lsn, _)| *lsn <= floor)..];
         let first = versions.iter().rposition(|(_, value)| matches!(value, Value::Whole(_))).unwrap_or(0);
         keyspace::page(file, block, versions[first..].iter().cloned()).map_err(|error| ViewError(error.to_string()))
+    }
+}
+
+impl CommitIndex for Versions {
+    type Error = Infallible;
+
+    async fn commits(&self, from: Key, to: Key, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, Infallible> {
+        let found = self.0.range(from..to).filter_map(|(key, versions)| {
+            let (lsn, value) = versions.iter().rfind(|(lsn, _)| *lsn <= at)?.clone();
+            Some((*key, Version { lsn, value }))
+        });
+        Ok(found.take(limit).collect())
     }
 }
 
@@ -129,9 +144,42 @@ impl Store {
     }
 
     pub fn boundary_before(&self, unix_micros: i64) -> Option<Lsn> {
-        let (from, to) = keyspace::commits_after(unix_micros);
-        let found = self.versions.scan(from, to).unwrap();
-        found.first().map(|(_, value)| keyspace::boundary_before(value).unwrap())
+        self.boundary_at(unix_micros, i64::MAX)
+    }
+
+    /// Where a reader as of `unix_micros` stops, if it asks at the time `now`; `None` if it sees all commits.
+    pub fn boundary_at(&self, unix_micros: i64, now: i64) -> Option<Lsn> {
+        let latest_time = ClusterState::read(&self.meta()).unwrap().latest_commit_time()?;
+        let searched = Searched { oldest_lsn: Lsn::INVALID, oldest_time: Some(946_684_800_000_000), head: self.end, latest_time, now };
+        let steps = self.clock_steps();
+        let search = pin!(steps.first_commit_after(unix_micros, &searched, &self.versions));
+        let Poll::Ready(Ok(found)) = search.poll(&mut Context::from_waker(Waker::noop())) else { unreachable!("nothing here waits") };
+        found.map(|(_, version)| keyspace::boundary_before(version.value.bytes()).unwrap())
+    }
+
+    pub fn clock_steps(&self) -> ClockSteps {
+        self.versions.newest(keyspace::CLOCK_STEPS).map(|value| ClockSteps::decode(value).unwrap()).unwrap_or_default()
+    }
+
+    /// What a snapshot lists as files of transactions that have not ended.
+    pub fn uncommitted_files(&self) -> Vec<(Xid, FileTag)> {
+        let list = String::from_utf8(self.small_files().remove(keyspace::UNCOMMITTED_PATH).unwrap_or_default()).unwrap();
+        let entry = |line: &str| {
+            let numbers: Vec<u32> = line.split(' ').map(|number| number.parse().unwrap()).collect();
+            (numbers[0], FileTag::new(numbers[1], numbers[2], numbers[3], Fork::Main))
+        };
+        list.lines().map(entry).collect()
+    }
+
+    /// Ingests a record as a pageserver does that knows no list of uncommitted files, and then starts again.
+    pub fn apply_as_older_pageserver(&mut self, record: &Record) {
+        let (start, end) = (self.end, Lsn(self.end.0 + 64));
+        let mut out = Vec::new();
+        let copies = self.ingest.apply(start, end, record, &self.versions, &mut out).unwrap();
+        out.retain(|(key, ..)| key.kind != KeyKind::Meta || (key.spc < 9 && (key.spc != 0 || key.db <= keyspace::LAST_COMMIT.db)));
+        self.versions.take(end, copies, out);
+        self.end = end;
+        self.ingest = Ingest::new(ClusterState::load(&self.versions).unwrap());
     }
 
     /// The position that a time after all commits means.

@@ -2,12 +2,15 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
+mod clock_steps;
+#[path = "../store/mod.rs"]
 mod store;
+mod uncommitted_files;
 
 use bytes::Bytes;
 use pgformat::control::{CheckPoint, Settings};
 use pgformat::encode::NewRecord;
-use pgformat::records::{dbase, heap, heap2, multixact, replorigin, rmgr, smgr, xact, xlog};
+use pgformat::records::{clog, dbase, heap, heap2, multixact, replorigin, rmgr, smgr, xact, xlog};
 use pgformat::wal::{BlockImage, BlockRef, Record};
 use pgformat::{Page, page};
 use redo::visibility_map as vm;
@@ -304,6 +307,36 @@ fn next_xid_survives_the_end_of_the_numbers() {
     }
     apply(&mut store, &Record { xid: 5, ..record(rmgr::XLOG, xlog::NOOP, &[]) });
     assert_eq!(next(&store), 0x1_0000_0080);
+}
+
+/// H-P51: a standby stops at a commit whose page of `pg_commit_ts` no record has created. So after a crash the next transaction is on a page
+/// that exists, or the first one of its page.
+#[test]
+fn next_xid_skips_no_page_of_commit_times() {
+    let mut store = store(Vec::new());
+    let settings = Settings { track_commit_timestamp: true, ..Settings::default() };
+    apply(&mut store, &record(rmgr::XLOG, xlog::PARAMETER_CHANGE, &settings.encode()));
+    for xid in 800..5000 {
+        apply(&mut store, &Record { xid, ..record(rmgr::XLOG, xlog::NOOP, &[]) });
+        let next = store.control_file().check_point.next_xid as u32;
+        assert!(next > xid && (next - 1) / 819 == xid / 819, "{next} after {xid}");
+    }
+}
+
+/// Postgres answers "unknown" for transactions before these counters, and looks for the files of all others.
+#[test]
+fn the_oldest_transactions_move_with_truncations_and_checkpoints() {
+    let mut store = store(Vec::new());
+    let settings = Settings { track_commit_timestamp: true, ..Settings::default() };
+    apply(&mut store, &record(rmgr::XLOG, xlog::PARAMETER_CHANGE, &settings.encode()));
+    apply(&mut store, &record(rmgr::CLOG, clog::TRUNCATE, &numbers(&[32, 0, 1_050_000, 5])));
+    let counters = store.control_file().check_point;
+    assert_eq!((counters.oldest_xid, counters.oldest_xid_db), (1_050_000, 5));
+
+    let online = CheckPoint { oldest_xid: 730, oldest_commit_ts_xid: 900, ..counters };
+    apply(&mut store, &record(rmgr::XLOG, xlog::CHECKPOINT_ONLINE, &online.encode(Major::V17)));
+    let counters = store.control_file().check_point;
+    assert_eq!((counters.oldest_xid, counters.oldest_commit_ts_xid), (1_050_000, 900));
 }
 
 /// H-P20g: what a newer Postgres writes is named, not skipped.
