@@ -37,41 +37,43 @@ pub fn write_zeros(file: &File, mut from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Offset of the first byte at or after `offset` that is not in a hole; `None` if only holes follow.
-pub fn next_data(file: &File, offset: u64) -> io::Result<Option<u64>> {
-    seek(file, offset, libc::SEEK_DATA)
-}
-
-/// Offset of the next hole at or after `offset`. The end of the file counts as one.
-pub fn next_hole(file: &File, offset: u64) -> io::Result<u64> {
-    Ok(seek(file, offset, libc::SEEK_HOLE)?.unwrap_or(offset))
-}
-
 /// Gives back the space of whole blocks between two offsets, whose content nobody needs. Does nothing where the file system has no holes.
 pub fn punch_hole(file: &File, from: u64, to: u64) -> io::Result<()> {
-    let from = from.next_multiple_of(BLOCK_BYTES);
+    try_punch(file, from.next_multiple_of(BLOCK_BYTES), to).map(drop)
+}
+
+/// Leaves only zeros between two offsets. They are not durable before the file is synced.
+///
+/// It does not ask where the file has data: to answer `SEEK_DATA` or `SEEK_HOLE` for a changed file, ZFS first writes out its whole pool.
+pub fn erase(file: &File, from: u64, to: u64) -> io::Result<()> {
+    if try_punch(file, from, to)? { Ok(()) } else { overwrite_data(file, from, to) }
+}
+
+/// As [`erase`], for file systems without holes.
+fn overwrite_data(file: &File, from: u64, to: u64) -> io::Result<()> {
+    let mut buffer = vec![0; ZEROS.len()];
+    for at in (from..to).step_by(ZEROS.len()) {
+        let len = (to - at).min(ZEROS.len() as u64) as usize;
+        file.read_exact_at(&mut buffer[..len], at)?;
+        if buffer[..len] != ZEROS[..len] {
+            file.write_all_at(&ZEROS[..len], at)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes a hole of exactly these bytes. Returns `false` if the file system has no holes, or is too full to record one more.
+fn try_punch(file: &File, from: u64, to: u64) -> io::Result<bool> {
     if from >= to {
-        return Ok(());
+        return Ok(true);
     }
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     // SAFETY: a system call on a descriptor that we own.
     if unsafe { libc::fallocate(file.as_raw_fd(), mode, from as libc::off_t, (to - from) as libc::off_t) } == 0 {
-        return Ok(());
+        return Ok(true);
     }
     match io::Error::last_os_error() {
-        error if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
-        error => Err(error),
-    }
-}
-
-fn seek(file: &File, offset: u64, whence: libc::c_int) -> io::Result<Option<u64>> {
-    // SAFETY: lseek only moves the position of a descriptor that we own, and all our reads and writes name their own position.
-    let found = unsafe { libc::lseek(file.as_raw_fd(), offset as libc::off_t, whence) };
-    if found >= 0 {
-        return Ok(Some(found as u64));
-    }
-    match io::Error::last_os_error() {
-        error if error.raw_os_error() == Some(libc::ENXIO) => Ok(None),
+        error if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSPC)) => Ok(false),
         error => Err(error),
     }
 }
@@ -97,4 +99,22 @@ pub fn exit_after_failed_write(what: &str, error: &io::Error) -> ! {
         "cannot make {what} durable: {error}. The safekeeper ends; what it acknowledged is safe, and it goes on when it is started again"
     );
     std::process::exit(74)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exactly_the_given_bytes_are_erased_with_and_without_holes() {
+        for way in [erase, overwrite_data] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let mut expected = vec![7; 200_000];
+            fs::write(&file, &expected).unwrap();
+
+            way(file.as_file(), 1001, 150_003).unwrap();
+            expected[1001..150_003].fill(0);
+            assert!(fs::read(&file).unwrap() == expected);
+        }
+    }
 }

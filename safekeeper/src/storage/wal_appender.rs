@@ -80,10 +80,8 @@ impl WalAppender {
         if self.open.as_ref().is_none_or(|open| open.number != number) {
             self.sync()?;
             let file = self.segments.open_or_create(number)?;
-            // Behind the log's end there are only zeros and holes, so the next hole is where the space ends.
-            let segment_start = self.segments.identity().segment_start(number);
-            let hole = disk::next_hole(&file, log_end.bytes_since(segment_start))?;
-            self.open = Some(OpenSegment { number, file, allocated_to: Lsn(segment_start.0 + hole), unsynced_bytes: 0 });
+            // A start, a truncation and going idle all leave a hole behind the log's end.
+            self.open = Some(OpenSegment { number, file, allocated_to: log_end, unsynced_bytes: 0 });
         }
         self.open.as_mut().ok_or_else(|| unreachable!("opened above"))
     }

@@ -5,9 +5,10 @@
 //!
 //! # Crash story
 //! After a crash, anything that was ever written may lie behind the end of the log: torn records, or whole ones of a leader that lost an
-//! election. [`WalSegments::recover`] finds the end, and overwrites the rest with zeros before this member answers anybody.
-//! [`WalSegments::wipe_after`] does the same before a new leader's WAL is written, so that no later scan can take old records for a part of
-//! the log (hazard H-D4).
+//! election. [`WalSegments::recover`] finds the end, and erases the rest. That becomes durable when the segment is next opened for
+//! writing, so that a start need not sync a file for each idle timeline; a crash before then leaves the same end to be found again.
+//! [`WalSegments::wipe_after`] erases durably before a new leader's WAL is written. So no later scan can take old records for a part of the
+//! log (hazard H-D4).
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -93,7 +94,8 @@ impl WalSegments {
                 disk::sync_dir(&self.dir)?;
                 Ok(file)
             }
-            other => other,
+            // What `recover` has erased must be gone for good before new WAL lies in front of it.
+            opened => opened.and_then(|file| file.sync_data().map(|()| file)),
         }
     }
 
@@ -144,34 +146,28 @@ impl WalSegments {
                 }
             }
         }
-        self.wipe_after(log_end)?;
+        self.erase_after(log_end)?;
         Ok(log_end)
     }
 
     /// Leaves nothing but zeros behind `end`.
     pub fn wipe_after(&self, end: Lsn) -> io::Result<()> {
+        self.erase_after(end)?.map_or(Ok(()), |file| file.sync_data())
+    }
+
+    /// As [`WalSegments::wipe_after`], but returns the last segment, if there is one, without syncing it.
+    fn erase_after(&self, end: Lsn) -> io::Result<Option<File>> {
         let last = self.identity.segment_number(end);
         let later: Vec<u64> = self.numbers()?.into_iter().rev().filter(|number| *number > last).collect();
         self.remove(&later)?;
         let segment_size = self.identity.wal_segment_size;
         let file = match OpenOptions::new().read(true).write(true).open(self.path(last)) {
             // The log ends with its segment, and the next one has not been made yet.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && end.segment_offset(segment_size) == 0 => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && end.segment_offset(segment_size) == 0 => return Ok(None),
             other => other?,
         };
-        let file_end = u64::from(segment_size);
-        let mut at = u64::from(end.segment_offset(segment_size));
-        let mut has_changed = false;
-        while let Some(data) = disk::next_data(&file, at)?.filter(|data| *data < file_end) {
-            at = disk::next_hole(&file, data)?.min(data + READ_BYTES_MAX as u64);
-            let mut piece = vec![0; (at - data) as usize];
-            file.read_exact_at(&mut piece, data)?;
-            if piece != vec![0; piece.len()] {
-                disk::write_zeros(&file, data, at)?;
-                has_changed = true;
-            }
-        }
-        if has_changed { file.sync_data() } else { Ok(()) }
+        disk::erase(&file, u64::from(end.segment_offset(segment_size)), u64::from(segment_size))?;
+        Ok(Some(file))
     }
 
     /// Writes a part of one segment that was copied from elsewhere. The rest of the segment is a hole, and so are pages of zeros,
@@ -207,7 +203,7 @@ impl WalSegments {
             other => other?,
         };
         let offset = u64::from(lsn.segment_offset(self.identity.wal_segment_size));
-        disk::punch_hole(&file, disk::next_data(&file, 0)?.unwrap_or(offset), offset)
+        disk::punch_hole(&file, 0, offset)
     }
 
     /// The highest position that [`WalSegments::give_up_before`] was given.
