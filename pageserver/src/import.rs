@@ -36,6 +36,8 @@ where
     E: std::error::Error + Send + Sync + 'static,
 {
     let dir = context.scratch_dir.join(format!("import-{id}"));
+    // It may have been deleted since the start. If it cannot be made, the next step says why.
+    let _ = tokio::fs::create_dir_all(&context.scratch_dir).await;
     // An existing directory also keeps out a second import of this timeline, for example a repeated request: the files of both would mix.
     if let Err(error) = tokio::fs::create_dir(&dir).await {
         return Err(match error.kind() {

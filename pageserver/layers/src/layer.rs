@@ -38,12 +38,38 @@ pub struct LocalFile {
     pub present: AtomicBool,
     /// Whether the file stays when its owner is dropped.
     pub keep: AtomicBool,
+    /// The open file, while the object store does not have the layer: deleting the file then loses nothing (hazard H-D45).
+    held: Mutex<Option<Arc<File>>>,
 }
 
 impl LocalFile {
     /// A file that goes with its owner. `present` says whether it is there, or is being written.
     pub const fn new(path: PathBuf, present: bool) -> LocalFile {
-        LocalFile { path, present: AtomicBool::new(present), keep: AtomicBool::new(false) }
+        LocalFile { path, present: AtomicBool::new(present), keep: AtomicBool::new(false), held: Mutex::new(None) }
+    }
+
+    /// Reads from `file` from now on, whatever becomes of its name. `None` closes it.
+    pub fn hold(&self, file: Option<File>) {
+        *self.held() = file.map(Arc::new);
+    }
+
+    fn held(&self) -> MutexGuard<'_, Option<Arc<File>>> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reads a part of the file.
+    pub async fn read(&self, range: Range<u64>) -> std::io::Result<Bytes> {
+        if let Some(bytes) = bucket::cached::read(&self.path, &range) {
+            return Ok(bytes);
+        }
+        let (path, held) = (self.path.clone(), self.held().clone());
+        let read = move || {
+            let file = held.map_or_else(|| File::open(path).map(Arc::new), Ok)?;
+            let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(std::io::Error::other)?];
+            file.read_exact_at(&mut bytes, range.start)?;
+            Ok(bytes.into())
+        };
+        tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?
     }
 
     /// Where the file is.
@@ -146,7 +172,7 @@ impl Layer {
     async fn load<T>(&self, range: Range<u64>, span: Span, decode: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, StorageError> {
         if self.local.present.load(Relaxed) {
             let path = self.local.path().display();
-            let read = read_local(self.local.path(), range.clone()).await;
+            let read = self.local.read(range.clone()).await;
             let read = read.map_err(|error| StorageError::Unavailable(format!("{path}: {error}")));
             match read.and_then(|bytes| decode(&bytes).map_err(|damage| StorageError::Corrupt(format!("{path}: {damage}")))) {
                 Err(trouble) if self.uploaded.load(Relaxed) => {
@@ -283,17 +309,4 @@ impl Layer {
         }
         Ok(found)
     }
-}
-
-async fn read_local(path: &Path, range: Range<u64>) -> std::io::Result<Bytes> {
-    if let Some(bytes) = bucket::cached::read(path, &range) {
-        return Ok(bytes);
-    }
-    let path = path.to_owned();
-    let read = move || {
-        let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(std::io::Error::other)?];
-        File::open(path)?.read_exact_at(&mut bytes, range.start)?;
-        Ok(bytes.into())
-    };
-    tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?
 }

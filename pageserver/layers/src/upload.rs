@@ -36,11 +36,16 @@ impl Timeline {
             return Ok(());
         }
         let path = layer.local.path();
-        let bytes = tokio::fs::read(path).await.map_err(|error| StorageError::Unavailable(format!("{}: {error}", path.display())))?;
-        if !bucket::put_once(&*self.context.bucket, &layer.object, bytes.into()).await? {
+        let bytes = layer
+            .local
+            .read(0..layer.meta.size)
+            .await
+            .map_err(|error| StorageError::Unavailable(format!("{}: {error}", path.display())))?;
+        if !bucket::put_once(&*self.context.bucket, &layer.object, bytes).await? {
             return Err(StorageError::Corrupt(format!("something else lies at {}, which was to be a new layer", layer.object)));
         }
         layer.uploaded.store(true, Relaxed);
+        layer.local.hold(None);
         if self.context.bucket.is_local() {
             layer.local.remove();
         } else {

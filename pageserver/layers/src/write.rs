@@ -104,6 +104,7 @@ impl RunWriter {
         let Some(Output { name, encoder, mut file, local }) = self.output.take().map(|output| *output) else { return Ok(()) };
         let Some((last_bytes, meta)) = encoder.finish(name) else { return Ok(()) };
         file.write_all(&last_bytes)?;
+        local.hold(Some(file));
         self.layers.push(Arc::new(Layer::new(self.context.clone(), self.timeline, Arc::new(meta), local, false)));
         Ok(())
     }

@@ -49,6 +49,24 @@ async fn ingest_never_stands_still() {
     assert_eq!(String::from_utf8_lossy(&read(&timeline, 1, Lsn(lsn)).await), expected);
 }
 
+/// H-D45
+#[tokio::test(start_paused = true)]
+async fn layers_that_wait_for_the_object_store_outlive_their_files() {
+    let (site, timeline) = Site::new().await;
+    site.bucket.is_away.store(true, Relaxed);
+    timeline.put(Lsn(2), vec![(page(0), Lsn(2), Value::Whole(vec![b'x'; 5000].into()))]).await.unwrap();
+    assert!(!matches!(tokio::time::timeout(Duration::from_secs(5), timeline.flush()).await, Ok(Ok(()))));
+    until("the layer is written", || timeline.lsns().disk_consistent_lsn == Lsn(2)).await;
+
+    let files = local_files(&site.dir);
+    assert_eq!(files.len(), 1);
+    std::fs::remove_file(&files[0]).unwrap();
+    assert_eq!(read(&timeline, 0, Lsn(2)).await, [b'x'; 5000]);
+
+    site.bucket.is_away.store(false, Relaxed);
+    until("the layer is uploaded", || timeline.lsns().remote_consistent_lsn == Lsn(2)).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn damaged_local_copies_are_replaced_by_the_object_store() {
     let (site, timeline) = Site::new().await;
