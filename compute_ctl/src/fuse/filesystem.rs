@@ -24,6 +24,7 @@ use super::kernel;
 use super::mounted_file::MountedFile;
 use super::reader::{REQUEST_LEN_MAX, Reader};
 use super::store::Store;
+use crate::postmaster;
 
 /// How long the kernel may remember what it was told: for ever, in effect.
 const TTL: Duration = Duration::from_secs(86_400);
@@ -67,6 +68,12 @@ fn errno(error: TreeError) -> Errno {
 
 fn text(name: &OsStr) -> Result<&str, Errno> {
     name.to_str().ok_or(Errno::EILSEQ)
+}
+
+/// The name that a request wants to remove, if Postgres or this process asks. An `rm -r` of the local directory comes through the mount
+/// as well. It would take rows away under a running Postgres, and drop slots and settings for good (hazard H-D45).
+fn name_to_remove<'a>(request: &Request, name: &'a OsStr) -> Result<&'a str, Errno> {
+    if postmaster::is_ours(request.pid()) { text(name) } else { Err(Errno::EPERM) }
 }
 
 fn reply_attr(result: Result<FileAttr, Errno>, reply: ReplyAttr) {
@@ -285,13 +292,13 @@ impl Filesystem for PageFs {
         reply_entry(self.add_tablespace(parent, name, target), reply);
     }
 
-    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let removed = text(name).and_then(|name| self.files.write().remove_file(parent.0, name).map_err(errno));
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let removed = name_to_remove(request, name).and_then(|name| self.files.write().remove_file(parent.0, name).map_err(errno));
         self.reply_change(parent, name, removed, reply);
     }
 
-    fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let removed = text(name).and_then(|name| self.files.write().remove_directory(parent.0, name).map_err(errno));
+    fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let removed = name_to_remove(request, name).and_then(|name| self.files.write().remove_directory(parent.0, name).map_err(errno));
         reply_empty(removed, reply);
     }
 
@@ -341,7 +348,7 @@ impl Filesystem for PageFs {
 
     fn read(
         &self,
-        _: &Request,
+        request: &Request,
         inode: INodeNo,
         _: FileHandle,
         offset: u64,
@@ -351,7 +358,7 @@ impl Filesystem for PageFs {
         reply: ReplyData,
     ) {
         match self.file(inode) {
-            Ok(file) => self.reader.read(&file, offset..offset.saturating_add(size.into()), reply),
+            Ok(file) => self.reader.read(request.pid(), &file, offset..offset.saturating_add(size.into()), reply),
             Err(errno) => reply.error(errno),
         }
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// All local files of a mount.
@@ -23,6 +23,8 @@ pub struct LocalFile {
     number: u64,
     /// `None` before it is first opened, and after it was closed in favour of others.
     handle: Mutex<Option<Arc<File>>>,
+    /// The file has been on disk. If it is missing now, its bytes are lost, and a new file would show zeros in their place (hazard H-D45).
+    is_made: AtomicBool,
 }
 
 impl LocalFiles {
@@ -38,7 +40,7 @@ impl LocalFiles {
     /// A new file, which does not exist on disk yet.
     pub fn add(&self) -> Arc<LocalFile> {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        Arc::new(LocalFile { directory: self.directory.clone(), number, handle: Mutex::default() })
+        Arc::new(LocalFile { directory: self.directory.clone(), number, handle: Mutex::default(), is_made: AtomicBool::new(false) })
     }
 
     /// Opens `file`, if it is not open. Where that makes too many, the one that has been open longest is closed; it opens again when
@@ -48,7 +50,9 @@ impl LocalFiles {
         if let Some(opened) = &*handle {
             return Ok(opened.clone());
         }
-        let opened = Arc::new(OpenOptions::new().read(true).write(true).create(true).truncate(false).open(file.path())?);
+        let is_new = !file.is_made.load(Ordering::Relaxed);
+        let opened = Arc::new(OpenOptions::new().read(true).write(true).create(is_new).truncate(false).open(file.path())?);
+        file.is_made.store(true, Ordering::Relaxed);
         *handle = Some(opened.clone());
         drop(handle);
 
@@ -68,6 +72,12 @@ impl LocalFile {
         self.handle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Takes the file at `path` for its content.
+    pub fn adopt(&self, path: &Path) -> io::Result<()> {
+        self.is_made.store(true, Ordering::Relaxed);
+        std::fs::rename(path, self.path())
+    }
+
     /// Where it is, once it was opened.
     pub fn path(&self) -> PathBuf {
         self.directory.join(self.number.to_string())
@@ -78,5 +88,27 @@ impl Drop for LocalFile {
     fn drop(&mut self) {
         // Most were never made.
         let _ = std::fs::remove_file(self.path());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// H-D45
+    #[test]
+    fn a_deleted_file_does_not_come_back_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = LocalFiles::new(dir.path().join("cache"), 1).unwrap();
+        let (closed, other, adopted) = (files.add(), files.add(), files.add());
+        files.open(&closed).unwrap();
+        files.open(&other).unwrap();
+        std::fs::write(dir.path().join("warm"), "pages").unwrap();
+        adopted.adopt(&dir.path().join("warm")).unwrap();
+
+        for file in [closed, adopted] {
+            std::fs::remove_file(file.path()).unwrap();
+            assert_eq!(files.open(&file).unwrap_err().kind(), io::ErrorKind::NotFound);
+        }
     }
 }

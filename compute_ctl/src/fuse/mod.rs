@@ -12,6 +12,8 @@
 //! store         what all files share: local disk and pageserver
 //! mounted_file  one file: its local bytes, and how missing ones get there
 //! files         all files by name
+//! backend       looks at a process of Postgres that waits for a page
+//! cancel        ends a waiting read whose query is cancelled
 //! reader        answers reads
 //! kept_files    replication slots and settings, which the pageserver keeps for the next compute
 //! filesystem    answers everything else that the kernel asks
@@ -21,12 +23,15 @@
 //! # Rules
 //! - The kernel caches writes and decides sizes; this process learns of both later. So nobody may change the files but through the mount.
 //! - A write never fails: on trouble the whole connection ends, and [`Mounted::failed`] says why (hazard H-P4, see `disk_space`).
+//! - A local file that has vanished ends the connection too, and only Postgres may delete through the mount (hazard H-D45).
 //! - Pages that were fetched or written stay on local disk for as long as the compute lives. A database that is larger than the disk can be
 //!   read (pages are fetched again), but what one compute writes must fit.
 //!
 //! # After a crash
 //! Everything local is worthless: the next start mounts afresh, in an empty directory, and takes a dead mount away first.
 
+mod backend;
+mod cancel;
 mod disk_space;
 mod files;
 mod filesystem;

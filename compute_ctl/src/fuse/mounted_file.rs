@@ -65,7 +65,7 @@ impl MountedFile {
     /// As [`MountedFile::new`], with bytes that another mount has given up.
     pub fn from_warm(store: &Arc<Store>, origin: Origin, warm: &WarmFile) -> io::Result<Arc<MountedFile>> {
         let file = MountedFile::new(store, Some(origin), Contents::handed_over(warm.size, &warm.remote));
-        std::fs::rename(&warm.content, file.local.path()).map(|()| file)
+        file.local.adopt(&warm.content).map(|()| file)
     }
 
     /// Gives the local file a second name, for another mount. Returns its size and the ranges that it lacks, unless there is no such file.
@@ -76,6 +76,11 @@ impl MountedFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             linked => linked.map(|()| Some((contents.size(), contents.hand_over()))),
         }
+    }
+
+    /// Whether it holds states of transactions. Postgres reads those where it cannot bear an error.
+    pub fn is_slru(&self) -> bool {
+        self.origin.is_some_and(|origin| origin.file.as_slru().is_some())
     }
 
     /// Its size, and which of its bytes are local.

@@ -2,6 +2,7 @@
 //! up anybody else.
 
 use std::cell::RefCell;
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use types::{BLOCK_SIZE, BlockNumber, FileTag};
 
+use super::cancel::Cancellations;
 use super::files::Files;
 use super::health::Health;
 use super::mounted_file::{MountedFile, ReadError};
@@ -26,6 +28,7 @@ pub struct Reader {
     runtime: Handle,
     /// Permits to read ahead.
     ahead: Arc<Semaphore>,
+    cancellations: Arc<Cancellations>,
 }
 
 thread_local! {
@@ -35,19 +38,19 @@ thread_local! {
 impl Reader {
     /// Fetches in tasks of `runtime`.
     pub fn new(health: Arc<Health>, runtime: Handle) -> Reader {
-        Reader { health, runtime, ahead: Arc::new(Semaphore::new(AHEAD_REQUESTS_MAX)) }
+        Reader { health, runtime, ahead: Arc::new(Semaphore::new(AHEAD_REQUESTS_MAX)), cancellations: Arc::default() }
     }
 
-    /// Answers a read of `range`.
-    pub fn read(&self, file: &Arc<MountedFile>, range: Range<u64>, reply: ReplyData) {
+    /// Answers a read of `range` by the process `pid`.
+    pub fn read(&self, pid: u32, file: &Arc<MountedFile>, range: Range<u64>, reply: ReplyData) {
         let (ahead, is_local) = {
             let mut contents = file.contents();
             (contents.read_ahead(range.clone()), contents.is_local(range.clone()))
         };
         if is_local {
-            answer(file, &range, reply);
+            answer(&self.health, file, &range, reply);
         } else {
-            self.runtime.spawn(read_remote(self.health.clone(), file.clone(), range, reply));
+            self.runtime.spawn(read_remote(self.health.clone(), self.cancellations.clone(), pid, file.clone(), range, reply));
         }
         if let Some(ahead) = ahead {
             self.read_ahead(file, ahead);
@@ -79,7 +82,7 @@ impl Reader {
 }
 
 /// Answers a read with local bytes.
-fn answer(file: &MountedFile, range: &Range<u64>, reply: ReplyData) {
+fn answer(health: &Health, file: &MountedFile, range: &Range<u64>, reply: ReplyData) {
     BUFFER.with_borrow_mut(|buffer| {
         let len = (range.end - range.start) as usize;
         if buffer.len() < len {
@@ -87,16 +90,30 @@ fn answer(file: &MountedFile, range: &Range<u64>, reply: ReplyData) {
         }
         match file.read(range.start, &mut buffer[..len]) {
             Ok(len) => reply.data(&buffer[..len]),
-            Err(error) => {
-                tracing::error!(%error, "reading a local file failed");
-                reply.error(error.into());
-            }
+            Err(error) => fail_locally(health, &error, reply),
         }
     });
 }
 
-/// Answers a read that needs the pageserver.
-async fn read_remote(health: Arc<Health>, file: Arc<MountedFile>, range: Range<u64>, reply: ReplyData) {
+/// Answers a read that the local disk has failed. A file that is gone stays so: only a new compute gets its bytes back.
+fn fail_locally(health: &Health, error: &io::Error, reply: ReplyData) {
+    if error.kind() == io::ErrorKind::NotFound {
+        health.fail("files in the compute's local directory were deleted".into());
+    } else {
+        tracing::error!(%error, "reading a local file failed");
+    }
+    reply.error(Errno::EIO);
+}
+
+/// Answers a read by the process `pid` that needs the pageserver.
+async fn read_remote(
+    health: Arc<Health>,
+    cancellations: Arc<Cancellations>,
+    pid: u32,
+    file: Arc<MountedFile>,
+    range: Range<u64>,
+    reply: ReplyData,
+) {
     let reading = async {
         if file.fetch(range.clone()).await? {
             return Ok(None);
@@ -111,14 +128,16 @@ async fn read_remote(health: Arc<Health>, file: Arc<MountedFile>, range: Range<u
         // Pages that come after the end may be those of another compute that has taken over.
         () = health.stopped() => return reply.error(Errno::EIO),
         outcome = reading => outcome,
+        () = cancellations.cancelled(pid), if !file.is_slru() => return reply.error(Errno::ECANCELED),
     };
     match outcome {
-        Ok(None) => answer(&file, &range, reply),
+        Ok(None) => answer(&health, &file, &range, reply),
         Ok(Some(buffer)) => reply.data(&buffer),
         Err(ReadError::Remote(error @ PageClientError::Fenced(_))) => {
             health.fail(error.to_string());
             reply.error(Errno::EIO);
         }
+        Err(ReadError::Local(error)) => fail_locally(&health, &error, reply),
         Err(error) => {
             tracing::error!(%error, "a page could not be read");
             reply.error(Errno::EIO);

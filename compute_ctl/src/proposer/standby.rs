@@ -40,6 +40,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Problem: Postgres's WAL cannot be read.
 const NO_STREAM: &str = "postgres-stream";
+/// SQLSTATE with which Postgres says that a segment of its WAL is missing.
+const UNDEFINED_FILE: &str = "58P01";
 
 /// What happens on Postgres's side.
 pub enum FromPostgres {
@@ -147,7 +149,7 @@ impl Standby {
             let _ = request.done.send(Err(ProposerError::Postgres("another Postgres is streaming".into())));
             return;
         }
-        let decoder = StreamDecoder::boundaries(self.window.end(), self.wal_segment_size);
+        let decoder = StreamDecoder::checked(self.window.end(), self.wal_segment_size);
         self.stream = Some(Stream { request, source: None, decoder, is_complete: false, give_up_at: None, repeats: 0 });
         self.connect(Duration::ZERO);
     }
@@ -203,11 +205,15 @@ impl Standby {
                 stream.source = None;
                 self.end_if_committed();
             }
+            // No other connection would get this WAL either. No commit in it has been acknowledged.
+            Err(WireError::Server { code, message }) if code == UNDEFINED_FILE => {
+                self.end_stream(Err(ProposerError::Postgres(format!("a file of pg_wal was deleted: {message}"))));
+            }
             Err(error) => {
                 tracing::warn!("the connection to Postgres broke: {error}");
                 stream.source = None;
                 self.window.drop_partial_record();
-                stream.decoder = StreamDecoder::boundaries(self.window.end(), self.wal_segment_size);
+                stream.decoder = StreamDecoder::checked(self.window.end(), self.wal_segment_size);
                 self.connect(RECONNECT_DELAY);
             }
         }
@@ -215,6 +221,8 @@ impl Standby {
     }
 
     /// Takes WAL, which Postgres cuts anywhere. The log gets longer by whole records only.
+    ///
+    /// Checksums are compared: after a segment was deleted, Postgres may write to one file and send from another (hazard H-D45).
     fn on_wal(&mut self, at: Lsn, wal: Bytes) -> Option<Lsn> {
         let stream = self.stream.as_mut()?;
         match last_record(&mut stream.decoder, at, wal.clone()) {

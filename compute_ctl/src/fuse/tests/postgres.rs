@@ -67,12 +67,17 @@ struct Installation {
 }
 
 impl Installation {
-    fn run(&self, program: &str, arguments: &[&str]) -> Output {
+    fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.bin.join(program));
         if self.owner.is_other_user {
             command.uid(self.owner.uid).gid(self.owner.gid);
         }
-        let output = command.args(arguments).current_dir("/").env("LC_ALL", "C").stdin(std::process::Stdio::null()).output().unwrap();
+        command.current_dir("/").env("LC_ALL", "C").stdin(std::process::Stdio::null());
+        command
+    }
+
+    fn run(&self, program: &str, arguments: &[&str]) -> Output {
+        let output = self.command(program).args(arguments).output().unwrap();
         let log = || fs::read_to_string(self.dir.join("log")).unwrap_or_default();
         assert!(output.status.success(), "{program} {arguments:?}: {output:?}\n{}", log());
         output
@@ -93,8 +98,16 @@ impl Installation {
             "-c listen_addresses= -c unix_socket_directories={} -c fsync=off -c full_page_writes=off -c shared_buffers=16MB -c autovacuum_naptime=1",
             self.dir.join("run").display()
         );
-        // pg_ctl's output would be kept open by the server.
-        self.run("pg_ctl", &["-D", data.to_str().unwrap(), "-l", self.dir.join("log").to_str().unwrap(), "-o", &settings, "-w", "start"]);
+        // Not through pg_ctl, which would detach it: only descendants of this process may delete files of the mount.
+        let log = self.dir.join("log");
+        let mut command = self.command("postgres");
+        command.arg("-D").arg(data).args(settings.split(' ')).stderr(fs::OpenOptions::new().append(true).open(&log).unwrap());
+        let mut postmaster = command.spawn().unwrap();
+        while !fs::read_to_string(data.join("postmaster.pid")).is_ok_and(|text| text.contains("\nready")) {
+            assert!(postmaster.try_wait().unwrap().is_none(), "{}", fs::read_to_string(&log).unwrap());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        std::thread::spawn(move || postmaster.wait());
     }
 
     fn stop(&self, data: &Path) {
