@@ -8,8 +8,9 @@ use std::process::{Command, Stdio};
 
 use pgformat::Page;
 use pgformat::control::ControlFile;
-use pgformat::records::rmgr;
-use pgformat::wal::StreamDecoder;
+use pgformat::encode::NewRecord;
+use pgformat::records::{XACT_MASK, rmgr, xact};
+use pgformat::wal::{Record, StreamDecoder};
 use pgformat::{mask, page, segment};
 use types::{BLOCK_SIZE, FileTag, Fork, Lsn};
 
@@ -76,6 +77,34 @@ impl StockCluster {
         let mut decoder = StreamDecoder::new(at, size);
         decoder.feed(at, &file[at.segment_offset(size) as usize..]).unwrap();
         decoder.next().unwrap().expect("a record at the end of a segment: choose another workload").end
+    }
+
+    /// Rewrites the commits from `from` on, in that segment, as if the clock had been a century ahead. Returns how many there were.
+    pub fn postdate_commits(&self, from: Lsn) -> usize {
+        const CENTURY: i64 = 100 * 365 * 86_400 * 1_000_000;
+        let control = ControlFile::decode(&std::fs::read(self.data.join("global/pg_control")).unwrap()).unwrap();
+        let size = control.segment_size();
+        let path = self.data.join("pg_wal").join(segment::file_name(control.check_point.timeline, from.segment_number(size), size));
+        let mut file = std::fs::read(&path).unwrap();
+        let mut decoder = StreamDecoder::new(from, size);
+        decoder.feed(from, &file[from.segment_offset(size) as usize..]).unwrap();
+
+        let mut count = 0;
+        while let Ok(Some(raw)) = decoder.next() {
+            let record = Record::decode(raw.bytes, control.major).unwrap();
+            if record.rmid != rmgr::XACT || record.info & XACT_MASK != xact::COMMIT {
+                continue;
+            }
+            let time = i64::from_le_bytes(record.main[..8].try_into().unwrap()) + CENTURY;
+            let main = [&time.to_le_bytes(), &record.main[8..]].concat();
+            let bytes = NewRecord { xid: record.xid, rmid: record.rmid, info: record.info, main, images: Vec::new() }.encode(record.prev);
+            // The record may go on behind the next page's header.
+            let places = (raw.start.segment_offset(size) as usize..).filter(|at| at % BLOCK_SIZE >= 24);
+            places.zip(bytes.unwrap()).for_each(|(at, byte)| file[at] = byte);
+            count += 1;
+        }
+        std::fs::write(path, file).unwrap();
+        count
     }
 
     /// Every file of pages but free space maps, which WAL does not cover, and its content.

@@ -111,6 +111,40 @@ async fn a_lease_holds_history_across_a_restart() {
     assert_eq!(now["lsn"], json!(second), "the last commit is before the cutoff");
 }
 
+/// Hazard H-P50.
+#[tokio::test(flavor = "multi_thread")]
+async fn times_are_found_after_a_commit_from_the_future() {
+    let world = World::new(3600).await;
+    let lsn_at = async |time: jiff::Timestamp| {
+        let (_, answer) = world.get(&format!("{TIMELINE}/lsn?at={time}")).await;
+        serde_json::from_value::<Lsn>(answer["lsn"].clone()).map_err(|_| answer["code"].clone())
+    };
+    let (start, insert) = (world.stock.end_lsn(), "INSERT INTO t VALUES (1);\n");
+    let first = (world.commit("CREATE TABLE t (a int);\n"), jiff::Timestamp::now());
+    world.stock.run(insert);
+    assert_eq!(world.stock.postdate_commits(first.0), 1);
+    let wrong = world.stock.end_lsn();
+    let [second, third] = [(); 2].map(|()| (world.commit(insert), jiff::Timestamp::now()));
+
+    for (after, (before, time)) in [(start, first), (wrong, second), (second.0, third)] {
+        let lsn = lsn_at(time).await.unwrap();
+        assert!(after < lsn && lsn < before, "{lsn} is not between {after} and {before}");
+    }
+}
+
+/// Hazards H-P50 and H-S14.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_from_the_future_leaves_the_window_like_any_other() {
+    let world = World::new(1).await;
+    let (start, early) = (world.stock.end_lsn(), jiff::Timestamp::now());
+    world.stock.run("CREATE TABLE t (a int);\n");
+    assert_eq!(world.stock.postdate_commits(start), 1);
+    let end = world.commit("INSERT INTO t VALUES (1);\n");
+    eventually("the window passes", async || world.get(&format!("{TIMELINE}/history")).await.1["oldest_lsn"] == json!(end)).await;
+    assert_eq!(world.get(&format!("{TIMELINE}/lsn?at={early}")).await.1["code"], "time_before_history");
+    assert_eq!(world.get(&format!("{TIMELINE}/lsn?at={}", jiff::Timestamp::now())).await.1["lsn"], json!(end));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn work_is_done_for_timelines_that_sleep() {
     let world = World::new(6).await;
