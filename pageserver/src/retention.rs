@@ -142,6 +142,15 @@ impl Timeline {
             why: format!("{slot} needs the WAL from {lsn} on: let its consumer catch up, or drop it"),
             is_lasting: true,
         }));
+
+        for (name, lsn) in context.archive.slots(self.id).await? {
+            let Some(lsn) = lsn else { continue };
+            let why = format!(
+                "the safekeepers' replication slot '{name}' needs the WAL from {lsn} on: let its reader catch up, or drop it there with \
+                 'pg_receivewal --drop-slot --slot {name}'"
+            );
+            needs.push(WalNeed { lsn, why, is_lasting: true });
+        }
         needs.retain(|need| self.segment(need.lsn) < self.segment(edge));
         Ok(needs)
     }

@@ -1,8 +1,10 @@
-//! Where a timeline's archive begins, how older WAL is removed, and how much is left.
+//! Where a timeline's archive begins, how older WAL is removed, and how much is left. `slots` has the readers that hold it back.
 //!
 //! # Crash story
 //! The mark of the new beginning is put first. From then on readers call the WAL before it expired, never lost, and safekeepers do not
 //! archive it again. What a crash leaves of that WAL, and what an upload that was under way adds, is removed by the next call.
+
+mod slots;
 
 use bytes::{Buf as _, Bytes};
 use futures::future::try_join;

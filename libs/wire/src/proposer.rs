@@ -23,11 +23,16 @@
 //!   x  reason u8 | two u64 whose meaning depends on it
 //!   W  from u64 | WAL                         the answer to R; may be shorter than asked
 //!   r  count x (apply_lsn u64 | len u8 | name)   read replicas that stream from there, whenever something about them changes
+//!   h  count x (standby u64 | xmin u64 | catalog_xmin u64 | valid for so many milliseconds u32)   their feedback; zero is none
 //! ```
+
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consensus::{Configuration, History, Member, Refusal, Reign, Reply, Request, Standing, State};
 use types::{Generation, Incarnation, Lsn, NodeId, Term};
+
+use crate::replication::HotStandbyFeedback;
 
 /// Most WAL in one message; more is sent in parts.
 pub const WAL_PART_LEN_MAX: usize = 8 << 20;
@@ -36,6 +41,8 @@ pub const APPEND_LEN_MAX: u64 = 1030 << 20;
 
 /// Start-up parameter with which a proposer says that it understands a member's standing.
 pub const STANDING_PARAMETER: &str = "standing";
+/// Start-up parameter with which a proposer says that it understands [`FromSafekeeper::Feedback`]. Older ones take it for an error.
+pub const FEEDBACK_PARAMETER: &str = "feedback";
 
 /// From a proposer to a safekeeper.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +76,17 @@ pub struct Replica {
     pub apply_lsn: Lsn,
 }
 
+/// The `hot_standby_feedback` of one standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Feedback {
+    /// A random number for the standby's connection.
+    pub standby: u64,
+    /// Which rows it needs.
+    pub horizon: HotStandbyFeedback,
+    /// How long this counts if nothing more is heard of it.
+    pub valid_for: Duration,
+}
+
 /// From a safekeeper to a proposer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FromSafekeeper {
@@ -90,6 +108,8 @@ pub enum FromSafekeeper {
     },
     /// All read replicas that stream from this safekeeper now.
     Replicas(Vec<Replica>),
+    /// Feedback of standbys that stream from this safekeeper. It replaces what was said of these standbys, and of no others.
+    Feedback(Vec<Feedback>),
 }
 
 /// Bytes that are no message between a proposer and a safekeeper.
@@ -293,6 +313,15 @@ impl FromSafekeeper {
                     out.put_slice(replica.name.as_bytes());
                 }
             }
+            FromSafekeeper::Feedback(all) => {
+                out.put_u8(b'h');
+                for Feedback { standby, horizon, valid_for } in all {
+                    out.put_u64(*standby);
+                    out.put_u64(horizon.xmin.unwrap_or(0));
+                    out.put_u64(horizon.catalog_xmin.unwrap_or(0));
+                    out.put_u32(u32::try_from(valid_for.as_millis()).unwrap_or(u32::MAX));
+                }
+            }
         }
     }
 
@@ -330,10 +359,22 @@ impl FromSafekeeper {
                 }
                 FromSafekeeper::Replicas(replicas)
             }
+            b'h' => FromSafekeeper::Feedback(get_feedback(&mut input)?),
             _ => return Err(malformed(format!("tag '{}'", tag.escape_ascii()))),
         };
         end(&input, message)
     }
+}
+
+fn get_feedback(input: &mut Bytes) -> Decoded<Vec<Feedback>> {
+    let get_xid = |input: &mut Bytes| get_u64(input).map(|xid| (xid != 0).then_some(xid));
+    let mut all = Vec::new();
+    while !input.is_empty() {
+        let standby = get_u64(input)?;
+        let horizon = HotStandbyFeedback { xmin: get_xid(input)?, catalog_xmin: get_xid(input)? };
+        all.push(Feedback { standby, horizon, valid_for: Duration::from_millis(get_u32(input)?.into()) });
+    }
+    Ok(all)
 }
 
 fn put_reply(out: &mut BytesMut, reply: &Reply) {
@@ -431,6 +472,11 @@ mod tests {
             FromSafekeeper::Reply(Reply::Refused(Refusal::DiskShareUsed { local_bytes: 5, spare_bytes: 1 })),
             FromSafekeeper::Wal { from: Lsn(8), wal: Bytes::from_static(b"wal") },
             FromSafekeeper::Replicas(vec![]),
+            FromSafekeeper::Feedback(vec![Feedback {
+                standby: 7,
+                horizon: HotStandbyFeedback { xmin: Some(1 << 40), catalog_xmin: None },
+                valid_for: Duration::from_secs(60),
+            }]),
             FromSafekeeper::Replicas(vec![
                 Replica { name: "one".into(), apply_lsn: Lsn(8) },
                 Replica { name: String::new(), apply_lsn: Lsn(16) },
@@ -444,7 +490,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_message_or_an_error(tag in "[VEA+RHGvfxWr]", bytes: Vec<u8>) {
+        fn any_bytes_are_a_message_or_an_error(tag in "[VEA+RHGvfxWrh]", bytes: Vec<u8>) {
             let message = Bytes::from([tag.as_bytes(), &bytes].concat());
             let _ = ToSafekeeper::decode(message.clone());
             let _ = FromSafekeeper::decode(message);

@@ -17,6 +17,10 @@ const WAL_HEADER_LEN: usize = 25;
 const KEEPALIVE_LEN: usize = 18;
 /// Length of a [`StandbyStatus`].
 const STATUS_LEN: usize = 34;
+/// Length of a [`HotStandbyFeedback`].
+const FEEDBACK_LEN: usize = 25;
+/// The lowest transaction id that is not special.
+const FIRST_XID: u32 = 3;
 
 /// A message from whoever sends WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,6 +114,49 @@ impl StandbyStatus {
     }
 }
 
+/// The oldest transactions whose rows a standby still needs (`hot_standby_feedback`). Each has its epoch in the upper half.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HotStandbyFeedback {
+    /// For the standby's queries.
+    pub xmin: Option<u64>,
+    /// For its logical slots, which need rows of catalogs only.
+    pub catalog_xmin: Option<u64>,
+}
+
+impl HotStandbyFeedback {
+    /// Whether it keeps `VACUUM` from anything.
+    pub const fn holds_rows(&self) -> bool {
+        self.xmin.is_some() || self.catalog_xmin.is_some()
+    }
+
+    /// What two standbys need together.
+    #[must_use]
+    pub fn oldest(self, other: HotStandbyFeedback) -> HotStandbyFeedback {
+        let older = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
+        HotStandbyFeedback { xmin: older(self.xmin, other.xmin), catalog_xmin: older(self.catalog_xmin, other.catalog_xmin) }
+    }
+
+    /// Appends the message to `out`.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(b'h');
+        out.put_i64(now());
+        for xid in [self.xmin, self.catalog_xmin] {
+            // The id comes first, then its epoch.
+            out.put_u64(xid.unwrap_or(0).rotate_left(32));
+        }
+    }
+
+    /// Reads the body of one CopyData message; `None` if it is something else that a standby may say.
+    pub fn decode(body: &[u8]) -> Option<HotStandbyFeedback> {
+        if body.len() != FEEDBACK_LEN || body[0] != b'h' {
+            return None;
+        }
+        let mut fields = &body[9..];
+        let mut xid = || Some(fields.get_u64().rotate_left(32)).filter(|xid| *xid as u32 >= FIRST_XID);
+        Some(HotStandbyFeedback { xmin: xid(), catalog_xmin: xid() })
+    }
+}
+
 /// Microseconds since 2000.
 fn now() -> i64 {
     let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -138,6 +185,16 @@ mod tests {
         for short in [&wal[..24], &keepalive[..17], b"", b"x"] {
             assert!(FromSender::decode(Bytes::copy_from_slice(short)).is_err());
         }
+    }
+
+    #[test]
+    fn feedback_has_the_documented_layout() {
+        let body = [&[b'h'][..], &[0; 8], &[0, 0, 3, 0], &[0, 0, 0, 2], &[0; 4], &[0, 0, 0, 2]].concat();
+        let feedback = HotStandbyFeedback { xmin: Some(0x2_0000_0300), catalog_xmin: None };
+        assert_eq!((HotStandbyFeedback::decode(&body), HotStandbyFeedback::decode(&body[..24])), (Some(feedback), None));
+        let mut out = BytesMut::new();
+        feedback.encode(&mut out);
+        assert_eq!(out[9..21], body[9..21]);
     }
 
     #[test]

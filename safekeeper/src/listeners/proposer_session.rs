@@ -17,8 +17,8 @@ use tokio_util::task::TaskTracker;
 use types::{Generation, Lsn, Term};
 use wire::frame::{MessageWriter, WireError};
 use wire::listener::{DetachedSocket, Socket};
-use wire::proposer::{FromSafekeeper, ToSafekeeper, WAL_PART_LEN_MAX};
-use wire::server::{ClientMessage, CopyReader, Server};
+use wire::proposer::{FEEDBACK_PARAMETER, FromSafekeeper, STANDING_PARAMETER, ToSafekeeper, WAL_PART_LEN_MAX};
+use wire::server::{ClientMessage, CopyReader, Server, Startup};
 
 use crate::timeline::{Stopped, Timeline, wal_len};
 
@@ -62,6 +62,8 @@ struct Session {
     generation: Generation,
     /// Whether it understands a member's standing: proposers of the first release do not.
     knows_standing: bool,
+    /// Whether it understands the feedback of standbys.
+    knows_feedback: bool,
 }
 
 fn stopped(stopped: Stopped) -> WireError {
@@ -69,7 +71,9 @@ fn stopped(stopped: Stopped) -> WireError {
 }
 
 /// Serves a proposer until it leaves, or until the returned future is dropped. `sessions` counts it until it touches no file any more.
-pub async fn serve(timeline: Arc<Timeline>, server: Server<Socket>, sessions: &TaskTracker, knows_standing: bool) -> Result<(), WireError> {
+pub async fn serve(timeline: Arc<Timeline>, server: Server<Socket>, sessions: &TaskTracker, startup: &Startup) -> Result<(), WireError> {
+    let knows_standing = startup.parameter(STANDING_PARAMETER).is_some();
+    let knows_feedback = startup.parameter(FEEDBACK_PARAMETER).is_some();
     // A tokio socket belongs to one runtime. Detached, it can change to the new thread's.
     let (stream, buffered) = server.into_parts();
     let stream = DetachedSocket::new(stream)?;
@@ -91,6 +95,7 @@ pub async fn serve(timeline: Arc<Timeline>, server: Server<Socket>, sessions: &T
                 term: Term(0),
                 generation: Generation::default(),
                 knows_standing,
+                knows_feedback,
             };
             let outcome = tokio::select! {
                 outcome = session.run() => outcome,
@@ -122,7 +127,15 @@ impl Session {
         if !replicas.borrow().is_empty() {
             replicas.mark_changed();
         }
+        let mut feedbacks = self.timeline.readers.feedbacks();
+        feedbacks.mark_changed();
         loop {
+            if feedbacks.has_changed().unwrap_or(false) {
+                let all = feedbacks.borrow_and_update().at(tokio::time::Instant::now());
+                if self.knows_feedback && !all.is_empty() {
+                    self.send(&FromSafekeeper::Feedback(all));
+                }
+            }
             if replicas.has_changed().unwrap_or(false) {
                 let all = replicas.borrow_and_update().values().cloned().collect();
                 self.send(&FromSafekeeper::Replicas(all));
@@ -135,6 +148,10 @@ impl Session {
                 message = self.reader.next() => message?,
                 Ok(()) = replicas.changed() => {
                     replicas.mark_changed();
+                    continue;
+                }
+                Ok(()) = feedbacks.changed() => {
+                    feedbacks.mark_changed();
                     continue;
                 }
                 changed = published.changed() => {

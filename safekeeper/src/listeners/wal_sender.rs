@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
+use bytes::BufMut as _;
 use consensus::Reign;
 use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
 use tokio::time::{Instant, sleep_until};
 use types::Lsn;
 use wire::frame::{MessageWriter, WireError};
-use wire::replication::{FromSender, StandbyStatus};
+use wire::replication::{FromSender, HotStandbyFeedback, StandbyStatus};
 use wire::server::{ClientMessage, CopyReader, Server, put_error};
 
+use crate::listeners::slots::ActiveSlot;
 use crate::storage::wal_archive::expired_before;
 use crate::storage::wal_reader::WalReader;
 use crate::timeline::Timeline;
@@ -36,12 +38,17 @@ pub struct WalSender<'a> {
     reader: Reader,
     /// The stream ends when the newest reign is not this one any more; `None` if the reader does not care.
     expected_reign: Option<Reign>,
+    /// Keeps WAL in the archive that the reader does not have on its disk.
+    slot: Option<ActiveSlot>,
+    /// The oldest transactions whose rows the reader's queries need, as it said last.
+    feedback: HotStandbyFeedback,
 }
 
 impl<'a> WalSender<'a> {
     /// A stream from `lsn` on.
-    pub fn new(timeline: &'a Timeline, name: String, lsn: Lsn, expected_reign: Option<Reign>) -> WalSender<'a> {
-        WalSender { timeline, name, sent_lsn: lsn, reader: timeline.readers.connect(lsn), expected_reign }
+    pub fn new(timeline: &'a Timeline, name: String, lsn: Lsn, expected_reign: Option<Reign>, slot: Option<ActiveSlot>) -> WalSender<'a> {
+        let reader = timeline.readers.connect(lsn);
+        WalSender { timeline, name, sent_lsn: lsn, reader, expected_reign, slot, feedback: HotStandbyFeedback::default() }
     }
 
     /// Streams until the reader ends the copy, leaves, or the newest reign changes. In the first case the connection can go on, and is
@@ -54,6 +61,11 @@ impl<'a> WalSender<'a> {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
+        if let Some(warning) = self.slot.as_ref().and_then(|slot| slot.warning.as_deref()) {
+            put_warning(&mut writer, warning);
+            writer.flush().await?;
+        }
+
         let wal = self.timeline.reader();
         let mut published = self.timeline.subscribe();
         let mut interval = STORE_INTERVAL;
@@ -69,7 +81,6 @@ impl<'a> WalSender<'a> {
                 writer.flush().await?;
                 return Ok(None);
             }
-            let keepalive = FromSender::Keepalive { end_lsn: commit_lsn, reply: false };
             let has_more = self.sent_lsn < commit_lsn && pause_end.is_none();
             if has_more {
                 if let Err(error) = self.send_chunk(&wal, commit_lsn, &mut writer) {
@@ -84,16 +95,15 @@ impl<'a> WalSender<'a> {
             tokio::select! {
                 biased;
                 message = messages.next() => match message? {
-                    Some(ClientMessage::CopyData(status)) => {
-                        let Some(status) = StandbyStatus::decode(&status) else { continue };
+                    Some(ClientMessage::CopyData(body)) => {
+                        let Some(status) = self.take_message(&body) else { continue };
                         // Readers that only store WAL apply none.
                         if status.applied_lsn.is_valid() {
-                            self.reader.has_applied(&self.name, status.applied_lsn);
                             interval = REPLICA_INTERVAL;
                         }
                         if status.reply {
                             pause_end = None;
-                            writer.put(b'd', |out| keepalive.encode(out));
+                            writer.put(b'd', |out| FromSender::Keepalive { end_lsn: commit_lsn, reply: false }.encode(out));
                             writer.flush().await?;
                         }
                     }
@@ -113,11 +123,28 @@ impl<'a> WalSender<'a> {
                     }
                 }
                 () = tokio::time::sleep(KEEPALIVE_INTERVAL) => {
+                    // The answer renews the reader's feedback.
+                    let keepalive = FromSender::Keepalive { end_lsn: commit_lsn, reply: self.feedback.holds_rows() };
                     writer.put(b'd', |out| keepalive.encode(out));
                     writer.flush().await?;
                 }
             }
         }
+    }
+
+    /// Notes what the reader says about itself. Returns the message if it is a status.
+    fn take_message(&mut self, body: &[u8]) -> Option<StandbyStatus> {
+        self.feedback = HotStandbyFeedback::decode(body).unwrap_or(self.feedback);
+        self.reader.needs_rows(self.feedback);
+
+        let status = StandbyStatus::decode(body)?;
+        if status.applied_lsn.is_valid() {
+            self.reader.has_applied(&self.name, status.applied_lsn);
+        }
+        if let Some(slot) = &self.slot {
+            slot.has_flushed(status.flushed_lsn);
+        }
+        Some(status)
     }
 
     /// Sends the next committed WAL, at most one chunk. A chunk that is not the last one ends with a page, as Postgres's own do.
@@ -136,4 +163,16 @@ impl<'a> WalSender<'a> {
         self.reader.has_received(self.sent_lsn);
         Ok(())
     }
+}
+
+/// Queues a `NoticeResponse`, which stock clients write into their log.
+fn put_warning<W: AsyncWrite + Unpin>(writer: &mut MessageWriter<W>, message: &str) {
+    writer.put(b'N', |out| {
+        for (field, text) in [(b'S', "WARNING"), (b'V', "WARNING"), (b'C', "01000"), (b'M', message)] {
+            out.put_u8(field);
+            out.put_slice(text.as_bytes());
+            out.put_u8(0);
+        }
+        out.put_u8(0);
+    });
 }

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use consensus::Reign;
+use futures::future::OptionFuture;
 use pgformat::segment;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -15,12 +16,12 @@ use types::{Lsn, PgTimelineId};
 use wire::auth::Verifier;
 use wire::frame::WireError;
 use wire::listener::{Accepted, Listener};
-use wire::proposer::STANDING_PARAMETER;
 use wire::server::{ClientMessage, ColumnType, Server, Startup};
 
-use crate::listeners::proposer_session;
 use crate::listeners::replication_command::Command;
+use crate::listeners::slots::ActiveSlot;
 use crate::listeners::wal_sender::WalSender;
+use crate::listeners::{proposer_session, slots};
 use crate::timeline::{Published, Timeline};
 use crate::timelines::Timelines;
 
@@ -72,18 +73,24 @@ async fn serve(timelines: &Timelines, verifier: Verifier, accepted: Accepted, pr
                 }
                 let name = startup.parameter("application_name").unwrap_or("?");
                 tracing::info!(timeline = %timeline.id, name, "a proposer connected");
-                let knows_standing = startup.parameter(STANDING_PARAMETER).is_some();
-                let outcome = proposer_session::serve(timeline.clone(), server, proposers, knows_standing).await;
+                let outcome = proposer_session::serve(timeline.clone(), server, proposers, &startup).await;
                 tracing::info!(timeline = %timeline.id, name, "the proposer left");
                 return outcome;
             }
-            Ok(Command::StartReplication { lsn, pg_timeline_id }) => {
+            Ok(Command::StartReplication { slot, lsn, pg_timeline_id }) => {
                 if let Some(message) = why_not_streamed(&timeline, lsn, pg_timeline_id) {
                     server.error("58P01", &message).await?;
                     continue;
                 }
+                let slot = match OptionFuture::from(slot.map(|name| ActiveSlot::begin(&timeline, name, lsn))).await.transpose() {
+                    Ok(slot) => slot,
+                    Err(error) => {
+                        server.error(error.code, &error.message).await?;
+                        continue;
+                    }
+                };
                 let (reader, writer) = server.copy_both().await?;
-                let sender = WalSender::new(&timeline, reader_name(&startup), lsn, reign_told);
+                let sender = WalSender::new(&timeline, reader_name(&startup), lsn, reign_told, slot);
                 let Some(same_server) = sender.run(reader, writer).await? else { return Ok(()) };
                 server = same_server;
                 server.complete("COPY 0").await?;
@@ -172,6 +179,7 @@ where
             "data_directory_mode" => server.rows(&[("data_directory_mode", Text)], &[vec![Some("0700".into())]], "SHOW").await,
             _ => server.error("42704", &format!("unrecognized configuration parameter \"{name}\"")).await,
         },
+        Command::Slot(command) => slots::answer(server, timeline, command).await,
         Command::StartProposer | Command::StartReplication { .. } => unreachable!("handled by the caller"),
     }
 }

@@ -129,6 +129,11 @@ impl Timeline {
         })
     }
 
+    /// The safekeeper that it belongs to.
+    pub const fn context(&self) -> &Context {
+        &self.context
+    }
+
     fn lock(&self) -> Result<MutexGuard<'_, DurableAcceptor>, Stopped> {
         // The lock is poisoned after a panic in the middle of a step: memory and disk may disagree.
         let acceptor = self.acceptor.lock().map_err(|_| Stopped)?;

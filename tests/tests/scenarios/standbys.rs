@@ -24,30 +24,84 @@ fn text(path: &Path) -> String {
     path.display().to_string()
 }
 
+/// A stock standby of `main` that streams from the first safekeeper. It stops with its test.
+struct StockStandby {
+    data: std::path::PathBuf,
+    url: String,
+}
+
+impl StockStandby {
+    /// `settings` are lines of `postgresql.conf`.
+    fn start(cluster: &Cluster, settings: &str) -> StockStandby {
+        let dir = scratch(cluster);
+        let (data, port, primary) = (dir.join("standby"), free_port(), cluster.url("main"));
+        as_postgres("pg_basebackup", &["-c", "fast", "-X", "none", "-d", &primary, "-D", &text(&data)]);
+        std::fs::write(data.join("standby.signal"), "").expect("a signal file");
+        let settings = format!(
+            "primary_conninfo = '{}'\nport = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\nhot_standby = on\nmax_wal_senders = 20\nwal_retrieve_retry_interval = 100\n{settings}",
+            follow(cluster, "safekeeper-1")
+        );
+        std::fs::write(data.join("postgresql.conf"), settings).expect("settings");
+
+        as_postgres("pg_ctl", &["-D", &text(&data), "-w", "-l", &text(&dir.join("standby.log")), "start"]);
+        let url = primary.replace(primary.rsplit([':', '/']).nth(1).expect("a port"), &port.to_string());
+        StockStandby { data, url }
+    }
+}
+
+impl Drop for StockStandby {
+    fn drop(&mut self) {
+        if self.data.join("postmaster.pid").exists() {
+            as_postgres("pg_ctl", &["-D", &text(&self.data), "-w", "-m", "immediate", "stop"]);
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stock_standby_follows_a_safekeeper() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t (a int); INSERT INTO t SELECT generate_series(1, 1000)");
-    let dir = scratch(&cluster);
-    let standby = dir.join("standby");
-    let port = free_port();
-    as_postgres("pg_basebackup", &["-c", "fast", "-X", "none", "-d", &cluster.url("main"), "-D", &text(&standby)]);
-    std::fs::write(standby.join("standby.signal"), "").expect("a signal file");
-    let settings = format!(
-        "primary_conninfo = '{}'\nport = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\nhot_standby = on\nmax_wal_senders = 20\nwal_retrieve_retry_interval = 100\n",
-        follow(&cluster, "safekeeper-1")
-    );
-    std::fs::write(standby.join("postgresql.conf"), settings).expect("settings");
-    let log = text(&dir.join("standby.log"));
-    as_postgres("pg_ctl", &["-D", &text(&standby), "-w", "-l", &log, "start"]);
-    let url = cluster.url("main").replace(cluster.url("main").rsplit([':', '/']).nth(1).expect("a port"), &port.to_string());
-    let count = || query(&url, "SELECT count(*) FROM t");
+    // Earlier versions ignored the name, so it need not exist.
+    let standby = StockStandby::start(&cluster, "primary_slot_name = 'never_created'");
+    let count = || query(&standby.url, "SELECT count(*) FROM t");
+    eventually("its slot is missed", || cluster.json(&["status"])["problem_details"][0]["code"] == "slot-missing");
     eventually("the standby has everything", || count() == "1000");
     cluster.kill("safekeeper-1");
     cluster.sql("main", "INSERT INTO t SELECT generate_series(1, 500)");
     cluster.varve(&["up"]);
     eventually("the standby goes on where it was", || count() == "1500");
-    as_postgres("pg_ctl", &["-D", &text(&standby), "-w", "-m", "fast", "stop"]);
+}
+
+/// Hazard H-P53.
+#[test]
+fn a_slot_is_the_same_at_all_safekeepers_and_keeps_wal() {
+    let cluster = Cluster::start(&["--history", "1s"]);
+    let dir = text(&scratch(&cluster));
+    let with_slot = |safekeeper: &str, arguments: &[&str]| {
+        as_postgres("pg_receivewal", &[&["-d", &follow(&cluster, safekeeper), "--slot", "backup"], arguments].concat())
+    };
+    let command = |safekeeper: &str, command: &str| query(&format!("{} replication=true", follow(&cluster, safekeeper)), command);
+    assert_eq!(command("safekeeper-1", "CREATE_REPLICATION_SLOT backup PHYSICAL (RESERVE_WAL)"), "backup|0/0||");
+    with_slot("safekeeper-2", &["--create-slot", "--if-not-exists"]);
+    let reserved = command("safekeeper-3", "READ_REPLICATION_SLOT backup");
+
+    cluster.sql("main", "CREATE TABLE t (a int); SELECT pg_switch_wal()");
+    cluster.sql("main", "CHECKPOINT; INSERT INTO t VALUES (1); SELECT pg_switch_wal()");
+    cluster.sql("main", "CHECKPOINT; INSERT INTO t VALUES (2)");
+    let end = cluster.varve(&["lsn"]);
+    cluster.sql("main", "INSERT INTO t VALUES (3)");
+    eventually("the slot holds WAL", || cluster.json(&["branch", "space", "main"])[0]["held_by"].to_string().contains("slot 'backup'"));
+
+    // Without files of its own it begins where the slot is, before the window.
+    with_slot("safekeeper-2", &["-D", &dir, "--endpos", &end, "--no-loop", "--synchronous"]);
+    let first = "000000010000000000000001";
+    assert!(Path::new(&dir).join(first).exists());
+    eventually("the slot moves", || command("safekeeper-1", "READ_REPLICATION_SLOT backup") != reserved);
+    let fetched = format!("{dir}/fetched");
+    eventually("its WAL goes", || !cluster.output(&["archive", "fetch", "main", first, &fetched]).status.success());
+
+    with_slot("safekeeper-3", &["--drop-slot"]);
+    assert_eq!(command("safekeeper-1", "READ_REPLICATION_SLOT backup"), "||");
 }
 
 #[tokio::test(flavor = "multi_thread")]
