@@ -10,6 +10,8 @@ use types::Major;
 use wire::client::{Address, Client};
 use wire::frame::WireError;
 
+use crate::parameters;
+
 /// A superuser without a password, for compute_ctl's user id alone. It exists only in clusters that needed it.
 pub const OWN_ROLE: &str = "varve_compute";
 
@@ -31,19 +33,18 @@ pub struct Socket {
 
 impl Socket {
     /// Options of compute_ctl's own connections: nothing that `ALTER SYSTEM` or `ALTER ROLE` says may end them or stand in their way.
-    /// Neither may triggers on logins, which exist from 17.
-    fn options(&self, is_for_sql: bool) -> String {
-        let mut options =
-            String::from("-c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 -c default_transaction_read_only=off");
-        if self.major >= Major::V17 {
-            options += if is_for_sql { " -c transaction_timeout=0 -c event_triggers=off" } else { " -c transaction_timeout=0" };
-        }
-        options
+    pub fn options(&self) -> String {
+        parameters::session_options(self.major)
     }
 }
 
 /// Databases in which compute_ctl runs SQL. Any will do, and these exist unless somebody dropped them.
 const DATABASES: [&str; 2] = ["postgres", "template1"];
+
+/// SQLSTATE of a database that does not exist.
+const NO_SUCH_DATABASE: &str = "3D000";
+/// The class of SQLSTATEs with which a Postgres that is going down answers.
+const GOING_DOWN: &str = "57";
 
 /// SQLSTATEs of a role that does not exist, may not log in, or may not replicate.
 const LOCKED_OUT: [&str; 3] = ["28000", "28P01", "42501"];
@@ -77,7 +78,7 @@ pub fn own_login() -> Option<String> {
 
 /// Connects for physical replication, which needs no database: nothing that users do to theirs matters.
 pub async fn connect(socket: &Socket, role: &str) -> Result<Client, WireError> {
-    let options = socket.options(false);
+    let options = socket.options();
     let parameters = [("user", role), ("replication", "true"), ("application_name", "compute_ctl"), ("options", &options)];
     Client::connect(&socket.address, &parameters, "").await
 }
@@ -85,16 +86,32 @@ pub async fn connect(socket: &Socket, role: &str) -> Result<Client, WireError> {
 /// Connects to some database, with further `options`.
 pub async fn connect_for_sql(socket: &Socket, role: &str, options: &str) -> Result<Client, WireError> {
     // Libraries that users attach to every connection do not belong here.
-    let options = format!("{} {options} -c session_preload_libraries= -c local_preload_libraries=", socket.options(true));
-    let mut last_error = WireError::Protocol("there is no database".into());
+    open_session(socket, role, &format!("{options} -c session_preload_libraries= -c local_preload_libraries=")).await
+}
+
+/// Why the libraries that every session loads keep sessions from beginning; `None` if they do not, or if none begins without them either.
+pub async fn library_error(socket: &Socket, role: &str) -> Option<WireError> {
+    let error = open_session(socket, role, "").await.err()?;
+    // A library that crashes its session ends Postgres: then the second connection is not answered.
+    let is_refused_anyway =
+        matches!(connect_for_sql(socket, role, "").await, Err(WireError::Server { code, .. }) if !code.starts_with(GOING_DOWN));
+    if is_refused_anyway { None } else { Some(error) }
+}
+
+async fn open_session(socket: &Socket, role: &str, options: &str) -> Result<Client, WireError> {
+    let options = format!("{} {options}", socket.options());
+    let mut errors = Vec::new();
     for database in DATABASES {
         let parameters = [("user", role), ("database", database), ("application_name", "compute_ctl"), ("options", options.as_str())];
         match Client::connect(&socket.address, &parameters, "").await {
             Ok(client) => return Ok(client),
-            Err(error) => last_error = error,
+            Err(error) => errors.push(error),
         }
     }
-    Err(last_error)
+
+    // That a database was dropped says the least.
+    let is_dropped = |error: &WireError| matches!(error, WireError::Server { code, .. } if code == NO_SUCH_DATABASE);
+    Err(errors.into_iter().min_by_key(is_dropped).unwrap_or_else(|| WireError::Protocol("there is no database".into())))
 }
 
 /// The role as which compute_ctl can connect, or `None` if the cluster's owner has locked it out.

@@ -17,11 +17,19 @@ use types::{FileTag, Fork, Lsn, Oid, PgTimelineId};
 use wire::pages::Snapshot;
 use wire::safekeeper::Ancestor;
 
-use crate::command_line::Requirements;
 use crate::data_directory::DamagedSnapshot;
+use crate::parameters::Requirements;
 
 /// Oid of `pg_subscription` (catalog/pg_subscription.h).
 const PG_SUBSCRIPTION: Oid = 6100;
+/// How far each replication origin has come: a magic number and a checksum, and between them one entry for each origin.
+const ORIGINS_PATH: &str = "pg_logical/replorigin_checkpoint";
+const ORIGIN_SIZE: usize = 16;
+/// How the header of a lock begins in a prepared transaction's file: the length as a `u32`, then the resource manager
+/// (`TwoPhaseRecordOnDisk`, access/twophase_rmgr.h).
+const LOCK_HEADER: [u8; 5] = [20, 0, 0, 0, 1];
+/// The same for a predicate lock. A serializable transaction has one more such record for itself.
+const PREDICATE_LOCK_HEADER: [u8; 5] = [24, 0, 0, 0, 4];
 /// First LSN for unlogged relations (`FirstNormalUnloggedLSN`, access/xlogdefs.h).
 const FIRST_UNLOGGED_LSN: Lsn = Lsn(1000);
 
@@ -162,8 +170,23 @@ fn may_have_subscriptions(snapshot: &Snapshot) -> Result<bool, DamagedSnapshot> 
 
 /// What the cluster needs room for, with this number of replication slots.
 pub fn requirements(snapshot: &Snapshot, slots: usize) -> Requirements {
-    let prepared_transactions = snapshot.small_files.iter().filter(|(path, _)| path.starts_with("pg_twophase/")).count();
-    Requirements { prepared_transactions, slots, ..Requirements::default() }
+    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    let files = || snapshot.small_files.iter();
+    let prepared = || files().filter(|(path, _)| path.starts_with("pg_twophase/")).map(|(_, content)| content);
+
+    // Headers are aligned to eight bytes. Other bytes that look like one are counted too, which only makes a little more room.
+    let words = || prepared().flat_map(|content| content.chunks_exact(8));
+    let records = |header: &[u8]| count(words().filter(|word| word.starts_with(header)).count());
+    let origins = files().find(|(path, _)| path == ORIGINS_PATH).map_or(0, |(_, content)| content.len() / ORIGIN_SIZE);
+
+    Requirements {
+        prepared_transactions: count(prepared().count()),
+        prepared_locks: records(&LOCK_HEADER),
+        prepared_predicate_locks: records(&PREDICATE_LOCK_HEADER),
+        slots: count(slots),
+        origins: count(origins),
+        ..Requirements::default()
+    }
 }
 
 #[cfg(test)]

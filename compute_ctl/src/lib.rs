@@ -24,9 +24,11 @@
 //!
 //! page_client     asks the pageserver for pages
 //! pg_catalog      reads system catalogs without Postgres
+//! parameters      the settings of Postgres that Varve has to handle
 //! settings        what the user has set
 //! command_line    what Varve needs Postgres to be set to
 //! access          who may connect, and how compute_ctl does
+//! locale          the locale of a new cluster, and whether this machine has it
 //!
 //! data_directory  describes the files that Postgres finds when it starts
 //! boot            the record from which Postgres starts as after a clean shutdown
@@ -41,7 +43,8 @@
 //!
 //! single_user     SQL before anybody can connect
 //! mend            what the last compute left half done
-//! trial           finds settings with which Postgres does not start
+//! culprits        finds the settings that prevent a start
+//! trial           starts Postgres without data, to try its settings
 //! launch          from a data directory to a Postgres that accepts connections
 //!
 //! proposer        makes this compute the writer of its timeline, and the quorum a synchronous standby of Postgres
@@ -53,6 +56,7 @@ mod access;
 mod boot;
 mod command_line;
 mod config;
+mod culprits;
 mod data_directory;
 mod eager;
 mod epilogue;
@@ -63,11 +67,13 @@ mod hydrate;
 mod isolation;
 mod launch;
 mod local_dir;
+mod locale;
 mod mend;
 mod notes;
 mod old_wal;
 mod owner;
 mod page_client;
+mod parameters;
 mod patience;
 mod pg_catalog;
 mod postmaster;
@@ -90,6 +96,7 @@ pub use config::{Config, Hydrate, Pageserver, Standby};
 pub use fuse::{available as fuse_available, try_mount as try_fuse_mount};
 pub use http::openapi;
 pub use local_dir::unmount_below;
+pub use locale::initdb_locale_options;
 pub use notes::Notes;
 pub use program::{check_isolation, name_user};
 pub use supervisor::{EXIT_FENCED, Fenced, exit_code, run};

@@ -3,18 +3,14 @@
 //! `[settings]` of the compute's configuration becomes `postgresql.conf`, and `ALTER SYSTEM` outranks that as in stock Postgres. What Varve
 //! itself needs goes onto the command line, which outranks both (`command_line`).
 //!
-//! No setting of the user's prevents a start. Those that cannot work by their name or value are left out at once; others are found by
-//! trying (`trial`).
-
-use std::collections::BTreeMap;
+//! Settings that cannot work by their name or value are left out at once. Others that prevent a start are found by trying (`culprits`).
 
 use types::Major;
 
+use crate::parameters::{self, BACKENDS_MAX, Handling, Settings, parse_count};
+
 /// The file that `ALTER SYSTEM` writes, below PGDATA.
 pub const AUTO_CONF: &str = "postgresql.auto.conf";
-
-/// Settings by name. Postgres ignores case in names: they are kept in lower case.
-pub type Settings = BTreeMap<String, String>;
 
 /// Where a setting was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +21,7 @@ pub enum Source {
     AlterSystem,
 }
 
-/// One setting as the user made it.
+/// One setting as the user made it. Each library of a list is a setting of its own, so that a missing one does not cost the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserSetting {
     /// Where it was made.
@@ -45,30 +41,6 @@ pub struct LeftOut {
     pub reason: String,
 }
 
-/// Settings that belong to Varve: its durability and its supervision of Postgres rest on them.
-const RESERVED: &[&str] = &[
-    "archive_mode",
-    "data_directory",
-    "fsync",
-    "hba_file",
-    "ident_file",
-    "idle_replication_slot_timeout",
-    "listen_addresses",
-    "max_slot_wal_keep_size",
-    "port",
-    "post_auth_delay",
-    "pre_auth_delay",
-    "restart_after_crash",
-    "summarize_wal",
-    "synchronized_standby_slots",
-    "synchronous_standby_names",
-    "unix_socket_directories",
-    "unix_socket_group",
-    "unix_socket_permissions",
-    "wal_log_hints",
-    "wal_sender_timeout",
-];
-
 /// What `initdb` would write, and what a lazily hydrated data directory gains from. All of it can be changed.
 const DEFAULTS: &[(&str, &str)] = &[
     ("datestyle", "iso, mdy"),
@@ -85,14 +57,11 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("wal_keep_size", "64MB"),
 ];
 
-/// What a read replica must not take over from its primary: it would follow somebody else, stop half-way, or never answer.
-const PRIMARY_ONLY: &[&str] = &["hot_standby", "primary_conninfo", "primary_slot_name", "restore_command", "sync_replication_slots"];
+/// The libraries that the postmaster loads.
+pub const SHARED_LIBRARIES: &str = "shared_preload_libraries";
 
 /// Libraries that every new session loads. One that is missing locks out everybody, though Postgres starts.
 pub const SESSION_LIBRARIES: [&str; 2] = ["session_preload_libraries", "local_preload_libraries"];
-
-/// Most backends of any kind (`MAX_BACKENDS`, postmaster/postmaster.h).
-pub const BACKENDS_MAX: u32 = 0x3_ffff;
 
 /// All that the user has set, with what counts more later. What cannot work on any machine is apart.
 ///
@@ -101,11 +70,16 @@ pub const BACKENDS_MAX: u32 = 0x3_ffff;
 pub fn user_settings(configuration: &Settings, auto_conf: &Settings, major: Major, is_replica: bool) -> (Vec<UserSetting>, Vec<LeftOut>) {
     let sources = [(Source::Configuration, configuration), (Source::AlterSystem, auto_conf)];
     let all = sources.into_iter().flat_map(|(source, settings)| {
-        settings.iter().map(move |(name, value)| UserSetting { source, name: name.to_ascii_lowercase(), value: value.clone() })
+        settings.iter().flat_map(move |(name, value)| {
+            let name = name.to_ascii_lowercase();
+            let values = if is_library_list(&name) { split_libraries(value) } else { vec![value.as_str()] };
+            values.into_iter().map(move |value| UserSetting { source, name: name.clone(), value: value.to_owned() })
+        })
     });
+
     let (mut usable, mut left_out) = (Vec::new(), Vec::new());
     for setting in all {
-        let is_for_primary = PRIMARY_ONLY.contains(&setting.name.as_str()) || setting.name.starts_with("recovery_target");
+        let is_for_primary = matches!(parameters::handling(&setting.name, major), Some(Handling::PrimaryOnly));
         if is_replica && setting.source == Source::AlterSystem && is_for_primary {
             continue;
         }
@@ -115,6 +89,24 @@ pub fn user_settings(configuration: &Settings, auto_conf: &Settings, major: Majo
         }
     }
     (usable, left_out)
+}
+
+/// Whether the setting `name` is a list of libraries that Postgres loads.
+pub fn is_library_list(name: &str) -> bool {
+    name == SHARED_LIBRARIES || SESSION_LIBRARIES.contains(&name)
+}
+
+/// The items of a list of libraries, as they were written. A comma in double quotes belongs to the name.
+fn split_libraries(list: &str) -> Vec<&str> {
+    let mut is_quoted = false;
+    let items = list.split(|letter| {
+        is_quoted ^= letter == '"';
+        letter == ',' && !is_quoted
+    });
+
+    let libraries: Vec<&str> = items.map(str::trim).filter(|item| !item.is_empty()).collect();
+    // An empty list still overrides that of the configuration.
+    if libraries.is_empty() { vec![""] } else { libraries }
 }
 
 fn is_name(name: &str) -> bool {
@@ -129,21 +121,32 @@ fn objection(setting: &UserSetting, major: Major) -> Option<String> {
     if !is_name(name) || value.contains('\0') {
         return Some("Postgres knows no such names".into());
     }
-    match name {
-        // If ALTER SYSTEM sets one of these, the command line outranks it, and it does no harm.
-        _ if setting.source == Source::Configuration && RESERVED.contains(&name) => {
-            Some("it cannot be changed: Varve's durability or its supervision of Postgres rests on it".into())
+
+    match parameters::handling(name, major) {
+        Some(Handling::Fixed(fixed)) if is_same_value(value, fixed) => return None,
+        Some(Handling::Fixed(_) | Handling::OfInstance(_)) => {
+            return Some("it cannot be changed: Varve's durability or its supervision of Postgres rests on it".into());
         }
+        // Varve has to add to these. A wrong value of the others is found by trying, with Postgres's own words for it.
+        Some(Handling::Room { own: 1.., .. }) if parse_count(value).is_none_or(|count| count > BACKENDS_MAX) => {
+            return Some(format!("a number from 0 to {BACKENDS_MAX} is needed"));
+        }
+        _ => {}
+    }
+
+    match name {
         "wal_level" if parse_wal_level(value).is_none() => Some("the quorum needs 'replica' or 'logical'".into()),
         // Hazard H-P17: only `synchronized_standby_slots` holds logical decoding back to what is committed.
         "wal_level" if major < Major::V17 && parse_wal_level(value) == Some("logical") => {
             Some("logical decoding needs PostgreSQL 17 or later: earlier ones would send changes that the quorum does not have yet".into())
         }
-        "max_wal_senders" | "max_replication_slots" | "max_prepared_transactions" if parse_count(value).is_none() => {
-            Some(format!("a number from 0 to {BACKENDS_MAX} is needed"))
-        }
         _ => None,
     }
+}
+
+fn is_same_value(asked: &str, fixed: &str) -> bool {
+    let asked = asked.trim().to_ascii_lowercase();
+    asked == fixed || fixed == "off" && ["false", "no", "0"].contains(&asked.as_str())
 }
 
 /// A `wal_level` by its present name. Postgres still takes older names.
@@ -155,22 +158,20 @@ pub fn parse_wal_level(value: &str) -> Option<&'static str> {
     }
 }
 
-/// A number as Postgres reads it (`parse_int`, utils/misc/guc.c): octal, hexadecimal and fractions work, and fractions are rounded.
-pub fn parse_count(text: &str) -> Option<u32> {
-    let text = text.trim();
-    let hexadecimal = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X"));
-    let octal = text.strip_prefix('0').filter(|rest| !rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_digit()));
-    let number = match (hexadecimal, octal) {
-        (Some(digits), _) => f64::from(u32::from_str_radix(digits, 16).ok()?),
-        (_, Some(digits)) => f64::from(u32::from_str_radix(digits, 8).ok()?),
-        _ => text.parse::<f64>().ok()?.round_ties_even(),
-    };
-    (0.0..=f64::from(BACKENDS_MAX)).contains(&number).then_some(number as u32)
-}
-
-/// The value of each setting that counts among `settings`, which come from one source or from both.
+/// The value of each setting that counts among `settings`, which are in the order that [`user_settings`] gave them.
 pub fn effective<'a>(settings: impl IntoIterator<Item = &'a UserSetting>) -> Settings {
-    settings.into_iter().map(|setting| (setting.name.clone(), setting.value.clone())).collect()
+    let mut values = Settings::new();
+    let mut previous: Option<&UserSetting> = None;
+    for setting in settings {
+        let continues_list = is_library_list(&setting.name)
+            && previous.is_some_and(|previous| previous.source == setting.source && previous.name == setting.name);
+        match values.get_mut(&setting.name) {
+            Some(list) if continues_list => *list = format!("{list},{}", setting.value),
+            _ => drop(values.insert(setting.name.clone(), setting.value.clone())),
+        }
+        previous = Some(setting);
+    }
+    values
 }
 
 /// Those among `settings` that were made in one place.
@@ -187,23 +188,6 @@ pub fn configured(settings: &[UserSetting], major: Major) -> Settings {
         Major::V19 => Some("io_max_workers"),
     };
     workers.map(|name| (name.to_owned(), "16".to_owned())).into_iter().chain(made_in(settings, Source::Configuration)).collect()
-}
-
-/// All libraries that are loaded before a session's first statement, as a value for `shared_preload_libraries`.
-pub fn all_libraries(effective: &Settings) -> String {
-    let libraries_of = |name: &str| {
-        let names = effective.get(name).into_iter().flat_map(|value| value.split(',')).map(str::trim);
-        names.filter(|library| !library.is_empty()).map(str::to_owned).collect::<Vec<_>>()
-    };
-    let [session, local] = SESSION_LIBRARIES;
-    let mut libraries = libraries_of("shared_preload_libraries");
-    libraries.extend(libraries_of(session));
-    // Any user may set these, so Postgres takes them from a directory of their own.
-    libraries.extend(libraries_of(local).into_iter().map(|library| {
-        let has_directory = library.contains('/');
-        if has_directory { library } else { format!("$libdir/plugins/{library}") }
-    }));
-    libraries.join(",")
 }
 
 /// `postgresql.conf`: the defaults, overridden by `settings`.
@@ -256,8 +240,8 @@ mod tests {
         let odd =
             settings(&[("Fsync", "on"), ("a b", "on"), ("a = 1\nfsync", "on"), ("wal_level", "minimal"), ("max_replication_slots", "x")]);
         assert_eq!(objections(&odd, Source::Configuration).len(), 5);
-        // ALTER SYSTEM may say what it likes of those that are on the command line.
-        assert_eq!(objections(&settings(&[("fsync", "on"), ("wal_level", "minimal")]), Source::AlterSystem), ["wal_level"]);
+        let altered = settings(&[("archive_mode", "on"), ("fsync", "False"), ("wal_level", "minimal"), ("wal_recycle", "on")]);
+        assert_eq!(objections(&altered, Source::AlterSystem), ["archive_mode", "wal_level", "wal_recycle"], "fsync is off as asked");
     }
 
     #[test]
@@ -278,24 +262,17 @@ mod tests {
     }
 
     #[test]
-    fn libraries_of_sessions_count_too() {
-        let loaded = settings(&[
-            ("shared_preload_libraries", "a, b"),
-            ("session_preload_libraries", ""),
-            ("local_preload_libraries", "c,$libdir/plugins/d"),
-        ]);
-        assert_eq!(all_libraries(&loaded), "a,b,$libdir/plugins/c,$libdir/plugins/d");
-        assert_eq!(all_libraries(&Settings::new()), "");
-    }
+    fn each_library_of_a_list_can_be_left_out_alone() {
+        let list = |value| settings(&[(SHARED_LIBRARIES, value)]);
+        let (mut all, _) = user_settings(&list("x"), &list("a, \"b,c\" ,d"), Major::V17, false);
+        assert_eq!(effective(&all), list("a,\"b,c\",d"));
 
-    #[test]
-    fn numbers_are_read_as_postgres_reads_them() {
-        for (text, number) in [("20.0", 20), (" 20 ", 20), ("0x14", 20), ("024", 20), ("2e1", 20), ("2.5", 2), ("0", 0), ("3.5", 4)] {
-            assert_eq!(parse_count(text), Some(number), "{text}");
-        }
-        for text in ["", "x", "-1", "20kB", "NaN", "inf", "1e9"] {
-            assert_eq!(parse_count(text), None, "{text}");
-        }
+        all.remove(2);
+        assert_eq!(effective(&all), list("a,d"));
+        assert_eq!(made_in(&all, Source::Configuration), list("x"));
+
+        let (all, _) = user_settings(&list("x"), &list(""), Major::V17, false);
+        assert_eq!(effective(&all), list(""));
     }
 
     #[test]

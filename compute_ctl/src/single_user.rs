@@ -1,8 +1,9 @@
 //! SQL that must succeed before anybody can connect, in Postgres's single-user mode.
 //!
 //! There one is the cluster's first superuser whatever its name and rights, no worker runs, and settings of roles and databases do not
-//! count. Those of `postgresql.conf` and `ALTER SYSTEM` would: `launch` puts empty files in their place meanwhile. What remains is that a
-//! database must exist. Anybody may have dropped or renamed the usual ones, so the names are looked up in the files of `pg_database`.
+//! count. Those of `postgresql.conf` and `ALTER SYSTEM` would: `launch` leaves only those there on which stored state depends. What
+//! remains is that a database must exist. Anybody may have dropped or renamed the usual ones, so the names are looked up in the files of
+//! `pg_database`.
 
 use std::fs;
 use std::io::Write as _;
@@ -18,6 +19,11 @@ use crate::pg_catalog::{self, PG_DATABASE};
 /// What Postgres says of a statement that `lock_timeout` ended.
 const LOCKED: &str = "due to lock timeout";
 
+/// A statement could not get a lock. In single-user mode only a prepared transaction can hold one.
+#[derive(Debug, thiserror::Error)]
+#[error("a prepared transaction holds a lock on what is to be changed")]
+pub struct Locked;
+
 /// Runs `sql`, one statement a line, in the first of `databases` that exists, or in any if none is given, and returns what Postgres
 /// printed.
 ///
@@ -28,12 +34,13 @@ pub fn run(command: impl Fn() -> std::io::Result<Command>, data_dir: &Path, data
     let mut tried: Vec<String> = Vec::new();
     let mut errors = String::new();
     loop {
-        let Some(name) = names.pop() else { bail!("no database can be opened in single-user mode: {errors}") };
+        let Some(name) = names.pop() else { bail!("postgres does not run in single-user mode: {errors}") };
         let output = run_in(command()?, &name, sql)?;
         errors = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         if output.status.success() {
             if errors.contains(LOCKED) {
-                bail!("a prepared transaction holds a lock on what is to be changed: {errors}");
+                tracing::warn!("single-user mode met a lock: {errors}");
+                return Err(Locked.into());
             }
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
@@ -99,7 +106,7 @@ mod tests {
     #[test]
     fn a_statement_that_met_a_lock_has_failed() {
         let script = "echo 'ERROR:  canceling statement due to lock timeout' >&2";
-        let error = run(|| Ok(shell(script)), Path::new("/"), &["any".to_owned()], "SELECT 1;\n").unwrap_err().to_string();
-        assert!(error.contains("prepared transaction"), "{error}");
+        let error = run(|| Ok(shell(script)), Path::new("/"), &["any".to_owned()], "SELECT 1;\n").unwrap_err();
+        assert!(error.is::<Locked>(), "{error}");
     }
 }

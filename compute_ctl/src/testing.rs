@@ -184,7 +184,8 @@ impl Stock {
     /// A start with what `ALTER SYSTEM` left in its file.
     pub fn launch(&self, auto_conf: &str) -> Launch<'_> {
         let auto_conf = Bytes::copy_from_slice(auto_conf.as_bytes());
-        Launch::new(&self.config, &self.local, major(), "varve_test", auto_conf, &settings::postgresql_conf).unwrap()
+        let control = ControlFile::decode(&fs::read(stock_initdb().0.join("global/pg_control")).unwrap()).unwrap();
+        Launch::new(&self.config, &self.local, &control, "varve_test", auto_conf, &settings::postgresql_conf).unwrap()
     }
 
     /// A session that does not wait for a quorum.

@@ -1,9 +1,9 @@
-//! Finds the settings with which Postgres does not start: a library that is missing or crashes, more memory than there is, a value that
-//! only another machine knows.
+//! Trial starts without data. They show whether Postgres takes some settings: a library may be missing or crash, there may be too little
+//! memory, a value may be known only on another machine.
 //!
-//! Postgres itself is asked. It is started in a data directory that has nothing but what a start reads before recovery: it reads its
-//! settings, loads libraries, takes its memory, opens its socket, and then writes `postmaster.opts`. Real data is never touched. To find
-//! one culprit among n settings takes about log2(n) starts of some 30 ms.
+//! Postgres is started in a data directory that has nothing but what a start reads before recovery: it reads its settings, loads
+//! libraries, takes its memory, opens its socket, and then writes `postmaster.opts`. Real data is never touched. One start takes some
+//! 30 ms.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown};
@@ -11,12 +11,13 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, bail};
 
-use crate::command_line::{self, Instance, Requirements};
+use crate::culprits::{self, Outcome, Step};
 use crate::owner::{Owner, replace_file};
-use crate::settings::{self, AUTO_CONF, LeftOut, Source, UserSetting};
-use crate::{Config, access, data_directory, postmaster, program};
+use crate::parameters::{Instance, Requirements};
+use crate::settings::{self, AUTO_CONF, Source, UserSetting};
+use crate::{Config, access, command_line, data_directory, postmaster, program};
 
 /// A library may take its time, but one that waits for ever is no better than one that fails.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -72,18 +73,26 @@ impl Trials {
         Ok(Trials { config: config.clone(), owner, directory, log, instance, requirements })
     }
 
-    /// Separates `settings` into those with which Postgres starts and those with which it does not.
-    pub fn separate(&self, settings: Vec<UserSetting>) -> anyhow::Result<(Vec<UserSetting>, Vec<LeftOut>)> {
-        let (usable, unusable) = separate(settings, |settings| self.start(settings))?;
-        Ok((usable, unusable.into_iter().map(|(setting, reason)| LeftOut { setting, reason }).collect()))
+    /// The places of those among `settings` with which Postgres does not start, each with what Postgres said.
+    pub fn culprits(&self, settings: &[UserSetting]) -> anyhow::Result<Vec<(usize, String)>> {
+        let mut outcomes = Vec::new();
+        loop {
+            match culprits::next(settings.len(), &outcomes) {
+                Step::Try(selection) => {
+                    let selected: Vec<UserSetting> = selection.into_iter().map(|index| settings[index].clone()).collect();
+                    outcomes.push(self.start(&selected)?);
+                }
+                Step::Found(culprits) => return Ok(culprits),
+                Step::Unrelated(reason) => bail!("postgres does not start, whatever its settings: {reason}"),
+            }
+        }
     }
 
-    /// Starts Postgres with `settings`, and ends it. The inner error is what it said.
-    fn start(&self, settings: &[UserSetting]) -> anyhow::Result<Result<(), String>> {
+    /// Starts Postgres with `settings`, and ends it.
+    fn start(&self, settings: &[UserSetting]) -> anyhow::Result<Outcome> {
         self.write_settings(settings)?;
         let effective = settings::effective(settings);
         let mut line = command_line::command_line(&effective, self.requirements, &self.instance);
-        line.push(format!("shared_preload_libraries={}", settings::all_libraries(&effective)));
         line.extend(["log_min_messages=warning", "log_line_prefix=", "log_destination=stderr", "lc_messages=C"].map(str::to_owned));
         let ended = self.wait_for_start(&line)?;
         if self.has_started() {
@@ -158,74 +167,9 @@ fn summary(log: &str) -> Option<String> {
     })
 }
 
-/// Settings that work together, and those that do not, each with what Postgres said.
-type Separated<T> = (Vec<T>, Vec<(T, String)>);
-
-/// Separates `all` by trying: `starts` says whether a selection works together. Fails if not even an empty selection does.
-fn separate<T: Clone>(all: Vec<T>, mut starts: impl FnMut(&[T]) -> anyhow::Result<Result<(), String>>) -> anyhow::Result<Separated<T>> {
-    if starts(&all)?.is_ok() {
-        return Ok((all, Vec::new()));
-    }
-    starts(&[])?.map_err(|reason| anyhow!("postgres does not start, whatever its settings: {reason}"))?;
-    let (mut good, mut bad) = (Vec::<T>::new(), Vec::new());
-    let mut untried = all;
-    while !untried.is_empty() {
-        let mut try_first = |count: usize| starts(&[&good[..], &untried[..count]].concat());
-        let Err(mut reason) = try_first(untried.len())? else { break };
-        // The first `works` of the untried ones work, the first `fails` do not. In the end the last of these is a culprit.
-        let (mut works, mut fails) = (0, untried.len());
-        while fails - works > 1 {
-            let middle = works + (fails - works) / 2;
-            match try_first(middle)? {
-                Ok(()) => works = middle,
-                Err(other) => (fails, reason) = (middle, other),
-            }
-        }
-        let later = untried.split_off(fails);
-        bad.extend(untried.pop().map(|culprit| (culprit, reason)));
-        good.append(&mut untried);
-        untried = later;
-    }
-    good.append(&mut untried);
-    // One that only needed a later one is no culprit.
-    let mut culprits = Vec::new();
-    for (suspect, reason) in bad {
-        good.push(suspect);
-        if starts(&good)?.is_err() {
-            culprits.extend(good.pop().map(|culprit| (culprit, reason)));
-        }
-    }
-    Ok((good, culprits))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn culprits_are_found_in_few_trials() {
-        for culprits in [vec![], vec![0], vec![63], vec![5, 6], vec![0, 31, 63]] {
-            let mut trials = 0;
-            let (good, bad) = separate((0..64).collect(), |some| {
-                trials += 1;
-                Ok(if some.iter().any(|one| culprits.contains(one)) { Err("no".into()) } else { Ok(()) })
-            })
-            .unwrap();
-            assert_eq!(bad.iter().map(|(culprit, _)| *culprit).collect::<Vec<i32>>(), culprits);
-            assert_eq!(good.len(), 64 - culprits.len());
-            assert!(trials <= 3 + 8 * culprits.len(), "{trials} trials for {culprits:?}");
-        }
-    }
-
-    /// 1 works only together with 8, which comes later: 5 alone is guilty.
-    #[test]
-    fn whoever_needs_another_is_not_blamed() {
-        let starts =
-            |some: &[i32]| Ok(if some.contains(&5) || some.contains(&1) && !some.contains(&8) { Err("no".into()) } else { Ok(()) });
-        let (good, bad) = separate((0..10).collect(), starts).unwrap();
-        assert_eq!((good.len(), bad), (9, vec![(5, "no".to_owned())]));
-        assert!(separate(vec![1], |_| Ok(Err("no disk".into()))).unwrap_err().to_string().contains("no disk"));
-    }
 
     #[test]
     fn postgres_is_quoted_briefly() {
@@ -262,9 +206,9 @@ mod tests {
             setting(Source::AlterSystem, "superuser_reserved_connections", "30"),
             setting(Source::AlterSystem, "log_min_messages", "panic"),
         ];
-        let (usable, left_out) = trials.separate(settings).unwrap();
-        let reasons: Vec<(&str, &str)> = left_out.iter().map(|one| (one.setting.name.as_str(), one.reason.as_str())).collect();
-        assert_eq!((usable.len(), reasons.len()), (3, 4), "{reasons:?}");
+        let culprits = trials.culprits(&settings).unwrap();
+        let reasons: Vec<(&str, &str)> = culprits.iter().map(|(index, reason)| (settings[*index].name.as_str(), reason.as_str())).collect();
+        assert_eq!(reasons.len(), 4, "{reasons:?}");
         for (name, word) in [("shared_buffers", "memory"), ("shared_preload_libraries", "no_such_library"), ("random_page_cost", "cheap")] {
             assert!(reasons.iter().any(|(other, words)| *other == name && words.contains(word)), "{name}: {reasons:?}");
         }

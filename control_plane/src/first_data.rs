@@ -78,8 +78,6 @@ async fn initdb(cluster: &Cluster, password: &str) -> Result<Vec<u8>, ApiError> 
     blocking::run(make).await
 }
 
-/// The locale is Postgres's own C.UTF-8, and plain C before 17: sort order then never changes with the machine's C library, so an index
-/// stays right when its pages are read on another machine (hazard H-P20f). Other locales can be chosen for each database.
 fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Result<Vec<u8>> {
     if scratch.exists() {
         std::fs::remove_dir_all(scratch).with_context(|| format!("cannot clear {}", scratch.display()))?;
@@ -90,11 +88,8 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
     write_private(&password_file, password)?;
     let data = scratch.join("data");
     let mut command = Command::new(cluster.settings.postgres_dir.join("bin/initdb"));
-    command.args(["--username=postgres", "--encoding=UTF8", "--locale=C"]);
     let major = cluster.settings.postgres_version;
-    if major >= Major::V17 {
-        command.args(["--locale-provider=builtin", "--builtin-locale=C.UTF-8"]);
-    }
+    command.arg("--username=postgres").args(compute_ctl::initdb_locale_options(&cluster.settings.postgres_dir, major));
     if cluster.settings.data_checksums {
         command.arg("--data-checksums");
     } else if major >= Major::V18 {

@@ -148,9 +148,10 @@ impl Background {
     /// Waits for `delay`, then connects to Postgres, once, to stream its WAL from `from` on.
     pub fn connect_postgres(&self, request: &StreamRequest, from: Lsn, delay: Duration) {
         let (address, user, standby_name) = (request.address.clone(), request.user.clone(), request.standby_name.clone());
+        let options = request.options.clone();
         self.spawn(async move {
             sleep(delay).await;
-            Report::PostgresConnected(Source::connect(&address, &user, &standby_name, from).await)
+            Report::PostgresConnected(Source::connect(&address, &user, &options, &standby_name, from).await)
         });
     }
 

@@ -100,6 +100,7 @@ impl Leader {
     /// is committed. Dropping the future ends the streaming.
     ///
     /// - `user` is a role with the right to replicate, `standby_name` the name in Postgres's `synchronous_standby_names`.
+    /// - `options` are the connection's: they override settings that would end it early.
     /// - Connections that break are made again, until `stopping` is cancelled. Do that when Postgres is told to stop, and when it has ended
     ///   by itself.
     /// - If the last WAL of a stopping Postgres cannot be committed for lack of a quorum, its connection is dropped: it would wait for
@@ -108,11 +109,13 @@ impl Leader {
         &self,
         address: Address,
         user: &str,
+        options: &str,
         standby_name: &str,
         stopping: CancellationToken,
     ) -> Result<Lsn, ProposerError> {
         let (done, outcome) = oneshot::channel();
-        let request = StreamRequest { address, user: user.into(), standby_name: standby_name.into(), stopping, done };
+        let request =
+            StreamRequest { address, user: user.into(), options: options.into(), standby_name: standby_name.into(), stopping, done };
         self.ask(Command::Stream(request), outcome).await
     }
 

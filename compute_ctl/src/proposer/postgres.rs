@@ -22,6 +22,8 @@ pub struct StreamRequest {
     pub address: Address,
     /// A role with the right to replicate.
     pub user: String,
+    /// The connection's `options`. With these, a stopping Postgres must wait for this standby for as long as it takes.
+    pub options: String,
     /// The name in Postgres's `synchronous_standby_names`.
     pub standby_name: String,
     /// Cancelled when Postgres has been asked to stop, or has ended.
@@ -39,10 +41,16 @@ pub struct Source {
 
 impl Source {
     /// Connects and starts streaming at `from`, which must be where Postgres's WAL begins or a position that the slot has kept.
-    pub async fn connect(address: &Address, user: &str, standby_name: &str, from: Lsn) -> Result<Source, WireError> {
+    pub async fn connect(address: &Address, user: &str, options: &str, standby_name: &str, from: Lsn) -> Result<Source, WireError> {
         // No time-out: when the machine has slept, or its clock was set, Postgres would think that this standby had fallen silent. If it
         // really does, because this process has died, Postgres is killed as well.
-        let parameters = [("user", user), ("replication", "true"), ("application_name", standby_name), ("wal_sender_timeout", "0")];
+        let parameters = [
+            ("user", user),
+            ("replication", "true"),
+            ("options", options),
+            ("application_name", standby_name),
+            ("wal_sender_timeout", "0"),
+        ];
         let mut client = Client::connect(address, &parameters, "").await?;
         match client.query(&format!("CREATE_REPLICATION_SLOT {SLOT} PHYSICAL RESERVE_WAL")).await {
             // `duplicate_object`: an earlier connection made it.

@@ -388,7 +388,7 @@ async fn a_stopped_postgres_whose_farewell_got_lost_has_ended_its_stream() {
     let stopping = CancellationToken::new();
     stopping.cancel();
     let nobody = Address::Unix("/nonexistent".into());
-    assert_eq!(leader.stream(nobody, "postgres", "varve_test", stopping).await, Ok(START));
+    assert_eq!(leader.stream(nobody, "postgres", "", "varve_test", stopping).await, Ok(START));
     // The epilogue follows.
     assert!(leader.append(START, records(START, Lsn(8), 1, "after the stop").0.into()).await.is_ok());
 }
@@ -402,7 +402,7 @@ async fn a_torn_stream_from_postgres_goes_on() {
     let postgres =
         fake_postgres(START, wal.clone(), vec![End::Torn(0), End::Torn(wal.len() / 2), End::Torn(wal.len()), End::Stopped]).await;
     let end = Lsn(START.0 + wal.len() as u64);
-    assert_eq!(leader.stream(postgres, "postgres", "varve_test", CancellationToken::new()).await, Ok(end));
+    assert_eq!(leader.stream(postgres, "postgres", "", "varve_test", CancellationToken::new()).await, Ok(end));
     assert_eq!((leader.end_lsn(), leader.last_record_lsn()), (end, last));
     until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().unwrap().wal == wal)).await;
 }
@@ -422,7 +422,7 @@ async fn records_larger_than_all_that_may_be_uncommitted_pass() {
     wal.extend(records(Lsn(start.0 + wal.len() as u64), prev, 10, "a commit").0);
     let postgres = fake_postgres(start, wal.clone(), vec![End::Torn(70 << 20), End::Stopped]).await;
     let end = Lsn(start.0 + wal.len() as u64);
-    assert_eq!(leader.stream(postgres, "postgres", "varve_test", CancellationToken::new()).await, Ok(end));
+    assert_eq!(leader.stream(postgres, "postgres", "", "varve_test", CancellationToken::new()).await, Ok(end));
     until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().unwrap().wal.len() == old.len() + wal.len())).await;
     assert!(safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().unwrap().wal == [&old[..], &wal].concat()));
 }

@@ -16,23 +16,22 @@ use wire::compute::State;
 use wire::nodes::Nodes;
 
 use super::compute::Compute;
-use super::lease;
 use super::outcome::Fenced;
 use super::start::{Started, start};
+use super::{lease, report};
+use crate::launch::EARLY_CRASH;
 use crate::local_dir::LocalDir;
 use crate::notes::Notes;
 use crate::owner::Owner;
 use crate::postmaster::Postmaster;
 use crate::proposer::{self, Leader, ProposerError};
 use crate::status::Board;
-use crate::{Config, epilogue};
+use crate::{Config, epilogue, locale};
 
 /// For a fast shutdown: its checkpoint writes all of shared buffers. After that Postgres is killed, which loses nothing that was committed.
 const STOP_PATIENCE: Duration = Duration::from_secs(40);
 /// For each part of the epilogue, which is worth no more.
 const EPILOGUE_PATIENCE: Duration = Duration::from_secs(10);
-/// A Postgres that crashes before it has been ready for so long may do so at every start.
-const EARLY: Duration = Duration::from_secs(60);
 /// Between the loss of a connection to a Postgres that crashes, and its end.
 const CRASH_PATIENCE: Duration = Duration::from_secs(1);
 /// Between two looks at the disk that holds `pg_wal`.
@@ -88,7 +87,9 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     };
     let (compute, postmaster) = (&*compute, compute.postmaster());
     let stopping = CancellationToken::new();
-    let mut streaming = pin!(leader.stream(started.socket.address.clone(), &started.role, &started.standby_name, stopping.clone()));
+    let options = started.socket.options();
+    let mut streaming =
+        pin!(leader.stream(started.socket.address.clone(), &started.role, &options, &started.standby_name, stopping.clone()));
     compute.board.update(|status| status.state = State::Running);
     tracing::info!(listen = compute.config.listen_pg, start = compute.board.start_summary(), "ready");
     let wal_dir = started.local.join("wal");
@@ -110,6 +111,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         }
         () = compute.count_pages() => unreachable!("counting never ends"),
         () = forget_early_crashes(&compute.config) => unreachable!("it forgets once and stays"),
+        () = check_locale(compute, &started) => unreachable!("it checks once and stays"),
         () = compute.guard_slots(&started.socket, &started.role) => unreachable!("slots may always come"),
         () = lease::follow_slots(&started.page_client, &started.local), if compute.mount.is_none() => unreachable!("slots may always come"),
         reason = compute.mount_failed() => bail!("the page file system failed: {reason}"),
@@ -188,8 +190,8 @@ async fn disk_full(directory: &Path) {
     }
 }
 
-/// Notes for the endpoint's next compute if Postgres crashed right after it was ready. A worker of some library may do that each time, and
-/// a trial start is over too early to see it.
+/// Notes for the endpoint's next compute if Postgres crashed right after it was ready. A worker of some library may do that each time. The
+/// note proves nothing: it only makes a later start look for the cause.
 pub async fn note_early_crash(compute: &Compute, outcome: &anyhow::Result<()>) {
     let Some(postmaster) = &compute.postmaster else { return };
     let notes = Notes::of(&compute.config);
@@ -197,7 +199,7 @@ pub async fn note_early_crash(compute: &Compute, outcome: &anyhow::Result<()>) {
         Ok(()) => notes.forget_early_crashes(),
         Err(error) if error.is::<Fenced>() => {}
         Err(_) => {
-            let was_early = postmaster.ready_since().is_some_and(|since| since.elapsed() < EARLY);
+            let was_early = postmaster.ready_since().is_some_and(|since| since.elapsed() < EARLY_CRASH);
             // Without its files Postgres crashes as well, and no library is to blame.
             let has_files = timeout(Duration::ZERO, compute.mount_failed()).await.is_err();
             if was_early && has_files && timeout(CRASH_PATIENCE, postmaster.exited()).await.is_ok_and(|status| !status.success()) {
@@ -207,9 +209,17 @@ pub async fn note_early_crash(compute: &Compute, outcome: &anyhow::Result<()>) {
     }
 }
 
+/// Reports it if this machine lacks the cluster's locale. Never returns.
+async fn check_locale(compute: &Compute, started: &Started) {
+    if let Some(refusal) = locale::missing_locale(&compute.config.postgres_dir, &started.socket, &started.role).await {
+        report::missing_locale(&compute.board, &refusal);
+    }
+    pending().await
+}
+
 /// Forgets early crashes once Postgres has lasted. Never returns.
 async fn forget_early_crashes(config: &Config) {
-    sleep(EARLY).await;
+    sleep(EARLY_CRASH).await;
     Notes::of(config).forget_early_crashes();
     pending().await
 }

@@ -28,7 +28,6 @@ use super::compute::Compute;
 use super::start::auto_conf;
 use super::{lease, report};
 use crate::access::{self, Socket};
-use crate::command_line::Requirements;
 use crate::data_directory::DataDirectory;
 use crate::handover::{self, Asked, Requests};
 use crate::hydrate::hydrate;
@@ -36,9 +35,9 @@ use crate::launch::Launch;
 use crate::local_dir::LocalDir;
 use crate::owner::Owner;
 use crate::page_client::{PageClient, PageSource};
-use crate::settings::{self, Settings};
+use crate::parameters::{Requirements, Settings};
 use crate::wal_relay::{self, WalRelay};
-use crate::{Config, boot};
+use crate::{Config, boot, settings};
 
 /// Between two looks at the primary's settings.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(1);
@@ -165,7 +164,8 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
 
     let control = boot::standby_control(&snapshot, config.pg_timeline_id)?;
     let postgresql_conf = |settings: &Settings| postgresql_conf(config, settings);
-    let mut launch = Launch::new(config, local, compute.major_of(&snapshot)?, "none", auto_conf(&snapshot), &postgresql_conf)?;
+    compute.major_of(&snapshot)?;
+    let mut launch = Launch::new(config, local, &control, "none", auto_conf(&snapshot), &postgresql_conf)?;
     launch.requirements = Requirements { primary: control.settings, ..boot::requirements(&snapshot, 0) };
     let mut configuration = launch.configuration();
     configuration.push(("standby.signal".into(), Bytes::new()));

@@ -1,21 +1,40 @@
 //! What people are told about a start that could not do everything: what is missing, and what to do about it.
 
+use std::collections::BTreeMap;
+
 use wire::compute::LostSlot;
 
-use crate::boot::Subscriptions;
-use crate::settings::{LeftOut, Source, UserSetting};
+use crate::settings::{self, LeftOut, Source, UserSetting};
+use crate::single_user::Locked;
 use crate::status::Board;
 
-/// Settings that Postgres runs without.
+const LEFT_OUT: &str = "setting-left-out";
+const UNSAFE_SUBSCRIPTIONS: &str = "subscriptions-unsafe";
+
+/// Settings that Postgres runs without, in place of those of an earlier start. Each name is one problem.
 pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
+    for earlier in board.problems.list() {
+        board.problems.clear(LEFT_OUT, &earlier.subject);
+    }
+
+    let mut messages: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for LeftOut { setting: UserSetting { source, name, value }, reason } in left_out {
+        let what = if settings::is_library_list(&name) {
+            format!("the library '{value}' of {name}")
+        } else {
+            format!("the setting {name} = '{value}'")
+        };
         let remedy = match source {
             Source::Configuration => "change it in cluster.toml, or in each node.toml".to_owned(),
             Source::AlterSystem => format!("change it with ALTER SYSTEM SET {name}, or drop it with ALTER SYSTEM RESET {name}"),
         };
-        let message = format!("the setting {name} = '{value}' is left out: {reason}; {remedy}, and restart the endpoint");
+        let message = format!("{what} is left out: {reason}; {remedy}, and restart the endpoint");
         tracing::warn!("{message}");
-        board.problems.set("setting-left-out", name, message);
+        messages.entry(name).or_default().push(message);
+    }
+
+    for (name, messages) in messages {
+        board.problems.set(LEFT_OUT, name, messages.join(". Also, "));
     }
 }
 
@@ -29,22 +48,30 @@ pub fn lost_slots(board: &Board, lost: &[LostSlot]) {
     board.update(|status| status.lost_slots = lost.to_vec());
 }
 
-/// Subscriptions that could not be made safe.
-pub fn unsafe_subscriptions(board: &Board, subscriptions: Subscriptions, error: &anyhow::Error) {
-    let message = if subscriptions == Subscriptions::Inherited {
-        format!(
-            "no subscription runs: those that came with the branch would take changes from the one that it left, and cannot be disabled: {error:#}. \
-             End what pg_prepared_xacts lists, and restart the endpoint, which disables all that there are then. Drop none of them before: \
-             their slots belong to the other branch"
-        )
-    } else {
-        format!(
-            "subscriptions may miss changes after a crash: {error:#}. End what pg_prepared_xacts lists, and restart the endpoint, \
-             or use ALTER SUBSCRIPTION ... SET (synchronous_commit = on)"
-        )
-    };
+/// Subscriptions that came with the branch still have its parent's slots, because a prepared transaction holds a lock on them.
+pub fn held_subscriptions(board: &Board) {
+    let message = "the branch is read-only and no subscription runs: a prepared transaction locks the subscriptions that came with the \
+                   branch, so they still have its parent's slots. End what pg_prepared_xacts lists and restart the endpoint, which \
+                   disables all subscriptions. Drop none of them before: that would drop the parent's slot";
     tracing::error!("{message}");
-    board.problems.set("subscriptions-unsafe", "", message);
+    board.problems.set(UNSAFE_SUBSCRIPTIONS, "", message);
+}
+
+/// The branch's own subscriptions could not be given `synchronous_commit = on`.
+pub fn unsafe_subscriptions(board: &Board, error: &anyhow::Error) {
+    let first = if error.is::<Locked>() { "End what pg_prepared_xacts lists. Then restart" } else { "Restart" };
+    let message = format!(
+        "subscriptions may miss changes after a crash: {error:#}. {first} the endpoint, or use ALTER SUBSCRIPTION ... SET (synchronous_commit = on)"
+    );
+    tracing::error!("{message}");
+    board.problems.set(UNSAFE_SUBSCRIPTIONS, "", message);
+}
+
+/// Postgres refuses sessions with these words, because the machine lacks the cluster's locale.
+pub fn missing_locale(board: &Board, refusal: &str) {
+    let message = format!("nobody can connect: {refusal}. Install the locale C.UTF-8 on this machine, and restart the endpoint");
+    tracing::error!("{message}");
+    board.problems.set("locale-missing", "", message);
 }
 
 /// Nobody knows what the last compute left half done.

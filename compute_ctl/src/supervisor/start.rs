@@ -18,6 +18,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
+use pgformat::control::ControlFile;
 use wire::pages::Snapshot;
 
 use super::compute::Compute;
@@ -35,11 +36,12 @@ use crate::notes::Notes;
 use crate::page_client::{PageClient, PageSource};
 use crate::proposer::Leader;
 use crate::settings::{self, AUTO_CONF};
+use crate::single_user::Locked;
 use crate::slots::{self, Restored};
 use crate::status::Board;
 use crate::{Config, Hydrate, eager, handover, old_wal};
 
-/// After so many early crashes in a row Postgres starts without the user's libraries.
+/// After so many early crashes in a row a start finds out whether one of the user's libraries is the cause.
 const EARLY_CRASHES_MAX: u32 = 2;
 
 /// What a start leaves for the time after it.
@@ -76,7 +78,14 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     slots::restore_settings(&mut snapshot);
     let standby_name = format!("varve_{:032x}", rand::random::<u128>());
     let major = compute.major_of(&snapshot)?;
-    let mut launch = Launch::new(config, &local, major, &standby_name, auto_conf(&snapshot), &settings::postgresql_conf)?;
+    let mut launch = Launch::new(
+        config,
+        &local,
+        &ControlFile::decode(&snapshot.control_file)?,
+        &standby_name,
+        auto_conf(&snapshot),
+        &settings::postgresql_conf,
+    )?;
     let mut slots = slots::restore(&snapshot.slots, snapshot.lsn, allows_logical_slots(&launch.settings(), major));
     report::lost_slots(board, &slots.lost);
     snapshot.small_files.extend(slots.files.iter().cloned());
@@ -101,21 +110,24 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     // 5. Work before anybody connects
     let since = SystemTime::now();
     launch.requirements = boot::requirements(&snapshot, slots.count);
-    launch.leave_out_libraries = notes.early_crashes() >= EARLY_CRASHES_MAX;
+    launch.suspect_libraries = notes.early_crashes() >= EARLY_CRASHES_MAX;
     if boot.subscriptions == Subscriptions::None {
         notes.forget_inherited_subscriptions();
     } else {
-        launch.hold_subscriptions = !secure_subscriptions(board, &launch, boot.subscriptions, &notes).await?;
+        launch.hold_subscriptions = !secure_subscriptions(board, &mut launch, boot.subscriptions, &notes).await?;
         board.step("subscriptions");
     }
     if !mendings.is_empty() {
-        mend(board, &launch, &mendings).await;
+        mend(board, &mut launch, &mendings).await;
         board.step("mending");
     }
 
     // 6. Postgres
     let launched = launch.start(&mut compute.postmaster).await?;
     board.step("postgres");
+    if launch.suspect_libraries {
+        notes.forget_early_crashes();
+    }
     report::left_out_settings(board, launched.left_out);
     let (socket, role) = (launch.socket(), launched.role.unwrap_or_default());
     Ok(Started { local, pages, page_client, socket, role, standby_name, since, has_kept_slots: !snapshot.slots.is_empty() })
@@ -189,31 +201,59 @@ async fn give_old_wal(
 
 /// Makes subscriptions safe, or reports why they are not. Returns whether any may run.
 ///
-/// It fails if a prepared transaction holds a lock on them, and only a running Postgres can end that. Subscriptions that came with the
-/// branch must not run even then (hazard H-P6c), nor after the next start, which finds the note. The note may go as soon as they are
-/// disabled: until that is committed, the boot record, which the quorum has, says the same.
-async fn secure_subscriptions(board: &Board, launch: &Launch<'_>, subscriptions: Subscriptions, notes: &Notes) -> anyhow::Result<bool> {
-    let is_inherited = subscriptions == Subscriptions::Inherited;
-    let Err(error) = launch.secure_subscriptions(subscriptions).await else {
-        if is_inherited {
-            notes.forget_inherited_subscriptions();
+/// Subscriptions that came with the branch must lose the other branch's slots before anybody connects, or there is no start (hazard
+/// H-P41). The one exception is a prepared transaction that holds a lock on them, since only a running Postgres can end it. Then they are
+/// held, and the next start finds the note. The note may go as soon as they are disabled: until that is committed, the boot record, which
+/// the quorum has, says the same.
+async fn secure_subscriptions(board: &Board, launch: &mut Launch<'_>, subscriptions: Subscriptions, notes: &Notes) -> anyhow::Result<bool> {
+    let outcome = launch.secure_subscriptions(subscriptions).await;
+    match (subscriptions, outcome) {
+        (Subscriptions::Inherited, Ok(())) => notes.forget_inherited_subscriptions(),
+        (_, Ok(())) => {}
+        (Subscriptions::Inherited, Err(error)) if error.is::<Locked>() => {
+            notes.keep_inherited_subscriptions().with_context(|| format!("inherited subscriptions stay enabled: {error:#}"))?;
+            report::held_subscriptions(board);
+            return Ok(false);
         }
-        return Ok(true);
-    };
-    if is_inherited {
-        notes.keep_inherited_subscriptions().with_context(|| format!("inherited subscriptions stay enabled: {error:#}"))?;
+        (Subscriptions::Inherited, Err(error)) => {
+            return Err(error.context("the branch does not start, because its subscriptions cannot be detached from its parent's slots"));
+        }
+        (_, Err(error)) => report::unsafe_subscriptions(board, &error),
     }
-    report::unsafe_subscriptions(board, subscriptions, &error);
-    Ok(!is_inherited)
+    Ok(true)
 }
 
 /// Puts right what the log alone has wrong. A database that cannot be opened for that is still better than none.
-async fn mend(board: &Board, launch: &Launch<'_>, mendings: &[Mending]) {
+async fn mend(board: &Board, launch: &mut Launch<'_>, mendings: &[Mending]) {
     for mending in mendings {
         let database = mending.names.first().map_or("", String::as_str);
         match launch.mend(mending).await {
             Ok(indexes) => indexes.iter().for_each(|index| report::unusable_index(board, database, index)),
             Err(error) => report::not_mended(board, database, &error),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use types::PgTimelineId;
+
+    use super::*;
+    use crate::testing::Stock;
+
+    /// H-P41: `DROP SUBSCRIPTION` on such a branch would drop its parent's slot on the publisher.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_branch_whose_subscriptions_cannot_be_detached_does_not_start() {
+        let mut stock = Stock::prepare(PgTimelineId(1)).await;
+        stock.config.endpoint_dir = Some(stock.config.local_dir.clone());
+        let (board, notes) = (Board::new(&stock.config), Notes::of(&stock.config));
+        std::fs::write(stock.local.data().join("pg_logical/replorigin_checkpoint"), "damaged").unwrap();
+
+        assert!(secure_subscriptions(&board, &mut stock.launch(""), Subscriptions::Inherited, &notes).await.is_err());
+
+        assert!(secure_subscriptions(&board, &mut stock.launch(""), Subscriptions::Own, &notes).await.unwrap());
+        let problems = board.problems.list();
+        assert_eq!(problems[0].code, "subscriptions-unsafe");
+        assert!(!problems[0].message.contains("pg_prepared_xacts"), "no prepared transaction is to blame: {problems:?}");
     }
 }

@@ -14,6 +14,7 @@ mod released;
 mod restore;
 mod standbys;
 mod strangers;
+mod starts;
 mod suites;
 mod supervision;
 mod wal_archive;

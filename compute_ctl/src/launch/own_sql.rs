@@ -1,0 +1,94 @@
+//! Work that must be done before anybody connects: SQL in single-user mode.
+//!
+//! Such a run is a start like any other. It restores origins and prepared transactions, and resets what its settings switch off. So it has
+//! every setting of the user's on which stored state depends (hazard H-P40), and none of the others, which could stand in its way.
+
+use anyhow::bail;
+use tokio::task::spawn_blocking;
+
+use super::{KEEP_ALL_WAL, Launch};
+use crate::boot::Subscriptions;
+use crate::mend::{self, Mending};
+use crate::settings::{AUTO_CONF, SHARED_LIBRARIES, UserSetting};
+use crate::single_user::{self, Locked};
+use crate::{parameters, program};
+
+/// The cumulative statistics, as of the last clean stop.
+const STATISTICS: &str = "pg_stat/pgstat.stat";
+
+impl Launch<'_> {
+    /// Makes subscriptions safe before any of their workers can start.
+    ///
+    /// - Those that came with a new branch are disabled: they would use the same slot on the publisher as the branch that this one came
+    ///   from, and take its changes away (hazard H-P6c).
+    /// - A worker tells the publisher what is flushed, and the publisher forgets it. So that must mean the quorum, not the local disk
+    ///   (hazard H-P6a). It does only with `synchronous_commit = on`, which is no subscription's default.
+    pub async fn secure_subscriptions(&mut self, subscriptions: Subscriptions) -> anyhow::Result<()> {
+        const SYNCHRONOUS: &str = "UPDATE pg_subscription SET subsynccommit = 'on' WHERE subsynccommit <> 'on';\n";
+        const DISABLED: &str = "UPDATE pg_subscription SET subenabled = false, subslotname = NULL;\n";
+        const UNSAFE: &str = "SELECT 'unsafe: ' || count(*) || '.' FROM pg_subscription WHERE subsynccommit <> 'on'";
+
+        let is_inherited = subscriptions == Subscriptions::Inherited;
+        let (disable, or_enabled) = if is_inherited { (DISABLED, " OR subenabled OR subslotname IS NOT NULL") } else { ("", "") };
+        let output = self.single_user(&[], &format!("{SYNCHRONOUS}{disable}{UNSAFE}{or_enabled};\n")).await?;
+        if !output.contains("unsafe: 0.") {
+            bail!("the cluster's subscriptions cannot be made safe: {output}");
+        }
+        Ok(())
+    }
+
+    /// Does what `mend` found in one database, and returns the indexes that stay unusable.
+    pub async fn mend(&mut self, mending: &Mending) -> anyhow::Result<Vec<String>> {
+        let mut unusable = mend::unusable_indexes(&self.single_user(&mending.names, &mending.sql()).await?);
+        if !unusable.is_empty() {
+            unusable = mend::unusable_indexes(&self.single_user(&mending.names, &mend::reindex(&unusable)).await?);
+        }
+        Ok(unusable)
+    }
+
+    /// Runs `sql` in single-user mode, and returns what Postgres printed. The WAL that it writes is streamed with the rest when Postgres
+    /// runs. A setting that prevents the run is left out, also for the start that follows.
+    pub(super) async fn single_user(&mut self, databases: &[String], sql: &str) -> anyhow::Result<String> {
+        let error = match self.run_single_user(databases, sql).await {
+            Err(error) if !error.is::<Locked>() => error,
+            outcome => return outcome,
+        };
+
+        let major = self.instance.major;
+        match self.try_without_data(|setting| parameters::is_for_every_run(&setting.name, major)).await {
+            Ok(culprits) if !culprits.is_empty() => self.leave_out(culprits),
+            // The first error says more than that of a trial.
+            _ => return Err(error),
+        }
+        self.run_single_user(databases, sql).await
+    }
+
+    async fn run_single_user(&self, databases: &[String], sql: &str) -> anyhow::Result<String> {
+        let needed = self.settings.iter().filter(|setting| parameters::is_for_every_run(&setting.name, self.instance.major));
+        let needed: Vec<UserSetting> = needed.cloned().collect();
+        let mut line = self.command_line(&needed);
+        // Nobody streams yet. Prepared transactions keep their locks, and nobody can end one while this runs.
+        line.extend(["synchronous_standby_names=", KEEP_ALL_WAL, "lock_timeout=5s"].map(str::to_owned));
+
+        // A library may have statistics of its own kind. A Postgres without that library discards the whole file, so it is put back.
+        let has_libraries = self.settings().contains_key(SHARED_LIBRARIES);
+        let (config, owner, data) = (self.config.clone(), self.local.owner(), self.local.data());
+        let (databases, sql) = (databases.to_vec(), sql.to_owned());
+        self.write_settings(&needed).await?;
+        let running = spawn_blocking(move || {
+            let path = data.join(STATISTICS);
+            let statistics = if has_libraries { owner.impersonate(|| std::fs::read(&path)).ok() } else { None };
+            let output = single_user::run(|| program::single_user(&config, owner, &data, &line), &data, &databases, &sql);
+            if let Some(statistics) = statistics {
+                owner.impersonate(|| std::fs::write(&path, statistics))?;
+            }
+            output
+        });
+        let outcome = running.await?;
+
+        // Also after a failure, which need not prevent the start: what the user wrote would be lost.
+        self.write_settings(&self.settings).await?;
+        self.write_file(AUTO_CONF, self.auto_conf.clone()).await?;
+        outcome
+    }
+}
