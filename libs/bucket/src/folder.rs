@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use crate::outage::Cause;
+use crate::requests::{self, Kind};
 use crate::{Bucket, BucketError, Put, cached};
 
 /// A temporary file that is older than this and that no writer has locked is left over. Puts look for such files as often.
@@ -38,15 +40,6 @@ struct Shared {
     durable_dirs: Mutex<BTreeSet<PathBuf>>,
     /// When this process last looked for temporary files that are left over.
     swept_at: Mutex<Option<Instant>>,
-}
-
-/// Sorts an error by what the caller can do about it.
-fn bucket_error(key: &str, error: &io::Error) -> BucketError {
-    match error.kind() {
-        ErrorKind::NotFound => BucketError::NotFound(key.into()),
-        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => BucketError::Refused(format!("{key}: {error}")),
-        _ => BucketError::Unavailable(format!("{key}: {error}")),
-    }
 }
 
 /// Every part of a key must be a plain name, so that no key leads out of the folder or into `.tmp`.
@@ -73,7 +66,7 @@ impl Folder {
     ) -> Result<T, BucketError> {
         let shared = self.shared.clone();
         let key = key.to_owned();
-        let task = tokio::task::spawn_blocking(move || work(&shared, &key).map_err(|error| bucket_error(&key, &error)));
+        let task = tokio::task::spawn_blocking(move || work(&shared, &key).map_err(|error| shared.bucket_error(&key, &error).counted()));
         task.await.map_err(|error| BucketError::Unavailable(error.to_string()))?
     }
 }
@@ -83,6 +76,33 @@ fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 impl Shared {
+    /// Sorts an error by what the caller can do about it.
+    fn bucket_error(&self, key: &str, error: &io::Error) -> BucketError {
+        let address = self.root.display().to_string();
+        match error.kind() {
+            ErrorKind::NotFound | ErrorKind::NotADirectory if self.is_gone() => self.gone(),
+            ErrorKind::NotFound => BucketError::NotFound(key.into()),
+            ErrorKind::PermissionDenied => BucketError::Refused(Cause::FolderDenied.sentence(&address, key)),
+            ErrorKind::ReadOnlyFilesystem => BucketError::Refused(Cause::FolderReadOnly.sentence(&address, "")),
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => BucketError::Unavailable(Cause::Full.sentence(&address, "")),
+            // These concern one object.
+            ErrorKind::UnexpectedEof | ErrorKind::IsADirectory => {
+                BucketError::Unavailable(format!("'{key}' cannot be read from the object store {address}: {error}"))
+            }
+            _ => BucketError::Unavailable(Cause::FolderFailed.sentence(&address, format!("{error} {key}").trim_end())),
+        }
+    }
+
+    /// Whether the folder was moved away, or is a bare mount point: an open one holds at least the folder for temporary files. Then "no
+    /// such object" would be a lie.
+    fn is_gone(&self) -> bool {
+        !fs::read_dir(&self.root).is_ok_and(|mut entries| entries.next().is_some())
+    }
+
+    fn gone(&self) -> BucketError {
+        BucketError::Unavailable(Cause::FolderGone.sentence(&self.root.display().to_string(), ""))
+    }
+
     /// Makes the folder with the one for temporary files.
     fn prepare(&self) -> io::Result<()> {
         let temporary = self.root.join(TEMPORARY);
@@ -168,7 +188,7 @@ impl Shared {
     /// What lies directly in `folder`; folders end in `/`, so that the names sort as whole keys do.
     fn names(&self, folder: &str) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(self.root.join(folder)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) if error.kind() == ErrorKind::NotFound && !self.is_gone() => return Ok(Vec::new()),
             entries => entries?,
         };
         let mut names = Vec::new();
@@ -209,20 +229,23 @@ fn is_abandoned(temporary: &Path) -> io::Result<bool> {
 impl Bucket for Folder {
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError> {
         check_key(key)?;
+        requests::count(Kind::Put);
         // "Not found" here means that the folder itself went away.
         self.run(key, move |shared, key| shared.put(key, &bytes)).await.map_err(|error| match error {
-            BucketError::NotFound(key) => BucketError::Unavailable(format!("{key}: the folder is gone")),
+            BucketError::NotFound(_) => self.shared.gone().counted(),
             error => error,
         })
     }
 
     async fn get(&self, key: &str) -> Result<Bytes, BucketError> {
         check_key(key)?;
+        requests::count(Kind::Get);
         self.run(key, |shared, key| fs::read(shared.root.join(key)).map(Bytes::from)).await
     }
 
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
         check_key(key)?;
+        requests::count(Kind::Get);
         if self.is_on_local_disk
             && let Some(bytes) = cached::read(&self.shared.root.join(key), &range)
         {
@@ -245,6 +268,7 @@ impl Bucket for Folder {
         if split > 0 {
             check_key(&prefix[..split - 1])?;
         }
+        requests::count(Kind::List);
         self.run(prefix, move |shared, prefix| {
             let mut keys = Vec::new();
             shared.walk(&prefix[..split], &prefix[split..], limit, &mut keys)?;
@@ -257,19 +281,34 @@ impl Bucket for Folder {
         if let Some(folder) = folder.strip_suffix('/') {
             check_key(folder)?;
         }
+        requests::count(Kind::List);
         let names = self.run(folder, |shared, folder| shared.names(folder)).await?;
         Ok(names.iter().filter_map(|name| name.strip_suffix('/')).map(str::to_owned).collect())
     }
 
     async fn delete(&self, key: &str) -> Result<(), BucketError> {
-        check_key(key)?;
-        match self.run(key, |shared, key| fs::remove_file(shared.root.join(key))).await {
-            Err(BucketError::NotFound(_)) => Ok(()),
-            outcome => outcome,
+        self.delete_all(&[key.to_owned()]).await
+    }
+
+    async fn delete_all(&self, keys: &[String]) -> Result<(), BucketError> {
+        if !keys.is_empty() {
+            requests::count(Kind::Delete);
         }
+        for key in keys {
+            check_key(key)?;
+            match self.run(key, |shared, key| fs::remove_file(shared.root.join(key))).await {
+                Ok(()) | Err(BucketError::NotFound(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     fn is_local(&self) -> bool {
         true
+    }
+
+    fn address(&self) -> String {
+        self.shared.root.display().to_string()
     }
 }

@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -14,7 +15,9 @@ use bytes::Bytes;
 pub mod cached;
 mod folder;
 pub mod format;
+pub mod outage;
 mod probe;
+pub mod requests;
 #[cfg(feature = "s3")]
 mod s3;
 #[cfg(feature = "testing")]
@@ -25,18 +28,29 @@ pub use probe::probe;
 #[cfg(feature = "s3")]
 pub use s3::S3;
 
-/// Why the object store did not do what it was asked. The kind says what the caller can do.
+/// Why the object store did not do what it was asked. The kind says what the caller can do; the text is a whole sentence for people,
+/// which for a failure of the store as a whole is that of [`outage`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BucketError {
     /// No such object. Asking again does not help.
     #[error("the object store has no object '{0}'")]
     NotFound(String),
     /// Passing trouble, or an unknown outcome: ask again.
-    #[error("the object store does not answer: {0}")]
+    #[error("{0}")]
     Unavailable(String),
     /// Refused for a reason that asking again does not change: rights, settings, a bad key.
-    #[error("the object store refuses: {0}")]
+    #[error("{0}")]
     Refused(String),
+}
+
+impl BucketError {
+    /// Counts this error among the process's [failures](requests::failures), unless it is an answer.
+    fn counted(self) -> BucketError {
+        if !matches!(self, BucketError::NotFound(_)) {
+            requests::count_failure();
+        }
+        self
+    }
 }
 
 /// What became of a conditional put.
@@ -74,6 +88,10 @@ pub trait Bucket: Send + Sync {
     }
     /// Whether reading here costs what reading a local file costs, so that a local copy gains nothing.
     fn is_local(&self) -> bool;
+    /// Where the store is, for messages.
+    fn address(&self) -> String {
+        "of this cluster".into()
+    }
 }
 
 /// Opens the object store at `url`: a folder (a path or `file://`), or `s3://BUCKET[/PREFIX]` with credentials and settings from where
@@ -86,9 +104,17 @@ pub async fn open(url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
     }
     let path = url.strip_prefix("file://").unwrap_or(url);
     if path.is_empty() || path.contains("://") {
-        return Err(BucketError::Refused(format!("'{url}' is neither a folder nor s3://BUCKET/PREFIX")));
+        return Err(BucketError::Refused(format!("the object store '{url}' is neither a folder nor s3://BUCKET/PREFIX")));
     }
     Ok(Arc::new(Folder::open(path.as_ref()).await?))
+}
+
+/// Gives up on `work`, which waits for `bucket`, after `timeout`. A put may still land after that.
+pub async fn within<T>(bucket: &dyn Bucket, timeout: Duration, work: impl Future<Output = T>) -> Result<T, BucketError> {
+    tokio::time::timeout(timeout, work).await.map_err(|_| {
+        requests::count_failure();
+        BucketError::Unavailable(outage::no_answer(&bucket.address(), timeout))
+    })
 }
 
 /// Stores an object and says whether the one that is there now is ours (hazard H-D10).
@@ -103,7 +129,9 @@ pub async fn put_once(bucket: &dyn Bucket, key: &str, bytes: Bytes) -> Result<bo
         Put::Created => Ok(true),
         Put::Exists => match bucket.get(key).await {
             Ok(found) => Ok(found == bytes),
-            Err(BucketError::NotFound(key)) => Err(BucketError::Unavailable(format!("'{key}' exists and does not exist"))),
+            Err(BucketError::NotFound(key)) => {
+                Err(BucketError::Unavailable(format!("the object store says that '{key}' exists, and does not have it")))
+            }
             Err(error) => Err(error),
         },
     }

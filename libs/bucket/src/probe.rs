@@ -32,7 +32,9 @@ pub async fn probe(bucket: &dyn Bucket) -> Result<(), BucketError> {
 }
 
 fn refused(what: &str) -> BucketError {
-    BucketError::Refused(format!("it does not honour 'If-None-Match: *': {what}. Use another object store, or a newer version"))
+    BucketError::Refused(format!(
+        "the object store does not honour 'If-None-Match: *': {what}. Use another object store, or a newer version"
+    ))
 }
 
 /// Lets all contenders put one object at once.

@@ -3,32 +3,42 @@
 //! The client repeats failed requests by itself, so "exists" may be the answer to its own earlier attempt: [`crate::put_once`] sorts that
 //! out.
 
+mod errors;
 pub(crate) mod http;
+mod observer;
 
 use std::ops::Range;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use aws_config::SdkConfig;
 use aws_config::environment::EnvironmentVariableRegionProvider;
 use aws_config::meta::region::RegionProviderChain;
 use aws_config::profile::ProfileFileRegionProvider;
-use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_s3::Client;
 use aws_sdk_s3::config::http::HttpResponse;
 use aws_sdk_s3::config::{ProvideCredentials as _, Region, StalledStreamProtectionConfig};
-use aws_sdk_s3::error::{DisplayErrorContext, SdkError};
+use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_s3::primitives::ByteStream;
 use aws_sdk_s3::types::{Delete, Error as KeyError, ObjectIdentifier};
 use aws_types::service_config::ServiceConfigKey;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
+use self::errors::Answer;
+use self::observer::Observer;
+use crate::outage::Cause;
 use crate::{Bucket, BucketError, Put};
 
 /// Most keys that S3 takes in one request.
 const KEYS_PER_DELETE: usize = 1000;
 /// Requests under way at a time while much is deleted.
 const DELETES_AT_ONCE: usize = 8;
+/// Some stores take one write a second for each key (Cloudflare R2), and answer 429 to more. A write waits this long, and up to half as
+/// long again so that contenders part.
+const THROTTLED_PAUSE: Duration = Duration::from_secs(1);
+/// How often a write waits so. Enough for the nodes of a cluster, or the probe's writers, to have a second each.
+const THROTTLED_RETRIES: usize = 10;
 
 /// The objects of one S3 bucket below a prefix.
 pub struct S3 {
@@ -36,6 +46,7 @@ pub struct S3 {
     bucket: String,
     /// Empty, or ends in `/`.
     prefix: String,
+    observer: Observer,
 }
 
 impl S3 {
@@ -49,7 +60,7 @@ impl S3 {
         let settings = aws_config::from_env().http_client(http::client(http::PATIENCE)).region(region).load().await;
         // Asked for now, so that "none" is an answer to whoever starts Varve and not a failure of its first request.
         if let Some(credentials) = settings.credentials_provider() {
-            credentials.provide_credentials().await.map_err(|error| no_credentials(place, &error))?;
+            credentials.provide_credentials().await.map_err(|error| errors::of_credentials(&format!("s3://{place}"), &error))?;
         }
         S3::new(place, &settings)
     }
@@ -65,18 +76,50 @@ impl S3 {
         // Uploads are watched by `http`.
         let downloads = StalledStreamProtectionConfig::enabled().upload_enabled(false).build();
         let config = aws_sdk_s3::config::Builder::from(settings).stalled_stream_protection(downloads);
-        let config = config.force_path_style(has_own_server(settings)).build();
-        Ok(S3 { client: Client::from_conf(config), bucket: bucket.into(), prefix })
+        let observer = Observer::default();
+        let config = config.force_path_style(has_own_server(settings)).interceptor(observer.clone()).build();
+        Ok(S3 { client: Client::from_conf(config), bucket: bucket.into(), prefix, observer })
     }
 
     fn key(&self, key: &str) -> String {
         format!("{}{key}", self.prefix)
     }
 
+    fn error<E>(&self, key: &str, error: &SdkError<E, HttpResponse>) -> BucketError
+    where
+        E: std::error::Error + ProvideErrorMetadata + 'static,
+    {
+        errors::of_request(&self.address(), key, error).counted()
+    }
+
+    /// For requests that need no object to exist: "not found" can only mean the bucket.
+    fn error_of_bucket<E>(&self, key: &str, error: &SdkError<E, HttpResponse>) -> BucketError
+    where
+        E: std::error::Error + ProvideErrorMetadata + 'static,
+    {
+        match self.error(key, error) {
+            BucketError::NotFound(_) => BucketError::Refused(Cause::NoBucket.sentence(&self.address(), "HTTP 404")).counted(),
+            error => error,
+        }
+    }
+
+    /// One object's part of an answer to many deletions.
+    fn not_deleted(&self, error: &KeyError) -> Option<BucketError> {
+        let code = error.code().unwrap_or_default();
+        // The answer has no status for each object: these are the ones that a single deletion would get.
+        let status = match code {
+            "NoSuchKey" => return None,
+            "AccessDenied" => 403,
+            _ => 500,
+        };
+        let answer = Answer { status, code, ..Answer::default() };
+        Some(errors::of_answer(&self.address(), error.key().unwrap_or_default(), &answer).counted())
+    }
+
     async fn read(&self, key: &str, range: Option<String>) -> Result<Bytes, BucketError> {
         let request = self.client.get_object().bucket(&self.bucket).key(self.key(key)).set_range(range);
-        let object = request.send().await.map_err(|error| bucket_error(key, error))?;
-        let body = object.body.collect().await.map_err(|error| BucketError::Unavailable(format!("{key}: {error}")))?;
+        let object = request.send().await.map_err(|error| self.error(key, &error))?;
+        let body = object.body.collect().await.map_err(|error| errors::of_transport(&self.address(), &error).counted())?;
         Ok(body.into_bytes())
     }
 
@@ -86,14 +129,14 @@ impl S3 {
         let names: Result<Vec<ObjectIdentifier>, _> = keys.iter().map(name).collect();
         let names = names.and_then(|names| Delete::builder().set_objects(Some(names)).quiet(true).build());
         let names = names.map_err(|error| BucketError::Refused(error.to_string()))?;
-        let answer = self.client.delete_objects().bucket(&self.bucket).delete(names).send().await;
-        match answer.map_err(|error| bucket_error("deleting", error)) {
-            Ok(answer) => answer.errors().iter().find_map(not_deleted).map_or(Ok(()), Err),
+        let answer = outlast_throttling(|| self.client.delete_objects().bucket(&self.bucket).delete(names.clone()).send()).await;
+        match answer.map_err(|error| errors::of_request(&self.address(), &self.prefix, &error)) {
+            Ok(answer) => answer.errors().iter().find_map(|error| self.not_deleted(error)).map_or(Ok(()), Err),
             Err(BucketError::Refused(_)) => {
                 let requests: Vec<_> = keys.iter().map(|key| self.delete(key)).collect();
                 stream::iter(requests).buffer_unordered(DELETES_AT_ONCE).try_collect().await
             }
-            Err(error) => Err(error),
+            Err(error) => Err(error.counted()),
         }
     }
 
@@ -105,7 +148,7 @@ impl S3 {
             let request = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.key(prefix));
             let wanted = i32::try_from(limit - names.len()).unwrap_or(1000).min(1000);
             let request = request.max_keys(wanted).set_delimiter(delimiter.map(Into::into)).set_continuation_token(token);
-            let page = request.send().await.map_err(|error| bucket_error(prefix, error))?;
+            let page = request.send().await.map_err(|error| self.error_of_bucket(prefix, &error))?;
             token = page.next_continuation_token.clone();
             if delimiter.is_some() {
                 names.extend(page.common_prefixes.unwrap_or_default().into_iter().filter_map(|found| found.prefix));
@@ -120,7 +163,7 @@ impl S3 {
         let folder = |name: &str| name.rfind('/').map_or(0, |slash| slash + 1);
         let is_in_order = |a: &String, b: &String| a[..folder(a)] != b[..folder(b)] || a < b;
         if !names.is_sorted_by(is_in_order) {
-            return Err(BucketError::Refused("it lists objects in no order: S3 Express and the like cannot be used".into()));
+            return Err(BucketError::Refused("the object store lists objects in no order: S3 Express and the like cannot be used".into()));
         }
         names.truncate(limit);
         Ok(names.into_iter().filter_map(|name| name.strip_prefix(&self.prefix).map(str::to_owned)).collect())
@@ -134,54 +177,33 @@ fn has_own_server(settings: &SdkConfig) -> bool {
     named.is_some() || settings.endpoint_url().is_some()
 }
 
-/// The error for missing credentials: why there are none, and what to do.
-fn no_credentials(place: &str, error: &CredentialsError) -> BucketError {
-    let text = DisplayErrorContext(error);
-    match error {
-        CredentialsError::CredentialsNotLoaded(_) => BucketError::Refused(format!(
-            "no credentials for s3://{place}: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give this machine a role"
-        )),
-        CredentialsError::InvalidConfiguration(_) => {
-            BucketError::Refused(format!("the credentials for s3://{place} are set up wrongly: {text}"))
-        }
-        _ => BucketError::Unavailable(format!("no credentials for s3://{place} yet: {text}")),
-    }
+fn has_status<E>(error: &SdkError<E, HttpResponse>, status: u16) -> bool {
+    error.raw_response().is_some_and(|response| response.status().as_u16() == status)
 }
 
-/// Sorts an error by what the caller can do about it.
-fn bucket_error<E>(key: &str, error: SdkError<E, HttpResponse>) -> BucketError
+/// Sends a write again while the store answers "too many requests". The client's own attempts may all fall into one second.
+async fn outlast_throttling<T, E, Sent>(send: impl Fn() -> Sent) -> Result<T, SdkError<E, HttpResponse>>
 where
-    E: std::error::Error + 'static,
+    Sent: Future<Output = Result<T, SdkError<E, HttpResponse>>>,
 {
-    let status = error.raw_response().map(|response| response.status().as_u16());
-    let text = format!("{key}: {}", DisplayErrorContext(&error));
-    match status {
-        Some(404) if !text.contains("NoSuchBucket") => BucketError::NotFound(key.into()),
-        // Conflict, too many requests, and everything that the server takes the blame for except "not implemented".
-        Some(408 | 409 | 429 | 500 | 502..=599) | None => BucketError::Unavailable(text),
-        Some(_) => BucketError::Refused(text),
-    }
-}
-
-/// One object's part of an answer to many deletions.
-fn not_deleted(error: &KeyError) -> Option<BucketError> {
-    let text =
-        format!("{}: {} ({})", error.key().unwrap_or_default(), error.message().unwrap_or_default(), error.code().unwrap_or_default());
-    match error.code() {
-        Some("NoSuchKey") => None,
-        Some("AccessDenied") => Some(BucketError::Refused(text)),
-        _ => Some(BucketError::Unavailable(text)),
+    let mut retries = 0;
+    loop {
+        match send().await {
+            Err(error) if has_status(&error, 429) && retries < THROTTLED_RETRIES => retries += 1,
+            outcome => return outcome,
+        }
+        tokio::time::sleep(THROTTLED_PAUSE.mul_f64(1.0 + rand::random::<f64>() / 2.0)).await;
     }
 }
 
 #[async_trait]
 impl Bucket for S3 {
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError> {
-        let request = self.client.put_object().bucket(&self.bucket).key(self.key(key)).if_none_match("*");
-        match request.body(ByteStream::from(bytes)).send().await {
+        let request = || self.client.put_object().bucket(&self.bucket).key(self.key(key)).if_none_match("*");
+        match outlast_throttling(|| request().body(ByteStream::from(bytes.clone())).send()).await {
             Ok(_) => Ok(Put::Created),
-            Err(error) if error.raw_response().is_some_and(|response| response.status().as_u16() == 412) => Ok(Put::Exists),
-            Err(error) => Err(bucket_error(key, error)),
+            Err(error) if has_status(&error, 412) => Ok(Put::Exists),
+            Err(error) => Err(self.error_of_bucket(key, &error)),
         }
     }
 
@@ -197,7 +219,7 @@ impl Bucket for S3 {
         if bytes.len() as u64 == range.end - range.start {
             return Ok(bytes);
         }
-        Err(BucketError::Unavailable(format!("{key}: asked for bytes {}..{}, got {}", range.start, range.end, bytes.len())))
+        Err(BucketError::Unavailable(format!("the object store gave {} bytes for {}..{} of '{key}'", bytes.len(), range.start, range.end)))
     }
 
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError> {
@@ -210,8 +232,8 @@ impl Bucket for S3 {
     }
 
     async fn delete(&self, key: &str) -> Result<(), BucketError> {
-        let request = self.client.delete_object().bucket(&self.bucket).key(self.key(key));
-        match request.send().await.map_err(|error| bucket_error(key, error)) {
+        let send = || self.client.delete_object().bucket(&self.bucket).key(self.key(key)).send();
+        match outlast_throttling(send).await.map_err(|error| self.error(key, &error)) {
             Ok(_) | Err(BucketError::NotFound(_)) => Ok(()),
             Err(error) => Err(error),
         }
@@ -224,5 +246,14 @@ impl Bucket for S3 {
 
     fn is_local(&self) -> bool {
         false
+    }
+
+    fn address(&self) -> String {
+        let place = format!("s3://{}/{}", self.bucket, self.prefix);
+        let place = place.trim_end_matches('/');
+        match self.observer.server() {
+            Some(server) => format!("{place} at {server}"),
+            None => place.to_owned(),
+        }
     }
 }

@@ -89,6 +89,27 @@ async fn no_key_leads_out_of_the_folder() {
     assert!(matches!(folder.list("../", 1).await, Err(BucketError::Refused(_))));
 }
 
+/// "No such object" would make a pageserver call its layers lost, and an empty listing looks like a new cluster.
+#[tokio::test]
+async fn a_folder_that_is_gone_is_an_outage_and_not_an_empty_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("objects");
+    let folder = Folder::open(&root).await.unwrap();
+    folder.put_if_absent("a/b", Bytes::new()).await.unwrap();
+    std::fs::rename(&root, dir.path().join("away")).unwrap();
+
+    let gone = Some(BucketError::Unavailable(bucket::outage::Cause::FolderGone.sentence(root.to_str().unwrap(), "")));
+    for is_mount_point in [false, true] {
+        if is_mount_point {
+            std::fs::create_dir(&root).unwrap();
+        }
+        assert_eq!(folder.get("a/b").await.err(), gone);
+        assert_eq!(folder.list("a/", 1).await.err(), gone);
+        assert_eq!(folder.put_if_absent("a/c", Bytes::new()).await.err(), gone);
+        assert_eq!(folder.delete("a/b").await.err(), gone);
+    }
+}
+
 /// A store that breaks its promise, as some did (hazard H-D11): always, or in each so-manieth object that several want at once.
 struct Careless {
     store: Folder,

@@ -1,4 +1,4 @@
-//! How the S3 client deals with lines that are slow, stall or break, and where it takes its credentials from.
+//! How the S3 client deals with lines that are slow, stall or break, what it says when a server refuses, and where it takes its credentials from.
 //!
 //! Everybody it talks to is a small server of this file on loopback. Nobody else is ever asked: the service that cloud machines have is
 //! switched off, and whatever a test does not name is a port of loopback where nobody listens.
@@ -9,6 +9,7 @@ use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use bucket::outage::{self, Cause};
 use bucket::testing::server_at;
 use bucket::{Bucket, BucketError, Put, open};
 use bytes::Bytes;
@@ -30,7 +31,7 @@ const FAST: Line = Line { bytes_per_second: 1 << 30, breaks_at: usize::MAX, brea
 /// One request: its first line with all headers, in small letters.
 type Heads = Arc<Mutex<Vec<String>>>;
 
-/// Starts a server that answers each request with what `answer` makes of its head. Returns its address and the heads of all requests that
+/// Starts a server that answers each request with the body, or whole [`response`], that `answer` makes of its head. Returns its address and the heads of all requests that
 /// it has answered.
 async fn serve(line: Line, answer: impl Fn(&str) -> String + Send + Sync + 'static) -> (String, Heads) {
     let socket = TcpSocket::new_v4().unwrap();
@@ -53,13 +54,21 @@ async fn serve(line: Line, answer: impl Fn(&str) -> String + Send + Sync + 'stat
                 while let Some(head) = receive(&mut stream, line, &broken).await {
                     let body = answer(&head);
                     seen.lock().unwrap().push(head);
-                    let text = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+                    let text = if body.starts_with("HTTP/") { body } else { response(200, &body) };
                     stream.write_all(text.as_bytes()).await.unwrap();
                 }
             });
         }
     });
     (url, heads)
+}
+
+fn response(status: u16, body: &str) -> String {
+    format!("HTTP/1.1 {status} -\r\nx-amz-bucket-region: eu-west-3\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+}
+
+fn refusal(status: u16, code: &str) -> String {
+    response(status, &format!("<Error><Code>{code}</Code><Message>no</Message></Error>"))
 }
 
 /// The head of the next request, when all of its body has arrived; `None` when the connection ends.
@@ -122,6 +131,73 @@ async fn an_upload_that_is_cut_off_is_repeated() {
     let (url, heads) = serve(Line { breaks_at: 1 << 20, breaks: Some(2), ..FAST }, |_| String::new()).await;
     let put = server_at(&url, "cut", Duration::from_secs(30)).put_if_absent("layer", vec![7; 12 << 20].into()).await;
     assert_eq!((put, heads.lock().unwrap().len()), (Ok(Put::Created), 1));
+}
+
+/// Lists the store at `url`, and checks that the error is one short sentence with the address and the `expected` cause.
+async fn assert_outage(url: String, expected: Cause) {
+    let text = server_at(&url, "p", Duration::from_secs(5)).list("", 1).await.unwrap_err().to_string();
+    assert_eq!(outage::find(&text), Some((expected, text.as_str())), "{text}");
+    assert!(text.contains(&format!("s3://varve/p at {url} ")) && text.len() < 300 && !text.contains(['{', '\n']), "{text}");
+    assert!(expected != Cause::WrongRegion || text.contains("eu-west-3"), "{text}");
+}
+
+#[tokio::test]
+async fn each_refusal_is_one_sentence_with_address_and_cause() {
+    let cases = [
+        (refusal(403, "AccessDenied"), Cause::Denied),
+        (refusal(403, "SignatureDoesNotMatch"), Cause::CredentialsRejected),
+        (refusal(400, "ExpiredToken"), Cause::CredentialsRejected),
+        (refusal(403, "RequestTimeTooSkewed"), Cause::ClockSkew),
+        (refusal(404, "NoSuchBucket"), Cause::NoBucket),
+        (response(404, "not here"), Cause::NoBucket),
+        (refusal(301, "PermanentRedirect"), Cause::WrongRegion),
+        (refusal(503, "SlowDown"), Cause::Throttled),
+        (refusal(507, "XMinioStorageFull"), Cause::Full),
+        (response(502, "<html>\nBad Gateway\n</html>"), Cause::ServerError),
+        (response(200, "<html>Welcome</html>"), Cause::NotS3),
+    ];
+    let check = async |(answer, cause): (String, Cause)| assert_outage(serve(FAST, move |_| answer.clone()).await.0, cause).await;
+    futures::future::join_all(cases.map(check)).await;
+}
+
+#[tokio::test]
+async fn a_connection_that_fails_is_one_sentence_with_address_and_cause() {
+    // Bound, so that it stays ours, and not listening.
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+
+    let plain = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let without_tls = format!("https://{}", plain.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = plain.accept().await {
+            stream.write_all(response(400, "").as_bytes()).await.unwrap();
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        }
+    });
+
+    let refused = format!("http://{}", closed.local_addr().unwrap());
+    tokio::join!(assert_outage(refused, Cause::ConnectionRefused), assert_outage(without_tls, Cause::Tls));
+}
+
+/// Cloudflare R2 takes one write a second for each key.
+#[tokio::test]
+async fn a_write_waits_while_its_key_is_throttled() {
+    // More refusals than the client's own three attempts, for a put and then for a deletion.
+    let requests = Mutex::new(0);
+    let (url, _) = serve(FAST, move |head| {
+        let mut requests = requests.lock().unwrap();
+        *requests += 1;
+        match (*requests % 4, head.starts_with("put")) {
+            (0, true) => refusal(412, "PreconditionFailed"),
+            (0, false) => String::new(),
+            _ => refusal(429, "TooManyRequests"),
+        }
+    })
+    .await;
+
+    let store = server_at(&url, "p", Duration::from_secs(30));
+    assert_eq!(store.put_if_absent("key", Bytes::new()).await, Ok(Put::Exists));
+    assert_eq!(store.delete("key").await, Ok(()));
 }
 
 /// Puts two objects, four seconds apart, in a process that has only this environment.

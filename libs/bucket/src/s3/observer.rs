@@ -1,0 +1,51 @@
+//! Sees each request of the S3 client as it leaves: counts it, and notes the server that it goes to.
+
+use std::sync::{Arc, OnceLock};
+
+use aws_sdk_s3::config::interceptors::BeforeTransmitInterceptorContextRef;
+use aws_sdk_s3::config::{ConfigBag, Intercept, RuntimeComponents};
+use aws_sdk_s3::error::BoxError;
+
+use crate::requests::{self, Kind};
+
+/// Clones share what they have seen.
+#[derive(Clone, Debug, Default)]
+pub struct Observer {
+    server: Arc<OnceLock<String>>,
+}
+
+impl Observer {
+    /// `scheme://host:port`, as the client has worked it out from its settings; `None` before the first request.
+    pub fn server(&self) -> Option<&str> {
+        self.server.get().map(String::as_str)
+    }
+}
+
+impl Intercept for Observer {
+    fn name(&self) -> &'static str {
+        "Observer"
+    }
+
+    fn read_before_transmit(
+        &self,
+        context: &BeforeTransmitInterceptorContextRef<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        let request = context.request();
+        requests::count(match request.method() {
+            "PUT" => Kind::Put,
+            "DELETE" | "POST" => Kind::Delete,
+            _ if request.uri().contains("list-type=") => Kind::List,
+            _ => Kind::Get,
+        });
+
+        self.server.get_or_init(|| {
+            let (scheme, rest) = request.uri().split_once("://").unwrap_or_default();
+            let authority = rest.split(['/', '?']).next().unwrap_or_default();
+            // A password in the address is not for messages.
+            format!("{scheme}://{}", authority.rsplit('@').next().unwrap_or_default())
+        });
+        Ok(())
+    }
+}
