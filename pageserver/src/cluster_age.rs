@@ -17,6 +17,12 @@ use types::TenantId;
 /// Most that one step counts for. A longer one means that the machine slept, and nobody could look at history meanwhile.
 const STEP_MAX: Duration = Duration::from_secs(5);
 
+/// The time until the next save, in a process that has run for `uptime` and keeps `history_seconds`. Each save takes three requests, so
+/// they grow rare; but a process that keeps crashing still makes its cluster older.
+pub fn save_interval(history_seconds: u64, uptime: Duration) -> Duration {
+    Duration::from_secs((history_seconds / 16).clamp(1, uptime.as_secs().clamp(60, 900)))
+}
+
 /// See the module's text.
 pub struct ClusterAge {
     bucket: Arc<dyn Bucket>,
@@ -61,6 +67,13 @@ impl ClusterAge {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn saves_grow_rare_unless_history_is_short() {
+        let seconds = |history, uptime| save_interval(history, Duration::from_secs(uptime)).as_secs();
+        assert_eq!([0, 240, 86_400].map(|uptime| seconds(7 * 86_400, uptime)), [60, 240, 900]);
+        assert_eq!([0, 160].map(|history| seconds(history, 86_400)), [1, 10]);
+    }
 
     #[tokio::test]
     async fn only_time_in_which_the_cluster_runs_counts() {

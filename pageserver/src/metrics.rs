@@ -89,6 +89,6 @@ impl Metrics {
         }
         let mut text = Vec::new();
         TextEncoder::new().encode(&self.registry.gather(), &mut text)?;
-        Ok(String::from_utf8_lossy(&text).into_owned() + &wire::problems::metrics(&status.problems))
+        Ok(String::from_utf8_lossy(&text).into_owned() + &wire::problems::metrics(&status.problems) + &bucket::requests::metrics())
     }
 }

@@ -10,13 +10,13 @@ use layers::StorageError;
 use tokio::time::{Instant, sleep};
 use types::TimelineId;
 
+use crate::cluster_age::save_interval;
 use crate::context::{Context, OBJECT_STORE_BACKOFF};
 use crate::entry::Entry;
 use crate::monitor::{Monitor, Observation};
 use crate::timeline::StopReason;
 use crate::timelines::Timelines;
 use crate::upkeep;
-use crate::window::work_interval;
 
 /// How often all timelines are looked at.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -93,8 +93,9 @@ async fn reopen_if_ours(timelines: Arc<Timelines>, id: TimelineId) {
 }
 
 async fn save_age(context: Arc<Context>) {
+    let started = Instant::now();
     loop {
-        sleep(work_interval(context.history_seconds)).await;
+        sleep(save_interval(context.history_seconds, started.elapsed())).await;
         if let Err(error) = context.age.save().await {
             tracing::warn!(%error, "the cluster's age was not saved: after a crash, history is kept that much longer");
         }

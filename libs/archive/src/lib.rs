@@ -35,6 +35,6 @@ mod window;
 pub use error::ArchiveError;
 pub use folder::Archive;
 pub use object::Segment;
-pub use pieces::Piece;
+pub use pieces::{Beginning, Piece};
 pub use restore::{Lineage, Restored, Stretch};
 pub use verify::{Findings, verify};

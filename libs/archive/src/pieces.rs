@@ -31,6 +31,30 @@ pub struct Piece {
     pub(crate) object: Object,
 }
 
+/// The pieces of one segment as an uploader knows them: those that it has listed, and those that it has put since.
+///
+/// This may be outdated and still right: a piece is removed only when another object covers it, or when it has expired.
+#[derive(Clone, Debug)]
+pub struct Beginning {
+    segment: Segment,
+    /// Those that reach farthest first.
+    pieces: Vec<Piece>,
+}
+
+impl Beginning {
+    /// From a listing of [`Archive::pieces`].
+    pub fn of(segment: Segment, mut pieces: Vec<Piece>) -> Beginning {
+        let name = segment.name();
+        pieces.retain(|piece| piece.object.segment_name == name);
+        Beginning { segment, pieces }
+    }
+
+    /// Whose pieces they are.
+    pub fn segment(&self) -> Segment {
+        self.segment
+    }
+}
+
 fn parse_lsn(digits: &str) -> Option<Lsn> {
     u64::from_str_radix(digits, 16).ok().map(Lsn)
 }
@@ -81,13 +105,17 @@ impl Archive {
 
     /// The pieces of one segment, those that reach farthest first.
     pub async fn pieces_of(&self, segment: Segment) -> Result<Vec<Piece>, ArchiveError> {
-        let name = segment.name();
-        Ok(self.pieces(segment.timeline_id).await?.into_iter().filter(|piece| piece.object.segment_name == name).collect())
+        Ok(Beginning::of(segment, self.pieces(segment.timeline_id).await?).pieces)
     }
 
     /// Archives what is missing of `wal`, the committed beginning of a segment. Repeating it changes nothing.
     pub async fn extend_beginning(&self, segment: Segment, wal: Bytes) -> Result<(), ArchiveError> {
-        let pieces = self.pieces_of(segment).await?;
+        self.extend(Beginning::of(segment, self.pieces(segment.timeline_id).await?), wal).await.map(drop)
+    }
+
+    /// As [`Archive::extend_beginning`], without a listing. Returns what is known afterwards, for the next call.
+    pub async fn extend(&self, known: Beginning, wal: Bytes) -> Result<Beginning, ArchiveError> {
+        let Beginning { segment, pieces } = known;
         // Where the fewest pieces begin that cover the segment without a gap, and where they end.
         let (mut starts, mut from, mut checksum) = (Vec::new(), 0, None);
         while let Some(piece) = pieces.iter().find(|piece| piece.holds(segment, from)) {
@@ -95,7 +123,7 @@ impl Archive {
             (from, checksum) = (piece.offsets(segment).1, piece.object.checksum);
         }
         if from >= wal.len() {
-            return Ok(());
+            return Ok(Beginning { segment, pieces });
         }
         if checksum != Some(crc32c::crc32c(&wal[..from])) {
             // After the loss of a quorum, WAL may begin anew in the middle of a segment.
@@ -110,21 +138,25 @@ impl Archive {
 
     /// Archives all of `wal`, the committed beginning of a segment, because pieces of it are damaged.
     pub async fn repair_beginning(&self, segment: Segment, wal: Bytes) -> Result<(), ArchiveError> {
-        self.put_piece(segment, wal, 0, self.pieces_of(segment).await?).await
+        self.put_piece(segment, wal, 0, self.pieces_of(segment).await?).await.map(drop)
     }
 
-    /// Puts `wal` from the offset `from` on, then removes those of the `older` pieces that it covers. They were listed before, so two
+    /// Puts `wal` from the offset `from` on, then removes those of the `older` pieces that it covers. They were known before, so two
     /// members cannot remove each other's.
-    async fn put_piece(&self, segment: Segment, wal: Bytes, from: usize, older: Vec<Piece>) -> Result<(), ArchiveError> {
+    async fn put_piece(&self, segment: Segment, wal: Bytes, from: usize, older: Vec<Piece>) -> Result<Beginning, ArchiveError> {
         let lsn = |offset: usize| segment.start().0 + offset as u64;
         let stem = format!("{}pieces/{}.{:016X}-{:016X}", self.folder(segment.timeline_id), segment.name(), lsn(from), lsn(wal.len()));
         let object = Object::put(&*self.bucket, &stem, crc32c::crc32c(&wal), wal.slice(from..)).await?;
         let is_covered = |piece: &Piece| from <= piece.offsets(segment).0 && piece.offsets(segment).1 <= wal.len();
-        let covered: Vec<String> = older.into_iter().filter(is_covered).map(|piece| piece.object.key).collect();
+        let (covered, mut pieces): (Vec<Piece>, Vec<Piece>) = older.into_iter().partition(is_covered);
         if !covered.is_empty() {
             object.get(&*self.bucket, &wal[..from], wal.len() - from).await?;
         }
-        Ok(self.bucket.delete_all(&covered).await?)
+        self.remove_pieces(covered).await?;
+
+        pieces.push(Piece { start_lsn: Lsn(lsn(from)), end_lsn: Lsn(lsn(wal.len())), object });
+        pieces.sort_by_key(|piece| Reverse(piece.end_lsn));
+        Ok(Beginning { segment, pieces })
     }
 
     /// All that pieces hold of a segment, after their checksums have been compared.

@@ -97,6 +97,29 @@ async fn copies_lie_side_by_side_and_the_first_right_one_counts() {
     assert!(store.files("").await.is_empty());
 }
 
+/// Hazard H-S74.
+#[tokio::test]
+async fn uploaders_with_outdated_listings_leave_no_gap() {
+    use rand::{Rng as _, SeedableRng as _};
+
+    let store = Store::new().await;
+    let mut chance = rand::rngs::StdRng::seed_from_u64(74);
+    let wal: Bytes = (0..100_000_u32).map(|number| (number % 251) as u8).collect();
+    let mut members = vec![(Beginning::of(segment(1), vec![]), 0); 3];
+    let mut archived = 0;
+    for _ in 0..150 {
+        // Each merges and removes pieces that the others still know.
+        let (known, len) = &mut members[chance.random_range(0..3)];
+        *len += chance.random_range(1..600);
+        *known =
+            if chance.random_ratio(1, 20) { Beginning::of(segment(1), store.archive.pieces(ID).await.unwrap()) } else { known.clone() };
+        *known = store.archive.extend(known.clone(), wal.slice(..*len)).await.unwrap();
+
+        archived = archived.max(*len);
+        assert!(store.archive.read(segment(1)).await.unwrap() == wal[..archived]);
+    }
+}
+
 #[tokio::test]
 async fn a_beginning_grows_by_pieces_that_stay_few() {
     let store = Store::new().await;

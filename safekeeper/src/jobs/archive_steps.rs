@@ -4,8 +4,9 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use archive::{Archive, ArchiveError, Segment};
+use archive::{Archive, ArchiveError, Beginning, Segment};
 use bytes::Bytes;
 use pgformat::wal::PAGE_SIZE;
 use types::{Lsn, Term};
@@ -15,6 +16,9 @@ use crate::timeline::Timeline;
 /// WAL that an idle timeline keeps on this disk, so that its last records are found without the object store. Less than twice as much is
 /// not worth giving up.
 const RESTING_BYTES: u64 = 64 << 10;
+/// How long a member that uploads pieces goes on from its own, without listing the archive. After that it finds pieces that were lost,
+/// and those that others have added.
+const LISTING_LIFETIME: Duration = Duration::from_secs(300);
 
 /// How far a timeline is archived, as far as this member has seen.
 pub struct Progress {
@@ -26,13 +30,15 @@ pub struct Progress {
     pieces_lsn: Lsn,
     /// The newest term that is noted in the archive; `None` if nobody has looked yet.
     noted_term: Option<Term>,
+    /// The pieces after this member's last upload, and when the archive was listed for them.
+    uploaded: Option<(Beginning, Instant)>,
 }
 
 impl Progress {
     /// Before anybody has looked into the archive.
     pub fn new(timeline: &Timeline, first_local_lsn: Lsn) -> Progress {
         let pieces_lsn = timeline.archived().resting_lsn.max(timeline.identity.start_lsn);
-        Progress { archived_lsn: first_local_lsn, first_local_lsn, pieces_lsn, noted_term: None }
+        Progress { archived_lsn: first_local_lsn, first_local_lsn, pieces_lsn, noted_term: None, uploaded: None }
     }
 
     /// Whether all is archived up to `commit_lsn`, and no whole segment is left on this disk.
@@ -152,14 +158,28 @@ impl Steps<'_> {
         if self.progress.archived_lsn != segment.start() || self.due.pieces_to <= self.progress.pieces_lsn.max(segment.start()) {
             return Ok(());
         }
-        if let Some(piece) = self.archive.pieces(id).await?.first().filter(|piece| piece.end_lsn >= self.due.pieces_to) {
-            self.progress.pieces_lsn = piece.end_lsn.min(commit_lsn);
-            return Ok(());
-        }
-        // If this member is behind, the segment may be finished, or even have expired.
-        if self.archive.checksum(segment).await?.is_none() && segment.start() >= self.archive.begin_lsn(id).await? {
-            self.archive.extend_beginning(segment, self.own_wal(segment).await?).await?;
-        }
+
+        // Taken, so that the round after an error lists again.
+        let uploaded = self.progress.uploaded.take();
+        let (known, listed_at) = match uploaded {
+            Some((known, listed_at)) if known.segment() == segment && listed_at.elapsed() < LISTING_LIFETIME => (known, listed_at),
+            _ => {
+                let pieces = self.archive.pieces(id).await?;
+                if let Some(piece) = pieces.first().filter(|piece| piece.end_lsn >= self.due.pieces_to) {
+                    self.progress.pieces_lsn = piece.end_lsn.min(commit_lsn);
+                    return Ok(());
+                }
+                // If this member is behind, the segment may be finished, or even have expired.
+                if self.archive.checksum(segment).await?.is_some() || segment.start() < self.archive.begin_lsn(id).await? {
+                    self.progress.pieces_lsn = commit_lsn;
+                    return Ok(());
+                }
+                (Beginning::of(segment, pieces), Instant::now())
+            }
+        };
+
+        let known = self.archive.extend(known, self.own_wal(segment).await?).await?;
+        self.progress.uploaded = Some((known, listed_at));
         self.progress.pieces_lsn = commit_lsn;
         Ok(())
     }

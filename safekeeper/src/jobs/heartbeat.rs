@@ -1,6 +1,7 @@
-//! Takes a number in the object store every minute, for as long as the safekeeper runs (`docs/rfcs/0005-registration.md`).
+//! Renews the safekeeper's registration every minute, for as long as it runs (`docs/rfcs/0005-registration.md`): with a new number if the
+//! disk has changed, and otherwise by confirming that its number is still the newest.
 //!
-//! If somebody else has taken it, another copy of this disk is in use, and the safekeeper ends. How numbers are taken is in
+//! If somebody else has taken a number, another copy of this disk is in use, and the safekeeper ends. How numbers are taken is in
 //! `storage::registration`.
 
 use std::sync::Arc;
@@ -9,15 +10,67 @@ use std::time::Duration;
 
 use consensus::{Event, Standing};
 use tokio_util::sync::CancellationToken;
+use types::{Generation, Lsn, Term, TimelineId};
 
 use crate::context::Context;
 use crate::storage::registration::{RENEWAL_INTERVAL, Registration, Verdict};
 use crate::timelines::Timelines;
 
-/// Pause until the object store is asked again, if it could not say at the start whether this disk is in its newest state.
+/// Pause until the object store is asked again, if it could not say whether this disk is in its newest state.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// An unchanged disk takes a number after so many confirmations, which shows that the store still takes writes.
+const CONFIRMATIONS_MAX: u32 = 59;
 /// What it is called among [problems](wire::problems).
 const PROBLEM: &str = "not-registered";
+
+/// Differs whenever the disk has got something that it must not forget: WAL, a vote, a configuration, a timeline or the end of one.
+#[derive(PartialEq, Eq)]
+struct DiskState {
+    /// Groups of writes that were made durable since the process began.
+    syncs: u64,
+    /// For what does not go through those: timelines that were made, copied or deleted.
+    timelines: Vec<(TimelineId, Generation, Term, Lsn)>,
+}
+
+impl DiskState {
+    fn of(timelines: &Timelines) -> DiskState {
+        let syncs = timelines.context.counters.sync_seconds.get_sample_count();
+        let mut timelines: Vec<_> =
+            timelines.states().into_iter().map(|state| (state.timeline_id, state.generation, state.term, state.flush_lsn)).collect();
+        timelines.sort_unstable();
+        DiskState { syncs, timelines }
+    }
+}
+
+/// Chooses between a new number and a confirmation.
+#[derive(Default)]
+struct Renewals {
+    /// The disk as it was before the last number was taken; `None` before the first renewal, and after one that failed.
+    registered: Option<DiskState>,
+    confirmations: u32,
+}
+
+impl Renewals {
+    /// `disk` is from before this call, so that a change during it counts for the next.
+    async fn renew(&mut self, registration: &Registration, disk: DiskState) -> Verdict {
+        let is_unchanged = self.registered.take().is_some_and(|registered| registered == disk);
+        let outcome = if is_unchanged && self.confirmations < CONFIRMATIONS_MAX {
+            self.confirmations += 1;
+            registration.confirm().await
+        } else {
+            self.confirmations = 0;
+            registration.renew().await
+        };
+
+        match outcome {
+            Ok(verdict) => {
+                self.registered = Some(disk);
+                verdict
+            }
+            Err(error) => Verdict::Unknown(error.to_string()),
+        }
+    }
+}
 
 /// Takes numbers until `shutdown`. `verdict` is what the object store said at the start. An error ends the safekeeper: another copy of its
 /// disk is in use.
@@ -28,16 +81,19 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     report(&timelines.context, &verdict);
+    let mut renewals = Renewals::default();
+    let mut has_failed = matches!(verdict, Verdict::Unknown(_));
     loop {
-        let pause = if matches!(verdict, Verdict::Unknown(_)) { RETRY_INTERVAL } else { RENEWAL_INTERVAL };
+        let pause = if has_failed { RETRY_INTERVAL } else { RENEWAL_INTERVAL };
         tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
             () = tokio::time::sleep(pause) => {}
         }
         let latest = match &verdict {
             Verdict::Unknown(_) => registration.check().await?,
-            _ => registration.renew().await.unwrap_or_else(|error| Verdict::Unknown(error.to_string())),
+            _ => renewals.renew(&registration, tokio::task::block_in_place(|| DiskState::of(&timelines))).await,
         };
+        has_failed = matches!(latest, Verdict::Unknown(_));
         if let Verdict::Stranger { newest } = &latest {
             timelines.stop_all();
             anyhow::bail!(
@@ -79,5 +135,32 @@ fn mark_as_listed(timelines: &Timelines) {
     for timeline in timelines.open_timelines(|timeline| timeline.published().peer_state.standing == Standing::Unknown) {
         // A stopped one has no vote.
         let _ = timeline.step(Event::RegistrationConfirmed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use types::{NodeId, TenantId};
+
+    use super::*;
+
+    /// Hazard H-N72.
+    #[tokio::test]
+    async fn each_change_of_the_disk_gets_a_number_and_an_idle_hour_gets_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let registration = Registration::new(dir.path().join("store").to_str(), TenantId([1; 16]), NodeId(1), dir.path());
+        registration.check().await.unwrap();
+        let mut renewals = Renewals::default();
+        let mut number_after = async |syncs, timelines| {
+            assert_eq!(renewals.renew(&registration, DiskState { syncs, timelines }).await, Verdict::Newest);
+            registration.newest_number().await.unwrap().unwrap()
+        };
+
+        for _ in 0..60 {
+            assert_eq!(number_after(0, vec![]).await, 2);
+        }
+        assert_eq!(number_after(0, vec![]).await, 3);
+        assert_eq!(number_after(1, vec![]).await, 4);
+        assert_eq!(number_after(1, vec![(TimelineId([1; 16]), Generation(1), Term(0), Lsn(8))]).await, 5);
     }
 }

@@ -38,5 +38,5 @@ pub fn render(timelines: &Timelines) -> prometheus::Result<String> {
     )?;
     let mut text = Vec::new();
     TextEncoder::new().encode(&registry.gather(), &mut text)?;
-    Ok(String::from_utf8_lossy(&text).into_owned() + &context.problems.metrics())
+    Ok(String::from_utf8_lossy(&text).into_owned() + &context.problems.metrics() + &bucket::requests::metrics())
 }

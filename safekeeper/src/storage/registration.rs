@@ -1,7 +1,7 @@
 //! Proves that this disk is in its newest state (`docs/rfcs/0005-registration.md`).
 //!
 //! A disk that was restored from a copy has forgotten promises and commits, and cannot tell: all its files look as they should. So the
-//! object store counts. At each start, and every minute while it runs, a safekeeper takes the next number there:
+//! object store counts. At each start, and after every minute in which its disk has changed, a safekeeper takes the next number there:
 //!
 //! ```text
 //! TENANT/nodes/safekeeper-ID/NUMBER    20 digits; the content repeats the number and adds a random nonce
@@ -30,7 +30,7 @@ use crate::config::Config;
 use crate::storage::data_dir::DataDir;
 use crate::storage::disk;
 
-/// How often a running safekeeper takes a number, each a small object. A restored disk can lack this much of the past without being found
+/// How often a running safekeeper takes a number, or confirms its last one. A restored disk can lack this much of the past without being found
 /// out.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest that a start waits for the object store. Without an answer, the votes of this member count only together with those of all
@@ -38,6 +38,8 @@ pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 const START_PATIENCE: Duration = Duration::from_secs(5);
 /// How many of the newest numbers stay in the object store. One would do; two let people see that a safekeeper lives.
 const NUMBERS_KEPT: usize = 2;
+/// Older numbers are deleted once there are so many, in one request.
+const NUMBERS_MAX: usize = 16;
 
 const FILE: &str = "registration.json";
 
@@ -155,11 +157,16 @@ impl Registration {
     /// Finds out whether this disk is in its newest state, and takes the next number if so. Ends in a few seconds.
     pub async fn check(&self) -> std::io::Result<Verdict> {
         let ticket = self.read_ticket()?;
-        match tokio::time::timeout(START_PATIENCE, self.compare(ticket)).await {
-            Err(_) => Ok(Verdict::Unknown(format!("the object store does not answer in {} seconds", START_PATIENCE.as_secs()))),
-            Ok(Err(error)) => Ok(Verdict::Unknown(error.to_string())),
-            Ok(Ok(verdict)) => Ok(verdict),
-        }
+        let verdict = self.within(START_PATIENCE, self.compare(ticket)).await;
+        Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_string())))
+    }
+
+    async fn within(&self, timeout: Duration, work: impl Future<Output = Result<Verdict, BucketError>>) -> Result<Verdict, BucketError> {
+        tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
+            // Opening it may be what hangs.
+            let address = self.bucket.get().map_or_else(|| self.object_store.clone().unwrap_or_default(), |bucket| bucket.address());
+            Err(BucketError::Unavailable(bucket::outage::no_answer(&address, timeout)))
+        })
     }
 
     async fn compare(&self, ticket: Ticket) -> Result<Verdict, BucketError> {
@@ -195,26 +202,63 @@ impl Registration {
     pub async fn renew(&self) -> Result<Verdict, BucketError> {
         let ticket = self.read_ticket().map_err(ticket_error)?;
         let number = ticket.taken.map_or(0, |pair| pair.number) + 1;
-        let taken = tokio::time::timeout(RENEWAL_INTERVAL, self.take(number)).await;
-        taken.unwrap_or_else(|_| Err(BucketError::Unavailable(format!("no answer in {} seconds", RENEWAL_INTERVAL.as_secs()))))
+        self.within(RENEWAL_INTERVAL, self.take(number)).await
     }
 
-    async fn take(&self, number: u64) -> Result<Verdict, BucketError> {
+    /// As [`Registration::renew`], with one listing, for a disk that has not changed since its last number: a copy from that time lacks
+    /// nothing, so no new number has to tell the two apart (hazard H-N72).
+    pub async fn confirm(&self) -> Result<Verdict, BucketError> {
+        let Ticket { taken: Some(taken), next: None } = self.read_ticket().map_err(ticket_error)? else { return self.renew().await };
+        let confirming = async {
+            match self.newest_number().await? {
+                Some(newest) if newest == taken.number => Ok(Verdict::Newest),
+                Some(newest) if newest > taken.number => Ok(Verdict::Stranger { newest }),
+                // The store went back in time.
+                _ => self.take(taken.number + 1).await,
+            }
+        };
+        self.within(RENEWAL_INTERVAL, confirming).await
+    }
+
+    /// As [`Registration::renew`], with one put and no listing. That finds a copy which has taken the next number, but not one that has
+    /// deleted it again: so this is only for a caller whose last number is too young for that (hazard H-N73).
+    pub async fn advance(&self) -> Result<Verdict, BucketError> {
+        let ticket = self.read_ticket().map_err(ticket_error)?;
+        let number = ticket.taken.map_or(0, |pair| pair.number) + 1;
+        let advancing = async {
+            let (next, is_ours) = self.put(number).await?;
+            if !is_ours {
+                return Ok(Verdict::Stranger { newest: next.number });
+            }
+            self.write_ticket(Ticket { taken: Some(next), next: None }).map_err(ticket_error)?;
+            Ok(Verdict::Newest)
+        };
+        self.within(RENEWAL_INTERVAL, advancing).await
+    }
+
+    /// Puts `number`, or a higher one that was begun before. Returns it, and whether the object in the store is ours.
+    async fn put(&self, number: u64) -> Result<(Pair, bool), BucketError> {
         let ticket = self.read_ticket().map_err(ticket_error)?;
         // An earlier attempt may still arrive at the object store. So its nonce is used again, never replaced.
         let next = ticket.next.filter(|next| next.number >= number).unwrap_or_else(|| Pair { number, nonce: rand::random() });
         self.write_ticket(Ticket { next: Some(next), ..ticket }).map_err(ticket_error)?;
+
         let content = Bytes::from(serde_json::to_vec(&next).map_err(|error| ticket_error(error.into()))?);
-        let bucket = self.bucket().await?;
-        let is_ours = put_once(bucket, &self.key(next.number), content).await?;
+        Ok((next, put_once(self.bucket().await?, &self.key(next.number), content).await?))
+    }
+
+    async fn take(&self, number: u64) -> Result<Verdict, BucketError> {
+        let (next, is_ours) = self.put(number).await?;
         let numbers = self.numbers().await?;
         let newest = numbers.last().copied().unwrap_or_default().max(next.number);
         if !is_ours || newest != next.number {
             return Ok(Verdict::Stranger { newest });
         }
         self.write_ticket(Ticket { taken: Some(next), next: None }).map_err(ticket_error)?;
-        for old in &numbers[..numbers.len().saturating_sub(NUMBERS_KEPT)] {
-            bucket.delete(&self.key(*old)).await?;
+
+        if numbers.len() >= NUMBERS_MAX {
+            let old: Vec<String> = numbers[..numbers.len() - NUMBERS_KEPT].iter().map(|old| self.key(*old)).collect();
+            self.bucket().await?.delete_all(&old).await?;
         }
         Ok(Verdict::Newest)
     }
@@ -224,11 +268,8 @@ impl Registration {
     pub async fn begin_after(&self, newest: u64) -> std::io::Result<Verdict> {
         let number = newest + 1;
         self.write_ticket(Ticket { taken: None, next: Some(Pair { number, nonce: rand::random() }) })?;
-        let taken = tokio::time::timeout(START_PATIENCE, self.take(number)).await;
-        Ok(match taken {
-            Err(_) => Verdict::Unknown("the object store does not answer".into()),
-            Ok(verdict) => verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_string())),
-        })
+        let verdict = self.within(START_PATIENCE, self.take(number)).await;
+        Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_string())))
     }
 }
 
@@ -314,7 +355,10 @@ mod tests {
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Stranger { newest: 7 }, "a copy from before there were numbers");
         disks.restore(&new);
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest);
-        assert_eq!(disks.open().numbers().await.unwrap(), [7, 8], "old numbers go");
+        for _ in 8..NUMBERS_MAX {
+            disks.open().renew().await.unwrap();
+        }
+        assert_eq!(disks.open().numbers().await.unwrap(), [15, 16], "old numbers go");
     }
 
     #[tokio::test]
@@ -325,11 +369,31 @@ mod tests {
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "the copy starts");
         disks.restore(&original);
         assert_eq!(disks.open().renew().await.unwrap(), Verdict::Stranger { newest: 2 });
-        for _ in 0..4 {
+        for _ in 0..NUMBERS_MAX {
             disks.open().begin_after(disks.open().numbers().await.unwrap().pop().unwrap()).await.unwrap();
         }
         disks.restore(&original);
-        assert_eq!(disks.open().renew().await.unwrap(), Verdict::Stranger { newest: 6 }, "its own next number has been deleted");
+        assert_eq!(disks.open().renew().await.unwrap(), Verdict::Stranger { newest: 18 }, "its own next number has been deleted");
+    }
+
+    /// Hazard H-N72.
+    #[tokio::test]
+    async fn an_unchanged_disk_takes_no_number_and_still_finds_its_copy() {
+        let disks = Disks::new();
+        disks.open().check().await.unwrap();
+        let original = disks.ticket_file();
+        assert_eq!(disks.open().confirm().await.unwrap(), Verdict::Newest);
+        assert_eq!(disks.open().numbers().await.unwrap(), [1]);
+
+        assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "the copy starts");
+        let copy = disks.ticket_file();
+        disks.restore(&original);
+        assert_eq!(disks.open().confirm().await.unwrap(), Verdict::Stranger { newest: 2 });
+        assert_eq!(disks.open().advance().await.unwrap(), Verdict::Stranger { newest: 2 });
+
+        disks.restore(&copy);
+        assert_eq!(disks.open().advance().await.unwrap(), Verdict::Newest);
+        assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "a number without a listing counts at the next start");
     }
 
     /// Dying at each step: nobody becomes a stranger by that (hazard H-N12).
