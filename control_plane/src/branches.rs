@@ -13,7 +13,6 @@ use wire::http::ApiError;
 
 use crate::branch::{Branch, Stage};
 use crate::catalog::{Catalog, CatalogError, MAIN};
-use crate::catalog_store::may_count;
 use crate::history::Moment;
 use crate::state::SharedState;
 use crate::window::check_seconds;
@@ -94,7 +93,7 @@ pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiE
         Ok(branch)
     };
     let not_stored = |error: ApiError| if error.status == StatusCode::SERVICE_UNAVAILABLE { may_remain(error, &new.name) } else { error };
-    let branch = state.catalog.update(add).await.map_err(not_stored)?;
+    let branch = state.catalog.update(add).await?;
     // The quorum may have changed until the branch was in the catalog.
     if let Err(error) = state.storage.create_timeline(&*state.catalog.get().await?, &branch).await {
         // The first failure is what the user should see.
@@ -132,8 +131,15 @@ pub async fn delete(state: &SharedState, name: &str, keep_children: bool) -> Res
         catalog.check_childless(branch)?;
     }
     let kept_for = catalog.branches.heirs(branch.timeline_id);
-    if !branch.deleting {
-        chores::begin_deletion(state, branch).await.map_err(may_count)?;
+    if !branch.deleting
+        && let Err(error) = chores::begin_deletion(state, branch).await
+    {
+        // Only the first step decides. The others are tried again in the background.
+        if state.catalog.get().await?.same_branch(branch).is_ok() {
+            return Err(error);
+        }
+        let message = format!("'{name}' is deleted, and 'varve status' names what is left of it until that is removed too: {error}");
+        return Err(ApiError { message, ..error });
     }
     drop(changing);
     state.chores.notify_one();
@@ -149,7 +155,7 @@ pub async fn set_expiry(state: &SharedState, name: &str, expiry: Expiry) -> Resu
     let _changing = state.change_lock.lock().await;
     let seen = state.catalog.get().await?.live_branch(name)?.clone();
     let set = |branch: &mut Branch| branch.expires_at = expiry.seconds.map(from_now);
-    let branch = state.catalog.update(|catalog| Ok(catalog.change_branch(&seen, set)?)).await.map_err(may_count)?;
+    let branch = state.catalog.update(|catalog| Ok(catalog.change_branch(&seen, set)?)).await?;
     state.deadlines().set(&branch, expiry::now());
     Ok(branch)
 }

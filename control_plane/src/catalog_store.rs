@@ -26,10 +26,17 @@
 //! Dying before the put: nothing happened. After it, before the answer: the change is there, and whoever repeats it finds it made. If this
 //! process lives and the answer got lost, the outcome is open: the same object is put again before anything else, which settles whether the
 //! change counts (hazard H-D10). What a crash leaves of the versions before a snapshot is deleted when the next epoch begins.
+//!
+//! So a put that failed may still count, long after its command has ended. To make that rare, each change first reads from the store: if
+//! that fails, nothing is put, and nothing happens later. If the put itself fails, the error says that the change may still be carried
+//! out, and [`CatalogStore::unsettled_change`] names it until that is decided (hazard H-S70).
+
+mod difference;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bucket::{Bucket, BucketError};
@@ -47,6 +54,10 @@ use crate::catalog_file::{CatalogFile, CatalogFileError, Object};
 const ATTEMPTS: usize = 20;
 /// Edits that are fetched at the same time.
 const PARALLEL: usize = 32;
+/// Longest wait for the read before a change.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// A put that is under way for longer is named as unsettled.
+const SLOW_PUT: Duration = Duration::from_secs(5);
 
 /// The newest catalog, and the only way to change it.
 pub struct CatalogStore {
@@ -59,6 +70,16 @@ pub struct CatalogStore {
     /// Tells of each change of `current`.
     changed: watch::Sender<()>,
     writer: Mutex<Writer>,
+    /// What [`Writer::pending`] would change. Apart from it, because the writer stays locked while a put hangs.
+    unsettled: std::sync::Mutex<Option<Unsettled>>,
+}
+
+#[derive(Clone)]
+struct Unsettled {
+    before: Arc<Catalog>,
+    after: Arc<Catalog>,
+    /// From when on it is worth mentioning.
+    named_from: Instant,
 }
 
 #[derive(Default)]
@@ -74,15 +95,7 @@ fn key(tenant_id: TenantId, version: u64) -> String {
 }
 
 fn not_written(error: &BucketError) -> ApiError {
-    ApiError::unavailable("object_store", format!("the object store does not keep the catalog: {error}"))
-}
-
-/// Adds to an error of the object store that nobody can tell yet whether the change is in the catalog.
-pub fn may_count(error: ApiError) -> ApiError {
-    if error.code != "object_store" {
-        return error;
-    }
-    ApiError { message: format!("{error}. The change may still count once the store is back: 'varve branch list' shows it then"), ..error }
+    ApiError::unavailable("object_store", error.to_string())
 }
 
 impl CatalogStore {
@@ -99,7 +112,15 @@ impl CatalogStore {
     /// As [`CatalogStore::open`], without waiting for the object store: there is no catalog until [`CatalogStore::refresh`].
     pub fn unread(bucket: Arc<dyn Bucket>, tenant_id: TenantId, version_file: PathBuf) -> CatalogStore {
         let current = RwLock::new(Err("the catalog has not been read yet".into()));
-        CatalogStore { bucket, tenant_id, version_file, current, changed: watch::Sender::default(), writer: Mutex::default() }
+        CatalogStore {
+            bucket,
+            tenant_id,
+            version_file,
+            current,
+            changed: watch::Sender::default(),
+            writer: Mutex::default(),
+            unsettled: std::sync::Mutex::default(),
+        }
     }
 
     /// Reads the catalog again: another control plane may have changed it (hazard H-N17).
@@ -130,6 +151,21 @@ impl CatalogStore {
     pub async fn settle(&self) -> Result<(), ApiError> {
         let is_open = self.writer.lock().await.pending.is_some();
         if is_open { self.refresh().await } else { Ok(()) }
+    }
+
+    fn unsettled(&self) -> MutexGuard<'_, Option<Unsettled>> {
+        self.unsettled.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a put has failed or hangs, so that [`CatalogStore::settle`] has work.
+    pub fn has_unsettled_change(&self) -> bool {
+        self.unsettled().as_ref().is_some_and(|change| Instant::now() >= change.named_from)
+    }
+
+    /// What such a put does if it counts, unless users would notice nothing.
+    pub fn unsettled_change(&self) -> Option<String> {
+        let change = self.unsettled().clone().filter(|change| Instant::now() >= change.named_from)?;
+        difference::describe(&change.before, &change.after)
     }
 
     /// The timelines that have a folder beside the catalog, from one listing.
@@ -260,13 +296,32 @@ impl CatalogStore {
     /// faster.
     pub async fn update<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError> {
         let mut writer = self.writer.lock().await;
-        self.settle_pending(&mut writer).await?;
+        let ready = async {
+            self.check_store().await?;
+            self.settle_pending(&mut writer).await
+        };
+        ready.await.map_err(|error| ApiError { message: format!("the change was not made: {error}"), ..error })?;
+        self.apply(&mut writer, change).await
+    }
+
+    /// Makes sure that the store answers, and still has the version that the next one would build on (hazard H-N4).
+    async fn check_store(&self) -> Result<(), ApiError> {
+        let key = key(self.tenant_id, self.file().await?.catalog.version);
+        match bucket::within(&*self.bucket, CHECK_TIMEOUT, self.bucket.get_range(&key, 0..1)).await.flatten() {
+            Ok(_) => Ok(()),
+            // Another control plane's snapshot has replaced it, or the store went back in time.
+            Err(BucketError::NotFound(_)) => self.reload().await,
+            Err(error) => Err(not_written(&error)),
+        }
+    }
+
+    async fn apply<T>(&self, writer: &mut Writer, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError> {
         for _ in 0..ATTEMPTS {
             let current = self.file().await?;
             let mut next = Catalog::clone(&current.catalog);
             let result = change(&mut next)?;
             next.version += 1;
-            if self.put(&mut writer, Some(&current), next).await? {
+            if self.put(writer, Some(&current), next).await? {
                 return Ok(result);
             }
         }
@@ -294,8 +349,20 @@ impl CatalogStore {
         }
         catalog.nonce = rand::random();
         let (file, bytes) = CatalogFile::write(before, catalog);
+        let named_from = Instant::now() + SLOW_PUT;
+        *self.unsettled() = before.map(|before| Unsettled { before: before.catalog.clone(), after: file.catalog.clone(), named_from });
         writer.pending = Some((Arc::new(file), bytes));
-        self.settle_pending(writer).await
+        let error = match self.settle_pending(writer).await {
+            Ok(counts) => return Ok(counts),
+            Err(error) => error,
+        };
+
+        if let Some(change) = self.unsettled().as_mut() {
+            change.named_from = Instant::now();
+        }
+        let Some(change) = self.unsettled_change() else { return Err(error) };
+        let message = format!("{change} may still be carried out, and 'varve status' names it until that is decided: {error}");
+        Err(ApiError { message, ..error })
     }
 
     /// Repeats the last put if its outcome is unknown. Returns whether that change counts; without an open put, `true`.
@@ -311,11 +378,16 @@ impl CatalogStore {
             counts = is_newest || self.has_successor(&file).await?;
         }
         writer.pending = None;
+        *self.unsettled() = None;
         writer.last_nonce = is_newest.then_some(file.catalog.nonce);
         if !counts {
             tracing::info!(version, "another control plane has changed the catalog");
             self.reload().await?;
             return Ok(false);
+        }
+        if self.file().await.is_ok_and(|current| current.catalog.version > version) {
+            // The put had landed long ago, and later versions were read since.
+            return Ok(true);
         }
         *self.current.write().await = Ok(Some(file.clone()));
         self.changed.send_replace(());
@@ -406,7 +478,9 @@ mod tests {
             change(&first).await.unwrap();
         }
         assert!(bucket.get(&key(TENANT, 3)).await.is_err(), "version 3 came and went");
-        assert_eq!(change(&second).await.unwrap(), EDITS_MIN + 3);
+        // As if that had happened right after the read with which a change begins.
+        let made = second.apply(&mut *second.writer.lock().await, |catalog| Ok(catalog.version + 1)).await;
+        assert_eq!(made.unwrap(), EDITS_MIN + 3);
         assert_eq!(change(&first).await.unwrap(), EDITS_MIN + 4);
     }
 
@@ -458,17 +532,54 @@ mod tests {
         assert_eq!(first.get().await.unwrap().epoch_start, 3);
     }
 
+    async fn delete_dev(store: &CatalogStore) -> Result<(), ApiError> {
+        store.update_branch(TimelineId([2; 16]), |dev| dev.deleting = true).await
+    }
+
+    /// H-S70
     #[tokio::test]
-    async fn an_open_outcome_does_not_wait_for_the_next_change() {
+    async fn a_change_that_fails_in_an_outage_does_not_happen_later() {
         let dir = tempfile::tempdir().unwrap();
         let (path, away) = (dir.path().join("objects"), dir.path().join("away"));
         let store = open(&bucket::open(&path.display().to_string()).await.unwrap()).await;
         store.create(catalog()).await.unwrap();
         std::fs::rename(&path, &away).unwrap();
-        assert!(may_count(change(&store).await.unwrap_err()).message.contains("may still count"));
+        assert_eq!(delete_dev(&store).await.unwrap_err().code, "object_store");
+        assert_eq!(store.unsettled_change(), None);
         std::fs::rename(&away, &path).unwrap();
         store.settle().await.unwrap();
-        assert_eq!(store.get().await.unwrap().version, 2);
+        assert_eq!(store.get().await.unwrap().version, 1);
+    }
+
+    /// H-S70
+    #[tokio::test]
+    async fn an_open_outcome_is_named_and_does_not_wait_for_the_next_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(&bucket::open(&dir.path().display().to_string()).await.unwrap()).await;
+        store.create(catalog()).await.unwrap();
+        // Reads work, and the put of the next version fails.
+        let obstacle = dir.path().join(key(TENANT, 2));
+        std::fs::create_dir(&obstacle).unwrap();
+        assert!(delete_dev(&store).await.unwrap_err().message.starts_with("deleting the branch 'dev' may still"));
+        assert!(change(&store).await.unwrap_err().message.starts_with("the change was not made"));
+        assert_eq!(store.unsettled_change().unwrap(), "deleting the branch 'dev'");
+
+        std::fs::remove_dir(&obstacle).unwrap();
+        store.settle().await.unwrap();
+        assert_eq!((store.get().await.unwrap().version, store.unsettled_change()), (2, None));
+    }
+
+    /// H-N4: no poll has to find this out first.
+    #[tokio::test]
+    async fn a_bucket_that_goes_back_under_a_running_control_plane_gets_no_writes() {
+        let (dir, memory) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        let store = CatalogStore::open(bucket.clone(), TENANT, memory.path().into()).await;
+        store.create(catalog()).await.unwrap();
+        change(&store).await.unwrap();
+        bucket.delete(&key(TENANT, 2)).await.unwrap();
+        assert_eq!(change(&store).await.unwrap_err().code, "object_store_older");
+        assert_eq!(store.newest_key().await.unwrap(), Some(key(TENANT, 1)));
     }
 
     /// H-S12

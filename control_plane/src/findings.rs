@@ -1,5 +1,7 @@
 //! What is wrong in a cluster: problems with the process that each was noticed in, for programs and for people.
 
+pub mod store_outage;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};

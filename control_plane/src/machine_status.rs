@@ -40,6 +40,10 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
         let message = format!("{reason}. Until then no endpoint starts, and no branch is made");
         findings.add(CONTROL_PLANE, "catalog-unreadable", "", message);
     }
+    if let Some(change) = state.catalog.unsettled_change() {
+        let message = format!("{change} is not confirmed by the object store, and may still be carried out when that can be used again");
+        findings.add(CONTROL_PLANE, "change-pending", "", message);
+    }
     findings.add_all(CONTROL_PLANE, state.problems.list());
     if let Some(node) = &state.node {
         let name = &node.entry.name;

@@ -20,7 +20,6 @@ use wire::safekeeper::Boundary;
 
 use crate::branch::{Branch, Position, Stage};
 use crate::catalog::{Catalog, CatalogError, MAIN};
-use crate::catalog_store::may_count;
 use crate::endpoints::Paused;
 use crate::history::Moment;
 use crate::state::SharedState;
@@ -159,7 +158,7 @@ async fn switch(state: &SharedState, branch: &Branch, draft: TimelineId, keep_as
         endpoint_files::copy_notes(state, &branch.name, kept).await?;
     }
     let fenced = fence::depose_computes(state, branch).await?;
-    state.catalog.update(|catalog| Ok(catalog.switch_timeline(&fenced, draft, keep_as)?)).await.map_err(may_count)
+    state.catalog.update(|catalog| Ok(catalog.switch_timeline(&fenced, draft, keep_as)?)).await
 }
 
 /// Gives a branch another name. Its endpoints are restarted on the same ports.
@@ -178,7 +177,7 @@ pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<S
         catalog.check_new_name(new_name)?;
         Ok(catalog.change_branch(&branch, |branch| branch.name = new_name.into())?)
     };
-    let branch = state.catalog.update(change).await.map_err(may_count)?;
+    let branch = state.catalog.update(change).await?;
     state.problems.clear_subject(name);
     let left = endpoint_files::delete(state, name).await.err();
     let mut warnings = paused.start_as(state, new_name).await;

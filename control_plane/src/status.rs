@@ -16,7 +16,7 @@ use wire::{pageserver, safekeeper};
 
 use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
-use crate::findings::{ClusterProblem, Findings};
+use crate::findings::{ClusterProblem, Findings, store_outage};
 use crate::hosts::status::{NodeStatus, judge_nodes};
 use crate::lag::Follower;
 use crate::lost_quorum::describe_loss;
@@ -53,6 +53,9 @@ pub struct ClusterStatus {
     /// The same problems for programs.
     #[serde(default)]
     pub problem_details: Vec<ClusterProblem>,
+    /// While the object store cannot be used: what each process says of it. The one problem `store-away` stands for all of these.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outage_details: Vec<ClusterProblem>,
 }
 
 /// A branch's history as the storage roles see it.
@@ -137,12 +140,15 @@ pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
         judge_timelines(&timelines, &mut findings);
         judge_lags(state, &timelines, wal_segment_size, &mut findings);
     }
+    let (shown, outage_details) = store_outage::merge(findings.0);
+    let findings = Findings(shown);
     let branches = timelines.iter().map(|timeline| (timeline.timeline_id.to_string(), timeline.branch.as_str())).collect();
     Ok(ClusterStatus {
         api: state.cluster.api_url(),
         wal_segment_size,
         problems: findings.in_words(&branches),
         problem_details: findings.0,
+        outage_details,
         nodes,
         processes,
         timelines,
@@ -177,11 +183,16 @@ pub async fn keep_looking(state: Arc<SharedState>) {
 /// What monitoring reads: what is wrong as far as no other process can say it, and how the processes do.
 pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
     let status = collect(state).await?;
-    let problems = status.problem_details.into_iter().map(|ClusterProblem { process, problem }| {
+    // Alerts may name any of the codes that an outage stands for. With one node affected, its own problem is the outage.
+    let details = status.outage_details.into_iter().filter(|detail| {
+        let is_same = |shown: &ClusterProblem| shown.process == detail.process && shown.problem.code == detail.problem.code;
+        !status.problem_details.first().is_some_and(is_same)
+    });
+    let problems = status.problem_details.iter().cloned().chain(details).map(|ClusterProblem { process, problem }| {
         let subject = if problem.subject.is_empty() { process } else { format!("{process} {}", problem.subject) };
         Problem { subject, ..problem }
     });
-    let mut text = wire::problems::metrics(&problems.collect::<Vec<_>>());
+    let mut text = wire::problems::metrics(&problems.collect::<Vec<_>>()) + &bucket::requests::metrics();
     // A node tells of its own processes: each is read by monitoring, and none knows the failures of the others.
     let processes = state.processes.list();
     text += "# HELP varve_process_running 1 while a process of this machine lives\n# TYPE varve_process_running gauge\n";

@@ -20,7 +20,6 @@ use super::Updates;
 use crate::blocking::internal;
 use crate::branch::Retention;
 use crate::catalog::Catalog;
-use crate::catalog_store::may_count;
 use crate::cluster::history_in;
 use crate::process_start;
 use crate::roles::PAGESERVER;
@@ -91,7 +90,7 @@ pub async fn set_window(backend: &impl Backend, name: &str, seconds: Option<u64>
     all_done(apply(backend, extensions).await).map_err(not_changed)?;
 
     let promise = |catalog: &mut Catalog| Ok(catalog.change_branch(branch, |branch| branch.set_history(seconds))?);
-    backend.update_catalog(promise).await.map_err(may_count)?;
+    backend.update_catalog(promise).await?;
 
     all_done(apply(backend, |catalog| in_lineage(super::updates(catalog, cluster_seconds))).await).map_err(only_noted)
 }

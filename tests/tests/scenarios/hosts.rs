@@ -130,7 +130,9 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
         hosts.cut(idle, &[0]);
         hosts.boot(idle);
         eventually("it says what it lacks", || {
-            hosts.status(keeper)["problems"].to_string().contains(&format!("n{idle} cannot use the object store"))
+            let status = hosts.status(keeper);
+            let mut problems = status["problem_details"].as_array().into_iter().flatten();
+            problems.any(|problem| problem["code"] == "store-away" && problem["process"] == format!("n{idle}"))
         });
         ledger.progress(20).await;
         hosts.heal();
