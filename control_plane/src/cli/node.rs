@@ -115,7 +115,7 @@ async fn find_roster(url: &str) -> anyhow::Result<RosterStore> {
     if let Some(folder) = url.strip_prefix("file://").filter(|folder| !std::path::Path::new(folder).exists()) {
         bail!("there is no folder {folder}: name the one that 'varve init' was given");
     }
-    RosterStore::find(bucket::open(url).await?).await
+    Ok(RosterStore::find(bucket::open(url).await?).await?.announcing())
 }
 
 /// Looks again and again until `left` finds nothing that is still to be done, and shows what it finds meanwhile.

@@ -5,18 +5,19 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{anyhow, bail};
 use safekeeper::{Registration, Verdict};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::hosts::addresses::REPORTS;
 use crate::hosts::config::NodeConfig;
-use crate::hosts::joining::{self, BEAT, Joined};
+use crate::hosts::joining::{self, Joined};
 use crate::hosts::node::Node;
+use crate::hosts::polling::{NUMBER_INTERVAL, SHORT_INTERVAL, must_list_numbers};
 use crate::hosts::routing::Routing;
 use crate::hosts::view::View;
 use crate::hosts::{failover, following, hosting, pages, quorum, readiness, reports, signing_keys};
@@ -28,6 +29,8 @@ use crate::{blocking, server};
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
 const ENDPOINTS_PATIENCE: Duration = Duration::from_secs(60);
 const STORAGE_PATIENCE: Duration = Duration::from_secs(10);
+/// Longest wait for the object store while a key is exchanged at the start, or a number is taken.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Nodes that are asked to end together get their signals within this time.
 const SIGNAL_SPREAD: Duration = Duration::from_millis(500);
 
@@ -38,7 +41,8 @@ pub async fn run(config: NodeConfig, dir: &Path, shutdown: CancellationToken) ->
     let Joined { node, cluster, listener, numbers } = joined?;
     let node = Arc::new(node);
     // Without the object store the old key has to do, if there is one.
-    let exchanged = timeout(BEAT, signing_keys::exchange(&cluster, &node)).await.context("the object store does not answer").flatten();
+    let exchanged = bucket::within(&**node.roster.bucket(), STORE_TIMEOUT, signing_keys::exchange(&cluster, &node)).await;
+    let exchanged = exchanged.map_err(anyhow::Error::from).flatten();
     exchanged.or_else(|error| cluster.admin_token().map(drop).map_err(|_| error))?;
     let state = Arc::new(SharedState::open(cluster, Some(node.clone())).await?);
     let mut tasks = JoinSet::new();
@@ -64,7 +68,7 @@ pub async fn run(config: NodeConfig, dir: &Path, shutdown: CancellationToken) ->
     tokio::select! {
         stopped = living => stopped,
         served = server::serve(state.clone(), node.loopback.api(), CancellationToken::new()) => served,
-        beaten = keep_beating(numbers) => beaten,
+        overtaken = keep_taking_numbers(&node, numbers) => overtaken,
         ended = tasks.join_next() => Err(anyhow!("background work failed: {ended:?}")),
     }
 }
@@ -95,18 +99,36 @@ async fn control(state: Arc<SharedState>, node: Arc<Node>) {
     }
 }
 
-/// Takes a number with each beat. Returns when a copy of this node has taken one (hazard H-N2).
-async fn keep_beating((numbers, mut verdict): (Registration, Verdict)) -> anyhow::Result<()> {
+/// Renews the node's registration, again and again. Returns when a copy of this node has taken a number (hazard H-N2).
+async fn keep_taking_numbers(node: &Node, (numbers, verdict): (Registration, Verdict)) -> anyhow::Result<()> {
+    let mut is_registered = !matches!(verdict, Verdict::Unknown(_));
+    // When the last number was begun, by both clocks: only the wall clock counts the time in which a machine was suspended.
+    let mut last: Option<(Instant, SystemTime)> = None;
+    let mut unlisted = 0;
     loop {
-        sleep(BEAT).await;
-        let latest = match verdict {
-            Verdict::Unknown(_) => numbers.check().await.ok(),
-            _ => numbers.renew().await.ok(),
+        let begun = (Instant::now(), SystemTime::now());
+        let last_age = last.map(|(instant, time)| instant.elapsed().max(time.elapsed().unwrap_or(Duration::MAX)));
+        let lists = must_list_numbers(last_age, unlisted, node.view().is_degraded());
+        let taking = async {
+            match (is_registered, lists) {
+                (false, _) => numbers.check().await.ok(),
+                (true, true) => numbers.renew().await.ok(),
+                (true, false) => numbers.advance().await.ok(),
+            }
         };
-        match latest {
+
+        // A failure is counted, which makes the node read the store and report what is wrong.
+        match bucket::within(&**node.roster.bucket(), STORE_TIMEOUT, taking).await.ok().flatten() {
             Some(Verdict::Stranger { newest }) => bail!("another copy of this node has taken start number {newest}: this one ends"),
-            Some(Verdict::Unknown(_)) | None => {}
-            Some(latest) => verdict = latest,
+            Some(Verdict::Unknown(_)) | None => {
+                last = None;
+                sleep(SHORT_INTERVAL).await;
+            }
+            Some(Verdict::Newest | Verdict::StoreOutdated(_)) => {
+                (is_registered, last) = (true, Some(begun));
+                unlisted = if lists { 0 } else { unlisted + 1 };
+                sleep_until(begun.0 + NUMBER_INTERVAL).await;
+            }
         }
     }
 }

@@ -3,21 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::findings::store_outage::STORE_AWAY;
 use crate::hosts::node::Node;
+use crate::hosts::polling::{Polls, Read, SHORT_INTERVAL, Situation};
 use crate::hosts::view::View;
 use crate::state::SharedState;
 use crate::{tokens, up};
 
-/// Between two looks of a node that is in control or misses somebody: commands and new nodes change the roster without telling anybody.
-const SHORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two looks of the other nodes.
-const LONG_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a node decides whether to read. Deciding asks nobody.
+const TICK: Duration = Duration::from_millis(250);
 /// A store that takes longer for the roster counts as away.
 const STORE_PATIENCE: Duration = Duration::from_secs(5);
-const PROBLEM: &str = "store-away";
 
 /// The versions of the roster and the catalog that this node has read.
 async fn own_versions(state: &SharedState, node: &Node) -> [u64; 2] {
@@ -29,56 +28,77 @@ fn is_behind(view: &View, [roster, catalog]: [u64; 2]) -> bool {
     view.reports.values().any(|report| report.roster_version > roster || report.catalog_version > catalog)
 }
 
-/// Reads roster and catalog whenever they may be newer. Never returns.
-pub async fn keep_reading(state: Arc<SharedState>, node: Arc<Node>) {
-    let mut catalog_due_at = Instant::now();
-    loop {
-        let view = node.view();
-        let is_due = is_behind(&view, own_versions(&state, &node).await) || !view.has_majority() || Instant::now() >= catalog_due_at;
-        let mut outcome = read(&state, &node, is_due).await;
-        let versions = own_versions(&state, &node).await;
-        if outcome.is_ok() && is_behind(&view, versions) {
-            // A node with a new disk remembers nothing that would show this (hazard H-N4).
-            outcome = Err(anyhow!("it lacks what other nodes have read there, so it is another one, or was restored from a copy"));
-        }
-        node.report(|report| report.reaches_store = outcome.is_ok());
-        if let Err(error) = outcome {
-            let message = format!("it cannot use the object store: {error:#}. Commits go on; nothing starts here, and nothing moves here");
-            if node.problems.set(PROBLEM, "", &message) {
-                tracing::warn!("{message}");
-            }
-            sleep(SHORT_INTERVAL).await;
-            continue;
-        }
-        node.problems.clear(PROBLEM, "");
-        catalog_due_at = if is_due { Instant::now() + LONG_INTERVAL } else { catalog_due_at };
-        let is_calm = |view: &View| view.controller().is_some_and(|id| id != view.own_id) && view.own().misses.is_empty();
-        let next_look = async {
-            sleep(SHORT_INTERVAL).await;
-            let _ = timeout(LONG_INTERVAL, node.until(|view| (!is_calm(view)).then_some(()))).await;
-        };
-        // The own report names what this node writes itself, which needs no reading.
-        let has_news = |view: &View| {
-            is_behind(
-                view,
-                [view.roster.version.max(versions[0]), view.catalog.as_ref().map_or(0, |catalog| catalog.version).max(versions[1])],
-            )
-        };
-        tokio::select! { () = node.until(|view| has_news(view).then_some(())) => {}, () = next_look => {} }
+async fn situation(state: &SharedState, node: &Node, view: &View) -> Situation {
+    Situation {
+        is_behind: is_behind(view, own_versions(state, node).await),
+        has_majority: view.has_majority(),
+        is_degraded: view.is_degraded(),
+        is_in_control: view.is_in_control(),
+        has_unsettled_change: state.catalog.has_unsettled_change(),
+        unknown_callers: node.relay.unknown_callers(),
+        failures: bucket::requests::failures(),
     }
 }
 
-async fn read(state: &SharedState, node: &Node, with_catalog: bool) -> anyhow::Result<()> {
-    let reading_roster = async { timeout(STORE_PATIENCE, node.roster.refresh()).await.context("it does not answer")? };
-    let reading_catalog = async {
-        match state.catalog.trouble().await {
-            Some(_) => up::refresh_catalog(state).await.map(drop)?,
-            None if with_catalog => timeout(2 * STORE_PATIENCE, state.catalog.catch_up()).await.context("it does not answer")??,
-            None => {}
+/// Reads roster and catalog whenever they may be newer. Never returns.
+pub async fn keep_reading(state: Arc<SharedState>, node: Arc<Node>) {
+    let view = node.view();
+    let first = situation(&state, &node, &view).await;
+    let has_succeeded = read_and_report(&state, &node, &view, Read::Everything).await;
+    let mut polls = Polls::new(Instant::now(), first, has_succeeded);
+    loop {
+        let view = node.view();
+        let situation = situation(&state, &node, &view).await;
+        if let Some(what) = polls.due(Instant::now(), situation) {
+            let has_succeeded = read_and_report(&state, &node, &view, what).await;
+            polls.note(Instant::now(), situation, what, has_succeeded);
+        } else if situation.is_behind {
+            // The last read has failed.
+            sleep(TICK).await;
+        } else {
+            let versions = own_versions(&state, &node).await;
+            let _ = timeout(TICK, node.until(|view| is_behind(view, versions).then_some(()))).await;
         }
-        Ok(())
+    }
+}
+
+/// Reads, tells the other nodes and people how that went, and returns whether it succeeded. `view` is from before.
+async fn read_and_report(state: &SharedState, node: &Node, view: &View, what: Read) -> bool {
+    let mut outcome = read(state, node, what).await;
+    if outcome.is_ok() && is_behind(view, own_versions(state, node).await) {
+        // A node with a new disk remembers nothing that would show this (hazard H-N4).
+        outcome =
+            Err(anyhow!("the object store lacks what other nodes have read there, so it is another one, or was restored from a copy"));
+    }
+
+    node.report(|report| report.reaches_store = outcome.is_ok());
+    match &outcome {
+        Ok(()) => node.problems.clear(STORE_AWAY, ""),
+        Err(error) => {
+            if node.problems.set(STORE_AWAY, "", format!("{error:#}")) {
+                tracing::warn!("nothing starts here, and nothing moves here: {error:#}");
+            }
+        }
+    }
+    outcome.is_ok()
+}
+
+async fn read(state: &SharedState, node: &Node, what: Read) -> anyhow::Result<()> {
+    let store = &**node.roster.bucket();
+    let reading_roster =
+        async { if what == Read::RosterVersion { node.roster.refresh_if_changed().await } else { node.roster.refresh().await } };
+    let reading_catalog = async {
+        if state.catalog.trouble().await.is_some() {
+            up::refresh_catalog(state).await?;
+        } else if state.catalog.has_unsettled_change() {
+            // The node that has put it may not be in control any more.
+            state.catalog.refresh().await?;
+        } else if what == Read::Everything {
+            bucket::within(store, 2 * STORE_PATIENCE, state.catalog.catch_up()).await??;
+        }
+        anyhow::Ok(())
     };
-    tokio::try_join!(reading_roster, reading_catalog).map(drop)
+    tokio::try_join!(async { bucket::within(store, STORE_PATIENCE, reading_roster).await? }, reading_catalog).map(drop)
 }
 
 /// Puts each roster and catalog that this node reads or writes into its view. Never returns.

@@ -1,9 +1,9 @@
 //! The start of a node, before anything runs: it finds its entry, makes sure that no copy of it is running, and registers its key.
 //!
 //! # Start numbers (hazard H-N2)
-//! A node takes the next number of `TENANT/nodes/node-ID/` at its start and then with each [`BEAT`], as its safekeeper does for its own
+//! A node takes the next number of `TENANT/nodes/node-ID/` at its start and then every 18 seconds, as its safekeeper does for its own
 //! disk. A folder that lacks the newest number, or lies elsewhere than at its last start, is a copy or a new one. Before it writes
-//! anything it watches the numbers for two beats: if they move, the original lives, and the copy ends.
+//! anything it watches the numbers for longer than that: if they move, the original lives, and the copy ends.
 //!
 //! # Crash story
 //! A key is on the disk before the roster names it. After a crash in between, the next start registers the same key.
@@ -17,12 +17,13 @@ use bucket::{Bucket, BucketError};
 use relay::{Identity, Relay};
 use safekeeper::{Registration, Verdict};
 use tokio::net::TcpListener;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::cluster::{self, Cluster, SAFEKEEPERS_FILE, SETTINGS_FILE, Settings};
 use crate::hosts::addresses::with_port;
 use crate::hosts::config::{NodeConfig, ticket_hash};
 use crate::hosts::node::Node;
+use crate::hosts::polling::WATCH_TIME;
 use crate::hosts::roster::{NodeEntry, NodeRole, Roster};
 use crate::hosts::roster_store::{self, RosterStore};
 use crate::private_files::{sync_dir, write_private};
@@ -34,8 +35,6 @@ pub const NODE_KEY_FILE: &str = "node.key";
 const PLACE_FILE: &str = "place";
 /// Says which object store was found to be good.
 const PROBED_FILE: &str = "probed";
-/// Between two numbers.
-pub const BEAT: Duration = Duration::from_secs(10);
 /// A node that has started before waits no longer for the object store (hazard H-N13).
 const STORE_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -83,7 +82,7 @@ async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterS
     let bucket = bucket::open(&config.object_store).await?;
     if let Some(copy) = roster_store::read_copy(dir)? {
         let store = RosterStore::resume(bucket, copy, Some(dir));
-        let refreshed = timeout(STORE_PATIENCE, store.refresh()).await.context("the object store does not answer").flatten();
+        let refreshed = bucket::within(&**store.bucket(), STORE_PATIENCE, store.refresh()).await.map_err(Into::into).flatten();
         let refreshed = refreshed.inspect_err(|error| tracing::warn!("going on with the nodes known before: {error:#}"));
         return Ok((store, refreshed.is_ok()));
     }
@@ -135,7 +134,7 @@ async fn take_number(numbers: &Registration, dir: &Path, name: &str) -> anyhow::
 /// Fails if somebody else takes this node's numbers.
 async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()> {
     let Some(newest) = numbers.newest_number().await? else { return Ok(()) };
-    let patience = 2 * BEAT.as_secs() + 2;
+    let patience = WATCH_TIME.as_secs();
     tracing::warn!("this folder is new, or a copy: looking for {patience} s whether '{name}' runs elsewhere");
     for _ in 0..patience {
         sleep(Duration::from_secs(1)).await;

@@ -13,6 +13,8 @@
 //! ```text
 //! addresses      ports, and names of services (pure)
 //! roster         which nodes there are (pure)
+//! polling        when a node asks the object store (pure)
+//! announcing     tells the nodes of a command's change of the roster
 //! roster_store   the roster in the object store
 //! config         node.toml
 //! view           what a node knows, and what follows from it (pure)
@@ -35,6 +37,7 @@
 
 pub mod addresses;
 pub mod agent;
+mod announcing;
 pub mod config;
 mod failover;
 mod following;
@@ -43,6 +46,7 @@ pub mod joining;
 pub mod node;
 mod pages;
 pub mod placement;
+mod polling;
 mod quorum;
 mod readiness;
 mod reports;

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, watch};
 use types::TenantId;
 
+use crate::hosts::announcing::announce;
 use crate::hosts::roster::Roster;
 use crate::private_files::write_private;
 
@@ -77,6 +78,8 @@ pub struct RosterStore {
     current: watch::Sender<Arc<Roster>>,
     /// Held while the store is read or written, so that `current` never goes back.
     turn: Mutex<()>,
+    /// Whether each change is announced to the nodes. A node's own changes are in its reports instead.
+    announces: bool,
 }
 
 impl RosterStore {
@@ -106,9 +109,20 @@ impl RosterStore {
     /// Goes on from a roster that was seen before, without asking the store. It is copied into `dir`, and so is each newer one.
     pub fn resume(bucket: Arc<dyn Bucket>, roster: Roster, dir: Option<&Path>) -> RosterStore {
         let copy_file = dir.map(|dir| dir.join(COPY_FILE));
-        let store = RosterStore { bucket, copy_file, current: watch::Sender::new(Arc::new(roster.clone())), turn: Mutex::default() };
+        let store = RosterStore {
+            bucket,
+            copy_file,
+            current: watch::Sender::new(Arc::new(roster.clone())),
+            turn: Mutex::default(),
+            announces: false,
+        };
         store.remember(roster);
         store
+    }
+
+    /// For commands: the nodes are told of each change.
+    pub fn announcing(self) -> RosterStore {
+        RosterStore { announces: true, ..self }
     }
 
     /// The object store.
@@ -130,6 +144,15 @@ impl RosterStore {
     pub async fn refresh(&self) -> anyhow::Result<Arc<Roster>> {
         let _turn = self.turn.lock().await;
         self.reload().await
+    }
+
+    /// As [`RosterStore::refresh`], with a single request if the newest version has the known number.
+    pub async fn refresh_if_changed(&self) -> anyhow::Result<Arc<Roster>> {
+        let known = self.get();
+        if newest_key(&*self.bucket, known.tenant_id).await? == Some(key(known.tenant_id, known.version)) {
+            return Ok(known);
+        }
+        self.refresh().await
     }
 
     async fn reload(&self) -> anyhow::Result<Arc<Roster>> {
@@ -168,8 +191,12 @@ impl RosterStore {
                 return Ok(result);
             }
             (next.version, next.nonce) = (current.version + 1, rand::random());
-            if bucket::put_once(&*self.bucket, &key(next.tenant_id, next.version), Bytes::from(encode(&next))).await? {
+            let put = bucket::put_once(&*self.bucket, &key(next.tenant_id, next.version), Bytes::from(encode(&next))).await;
+            if put.context("the change may have been stored all the same, so look before you repeat it")? {
                 self.remember(next);
+                if self.announces {
+                    announce(&current, &self.get()).await;
+                }
                 return Ok(result);
             }
         }

@@ -135,6 +135,11 @@ impl View {
         self.controller() == Some(self.own_id)
     }
 
+    /// Whether this node misses another one, or nobody is in control.
+    pub fn is_degraded(&self) -> bool {
+        !self.own().misses.is_empty() || self.controller().is_none()
+    }
+
     /// The endpoints that should run.
     pub fn wanted_endpoints(&self) -> impl Iterator<Item = (&Branch, EndpointKind)> {
         let branches = self.catalog.iter().flat_map(|catalog| catalog.branches.watched()).filter(|branch| !branch.deleting);

@@ -18,6 +18,7 @@ mod tls;
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -58,12 +59,19 @@ pub type Handler = Arc<dyn Fn(Connection) -> BoxFuture<'static, ()> + Send + Syn
 pub struct Relay {
     identity: Arc<Identity>,
     routes: watch::Sender<Routes>,
+    unknown_callers: Arc<AtomicU64>,
 }
 
 impl Relay {
     /// Without routes, and trusting nobody.
     pub fn new(identity: Identity) -> Relay {
-        Relay { identity: Arc::new(identity), routes: watch::Sender::default() }
+        Relay { identity: Arc::new(identity), routes: watch::Sender::default(), unknown_callers: Arc::default() }
+    }
+
+    /// How many callers have spoken without showing a trusted key. Such a one may know of newer routes. One that only connects, as a
+    /// health check does, is not counted.
+    pub fn unknown_callers(&self) -> u64 {
+        self.unknown_callers.load(Ordering::Relaxed)
     }
 
     /// The key by which other nodes know this one.
@@ -180,7 +188,12 @@ impl Relay {
     /// Returns the connection of a trusted caller, its key, and the service that it asks for.
     async fn greet(&self, stream: TcpStream) -> io::Result<(Connection, PublicKey, String)> {
         let trusted = self.routes.borrow().trusted.clone();
-        let (mut stream, key) = self.identity.accept(stream, trusted).await?;
+        let accepted = self.identity.accept(stream, trusted).await;
+        if accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
+            self.unknown_callers.fetch_add(1, Ordering::Relaxed);
+        }
+
+        let (mut stream, key) = accepted?;
         let mut name = Vec::new();
         while name.len() <= NAME_LEN_MAX {
             match stream.read_u8().await? {

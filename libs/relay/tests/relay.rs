@@ -85,6 +85,35 @@ async fn both_sides_must_have_the_registered_key() {
     assert!(caller.call(&peer, "another").await.is_err());
 }
 
+#[tokio::test]
+async fn new_nodes_and_commands_are_noticed_and_health_checks_are_not() {
+    let caller = new_relay();
+    let (server, _, peer) = server_for(&caller).await;
+    // Returns when the server is done with this caller.
+    let say = async |words: &[u8]| {
+        let mut stream = TcpStream::connect(&peer.address).await.unwrap();
+        stream.write_all(words).await.and(stream.shutdown().await).unwrap();
+        let _ = stream.read_to_end(&mut Vec::new()).await;
+    };
+    let counts = async |expected| {
+        let reached = async {
+            while server.unknown_callers() < expected {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), reached).await.unwrap();
+        assert_eq!(server.unknown_callers(), expected);
+    };
+
+    say(b"").await;
+    caller.call(&peer, SERVICE).await.unwrap();
+    counts(0).await;
+    say(b"the roster has changed\n").await;
+    counts(1).await;
+    assert!(new_relay().call(&peer, SERVICE).await.is_err());
+    counts(2).await;
+}
+
 /// Hazards H-N14 and H-N19.
 #[tokio::test]
 async fn a_connection_ends_with_its_route_or_with_the_trust_in_its_caller() {

@@ -1,0 +1,48 @@
+//! Tells the nodes that a command has changed the roster, so that they need not poll for it.
+//!
+//! A command has no key that nodes know, and needs none: a node reads the roster whenever it turns a caller away, since that may be a new
+//! node. It believes only the object store, and asks that at most once a second.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::hosts::polling::ROSTER_INTERVAL;
+use crate::hosts::roster::Roster;
+
+/// Longest wait for the first node to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest wait for the others after that. Those that are later hear it from the first.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Tells the nodes that the roster `before` has become `after`.
+///
+/// If none can be reached, they find the change with their next poll. A change of keys waits for that, because its command goes on as
+/// if the nodes knew: it retires the old keys, or says that they are void.
+pub async fn announce(before: &Roster, after: &Roster) {
+    let keys = |roster: &Roster| (roster.key_generation, roster.key_generation_min);
+    let has_nodes = after.nodes.iter().any(|node| node.key.is_some());
+    if !call_nodes(after).await && has_nodes && keys(before) != keys(after) {
+        sleep(ROSTER_INTERVAL).await;
+    }
+}
+
+/// Calls all nodes that have ever started, and returns whether one was reached.
+async fn call_nodes(roster: &Roster) -> bool {
+    let call = async |address: String| TcpStream::connect(address).await?.write_all(b"the roster has changed\n").await;
+    let mut calls: FuturesUnordered<_> = roster.nodes.iter().filter_map(|node| Some(call(node.peer()?.address))).collect();
+
+    let mut deadline = Instant::now() + CONNECT_TIMEOUT;
+    let mut has_reached = false;
+    while let Ok(Some(outcome)) = timeout_at(deadline, calls.next()).await {
+        if outcome.is_ok() {
+            deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
+            has_reached = true;
+        }
+    }
+    has_reached
+}
