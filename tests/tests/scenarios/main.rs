@@ -6,6 +6,7 @@ mod durability;
 mod files_without_wal;
 mod hosts;
 mod majors;
+mod object_store;
 mod old_disks;
 mod owners;
 mod pages;

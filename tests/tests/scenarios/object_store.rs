@@ -1,0 +1,110 @@
+//! What a cluster asks of its object store, and what it says when that is away.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use harness::{Cluster, Hosts, PATIENCE, eventually, in_own_network};
+use serde_json::Value;
+
+/// The requests of these `kinds` that all processes with this `role` have made, by their metrics.
+async fn requests(status: &Value, role: &str, kinds: &[&str]) -> u64 {
+    let processes = status["processes"].as_array().expect("processes").iter();
+    let mut counts = Vec::new();
+    for process in processes.filter(|process| process["id"].as_str().expect("an id").starts_with(role) && process["running"] == true) {
+        let url = format!("http://{}/metrics", process["listen_http"].as_str().expect("an address"));
+        let metrics = reqwest::get(url).await.expect("an answer").text().await.expect("metrics");
+        for kind in kinds {
+            let name = format!("varve_object_store_requests_total{{kind=\"{kind}\"}} ");
+            let count = metrics.lines().find_map(|line| line.strip_prefix(&name)).expect("a count of requests");
+            counts.push(count.parse::<u64>().expect("a number"));
+        }
+    }
+    assert!(!counts.is_empty(), "no {role} runs: {status:#}");
+    counts.iter().sum()
+}
+
+fn codes(status: &Value, list: &str) -> Vec<String> {
+    status[list].as_array().into_iter().flatten().map(|problem| problem["code"].as_str().expect("a code").to_owned()).collect()
+}
+
+fn files_in(folder: &Path) -> usize {
+    std::fs::read_dir(folder).map_or(0, Iterator::count)
+}
+
+#[tokio::test]
+async fn a_further_piece_of_wal_needs_no_listing() {
+    let cluster = Cluster::start(&[]);
+    let settings = std::fs::read_to_string(cluster.dir.join("cluster.toml")).expect("settings");
+    let tenant = settings.lines().find_map(|line| line.strip_prefix("tenant_id = ")).expect("a tenant").trim_matches('"');
+    let pieces = cluster.dir.join(format!("objects/{tenant}/wal/{}/pieces", cluster.timeline_of("main")));
+    let commit_a_piece = || {
+        let before = files_in(&pieces);
+        cluster.sql("main", "SELECT pg_logical_emit_message(true, 'piece', '')");
+        eventually("a piece is archived", || files_in(&pieces) > before);
+    };
+
+    commit_a_piece();
+    let (status, begun) = (cluster.json(&["status"]), Instant::now());
+    let before = requests(&status, "safekeeper", &["list"]).await;
+    commit_a_piece();
+    commit_a_piece();
+    let listings = requests(&status, "safekeeper", &["list"]).await - before;
+    // Each minute, three registrations and two members that see whether the first has done its work. Listing for each piece takes 14.
+    assert!(listings <= 7 * (1 + begun.elapsed().as_secs() / 60), "{listings} listings");
+}
+
+/// Hazards H-S70 and H-S71.
+#[test]
+fn an_outage_is_one_problem_and_a_deletion_that_it_fails_does_not_happen() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["branch", "create", "dev"]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1");
+    let (store, away) = (cluster.dir.join("objects"), cluster.dir.join("away"));
+    std::fs::rename(&store, &away).expect("a folder");
+
+    let (_, message) = cluster.refused(&["branch", "delete", "dev"]);
+    assert!(message.contains(store.to_str().expect("a path")), "{message}");
+    cluster.sql("main", "INSERT INTO t VALUES (2)");
+    let mut status = Value::Null;
+    eventually("several jobs have failed", || {
+        status = cluster.json(&["status"]);
+        codes(&status, "outage_details").len() > 1
+    });
+    assert_eq!(codes(&status, "problem_details"), ["store-away"], "{status:#}");
+    assert_eq!(status["problems"].as_array().map(Vec::len), Some(1));
+
+    std::fs::rename(&away, &store).expect("a folder");
+    eventually("the outage is over", || cluster.problems() == "[]");
+    // Any change of the catalog would carry out an earlier one first.
+    cluster.varve(&["branch", "create", "child", "--from", "dev"]);
+    assert_eq!(cluster.sql("dev", "SELECT 1"), "1");
+}
+
+#[test]
+fn idle_nodes_seldom_ask_the_store_and_still_hear_of_changes_at_once() {
+    in_own_network(async {
+        const ALL: &[&str] = &["get", "put", "list", "delete"];
+        let hosts = Hosts::start_on_loopback(3);
+        let status = hosts.status(1);
+
+        // A number of each node and a listing of the roster can fall into any such time. One poll a second would not fit.
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let before = requests(&status, "control-plane", ALL).await;
+            tokio::time::sleep(Duration::from_secs(8)).await;
+            let made = requests(&status, "control-plane", ALL).await - before;
+            if made <= 4 {
+                break;
+            }
+            assert!(Instant::now() < deadline, "{made} requests in 8 s");
+        }
+
+        // With the poll alone, which comes every 25 seconds, these four changes would take more than 75.
+        let begun = Instant::now();
+        for (command, state) in [("drain", "drained"), ("resume", "active")].repeat(2) {
+            hosts.varve(0, &["node", command, "n2", "--object-store", &hosts.object_store]);
+            eventually("the nodes know", || hosts.status(1)["nodes"][1]["state"] == state);
+        }
+        assert!(begun.elapsed() < Duration::from_secs(70), "three intervals have passed");
+    });
+}
