@@ -56,9 +56,13 @@ fn open_log(log: &Path) -> anyhow::Result<File> {
     Ok(file)
 }
 
-/// Why a role did not start: the last lines of its log, and what to do about the commonest reason.
+/// Why a role did not start: the last lines of its log, and what to do about the commonest reasons.
 pub fn start_failure(log: &Path) -> String {
     let tail = log_tail(log);
+    // A role that waits for the object store says the same again and again.
+    if let Some((_, sentence)) = tail.lines().next_back().and_then(bucket::outage::find) {
+        return sentence.to_owned();
+    }
     if tail.lines().next_back().is_some_and(|line| line.contains("Address already in use")) {
         return format!(
             "{tail}\nAnother program has that port: end it, or change the port in cluster.toml (of a safekeeper in safekeepers.toml)"
@@ -83,6 +87,17 @@ pub fn log_tail(log: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_start_that_fails_for_the_object_store_is_told_in_one_sentence() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let sentence = bucket::outage::Cause::Denied.sentence("s3://b", "");
+        std::fs::write(&log, format!("WARN waiting error={sentence}\n").repeat(3)).unwrap();
+        assert_eq!(start_failure(log.path()), sentence);
+
+        std::fs::write(&log, format!("WARN waiting error={sentence}\nERROR another reason")).unwrap();
+        assert!(start_failure(log.path()).ends_with("another reason"));
+    }
 
     #[test]
     fn only_its_owner_reads_a_log() {
