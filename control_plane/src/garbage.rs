@@ -132,6 +132,7 @@ async fn remove_timeline(bucket: &dyn Bucket, tenant_id: TenantId, id: TimelineI
         // Uploads that were under way at the deletion may have landed after it.
         for folder in [format!("{tenant_id}/wal/{id}/"), format!("{tenant_id}/slots/{id}/")] {
             bucket.delete_all(&bucket.list(&folder, usize::MAX).await?).await?;
+            bucket.remove_empty_folders(&folder).await?;
         }
     }
 
@@ -143,5 +144,5 @@ async fn remove_timeline(bucket: &dyn Bucket, tenant_id: TenantId, id: TimelineI
         bucket.delete_all(earlier).await?;
         bucket.delete(newest).await?;
     }
-    Ok(())
+    bucket.remove_empty_folders(&folder).await
 }

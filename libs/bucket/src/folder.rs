@@ -25,6 +25,8 @@ use crate::{Bucket, BucketError, Put, cached};
 const ABANDONED: Duration = Duration::from_secs(5);
 /// The same where the file system has no locks. Nothing writes one object for this long.
 const ABANDONED_WITHOUT_LOCKS: Duration = Duration::from_secs(24 * 3600);
+/// Most directories that are remembered as durable. Deleted timelines would fill the memory with theirs.
+const DURABLE_DIRS_MAX: usize = 50_000;
 const TEMPORARY: &str = ".tmp";
 
 /// Objects as files below one folder. Several processes of one machine may share it.
@@ -149,10 +151,21 @@ impl Shared {
         Ok(())
     }
 
+    /// Forgets which directories are durable, if another process has removed `path` or there are too many.
+    fn check_durable_dirs(&self, path: &Path) {
+        let mut dirs = self.durable_dirs.lock().unwrap_or_else(PoisonError::into_inner);
+        // Without the folder for temporary files the whole store is away, and nothing must be made in its place.
+        let was_removed = dirs.contains(path) && !path.is_dir() && self.root.join(TEMPORARY).is_dir();
+        if was_removed || dirs.len() > DURABLE_DIRS_MAX {
+            dirs.clear();
+        }
+    }
+
     fn put(&self, key: &str, bytes: &[u8]) -> io::Result<Put> {
         self.sweep();
         let path = self.root.join(key);
         let parent = path.parent().unwrap_or(&self.root);
+        self.check_durable_dirs(parent);
         self.make_dir(parent)?;
         if path.exists() {
             return sync_dir(parent).map(|()| Put::Exists);
@@ -183,6 +196,30 @@ impl Shared {
             if name.ends_with('/') { self.walk(&path, "", limit, keys)? } else { keys.push(path) }
         }
         Ok(())
+    }
+
+    fn sizes(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+        let mut keys = Vec::new();
+        self.walk(folder, "", usize::MAX, &mut keys)?;
+        let mut sizes = Vec::new();
+        for key in keys {
+            match fs::metadata(self.root.join(&key)) {
+                Ok(file) => sizes.push((key, file.len())),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(sizes)
+    }
+
+    fn remove_empty_folders(&self, folder: &str) -> io::Result<()> {
+        for name in self.names(folder)?.iter().filter(|name| name.ends_with('/')) {
+            self.remove_empty_folders(&format!("{folder}{name}"))?;
+        }
+        match fs::remove_dir(self.root.join(folder)) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::DirectoryNotEmpty) => Ok(()),
+            outcome => outcome,
+        }
     }
 
     /// What lies directly in `folder`; folders end in `/`, so that the names sort as whole keys do.
@@ -284,6 +321,17 @@ impl Bucket for Folder {
         requests::count(Kind::List);
         let names = self.run(folder, |shared, folder| shared.names(folder)).await?;
         Ok(names.iter().filter_map(|name| name.strip_suffix('/')).map(str::to_owned).collect())
+    }
+
+    async fn sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, BucketError> {
+        check_key(folder.trim_end_matches('/'))?;
+        requests::count(Kind::List);
+        self.run(folder, Shared::sizes).await
+    }
+
+    async fn remove_empty_folders(&self, folder: &str) -> Result<(), BucketError> {
+        check_key(folder.trim_end_matches('/'))?;
+        self.run(folder, Shared::remove_empty_folders).await
     }
 
     async fn delete(&self, key: &str) -> Result<(), BucketError> {

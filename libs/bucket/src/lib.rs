@@ -76,6 +76,23 @@ pub trait Bucket: Send + Sync {
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError>;
     /// The names directly below `folder` (which ends in `/`, or is empty) that have objects below them.
     async fn folders(&self, folder: &str) -> Result<Vec<String>, BucketError>;
+    /// All keys below `folder` (which ends in `/`), each with its object's length.
+    async fn sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, BucketError> {
+        let mut sizes = Vec::new();
+        for key in self.list(folder, usize::MAX).await? {
+            match self.get(&key).await {
+                Ok(bytes) => sizes.push((key, bytes.len() as u64)),
+                Err(BucketError::NotFound(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(sizes)
+    }
+    /// Removes `folder` (which ends in `/`) and the folders below it, as far as they hold no object. S3 has no such folders. A put into
+    /// one of them at the same moment may fail.
+    async fn remove_empty_folders(&self, _folder: &str) -> Result<(), BucketError> {
+        Ok(())
+    }
     /// Removes the object; it is no error if there is none.
     async fn delete(&self, key: &str) -> Result<(), BucketError>;
     /// Removes all these objects, in as few requests as the store needs; it is no error if some are not there. After an error some may be

@@ -231,6 +231,18 @@ impl Bucket for S3 {
         Ok(names.iter().filter_map(|name| name.strip_prefix(folder)?.strip_suffix('/')).map(str::to_owned).collect())
     }
 
+    async fn sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, BucketError> {
+        let mut pages = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.key(folder)).into_paginator().send();
+        let mut sizes = Vec::new();
+        while let Some(page) = pages.next().await {
+            for object in page.map_err(|error| self.error_of_bucket(folder, &error))?.contents() {
+                let Some(key) = object.key().and_then(|key| key.strip_prefix(&self.prefix)) else { continue };
+                sizes.push((key.to_owned(), object.size().unwrap_or_default().unsigned_abs()));
+            }
+        }
+        Ok(sizes)
+    }
+
     async fn delete(&self, key: &str) -> Result<(), BucketError> {
         let send = || self.client.delete_object().bucket(&self.bucket).key(self.key(key)).send();
         match outlast_throttling(send).await.map_err(|error| self.error(key, &error)) {

@@ -39,6 +39,14 @@ async fn conforms(bucket: Arc<dyn Bucket>) {
     folders.sort();
     assert_eq!(folders, ["m", "m-x"]);
     assert_eq!(bucket.folders("").await.unwrap(), ["t", "u"]);
+    assert_eq!(bucket.sizes("t/m/").await.unwrap(), [("t/m/1".to_owned(), 3), ("t/m/2".to_owned(), 3)]);
+
+    for _ in 0..2 {
+        assert_eq!(put("t/gone/deep/1", "").await, Ok(Put::Created), "also where a folder was removed");
+        bucket.delete("t/gone/deep/1").await.unwrap();
+        bucket.remove_empty_folders("t/").await.unwrap();
+        assert!(!bucket.is_local() || bucket.folders("t/").await.unwrap().len() == 2);
+    }
 
     bucket.delete("t/m/1").await.unwrap();
     bucket.delete("t/m/1").await.unwrap();
@@ -55,6 +63,7 @@ async fn conforms(bucket: Arc<dyn Bucket>) {
         assert!(join_all(some.iter().map(|key| bucket.put_if_absent(key, Bytes::new()))).await.iter().all(|put| *put == Ok(Put::Created)));
     }
     assert_eq!(bucket.list("many/", usize::MAX).await.unwrap(), many);
+    assert_eq!(bucket.sizes("many/").await.unwrap().len(), many.len());
     bucket.delete_all(&[&many[..1099], &["many/none".to_owned()]].concat()).await.unwrap();
     assert_eq!(bucket.list("many/", usize::MAX).await.unwrap(), many[1099..]);
     bucket.delete_all(&[]).await.unwrap();
