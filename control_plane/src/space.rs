@@ -1,18 +1,29 @@
 //! What holds how much in the object store, and why. Asking wakes the timelines that are asked for.
+//!
+//! The exact bytes come from a listing of the store. The pageserver says what its layers are kept for.
+
+pub mod usage;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use axum::http::StatusCode;
+use bucket::BucketError;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
 use wire::http::ApiError;
 use wire::pageserver::{History, Space};
 
+use self::usage::{ClusterBytes, StoredBytes, Usage};
 use crate::branch::{Branch, Stage};
-use crate::catalog::Catalog;
+use crate::catalog::{Catalog, MAIN};
 use crate::state::SharedState;
 
 /// Timelines that are asked for at the same time.
 const PARALLEL: usize = 8;
+/// Longest wait for the object store's first answer.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What one branch holds, without its ancestors.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -33,21 +44,80 @@ pub struct BranchSpace {
     pub history: Option<History>,
     /// Why its bytes cannot be told.
     pub trouble: Option<String>,
+    /// Its objects in the store, to the byte. Also there if it has `trouble`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored: Option<StoredBytes>,
+    /// The whole cluster's objects. Only the entry of `main` has this, and only if all branches were asked for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterBytes>,
 }
 
 /// The space of all branches, deleted parents included, or that of one branch followed by its deleted ancestors.
 pub async fn collect(state: &SharedState, name: Option<&str>) -> Result<Vec<BranchSpace>, ApiError> {
+    check_store(state).await?;
+    match name {
+        None => of_cluster(state).await,
+        Some(name) => of_branch(state, name).await,
+    }
+}
+
+async fn of_cluster(state: &SharedState) -> Result<Vec<BranchSpace>, ApiError> {
+    // The listing comes first: a branch is in the catalog before it has objects.
+    let usage = list(state, &[String::new()]).await?;
     let catalog = state.catalog.get().await?;
-    let branches: Vec<&Branch> = match name {
-        None => catalog.needed_branches().collect(),
-        Some(name) => {
-            let lineage = catalog.branches.lineage(catalog.live_branch(name)?);
-            lineage.filter(|branch| branch.name == name || (branch.deleting && branch.stage != Stage::Gone)).collect()
+    let mut all = describe_all(state, &catalog, &usage, &catalog.needed_branches().collect::<Vec<_>>()).await?;
+
+    let shown: BTreeSet<TimelineId> = all.iter().map(|branch| branch.timeline_id).collect();
+    if let Some(main) = all.iter_mut().find(|branch| branch.name == MAIN) {
+        main.cluster = Some(usage.of_cluster(|id| shown.contains(&id), |id| catalog.branches.get(id).is_some()));
+    }
+    Ok(all)
+}
+
+async fn of_branch(state: &SharedState, name: &str) -> Result<Vec<BranchSpace>, ApiError> {
+    let catalog = state.catalog.get().await?;
+    let lineage = catalog.branches.lineage(catalog.live_branch(name)?);
+    let branches: Vec<&Branch> = lineage.filter(|branch| branch.name == name || (branch.deleting && branch.stage != Stage::Gone)).collect();
+
+    let folders_of = |branch: &&Branch| ["timelines", "wal", "slots"].map(|kind| format!("{kind}/{}/", branch.timeline_id));
+    let usage = list(state, &branches.iter().flat_map(folders_of).collect::<Vec<_>>()).await?;
+    describe_all(state, &catalog, &usage, &branches).await
+}
+
+/// Fails unless the object store answers and has this cluster. One that is not mounted lists nothing, without an error.
+async fn check_store(state: &SharedState) -> Result<(), ApiError> {
+    let folder = format!("{}/catalog/", state.catalog.get().await?.tenant_id);
+    let listed = bucket::within(&*state.bucket, STORE_TIMEOUT, state.bucket.list(&folder, 1)).await;
+    if listed.flatten().map_err(unknown)?.is_empty() {
+        let reason = format!("the object store {} has no catalog of this cluster. Check that it is mounted", state.bucket.address());
+        return Err(unknown(BucketError::Unavailable(reason)));
+    }
+    Ok(())
+}
+
+fn unknown(error: BucketError) -> ApiError {
+    ApiError::unavailable("object_store", format!("the space cannot be measured: {error}"))
+}
+
+/// Counts all objects in these folders below the cluster's own.
+async fn list(state: &SharedState, folders: &[String]) -> Result<Usage, ApiError> {
+    let root = format!("{}/", state.cluster.settings.tenant_id);
+    let mut usage = Usage::default();
+    for some in folders.chunks(PARALLEL) {
+        let listings = some.iter().map(async |folder| state.bucket.sizes(&format!("{root}{folder}")).await);
+        for listing in join_all(listings).await {
+            for (key, bytes) in listing.map_err(unknown)? {
+                usage.add(key.strip_prefix(&root).unwrap_or(&key), bytes);
+            }
         }
-    };
+    }
+    Ok(usage)
+}
+
+async fn describe_all(state: &SharedState, catalog: &Catalog, usage: &Usage, branches: &[&Branch]) -> Result<Vec<BranchSpace>, ApiError> {
     let mut all = Vec::new();
     for some in branches.chunks(PARALLEL) {
-        for found in join_all(some.iter().map(|branch| describe(state, &catalog, branch))).await {
+        for found in join_all(some.iter().map(|branch| describe(state, catalog, usage, branch))).await {
             all.extend(found?);
         }
     }
@@ -55,7 +125,7 @@ pub async fn collect(state: &SharedState, name: Option<&str>) -> Result<Vec<Bran
 }
 
 /// Nothing if the branch is deleted and has nothing left. One branch's trouble is no error, so that it hides no other's space.
-async fn describe(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Result<Option<BranchSpace>, ApiError> {
+async fn describe(state: &SharedState, catalog: &Catalog, usage: &Usage, branch: &Branch) -> Result<Option<BranchSpace>, ApiError> {
     let timeline_id = branch.timeline_id;
     let (space, trouble) = match state.storage.space(timeline_id).await {
         Ok(space) => (Some(space), None),
@@ -65,5 +135,15 @@ async fn describe(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Re
     };
     let history = if branch.deleting || space.is_none() { None } else { state.storage.history(timeline_id).await.ok() };
     let kept_for = catalog.branches.heirs(timeline_id);
-    Ok(Some(BranchSpace { name: branch.name.clone(), timeline_id, deleted: branch.deleting, kept_for, space, history, trouble }))
+    Ok(Some(BranchSpace {
+        name: branch.name.clone(),
+        timeline_id,
+        deleted: branch.deleting,
+        kept_for,
+        space,
+        history,
+        trouble,
+        stored: Some(usage.of_timeline(timeline_id)),
+        cluster: None,
+    }))
 }

@@ -2,10 +2,11 @@
 
 use indicatif::BinaryBytes;
 use jiff::Timestamp;
-use wire::pageserver::History;
+use wire::pageserver::{History, Space};
 
 use crate::cli::{Session, duration, print, print_json, print_table};
 use crate::space::BranchSpace;
+use crate::space::usage::{ClusterBytes, StoredBytes};
 
 /// Prints what all branches hold, or one.
 pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<()> {
@@ -14,10 +15,17 @@ pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<
     if json {
         return print_json(&branches);
     }
-    let header = ["BRANCH", "DATABASES", "STORED", "PRESENT", "HISTORY", "FOR BRANCHES", "TO BE FREED", "WAL", "WINDOW", "BACK TO"];
+    let header =
+        ["BRANCH", "DATABASES", "STORED", "PRESENT", "HISTORY", "FOR BRANCHES", "TO BE FREED", "WAL", "METADATA", "WINDOW", "BACK TO"];
     print_table(&header, &branches.iter().map(row).collect::<Vec<_>>())?;
-    let stored = branches.iter().filter_map(|branch| branch.space.as_ref()).map(|space| space.layer_bytes + space.wal_bytes).sum();
-    print(format_args!("\n{} in the object store.", BinaryBytes(stored)))?;
+    match branches.iter().find_map(|branch| branch.cluster) {
+        Some(cluster) => print_cluster(&cluster)?,
+        None => {
+            let total = branches.iter().map(|branch| stored(branch).total_bytes).sum();
+            print(format_args!("\n{} in the object store.", BinaryBytes(total)))?;
+        }
+    }
+
     for branch in &branches {
         let name = short_name(branch);
         if branch.deleted {
@@ -33,6 +41,26 @@ pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<
     Ok(())
 }
 
+fn print_cluster(cluster: &ClusterBytes) -> anyhow::Result<()> {
+    print(format_args!("\n{} in the object store:", BinaryBytes(cluster.total_bytes)))?;
+    for (bytes, what) in [
+        (cluster.branch_bytes, "the branches above"),
+        (cluster.catalog_bytes, "the catalog"),
+        (cluster.other_bytes, "other metadata of the cluster"),
+        (cluster.deleting_bytes, "deleted branches, waiting for deletion"),
+        (cluster.unowned_bytes, "of no branch: tombstones, and objects that Varve does not know"),
+    ] {
+        print(format_args!("{:>12}  {what}", BinaryBytes(bytes).to_string()))?;
+    }
+    Ok(())
+}
+
+/// A branch's objects. A control plane of an earlier version knows only what the pageserver has counted.
+fn stored(branch: &BranchSpace) -> StoredBytes {
+    let Space { layer_bytes, wal_bytes, .. } = branch.space.clone().unwrap_or_default();
+    branch.stored.unwrap_or(StoredBytes { total_bytes: layer_bytes + wal_bytes, layer_bytes, wal_bytes, ..StoredBytes::default() })
+}
+
 /// Of the timeline in a deleted branch's name, the beginning is enough for people.
 fn short_name(branch: &BranchSpace) -> String {
     let id = branch.timeline_id.to_string();
@@ -41,18 +69,23 @@ fn short_name(branch: &BranchSpace) -> String {
 
 fn row(branch: &BranchSpace) -> Vec<String> {
     let space = branch.space.clone().unwrap_or_default();
-    let stored = space.layer_bytes + space.wal_bytes;
-    let sizes = [
-        space.logical_bytes,
-        stored,
-        space.present_bytes,
-        space.history_bytes,
-        space.branch_bytes,
-        space.reclaimable_bytes,
-        space.wal_bytes,
+    let stored = stored(branch);
+    let replaced_layers = stored.layer_bytes.saturating_sub(space.layer_bytes);
+    let size = |bytes: u64, is_known: bool| if is_known { BinaryBytes(bytes).to_string() } else { "?".to_owned() };
+    let has_pages = branch.space.is_some();
+    let has_objects = has_pages || branch.stored.is_some();
+
+    let mut row = vec![
+        short_name(branch),
+        size(space.logical_bytes, has_pages),
+        size(stored.total_bytes, has_objects),
+        size(space.present_bytes, has_pages),
+        size(space.history_bytes, has_pages),
+        size(space.branch_bytes, has_pages),
+        size(space.reclaimable_bytes + replaced_layers, has_pages),
+        size(stored.wal_bytes, has_objects),
+        size(stored.manifest_bytes + stored.slot_bytes, branch.stored.is_some()),
     ];
-    let mut row = vec![short_name(branch)];
-    row.extend(sizes.map(|bytes| if branch.space.is_some() { BinaryBytes(bytes).to_string() } else { "?".into() }));
     row.extend(branch.history.as_ref().map(|history| [duration::in_words(history.seconds), oldest_moment(history)]).unwrap_or_default());
     row
 }
