@@ -1,9 +1,10 @@
-//! How costs grow with the number of relations in one database, and with the number of branches of one parent.
+//! How costs grow with the number of relations in one database, of branches of one parent, and of restores of one branch.
 //!
 //! One cluster grows from size to size. Beside each figure stands its exponent since the size before: 0 for a cost that does not grow, 1
 //! for one that grows in proportion, 2 for one that grows with the square.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use harness::{Cluster, disk_bytes};
@@ -18,12 +19,14 @@ const TABLES_PER_COMMIT: usize = 100;
 const REPEATS: usize = 5;
 /// The time to create a branch is the median of so many, the last ones before a size is reached.
 const LAST_BRANCHES: usize = 100;
+/// The times of a restore and of a test are the medians of so many, the last ones before a size is reached.
+const LAST_RESTORES: usize = 50;
 const STORAGE_ROLES: [&str; 3] = ["control-plane", "pageserver", "safekeeper-1"];
 
 /// Prints figures as they are measured.
 #[derive(Default)]
 struct Figures {
-    /// The number of relations or branches that there are now.
+    /// The number of relations, branches or restores that there are now.
     count: usize,
     /// By name: the count at which a figure was measured last, and its value then.
     earlier: BTreeMap<String, (usize, f64)>,
@@ -169,6 +172,57 @@ pub async fn branches(counts: &[usize], size: Size) {
         cluster.varve(&["endpoint", "stop", "--branch", &middle]);
         at_rest(&cluster, &mut figures, size).await;
     }
+}
+
+/// A test suite that restores main to one moment before each test, after each of the rising `counts` of tests.
+pub async fn restores(counts: &[usize]) {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE fixture AS SELECT generate_series(1, 1000) AS a");
+    let moment = cluster.varve(&["lsn"]);
+    let mut figures = Figures::default();
+    for &count in counts {
+        println!("\n{count} tests, each after a restore");
+        let before = std::mem::replace(&mut figures.count, count);
+        let url = cluster.url("main");
+        let (mut restores, mut tests) = (Vec::new(), Vec::new());
+        for _ in before..count {
+            let start = Instant::now();
+            cluster.varve(&["branch", "restore", "main", "--at", &moment]);
+            restores.push(start.elapsed());
+
+            let start = Instant::now();
+            let client = Cluster::connect(&url).await.expect("a connection");
+            let written = client.execute("INSERT INTO fixture SELECT -a FROM fixture", &[]).await.expect("a commit");
+            assert_eq!(written, 1000, "the rows of the test before are gone");
+            tests.push(start.elapsed());
+        }
+        for (name, times) in [("varve branch restore, median of the last", restores), ("one test, median of the last", tests)] {
+            figures.time(name, median(times.into_iter().rev().take(LAST_RESTORES).collect()));
+        }
+
+        let space = cluster.json(&["branch", "space", "main"]);
+        figures.print("timelines that main stands on", space.as_array().expect("timelines").len() as f64 - 1.0, "");
+        let space = cluster.json(&["branch", "space"]);
+        let catalog_bytes = space.as_array().into_iter().flatten().find_map(|branch| branch["cluster"]["catalog_bytes"].as_f64());
+        figures.print("catalog, with its edits", catalog_bytes.expect("the catalog's size") / 1024.0, "KiB");
+        figures.print("object store: files and folders", entries_below(&cluster.dir.join("objects")) as f64, "");
+        figures.print("safekeeper-1: files and folders", entries_below(&cluster.dir.join("safekeeper-1/data")) as f64, "");
+        for id in STORAGE_ROLES {
+            figures.resources(id, pid(&cluster, id));
+        }
+
+        for command in [&["status"][..], &["branch", "list"], &["branch", "space"], &["endpoint", "stop"]] {
+            figures.command(&cluster, command);
+        }
+        figures.first_query(&cluster, "main");
+        figures.command(&cluster, &["down"]);
+        figures.bytes("object store", disk_bytes(&cluster.dir.join("objects")));
+        figures.command(&cluster, &["up"]);
+    }
+}
+
+fn entries_below(path: &Path) -> usize {
+    std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| 1 + entries_below(&entry.path())).sum()
 }
 
 /// What the storage roles use while nobody asks them anything.

@@ -39,6 +39,9 @@ struct Arguments {
     /// How often Varve and its peer take turns.
     #[arg(long, default_value_t = REAL.rounds, value_parser = clap::builder::RangedU64ValueParser::<usize>::from(1..=8))]
     rounds: usize,
+    /// How many tests the part `restores` runs.
+    #[arg(long, default_value_t = REAL.restores, value_parser = clap::builder::RangedU64ValueParser::<usize>::from(100..=1_000_000))]
+    restores: usize,
     /// Measure once under `perf`, say where the CPU time went, and leave the recordings in this directory.
     #[arg(long, value_name = "DIR")]
     profile: Option<PathBuf>,
@@ -77,6 +80,8 @@ enum Part {
     Relations,
     /// How costs grow up to 10,000 branches.
     Branches,
+    /// How costs grow in a test suite that restores its database before each test.
+    Restores,
 }
 
 /// How much is measured.
@@ -90,20 +95,22 @@ struct Size {
     seconds: u32,
     /// pgbench's scale factor for transactions. Loading and cold reads take five times as much.
     scale: u32,
+    /// Tests that each begin with a restore.
+    restores: usize,
     /// Whether each run waits until the machine has nothing else to do.
     wants_quiet: bool,
 }
 
-const REAL: Size = Size { rounds: 5, samples: 2000, seconds: 2, scale: 20, wants_quiet: true };
-const TINY: Size = Size { rounds: 1, samples: 10, seconds: 1, scale: 1, wants_quiet: false };
+const REAL: Size = Size { rounds: 5, samples: 2000, seconds: 2, scale: 20, restores: 5000, wants_quiet: true };
+const TINY: Size = Size { rounds: 1, samples: 10, seconds: 1, scale: 1, restores: 3, wants_quiet: false };
 
 fn main() {
-    let Arguments { mut parts, tiny, rounds, profile } = Arguments::parse();
+    let Arguments { mut parts, tiny, rounds, restores, profile } = Arguments::parse();
     if parts.is_empty() {
         parts.extend(Part::value_variants().iter().filter(|part| tiny || **part <= Part::Branching));
     }
     parts.sort_unstable();
-    let size = if tiny { TINY } else { Size { rounds: if profile.is_some() { 1 } else { rounds }, ..REAL } };
+    let size = if tiny { TINY } else { Size { rounds: if profile.is_some() { 1 } else { rounds }, restores, ..REAL } };
     let bench = Bench::new(size, profile);
     // Parts that follow each other share their servers. A machine has one cluster at a time.
     let mut servers = None;
@@ -141,6 +148,10 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
         }
         Part::Relations => bench.block_on(growth::relations(if is_tiny { &[20] } else { &[1000, 10_000, 100_000] })),
         Part::Branches => bench.block_on(growth::branches(if is_tiny { &[5] } else { &[100, 1000, 10_000] }, size)),
+        Part::Restores => {
+            let earlier = [50, 500].into_iter().filter(|count| *count < size.restores);
+            bench.block_on(growth::restores(&earlier.chain([size.restores]).collect::<Vec<_>>()));
+        }
     }
 }
 

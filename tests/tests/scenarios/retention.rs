@@ -1,0 +1,117 @@
+//! After restores and deletions, the object store has what branches can read, and nothing else for long.
+
+use std::path::{Path, PathBuf};
+
+use harness::{Cluster, eventually};
+use serde_json::Value;
+
+/// The cluster's folder in the object store.
+fn store(cluster: &Cluster) -> PathBuf {
+    let folders = std::fs::read_dir(cluster.dir.join("objects")).expect("an object store").flatten();
+    folders.map(|folder| folder.path()).find(|folder| folder.join("catalog").exists()).expect("the cluster's folder")
+}
+
+/// The lengths of all files below `path`.
+fn file_bytes(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| file_bytes(&entry.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |file| file.len()),
+    }
+}
+
+fn entries(folder: &Path) -> usize {
+    std::fs::read_dir(folder).expect("a folder").count()
+}
+
+fn space(cluster: &Cluster) -> Vec<Value> {
+    cluster.json(&["branch", "space"]).as_array().expect("branches").clone()
+}
+
+/// H-S55
+#[test]
+fn a_kept_branch_keeps_what_it_had_before_an_earlier_restore() {
+    let cluster = Cluster::start(&["--history", "1h"]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS v");
+    let first = cluster.varve(&["lsn"]);
+    cluster.sql("main", "INSERT INTO t VALUES (2)");
+    cluster.varve(&["branch", "restore", "main", "--at", &cluster.varve(&["lsn"])]);
+    cluster.varve(&["branch", "restore", "main", "--at", &cluster.varve(&["lsn"]), "--keep-as", "audit"]);
+
+    cluster.varve(&["branch", "set", "audit", "--history", "30d"]);
+    cluster.varve(&["branch", "set", "main", "--history", "1s"]);
+    for _ in 0..2 {
+        let moment = cluster.varve(&["lsn"]);
+        cluster.sql("main", "INSERT INTO t VALUES (3)");
+        eventually("a whole window of main has passed", || !cluster.output(&["lsn", "--at", &moment]).status.success());
+    }
+    assert_eq!(cluster.sql_at("audit", &first, "SELECT count(*) FROM t"), "1");
+}
+
+/// H-S57, H-S59
+#[test]
+fn restores_to_one_moment_leave_nothing_behind() {
+    const RESTORES: usize = 105;
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS v");
+    let moment = cluster.varve(&["lsn"]);
+    for round in 0..RESTORES {
+        if round < 3 {
+            assert_eq!(cluster.sql("main", "INSERT INTO t VALUES (2); SELECT count(*) FROM t"), "2");
+            cluster.varve(&["endpoint", "stop"]);
+        }
+        cluster.varve(&["branch", "restore", "main", "--at", &moment]);
+    }
+
+    assert_eq!(space(&cluster).len(), 2);
+    for folder in [store(&cluster).join("timelines"), cluster.dir.join("safekeeper-1/data/known")] {
+        eventually("the tombstones are gone", || entries(&folder) < 20);
+    }
+    cluster.varve(&["branch", "create", "later"]);
+    assert_eq!(cluster.sql("later", "SELECT count(*) FROM t"), "1");
+}
+
+/// H-S58
+#[test]
+fn the_wal_of_a_dropped_parent_goes_although_its_child_sleeps() {
+    let cluster = Cluster::start(&[]);
+    cluster.configure("pageserver", "limits.idle_seconds = 1");
+    cluster.varve(&["branch", "create", "parent"]);
+    cluster.sql("parent", "CREATE TABLE t AS SELECT generate_series(1, 1000) AS v");
+    cluster.varve(&["endpoint", "stop", "--branch", "parent"]);
+    let wal = store(&cluster).join("wal").join(cluster.timeline_of("parent"));
+    eventually("the parent's WAL is archived", || file_bytes(&wal) > 0);
+
+    cluster.varve(&["branch", "create", "child", "--from", "parent", "--history", "1s"]);
+    cluster.varve(&["branch", "delete", "parent"]);
+    eventually("the parent's WAL is gone", || file_bytes(&wal) == 0);
+    assert_eq!(cluster.sql("child", "SELECT count(*) FROM t"), "1000");
+}
+
+#[test]
+fn branch_space_accounts_for_every_byte_or_fails() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 1000) AS v");
+    cluster.varve(&["branch", "restore", "main", "--at", &cluster.varve(&["lsn"])]);
+    cluster.varve(&["branch", "create", "deleted"]);
+    cluster.varve(&["branch", "delete", "deleted"]);
+    cluster.varve(&["endpoint", "stop"]);
+    let store = store(&cluster);
+    std::fs::write(store.join("notes.txt"), vec![0; 100_000]).expect("a stranger's file");
+
+    eventually("the parts add up to the files, at a moment when nothing is written", || {
+        let branches = space(&cluster);
+        let rest = &branches.iter().find(|branch| branch["name"] == "main").expect("main")["cluster"];
+        let sum = |of: &Value, parts: [&str; 4]| parts.iter().map(|part| of[format!("{part}_bytes")].as_u64().expect("bytes")).sum::<u64>();
+        let in_branches: u64 = branches.iter().map(|branch| sum(&branch["stored"], ["layer", "wal", "manifest", "slot"])).sum();
+        let total = in_branches + sum(rest, ["catalog", "other", "deleting", "unowned"]);
+        assert_eq!(rest["total_bytes"], total);
+        assert!((100_001..110_000).contains(&rest["unowned_bytes"].as_u64().expect("bytes")), "the file and two manifests: {rest}");
+        total == file_bytes(&store)
+    });
+
+    let (objects, away) = (cluster.dir.join("objects"), cluster.dir.join("away"));
+    std::fs::rename(&objects, &away).expect("an outage");
+    let outcomes = [cluster.output(&["branch", "space"]), cluster.output(&["branch", "space", "main"])];
+    std::fs::rename(&away, &objects).expect("its end");
+    assert_eq!(outcomes.map(|outcome| (outcome.status.code(), outcome.stdout.len())), [(Some(4), 0); 2]);
+}
