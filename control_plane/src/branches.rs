@@ -74,6 +74,7 @@ pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiE
     let _changing = state.change_lock.lock().await;
     let catalog = state.catalog.get().await?;
     catalog.check_new_name(&new.name)?;
+    state.check_nodes_take(&new.name)?;
     let moment: Option<Moment> = new.at.as_deref().map(str::parse).transpose()?;
     let parent = catalog.live_branch(new.from.as_deref().unwrap_or(MAIN))?;
     chores::complete(state, parent.timeline_id).await?;

@@ -10,11 +10,10 @@ use wire::http::ApiError;
 use wire::safekeeper::Boundary;
 
 use crate::branch::{Branch, Placement, Position, Stage};
+use crate::branch_name;
 use crate::branch_tree::BranchTree;
 use crate::roles::EndpointKind;
 
-/// Longest name of a branch: it becomes part of file names.
-const NAME_LEN_MAX: usize = 63;
 /// The first branch, which `varve up` starts, and which commands take when no other is named. It is there for as long as the cluster.
 pub const MAIN: &str = "main";
 
@@ -62,12 +61,11 @@ pub enum CatalogError {
     #[error("there is a branch '{0}' already")]
     BranchExists(String),
     /// The name cannot be one.
-    #[error("'{0}' cannot be a branch's name: use up to 63 letters, digits, '-', '_' and '.', beginning with a letter or digit")]
+    #[error("'{0}' cannot be a branch's name: {rule}", rule = branch_name::RULE)]
     BadName(String),
     /// Without it, `varve up` could never start the cluster again.
     #[error(
-        "the branch 'main' stays for as long as the cluster: 'varve up' starts it. 'varve down --delete' deletes the whole cluster; for a fresh \
-         start beside it, make another branch with 'varve branch create'"
+        "the branch 'main' stays for as long as the cluster. For a fresh start beside it, make another branch with 'varve branch create'"
     )]
     MainStays,
     /// Somebody else was faster.
@@ -170,10 +168,7 @@ impl Catalog {
 
     /// Whether a new branch may have this name.
     pub fn check_new_name(&self, name: &str) -> Result<(), CatalogError> {
-        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
-        // An empty name begins with nothing, and is refused for that.
-        let begins_well = name.starts_with(|letter: char| letter.is_ascii_alphanumeric());
-        if !begins_well || name.len() > NAME_LEN_MAX || !name.chars().all(is_allowed) {
+        if !branch_name::is_valid(name) || !branch_name::is_plain(name) {
             return Err(CatalogError::BadName(name.into()));
         }
         if self.branches.named(name).is_some() { Err(CatalogError::BranchExists(name.into())) } else { Ok(()) }
@@ -349,7 +344,7 @@ pub mod tests {
     #[test]
     fn names_are_safe_in_paths() {
         let catalog = catalog();
-        for name in ["", "../x", "a/b", "-x", ".x", "ä", "a b", &"x".repeat(64)] {
+        for name in ["", "../x", "a/../b", "-x", ".x", "a b", &"x".repeat(201)] {
             assert_eq!(catalog.check_new_name(name), Err(CatalogError::BadName(name.into())), "{name:?}");
         }
         assert_eq!(catalog.check_new_name("main"), Err(CatalogError::BranchExists("main".into())));

@@ -264,7 +264,12 @@ impl CatalogStore {
 
     async fn file(&self) -> Result<Arc<CatalogFile>, ApiError> {
         let current = self.current.read().await.clone().map_err(|reason| ApiError::unavailable("object_store", reason))?;
-        current.ok_or_else(|| ApiError::unavailable("not_initialised", "the cluster has no data yet: run 'varve up'"))
+        current.ok_or_else(|| {
+            ApiError::unavailable(
+                "not_initialised",
+                "the cluster has no data yet, since its first start has not finished: 'varve status' shows what it waits for",
+            )
+        })
     }
 
     /// Why there is no catalog, if it cannot be read.
@@ -289,7 +294,7 @@ impl CatalogStore {
             drop(writer);
             return self.migrate().await;
         }
-        Err(ApiError::conflict("catalog_exists", "another control plane has just made this cluster's first data: run 'varve up' again"))
+        Err(ApiError::conflict("catalog_exists", "another control plane has just made this cluster's first data: try again"))
     }
 
     /// Changes the catalog: `change` works on a copy, which counts once it is stored. `change` is called again if another control plane was

@@ -1,8 +1,10 @@
 //! A cluster on this machine: where its directory is, what stands in it, and the settings that stay the same between starts.
 //!
 //! ```text
-//! DIR/cluster.toml       settings below; written once, atomically, as the last step of making a cluster
+//! DIR/cluster.toml       settings; written once, atomically, as the last step of making a cluster
 //! DIR/safekeepers.toml   where the safekeepers are; replaced atomically when one comes or goes, read by all roles
+//! DIR/*.toml.good        the last version of each of these that had no mistake (see `settings`)
+//! DIR/store.toml         where the objects are, for all users to read
 //! DIR/auth.key           the signing key of all tokens (mode 0600)
 //! DIR/auth.keys          the public keys whose tokens count, read by all roles (see `tokens`)
 //! DIR/catalog.version    the newest version of the catalog that was seen in the object store
@@ -11,26 +13,26 @@
 //! DIR/ID/                configuration, token, log and data of one process: safekeeper-1, pageserver, endpoint-main...
 //! DIR/objects/           the object store, unless another one was given
 //! ```
-//! A directory without `cluster.toml` is no cluster yet: whatever an interrupted start left there is made anew.
+//! A directory without `cluster.toml` or its copy is no cluster yet: whatever an interrupted start left there is made anew.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use serde::{Deserialize, Serialize};
 use types::{Major, NodeId, TenantId, TimelineId};
 use wire::auth::{Issuer, Scope, Verifier};
 use wire::nodes::{Node, Nodes};
 use wire::pageserver::HISTORY_SECONDS_DEFAULT;
 use wire::port::free_ports;
 use wire::sockets::Sockets;
+use wire::text_file::{self, Toml, good_copy};
 
-use crate::postgres;
+use crate::advice::Deployment;
 use crate::private_files::write_private;
-use crate::roles::Role;
+pub use crate::settings::SETTINGS_FILE;
+use crate::settings::{self, Configuration, Settings, user_ids};
+use crate::{config_file, postgres};
 
-/// `cluster.toml`, below DIR.
-pub const SETTINGS_FILE: &str = "cluster.toml";
 /// `safekeepers.toml`, below DIR.
 pub const SAFEKEEPERS_FILE: &str = "safekeepers.toml";
 /// `auth.key`, below DIR.
@@ -47,75 +49,13 @@ pub const OBJECTS_DIR: &str = "objects";
 pub const SOCKETS_DIR: &str = "sockets";
 /// The key of `[configuration.pageserver]` with the cluster's window of history.
 pub const HISTORY_KEY: &str = "history_seconds";
+/// With less free space WAL will soon have no place.
+pub const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// How many safekeepers a new cluster has.
 const SAFEKEEPERS: u32 = 3;
 /// For tokens that the command line makes for one call.
 const CALL_TOKEN_TTL_SECS: u64 = 3600;
-
-/// Further keys for the roles' configuration files, for example `[configuration.compute.settings]` with `shared_buffers = "1GB"`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub struct Configuration {
-    /// For every safekeeper.
-    pub safekeeper: toml::Table,
-    /// For the pageserver.
-    pub pageserver: toml::Table,
-    /// For every compute.
-    pub compute: toml::Table,
-}
-
-impl Configuration {
-    /// The keys for processes of this role.
-    pub fn of(self, role: Role) -> toml::Table {
-        match role {
-            Role::Safekeeper => self.safekeeper,
-            Role::Pageserver => self.pageserver,
-            Role::Compute => self.compute,
-            // It has no configuration file: it reads `cluster.toml`.
-            Role::ControlPlane => toml::Table::new(),
-        }
-    }
-}
-
-/// `cluster.toml`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Settings {
-    /// The tenant whose data this cluster holds.
-    pub tenant_id: TenantId,
-    /// `file:///...` or `s3://bucket/prefix`.
-    pub object_store: String,
-    /// Installation directory of Postgres.
-    pub postgres_dir: PathBuf,
-    /// The major that is installed there. A cluster keeps the one that it was made with.
-    #[serde(default, skip_serializing_if = "Major::is_implied")]
-    pub postgres_version: Major,
-    /// Whether the first data is to be made with checksums in its pages. Later the data itself says so.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub data_checksums: bool,
-    /// The user that runs Postgres when Varve runs as root.
-    pub postgres_user: String,
-    /// `lazy`, `eager` or `auto`: how computes get their pages.
-    pub hydrate: String,
-    /// Where the control plane's management API listens, `host:port`.
-    pub api: String,
-    /// The name of the node whose directory this is; absent if `varve up` runs the whole cluster here.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
-    /// Where the pageserver listens.
-    pub pageserver: Node,
-    /// What its owner adds to the configuration of the roles.
-    #[serde(default)]
-    pub configuration: Configuration,
-}
-
-impl Settings {
-    /// The object store, if it is a folder.
-    pub fn object_folder(&self) -> Option<&Path> {
-        self.object_store.strip_prefix("file://").map(Path::new)
-    }
-}
 
 /// What `varve up` may be given for a cluster that does not exist yet.
 #[derive(Clone, Debug, Default)]
@@ -146,19 +86,47 @@ pub struct Cluster {
 impl Cluster {
     /// Opens the cluster in `dir`.
     pub fn open(dir: &Path) -> anyhow::Result<Cluster> {
-        let settings = read_settings(dir)?;
+        Cluster::with_settings(dir, settings::read(dir)?)
+    }
+
+    /// As [`Cluster::open`], but a mistake in a file is an error, and no good copy takes its place.
+    pub fn open_as_edited(dir: &Path) -> anyhow::Result<Cluster> {
+        let settings = settings::read_as_edited(dir)?;
+        Nodes::check(&dir.join(SAFEKEEPERS_FILE))?;
+        Cluster::with_settings(dir, settings)
+    }
+
+    /// Makes the files count as they are, for a start of the whole cluster or node, and opens it.
+    pub fn adopt_edits(dir: &Path) -> anyhow::Result<Cluster> {
+        let cluster = Cluster::open_as_edited(dir)?;
+        settings::adopt(dir)?;
+        cluster.keep_safekeepers(&cluster.safekeepers.last_read())?;
+        Ok(cluster)
+    }
+
+    fn with_settings(dir: &Path, settings: Settings) -> anyhow::Result<Cluster> {
         let dir = dir.canonicalize()?;
         Ok(Cluster { safekeepers: Nodes::open(&dir.join(SAFEKEEPERS_FILE))?, dir, settings })
     }
 
     /// `cluster.toml` as it is now: people change it while the cluster runs, and each process begins with what it then says.
     pub fn current_settings(&self) -> anyhow::Result<Settings> {
-        read_settings(&self.dir)
+        settings::read_and_keep(&self.dir)
+    }
+
+    /// Fails if `cluster.toml` has a mistake, so that its good copy counts instead.
+    pub fn check_edits(&self) -> anyhow::Result<()> {
+        settings::check(&self.dir)
+    }
+
+    /// How this directory's processes are run.
+    pub fn deployment(&self) -> Deployment {
+        if self.settings.node.is_some() { Deployment::Node } else { Deployment::OneMachine }
     }
 
     /// Whether `dir` holds a cluster.
     pub fn exists(dir: &Path) -> bool {
-        dir.join(SETTINGS_FILE).exists()
+        settings::exist(dir)
     }
 
     /// Makes a new cluster's settings. Nothing is running and no data exists afterwards.
@@ -196,26 +164,37 @@ impl Cluster {
         write_private(&dir.join(SETTINGS_FILE), &toml::to_string(&settings)?)?;
         // A power failure must not take these names away from the data that comes next.
         std::fs::File::open(&dir)?.sync_all()?;
-        Cluster::open(&dir)
+        Cluster::adopt_edits(&dir)
     }
 
     /// Changes one line of `cluster.toml`, and leaves the others as they are.
     pub fn change_setting(&self, name: &str, value: &str) -> anyhow::Result<()> {
         let file = self.dir.join(SETTINGS_FILE);
-        let text = std::fs::read_to_string(&file)?;
+        let text = Toml::read(&file)?.text;
         let text = with_setting(&text, name, value).with_context(|| format!("{} has no line for {name}", file.display()))?;
         write_private(&file, &text)
     }
 
     /// Puts the cluster's window of history into `cluster.toml`.
     pub fn set_history(&self, seconds: u64) -> anyhow::Result<()> {
+        self.check_edits()?;
         let file = self.dir.join(SETTINGS_FILE);
-        let text = with_history(&std::fs::read_to_string(&file)?, seconds);
+        let text = with_history(&Toml::read(&file)?.text, seconds);
         toml::from_str::<Settings>(&text)
+            .ok()
             .with_context(|| format!("set {HISTORY_KEY} under [configuration.pageserver] in {} by hand", file.display()))?;
-        write_private(&file, &text)?;
-        // A power failure must not bring a shorter window back.
-        Ok(std::fs::File::open(&self.dir)?.sync_all()?)
+        // Neither a power failure nor a later typo may bring a shorter window back.
+        config_file::update(&file, &text)?;
+        config_file::update(&good_copy(&file), &text)
+    }
+
+    /// Deletes the files that are made from the settings, as the first step of deleting the cluster.
+    pub fn delete_copies(&self) -> anyhow::Result<()> {
+        let files = [good_copy(&self.dir.join(SETTINGS_FILE)), good_copy(&self.safekeepers_file()), self.dir.join(settings::STORE_FILE)];
+        for file in files.into_iter().flat_map(|file| [file.with_added_extension("new"), file]).filter(|file| file.exists()) {
+            std::fs::remove_file(&file).with_context(|| format!("cannot delete {}", file.display()))?;
+        }
+        Ok(())
     }
 
     /// The path of `safekeepers.toml`.
@@ -240,7 +219,13 @@ impl Cluster {
 
     /// Changes where the safekeepers are. All roles see it at their next look.
     pub fn set_safekeepers(&self, nodes: &[Node]) -> anyhow::Result<()> {
+        // The copy comes first, so that no crash leaves it older than the file.
+        self.keep_safekeepers(nodes)?;
         write_private(&self.safekeepers_file(), &Nodes::to_toml(nodes))
+    }
+
+    fn keep_safekeepers(&self, nodes: &[Node]) -> anyhow::Result<()> {
+        config_file::update(&good_copy(&self.safekeepers_file()), &Nodes::to_toml(nodes))
     }
 
     /// The directory of the process `id`.
@@ -273,7 +258,7 @@ impl Cluster {
     /// The key that signs tokens now.
     pub fn issuer(&self) -> anyhow::Result<Issuer> {
         let file = self.dir.join(KEY_FILE);
-        let text = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
+        let text = text_file::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
         Issuer::from_hex(&text).ok().with_context(|| format!("{} is damaged", file.display()))
     }
 
@@ -321,18 +306,6 @@ pub fn object_store_url(given: &str) -> anyhow::Result<String> {
     Ok(if given.contains("://") { given.to_owned() } else { format!("file://{}", std::path::absolute(given)?.display()) })
 }
 
-/// `cluster.toml` of the cluster in `dir`.
-pub fn read_settings(dir: &Path) -> anyhow::Result<Settings> {
-    let file = dir.join(SETTINGS_FILE);
-    let text = match std::fs::read_to_string(&file) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            bail!("there is no cluster in {}: make one with 'varve up', or name its directory with --dir", dir.display())
-        }
-        other => other.with_context(|| format!("cannot read {}", file.display()))?,
-    };
-    toml::from_str(&text).with_context(|| format!("{} cannot be used", file.display()))
-}
-
 /// Addresses on this machine for new safekeepers or pageservers with these numbers.
 pub fn new_nodes(node_ids: impl Iterator<Item = u32>) -> anyhow::Result<Vec<Node>> {
     let node_ids: Vec<u32> = node_ids.collect();
@@ -344,19 +317,6 @@ pub fn new_nodes(node_ids: impl Iterator<Item = u32>) -> anyhow::Result<Vec<Node
         listen_http: address(ports[1]),
     });
     Ok(nodes.collect())
-}
-
-/// User and group of `user`, if we are root and can run programs as another user.
-pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
-    if std::fs::metadata("/proc/self")?.uid() != 0 {
-        return Ok(None);
-    }
-    let passwd = std::fs::read_to_string("/etc/passwd")?;
-    let line = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>()).find(|fields| fields.first() == Some(&user));
-    let ids = line.and_then(|fields| Some((fields.get(2)?.parse().ok()?, fields.get(3)?.parse().ok()?)));
-    ids.map(Some).with_context(|| {
-        format!("Postgres does not run as root and there is no user '{user}': make one with 'useradd --system {user}', or run varve as another user")
-    })
 }
 
 /// `text` (TOML) with another value for the top-level key `name`, and everything else, comments too, as it was.

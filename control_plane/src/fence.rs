@@ -50,7 +50,8 @@ pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Bra
             return Ok(branch);
         }
     }
-    let message = format!("too few safekeepers stop taking commits of '{}': {reason}. Run 'varve up', and try again", branch.name);
+    let advice = state.cluster.deployment().start_storage();
+    let message = format!("too few safekeepers stop taking commits of '{}': {reason}. {advice}", branch.name);
     Err(ApiError::unavailable("no_quorum", message))
 }
 

@@ -58,8 +58,8 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
     let _changing = state.change_lock.lock().await;
     let catalog = state.catalog.get().await?;
     if check(state, &catalog.quorum).await.is_ok() {
-        let message =
-            "the safekeepers have not lost anything for good: 'varve up' starts them, 'varve safekeeper replace' admits a new disk";
+        let advice = state.cluster.deployment().start_storage();
+        let message = format!("the safekeepers have not lost anything for good. 'varve safekeeper replace' admits a new disk; {advice}");
         return Err(ApiError::conflict("quorum_not_lost", message));
     }
     let planned = plan_quorum(state).await?;

@@ -9,14 +9,13 @@ use wire::compute;
 
 use crate::api_client::{ApiClient, CallError};
 use crate::catalog::Catalog;
+use crate::cluster::FREE_BYTES_MIN;
 use crate::findings::{ClusterProblem, Findings};
 use crate::processes::Process;
-use crate::restarts;
 use crate::roles::{CONTROL_PLANE, EndpointKind, Role};
 use crate::state::SharedState;
+use crate::{mistakes, restarts};
 
-/// With less free space WAL will soon have no place.
-const FREE_BYTES_MIN: u64 = 2 << 30;
 /// Longest that another node may take for its answer. It waits two seconds for its computes.
 const NODE_PATIENCE: Duration = Duration::from_secs(4);
 
@@ -35,6 +34,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     let mut findings = Findings::default();
     judge_processes(state, &processes, &mut findings);
     judge_disk(state, &mut findings);
+    findings.add_all(CONTROL_PLANE, mistakes::find(&state.cluster));
     judge_computes(ask_computes(state, &processes).await, &mut findings);
     if let Some(reason) = state.catalog.trouble().await {
         let message = format!("{reason}. Until then no endpoint starts, and no branch is made");
@@ -100,7 +100,12 @@ fn judge_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
         let is_compute = process.record.role == Role::Compute;
         if state.processes.is_stopped(id) {
             if !is_compute {
-                findings.add(id, "process-stopped", "", "it was stopped on purpose: 'varve up' starts it again");
+                findings.add(
+                    id,
+                    "process-stopped",
+                    "",
+                    format!("it was stopped on purpose: {}", state.cluster.deployment().start_process()),
+                );
             }
             continue;
         }
@@ -151,8 +156,8 @@ fn judge_computes(reports: Vec<(String, Result<compute::Status, CallError>)>, fi
 /// An endpoint whose port another program has listens on another one until its next start.
 fn judge_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings) {
     for Process { record, .. } in processes.iter().filter(|process| process.running) {
-        let Some((kind, name)) = EndpointKind::of_process(&record.id) else { continue };
-        let assigned = catalog.branch(name).map_or(0, |branch| branch.port_of(kind));
+        let Some((kind, name)) = EndpointKind::named_by(&record.id) else { continue };
+        let assigned = catalog.branch(&name).map_or(0, |branch| branch.port_of(kind));
         let port = record.listen_pg.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
         if let Some(port) = port.filter(|port| assigned != 0 && *port != assigned) {
             let message = format!(

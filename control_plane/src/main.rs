@@ -7,10 +7,13 @@
 //!
 //! ```text
 //! a cluster on disk
+//!   branch_name            which names branches may have, and how they are encoded (pure)
 //!   roles                  what processes there are, and what they are called
+//!   advice                 next steps that differ between one machine and nodes (pure)
 //!   postgres               finds a stock Postgres on this machine
 //!   private_files          files that only their owner can read
-//!   cluster                settings, keys and places
+//!   config_file, settings  files that people edit, and their last good copies
+//!   cluster                keys and places
 //!   local_dirs             where Postgres's disposable files lie
 //!   cluster_deletion       deletes a cluster, and nothing else
 //! processes
@@ -52,6 +55,7 @@
 //!   first_data             makes the branch main
 //!   up                     starts and repairs what a cluster needs
 //!   supervision            starts whatever should run and does not
+//!   mistakes               what is wrong in the files that people edit
 //!   findings               problems, with who has them
 //!   machine_status, status what runs and what is wrong: on this machine, and everywhere
 //! served and called
@@ -61,11 +65,13 @@
 //! ```
 //! [`hosts`] has what a cluster of several hosts adds to each of these layers.
 
+mod advice;
 mod api;
 mod api_client;
 mod background;
 mod blocking;
 mod branch;
+mod branch_name;
 mod branch_tree;
 mod branches;
 mod catalog;
@@ -76,6 +82,7 @@ mod cli;
 mod cluster;
 mod cluster_deletion;
 mod computes;
+mod config_file;
 mod control_plane_process;
 mod deadlines;
 mod endpoint_files;
@@ -92,6 +99,7 @@ mod local_dirs;
 mod lost_quorum;
 mod machine_status;
 mod membership;
+mod mistakes;
 mod postgres;
 mod private_files;
 mod process_start;
@@ -101,6 +109,7 @@ mod restore;
 mod retention;
 mod roles;
 mod server;
+mod settings;
 mod shared_map;
 mod space;
 mod state;
@@ -118,7 +127,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 
 /// Postgres with branches, time travel and storage without end, on your own machines.
 #[derive(Parser)]
-#[command(name = "varve", version, max_term_width = 120)]
+#[command(name = "varve", version, max_term_width = 120, after_help = "Wherever a command takes a BRANCH, --branch BRANCH says the same.")]
 struct Arguments {
     #[command(flatten)]
     options: cli::Options,
@@ -199,7 +208,8 @@ fn share_arenas() {
 
 fn main() -> ExitCode {
     share_arenas();
-    let Arguments { options, command } = Arguments::parse_from(cli::role::with_current_spelling(std::env::args_os()));
+    let arguments = cli::spelling::normalize(Arguments::command(), cli::role::with_current_spelling(std::env::args_os()));
+    let Arguments { options, command } = Arguments::parse_from(arguments);
     let outcome = match command {
         Command::Safekeeper(safekeeper) => safekeeper.run(&options),
         Command::Archive(archive) => return archive.run(&options),
@@ -236,6 +246,38 @@ mod tests {
     use clap::ValueEnum as _;
 
     use super::*;
+
+    #[test]
+    fn other_spellings_of_a_command_mean_the_same() {
+        for (typed, meant) in [
+            ("endpoint start --branch dev --replica", "endpoint start dev --replica"),
+            ("--dir psql lsn --branch=dev", "--dir psql lsn dev"),
+            ("page 1663/5/1259 0 --branch dev", "page dev 1663/5/1259 0"),
+            ("archive fetch --branch dev f p", "archive fetch dev f p"),
+            ("branch delete -y --branch dev", "branch delete -y dev"),
+            ("branch rename --branch old new", "branch rename old new"),
+            ("token --for replica --branch dev", "token --for replica dev"),
+            ("psql dev -c x", "psql dev -- -c x"),
+            ("psql -Atc x -dshop dev --at now --file f --csv --dir d", "psql dev --at now --dir d -- -Atc x -dshop --file f --csv"),
+            ("psql -c --branch --branch dev -- --at", "psql dev -- -c --branch --at"),
+            ("psql -- -c x shop", "psql -- -c x shop"),
+        ] {
+            let words = |line: &str| format!("varve {line}").split(' ').map(Into::into).collect::<Vec<_>>();
+            assert_eq!(cli::spelling::normalize(Arguments::command(), words(typed)), words(meant), "{typed}");
+            assert!(Arguments::try_parse_from(words(meant)).is_ok(), "{meant}");
+        }
+    }
+
+    /// No command may fall back to `main`, or pick one of two branches.
+    #[test]
+    fn an_unclear_branch_is_wrong_usage() {
+        for typed in
+            ["endpoint stop --branch", "endpoint stop --branch --json", "endpoint stop a --branch b", "psql a -c x b", "down --branch a"]
+        {
+            let words = format!("varve {typed}").split(' ').map(Into::into).collect();
+            assert!(Arguments::try_parse_from(cli::spelling::normalize(Arguments::command(), words)).is_err(), "{typed}");
+        }
+    }
 
     /// `background` starts roles by these names.
     #[test]

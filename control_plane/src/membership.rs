@@ -205,7 +205,7 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
             let answers = join_all(some.iter().map(|branch| announce(state, quorum, branch, None))).await;
             for (branch, reports) in some.iter().zip(answers) {
                 if !branch.deleting && !quorum.has_majority(|member| knows_quorum(&reports, member, quorum)) {
-                    let message = "too few safekeepers know of the new quorum: 'varve up' tells them once they answer";
+                    let message = format!("too few safekeepers know of the new quorum: {}", state.cluster.deployment().retry_repair());
                     return Err(ApiError::unavailable("no_quorum", message));
                 }
             }
@@ -278,7 +278,8 @@ async fn await_handover(state: &SharedState, catalog: &Catalog, branch: &Branch)
             break Ok(reports.iter().map(|report| report.term).fold(branch.quorum_term, Term::max));
         }
         if begun.elapsed() > HANDOVER_PATIENCE {
-            let message = format!("the safekeepers of '{}' cannot change yet: {missing}. 'varve up' tries again", branch.name);
+            let message =
+                format!("the safekeepers of '{}' cannot change yet: {missing}; {}", branch.name, state.cluster.deployment().retry_repair());
             break Err(ApiError::unavailable("safekeepers_changing", message));
         }
         let has_leader = endpoints::is_running(state, branch, EndpointKind::Primary);

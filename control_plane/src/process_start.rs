@@ -12,9 +12,10 @@ use types::TimelineId;
 use wire::auth::Scope;
 
 use crate::background::{spawn_role, start_failure};
-use crate::cluster::{CONFIG_FILE, Cluster, SETTINGS_FILE};
+use crate::cluster::{CONFIG_FILE, Cluster};
 use crate::private_files::{make_private_dir, write_private};
 use crate::roles::Role;
+use crate::settings::SETTINGS_FILE;
 use crate::state::SharedState;
 use crate::tokens;
 
@@ -42,6 +43,7 @@ fn with_own_keys<C: DeserializeOwned>(cluster: &Cluster, role: Role, mut config:
 
 /// Whether the process `id`, which has been started before, could start with what `cluster.toml` says now.
 pub fn check_configuration<C: DeserializeOwned>(cluster: &Cluster, role: Role, id: &str) -> anyhow::Result<()> {
+    cluster.check_edits()?;
     last_configuration(cluster, id)?.map_or(Ok(()), |last| with_own_keys::<C>(cluster, role, last).map(drop))
 }
 

@@ -191,7 +191,7 @@ impl Processes {
         file.sync_all()?;
         File::open(&self.dir)?.sync_all()?;
         if self.is_stopped(&record.id) {
-            bail!("{} was stopped on purpose: 'varve up' starts it", record.id);
+            bail!("{} was stopped on purpose, and stays so until the next start of its cluster or node", record.id);
         }
         Ok(Registration { file, record })
     }
@@ -353,7 +353,7 @@ mod tests {
         let processes = Processes::new(dir.path());
         for stopped in ["safekeeper-1", CLUSTER] {
             processes.keep_stopped(stopped).unwrap();
-            assert!(processes.register(record("safekeeper-1")).is_err_and(|error| error.to_string().contains("varve up")));
+            assert!(processes.register(record("safekeeper-1")).is_err_and(|error| error.to_string().contains("stopped on purpose")));
             assert!(!processes.is_running("safekeeper-1"));
             processes.allow_start(stopped).unwrap();
             processes.allow_start(stopped).unwrap();

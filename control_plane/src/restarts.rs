@@ -93,7 +93,7 @@ pub fn problem(is_running: bool, failures: &[Failure], now: Timestamp) -> Option
         _ if is_running && recent.len() < FREQUENT => return None,
         _ if is_running => "it runs again now".to_owned(),
         Decision::Start => "it is being started again".to_owned(),
-        Decision::Wait(pause) => format!("it is started again in {} s; 'varve up' does it at once", pause.as_secs() + 1),
+        Decision::Wait(pause) => format!("it is started again in {} s", pause.as_secs() + 1),
         Decision::Leave => {
             "another compute has taken over its branch. If nobody else should serve it, start it with 'varve endpoint start'; if that is right, \
              say 'varve endpoint stop'"

@@ -102,7 +102,10 @@ async fn replace_timeline(
     let catalog = state.catalog.get().await?;
     catalog.same_branch(branch)?;
     catalog.same_branch(source)?;
-    keep_as.map(|name| catalog.check_new_name(name)).transpose()?;
+    if let Some(name) = keep_as {
+        catalog.check_new_name(name)?;
+        state.check_nodes_take(name)?;
+    }
     chores::complete(state, branch.timeline_id).await?;
     let draft = make_draft(state, branch, source, at).await;
     // Chores get the lock when this has ended, and find a draft if it has failed.
@@ -168,6 +171,7 @@ pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<S
     }
     let branch = find(state, name).await?;
     let _changing = state.change_lock.lock().await;
+    state.check_nodes_take(new_name)?;
     let check = |catalog: &mut Catalog| Ok(catalog.same_branch(&branch).and_then(|_| catalog.check_new_name(new_name))?);
     // Stored although it changes nothing: without the object store, nothing is stopped.
     state.catalog.update(check).await?;

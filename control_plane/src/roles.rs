@@ -6,6 +6,8 @@
 use serde::{Deserialize, Serialize};
 use types::NodeId;
 
+use crate::branch_name;
+
 /// The id of the control plane.
 pub const CONTROL_PLANE: &str = "control-plane";
 /// The id of the pageserver.
@@ -68,14 +70,19 @@ impl EndpointKind {
         }
     }
 
-    /// The id of the process that is this endpoint of a branch.
+    /// The id of the process that is this endpoint of a branch. It is safe as the name of a file.
     pub fn process_id(self, branch: &str) -> String {
-        format!("{}{branch}", self.prefix())
+        format!("{}{}", self.prefix(), branch_name::encode(branch))
     }
 
     /// The other way round: which endpoint of which branch the process `id` is, if it is one.
     pub fn of_process(id: &str) -> Option<(EndpointKind, &str)> {
         EndpointKind::ALL.into_iter().find_map(|kind| Some((kind, id.strip_prefix(kind.prefix())?)))
+    }
+
+    /// The same, with the name decoded.
+    pub fn named_by(id: &str) -> Option<(EndpointKind, String)> {
+        EndpointKind::ALL.into_iter().find_map(|kind| Some((kind, branch_name::decode(id.strip_prefix(kind.prefix())?)?)))
     }
 }
 
@@ -87,9 +94,11 @@ mod tests {
 
     #[test]
     fn a_process_id_names_its_branch() {
-        assert_eq!(EndpointKind::of_process("endpoint-replica-x"), Some((EndpointKind::Primary, "replica-x")));
-        assert_eq!(EndpointKind::of_process("replica-main"), Some((EndpointKind::Replica, "main")));
-        assert_eq!(EndpointKind::of_process("safekeeper-1"), None);
+        assert_eq!(EndpointKind::named_by("endpoint-replica-x"), Some((EndpointKind::Primary, "replica-x".into())));
+        assert_eq!(EndpointKind::named_by("replica-main"), Some((EndpointKind::Replica, "main".into())));
+        assert_eq!(EndpointKind::Primary.process_id("feature/x"), "endpoint-feature%2Fx");
+        assert_eq!(EndpointKind::named_by("endpoint-feature%2Fx"), Some((EndpointKind::Primary, "feature/x".into())));
+        assert_eq!(EndpointKind::named_by("safekeeper-1"), None);
         assert!(["pageserver", "safekeeper-1", "replica-main"].into_iter().all(has_directory) && !has_directory(CONTROL_PLANE));
     }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bucket::Bucket;
 use tokio::sync::Notify;
+use wire::http::ApiError;
 use wire::problems::Problems;
 
 use crate::catalog_store::CatalogStore;
@@ -77,6 +78,18 @@ impl SharedState {
             Some(node) => Ok(node.roster.get().history_seconds),
             None => Ok(history_in(&self.cluster.current_settings()?.configuration.pageserver)),
         }
+    }
+
+    /// Refuses a new name of a branch that some node could not serve yet (hazard H-N68).
+    pub fn check_nodes_take(&self, name: &str) -> Result<(), ApiError> {
+        let Some(roster) = self.node.as_ref().map(|node| node.roster.get()) else { return Ok(()) };
+        let Some(old) = roster.too_old_for(name) else { return Ok(()) };
+        let message = format!(
+            "the node '{}' runs an earlier version, which cannot serve a branch called '{name}': upgrade it, or use up to 63 of the \
+             characters A-Z a-z 0-9 - _ .",
+            old.name
+        );
+        Err(ApiError::conflict("node_outdated", message))
     }
 
     /// When branches expire.

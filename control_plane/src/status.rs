@@ -14,6 +14,7 @@ use wire::http::ApiError;
 use wire::problems::Problem;
 use wire::{pageserver, safekeeper};
 
+use crate::advice::Deployment;
 use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
 use crate::findings::{ClusterProblem, Findings, store_outage};
@@ -130,7 +131,7 @@ pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
     let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.wal_segment_size);
     if let (Some(catalog), Some((safekeepers, pageserver))) = (&catalog, storage) {
         timelines = describe_timelines(catalog, &safekeepers, pageserver.as_ref().ok());
-        judge_missing_wal(catalog, &*state.catalog.get().await?, &safekeepers, &mut findings);
+        judge_missing_wal(state.cluster.deployment(), catalog, &*state.catalog.get().await?, &safekeepers, &mut findings);
         judge_safekeepers(state, catalog, safekeepers, &processes, &mut findings);
         match pageserver {
             Ok(report) => findings.add_all(PAGESERVER, report.problems),
@@ -278,10 +279,9 @@ fn judge_safekeepers(
                 }
                 for timeline in status.quarantined {
                     let message = format!(
-                        "files of this branch are damaged here, and the other safekeepers go on without them: {}. Treat the disk as lost: 'varve \
-                         down {id}', delete {}, 'varve up', 'varve safekeeper replace {node_id}'",
+                        "files of this branch are damaged here, and the other safekeepers go on without them: {}. Treat the disk as lost: {}",
                         timeline.reason,
-                        state.cluster.process_dir(&id).join("data").display()
+                        state.cluster.deployment().wipe_safekeeper(node_id, &state.cluster.dir)
                     );
                     findings.add(&id, "quarantined", &timeline.timeline_id.to_string(), message);
                 }
@@ -292,18 +292,24 @@ fn judge_safekeepers(
         }
     }
     if !catalog.quorum.successors.is_empty() {
-        findings.add(CONTROL_PLANE, "safekeepers-changing", "", "a change of the safekeepers has not ended: 'varve up' goes on with it");
+        findings.add(
+            CONTROL_PLANE,
+            "safekeepers-changing",
+            "",
+            format!("a change of the safekeepers has not ended: {}", state.cluster.deployment().retry_repair()),
+        );
     }
 }
 
 /// Names branches that were complete `before` the safekeepers were asked, are still there `after` it, and that most of them lack.
-fn judge_missing_wal(before: &Catalog, after: &Catalog, safekeepers: &[SafekeeperReport], findings: &mut Findings) {
+fn judge_missing_wal(deployment: Deployment, before: &Catalog, after: &Catalog, safekeepers: &[SafekeeperReport], findings: &mut Findings) {
     for branch in before.live_branches().filter(|branch| branch.stage == Stage::Complete) {
         let lacking = safekeepers.iter().filter(|report| report.lacks(branch.timeline_id)).count();
         if 2 * lacking > safekeepers.len() && after.same_branch(branch).is_ok() {
             let name = &branch.name;
             let message = format!(
-                "most safekeepers lack the branch '{name}': 'varve up' tries to complete it, 'varve branch delete {name}' takes it away"
+                "most safekeepers lack the branch '{name}': {}, and 'varve branch delete {name}' takes it away",
+                deployment.retry_repair()
             );
             findings.add(CONTROL_PLANE, "branch-incomplete", name, message);
         }

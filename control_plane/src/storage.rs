@@ -89,10 +89,9 @@ pub struct Storage {
 fn relay(error: CallError) -> ApiError {
     match error {
         CallError::Refused { status, body } => ApiError::new(status, "storage", body.message),
-        unreachable => ApiError::unavailable(
-            "storage_unreachable",
-            format!("{unreachable}. 'varve status' shows what is down, 'varve up' starts it again"),
-        ),
+        unreachable => {
+            ApiError::unavailable("storage_unreachable", format!("{unreachable}. 'varve status' shows what is down, and how to start it"))
+        }
     }
 }
 
@@ -179,8 +178,11 @@ impl Storage {
     pub async fn commit_lsn(&self, id: TimelineId, quorum: &Configuration) -> Result<Lsn, ApiError> {
         let states: Vec<PeerState> = self.timeline_states(id).await.iter().map(TimelineState::peer_state).collect();
         if !quorum.has_majority(|member| states.iter().any(|state| state.member == member)) {
-            let message =
-                format!("only {} of {} safekeepers answer: 'varve up' starts the others again", states.len(), quorum.voters().len());
+            let message = format!(
+                "only {} of {} safekeepers answer: 'varve status' shows which are down, and how to start them",
+                states.len(),
+                quorum.voters().len()
+            );
             return Err(ApiError::unavailable("no_quorum", message));
         }
         Ok(committed_end(&states, quorum))

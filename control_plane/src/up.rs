@@ -110,7 +110,11 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
             Ok(()) => state.problems.clear("branch-incomplete", name),
             Err(error) => {
                 tracing::error!(branch = name, "its storage cannot be completed: {}", error.message);
-                let message = format!("the storage of '{name}' cannot be completed: {}. 'varve up' tries again", error.message);
+                let message = format!(
+                    "the storage of '{name}' cannot be completed: {}; {}",
+                    error.message,
+                    state.cluster.deployment().retry_repair()
+                );
                 state.problems.set("branch-incomplete", name, message);
                 if name == MAIN {
                     main = Err(error);
@@ -134,10 +138,10 @@ async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), 
     }
     let catalog = state.catalog.get().await?;
     for process in state.processes.list() {
-        if let Some((_, name)) = EndpointKind::of_process(&process.record.id)
-            && catalog.branch(name).is_err()
+        if let Some((_, name)) = EndpointKind::named_by(&process.record.id)
+            && catalog.branch(&name).is_err()
         {
-            endpoint_files::delete_leftovers(state, name).await?;
+            endpoint_files::delete_leftovers(state, &name).await?;
         }
     }
     Ok(())

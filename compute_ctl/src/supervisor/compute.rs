@@ -47,7 +47,9 @@ impl Compute {
         let major = ControlFile::decode(&snapshot.control_file).context("the snapshot's pg_control")?.major;
         if let Some(installed) = self.installed_major.filter(|installed| *installed != major) {
             let dir = self.config.postgres_dir.display();
-            bail!("the branch is of PostgreSQL {major}, but {dir} has {installed}: name another with 'varve up --postgres-dir DIR'");
+            bail!(
+                "the branch is of PostgreSQL {major}, but {dir} has {installed}: set postgres_dir in cluster.toml, or on a node in node.toml"
+            );
         }
         Ok(major)
     }

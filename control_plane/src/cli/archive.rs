@@ -15,7 +15,7 @@ use types::Lsn;
 
 use crate::catalog_store::CatalogStore;
 use crate::cli::{Options, exit_with, print, print_json, warn};
-use crate::cluster::read_settings;
+use crate::settings::StoreLocation;
 
 /// The file is not archived. For Postgres that is the end of the WAL.
 const EXIT_NOT_ARCHIVED: u8 = 3;
@@ -85,18 +85,18 @@ fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
 
 /// The cluster's archive, and the timelines that hold the WAL of the branch `name`.
 async fn open(options: &Options, name: &str) -> anyhow::Result<(archive::Archive, Lineage)> {
-    let settings = read_settings(&options.dir)?;
-    let bucket = bucket::open(&settings.object_store).await?;
+    let store = StoreLocation::read(&options.dir)?;
+    let bucket = bucket::open(&store.object_store).await?;
     // No version is remembered: an older copy of the object store may be just what people want to read.
-    let store = CatalogStore::open(bucket.clone(), settings.tenant_id, "/dev/null".into()).await;
-    let catalog = store.get().await.map_err(|error| anyhow!(error.message))?;
+    let catalogs = CatalogStore::open(bucket.clone(), store.tenant_id, "/dev/null".into()).await;
+    let catalog = catalogs.get().await.map_err(|error| anyhow!(error.message))?;
     let mut stretches: Vec<Stretch> = catalog
         .branches
         .lineage(catalog.live_branch(name)?)
         .map(|branch| Stretch { timeline_id: branch.timeline_id, pg_timeline_id: branch.pg_timeline_id, start_lsn: branch.start_lsn })
         .collect();
     stretches.reverse();
-    Ok((archive::Archive::new(bucket, settings.tenant_id), Lineage { stretches, segment_size: catalog.wal_segment_size }))
+    Ok((archive::Archive::new(bucket, store.tenant_id), Lineage { stretches, segment_size: catalog.wal_segment_size }))
 }
 
 async fn verify(options: &Options, branch: String) -> anyhow::Result<()> {

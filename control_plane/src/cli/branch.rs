@@ -3,20 +3,28 @@
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use base64::Engine as _;
 use clap::{ArgGroup, Args, Subcommand};
+use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 use wire::pageserver::{History, SetHistory};
 
 use crate::api::BranchLsn;
 use crate::branch::Branch as BranchRecord;
+use crate::branch_name::in_url;
 use crate::branches::{Deleted, Expiry, NewBranch};
+use crate::catalog::MAIN;
 use crate::cli::duration::{self, Choice};
-use crate::cli::{Options, Session, moment, print, print_json, print_table, space, warn};
+use crate::cli::moment::{self, At};
+use crate::cli::{Options, Session, confirm, print, print_json, print_table, space, warn};
 use crate::restore::{Rename, Reset, Restore, Switched};
+use crate::window::Period;
+
+const KEEP_AS_HINT: &str = "With --keep-as NAME nothing is lost.";
 
 /// Subcommands of `varve branch`.
 #[derive(Subcommand)]
@@ -24,11 +32,12 @@ pub enum Branch {
     /// Make a branch; no data is copied.
     Create {
         /// The new branch's name.
+        #[arg(value_name = "BRANCH")]
         name: String,
         /// The branch that it comes from.
         #[arg(long, value_name = "PARENT", default_value = "main")]
         from: String,
-        /// Where it leaves: an LSN (0/16B3748) or a time (2026-11-22 10:00, 2026-11-22T10:00:00Z, "5 minutes ago") [default: now]
+        /// Where it leaves: an LSN (0/16B3748) or a time ("2026-11-22 10:00:00+01", "yesterday 17:30", "5 minutes ago") [default: now]
         #[arg(long, value_name = "LSN|TIME")]
         at: Option<String>,
         #[command(flatten)]
@@ -40,6 +49,7 @@ pub enum Branch {
     #[command(group = ArgGroup::new("change").args(["history", "expires"]).required(true).multiple(true))]
     Set {
         /// The branch.
+        #[arg(value_name = "BRANCH")]
         name: String,
         #[command(flatten)]
         settings: Settings,
@@ -47,11 +57,13 @@ pub enum Branch {
     /// Show what holds how much in the object store, and why.
     Space {
         /// Only this branch and its deleted ancestors.
+        #[arg(value_name = "BRANCH")]
         name: Option<String>,
     },
     /// Put a branch back to a moment; its name and connection string stay.
     Restore {
         /// The branch.
+        #[arg(value_name = "BRANCH")]
         name: String,
         /// The moment: an LSN or a time.
         #[arg(long, value_name = "LSN|TIME")]
@@ -63,6 +75,7 @@ pub enum Branch {
     /// Make a branch what its parent is now; its name and connection string stay.
     Reset {
         /// The branch.
+        #[arg(value_name = "BRANCH")]
         name: String,
         /// Keep what it has now as a branch of this name. Without this, its own changes are deleted for good.
         #[arg(long, value_name = "OLD")]
@@ -71,6 +84,7 @@ pub enum Branch {
     /// Give a branch another name; its endpoints restart, and its connection string stays.
     Rename {
         /// The branch.
+        #[arg(value_name = "BRANCH")]
         old: String,
         /// Its new name.
         new: String,
@@ -78,6 +92,7 @@ pub enum Branch {
     /// Delete a branch and its data; branches that were made from it stay.
     Delete {
         /// The branch.
+        #[arg(value_name = "BRANCH")]
         name: String,
     },
 }
@@ -88,8 +103,8 @@ pub struct Settings {
     /// How far back it can be read and restored: 12h, 30d; 'default' is the cluster's window.
     #[arg(long, value_name = "DURATION|default", value_parser = duration::seconds_or("default"))]
     history: Option<Choice>,
-    /// Delete it so long from now, even if it is in use: 90m, 3d.
-    #[arg(long, value_name = "DURATION|never", value_parser = duration::seconds_or("never"))]
+    /// Delete it so long from now or at this time, even if it is in use: 90min, 3d, 2026-12-31.
+    #[arg(long, value_name = "DURATION|TIME|never", value_parser = moment::expiry)]
     expires: Option<Choice>,
 }
 
@@ -98,40 +113,94 @@ impl Branch {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         match self {
-            Branch::Create { name, from, at, settings } => {
-                let new = NewBranch {
-                    name,
-                    from: Some(from.clone()),
-                    at: at.as_deref().map(moment::for_api),
-                    ephemeral: false,
-                    history_seconds: settings.history.and_then(|choice| choice.0),
-                    expires_seconds: settings.expires.and_then(|choice| choice.0),
-                };
-                let branch: BranchRecord = session.wait(session.api.post("/v1/branches", &new))?;
-                if options.json {
-                    return print_json(&branch);
-                }
-                print(format_args!("Branch '{0}' leaves '{from}' at {1}. Connect with: varve psql {0}", branch.name, branch.start_lsn))
-            }
+            Branch::Create { name, from, at, settings } => create(&session, name, &from, At::read(at.as_deref())?, &settings, options),
             Branch::List => list(&session, options.json),
-            Branch::Set { name, settings } => set(&session, &name, &settings, options.json),
-            Branch::Space { name } => space::run(&session, name.as_deref(), options.json),
-            Branch::Restore { name, at, keep_as } => {
-                let restore = Restore { at: moment::for_api(&at), keep_as };
-                let done = format!("Branch '{name}' is as it was at {}.{}", restore.at, remarks(restore.keep_as.as_deref()));
-                switch(&session, &format!("/v1/branches/{name}/restore"), &restore, &done, options.json)
-            }
-            Branch::Reset { name, keep_as } => {
-                let done = format!("Branch '{name}' is as its parent is now.{}", remarks(keep_as.as_deref()));
-                switch(&session, &format!("/v1/branches/{name}/reset"), &Reset { keep_as }, &done, options.json)
-            }
+            Branch::Set { name, settings } => set(&session, &name, &settings, options),
+            Branch::Space { name } => space::run(&session, name.as_deref().map(in_url).transpose()?.as_deref(), options.json),
+            Branch::Restore { name, at, keep_as } => restore(&session, &name, At::read(Some(&at))?, keep_as, options),
+            Branch::Reset { name, keep_as } => reset(&session, &name, keep_as, options),
             Branch::Rename { old, new } => {
                 let done = format!("Branch '{old}' is called '{new}' now.");
-                switch(&session, &format!("/v1/branches/{old}/rename"), &Rename { name: new }, &done, options.json)
+                switch(&session, &format!("{}/rename", path_of(&old)?), &Rename { name: new }, &done, options.json)
             }
-            Branch::Delete { name } => delete(&session, &name, options.json),
+            Branch::Delete { name } => delete(&session, &name, options),
         }
     }
+}
+
+/// Where the management API has the branch `name`.
+pub fn path_of(name: &str) -> anyhow::Result<String> {
+    Ok(format!("/v1/branches/{}", in_url(name)?))
+}
+
+fn fetch(session: &Session, name: &str) -> anyhow::Result<BranchRecord> {
+    session.wait(session.api.get(&path_of(name)?, &[]))
+}
+
+fn create(session: &Session, name: String, from: &str, at: At, settings: &Settings, options: &Options) -> anyhow::Result<()> {
+    let new = NewBranch {
+        name,
+        from: Some(from.to_owned()),
+        at: at.for_api(),
+        ephemeral: false,
+        history_seconds: settings.history.and_then(|choice| choice.0),
+        expires_seconds: settings.expires.and_then(|choice| choice.0),
+    };
+    let branch: BranchRecord = session.wait(session.api.post("/v1/branches", &new))?;
+    if options.json {
+        return print_json(&branch);
+    }
+
+    let mut text = format!("Branch '{}' leaves '{from}' at {}", branch.name, branch.start_lsn);
+    if let At::Time(_) = at {
+        text += &format!(", as of {at}");
+    }
+    if let Some(seconds) = branch.history_seconds {
+        text += &format!(". It keeps {} of history", duration::in_words(seconds));
+    }
+    if let Some((seconds, time)) = new.expires_seconds.zip(branch.expires_at) {
+        text += &format!(". It is deleted {}", expiry_in_words(seconds, time));
+    }
+    print(format_args!("{text}. Connect with: varve psql {}", branch.name))
+}
+
+fn expiry_in_words(seconds: u64, time: Timestamp) -> String {
+    format!("in {}, at {}", duration::in_words(seconds), moment::in_words(time))
+}
+
+fn restore(session: &Session, name: &str, at: At, keep_as: Option<String>, options: &Options) -> anyhow::Result<()> {
+    let path = path_of(name)?;
+    let find = || session.wait(session.api.get::<BranchLsn>(&format!("{path}/lsn"), &query_for(at)));
+
+    if keep_as.is_none() {
+        confirm::ask(options, || {
+            // Nobody is asked about a moment that is refused.
+            let lsn = find()?.lsn;
+            let moment = if let At::Time(_) = at { format!("{at} ({lsn})") } else { lsn.to_string() };
+            Ok(Some(format!("This deletes everything that was committed on '{name}' after {moment}, for good. {KEEP_AS_HINT}")))
+        })?;
+    }
+
+    let moment = match at.for_api() {
+        Some(moment) => moment,
+        None => find()?.lsn.to_string(),
+    };
+    let understood = if let At::Time(_) = at { at.to_string() } else { moment.clone() };
+    let done = format!("Branch '{name}' is as it was at {understood}.{}", remarks(keep_as.as_deref()));
+    switch(session, &format!("{path}/restore"), &Restore { at: moment, keep_as }, &done, options.json)
+}
+
+fn reset(session: &Session, name: &str, keep_as: Option<String>, options: &Options) -> anyhow::Result<()> {
+    if keep_as.is_none() {
+        confirm::ask(options, || {
+            // The API refuses a branch without a parent.
+            let has_parent = fetch(session, name)?.ancestor.is_some();
+            Ok(has_parent.then(|| format!("This deletes all changes that were made on '{name}', for good. {KEEP_AS_HINT}")))
+        })?;
+    }
+
+    let done = format!("Branch '{name}' is as its parent is now.{}", remarks(keep_as.as_deref()));
+    switch(session, &format!("{}/reset", path_of(name)?), &Reset { keep_as }, &done, options.json)
 }
 
 /// What people should know after a restore or reset, which may have kept the old data under a `name`.
@@ -149,16 +218,24 @@ fn switch(session: &Session, path: &str, body: &impl Serialize, done: &str, json
     if json { print_json(&switched) } else { print(done) }
 }
 
-fn set(session: &Session, name: &str, settings: &Settings, json: bool) -> anyhow::Result<()> {
-    let path = format!("/v1/branches/{name}");
-    let say = |line: String| if json { Ok(()) } else { print(line) };
+fn set(session: &Session, name: &str, settings: &Settings, options: &Options) -> anyhow::Result<()> {
+    let path = path_of(name)?;
+    let say = |line: String| if options.json { Ok(()) } else { print(line) };
+
+    let asked_at = Instant::now();
+    confirm::ask(options, || loss_by_settings(session, name, settings))?;
+
     // First, since it is the one that may be refused.
     if let Some(Choice(seconds)) = settings.expires {
+        // The question has named a time, and the answer may have taken long.
+        let seconds = seconds.map(|seconds| seconds.saturating_sub(asked_at.elapsed().as_secs()).max(1));
         let branch: BranchRecord = session.wait(session.api.put(&format!("{path}/expiry"), &Expiry { seconds }))?;
-        say(branch
-            .expires_at
-            .map_or_else(|| format!("Branch '{name}' does not expire."), |at| format!("Branch '{name}' is deleted at {at:.0}.")))?;
+        say(match seconds.zip(branch.expires_at) {
+            Some((seconds, time)) => format!("Branch '{name}' is deleted {}.", expiry_in_words(seconds, time)),
+            None => format!("Branch '{name}' does not expire."),
+        })?;
     }
+
     let mut history = None;
     if let Some(Choice(seconds)) = settings.history {
         let set: History = session.wait(session.api.put(&format!("{path}/history"), &SetHistory { seconds }))?;
@@ -166,7 +243,8 @@ fn set(session: &Session, name: &str, settings: &Settings, json: bool) -> anyhow
         say(format!("Branch '{name}' keeps {window} of history. Its oldest moment now is {oldest}."))?;
         history = Some(set);
     }
-    if !json {
+
+    if !options.json {
         return Ok(());
     }
     let mut branch: serde_json::Map<String, serde_json::Value> = session.wait(session.api.get(&path, &[]))?;
@@ -174,9 +252,41 @@ fn set(session: &Session, name: &str, settings: &Settings, json: bool) -> anyhow
     print_json(&branch)
 }
 
-fn delete(session: &Session, name: &str, json: bool) -> anyhow::Result<()> {
-    let deleted: Deleted = session.wait(session.api.delete_json(&format!("/v1/branches/{name}?keep_children=true")))?;
-    if json {
+/// What these settings delete, or delete sooner than the present ones.
+fn loss_by_settings(session: &Session, name: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
+    let branch = fetch(session, name)?;
+    let mut losses = Vec::new();
+
+    if let Some(Choice(Some(seconds))) = settings.expires {
+        let time = Timestamp::now().checked_add(Duration::from_secs(seconds))?;
+        if name != MAIN && branch.expires_at.is_none_or(|present| time < present) {
+            losses
+                .push(format!("This deletes the branch '{name}' with its data {}, even if it is in use.", expiry_in_words(seconds, time)));
+        }
+    }
+
+    if let Some(Choice(new)) = settings.history {
+        let default = session.wait(session.api.get::<Period>("/v1/history", &[]))?.seconds;
+        let old = branch.history_seconds.unwrap_or(default);
+        losses.extend(confirm::shorter_history(&format!("'{name}'"), old, new.unwrap_or(default)));
+    }
+
+    Ok(if losses.is_empty() { None } else { Some(losses.join("\n")) })
+}
+
+fn delete(session: &Session, name: &str, options: &Options) -> anyhow::Result<()> {
+    // The API refuses to delete `main`.
+    if name != MAIN {
+        confirm::ask(options, || {
+            let made = moment::in_words(fetch(session, name)?.created_at);
+            Ok(Some(format!(
+                "This deletes the branch '{name}' (made at {made}) with its data and history, for good. Branches made from it stay."
+            )))
+        })?;
+    }
+
+    let deleted: Deleted = session.wait(session.api.delete_json(&format!("{}?keep_children=true", path_of(name)?)))?;
+    if options.json {
         return print_json(&deleted);
     }
     let mut text = format!("Branch '{name}' is gone.");
@@ -187,6 +297,11 @@ fn delete(session: &Session, name: &str, json: bool) -> anyhow::Result<()> {
         text += " Its data is being deleted in the background; 'varve status' shows it until that is done.";
     }
     print(text)
+}
+
+/// The parameters of a request about this moment.
+fn query_for(at: At) -> Vec<(&'static str, String)> {
+    at.for_api().into_iter().map(|at| ("at", at)).collect()
 }
 
 fn list(session: &Session, json: bool) -> anyhow::Result<()> {
@@ -230,8 +345,8 @@ impl Lsn {
     /// Prints the LSN.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
-        let query: Vec<(&str, String)> = self.at.into_iter().map(|at| ("at", moment::for_api(&at))).collect();
-        let found: BranchLsn = session.wait(session.api.get(&format!("/v1/branches/{}/lsn", self.branch), &query))?;
+        let query = query_for(At::read_and_tell(self.at.as_deref())?);
+        let found: BranchLsn = session.wait(session.api.get(&format!("{}/lsn", path_of(&self.branch)?), &query))?;
         if options.json { print_json(&found) } else { print(found.lsn) }
     }
 }
@@ -258,8 +373,8 @@ impl Page {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let mut query = vec![("file", self.file.clone()), ("block", self.block.to_string())];
-        query.extend(self.at.map(|at| ("at", moment::for_api(&at))));
-        let page = session.wait(session.api.get_bytes(&format!("/v1/branches/{}/page", self.branch), &query))?;
+        query.extend(query_for(At::read_and_tell(self.at.as_deref())?));
+        let page = session.wait(session.api.get_bytes(&format!("{}/page", path_of(&self.branch)?), &query))?;
         if options.json {
             if let Some(out) = &self.out {
                 std::fs::write(out, &page)?;

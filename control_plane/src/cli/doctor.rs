@@ -1,87 +1,128 @@
 //! `varve doctor`
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use serde::Serialize;
 
+use crate::advice::Deployment;
 use crate::cli::{Options, Session, print, print_json};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, FREE_BYTES_MIN};
 use crate::processes::{CLUSTER, Processes};
 use crate::status::ClusterStatus;
-use crate::{local_dirs, postgres, restarts};
+use crate::{local_dirs, mistakes, postgres, restarts};
 
-/// What a check found.
+/// With fewer free inodes, Postgres's next data directory may have no room.
+const FREE_FILES_MIN: u64 = 5000;
+
+/// What a check found, with how it is or what to do.
+#[derive(Debug)]
+enum Outcome {
+    /// All is well.
+    Ok(String),
+    /// This machine lacks something that Varve can do without.
+    Note(String),
+    /// Something needs attention.
+    Trouble(String),
+}
+
+/// What `varve doctor --json` prints for each check.
 #[derive(Serialize)]
-struct Check {
-    /// What was looked at.
-    check: String,
-    /// Whether all is well.
+struct Check<'a> {
+    check: &'a str,
     ok: bool,
-    /// How it is, or what to do.
-    message: String,
+    /// `ok`, `note` or `trouble`.
+    level: String,
+    message: &'a str,
 }
 
 /// Prints one line for each check; the exit code is 1 if one found trouble.
 pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
-    let mut checks = Vec::new();
-    let mut report = |what: &str, outcome: Result<String, String>| {
-        let (ok, message) = outcome.map_or_else(|advice| (false, advice), |detail| (true, detail));
-        checks.push(Check { check: what.into(), ok, message });
-    };
+    let mut outcomes = Vec::new();
+    let mut report = |what: &str, outcome: Outcome| outcomes.push((what.to_owned(), outcome));
     match Cluster::open(&options.dir) {
-        Err(error) => report("cluster", Err(format!("{error:#}"))),
+        Err(error) => report("cluster", Outcome::Trouble(format!("{error:#}"))),
         Ok(cluster) => {
-            report("cluster", Ok(cluster.dir.display().to_string()));
-            // Otherwise it is a node whose roles need none.
-            if !cluster.settings.postgres_dir.as_os_str().is_empty() {
-                report("Postgres", check_postgres(&cluster));
-                report("installed", Ok(describe_installed(&cluster)));
-                report("FUSE", check_fuse(&cluster));
-                report("isolation", Ok(describe_isolation(&cluster)));
-            }
-            let free = cluster.free_bytes().map_err(|error| error.to_string());
-            report("disk", free.map(|free| format!("{} GiB free", free >> 30)));
+            report("cluster", Outcome::Ok(cluster.dir.display().to_string()));
+            check_machine(&cluster, &mut report);
             check_processes(options, &cluster, &mut report);
         }
     }
+
+    let mut checks = Vec::new();
+    for (check, outcome) in &outcomes {
+        let (label, ok, message) = match outcome {
+            Outcome::Ok(message) => ("ok", true, message),
+            Outcome::Note(message) => ("note", true, message),
+            Outcome::Trouble(message) => ("TROUBLE", false, message),
+        };
+        if !options.json {
+            print(format_args!("{label:7}  {check}: {message}"))?;
+        }
+        checks.push(Check { check, ok, level: label.to_lowercase(), message });
+    }
     if options.json {
         print_json(&checks)?;
-    } else {
-        for Check { check, ok, message } in &checks {
-            print(format_args!("{}  {check}: {message}", if *ok { "ok     " } else { "TROUBLE" }))?;
-        }
     }
     Ok(if checks.iter().all(|check| check.ok) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Reports the cluster's problems, or, if the control plane does not answer, why processes ended.
-fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut(&str, Result<String, String>)) {
-    let processes = Processes::new(&cluster.dir);
-    let status = Session::open(options).and_then(|session| session.wait(session.api.get::<ClusterStatus>("/v1/status", &[])));
-    match status {
+fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
+    // Otherwise it is a node whose roles need none.
+    if !cluster.settings.postgres_dir.as_os_str().is_empty() {
+        report("Postgres", check_postgres(cluster));
+        report("installed", Outcome::Ok(describe_installed(cluster)));
+        report("FUSE", check_fuse(cluster));
+        report("isolation", check_isolation(cluster));
+    }
+
+    report("disk", check_disk(&cluster.dir));
+    if let Some(folder) = cluster.settings.object_folder().filter(|folder| folder.exists() && !is_same_disk(folder, &cluster.dir)) {
+        report("disk of the object store", check_disk(folder));
+    }
+    if let Ok(dir) = local_dirs::reachable_by_postgres(cluster, "doctor")
+        && let Some(dir) = dir.ancestors().find(|dir| dir.exists())
+        && !is_same_disk(dir, &cluster.dir)
+    {
+        report("disk of the endpoints", check_disk(dir));
+    }
+}
+
+/// Reports the cluster's problems, or, if the control plane does not answer, what can be told without it.
+fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
+    let status = Session::connect(options).and_then(|session| session.wait(session.api.get::<ClusterStatus>("/v1/status", &[])));
+    let error = match status {
         Ok(status) => {
-            report("processes", Ok(format!("{} running", status.processes.iter().filter(|process| process.running).count())));
-            status.problems.into_iter().for_each(|problem| report("cluster state", Err(problem)));
+            report("processes", Outcome::Ok(format!("{} running", status.processes.iter().filter(|process| process.running).count())));
+            status.problems.into_iter().for_each(|problem| report("cluster state", Outcome::Trouble(problem)));
+            return;
         }
-        Err(_) if processes.is_stopped(CLUSTER) && cluster.settings.node.is_none() => {
-            report("processes", Err("the cluster is stopped: start it with 'varve up'".into()))
-        }
-        Err(error) => {
-            report("management API", Err(format!("{error:#}")));
-            for process in processes.list() {
-                let failures = processes.failures(&process.record.id);
-                if let Some(problem) = restarts::problem(process.running, &failures, jiff::Timestamp::now()) {
-                    report(&process.record.id, Err(problem));
-                }
-            }
+        Err(error) => error,
+    };
+
+    for mistake in mistakes::find(cluster) {
+        report("settings", Outcome::Trouble(mistake.message));
+    }
+
+    let processes = Processes::new(&cluster.dir);
+    if processes.is_stopped(CLUSTER) && cluster.deployment() == Deployment::OneMachine {
+        return report("processes", Outcome::Trouble("the cluster is stopped: start it with 'varve up'".into()));
+    }
+    report("management API", Outcome::Trouble(format!("{error:#}")));
+    for process in processes.list() {
+        let failures = processes.failures(&process.record.id);
+        if let Some(problem) = restarts::problem(process.running, &failures, jiff::Timestamp::now()) {
+            report(&process.record.id, Outcome::Trouble(problem));
         }
     }
 }
 
-fn check_postgres(cluster: &Cluster) -> Result<String, String> {
+fn check_postgres(cluster: &Cluster) -> Outcome {
     let version = postgres::check(&cluster.settings.postgres_dir, Some(cluster.settings.postgres_version));
-    let version = version.and_then(|found| cluster.postgres_ids().map(|_| found.version.printed));
-    version.map_err(|error| format!("{error:#}. 'varve up --postgres-dir DIR' names another one"))
+    match version.and_then(|found| cluster.postgres_ids().map(|_| found.version.printed)) {
+        Ok(version) => Outcome::Ok(version),
+        Err(error) => Outcome::Trouble(format!("{error:#}. {}", cluster.deployment().change_postgres())),
+    }
 }
 
 /// What `varve up --postgres-version` can choose from.
@@ -93,34 +134,88 @@ fn describe_installed(cluster: &Cluster) -> String {
 }
 
 /// Whether a superuser of one branch can reach more than that branch. It is no trouble if so: that depends on who is made a superuser.
-fn describe_isolation(cluster: &Cluster) -> String {
+fn check_isolation(cluster: &Cluster) -> Outcome {
     match compute_ctl::check_isolation(&cluster.dir, &cluster.settings.postgres_dir) {
-        Ok(()) => "a superuser of one branch reaches neither the others nor the cluster's keys".into(),
-        Err(reason) => {
-            format!(
-                "a superuser of any branch can read all of this cluster: not started as root, and namespaces for users are forbidden here ({reason})"
-            )
-        }
+        Ok(()) => Outcome::Ok("a superuser of one branch reaches neither the others nor the cluster's keys".into()),
+        Err(reason) => Outcome::Note(format!(
+            "a superuser of any branch can read all of this cluster: not started as root, and namespaces for users are forbidden here ({reason})"
+        )),
     }
 }
 
-fn check_fuse(cluster: &Cluster) -> Result<String, String> {
+fn check_fuse(cluster: &Cluster) -> Outcome {
     if cluster.settings.hydrate == "eager" {
-        return Ok("not needed: computes fetch all pages before they start".into());
+        return Outcome::Ok("not needed: computes fetch all pages before they start".into());
     }
-    const ADVICE: &str = "load the kernel's fuse module, or set hydrate = \"eager\" in cluster.toml";
-    match compute_ctl::fuse_available() {
-        Err(reason) if cluster.settings.hydrate == "auto" => {
-            return Ok(format!("{reason}: computes fetch all pages before they start, which takes longer"));
-        }
-        Err(reason) => return Err(format!("{reason}: {ADVICE}")),
-        Ok(()) => {}
+    let mounted = compute_ctl::fuse_available().and_then(|()| {
+        let directory = local_dirs::reachable_by_postgres(cluster, "doctor").map_err(|error| format!("{error:#}"))?;
+        let mounted = compute_ctl::try_fuse_mount(&directory);
+        let _ = std::fs::remove_dir(&directory);
+        mounted
+    });
+    judge_fuse(mounted, Path::new("/dev/fuse").exists(), &cluster.settings.hydrate, cluster.deployment())
+}
+
+/// FUSE that is there and refused is trouble. A machine that has none is what `hydrate = "auto"` is for.
+fn judge_fuse(mounted: Result<(), String>, has_device: bool, hydrate: &str, deployment: Deployment) -> Outcome {
+    let Err(reason) = mounted else { return Outcome::Ok("available: computes fetch pages when they need them".into()) };
+
+    let effect = if hydrate == "auto" { "Every start copies the whole database first" } else { "No endpoint starts" };
+    let cure = if has_device {
+        "let this user open /dev/fuse and mount (with the package fuse3; AppArmor confines fusermount3 on some systems)"
+    } else {
+        "load the kernel's fuse module, or give the container /dev/fuse"
+    };
+    let message = format!("{reason}. {effect}: {cure}, or set hydrate = \"eager\" in {}", deployment.settings_file());
+
+    if hydrate == "auto" && !has_device { Outcome::Note(message) } else { Outcome::Trouble(message) }
+}
+
+fn is_same_disk(one: &Path, other: &Path) -> bool {
+    let device = |path| rustix::fs::stat(path).ok().map(|status| status.st_dev);
+    device(one) == device(other)
+}
+
+fn check_disk(dir: &Path) -> Outcome {
+    match rustix::fs::statvfs(dir) {
+        // Some file systems have no fixed number of inodes, and say 0.
+        Ok(disk) => judge_disk(dir, disk.f_bavail.saturating_mul(disk.f_frsize), (disk.f_files > 0).then_some(disk.f_favail)),
+        Err(error) => Outcome::Trouble(format!("the free space of {} cannot be told: {error}", dir.display())),
     }
-    let directory = local_dirs::reachable_by_postgres(cluster, "doctor").map_err(|error| format!("{error:#}"))?;
-    let outcome = compute_ctl::try_fuse_mount(&directory);
-    let _ = std::fs::remove_dir(&directory);
-    outcome.map(|()| "available: computes fetch pages when they need them".into()).map_err(|reason| {
-        let advice = "allow it (AppArmor confines fusermount3 on some systems), or set hydrate = \"eager\" in cluster.toml";
-        format!("{reason}. Every start copies the whole database first: {advice}")
-    })
+}
+
+fn judge_disk(dir: &Path, free_bytes: u64, free_files: Option<u64>) -> Outcome {
+    let dir = dir.display();
+    if free_bytes < FREE_BYTES_MIN {
+        return Outcome::Trouble(format!(
+            "only {} MiB are free in {dir}, and writes stop when it is nearly full: make room",
+            free_bytes >> 20
+        ));
+    }
+    match free_files {
+        Some(files) if files < FREE_FILES_MIN => Outcome::Trouble(format!("only {files} inodes are free in {dir}: delete files there")),
+        _ => Outcome::Ok(format!("{} GiB free", free_bytes >> 30)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuse_that_cannot_be_used_is_never_ok() {
+        let judge = |has_device, hydrate| judge_fuse(Err("denied".into()), has_device, hydrate, Deployment::Node);
+        assert!(matches!(judge(true, "auto"), Outcome::Trouble(message) if message.contains("node.toml")));
+        assert!(matches!(judge(false, "auto"), Outcome::Note(_)));
+        assert!(matches!(judge(false, "lazy"), Outcome::Trouble(_)));
+        assert!(matches!(judge_fuse(Ok(()), true, "lazy", Deployment::Node), Outcome::Ok(_)));
+    }
+
+    #[test]
+    fn a_full_disk_is_trouble() {
+        let dir = Path::new("/d");
+        assert!(matches!(judge_disk(dir, 100 << 20, None), Outcome::Trouble(_)));
+        assert!(matches!(judge_disk(dir, 100 << 30, Some(3)), Outcome::Trouble(_)));
+        assert!(matches!(judge_disk(dir, 100 << 30, None), Outcome::Ok(_)));
+    }
 }

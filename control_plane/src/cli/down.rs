@@ -1,16 +1,18 @@
 //! `varve down`
 
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::Args;
 use serde_json::json;
 
-use crate::cli::{Options, print, print_json, warn};
-use crate::cluster::Cluster;
+use crate::cli::{Options, confirm, print, print_json, warn};
+use crate::cluster::{Cluster, OBJECTS_DIR};
+use crate::hosts::joining::NODE_KEY_FILE;
 use crate::processes::{CLUSTER, Processes};
 use crate::roles::{CONTROL_PLANE, EndpointKind, Role};
-use crate::{cluster_deletion, local_dirs};
+use crate::{cluster_deletion, local_dirs, mistakes};
 
 /// Longest that a process may take to stop before it is killed.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -30,8 +32,17 @@ pub struct Down {
 impl Down {
     /// Works without the control plane.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
-        let cluster = Cluster::open(&options.dir)?;
+        let cluster = match Cluster::open(&options.dir) {
+            Ok(cluster) => cluster,
+            Err(error) if self.delete || !Cluster::exists(&options.dir) => return Err(error),
+            Err(error) => return self.run_without_settings(&error, options),
+        };
         cluster.check_local()?;
+        mistakes::find(&cluster).iter().for_each(|mistake| warn(&mistake.message));
+        if self.delete {
+            confirm::ask(options, || Ok(Some(loss_by_deletion(&cluster))))?;
+        }
+
         let processes = Processes::new(&cluster.dir);
         if !self.processes.is_empty() {
             return stop_some(&processes, &self.processes, options.json);
@@ -43,14 +54,45 @@ impl Down {
         if self.delete {
             return delete(&cluster, options.json);
         }
-        if options.json {
-            return print_json(&json!({ "dir": cluster.dir, "deleted": false }));
+        print_stopped(&cluster.dir, options)
+    }
+
+    /// Stopping needs only the records of the processes. So it works even without a good copy of the settings, which earlier versions did
+    /// not keep.
+    fn run_without_settings(&self, mistake: &anyhow::Error, options: &Options) -> anyhow::Result<()> {
+        warn(format_args!("{mistake:#}"));
+        let dir = options.dir.canonicalize()?;
+        ensure!(!dir.join(NODE_KEY_FILE).exists(), "{} belongs to a node: SIGTERM stops it", dir.display());
+
+        let processes = Processes::new(&dir);
+        if !self.processes.is_empty() {
+            return stop_some(&processes, &self.processes, options.json);
         }
-        print(format_args!("Varve is down; its data stays in {}.", options.dir.display()))
+        stop_all(&processes)?;
+        print_stopped(&dir, options)
     }
 }
 
+fn print_stopped(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    if options.json {
+        return print_json(&json!({ "dir": dir, "deleted": false }));
+    }
+    print(format_args!("Varve is down; its data stays in {}.", options.dir.display()))
+}
+
+fn loss_by_deletion(cluster: &Cluster) -> String {
+    let dir = cluster.dir.display();
+    if cluster.settings.object_folder() == Some(&cluster.dir.join(OBJECTS_DIR)) {
+        return format!("This deletes the cluster in {dir} with all its branches and their history, for good.");
+    }
+    let store = &cluster.settings.object_store;
+    format!(
+        "This deletes the cluster in {dir} for good: its settings, its keys, and commits that are not in {store} yet. What is there stays."
+    )
+}
+
 fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
+    cluster.delete_copies()?;
     for place in cluster_deletion::delete(cluster)? {
         warn(format_args!("only the link to {} is deleted: see whether you still need what is there", place.display()));
     }

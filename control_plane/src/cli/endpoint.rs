@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use crate::branch_name::in_url;
 use crate::cli::{Options, Session, print, print_json, print_table, warn};
 use crate::endpoints::Endpoint as EndpointRecord;
 
@@ -16,8 +17,8 @@ const LOGIN_PATIENCE: Duration = Duration::from_secs(5);
 /// Names one endpoint.
 #[derive(Args)]
 pub struct EndpointName {
-    /// The branch.
-    #[arg(long, value_name = "NAME", default_value = "main")]
+    /// The branch; --branch BRANCH says the same.
+    #[arg(default_value = "main")]
     branch: String,
     /// Its read replica instead: a hot standby that follows what is committed.
     #[arg(long)]
@@ -46,7 +47,7 @@ impl Endpoint {
         let session = Session::open(options)?;
         let call = |name: &EndpointName, verb: &str| {
             let which = if name.standby { "standby=true".into() } else { format!("replica={}", name.replica) };
-            let path = format!("/v1/endpoints/{}/{verb}?{which}", name.branch);
+            let path = format!("/v1/endpoints/{}/{verb}?{which}", in_url(&name.branch)?);
             session.wait(session.api.post::<EndpointRecord>(&path, &()))
         };
         let endpoint = match self {
@@ -95,7 +96,7 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
 
 /// Starts a branch's endpoint if needed, and tells how to connect, and which node has it.
 pub fn start(session: &Session, branch: &str) -> anyhow::Result<(String, Option<String>)> {
-    let endpoint: EndpointRecord = session.wait(session.api.post(&format!("/v1/endpoints/{branch}/start"), &()))?;
+    let endpoint: EndpointRecord = session.wait(session.api.post(&format!("/v1/endpoints/{}/start", in_url(branch)?), &()))?;
     let url =
         endpoint.connection_string.context("the endpoint stopped again right after its start: 'varve status' shows its log's directory")?;
     Ok((url, endpoint.node))

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::cli::{Options, Session, duration, print, print_json};
+use crate::cli::{Options, Session, confirm, duration, print, print_json, warn};
 use crate::window::Period;
 
 /// Options of `varve history`.
@@ -17,10 +17,23 @@ impl History {
     /// Prints the cluster's window of history, after setting it if one is given.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
+        let present = || session.wait(session.api.get::<Period>("/v1/history", &[]));
+
         let window: Period = match self.seconds {
-            Some(seconds) => session.wait(session.api.put("/v1/history", &Period { seconds }))?,
-            None => session.wait(session.api.get("/v1/history", &[]))?,
+            Some(seconds) => {
+                confirm::ask(options, || Ok(confirm::shorter_cluster_history(present()?.seconds, seconds)))?;
+                session.wait(session.api.put("/v1/history", &Period { seconds }))?
+            }
+            None => present()?,
         };
-        if options.json { print_json(&window) } else { print(duration::in_words(window.seconds)) }
+        if options.json {
+            return print_json(&window);
+        }
+
+        // Standard output has only the value, for scripts.
+        if self.seconds.is_some() {
+            warn(format_args!("branches without a window of their own keep {} of history", duration::in_words(window.seconds)));
+        }
+        print(duration::abbreviated(window.seconds))
     }
 }

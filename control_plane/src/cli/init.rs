@@ -44,7 +44,9 @@ impl Init {
             return print_json(&json!({ "object_store": url, "tenant_id": roster.tenant_id, "user": "postgres", "password": password }));
         }
         print(format_args!(
-            "The cluster is made in {url}. Keep the password of its user postgres: it is shown only now.\n\n  {password}\n"
+            "The cluster is made in {url}, and keeps {} of history.\n\
+             Keep the password of its user postgres: it is shown only now.\n\n  {password}\n",
+            duration::in_words(roster.history_seconds)
         ))?;
         print(format_args!("Give it {SAFEKEEPERS_MIN} nodes or more, one on each host:"))?;
         print(format_args!("  varve node add NAME --object-store {url} --address HOST >node.toml\n  varve node --config node.toml"))

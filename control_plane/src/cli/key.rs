@@ -1,5 +1,6 @@
 //! `varve key` and `varve token`
 
+use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -9,7 +10,7 @@ use wire::auth::Scope;
 
 use crate::branch::Branch;
 use crate::cli::node::{Store, await_nodes};
-use crate::cli::{Options, Session, block_on, duration, print, print_json, warn};
+use crate::cli::{Options, Session, block_on, branch, duration, moment, print, print_json, warn};
 use crate::cluster::Cluster;
 use crate::hosts::roster::Roster;
 use crate::hosts::roster_store::RosterStore;
@@ -106,8 +107,8 @@ pub struct Token {
     holder: Holder,
     /// The branch of a replica [default: main]
     branch: Option<String>,
-    /// How long it is valid: 12h, 30d [default: 1h; for a replica 365d]
-    #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
+    /// How long it is valid, or until when: 12h, 30d, 2026-12-31 [default: 1h; for a replica 365d]
+    #[arg(long, value_name = "DURATION|TIME", value_parser = moment::seconds_until)]
     valid: Option<u64>,
 }
 
@@ -119,13 +120,19 @@ impl Token {
         let token = if self.holder == Holder::Replica {
             let session = Session::open(options)?;
             let name = self.branch.as_deref().unwrap_or(crate::catalog::MAIN);
-            let branch: Branch = session.wait(session.api.get(&format!("/v1/branches/{name}"), &[]))?;
+            let branch: Branch = session.wait(session.api.get(&branch::path_of(name)?, &[]))?;
             let seconds = self.valid.unwrap_or(365 * 24 * 3600);
             cluster.issuer()?.issue(&format!("standby-{name}"), Scope::Replica, tenant_id, Some(branch.timeline_id), seconds)
         } else {
             self.branch.is_none().then_some(()).context("an administrator's token opens all branches: for one, say --for replica")?;
             cluster.issuer()?.issue("varve", Scope::Admin, tenant_id, None, self.valid.unwrap_or(3600))
         };
+
+        if let Some(seconds) = self.valid
+            && std::io::stderr().is_terminal()
+        {
+            warn(format_args!("the token is valid for {}", duration::in_words(seconds)));
+        }
         if options.json { print_json(&json!({ "token": token })) } else { print(token) }
     }
 }

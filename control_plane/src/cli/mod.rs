@@ -2,6 +2,7 @@
 
 pub mod archive;
 pub mod branch;
+mod confirm;
 pub mod doctor;
 pub mod down;
 mod duration;
@@ -15,7 +16,9 @@ pub mod psql;
 pub mod role;
 pub mod safekeeper;
 mod space;
+pub mod spelling;
 pub mod status;
+mod timestamp;
 pub mod up;
 
 use std::fmt::Display;
@@ -29,6 +32,7 @@ use serde::Serialize;
 
 use crate::api_client::{ApiClient, CallError};
 use crate::cluster::Cluster;
+use crate::mistakes;
 use crate::processes::Processes;
 use crate::roles::CONTROL_PLANE;
 
@@ -51,6 +55,9 @@ pub struct Options {
     /// Print JSON.
     #[arg(long, global = true)]
     pub json: bool,
+    /// Do not ask before data is deleted. Without a terminal nobody is asked.
+    #[arg(long, short, global = true, env = "VARVE_YES", value_parser = clap::builder::BoolishValueParser::new())]
+    pub yes: bool,
 }
 
 /// The cluster is there, but its management API is not.
@@ -74,8 +81,15 @@ pub struct Session {
 }
 
 impl Session {
-    /// Opens the cluster, which must be running.
+    /// Opens the cluster, which must be running, and warns of mistakes in its files.
     pub fn open(options: &Options) -> anyhow::Result<Session> {
+        let session = Session::connect(options)?;
+        mistakes::find(&session.cluster).iter().for_each(|mistake| warn(&mistake.message));
+        Ok(session)
+    }
+
+    /// The same without warnings, for commands that show all problems anyway.
+    pub fn connect(options: &Options) -> anyhow::Result<Session> {
         let cluster = Cluster::open(&options.dir)?;
         let processes = Processes::new(&cluster.dir);
         let session = Session::new(cluster)?;

@@ -1,33 +1,118 @@
-//! Times as people type them, in the time zone of the machine on which they type.
+//! What `--at`, `--expires` and `--valid` take, by the clock and in the time zone of the machine on which they are typed.
 
-use jiff::civil::DateTime;
+use std::fmt;
+use std::io::IsTerminal as _;
+
+use anyhow::bail;
 use jiff::tz::TimeZone;
-use jiff::{Span, Timestamp, Zoned};
+use jiff::{Timestamp, Zoned};
+use types::Lsn;
 
-/// Turns a local time (`2026-11-22 10:00`) or a distance (`5 minutes ago`) into the RFC 3339 time that the management API understands.
-/// Anything else stays as it is: an LSN and an RFC 3339 time are right already, and the API refuses what is wrong.
-pub fn for_api(text: &str) -> String {
-    resolve(text, &Zoned::now()).map_or_else(|| text.to_owned(), |time| time.to_string())
+use crate::cli::timestamp::{self, Refusal};
+use crate::cli::{duration, warn};
+use crate::window::SECONDS_MAX;
+
+/// A moment of a branch's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum At {
+    /// The end of its WAL. No time is sent for it, since another host's clock may be behind this one.
+    Now,
+    /// A position in its WAL.
+    Lsn(Lsn),
+    /// A time.
+    Time(Timestamp),
 }
 
-fn resolve(text: &str, now: &Zoned) -> Option<Timestamp> {
-    let text = text.trim();
-    if text.parse::<types::Lsn>().is_ok() || text.parse::<Timestamp>().is_ok() {
-        return None;
+impl At {
+    /// Reads the value of `--at`, which may be absent.
+    pub fn read(text: Option<&str>) -> anyhow::Result<At> {
+        let text = text.unwrap_or("now").trim();
+        if text.eq_ignore_ascii_case("now") {
+            return Ok(At::Now);
+        }
+        if let Ok(lsn) = text.parse() {
+            return Ok(At::Lsn(lsn));
+        }
+        match timestamp::parse(text, &Zoned::now()) {
+            Ok(time) => Ok(At::Time(time)),
+            Err(Refusal::Advice(advice)) => bail!("the time '{text}' cannot be used: {advice}"),
+            Err(Refusal::NoTime) => bail!(
+                "'{text}' is neither an LSN like 0/16B3748 nor a time like \"2026-11-22 10:00:00+01\", \"yesterday 17:30\" or \"5 minutes ago\""
+            ),
+        }
     }
-    if let Ok(local) = text.parse::<DateTime>() {
-        return local.to_zoned(zone(now)).ok().map(|zoned| zoned.timestamp());
+
+    /// As [`At::read`], for commands whose output has no place to say what was understood: a terminal gets that on standard error.
+    pub fn read_and_tell(text: Option<&str>) -> anyhow::Result<At> {
+        let at = At::read(text)?;
+        if matches!(at, At::Time(_)) && std::io::stderr().is_terminal() {
+            warn(format_args!("as of {at}"));
+        }
+        Ok(at)
     }
-    // `10:30` is today's.
-    if let Ok(time) = text.parse::<jiff::civil::Time>() {
-        return now.date().to_datetime(time).to_zoned(zone(now)).ok().map(|zoned| zoned.timestamp());
+
+    /// As the management API takes it.
+    pub fn for_api(self) -> Option<String> {
+        match self {
+            At::Now => None,
+            At::Lsn(lsn) => Some(lsn.to_string()),
+            At::Time(time) => Some(time.to_string()),
+        }
     }
-    let span: Span = text.parse().ok().filter(|_| text.ends_with("ago"))?;
-    now.checked_add(span).ok().map(|zoned| zoned.timestamp())
 }
 
-fn zone(now: &Zoned) -> TimeZone {
-    now.time_zone().clone()
+impl fmt::Display for At {
+    fn fmt(&self, output: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            At::Now => write!(output, "now"),
+            At::Lsn(lsn) => write!(output, "{lsn}"),
+            At::Time(time) => write!(output, "{}", time.to_zoned(TimeZone::system()).strftime("%F %T%.f%:z")),
+        }
+    }
+}
+
+/// A time in this machine's zone, to the second: `2026-11-22 10:00:00+01:00`.
+pub fn in_words(time: Timestamp) -> String {
+    time.to_zoned(TimeZone::system()).strftime("%F %T%:z").to_string()
+}
+
+/// The seconds from now until something ends, which is given as a length of time or as a time.
+pub fn seconds_until(text: &str) -> Result<u64, String> {
+    seconds_from(text, &Zoned::now())
+}
+
+/// Reads [`seconds_until`], or the word for never.
+pub fn expiry(text: &str) -> Result<duration::Choice, String> {
+    if ["never", "infinity"].contains(&text.trim().to_ascii_lowercase().as_str()) {
+        return Ok(duration::Choice(None));
+    }
+    seconds_until(text).map(|seconds| duration::Choice(Some(seconds))).map_err(|advice| format!("{advice}; or 'never'"))
+}
+
+fn seconds_from(text: &str, now: &Zoned) -> Result<u64, String> {
+    // A length comes first: `10:30:00` is one.
+    let advice = match duration::seconds(text) {
+        Ok(seconds) => return Ok(seconds),
+        Err(advice) => advice,
+    };
+    // `12` lacks a unit, and `1:30` may be a length. Neither is taken for a time of today.
+    if text.trim().len() <= 6 && text.trim().chars().all(|letter| letter.is_ascii_digit() || letter == ':') {
+        return Err(format!("{advice}; or a time like \"today 17:30\""));
+    }
+
+    let end = match timestamp::parse(text, now) {
+        Ok(end) => end,
+        Err(Refusal::Advice(advice)) => return Err(advice),
+        Err(Refusal::NoTime) => return Err(format!("{advice}; or a time like 2026-12-31")),
+    };
+
+    // Rounded up, so that nothing ends earlier than was asked.
+    let left = end.duration_since(now.timestamp());
+    match u64::try_from(left.as_secs() + i64::from(left.subsec_nanos() > 0)) {
+        Ok(seconds @ 1..=SECONDS_MAX) => Ok(seconds),
+        Ok(0) | Err(_) => Err(format!("{} has passed: give a time to come", in_words(end))),
+        Ok(_) => Err(format!("{} is more than a hundred years away", in_words(end))),
+    }
 }
 
 #[cfg(test)]
@@ -35,21 +120,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_times_and_distances() {
-        let now: Zoned = "2026-11-22T12:00:00+01:00[+01:00]".parse().unwrap();
-        for (text, meant) in [
-            ("2026-11-22 10:00:00", "2026-11-22T09:00:00Z"),
-            ("2026-11-22T10:00", "2026-11-22T09:00:00Z"),
-            ("2026-11-22", "2026-11-21T23:00:00Z"),
-            ("10:30", "2026-11-22T09:30:00Z"),
-            ("5 minutes ago", "2026-11-22T10:55:00Z"),
-            ("1h 30m ago", "2026-11-22T09:30:00Z"),
-            ("2 days ago", "2026-11-20T11:00:00Z"),
-        ] {
-            assert_eq!(resolve(text, &now), Some(meant.parse().unwrap()), "{text}");
+    fn an_end_is_a_length_or_a_time_to_come() {
+        let now: Zoned = "2026-12-30T12:00:00.25+01:00[+01:00]".parse().unwrap();
+        for (text, seconds) in [("90m", 5400), ("10:30:00", 37_800), ("2026-12-31", 43_200), ("today 13:00", 3600), ("in 2 hours", 7200)] {
+            assert_eq!(seconds_from(text, &now), Ok(seconds), "{text}");
         }
-        for text in ["0/16B3748", "2026-11-22T10:00:00Z", "2026-11-22 10:00:00+02", "soon", "", "5 minutes"] {
-            assert_eq!(resolve(text, &now), None, "{text}");
+        for text in ["13", "13:30", "2027", "2026-12-30", "now", "1d ago", "2300-01-01", "01/02/2027", "soon"] {
+            assert!(seconds_from(text, &now).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_moment_is_read_as_it_is_printed() {
+        for at in [At::Now, At::Lsn(Lsn(0x16B_3748)), At::Time("2026-11-22T10:00:00.123Z".parse().unwrap())] {
+            assert_eq!(At::read(Some(&at.to_string())).unwrap(), at);
         }
     }
 }

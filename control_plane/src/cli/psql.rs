@@ -15,7 +15,8 @@ use relay::{Identity, Relay, Routes, Target};
 
 use crate::branch::Branch;
 use crate::branches::NewBranch;
-use crate::cli::{Options, Session, endpoint, moment};
+use crate::cli::moment::At;
+use crate::cli::{Options, Session, endpoint};
 use crate::cluster::Cluster;
 use crate::hosts::addresses::socket_service;
 use crate::hosts::joining::NODE_KEY_FILE;
@@ -42,7 +43,7 @@ pub struct Psql {
     /// Read it as it was at this LSN or time: on a branch of its own, which is deleted afterwards.
     #[arg(long, value_name = "LSN|TIME")]
     at: Option<String>,
-    /// Arguments for psql.
+    /// Arguments for psql. Its options may also stand without the -- before them: varve psql dev -c "SELECT 1"
     #[arg(last = true)]
     arguments: Vec<String>,
 }
@@ -63,7 +64,7 @@ impl Psql {
             bail!("psql prints what it is told to: leave --json out, or let Postgres make JSON with row_to_json()");
         }
         let session = Session::open(options)?;
-        let postgres_dir = session.cluster.current_settings()?.postgres_dir;
+        let postgres_dir = &session.cluster.settings.postgres_dir;
         // A node that runs no endpoints may have a client only.
         let mut command = Command::new(if postgres_dir.as_os_str().is_empty() { "psql".into() } else { postgres_dir.join("bin/psql") });
         command.args(self.arguments);
@@ -78,7 +79,7 @@ impl Psql {
         let new = NewBranch {
             name: name.clone(),
             from: Some(self.branch),
-            at: Some(moment::for_api(&at)),
+            at: At::read_and_tell(Some(&at))?.for_api(),
             ephemeral: true,
             ..NewBranch::default()
         };
@@ -88,7 +89,7 @@ impl Psql {
         let outcome = prepare_connection(&session, &name, &mut command).and_then(|_way| run_beside(&mut command));
         drop(renewing);
         // The first token may have run out by now.
-        let session = Session::open(options)?;
+        let session = Session::connect(options)?;
         session.wait(session.api.delete(&format!("/v1/branches/{name}?keep_children=true")))?;
         outcome
     }
@@ -158,7 +159,7 @@ fn prepare_connection(session: &Session, branch: &str, command: &mut Command) ->
 async fn relay_to(dir: &Path, node: &str, id: &str, socket: &Path) -> anyhow::Result<()> {
     let roster = roster_store::read_copy(dir)?.context("this node has not started yet")?;
     let peer = roster.named(node)?.peer().context("the endpoint's node is not known here yet: try again")?;
-    let relay = Relay::new(Identity::from_secret(&std::fs::read_to_string(dir.join(NODE_KEY_FILE))?)?);
+    let relay = Relay::new(Identity::from_secret(&wire::text_file::read(&dir.join(NODE_KEY_FILE))?)?);
     let service = socket_service(id);
     relay.set_routes(Routes { services: [(service.clone(), Target::Remote(peer).into())].into(), ..Routes::default() });
     tokio::spawn(relay.forward_socket(tokio::net::UnixListener::bind(socket)?, service, RELAY_PATIENCE));

@@ -11,14 +11,15 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::de::DeserializeOwned;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+use wire::text_file::Toml;
 
 use crate::cli::{Options, exit_with};
-use crate::cluster::{self, Cluster, SOCKETS_DIR};
+use crate::cluster::{Cluster, SOCKETS_DIR};
 use crate::hosts::agent;
-use crate::hosts::config::NodeConfig;
+use crate::hosts::config::{NodeConfig, keep_good_copy};
 use crate::processes::{CLUSTER, ProcessRecord, Processes, Registration};
 use crate::roles::{CONTROL_PLANE, Role};
-use crate::{api, control_plane_process, server};
+use crate::{api, control_plane_process, server, settings};
 
 /// Descriptors that a node asks for.
 const OPEN_FILES: u64 = 65_536;
@@ -109,18 +110,19 @@ fn start_logging() {
 pub fn run_node(config_file: &Path) -> ExitCode {
     start_logging();
     let run = || {
-        let config = NodeConfig::read(config_file)?;
+        let (config, toml) = NodeConfig::read(config_file)?;
         // Each client takes two descriptors here, and the usual limit is 1024.
         let limit = getrlimit(Resource::Nofile).maximum.map_or(OPEN_FILES, |limit| limit.min(OPEN_FILES));
         setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..getrlimit(Resource::Nofile) })?;
         std::fs::create_dir_all(&config.dir).with_context(|| format!("cannot make {}", config.dir.display()))?;
         let dir = config.dir.canonicalize()?;
-        let is_foreign = Cluster::exists(&dir) && cluster::read_settings(&dir)?.node.as_ref() != Some(&config.name);
+        let is_foreign = Cluster::exists(&dir) && settings::read(&dir)?.node.as_ref() != Some(&config.name);
         ensure!(!is_foreign, "{} belongs to another node or cluster: give this node a folder of its own", dir.display());
         let processes = Processes::new(&dir);
         processes.allow_start(CLUSTER)?;
         let registration = register(&dir, ProcessRecord::own(CONTROL_PLANE, Role::ControlPlane, "", "", &dir));
         let registration = registration.with_context(|| format!("the node in {} cannot start", dir.display()))?;
+        keep_good_copy(&toml, &dir)?;
         let outcome = run_in_runtime(Role::ControlPlane, CancellationToken::new(), |shutdown| Box::pin(agent::run(config, &dir, shutdown)));
         registration.end(exit_code(&outcome));
         outcome
@@ -163,8 +165,7 @@ impl RoleArguments {
     }
 
     fn read_config<C: DeserializeOwned>(&self) -> anyhow::Result<C> {
-        let text = std::fs::read_to_string(&self.config).with_context(|| format!("cannot read {}", self.config.display()))?;
-        toml::from_str(&text).with_context(|| format!("{} is no configuration of this role", self.config.display()))
+        Toml::read(&self.config)?.parse().context("the file is no configuration of this role")
     }
 
     fn record(&self, role: Role, listen_pg: &str, listen_http: &str, local_dir: &Path) -> ProcessRecord {
@@ -181,7 +182,7 @@ impl RoleArguments {
         let id = record.id.clone();
         let processes = Processes::new(cluster_dir);
         let registration = register(cluster_dir, record)?;
-        if cluster::read_settings(cluster_dir).is_ok_and(|settings| settings.node.is_some()) {
+        if settings::read(cluster_dir).is_ok_and(|settings| settings.node.is_some()) {
             control_plane_process::end_with_node(cluster_dir)?;
         } else if role != Role::Compute {
             control_plane_process::watch(cluster_dir.clone(), id.clone());

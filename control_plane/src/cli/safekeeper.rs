@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use types::NodeId;
 
-use crate::cli::{Options, Session, print, print_json, print_table};
+use crate::cli::{Options, Session, confirm, print, print_json, print_table};
 use crate::lost_quorum::Recovered;
 use crate::membership::Safekeeper as SafekeeperRecord;
 
@@ -41,11 +41,18 @@ impl Safekeeper {
                 print_all(&all, Some(describe_strength(&all)), options.json)
             }
             Safekeeper::Remove { node_id } => {
+                let loss =
+                    format!("This takes safekeeper {node_id} out of the quorum, and deletes its copy of the WAL. The others keep theirs.");
+                confirm::ask(options, || Ok(Some(loss)))?;
                 session.wait(session.api.delete(&format!("/v1/safekeepers/{}", NodeId(node_id))))?;
                 let all = list()?;
                 print_all(&all, Some(describe_strength(&all)), options.json)
             }
-            Safekeeper::Recover => recover(&session, options.json),
+            Safekeeper::Recover => {
+                let loss = "This gives up the commits that only the lost disks had, for good, even if those disks come back.";
+                confirm::ask(options, || Ok(Some(loss.into())))?;
+                recover(&session, options.json)
+            }
             Safekeeper::Replace { node_id } => {
                 let path = format!("/v1/safekeepers/{}/replace", NodeId(node_id));
                 let all: Vec<SafekeeperRecord> = session.wait(session.api.post(&path, &()))?;
@@ -63,7 +70,8 @@ fn recover(session: &Session, json: bool) -> anyhow::Result<()> {
     }
     let rows = branches.into_iter().map(|recovered| vec![recovered.branch, recovered.lsn.to_string()]);
     print_table(&["BRANCH", "GOES ON AT"], &rows.collect::<Vec<_>>())?;
-    print("What was committed later is lost. 'varve up' starts the branch main.")
+    let start = if session.cluster.settings.node.is_some() { "'varve endpoint start'" } else { "'varve up'" };
+    print(format_args!("What was committed later is lost. {start} starts the branch main."))
 }
 
 /// Prints the outcome of a change, if there was one, and all safekeepers after it.

@@ -9,7 +9,7 @@ use crate::status::{BranchStatus, ClusterStatus};
 
 /// Prints processes, timelines and problems.
 pub fn run(options: &Options) -> anyhow::Result<()> {
-    let session = Session::open(options)?;
+    let session = Session::connect(options)?;
     let status: ClusterStatus = session.wait(session.api.get("/v1/status", &[]))?;
     if options.json {
         return print_json(&status);

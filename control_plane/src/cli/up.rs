@@ -1,6 +1,6 @@
 //! `varve up`
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -11,13 +11,13 @@ use serde::Serialize;
 use types::Major;
 
 use crate::catalog::MAIN;
-use crate::cli::{Options, Session, duration, print, print_json, warn};
-use crate::cluster::{Cluster, NewCluster};
+use crate::cli::{Options, Session, confirm, duration, print, print_json, warn};
+use crate::cluster::{Cluster, NewCluster, history_in};
 use crate::endpoints::Endpoint;
 use crate::processes::{Process, Processes};
-use crate::roles::Role;
+use crate::roles::{PAGESERVER, Role};
 use crate::status::ClusterStatus;
-use crate::{control_plane_process, postgres};
+use crate::{branch_name, control_plane_process, postgres, process_start};
 
 /// Endpoints that start at the same time.
 const PARALLEL: usize = 8;
@@ -57,9 +57,9 @@ struct Ready {
 impl Up {
     /// Returns once `main` accepts connections, and every other endpoint that ran before was started or failed to start.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
+        let cluster = self.open_or_create(options)?;
         let spinner = ProgressBar::new_spinner();
         spinner.enable_steady_tick(Duration::from_millis(100));
-        let cluster = self.open_or_create(&options.dir)?;
         if let Some(seconds) = self.history {
             cluster.set_history(seconds)?;
         }
@@ -80,10 +80,12 @@ impl Up {
         }
         print(format_args!("Varve is up in {}.", ready.dir.display()))?;
         print(format_args!("  Postgres  {}", ready.connection_string.unwrap_or_default()))?;
-        print(format_args!("  API       {}", ready.api))
+        print(format_args!("  API       {}", ready.api))?;
+        self.history.map_or(Ok(()), |seconds| print(format_args!("  History   {}", duration::in_words(seconds))))
     }
 
-    fn open_or_create(&self, dir: &Path) -> anyhow::Result<Cluster> {
+    fn open_or_create(&self, options: &Options) -> anyhow::Result<Cluster> {
+        let dir = &options.dir;
         if !Cluster::exists(dir) {
             let new = NewCluster {
                 object_store: self.object_store.clone(),
@@ -94,7 +96,7 @@ impl Up {
             };
             return Cluster::create(dir, &new);
         }
-        let cluster = Cluster::open(dir)?;
+        let cluster = Cluster::open_as_edited(dir)?;
         cluster.check_local()?;
         if self.object_store.is_some() {
             let present = &cluster.settings.object_store;
@@ -110,8 +112,16 @@ impl Up {
         if self.data_checksums && !cluster.settings.data_checksums {
             bail!("the cluster in {} was made without data checksums, and cannot get them: {advice}", dir.display());
         }
+        confirm::ask(options, || self.loss_of_history(&cluster))?;
         self.change_settings(&cluster)?;
-        Cluster::open(dir)
+        Cluster::adopt_edits(dir)
+    }
+
+    /// The window may get shorter by `--history`, or by an edit of `cluster.toml` since the pageserver's last start.
+    fn loss_of_history(&self, cluster: &Cluster) -> anyhow::Result<Option<String>> {
+        let in_file = history_in(&cluster.settings.configuration.pageserver);
+        let old = process_start::last_configuration(cluster, PAGESERVER)?.map_or(in_file, |last| history_in(&last));
+        Ok(confirm::shorter_cluster_history(old, self.history.unwrap_or(in_file)))
     }
 
     /// Puts the given Postgres and way to get pages into `cluster.toml`.
@@ -154,7 +164,8 @@ impl Up {
 /// the cluster.
 fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
     let start = async |branch: &str, replica: bool| {
-        session.api.post::<Endpoint>(&format!("/v1/endpoints/{branch}/start?replica={replica}"), &()).await
+        let path = format!("/v1/endpoints/{}/start?replica={replica}", branch_name::encode(branch));
+        session.api.post::<Endpoint>(&path, &()).await
     };
     let endpoints: Vec<Endpoint> = session.wait(session.api.get("/v1/endpoints", &[]))?;
     let others = endpoints.iter().filter(|endpoint| endpoint.should_run && (endpoint.replica || endpoint.branch != MAIN));

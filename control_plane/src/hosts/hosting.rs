@@ -157,7 +157,7 @@ pub async fn keep_sweeping(state: Arc<SharedState>, node: Arc<Node>) {
         let Ok(catalog) = state.catalog.get().await else { continue };
         let entries = std::fs::read_dir(&state.cluster.dir).into_iter().flatten().flatten();
         for id in entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<Vec<_>>() {
-            let Some((_, branch)) = EndpointKind::of_process(&id) else { continue };
+            let Some((_, branch)) = EndpointKind::named_by(&id) else { continue };
             let _starting = state.process_lock(&id).lock_owned().await;
             if node.view().own().endpoints.contains_key(&id) || state.processes.is_running(&id) {
                 continue;
@@ -165,8 +165,8 @@ pub async fn keep_sweeping(state: Arc<SharedState>, node: Arc<Node>) {
             state.processes.forget(&id);
             let (cluster, id) = (state.cluster.clone(), id.clone());
             let mut swept = blocking::run(move || local_dirs::delete_of_compute(&cluster, &id)).await;
-            if catalog.branch(branch).is_err() {
-                swept = swept.and(endpoint_files::delete(&state, branch).await);
+            if catalog.branch(&branch).is_err() {
+                swept = swept.and(endpoint_files::delete(&state, &branch).await);
             }
             if let Err(error) = swept {
                 tracing::warn!("files of an endpoint that has left stay for now: {error}");

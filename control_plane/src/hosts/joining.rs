@@ -19,7 +19,7 @@ use safekeeper::{Registration, Verdict};
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
-use crate::cluster::{self, Cluster, SAFEKEEPERS_FILE, SETTINGS_FILE, Settings};
+use crate::cluster::{self, Cluster, SAFEKEEPERS_FILE};
 use crate::hosts::addresses::with_port;
 use crate::hosts::config::{NodeConfig, ticket_hash};
 use crate::hosts::node::Node;
@@ -27,6 +27,7 @@ use crate::hosts::polling::WATCH_TIME;
 use crate::hosts::roster::{NodeEntry, NodeRole, Roster};
 use crate::hosts::roster_store::{self, RosterStore};
 use crate::private_files::{sync_dir, write_private};
+use crate::settings::{SETTINGS_FILE, Settings, user_ids};
 use crate::{local_dirs, postgres};
 
 /// The node's key for TLS, below its directory.
@@ -71,7 +72,10 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
     if has_store {
         let has_fuse = has_fuse(&cluster)?;
         let (key, version) = (Some(node.relay.public_key().clone()), Some(env!("CARGO_PKG_VERSION").to_owned()));
-        let register = |entry: &mut NodeEntry| (entry.key, entry.version, entry.has_fuse) = (key.clone(), version.clone(), has_fuse);
+        let register = |entry: &mut NodeEntry| {
+            (entry.key, entry.version, entry.has_fuse) = (key.clone(), version.clone(), has_fuse);
+            entry.encodes_names = true;
+        };
         node.roster.update(|roster| node.own_entry(roster).map(register)).await?;
     }
     Ok(Joined { node, cluster, listener, numbers: (numbers, verdict) })
@@ -158,7 +162,7 @@ fn open_identity(dir: &Path) -> anyhow::Result<Identity> {
         write_private(&file, &Identity::new_secret()?)?;
         sync_dir(dir)?;
     }
-    let identity = std::fs::read_to_string(&file).and_then(|secret| Identity::from_secret(&secret));
+    let identity = wire::text_file::read(&file).and_then(|secret| Identity::from_secret(&secret));
     identity.with_context(|| format!("{} cannot be used: delete it, and the node makes a new key", file.display()))
 }
 
@@ -167,11 +171,10 @@ fn prepare_dir(config: &NodeConfig, dir: &Path, node: &Node, roster: &Roster) ->
     let postgres_user = config.postgres_user.as_deref().unwrap_or(cluster::POSTGRES_USER).to_owned();
     // Whoever is in control makes the first data.
     let needs_postgres = config.postgres_dir.is_some() || node.entry.is(NodeRole::Compute) || node.entry.is(NodeRole::Control);
-    let choose = || postgres::choose(config.postgres_dir.as_deref(), cluster::user_ids(&postgres_user)?, config.postgres_version);
+    let choose = || postgres::choose(config.postgres_dir.as_deref(), user_ids(&postgres_user)?, config.postgres_version);
     let (postgres_dir, postgres_version) =
         needs_postgres.then(choose).transpose()?.map(|found| (found.dir, found.version.major)).unwrap_or_default();
     let hydrate = config.hydrate.clone().unwrap_or_else(|| "auto".into());
-    ensure!(["auto", "lazy", "eager"].contains(&hydrate.as_str()), "hydrate is \"auto\", \"lazy\" or \"eager\", not \"{hydrate}\"");
     let settings = Settings {
         tenant_id: roster.tenant_id,
         object_store: config.object_store.clone(),
@@ -187,5 +190,5 @@ fn prepare_dir(config: &NodeConfig, dir: &Path, node: &Node, roster: &Roster) ->
     };
     write_private(&dir.join(SAFEKEEPERS_FILE), &wire::nodes::Nodes::to_toml(&[]))?;
     write_private(&dir.join(SETTINGS_FILE), &format!("# Made anew from the node's file at each start.\n{}", toml::to_string(&settings)?))?;
-    Cluster::open(dir)
+    Cluster::adopt_edits(dir)
 }

@@ -9,6 +9,7 @@ use relay::{Peer, PublicKey};
 use serde::{Deserialize, Serialize};
 use types::{NodeId, TenantId};
 
+use crate::branch_name;
 use crate::hosts::addresses::{self, FIRST_BRANCH_PORT, NODE_PORT, PORTS_PER_NODE};
 
 /// Fewer safekeepers do not survive the loss of one.
@@ -68,6 +69,9 @@ pub struct NodeEntry {
     pub key: Option<PublicKey>,
     /// Whether its computes can use FUSE, as of its last start.
     pub has_fuse: bool,
+    /// Whether it can serve branches whose names must be encoded, like `feature/x`. Earlier versions cannot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encodes_names: bool,
     /// The version of Varve that it started last.
     pub version: Option<String>,
     /// The public halves of the keys with which it signs tokens, by their generation.
@@ -181,6 +185,14 @@ impl Roster {
         self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
     }
 
+    /// A node that last started with a version which cannot serve a branch with this name.
+    pub fn too_old_for(&self, branch: &str) -> Option<&NodeEntry> {
+        if branch_name::is_plain(branch) {
+            return None;
+        }
+        self.nodes.iter().find(|node| node.key.is_some() && !node.encodes_names)
+    }
+
     /// The public keys whose tokens count.
     pub fn token_keys(&self) -> Vec<String> {
         self.nodes.iter().flat_map(|node| node.token_keys.range(self.key_generation_min..)).map(|(_, key)| key.clone()).collect()
@@ -230,6 +242,7 @@ impl Roster {
             ticket_hash,
             key: None,
             has_fuse: false,
+            encodes_names: false,
             version: former.and_then(|former| former.version),
             token_keys: BTreeMap::new(),
             signs_with: 0,
@@ -278,7 +291,8 @@ impl Roster {
             let left = others().filter(|other| other.should_vote()).count();
             ensure!(
                 left >= SAFEKEEPERS_MIN,
-                "without '{name}' the quorum would have {left} members and stop with the next that fails: add a node and start it first"
+                "without '{name}' the quorum would have {left} members and stop with the next that fails: add a node and start it first. \
+                 To shut out a stolen host at once, give its name to another one with 'varve node add {name} --replace'"
             );
         }
         self.node_mut(node.node_id)?.state = state;
@@ -330,6 +344,18 @@ pub mod tests {
         assert!(roster.add(&new_node("n2", "host2")).unwrap_err().to_string().contains("--replace"));
         let new = roster.add(&NewNode { replace: true, ..new_node("n2", "host2") }).unwrap();
         assert_eq!((new.node_id, new.key, roster.token_keys().len(), roster.nodes.len()), (NodeId(2), None, 0, 3));
+    }
+
+    #[test]
+    fn a_name_with_a_slash_waits_until_all_nodes_are_upgraded() {
+        let mut roster = roster_of(2);
+        roster.add(&new_node("never-started", "host3")).unwrap();
+        roster.nodes[0].encodes_names = true;
+        assert_eq!(roster.too_old_for("feature/x").map(|node| node.node_id), Some(NodeId(2)));
+        assert_eq!(roster.too_old_for("feature-x"), None);
+
+        roster.nodes[1].encodes_names = true;
+        assert_eq!(roster.too_old_for("feature/x"), None);
     }
 
     #[test]

@@ -230,7 +230,7 @@ impl Verifier {
         let is_genuine = match &self.keys_file {
             None => has_signed(self.key),
             Some(file) => {
-                let keys = std::fs::read_to_string(file).inspect_err(|error| tracing::error!(%error, "cannot read {}", file.display()));
+                let keys = crate::text_file::read(file).inspect_err(|error| tracing::error!(%error, "cannot read {}", file.display()));
                 keys.ok()?.lines().flat_map(parse_public_key).any(has_signed)
             }
         };
@@ -256,7 +256,7 @@ fn parse_hex32(text: &str) -> Result<[u8; 32], AuthError> {
 
 /// Reads a token from its file, without the line end.
 pub fn read_token(path: &Path) -> std::io::Result<String> {
-    Ok(std::fs::read_to_string(path)?.trim().to_owned())
+    Ok(crate::text_file::read(path)?.trim().to_owned())
 }
 
 #[cfg(test)]

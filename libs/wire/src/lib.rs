@@ -10,6 +10,7 @@
 //! - [`http`]: what all management APIs have in common: errors, authentication, `/metrics`
 //! - [`compute`], [`safekeeper`] and [`pageserver`]: what each of these management APIs takes and answers
 //! - [`problems`]: what needs somebody's attention, in the same form from every role
+//! - [`text_file`]: small files that people write, read with a limit
 //! - [`nodes`]: where the safekeepers listen
 //! - [`listener`] and [`sockets`]: the two sides of a role's port and its private Unix socket
 //! - [`http_server`]: serves a management API there
@@ -36,3 +37,4 @@ pub mod safekeeper;
 pub mod server;
 pub mod sockets;
 pub mod tcp;
+pub mod text_file;

@@ -10,12 +10,14 @@
 //! The file does not say which of them have a vote: the quorum's configuration does (`docs/rfcs/0002-membership.md`). An outdated file
 //! costs time, never data.
 
-use std::io::{Error, ErrorKind, Result};
+use std::io::Result;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 use types::NodeId;
+
+use crate::text_file::{Toml, good_copy};
 
 /// Where one safekeeper listens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,15 +44,19 @@ pub struct Nodes {
 }
 
 fn read(file: &Path) -> Result<Vec<Node>> {
-    let named = |kind, reason: &dyn std::fmt::Display| Error::new(kind, format!("{}: {reason}", file.display()));
-    let text = std::fs::read_to_string(file).map_err(|error| named(error.kind(), &error))?;
-    toml::from_str(&text).map(|content: Content| content.safekeepers).map_err(|error| named(ErrorKind::InvalidData, &error))
+    Ok(Toml::read(file)?.parse::<Content>()?.safekeepers)
 }
 
 impl Nodes {
-    /// Fails if the file cannot be used now.
+    /// Fails if neither the file nor its [good copy](good_copy) can be used now.
     pub fn open(file: &Path) -> Result<Nodes> {
-        Ok(Nodes { file: file.to_owned(), last: Arc::new(Mutex::new(read(file)?)) })
+        let nodes = read(file).or_else(|mistake| read(&good_copy(file)).map_err(|_| mistake))?;
+        Ok(Nodes { file: file.to_owned(), last: Arc::new(Mutex::new(nodes)) })
+    }
+
+    /// Fails if the file itself cannot be used now.
+    pub fn check(file: &Path) -> Result<()> {
+        read(file).map(drop)
     }
 
     /// The content of a file for [`Nodes::open`]. Put it in place by renaming, so that nobody reads a part of it.

@@ -46,17 +46,17 @@ fn whatever_dies_comes_back_and_what_was_stopped_stays_so() {
 #[test]
 fn a_process_that_fails_again_and_again_is_named() {
     let cluster = Cluster::start(&[]);
-    let settings = cluster.dir.join("cluster.toml");
-    let good = std::fs::read_to_string(&settings).expect("settings");
-    std::fs::write(&settings, good.replace("[configuration.pageserver]", "[configuration.pageserver]\nnonsense = 1")).expect("settings");
+    // Its configuration cannot be written while a directory is in the way.
+    let obstacle = cluster.dir.join("pageserver/config.toml");
+    std::fs::remove_file(&obstacle).and_then(|()| std::fs::create_dir(&obstacle)).expect("a directory");
     cluster.crash("pageserver");
-    eventually("status names the reason", || cluster.problems().contains("nonsense"));
+    eventually("status names the reason", || cluster.problems().contains("config.toml"));
     let details = cluster.json(&["status"])["problem_details"].clone();
     assert!(
         details.as_array().is_some_and(|all| all.iter().any(|found| found["code"] == "start-failed" && found["subject"] == "pageserver")),
         "{details}"
     );
-    std::fs::write(&settings, good).expect("settings");
+    std::fs::remove_dir(&obstacle).expect("a directory");
     eventually("it runs again", || living(&cluster, "pageserver").is_some());
     eventually("nothing is wrong any more", || cluster.problems() == "[]");
 

@@ -1,0 +1,87 @@
+//! Which names a branch may have, and how a name is written in URLs, file names and process ids (hazard H-N68). No IO.
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+/// Longest [encoded](encode) name. With what stands before and after it, it fits into a file's name and into a relay's service name.
+const ENCODED_LEN_MAX: usize = 200;
+/// Longest [plain](is_plain) name.
+const PLAIN_LEN_MAX: usize = 63;
+/// What is encoded: all but the unreserved characters of a URL.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+
+/// The rule, for people.
+pub const RULE: &str = "use letters, digits and the signs -_./+@#=, as in feature/x-123, and begin with a letter or digit. A name may take \
+                        200 characters in a URL";
+
+/// Whether a new branch may be called so. Most names of git's branches are allowed, but none that needs quotes in a shell.
+pub fn is_valid(name: &str) -> bool {
+    let is_allowed = |letter: char| letter.is_alphanumeric() || "-_./+@#=,".contains(letter);
+    // As in git. So a name cannot lead to another directory, even where a program forgets to encode it.
+    let has_good_parts = name.split('/').all(|part| !part.is_empty() && !part.starts_with('.'));
+
+    name.starts_with(char::is_alphanumeric) && name.chars().all(is_allowed) && has_good_parts && encode(name).len() <= ENCODED_LEN_MAX
+}
+
+/// Whether every released version can serve a branch with this name.
+pub fn is_plain(name: &str) -> bool {
+    name.len() <= PLAIN_LEN_MAX && encode(name) == name
+}
+
+/// `name` as one segment of a path: `feature%2Fx-123`. [Plain](is_plain) names stay as they are.
+pub fn encode(name: &str) -> String {
+    utf8_percent_encode(name, ENCODED).to_string()
+}
+
+/// A name that somebody typed, as a segment of a URL. No encoding keeps `.` and `..` from leading to another route.
+pub fn in_url(name: &str) -> anyhow::Result<String> {
+    anyhow::ensure!(![".", ".."].contains(&name), "'{name}' is no name of a branch: 'varve branch list' shows all");
+    Ok(encode(name))
+}
+
+/// The name that [`encode`] turns into `encoded`, if there is one.
+pub fn decode(encoded: &str) -> Option<String> {
+    let name = percent_decode_str(encoded).decode_utf8().ok()?;
+    (encode(&name) == encoded).then(|| name.into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn names_from_git_are_valid() {
+        let long = "dependabot/npm_and_yarn/packages/frontend/@typescript-eslint/eslint-plugin-8.1.0";
+        for name in ["feature/x-123", "fix/#42", "v1.2+build", "größe", long] {
+            assert!(is_valid(name) && !is_plain(name), "{name}");
+        }
+        for name in ["", "/a", "a/", "a//b", "a/../b", "..", "-a", "a b", "a~1", "a%2Fb", "a?b", "a\"b", "a\nb", &"a/".repeat(60)[..119]] {
+            assert!(!is_valid(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_typed_name_stays_in_its_route() {
+        for name in ["a#1", "a?x", "a/../../history", "%2e%2e"] {
+            let url = reqwest::Url::parse(&format!("http://localhost/v1/branches/{}/history", in_url(name).unwrap())).unwrap();
+            assert_eq!(url.path_segments().unwrap().nth(2).and_then(decode).as_deref(), Some(name));
+        }
+        assert!(in_url("..").is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn released_names_stay_valid_and_keep_their_files(name in "[a-zA-Z0-9][-_.a-zA-Z0-9]{0,62}") {
+            prop_assert!(is_valid(&name) && is_plain(&name));
+            prop_assert_eq!(encode(&name), name);
+        }
+
+        #[test]
+        fn an_encoded_name_is_one_segment_and_names_one_branch(name in "[a/%2F?# é.\\PC]{0,12}") {
+            let encoded = encode(&name);
+            prop_assert!(encoded.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.~%".contains(letter)));
+            prop_assert_eq!(decode(&encoded), Some(name));
+        }
+    }
+}
