@@ -92,7 +92,7 @@ async fn commits_go_on_while_the_object_store_is_away() {
     let (code, message) = cluster.refused(&["endpoint", "restart"]);
     assert!(code == 4 && message.contains("was not stopped"), "{code}: {message}");
     let (code, message) = cluster.refused(&["branch", "create", "late"]);
-    assert!(code == 4 && message.contains("varve status"), "{code}: {message}");
+    assert!(code == 4 && message.contains("was not made"), "{code}: {message}");
     ledger.progress(100).await;
     assert_eq!(ledger.errors(), Vec::<String>::new(), "commits only waited");
     std::fs::remove_file(&store).and_then(|()| std::fs::rename(&aside, &store)).expect("the object store is back");
