@@ -96,7 +96,7 @@ pub fn is_library_list(name: &str) -> bool {
     name == SHARED_LIBRARIES || SESSION_LIBRARIES.contains(&name)
 }
 
-/// The items of a list of libraries, as they were written. A comma in double quotes belongs to the name.
+/// The items of a list of libraries, as they were written: with their spaces, so that a whole list keeps its text. A comma in double quotes belongs to the name.
 fn split_libraries(list: &str) -> Vec<&str> {
     let mut is_quoted = false;
     let items = list.split(|letter| {
@@ -104,7 +104,7 @@ fn split_libraries(list: &str) -> Vec<&str> {
         letter == ',' && !is_quoted
     });
 
-    let libraries: Vec<&str> = items.map(str::trim).filter(|item| !item.is_empty()).collect();
+    let libraries: Vec<&str> = items.filter(|item| !item.trim().is_empty()).collect();
     // An empty list still overrides that of the configuration.
     if libraries.is_empty() { vec![""] } else { libraries }
 }
@@ -165,10 +165,12 @@ pub fn effective<'a>(settings: impl IntoIterator<Item = &'a UserSetting>) -> Set
     for setting in settings {
         let continues_list = is_library_list(&setting.name)
             && previous.is_some_and(|previous| previous.source == setting.source && previous.name == setting.name);
-        match values.get_mut(&setting.name) {
-            Some(list) if continues_list => *list = format!("{list},{}", setting.value),
-            _ => drop(values.insert(setting.name.clone(), setting.value.clone())),
-        }
+        let value = match values.get(&setting.name) {
+            Some(list) if continues_list => format!("{list},{}", setting.value),
+            _ if is_library_list(&setting.name) => setting.value.trim_start().to_owned(),
+            _ => setting.value.clone(),
+        };
+        values.insert(setting.name.clone(), value);
         previous = Some(setting);
     }
     values
@@ -265,7 +267,7 @@ mod tests {
     fn each_library_of_a_list_can_be_left_out_alone() {
         let list = |value| settings(&[(SHARED_LIBRARIES, value)]);
         let (mut all, _) = user_settings(&list("x"), &list("a, \"b,c\" ,d"), Major::V17, false);
-        assert_eq!(effective(&all), list("a,\"b,c\",d"));
+        assert_eq!(effective(&all), list("a, \"b,c\" ,d"));
 
         all.remove(2);
         assert_eq!(effective(&all), list("a,d"));

@@ -16,7 +16,7 @@ async fn value(client: &mut Client, sql: &str) -> String {
 }
 
 fn left_out(launched: &Launched) -> Vec<String> {
-    launched.left_out.iter().map(|LeftOut { setting, .. }| format!("{}={}", setting.name, setting.value)).collect()
+    launched.left_out.iter().map(|LeftOut { setting, .. }| format!("{}={}", setting.name, setting.value.trim())).collect()
 }
 
 fn control(stock: &Stock) -> ControlFile {
@@ -181,7 +181,7 @@ async fn a_missing_library_costs_no_other() {
     assert_eq!(left_out(&launched), ["shared_preload_libraries=missing", "session_preload_libraries=absent"]);
 
     let mut client = stock.connect("postgres").await;
-    assert_eq!(value(&mut client, "SHOW shared_preload_libraries").await, "auto_explain,pg_stat_statements");
+    assert_eq!(value(&mut client, "SHOW shared_preload_libraries").await, "auto_explain, pg_stat_statements");
     assert_eq!(value(&mut client, "SHOW session_preload_libraries").await, "passwordcheck");
     assert_eq!(fs::read_to_string(stock.local.data().join(AUTO_CONF)).unwrap(), auto_conf, "the user's text stays");
 }

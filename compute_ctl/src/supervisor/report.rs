@@ -20,7 +20,7 @@ pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
     let mut messages: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for LeftOut { setting: UserSetting { source, name, value }, reason } in left_out {
         let what = if settings::is_library_list(&name) {
-            format!("the library '{value}' of {name}")
+            format!("the library '{}' of {name}", value.trim())
         } else {
             format!("the setting {name} = '{value}'")
         };
