@@ -12,6 +12,7 @@ use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
 use wire::http::{Admin, ApiError, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors};
 use wire::pageserver::{History, SetHistory};
+use wire::problems::Problem;
 
 use crate::branch::{Branch, Position};
 use crate::branches::{self, Deleted, Expiry, NewBranch};
@@ -146,6 +147,7 @@ struct PageQuery {
         start_endpoint,
         stop_endpoint,
         restart_endpoint,
+        endpoint_problems,
         list_safekeepers,
         add_safekeeper,
         remove_safekeeper,
@@ -186,6 +188,7 @@ pub fn router(shared: Arc<SharedState>) -> anyhow::Result<Router> {
         .route("/v1/endpoints/{branch}/start", post(start_endpoint))
         .route("/v1/endpoints/{branch}/stop", post(stop_endpoint))
         .route("/v1/endpoints/{branch}/restart", post(restart_endpoint))
+        .route("/v1/endpoints/{branch}/problems", get(endpoint_problems))
         .route("/v1/safekeepers", get(list_safekeepers).post(add_safekeeper))
         .route("/v1/safekeepers/recover", post(recover_safekeepers))
         .route("/v1/safekeepers/{node_id}", axum::routing::delete(remove_safekeeper))
@@ -409,6 +412,24 @@ async fn restart_endpoint(
     Query(query): Query<EndpointQuery>,
 ) -> Answer<Endpoint> {
     to_the_end(async move { endpoints::restart(&state, &branch, query.kind()).await }).await.map(Json)
+}
+
+/// What is wrong with a branch's compute, for example a setting that its start left out.
+#[utoipa::path(get, path = "/v1/endpoints/{branch}/problems", params(("branch" = String, Path), EndpointQuery),
+    responses((status = 200, body = Vec<Problem>), (status = 404, body = ErrorBody)))]
+async fn endpoint_problems(
+    _: Admin,
+    State(state): Shared,
+    Path(branch): Path<String>,
+    Query(query): Query<EndpointQuery>,
+) -> Answer<Vec<Problem>> {
+    state.catalog.get().await?.branch(&branch)?;
+    let id = query.kind().process_id(&branch);
+
+    // Among nodes, a process is called "ID on NODE".
+    let all = machine_status::collect_all(&state).await.problems.into_iter();
+    let own = all.filter(|found| found.process.split(' ').next() == Some(id.as_str()));
+    Ok(Json(own.map(|found| found.problem).collect()))
 }
 
 /// All safekeepers, and whether they belong to the quorum.
