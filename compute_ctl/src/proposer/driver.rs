@@ -319,6 +319,10 @@ impl Driver {
                 self.standby.on_replicas(from.node_id, replicas);
                 Ok(())
             }
+            Ok(FromSafekeeper::Feedback(feedback)) => {
+                self.standby.on_feedback(feedback);
+                Ok(())
+            }
             Ok(other) => self.lose(from.node_id, format!("unexpected: {other:?}")),
             Err(reason) => self.lose(from.node_id, reason),
         }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use types::{Lsn, Term, TimelineId};
 use wire::client::{Client, CopyReader, CopyWriter};
 use wire::frame::WireError;
-use wire::proposer::{FromSafekeeper, STANDING_PARAMETER, ToSafekeeper};
+use wire::proposer::{FEEDBACK_PARAMETER, FromSafekeeper, STANDING_PARAMETER, ToSafekeeper};
 use wire::sockets::Sockets;
 
 use super::spill::{Piece, Spill};
@@ -114,6 +114,7 @@ impl Link {
             ("application_name", credentials.name.as_str()),
             ("options", options.as_str()),
             (STANDING_PARAMETER, "on"),
+            (FEEDBACK_PARAMETER, "on"),
         ];
         let client =
             Client::connect(&credentials.sockets.address(address), &parameters, &wire::auth::read_token(&credentials.token_file)?).await?;
@@ -227,7 +228,7 @@ pub async fn fetch(address: &str, credentials: &Credentials, term: Term, from: L
             match within(DONATION_TIMEOUT, receive(&mut link.reader)).await? {
                 // No more than was asked for: past `end` the donor's log may be another.
                 FromSafekeeper::Wal { from, wal } if from == at && (1..=len as usize).contains(&wal.len()) => break wal,
-                FromSafekeeper::Reply(consensus::Reply::Greeting { .. }) | FromSafekeeper::Replicas(_) => {}
+                FromSafekeeper::Reply(consensus::Reply::Greeting { .. }) | FromSafekeeper::Replicas(_) | FromSafekeeper::Feedback(_) => {}
                 other => return Err(protocol_error(format!("{other:?} instead of WAL"))),
             }
         };

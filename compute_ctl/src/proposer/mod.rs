@@ -20,6 +20,7 @@
 //! link         one connection to a safekeeper
 //! postgres     one replication connection to the local Postgres
 //! replicas     how far read replicas have applied the WAL
+//! feedback     which rows their queries need
 //! witnesses    what the pageserver and the archive know to be committed
 //! background   slow work beside the loop: connecting, fetching old WAL
 //! standby      takes WAL from Postgres, and acknowledges it
@@ -33,6 +34,7 @@
 
 mod background;
 mod driver;
+mod feedback;
 mod leader;
 mod link;
 mod postgres;

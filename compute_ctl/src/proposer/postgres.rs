@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use types::Lsn;
 use wire::client::{Address, Client, CopyReader, CopyWriter};
 use wire::frame::WireError;
-use wire::replication::StandbyStatus;
+use wire::replication::{HotStandbyFeedback, StandbyStatus};
 
 use super::ProposerError;
 
@@ -66,6 +66,11 @@ impl Source {
     pub fn acknowledge(&mut self, received_lsn: Lsn, commit_lsn: Lsn, apply_lsn: Lsn) {
         let status = StandbyStatus { written_lsn: received_lsn, flushed_lsn: commit_lsn, applied_lsn: apply_lsn, reply: false };
         self.writer.put(b'd', |out| status.encode(out));
+    }
+
+    /// Queues the feedback of all standbys, which Postgres keeps in the slot.
+    pub fn hold_rows(&mut self, feedback: HotStandbyFeedback) {
+        self.writer.put(b'd', |out| feedback.encode(out));
     }
 
     /// Sends what is queued. Cancel-safe.

@@ -18,10 +18,11 @@ use tokio::time::Instant;
 use types::{Lsn, NodeId};
 use wire::frame::WireError;
 use wire::problems::Problems;
-use wire::proposer::Replica;
-use wire::replication::FromSender;
+use wire::proposer::{Feedback, Replica};
+use wire::replication::{FromSender, HotStandbyFeedback};
 
 use super::background::Background;
+use super::feedback::Horizons;
 use super::postgres::{Source, StreamRequest};
 use super::replicas::Replicas;
 use super::spill::Spill;
@@ -64,6 +65,8 @@ struct Stream {
     give_up_at: Option<Instant>,
     /// Heartbeats that are still to repeat the last acknowledgement.
     repeats: u32,
+    /// The feedback that Postgres was sent last on this connection.
+    feedback: Option<HotStandbyFeedback>,
 }
 
 /// See the module's text.
@@ -75,6 +78,7 @@ pub struct Standby {
     window: Window,
     commit_lsn: Lsn,
     replicas: Replicas,
+    horizons: Horizons,
     /// How far Postgres was told last that replicas have applied the WAL.
     apply_lsn: Lsn,
     wal_segment_size: u32,
@@ -94,6 +98,7 @@ impl Standby {
             window: Window::new(Lsn::INVALID, Spill::new(config.spill_dir.clone())),
             commit_lsn: Lsn::INVALID,
             replicas: Replicas::default(),
+            horizons: Horizons::default(),
             apply_lsn: Lsn::INVALID,
             wal_segment_size: 0,
             stream: None,
@@ -150,7 +155,7 @@ impl Standby {
             return;
         }
         let decoder = StreamDecoder::checked(self.window.end(), self.wal_segment_size);
-        self.stream = Some(Stream { request, source: None, decoder, is_complete: false, give_up_at: None, repeats: 0 });
+        self.stream = Some(Stream { request, source: None, decoder, is_complete: false, give_up_at: None, repeats: 0, feedback: None });
         self.connect(Duration::ZERO);
     }
 
@@ -168,6 +173,8 @@ impl Standby {
                 self.problems.clear(NO_STREAM, "");
                 stream.source = Some(source);
                 stream.repeats = REPEATS;
+                stream.feedback = None;
+                self.send_feedback();
                 // Commits may be waiting for an acknowledgement that was lost with the last connection.
                 self.acknowledge();
             }
@@ -303,6 +310,22 @@ impl Standby {
         self.acknowledge_applied();
     }
 
+    /// Takes the feedback of standbys that stream from one safekeeper.
+    pub fn on_feedback(&mut self, feedback: Vec<Feedback>) {
+        self.horizons.update(Instant::now(), feedback);
+        self.send_feedback();
+    }
+
+    /// Tells Postgres which rows standbys need, if that has changed.
+    fn send_feedback(&mut self) {
+        let oldest = self.horizons.oldest(Instant::now());
+        if let Some(Stream { source: Some(source), feedback, .. }) = &mut self.stream
+            && feedback.replace(oldest) != Some(oldest)
+        {
+            source.hold_rows(oldest);
+        }
+    }
+
     /// Lets commits return that waited for replicas, if there is news for them.
     fn acknowledge_applied(&mut self) {
         if self.replicas.apply_lsn(Instant::now(), self.commit_lsn) > self.apply_lsn {
@@ -318,6 +341,7 @@ impl Standby {
             stream.repeats -= 1;
             self.acknowledge();
         }
+        self.send_feedback();
         self.replicas.report_stuck(now, self.commit_lsn, &self.problems);
     }
 

@@ -6,6 +6,7 @@
 //! TENANT/wal/TIMELINE/pieces/SEGMENT.FROM-TO.CRC32C.BYTES.RANDOM.zst  committed WAL of a segment that is not finished
 //! TENANT/wal/TIMELINE/terms/TERM.LSN   empty: the leader of this term wrote from there on. Put before any of that WAL
 //! TENANT/wal/TIMELINE/begin/LSN        empty: WAL before the highest of these has expired. Put before any of it is removed
+//! TENANT/wal/TIMELINE/slots/NAME[.LSN] empty: a physical replication slot, and from where on it needs WAL
 //! ```
 //! `CRC32C` is that of the plain WAL from the segment's start to the object's end. `BYTES` is the object's length, in decimal; all other
 //! numbers are hexadecimal. Earlier versions wrote plain WAL, which is read, counted and removed like the rest:
