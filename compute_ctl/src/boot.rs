@@ -4,20 +4,23 @@
 //! like any WAL; `pg_control` points at it. Its counters and settings are those *as of the snapshot*, so that Postgres itself logs what has
 //! changed since (hazard H-P12). Postgres reads nothing before that record, but for the page headers around it.
 //!
+//! If transactions have left [`Uncommitted`] files, their rollbacks follow that record, and Postgres starts from a second checkpoint behind
+//! them. They cannot come first: a branch must begin with a checkpoint.
+//!
 //! Pure: no IO.
 
 use std::collections::BTreeMap;
 
 use pgformat::boot::{SegmentPiece, ShutdownCheckPoint, segment_pieces, shutdown_checkpoint};
 use pgformat::control::{CheckPoint, ControlError, ControlFile, DbState};
-use pgformat::encode::WalIdentity;
+use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use pgformat::wal::WalError;
 use pgformat::{relmap, segment};
 use types::{FileTag, Fork, Lsn, Oid, PgTimelineId};
 use wire::pages::Snapshot;
 use wire::safekeeper::Ancestor;
 
-use crate::data_directory::DamagedSnapshot;
+use crate::data_directory::{DamagedSnapshot, Uncommitted};
 use crate::parameters::Requirements;
 
 /// Oid of `pg_subscription` (catalog/pg_subscription.h).
@@ -96,6 +99,9 @@ impl Boot {
         // The first record of a branch says which timeline it leaves (hazard H-P8).
         let counters = CheckPoint { prev_timeline: last.timeline, time, ..last };
         let checkpoint = shutdown_checkpoint(identity, snapshot.lsn, snapshot.prev_record_lsn, &counters)?;
+        let rollbacks = Uncommitted::of(snapshot).map_err(DamagedSnapshot)?.rollbacks(now);
+        let checkpoint = followed_by(identity, checkpoint, &rollbacks)?;
+
         control.state = DbState::ShutDown;
         control.time = now;
         control.check_point_lsn = checkpoint.lsn;
@@ -131,6 +137,22 @@ impl Boot {
         }
         files
     }
+}
+
+/// The checkpoint `first`, then `records` and another checkpoint, with the bytes of all. Without records it is only `first`.
+fn followed_by(identity: WalIdentity, first: ShutdownCheckPoint, records: &[NewRecord]) -> Result<ShutdownCheckPoint, WalError> {
+    if records.is_empty() {
+        return Ok(first);
+    }
+    let mut writer = WalWriter::new(identity, first.end, first.lsn);
+    for record in records {
+        writer.append(record)?;
+    }
+
+    let counters = CheckPoint { prev_timeline: identity.timeline, ..first.check_point };
+    let last = shutdown_checkpoint(identity, writer.end(), writer.prev(), &counters)?;
+    let bytes = [&first.bytes[..], &writer.into_bytes(), &last.bytes].concat();
+    Ok(ShutdownCheckPoint { bytes, ..last })
 }
 
 /// `pg_control` for a standby that starts from the snapshot, on the Postgres timeline `timeline`.

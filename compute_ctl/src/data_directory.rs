@@ -5,15 +5,19 @@
 //!
 //! Pure: no IO.
 
+mod uncommitted;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use pagefs::TABLESPACES_DIRECTORY;
-use pgformat::control::ControlFile;
+use pgformat::control::{ControlFile, DbState};
 use pgformat::layout::tablespace_directory;
 use types::{BlockNumber, FileTag, Fork, Lsn, Major, Oid};
 use wire::pages::Snapshot;
+
+pub use self::uncommitted::Uncommitted;
 
 /// Every directory that Postgres misses at some time if it is absent, even if only at the first checkpoint.
 pub const DIRECTORIES: &[&str] = &[
@@ -89,7 +93,7 @@ pub struct PagedFile {
 
 impl DataDirectory {
     /// The data directory that `snapshot` describes, with `control` as its control file and the files of `configuration` in place of its
-    /// own.
+    /// own. A primary, whose control file says "shut down", gets no [`Uncommitted`] files: its boot record comes with their deletion.
     ///
     /// It will stand at `data_dir`. `links` say what is elsewhere on plain disk: `pg_wal` and temporary files.
     pub fn from_snapshot(
@@ -99,11 +103,16 @@ impl DataDirectory {
         links: Vec<(String, PathBuf)>,
         configuration: Vec<(String, Bytes)>,
     ) -> Result<DataDirectory, DamagedSnapshot> {
-        let (mut small_files, mut tablespaces) = small_files(snapshot)?;
+        // A replica must see these files: their transactions may still commit.
+        let is_primary = control.state == DbState::ShutDown;
+        let deleted = if is_primary { Uncommitted::of(snapshot).map_err(DamagedSnapshot)? } else { Uncommitted::default() };
+
+        let (mut small_files, mut tablespaces) = small_files(snapshot, |path| deleted.has_small_file(path, control.major))?;
         small_files.insert("global/pg_control".into(), Bytes::copy_from_slice(&control.encode()[..]));
         small_files.extend(configuration);
 
-        let paged_files = paged_files(&snapshot.files);
+        let mut paged_files = paged_files(&snapshot.files);
+        paged_files.retain(|paged| !deleted.has_file(paged.file));
         let is_builtin = |spc| matches!(spc, 0 | FileTag::DEFAULT_TABLESPACE | FileTag::GLOBAL_TABLESPACE);
         tablespaces.extend(paged_files.iter().map(|paged| paged.file.spc).filter(|spc| !is_builtin(*spc)));
         let mut links = links;
@@ -141,10 +150,13 @@ impl DataDirectory {
 }
 
 /// The small files with the paths that they will have, and the tablespaces that show in the snapshot's paths.
-fn small_files(snapshot: &Snapshot) -> Result<(BTreeMap<String, Bytes>, BTreeSet<Oid>), DamagedSnapshot> {
+fn small_files(
+    snapshot: &Snapshot,
+    is_left_out: impl Fn(&str) -> bool,
+) -> Result<(BTreeMap<String, Bytes>, BTreeSet<Oid>), DamagedSnapshot> {
     let mut files = BTreeMap::new();
     let mut tablespaces = BTreeSet::new();
-    for (path, content) in &snapshot.small_files {
+    for (path, content) in snapshot.small_files.iter().filter(|(path, _)| !is_left_out(path)) {
         let path = checked_path(path)?;
         let Some(in_tablespaces) = path.strip_prefix("pg_tblspc/") else {
             files.insert(path.to_owned(), content.clone());

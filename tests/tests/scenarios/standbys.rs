@@ -72,6 +72,41 @@ async fn a_stock_standby_follows_a_safekeeper() {
     eventually("the standby goes on where it was", || count() == "1500");
 }
 
+/// Hazards H-P25 and H-P51.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_transaction_loses_its_files_on_branches_and_standbys_too() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "ALTER SYSTEM SET track_commit_timestamp = on");
+    cluster.sql("main", "ALTER SYSTEM SET max_prepared_transactions = 1");
+    cluster.varve(&["endpoint", "restart"]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 1000) a");
+    cluster.sql("main", "BEGIN; CREATE TABLE prepared AS SELECT 7 a; PREPARE TRANSACTION 'p'");
+    let standby = StockStandby::start(&cluster, "");
+
+    let session = Cluster::connect(&cluster.url("main")).await.expect("a connection");
+    session.batch_execute("BEGIN; CREATE INDEX i ON t (a); SAVEPOINT s; TRUNCATE t; CREATE TABLE lost AS SELECT 1").await.expect("files");
+    let paths = "SELECT format('SELECT count((pg_stat_file(path, true)).size) FROM unnest(%L::text[]) path', \
+        array_agg(pg_relation_filepath(name))) FROM unnest('{t, i, lost}'::regclass[]) name";
+    let count_files: String = session.query_one(paths, &[]).await.expect("their paths").get(0);
+    // Rounded up, the next transaction id would skip the beginning of a page of commit times.
+    cluster.sql("main", "DO $$ BEGIN WHILE txid_current() % 819 <> 817 LOOP COMMIT; END LOOP; CREATE TABLE last (); END $$");
+    eventually("the standby has the files", || query(&standby.url, &count_files) == "3");
+
+    cluster.varve(&["branch", "create", "middle"]);
+    cluster.kill("endpoint-main");
+    for branch in ["middle", "main"] {
+        assert_eq!(cluster.sql(branch, &count_files), "0", "{branch}");
+        cluster.sql(branch, "COMMIT PREPARED 'p'");
+    }
+    let rows = "SELECT count(*), (SELECT a FROM prepared) FROM t";
+    cluster.sql("main", "INSERT INTO t VALUES (0)");
+    eventually("the standby goes on", || query(&standby.url, rows) == "1001|7");
+    assert_eq!(query(&standby.url, &count_files), "0");
+    cluster.kill("endpoint-middle");
+    assert_eq!(cluster.sql("middle", rows), "1000|7");
+    assert_eq!(query(&cluster.start_replica(), &count_files), "0", "the pageserver has them no more");
+}
+
 /// Hazard H-P53.
 #[test]
 fn a_slot_is_the_same_at_all_safekeepers_and_keeps_wal() {
@@ -120,6 +155,37 @@ async fn stock_tools_receive_and_read_the_wal() {
     std::fs::rename(file, &whole).expect("a segment's name");
     let dump = harness::postgres_tool("pg_waldump", &["--rmgr=Heap", "--end", &end, &text(&whole)]);
     assert!(dump.contains("INSERT") && dump.contains("lsn:"), "{dump}");
+}
+
+/// Hazard H-P54.
+#[tokio::test(flavor = "multi_thread")]
+async fn vacuum_leaves_the_rows_that_a_replica_reads() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 1000) a");
+    let replica = cluster.start_replica();
+    let set = |setting: &str| {
+        query(&replica, &format!("ALTER SYSTEM SET {setting}"));
+        assert_eq!(query(&replica, "SELECT pg_reload_conf()"), "t");
+    };
+    ["max_standby_streaming_delay = 0", "wal_receiver_status_interval = 1", "hot_standby_feedback = on"].into_iter().for_each(set);
+    let reader = Cluster::connect(&replica).await.expect("a connection");
+    reader.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM t").await.expect("a snapshot");
+    let is_held = || cluster.sql("main", "SELECT xmin IS NOT NULL FROM pg_replication_slots") == "t";
+    eventually("the primary hears of it", is_held);
+
+    // The replica streams from this one at first.
+    cluster.kill("safekeeper-1");
+    cluster.sql("main", "DELETE FROM t");
+    cluster.sql("main", "VACUUM (TRUNCATE off) t");
+    cluster.sql("main", "CREATE TABLE after_vacuum AS SELECT 1");
+    eventually("the replica has replayed that", || query(&replica, "TABLE after_vacuum") == "1");
+    let count: i64 = reader.query_one("SELECT count(*) FROM t", &[]).await.expect("no conflict with recovery").get(0);
+    assert_eq!(count, 1000);
+
+    cluster.kill("endpoint-main");
+    eventually("the next primary hears of it", is_held);
+    set("hot_standby_feedback = off");
+    eventually("the rows are free", || !is_held());
 }
 
 /// A read replica starts in the middle of a load, sees every commit that was acknowledged before, and outlives its primary.
