@@ -4,6 +4,7 @@
 //! ended, so a read meets twelve at most. *Garbage*: a cell is written anew when a quarter of it may be of no use to anybody.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
 use types::Lsn;
@@ -17,6 +18,8 @@ use crate::tree::{Run, SharedRun, Slice, Tree, bytes_of};
 pub const SHARED_RUNS_MAX: usize = 4;
 /// Most runs of a cell at rest.
 const CELL_RUNS_MAX: usize = 6;
+/// A cell's merge for depth may read so many times its two newest runs at once. A larger merge waits for its turn.
+const MERGE_AT_ONCE: u64 = 4;
 /// A cell is written anew when one of so many bytes is garbage: at most three bytes are written for each that is freed.
 const CELL_GARBAGE_ONE_IN: u64 = 4;
 /// Shared runs are cut into cells when their garbage is one of so many bytes of the timeline.
@@ -230,7 +233,8 @@ impl Planner<'_> {
         }
         let too_deep = self.cells().filter(|(_, runs)| runs.len() > CELL_RUNS_MAX).filter_map(|(span, runs)| {
             let sizes: Vec<u64> = runs.iter().map(bytes_of).collect();
-            let kept = runs_to_keep(&sizes, CELL_RUNS_MAX).max(self.blocked(runs));
+            let untouched = runs_out_of_turn(&sizes, CELL_RUNS_MAX, draw(span.start, runs));
+            let kept = (untouched + runs_to_keep(&sizes[untouched..], CELL_RUNS_MAX - untouched)).max(self.blocked(runs));
             (kept + 1 < runs.len()).then_some(Merge::Cell { span, kept })
         });
         let merges: Vec<Merge> = too_deep.collect();
@@ -284,6 +288,26 @@ pub fn runs_to_keep(sizes: &[u64], runs_max: usize) -> usize {
         ((runs_max - run) as u64 * sizes[*run] + above / 2) / above
     };
     (0..runs_max).min_by_key(merges_seen).unwrap_or(0)
+}
+
+/// How many of a cell's oldest runs take no part in its next merge, even if they are due. `draw` is evenly spread over all its values.
+///
+/// Evenly written cells have runs of the same sizes, so all would be due for their largest merge after the same cut, and the next cut would
+/// wait until the whole timeline is written anew (hazard H-S64). So a merge that is `n` times as large as allowed gets its turn after one cut
+/// in `n`, and the cell makes a smaller one meanwhile. The work between two cuts then does not grow with the timeline.
+fn runs_out_of_turn(sizes: &[u64], runs_max: usize, draw: u32) -> usize {
+    let bytes_from = |run: usize| u128::from(sizes[run..].iter().sum::<u64>());
+    let smallest = runs_max - 1;
+    let allowed = bytes_from(smallest) * u128::from(MERGE_AT_ONCE);
+    (0..smallest).find(|run| (bytes_from(*run) * u128::from(draw)) >> u32::BITS <= allowed).unwrap_or(smallest)
+}
+
+/// A number that differs from cell to cell and from cut to cut: the names of layers are random.
+fn draw(cell: Place, runs: &[Run]) -> u32 {
+    let newest = runs.last().and_then(|run| run.first()).map_or(0, |slice| slice.layer.number);
+    let mut hasher = DefaultHasher::new();
+    (cell.0, newest).hash(&mut hasher);
+    hasher.finish() as u32
 }
 
 /// The place that divides the bytes of a cell in two, between keys if that leaves something on both sides.

@@ -30,6 +30,8 @@ struct Simulation {
     written: u64,
     largest_merge: u64,
     deepest: usize,
+    /// The most bytes that were written after one flush. Ingest is slowed down if it is faster than that work.
+    largest_backlog: u64,
 }
 
 impl Simulation {
@@ -78,6 +80,7 @@ impl Simulation {
 
     /// Does all that the planner asks for in a timeline of `bytes`.
     fn settle(&mut self, bytes: u64) {
+        let written_before = self.written;
         loop {
             self.deepest = self.deepest.max(self.tree.depth());
             let planner = Planner { tree: &self.tree, sent: self.tree.shared.len(), sizes: Sizes::new(2 * GIB, bytes), unreadable: &[] };
@@ -87,6 +90,7 @@ impl Simulation {
             }
             let merges = planner.for_depth();
             if merges.is_empty() {
+                self.largest_backlog = self.largest_backlog.max(self.written - written_before);
                 return;
             }
             merges.iter().for_each(|merge| self.merge(merge));
@@ -107,7 +111,7 @@ fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
         simulation.settle((flush + 1) * FLUSH);
     }
     simulation.tree.sweep();
-    let Simulation { tree, written, largest_merge, deepest, .. } = simulation;
+    let Simulation { tree, written, largest_merge, deepest, largest_backlog, .. } = simulation;
     tree.check().unwrap();
     let per_byte = |bytes: u64| bytes as f64 / (flushes * FLUSH) as f64;
     println!(
@@ -118,6 +122,8 @@ fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
         tree.cells.len(),
         tree.layers.len()
     );
+    println!("{name}: at most {} GiB written between two cuts", largest_backlog / GIB);
+    assert!(largest_backlog <= 24 * GIB, "H-S64: the cells fall due together");
     assert!(deepest <= 11 && per_byte(written) <= 8.0 && largest_merge <= 2 * GIB);
     assert!((0.999..1.25).contains(&per_byte(tree.bytes())), "nothing is lost, and little is there twice");
 }
