@@ -24,6 +24,8 @@ use crate::window::{lease_grace, work_interval};
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
 /// With more timelines awake than this, unused ones sleep at once: somebody makes or looks at thousands of branches.
 const CROWD: usize = 256;
+/// A sleeping timeline that may inherit later is woken once in its window, but with at least and at most so many seconds in between.
+const ANCESTRY_CHECK_SECONDS: (u64, u64) = (60, 7 * 24 * 3600);
 
 /// Looks after a timeline until it is closed.
 pub async fn run(timelines: Arc<Timelines>, entry: Arc<Entry>) {
@@ -105,15 +107,16 @@ impl Upkeep<'_> {
         if is_resting { self.fall_asleep(usage).await } else { Ok(()) }
     }
 
-    /// Deletes a hidden timeline without branches. With one branch left, sees to it that this one is awake when its window passes its
-    /// birth: storage then copies what it needs from here (hazard H-S20).
+    /// Deletes a hidden timeline without branches. With one branch left, puts that branch on the agenda, so that it is awake when its window
+    /// passes its beginning: storage then decides whether it inherits from here (hazard H-S20).
     async fn hand_over(&mut self) -> anyhow::Result<()> {
         let agenda = &self.timelines.context.agenda;
         let branches: Vec<TimelineId> = self.timeline.store.pins().into_keys().take(2).collect();
+        // Any of its branches may leave it while it is awake, and after a crash none of them would open it again.
+        agenda.begin_work(self.timeline.id).await?;
         if branches.len() > 1 || (self.heir.is_some() && self.heir == branches.first().copied()) {
             return Ok(());
         }
-        agenda.begin_work(self.timeline.id).await?;
         // A crash can leave a pin without a branch. Storage finds that out when it deletes.
         if let [id] = branches[..]
             && let Some(heir) = if_found(self.timelines.get(id).await)?
@@ -201,9 +204,14 @@ impl Upkeep<'_> {
         let seconds = timeline.history_seconds(context);
         // Its last branch may have let go of it since this step began.
         let has_work = timeline.store.is_hidden() && timeline.store.highest_pin().is_none();
-        let next_due = timeline.window.borrow().next_due(age, seconds);
-        // If it is not due, nothing has changed since it slept last. After an error it stays due, and is woken to try again.
-        let is_changed = context.agenda.is_due(timeline.id, age) && !has_work;
+        // Nothing else wakes it when other branches let go of data that its pin holds, too (hazard H-S61).
+        let (shortest, longest) = ANCESTRY_CHECK_SECONDS;
+        let next_check = timeline.store.may_inherit_later().then(|| age.saturating_add(seconds.clamp(shortest, longest)));
+        let next_due = timeline.window.borrow().next_due(age, seconds).into_iter().chain(next_check).min();
+
+        // If it is not due, its window has not changed since it slept last. After an error it stays due, and is woken to try again.
+        let lacks_note = next_check.is_some_and(|due| !context.agenda.is_due(timeline.id, due));
+        let is_changed = (context.agenda.is_due(timeline.id, age) || lacks_note) && !has_work;
         let noted = if is_changed { context.agenda.set(timeline.id, next_due).await } else { Ok(()) };
         self.timelines.forget(self.entry);
         Ok(noted?)

@@ -24,13 +24,21 @@ use crate::retention::Retention;
 use crate::timeline::Timeline;
 use crate::timeline::whole::WholeValues;
 use crate::tree::Tree;
-pub use plan::Survey;
-use plan::{Merge, Planner, Sizes, Unreadable};
+use inherit::Inheritance;
+use plan::{Merge, Planner, Sizes, Survey, Unreadable};
 use rewrite::Rewrite;
 
+/// What one step leaves for the next. None of it has to survive a crash.
+#[derive(Default)]
+pub struct Progress {
+    survey: Option<Survey>,
+    inheritance: Option<Inheritance>,
+}
+
 impl Timeline {
-    /// Takes one step, or notes that there is none to take. `survey` is what the last call has left there.
-    pub(crate) async fn compact_next(&self, survey: &mut Option<Survey>) -> Result<(), StorageError> {
+    /// Takes one step, or notes that there is none to take.
+    pub(crate) async fn compact_next(&self, progress: &mut Progress) -> Result<(), StorageError> {
+        let Progress { survey, inheritance } = progress;
         let asked = self.state().compaction.asked;
         // The step before counts before this one begins.
         self.publish().await?;
@@ -60,9 +68,10 @@ impl Timeline {
             }
             return Ok(());
         }
-        if self.can_inherit() {
-            return self.inherit_next().await;
+        if self.inherit_next(inheritance).await? {
+            return Ok(());
         }
+        let retry_at = retry_at.into_iter().chain(inheritance.as_ref().and_then(Inheritance::paused_until)).min();
         self.change(|state| {
             state.compaction.done = asked;
             state.compaction.retry_at = retry_at;
@@ -111,6 +120,7 @@ impl Timeline {
             inputs: merge.inputs(&files.tree).into_iter().map(|run| files.open(run, &Place::ALL)).collect(),
             retention: &retention,
             oldest_from: if let Merge::Cell { span, kept: 0 } = merge { Some(span.start) } else { None },
+            inherited: None,
             borders: merge.borders(&files.tree),
             file_bytes: sizes.file(),
         };

@@ -27,7 +27,9 @@
 //! | `write`, `upload` | memory to files; files to the object store |
 //! | `compaction/plan` | what to merge next |
 //! | `compaction/merge`, `prune`, `rewrite` | several runs as one stream; **what is dropped**; from runs to new layers |
-//! | `compaction/unsent`, `inherit` | merges without the object store; takes over from a hidden ancestor |
+//! | `compaction/unsent` | merges without the object store |
+//! | `compaction/inherit/plan`, `estimate` | **when a timeline copies from its ancestor**; what it needs there |
+//! | `compaction/inherit` | copies that, and moves the timeline's pin |
 //! | `compaction` | takes one step after the other |
 //! | `workers` | does all this in the background, and repeats what fails |
 //! | `storage/restore`, `storage/budget` | a timeline from its newest manifest; shares of memory and disk |

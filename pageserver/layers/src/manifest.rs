@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use types::{Lsn, TimelineId};
 
 use crate::layer_meta::LayerName;
-use crate::place::Place;
 use crate::tree::Tree;
 
 /// Where a timeline's history begins.
@@ -65,9 +64,7 @@ pub struct Head {
     /// Versions up to here count for nobody, of the keys of which the first release may have stored wrong ones. [`Lsn::MAX`] until it is
     /// known when the last process that worked with them has ended.
     pub distrusted_until: Lsn,
-    /// While it inherits: the ancestor's values before this place have been copied.
-    pub inherited_until: Option<Place>,
-    /// An ancestor from which it has inherited everything, and which may still hold its pin.
+    /// A timeline that may have a pin for this one which is not needed: it has been left, or is not stood on yet.
     pub former_ancestor: Option<TimelineId>,
     /// It only exists for its branches: nothing is added, and nothing after the highest pin is kept.
     pub hidden: bool,
@@ -97,7 +94,6 @@ impl Content {
             remote_consistent_lsn: origin.lsn(),
             gc_cutoff: Lsn::INVALID,
             distrusted_until: Lsn::INVALID,
-            inherited_until: None,
             former_ancestor: None,
             hidden: false,
             deleted: false,
@@ -127,12 +123,16 @@ pub struct Stamp {
     pub attached_at: u64,
     /// A random number that tells it from another writer's manifest with the same number.
     pub nonce: u64,
+    /// All writers from the manifest with this number on follow rule 3: they check after each put that their manifest is the newest. Earlier
+    /// releases do not, and leave this out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checked_since: Option<u64>,
 }
 
 impl Stamp {
     /// Of the first manifest of a timeline. `nonce` is random.
     pub const fn first(nonce: u64) -> Stamp {
-        Stamp { sequence: 1, writer_epoch: 1, attached_at: 1, nonce }
+        Stamp { sequence: 1, writer_epoch: 1, attached_at: 1, nonce, checked_since: Some(1) }
     }
 
     /// Of the next manifest of the same writer.
@@ -141,8 +141,9 @@ impl Stamp {
     }
 
     /// Of the manifest with which another writer attaches.
-    pub const fn attaching(&self, nonce: u64) -> Stamp {
+    pub fn attaching(&self, nonce: u64) -> Stamp {
         let sequence = self.sequence + 1;
-        Stamp { sequence, writer_epoch: self.writer_epoch + 1, attached_at: sequence, nonce }
+        let checked_since = self.checked_since.or(Some(sequence));
+        Stamp { sequence, writer_epoch: self.writer_epoch + 1, attached_at: sequence, nonce, checked_since }
     }
 }

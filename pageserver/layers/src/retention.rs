@@ -8,14 +8,16 @@ use types::{Lsn, TimelineId};
 /// Where the branches of a timeline begin.
 pub struct Pins {
     by_child: Arc<BTreeMap<TimelineId, Lsn>>,
-    /// The same. Every read of a branch looks here.
+    /// For each child that is inheriting, a second position that must stay readable. Not durable: a crash ends the copy, too.
+    holds: BTreeMap<TimelineId, Lsn>,
+    /// Both of these. Every read of a branch looks here.
     by_lsn: BTreeSet<(Lsn, TimelineId)>,
 }
 
 impl Pins {
     /// As a manifest has them.
     pub fn new(by_child: Arc<BTreeMap<TimelineId, Lsn>>) -> Pins {
-        Pins { by_lsn: by_child.iter().map(|(child, lsn)| (*lsn, *child)).collect(), by_child }
+        Pins { by_lsn: by_child.iter().map(|(child, lsn)| (*lsn, *child)).collect(), by_child, holds: BTreeMap::new() }
     }
 
     /// For a manifest.
@@ -34,11 +36,39 @@ impl Pins {
     pub fn remove(&mut self, child: TimelineId) -> Option<Lsn> {
         let lsn = *self.by_child.get(&child)?;
         Arc::make_mut(&mut self.by_child).remove(&child);
-        self.by_lsn.remove(&(lsn, child));
+        if self.holds.get(&child) != Some(&lsn) {
+            self.by_lsn.remove(&(lsn, child));
+        }
         Some(lsn)
     }
 
-    /// The pins from `lsn` on, in the order of their LSNs.
+    /// Adds or moves the hold of `child`.
+    pub fn hold(&mut self, child: TimelineId, lsn: Lsn) {
+        self.release(child);
+        self.holds.insert(child, lsn);
+        self.by_lsn.insert((lsn, child));
+    }
+
+    /// Removes the hold of `child`.
+    pub fn release(&mut self, child: TimelineId) {
+        if let Some(lsn) = self.holds.remove(&child)
+            && self.by_child.get(&child) != Some(&lsn)
+        {
+            self.by_lsn.remove(&(lsn, child));
+        }
+    }
+
+    /// Whether `child` is inheriting from this timeline.
+    pub fn is_held_by(&self, child: TimelineId) -> bool {
+        self.holds.contains_key(&child)
+    }
+
+    /// Whether any child is inheriting from this timeline.
+    pub fn has_holds(&self) -> bool {
+        !self.holds.is_empty()
+    }
+
+    /// The pins and holds from `lsn` on, in the order of their LSNs.
     pub fn since(&self, lsn: Lsn) -> impl Iterator<Item = (Lsn, TimelineId)> {
         self.by_lsn.range((lsn, TimelineId([0; 16]))..).copied()
     }

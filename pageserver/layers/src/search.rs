@@ -38,15 +38,14 @@ impl Search {
 
     /// Takes the next older version. Returns whether the search is done.
     ///
-    /// One version can lie in two layers, as a delta in one and made whole in the other. It counts once, and the whole one wins.
+    /// Versions can lie in two layers, as deltas in one and made whole in the other. Each counts once, and a whole one takes the place of
+    /// the deltas up to it: the value on which those build may be gone.
     pub fn add(&mut self, lsn: Lsn, value: &Value) -> bool {
-        match self.found.last_mut() {
-            Some(last) if last.lsn <= lsn => {
-                if last.lsn == lsn && value.is_whole() && !last.value.is_whole() {
-                    last.value = value.clone();
-                }
-            }
-            _ => self.found.push(Version { lsn, value: value.clone() }),
+        if value.is_whole() {
+            self.found.truncate(self.found.partition_point(|newer| newer.lsn > lsn));
+        }
+        if self.found.last().is_none_or(|last| last.lsn > lsn) {
+            self.found.push(Version { lsn, value: value.clone() });
         }
         self.is_done()
     }
@@ -79,5 +78,20 @@ impl Scan {
         if let Some((last, _)) = self.found.last().filter(|_| self.found.len() == self.limit) {
             self.span.end = Place::new(last, Lsn::INVALID);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A child has copies of two deltas. Its ancestor has since merged them with the value before them.
+    #[test]
+    fn a_whole_value_replaces_the_deltas_that_it_contains() {
+        let (delta, whole) = (Value::Delta("delta".into()), Value::Whole("whole".into()));
+        let mut search = Search::new(Key::MIN, Lsn::INVALID);
+        assert!([9, 7, 5, 7, 5].iter().all(|lsn| !search.add(Lsn(*lsn), &delta)));
+        assert!(search.add(Lsn(7), &whole));
+        assert_eq!(search.into_versions(), [Version { lsn: Lsn(7), value: whole }, Version { lsn: Lsn(9), value: delta }]);
     }
 }

@@ -29,6 +29,8 @@ const TICK: Duration = Duration::from_secs(1);
 const ATTACH_PATIENCE: Duration = Duration::from_secs(3);
 /// A sleeping writer can take the next number once or twice before it notices. More is a duel of two pageservers.
 const ATTACH_TRIES: usize = 4;
+/// Ancestors that are opened by nested calls. Each takes some of the stack, so the rest of a longer lineage is opened in a loop.
+const NESTING_MAX: usize = 16;
 /// How long closing waits for the object store.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(20);
 
@@ -120,7 +122,7 @@ impl Storage {
         timeline.change(|state| {
             if cutoff > state.gc_cutoff {
                 state.gc_cutoff = cutoff;
-                state.compaction.ask();
+                state.note_release();
             }
         });
         timeline.publish().await.map(|()| cutoff)
@@ -178,15 +180,12 @@ impl Storage {
     /// Opens a timeline that the object store has. `descendants` are the timelines that it is opened for.
     fn load(&self, id: TimelineId, mut descendants: Vec<TimelineId>) -> BoxFuture<'_, Result<Arc<Timeline>, StorageError>> {
         async move {
-            if descendants.contains(&id) {
-                return Err(StorageError::Corrupt(format!("timeline {id} is its own ancestor")));
-            }
             descendants.push(id);
             for _ in 0..ATTACH_TRIES {
                 let newest = self.newest_manifest(id).await?;
                 let newest = newest.filter(|manifest| !manifest.content.head.deleted).ok_or(StorageError::NotFound(id))?;
                 let is_ours = self.is_still_ours(id, &newest.stamp)?;
-                let open = |other| self.open_slot(other, self.load(other, descendants.clone()));
+                let open = |other| self.open_ancestor(other, &descendants);
                 let ancestor = match newest.content.head.base {
                     Origin::Root { .. } => None,
                     Origin::Branch { ancestor, .. } => Some(open(ancestor).await?),
@@ -202,6 +201,10 @@ impl Storage {
                 if let Ok(Err(StorageError::Fenced { .. })) = tokio::time::timeout(ATTACH_PATIENCE, timeline.publish()).await {
                     continue;
                 }
+                match timeline.follow_lowered_pin().await {
+                    Err(StorageError::Fenced { .. }) if timeline.is_fenced() => continue,
+                    outcome => outcome?,
+                }
                 self.sleepers().remove(&id);
                 timeline.start();
                 return Ok(timeline);
@@ -209,6 +212,32 @@ impl Storage {
             Err(StorageError::Conflict(format!("another pageserver keeps attaching timeline {id}: stop one of them")))
         }
         .boxed()
+    }
+
+    /// Opens a timeline for `descendants`, which are being opened.
+    async fn open_ancestor(&self, id: TimelineId, descendants: &[TimelineId]) -> Result<Arc<Timeline>, StorageError> {
+        let circle = |id| StorageError::Corrupt(format!("timeline {id} is its own ancestor"));
+        if descendants.contains(&id) {
+            return Err(circle(id));
+        }
+
+        let mut closed = Vec::new();
+        let mut last = id;
+        while descendants.len() == NESTING_MAX && self.open_one(last).is_none() {
+            let base = self.newest_manifest(last).await?.map(|manifest| manifest.content.head.base);
+            let Some(Origin::Branch { ancestor, .. }) = base else { break };
+            if ancestor == id || descendants.contains(&ancestor) || closed.contains(&ancestor) {
+                return Err(circle(ancestor));
+            }
+            closed.push(ancestor);
+            last = ancestor;
+        }
+
+        // The oldest first: then each finds its own ancestor open.
+        for ancestor in closed.into_iter().rev() {
+            self.open_slot(ancestor, self.load(ancestor, descendants.to_vec())).await?;
+        }
+        self.open_slot(id, self.load(id, descendants.to_vec())).await
     }
 
     /// Creates the first manifest, after the ancestor's pin is durable.

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::backoff::Backoff;
-use crate::compaction::{rewrite, unsent};
+use crate::compaction::{Progress, rewrite, unsent};
 use crate::layer_meta::LayerName;
 use crate::timeline::Timeline;
 use crate::timeline::state::State;
@@ -82,7 +82,7 @@ impl Timeline {
 
     /// Whether the object store has everything, and no background work is left.
     pub fn is_idle(&self) -> bool {
-        !self.can_inherit() && self.state().is_idle()
+        !self.is_ancestry_check_urgent() && self.state().is_idle()
     }
 
     /// Ends all background work and waits until it has ended.
@@ -100,13 +100,13 @@ impl Timeline {
     /// ancestor has changed.
     pub(crate) fn tick(&self) {
         let config = &self.context.config;
-        let can_inherit = self.can_inherit();
+        let may_inherit = self.is_ancestry_check_due();
         let state = self.state();
         let is_old = state.dirty_since.is_some_and(|since| since.elapsed() >= config.flush_interval);
         // A branch is only as durable as what it stands on (hazard H-S9).
         let is_pinned = state.pins.highest().is_some_and(|pin| state.lsns.disk_consistent_lsn < pin && pin <= state.lsns.ingest_lsn);
         let must_write = state.frozen.is_empty() && (is_old || is_pinned);
-        let must_merge = can_inherit || state.compaction.retry_at.is_some_and(|at| at <= Instant::now());
+        let must_merge = may_inherit || state.compaction.retry_at.is_some_and(|at| at <= Instant::now());
         let must_delete = state.replaced.iter().any(|replaced| replaced.is_unused(config.grace));
         drop(state);
         if must_write {
@@ -133,7 +133,7 @@ impl Timeline {
 
     async fn work(self: Arc<Timeline>, work: Work) {
         let config = &self.context.config;
-        let mut survey = None;
+        let mut progress = Progress::default();
         let mut backoff = Backoff::new();
         loop {
             // Work that has failed is tried again even if somebody else has done it since: only a success ends its report.
@@ -146,7 +146,7 @@ impl Timeline {
                 match work {
                     Work::Write => self.write_oldest().await,
                     Work::Upload => self.upload_next().await,
-                    Work::Merge => self.compact_next(&mut survey).await,
+                    Work::Merge => self.compact_next(&mut progress).await,
                     Work::MergeUnsent => self.merge_unsent().await,
                 }
             };

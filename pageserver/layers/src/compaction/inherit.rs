@@ -1,127 +1,365 @@
-//! The only branch of a hidden timeline takes over what it sees there, so that the hidden one can go (hazard H-S20). Otherwise each restore
-//! would leave one more ancestor for reads to go through, with every page that has been replaced since.
+//! A timeline copies what it still needs from its ancestor and moves its pin down, so that the rest can go (hazard H-S20). `plan` decides
+//! when, from what `estimate` finds.
 //!
-//! The steps, each durable before the next begins:
-//! 1. `inherited_until` is set.
-//! 2. The ancestor's values are copied, some keys at a time, and put below the branch's own. Readers find them in both timelines.
-//! 3. The branch is pinned where the ancestor stands, and then stands there itself.
-//! 4. Its pin in the former ancestor is removed.
+//! 1. The ancestor *holds* the position that is copied, in memory. While it does, neither of the two forgets that a file was dropped, the
+//!    ancestor does not inherit itself, and nobody inherits from the child.
+//! 2. The values are copied into new layers, some keys at a time. No manifest names these yet.
+//! 3. One edit puts them below the child's own layers, and the pin moves: see [`Timeline::leave`] and [`Timeline::lower`].
 //!
-//! After a crash the step that was under way is repeated. A branch that is hidden meanwhile stops for good: its own heir relies on that.
+//! Dying before step 3 leaves layers that the next writer removes; it decides anew, and the copy begins again.
+
+mod estimate;
+mod plan;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 use tokio::time::Instant;
-use types::Lsn;
+use types::{Lsn, TimelineId};
 
 use super::plan::{Sizes, place_after, sorted_samples};
+use super::prune::Inherited;
 use super::rewrite::Rewrite;
 use crate::StorageError;
+use crate::layer::Layer;
 use crate::manifest::Origin;
 use crate::place::{Place, Span};
 use crate::timeline::Timeline;
-use crate::tree::{Run, Tree};
+use crate::timeline::state::{AncestryCheck, State};
+use crate::tree::Tree;
+use estimate::ANCESTORS_MAX;
+use plan::{Child, Limits, Move};
+
+/// How long a copy pauses after it has met damage: the first time, and at most. Each attempt may read a gigabyte before it gets there.
+const DAMAGE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
+
+/// A copy that is under way. The ancestor holds its position for as long as this value lives.
+pub struct Inheritance {
+    child: TimelineId,
+    ancestor: Arc<Timeline>,
+    /// Where the child stood at the beginning.
+    lsn: Lsn,
+    goal: Move,
+    /// The child's first reader at the beginning. The copy lacks what the child had replaced by then.
+    reader: Lsn,
+    /// The keys before this place have been copied.
+    next: Place,
+    /// The copy, until it is in the child's tree.
+    layers: Vec<Arc<Layer>>,
+    /// After damage: when to go on, and how long that pause is.
+    pause: Option<(Instant, Duration)>,
+}
+
+impl Inheritance {
+    /// When the copy goes on, if it pauses.
+    pub fn paused_until(&self) -> Option<Instant> {
+        self.pause.map(|(until, _)| until).filter(|until| *until > Instant::now())
+    }
+
+    /// Where the child stands afterwards; `None` if it becomes a root.
+    fn new_base(&self) -> Option<(Arc<Timeline>, Lsn)> {
+        match self.goal {
+            Move::Lower(lsn) => Some((self.ancestor.clone(), lsn)),
+            Move::Leave => self.ancestor.ancestor().map(|(below, at)| (below, at.min(self.lsn))),
+        }
+    }
+}
+
+impl Drop for Inheritance {
+    fn drop(&mut self) {
+        self.ancestor.change(|state| {
+            state.pins.release(self.child);
+            state.note_release();
+        });
+    }
+}
 
 impl Timeline {
-    /// Whether [`Timeline::inherit_next`] has a step to take. It begins once nobody can read this timeline's past in the ancestor.
-    pub(crate) fn can_inherit(&self) -> bool {
+    /// Whether it holds data in an ancestor that it does not need, and stays there only because others hold that data too. Their letting go
+    /// does not wake it, so it should be opened again now and then.
+    pub fn may_inherit_later(&self) -> bool {
+        self.state().ancestry_check.as_ref().is_some_and(|check| check.may_move_later)
+    }
+
+    /// Whether anything that the last decision rested on has changed.
+    pub(crate) fn is_ancestry_check_due(&self) -> bool {
+        let now = self.ancestry_now();
         let state = self.state();
-        let can_go_on = state.ancestor.as_ref().is_some_and(|ancestor| {
-            let ancestor = ancestor.state();
-            let Some(from) = state.inherited_until else {
-                return ancestor.hidden && ancestor.pins.by_child().len() == 1 && state.gc_cutoff >= self.origin().lsn();
-            };
-            // Each attempt may copy a gigabyte before it meets the damage.
-            let mut damage = ancestor.files.layers.values().flat_map(|layer| layer.damage());
-            !damage.any(|damage| damage.span.end > from && damage.retry_at > Instant::now())
-        });
-        state.former_ancestor.is_some() || (can_go_on && !state.hidden)
+        let is_same = |now: &AncestryCheck| state.ancestry_check.as_ref().is_some_and(|last| last.releases == now.releases);
+        state.former_ancestor.is_some() || now.is_some_and(|now| !is_same(&now))
     }
 
-    /// Takes the next step. The one before must have been published.
-    pub(crate) async fn inherit_next(&self) -> Result<(), StorageError> {
-        let former = self.state().former_ancestor.clone();
-        if let Some(former) = former {
-            former.unpin(self.id()).await?;
-            self.change(|state| state.former_ancestor = None);
-            return Ok(());
+    /// The same, but only for the changes that must keep the timeline awake. The cutoff of a busy ancestor moves all the time.
+    pub(crate) fn is_ancestry_check_urgent(&self) -> bool {
+        let now = self.ancestry_now();
+        let state = self.state();
+        let own = |check: &AncestryCheck| (check.releases[0], check.is_only_child);
+        state.former_ancestor.is_some() || now.is_some_and(|now| state.ancestry_check.as_ref().map(own) != Some(own(&now)))
+    }
+
+    /// What a decision would rest on now; `None` if there is nothing to decide.
+    fn ancestry_now(&self) -> Option<AncestryCheck> {
+        let state = self.state();
+        // Until then somebody may read this timeline's past in its ancestor. A hidden one without children is about to be deleted.
+        let first_pin = state.pins.since(Lsn::INVALID).next().map(|(lsn, _)| lsn);
+        let reads_ancestors_past = state.gc_cutoff < self.origin().lsn() || first_pin.is_some_and(|pin| pin < state.base.lsn());
+        if reads_ancestors_past || (state.hidden && first_pin.is_none()) {
+            return None;
         }
-        let Some((ancestor, lsn)) = self.ancestor() else { return Ok(()) };
-        let inherited_until = self.state().inherited_until;
-        match inherited_until {
-            None => {
-                // That it is hidden must hold after a crash, too.
-                ancestor.publish().await?;
-                let distrusted_until = ancestor.state().distrusted_until.min(lsn);
-                self.change(|state| {
-                    state.distrusted_until = state.distrusted_until.max(distrusted_until);
-                    state.inherited_until = Some(Place::MIN);
-                });
-                Ok(())
+        let ancestor = state.ancestor.clone()?;
+        let mut releases = vec![state.releases];
+        drop(state);
+
+        let is_only_child = ancestor.is_hidden() && ancestor.state().pins.by_child().len() == 1;
+        let lineage = std::iter::successors(Some(ancestor), |timeline| timeline.state().ancestor.clone());
+        releases.extend(lineage.take(ANCESTORS_MAX).map(|timeline| timeline.state().releases));
+        Some(AncestryCheck { releases, is_only_child, may_move_later: false })
+    }
+
+    /// Takes the next step, and returns whether there was one. `current` is what the last call has left there. The step before must have
+    /// been published.
+    pub(super) async fn inherit_next(&self, current: &mut Option<Inheritance>) -> Result<bool, StorageError> {
+        let Some(inheritance) = current else {
+            let former = self.state().former_ancestor.clone();
+            if let Some(former) = former {
+                former.unpin(self.id()).await?;
+                self.change(|state| state.former_ancestor = None);
+                return Ok(true);
             }
-            Some(Place::END) => self.leave(ancestor, lsn).await,
-            Some(from) => self.copy_from(&ancestor, lsn, from).await,
+            *current = self.check_ancestry().await?;
+            return Ok(current.is_some());
+        };
+        if inheritance.paused_until().is_some() {
+            return Ok(false);
         }
+
+        if inheritance.next < Place::END {
+            let outcome = self.copy_next(inheritance).await;
+            if let Err(StorageError::Corrupt(_)) = outcome {
+                let pause = inheritance.pause.map_or(DAMAGE_PAUSE.0, |(_, last)| (last * 2).min(DAMAGE_PAUSE.1));
+                inheritance.pause = Some((Instant::now() + pause, pause));
+            }
+            return outcome.map(|()| true);
+        }
+
+        match inheritance.goal {
+            Move::Leave => self.leave(inheritance).await?,
+            Move::Lower(lsn) => self.lower(inheritance, lsn).await?,
+        }
+        self.context.ancestors_left.fetch_add(1, SeqCst);
+        *current = None;
+        Ok(true)
     }
 
-    async fn copy_from(&self, ancestor: &Timeline, lsn: Lsn, from: Place) -> Result<(), StorageError> {
-        let _permit = self.context.merges.acquire().await;
-        let files = ancestor.files();
-        let sizes = Sizes::new(self.context.config.merge_bytes, files.tree.bytes());
-        let span = next_keys(&files.tree, from, sizes.cell);
-        let inputs = files.tree.runs_in(&span).map(|run| files.open(run, &span)).collect();
-        drop(files);
-        let mut retention = self.state().retention();
-        retention.ceiling = lsn;
-        let rewrite = Rewrite { inputs, retention: &retention, oldest_from: None, borders: Vec::new(), file_bytes: sizes.file() };
-        let layers = self.rewrite(rewrite).await?;
+    /// Decides whether to inherit, and begins. While a neighbour in the lineage inherits, the check stays due.
+    async fn check_ancestry(&self) -> Result<Option<Inheritance>, StorageError> {
+        if !self.is_ancestry_check_due() {
+            return Ok(None);
+        }
+        let (Some(mut check), Some((ancestor, lsn))) = (self.ancestry_now(), self.ancestor()) else { return Ok(None) };
+        let is_held = self.state().pins.has_holds();
+        if is_held || ancestor.is_inheriting() || ancestor.lsns().ingest_lsn < lsn {
+            return Ok(None);
+        }
+        // Both the estimate and the copy look only at files.
+        if ancestor.lsns().remote_consistent_lsn < lsn || ancestor.origin() == (Origin::Root { lsn }) {
+            ancestor.flush().await?;
+        }
+
+        let mut goal = self.decide(&ancestor, lsn, &mut check).await?;
+        check.may_move_later |= goal.is_some();
+        // The ancestor stands before the beginning of its own ancestor. It moves on from there by itself.
+        if goal == Some(Move::Leave) && self.missing_pins(&ancestor, lsn).len() > 1 {
+            goal = None;
+        }
+
+        let mut inheritance = None;
+        if let Some(goal) = goal {
+            let Some(begun) = self.begin_inheriting(ancestor, lsn, goal) else { return Ok(None) };
+            inheritance = Some(begun);
+        }
+        self.change(|state| state.ancestry_check = Some(check));
+        Ok(inheritance)
+    }
+
+    async fn decide(&self, ancestor: &Timeline, lsn: Lsn, check: &mut AncestryCheck) -> Result<Option<Move>, StorageError> {
+        let limits = Limits::new(self.context.config.merge_bytes);
+        let tree = self.files().tree.clone();
+        let below = ancestor.ancestor();
+        let is_only_child = check.is_only_child;
+        let child = Child { bytes: tree.bytes(), is_hidden: self.is_hidden(), is_only_child, has_grandparent: below.is_some() };
+
+        // The cases that need no estimate.
+        let is_before_ancestor = below.is_some_and(|(_, base)| lsn < base);
+        let was_interrupted = is_only_child && has_copies(&tree, lsn);
+        if is_before_ancestor || was_interrupted || plan::shortens_lineage(&child, ancestor.files().tree.bytes(), limits) {
+            return Ok(Some(Move::Leave));
+        }
+        if tree.layers.is_empty() && !is_only_child {
+            return Ok(None);
+        }
+
+        let Some(reader) = self.state().retention().first_reader(lsn) else { return Ok(None) };
+        let held = self.estimate_held(reader).await?;
+        check.may_move_later = plan::may_move_later(&held, limits);
+        Ok(plan::next_move(&child, &held, limits))
+    }
+
+    /// Step 1. Returns `None` if the lineage has changed too much since the decision.
+    fn begin_inheriting(&self, ancestor: Arc<Timeline>, lsn: Lsn, goal: Move) -> Option<Inheritance> {
+        let reader = self.state().retention().first_reader(lsn)?;
+        // Under the locks of both, so that of two neighbours who begin at the same moment one sees the other's hold.
         self.change(|state| {
-            if !state.hidden {
-                state.edit_tree(layers, |tree, copy| put_below(tree, &span, copy, retention.cutoff));
-                state.inherited_until = Some(span.end);
-            }
-        });
+            let distrusted_until = ancestor.change(|theirs| {
+                // The pin to which ours moves may be removed during the copy, so that position is held from now on.
+                let held = if let Move::Lower(earlier) = goal { earlier } else { lsn };
+                let is_own = matches!(theirs.base, Origin::Root { .. }) || goal == Move::Leave || held > theirs.base.lsn();
+                if state.pins.has_holds() || theirs.is_inheriting(ancestor.id()) || !is_own || theirs.check_kept(held).is_err() {
+                    return None;
+                }
+                theirs.pins.hold(self.id(), held);
+                Some(theirs.distrusted_until)
+            })?;
+            state.distrusted_until = state.distrusted_until.max(distrusted_until.min(lsn));
+            Some(())
+        })?;
+        Some(Inheritance { child: self.id(), ancestor, lsn, goal, reader, next: Place::MIN, layers: Vec::new(), pause: None })
+    }
+
+    /// The timelines in which this one needs a new pin to leave `ancestor`, where it stands at `lsn`.
+    fn missing_pins(&self, ancestor: &Timeline, lsn: Lsn) -> Vec<Arc<Timeline>> {
+        let Some((below, base)) = ancestor.ancestor() else { return Vec::new() };
+        let mut holders = below.holders(base.min(lsn));
+        holders.retain(|holder| !holder.state().pins.by_child().contains_key(&self.id()));
+        holders
+    }
+
+    /// Step 2, for the next keys.
+    async fn copy_next(&self, inheritance: &mut Inheritance) -> Result<(), StorageError> {
+        let _permit = self.context.merges.acquire().await;
+        let after = if let Move::Lower(earlier) = inheritance.goal { earlier } else { Lsn::INVALID };
+        let until = inheritance.lsn;
+
+        let files = inheritance.ancestor.files();
+        let sizes = Sizes::new(self.context.config.merge_bytes, files.tree.bytes());
+        let span = next_keys(&files.tree, inheritance.next, sizes.cell);
+        let mut inputs: Vec<_> = files.tree.runs_in(&span).map(|run| files.open(run, &span)).collect();
+        for run in &mut inputs {
+            run.retain(|(layer, _)| layer.meta.max_lsn > after && layer.meta.min_lsn <= until);
+        }
+        drop(files);
+
+        let mut retention = self.state().retention();
+        retention.ceiling = until;
+        let rewrite = Rewrite {
+            inputs,
+            retention: &retention,
+            oldest_from: Some(Place::MIN),
+            inherited: Some(Inherited { after, until, new_base: inheritance.new_base() }),
+            borders: self.files().tree.cells.keys().copied().collect(),
+            file_bytes: sizes.file(),
+        };
+        let layers = self.rewrite(rewrite).await?;
+
+        // The limit on local copies counts only layers that are in a tree.
+        layers.iter().for_each(|layer| layer.local.remove());
+        inheritance.layers.extend(layers);
+        inheritance.next = span.end;
         Ok(())
     }
 
-    async fn leave(&self, ancestor: Arc<Timeline>, lsn: Lsn) -> Result<(), StorageError> {
-        let below = ancestor.ancestor().map(|(below, at)| (below, at.min(lsn)));
-        let mut base = ancestor.state().base;
-        if let Some((below, lsn)) = &below {
+    /// Step 3, to where the ancestor stands. The new pin comes first; then one edit has the copy and the new base; the old pin goes last.
+    ///
+    /// At each moment `former_ancestor` names the timeline whose pin is too much, so the next step removes that one, also after a crash.
+    async fn leave(&self, inheritance: &mut Inheritance) -> Result<(), StorageError> {
+        if let Some(holder) = self.missing_pins(&inheritance.ancestor, inheritance.lsn).pop() {
+            self.change(|state| state.former_ancestor = Some(holder));
+        }
+        self.publish().await?;
+
+        let new_base = inheritance.new_base();
+        let mut base = inheritance.ancestor.state().base;
+        if let Some((below, lsn)) = &new_base {
             for holder in below.holders(*lsn) {
                 holder.pin(self.id(), *lsn).await?;
             }
             base = Origin::Branch { ancestor: below.id(), lsn: *lsn };
         }
+
         self.change(|state| {
-            if !state.hidden {
-                state.base = base;
-                state.ancestor = below.map(|(below, _)| below);
-                state.former_ancestor = Some(ancestor);
-                state.inherited_until = None;
-            }
+            put_below(state, inheritance);
+            state.base = base;
+            state.ancestor = new_base.map(|(below, _)| below);
+            state.former_ancestor = Some(inheritance.ancestor.clone());
+            state.note_release();
         });
-        self.context.ancestors_left.fetch_add(1, SeqCst);
         Ok(())
+    }
+
+    /// Step 3, to an earlier position of the same ancestor. A manifest has one pin for each child, so the copy comes first, then the pin
+    /// moves, and the base follows it.
+    ///
+    /// Dying after the first leaves versions in both timelines, which readers count once. After the second, the child finds its pin before
+    /// its base when it is opened: see [`Timeline::follow_lowered_pin`].
+    async fn lower(&self, inheritance: &mut Inheritance, lsn: Lsn) -> Result<(), StorageError> {
+        self.change(|state| put_below(state, inheritance));
+        self.publish().await?;
+
+        // Readers go on using the old position until the base has changed.
+        inheritance.ancestor.change(|state| {
+            state.pins.insert(self.id(), lsn);
+            state.pins.hold(self.id(), inheritance.lsn);
+        });
+        inheritance.ancestor.publish().await?;
+        self.stand_at(&inheritance.ancestor, lsn);
+        Ok(())
+    }
+
+    /// Completes [`Timeline::lower`] after a crash. To be called before anybody reads.
+    pub(crate) async fn follow_lowered_pin(&self) -> Result<(), StorageError> {
+        let Some((ancestor, lsn)) = self.ancestor() else { return Ok(()) };
+        let Some(pin) = ancestor.state().pins.by_child().get(&self.id()).copied() else { return Ok(()) };
+        if pin < lsn && self.gc_cutoff() >= self.origin().lsn() {
+            // Attaching proves that we have read the newest manifest, which has the copy.
+            self.publish().await?;
+            ancestor.publish().await?;
+            self.stand_at(&ancestor, pin);
+        }
+        Ok(())
+    }
+
+    fn stand_at(&self, ancestor: &Timeline, lsn: Lsn) {
+        self.change(|state| {
+            state.base = Origin::Branch { ancestor: ancestor.id(), lsn };
+            state.note_release();
+        });
     }
 }
 
-/// The keys from `from` on that have about `bytes`. All versions of a key are copied together: a reader that found some of them here would
-/// not look for newer ones in the ancestor.
+/// Whether a timeline that stands at `base` has versions of its ancestor: from a move that a crash cut short, or from an earlier release,
+/// which made each part of a copy durable by itself.
+fn has_copies(tree: &Tree, base: Lsn) -> bool {
+    tree.layers.values().any(|layer| layer.min_lsn <= base)
+}
+
+/// The keys from `from` on that have about `bytes`. All versions of a key are copied together, since the ancestor may merge them between
+/// two steps.
 fn next_keys(tree: &Tree, from: Place, bytes: u64) -> Span {
     let mut samples = sorted_samples(tree, tree.runs_in(&(from..Place::END)));
     samples.retain(|(place, _)| *place >= from);
     from..place_after(&samples, bytes).map_or(Place::END, |last| last.key_span().end)
 }
 
-fn put_below(tree: &mut Tree, span: &Span, mut copy: Run, cutoff: Lsn) {
-    copy.iter_mut().for_each(|slice| slice.cutoff = cutoff);
-    tree.split(span.start);
-    tree.split(span.end);
-    tree.spread(&copy, |runs, part| {
-        // They have not been merged with what they replace in the copy.
-        runs.iter_mut().flatten().for_each(|slice| slice.cutoff = Lsn::INVALID);
-        runs.insert(0, part);
+/// Makes the copy the oldest run of each cell. Up to its first reader, the child's versions need no merge with it (hazard H-S62).
+fn put_below(state: &mut State, inheritance: &mut Inheritance) {
+    let merged_until = if has_copies(&state.files.tree, inheritance.lsn) { Lsn::INVALID } else { inheritance.reader };
+    let cutoff = state.gc_cutoff;
+    state.edit_tree(std::mem::take(&mut inheritance.layers), |tree, mut copy| {
+        copy.iter_mut().for_each(|slice| slice.cutoff = cutoff);
+        tree.spread(&copy, |runs, part| {
+            runs.iter_mut().flatten().for_each(|slice| slice.cutoff = slice.cutoff.min(merged_until));
+            runs.insert(0, part);
+        });
     });
 }

@@ -4,6 +4,8 @@
 //! the cutoff. Of a stretch only what this reader sees is kept, as one whole value where that saves space (hazard H-S20). Whatever cannot
 //! be decided because of damage is kept.
 
+use std::sync::Arc;
+
 use types::{BLOCK_SIZE, Key, Lsn};
 
 use crate::backoff::retry;
@@ -19,6 +21,16 @@ const STRETCH_MAX: usize = 1000;
 /// copy of its parent.
 const DELTA_BYTES_MAX: usize = BLOCK_SIZE / 2;
 
+/// The part of an ancestor's history that a timeline copies.
+pub struct Inherited {
+    /// Versions up to here are not copied.
+    pub after: Lsn,
+    /// Where the timeline stands. All its own versions are later.
+    pub until: Lsn,
+    /// Where it will stand; `None` if it becomes a root.
+    pub new_base: Option<(Arc<Timeline>, Lsn)>,
+}
+
 /// Sees all entries of one merge, in their order.
 pub struct Pruner<'a> {
     timeline: &'a Timeline,
@@ -26,6 +38,7 @@ pub struct Pruner<'a> {
     whole_values: WholeValues<'a>,
     /// From this place on the merge has the oldest versions that the timeline itself holds; `None` if older runs take no part.
     oldest_from: Option<Place>,
+    inherited: Option<Inherited>,
     stretch: Option<Stretch>,
     /// The key of the last stretch of which something was kept.
     last_kept: Option<Key>,
@@ -43,9 +56,14 @@ struct Stretch {
 
 impl<'a> Pruner<'a> {
     /// For a merge of `timeline`. It has the timeline's oldest versions from the place `oldest_from` on.
-    pub const fn new(timeline: &'a Timeline, retention: &'a Retention, oldest_from: Option<Place>) -> Pruner<'a> {
+    pub const fn new(
+        timeline: &'a Timeline,
+        retention: &'a Retention,
+        oldest_from: Option<Place>,
+        inherited: Option<Inherited>,
+    ) -> Pruner<'a> {
         let whole_values = WholeValues::new(timeline, retention, None);
-        Pruner { timeline, retention, whole_values, oldest_from, stretch: None, last_kept: None }
+        Pruner { timeline, retention, whole_values, oldest_from, inherited, stretch: None, last_kept: None }
     }
 
     /// Takes the next entries, and returns what is kept of them and of earlier ones. An empty piece is the end.
@@ -56,6 +74,9 @@ impl<'a> Pruner<'a> {
         }
         for (key, lsn, value) in piece {
             let Some(reader) = self.retention.first_reader(lsn) else { continue };
+            if self.inherited.as_ref().is_some_and(|inherited| lsn <= inherited.after) {
+                continue;
+            }
             if self.stretch.as_ref().is_some_and(|stretch| (stretch.key, stretch.reader) != (key, reader)) {
                 self.end_stretch(&mut kept).await?;
             }
@@ -75,10 +96,7 @@ impl<'a> Pruner<'a> {
     async fn add_to_stretch(&mut self, key: Key, reader: Lsn, version: Version, kept: &mut Vec<Entry>) -> Result<(), StorageError> {
         let mut stretch = match self.stretch.take() {
             Some(stretch) => stretch,
-            None => {
-                let floor = unless_damaged(self.whole_values.floor(&key, reader).await)?;
-                Stretch { key, reader, floor: floor.unwrap_or(Lsn::INVALID), versions: Vec::new() }
-            }
+            None => Stretch { key, reader, floor: self.floor(key, reader).await?, versions: Vec::new() },
         };
         if version.value.is_whole() {
             stretch.versions.clear();
@@ -91,6 +109,21 @@ impl<'a> Pruner<'a> {
         }
         self.stretch = Some(stretch);
         Ok(())
+    }
+
+    /// The LSN above which the versions of this merge count for `reader`.
+    async fn floor(&mut self, key: Key, reader: Lsn) -> Result<Lsn, StorageError> {
+        let floor = self.whole_values.floor(&key, reader).await;
+        let Some(inherited) = &self.inherited else { return Ok(unless_damaged(floor)?.unwrap_or_default()) };
+
+        // Here damage is an error: the copy may leave out the mark of a dropped file, so it must leave out all pages of that file.
+        let floor = floor?.unwrap_or_default();
+        if floor >= inherited.until {
+            return Ok(floor);
+        }
+        let own = unless_damaged(retry(|| self.timeline.search_one(key, inherited.until, reader)).await)?;
+        let is_replaced = own.first().is_some_and(|oldest| oldest.value.is_whole());
+        Ok(if is_replaced { inherited.until } else { floor })
     }
 
     async fn end_stretch(&mut self, kept: &mut Vec<Entry>) -> Result<(), StorageError> {
@@ -125,9 +158,10 @@ impl<'a> Pruner<'a> {
     async fn hides_nothing(&self, key: Key, value: &Value) -> Result<bool, StorageError> {
         let Meaning::Absent { hides } = self.meaning(&key, value) else { return Ok(false) };
         let is_oldest = self.last_kept != Some(key) && self.oldest_from.is_some_and(|from| from <= Place::new(&key, Lsn::INVALID));
-        // An heir may be copying older files of a hidden timeline, and asks here which of their pages have ended. And an ancestor that is
-        // being inherited will not be there for long to hide what its own ancestors have.
-        if !is_oldest || self.timeline.is_hidden() || self.timeline.state().inherited_until.is_some() {
+        // A child that is inheriting may be reading older files of this timeline, and asks here which of their pages have ended. And an
+        // ancestor that is being left will not be there for long to hide what its own ancestors have.
+        let is_in_use = self.inherited.is_none() && (self.timeline.is_inheriting() || self.timeline.state().pins.has_holds());
+        if !is_oldest || is_in_use {
             return Ok(false);
         }
         if let Some(guarded) = hides {
@@ -137,7 +171,8 @@ impl<'a> Pruner<'a> {
                 return Ok(false);
             }
         }
-        let Some((ancestor, lsn)) = self.timeline.ancestor() else { return Ok(true) };
+        let base = self.inherited.as_ref().map_or_else(|| self.timeline.ancestor(), |inherited| inherited.new_base.clone());
+        let Some((ancestor, lsn)) = base else { return Ok(true) };
         let below = retry(|| ancestor.search_one(key, Lsn::INVALID, lsn)).await?;
         Ok(below.last().is_none_or(|newest| matches!(self.meaning(&key, &newest.value), Meaning::Absent { .. })))
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::merge::MergedRuns;
-use super::prune::Pruner;
+use super::prune::{Inherited, Pruner};
 use crate::StorageError;
 use crate::backoff::Backoff;
 use crate::files::OpenRun;
@@ -26,6 +26,8 @@ pub struct Rewrite<'a> {
     pub retention: &'a Retention,
     /// See [`Pruner::new`].
     pub oldest_from: Option<Place>,
+    /// Set if the inputs are the ancestor's.
+    pub inherited: Option<Inherited>,
     /// Places at which a new file begins, in order.
     pub borders: Vec<Place>,
     /// Size at which a new file begins.
@@ -36,10 +38,10 @@ impl Timeline {
     /// Writes the new layers and uploads each when it is finished, so that the local disk holds one at a time. Layers that the caller does
     /// not put into the tree are deleted again.
     pub(crate) async fn rewrite(&self, rewrite: Rewrite<'_>) -> Result<Vec<Arc<Layer>>, StorageError> {
-        let Rewrite { inputs, retention, oldest_from, borders, file_bytes } = rewrite;
+        let Rewrite { inputs, retention, oldest_from, inherited, borders, file_bytes } = rewrite;
         let work = async {
             let mut entries = MergedRuns::new(inputs).await?;
-            let mut pruner = Pruner::new(self, retention, oldest_from);
+            let mut pruner = Pruner::new(self, retention, oldest_from, inherited);
             let mut chains = ChainShortener::new(self, retention, None);
             let mut writer = RunWriter::new(self).for_merge(file_bytes, borders);
             let mut layers = Vec::new();

@@ -7,9 +7,9 @@
 //!    its own next manifest taken: it has been fenced and stops everything. Reads may begin before the attaching put has landed.
 //! 2. A writer has **one put outstanding**, and repeats the same bytes until it knows their fate ([`can_begin_put`]). Each manifest carries
 //!    a random nonce, so that the writer can tell its own from another's (hazard H-D10).
-//! 3. A manifest that raises the epoch, and the one before it, are **never deleted** ([`can_delete_manifest`]). A writer that slept tries
-//!    exactly one of those two numbers when it wakes, whether or not its last put was resolved, and must not find it free (hazard H-D1).
-//!    One that slept before its attaching put may find a free number, so it looks afterwards whether its manifest is the newest.
+//! 3. Old manifests are deleted, so a writer that slept may find its next number free. A put therefore counts only if a listing
+//!    **afterwards** shows no newer manifest (hazards H-D1, H-S63); the newest is never deleted. Earlier releases check that only when they
+//!    attach. They try the number of their last manifest or the next when they wake, so these two stay for ever ([`can_delete_manifest`]).
 //! 4. **Layers come before the manifest** that names them ([`nameable_runs`]). A layer's name is epoch + random number, never used twice. A
 //!    layer is deleted only after a manifest of ours without it is durable ([`can_delete_layer`]): whoever attaches later starts from that
 //!    manifest or a newer one, so it never names the layer again.
@@ -18,7 +18,7 @@
 //! 6. **A branch is pinned first**: its parent's manifest names (child, LSN) before the child's first manifest exists ([`is_pinned`],
 //!    hazards H-D8, H-S7). A pin without a child is removed when it would begin to cost something ([`is_orphan_pin`]).
 //! 7. **A timeline is deleted** by a last manifest that says so; only then do its layers go ([`can_delete_all_layers`]), and then the pin
-//!    in its parent. The manifests that fence other writers stay for ever.
+//!    in its parent. The first manifest and the last stay, and fence other writers.
 //! 8. The writer before us may have been faster with **one more manifest**, or an attempt of this process to attach may land late
 //!    ([`is_overtaken`]). That manifest counts, because WAL may have been dropped on its word, and nobody else has taken the timeline over.
 
@@ -43,7 +43,11 @@ pub const fn can_begin_put(unresolved: Option<&Stamp>) -> bool {
 
 /// Rule 3: whether a manifest can be deleted once a later snapshot is durable. `next` is the one that follows it.
 pub const fn can_delete_manifest(manifest: &Stamp, next: &Stamp) -> bool {
-    manifest.attached_at != manifest.sequence && next.attached_at != next.sequence
+    match manifest.checked_since {
+        // The manifest with which the checks began has fenced a writer that does not check, or is the timeline's first.
+        Some(since) => manifest.sequence > since,
+        None => manifest.attached_at != manifest.sequence && next.attached_at != next.sequence,
+    }
 }
 
 /// Rule 4: how many runs a manifest can name. `are_uploaded` says of each run, oldest first, whether the object store has all its layers.
@@ -117,14 +121,19 @@ mod tests {
         assert!(!can_begin_put(Some(&Stamp::first(1))));
     }
 
-    /// H-D1. A writer that slept tries the number after its last manifest, or that manifest's own if it does not know that it landed.
+    /// H-D1. A writer of an earlier release that slept tries the number after its last manifest, or that manifest's own if it does not know that it landed.
     #[test]
     fn no_number_is_free_for_a_writer_that_slept() {
-        let first = Stamp::first(0);
+        let first = Stamp { checked_since: None, ..Stamp::first(0) };
         let second = first.next(0);
         assert!(!can_delete_manifest(&first, &second), "it fenced somebody");
         assert!(!can_delete_manifest(&second, &second.attaching(0)), "its writer may try it again");
         assert!(can_delete_manifest(&second, &second.next(0)));
+
+        let upgraded = second.attaching(0);
+        let restarted = upgraded.attaching(0);
+        assert!(!can_delete_manifest(&upgraded, &restarted), "it fenced a writer that does not check");
+        assert!(can_delete_manifest(&restarted, &restarted.attaching(0)));
     }
 
     #[test]

@@ -106,8 +106,8 @@ impl ManifestSequence {
         let number = next.stamp.sequence;
         let key = key(&self.prefix, number);
         let is_created = bucket::put_once(&*self.bucket, &key, body).await?;
-        // Rule 3: the writer before us may have gone on and deleted this number since we looked.
-        if !is_created || (!self.is_ours && newest_key(&*self.bucket, &self.prefix).await?.is_some_and(|newest| newest < key)) {
+        // Rule 3: another writer may have gone on and deleted this number since we looked.
+        if !is_created || newest_key(&*self.bucket, &self.prefix).await?.is_some_and(|newest| newest < key) {
             return Ok(Outcome::Refused { number });
         }
         self.newest = next;

@@ -58,7 +58,7 @@ impl Timeline {
             Some(lsn) => Err(StorageError::Ahead { lsn, ingest_lsn: state.lsns.remote_consistent_lsn }),
             None => {
                 state.hidden = true;
-                state.compaction.ask();
+                state.note_release();
                 Ok(())
             }
         })?;
@@ -79,10 +79,15 @@ impl Timeline {
     pub(crate) async fn unpin(&self, child: TimelineId) -> Result<(), StorageError> {
         self.change(|state| {
             if state.pins.remove(child).is_some_and(|lsn| lsn < state.gc_cutoff || state.hidden) {
-                state.compaction.ask();
+                state.note_release();
             }
         });
         self.publish().await
+    }
+
+    /// Whether it is copying from its ancestor.
+    pub(crate) fn is_inheriting(&self) -> bool {
+        self.state().is_inheriting(self.id)
     }
 
     /// Halts the timeline unless branches depend on it. From then on its manifest says "deleted".

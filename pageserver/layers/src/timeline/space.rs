@@ -73,7 +73,7 @@ impl Timeline {
     }
 
     /// Whether the state at `at` is built from the version at `place`.
-    async fn is_seen(&self, place: Place, at: Lsn, retention: &Retention) -> Result<bool, StorageError> {
+    pub(crate) async fn is_seen(&self, place: Place, at: Lsn, retention: &Retention) -> Result<bool, StorageError> {
         let Some(key) = place.key() else { return Ok(false) };
         let floor = WholeValues::new(self, retention, None).floor(&key, at).await?.unwrap_or(Lsn::INVALID);
         let versions = self.search_one(key, floor, at).await?;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use types::Lsn;
+use types::{Lsn, TimelineId};
 
 use super::Timeline;
 use crate::StorageError;
@@ -16,7 +16,6 @@ use crate::files::Files;
 use crate::layer::Layer;
 use crate::manifest::{Content, Head, Origin};
 use crate::memory::MemoryLayer;
-use crate::place::Place;
 use crate::retention::{Pins, Retention};
 use crate::tree::{Run, Tree};
 
@@ -84,6 +83,16 @@ impl CompactionRequests {
     }
 }
 
+/// The last decision on whether the timeline inherits from its ancestor.
+pub struct AncestryCheck {
+    /// [`State::releases`] of the timeline, and then of its nearest ancestors.
+    pub releases: Vec<u64>,
+    /// Whether its ancestor was hidden and had no other child.
+    pub is_only_child: bool,
+    /// See [`Timeline::may_inherit_later`].
+    pub may_move_later: bool,
+}
+
 /// Everything about a timeline that changes.
 pub struct State {
     /// The memory layer that takes new versions.
@@ -106,8 +115,10 @@ pub struct State {
     pub base: Origin,
     /// The timeline that `base` names. Its state may be locked while this one is, never the other way round.
     pub ancestor: Option<Arc<Timeline>>,
-    /// See [`Head::inherited_until`].
-    pub inherited_until: Option<Place>,
+    /// Counts up whenever the timeline keeps less than before, or holds less in its ancestors.
+    pub releases: u64,
+    /// `None` until it has been decided once since the timeline was opened.
+    pub ancestry_check: Option<AncestryCheck>,
     /// See [`Head::former_ancestor`].
     pub former_ancestor: Option<Arc<Timeline>>,
     /// See [`Head::gc_cutoff`].
@@ -129,7 +140,7 @@ pub struct State {
 impl State {
     /// The state of a timeline of which nothing is in memory: `content` is what its newest manifest says, and `files` are the layers in it.
     pub fn restored(content: &Content, files: Files, ancestor: Option<Arc<Timeline>>, is_attached: bool) -> State {
-        let Head { base, remote_consistent_lsn: lsn, gc_cutoff, distrusted_until, inherited_until, hidden, .. } = content.head;
+        let Head { base, remote_consistent_lsn: lsn, gc_cutoff, distrusted_until, hidden, .. } = content.head;
         State {
             open: MemoryLayer::default(),
             dirty_since: None,
@@ -141,7 +152,8 @@ impl State {
             lsns: TimelineLsns { ingest_lsn: lsn, disk_consistent_lsn: lsn, remote_consistent_lsn: lsn },
             base,
             ancestor,
-            inherited_until,
+            releases: 0,
+            ancestry_check: None,
             former_ancestor: None,
             gc_cutoff,
             distrusted_until,
@@ -151,6 +163,17 @@ impl State {
             halted: None,
             trouble: BTreeMap::new(),
         }
+    }
+
+    /// Notes that less has to be kept: merges may free space now, and so may children by inheriting.
+    pub const fn note_release(&mut self) {
+        self.releases += 1;
+        self.compaction.ask();
+    }
+
+    /// Whether this timeline, which has the given `id`, is copying from its ancestor.
+    pub fn is_inheriting(&self, id: TimelineId) -> bool {
+        self.ancestor.as_ref().is_some_and(|ancestor| ancestor.state().pins.is_held_by(id))
     }
 
     /// The layers in memory, newest first.
@@ -196,7 +219,6 @@ impl State {
             remote_consistent_lsn: tree.shared.get(sent).map_or(self.lsns.disk_consistent_lsn, |missing| missing.start),
             gc_cutoff: self.gc_cutoff,
             distrusted_until: self.distrusted_until,
-            inherited_until: self.inherited_until,
             former_ancestor: self.former_ancestor.as_ref().map(|former| former.id()),
             hidden: self.hidden,
             deleted: false,

@@ -1,61 +1,13 @@
 //! Space that comes back, and what must stay while it does.
 
-use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use layers::{Origin, StorageError, Timeline, Value};
+use layers::{StorageError, Value};
 use types::{Key, KeyKind, Lsn};
 
+use crate::pages::{PAGE, assert_content, content, put, site, write};
 use crate::support::{DISTRUSTED, SIZE, Site, Size, delta, id, noise, note, open, page, read, until};
-
-const PAGE: usize = 4000;
-
-async fn site() -> (Site, Arc<Timeline>) {
-    Site::with(|config| (config.layer_bytes, config.file_bytes, config.merge_bytes) = (64 << 10, 64 << 10, 8 << 20)).await
-}
-
-/// Puts values at the next position, and returns that.
-async fn put(timeline: &Timeline, values: impl IntoIterator<Item = (Key, Value)>) -> Lsn {
-    let lsn = Lsn(timeline.lsns().ingest_lsn.0 + 1);
-    timeline.put(lsn, values.into_iter().map(|(key, value)| (key, lsn, value)).collect()).await.unwrap();
-    lsn
-}
-
-fn content(block: u32, round: u64) -> Vec<u8> {
-    noise(round << 32 | u64::from(block), PAGE)
-}
-
-async fn write(timeline: &Timeline, blocks: Range<u32>, round: u64) -> Lsn {
-    put(timeline, blocks.map(|block| (page(block), Value::Whole(content(block, round).into())))).await
-}
-
-async fn assert_content(timeline: &Timeline, blocks: Range<u32>, round: u64) {
-    for block in blocks {
-        assert!(read(timeline, block, timeline.lsns().ingest_lsn).await == content(block, round), "block {block} of round {round}");
-    }
-}
-
-impl Site {
-    /// Gives up all history, and waits for the merges.
-    async fn forget(&self, timeline: &Timeline) {
-        timeline.flush().await.unwrap();
-        self.storage.advance_cutoff(timeline, Lsn::MAX).await.unwrap();
-        until("the merges end", || timeline.is_idle()).await;
-    }
-
-    /// The object store holds so many pages, and at most 40 percent more.
-    #[track_caller]
-    fn assert_pages(&self, pages: usize) {
-        let stored = self.bucket.sizes("/layers/").iter().sum::<usize>() / PAGE;
-        assert!((pages..=pages * 14 / 10).contains(&stored), "{stored} pages are stored for {pages}");
-    }
-
-    async fn branch(&self, number: u8, parent: &Timeline, lsn: Lsn) -> Arc<Timeline> {
-        self.storage.create(id(number), Origin::Branch { ancestor: parent.id(), lsn }, serde_json::Value::Null).await.unwrap()
-    }
-}
 
 /// Also without any further write: a cutoff that moves, or a pin that goes, is reason enough.
 #[tokio::test(start_paused = true)]
@@ -167,27 +119,6 @@ async fn what_a_branch_stands_on_is_uploaded_at_once() {
     site.branch(2, &main, Lsn(2)).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(main.lsns().remote_consistent_lsn, Lsn(2));
-}
-
-/// H-S20.
-#[tokio::test(start_paused = true)]
-async fn ten_restores_leave_one_copy() {
-    let (site, mut timeline) = site().await;
-    write(&timeline, 10..110, 0).await;
-    for round in 1..=10 {
-        let good = write(&timeline, 10..90, round).await;
-        write(&timeline, 10..110, 99).await;
-        let restored = site.branch(round as u8 + 1, &timeline, good).await;
-        std::mem::replace(&mut timeline, restored).hide().await.unwrap();
-    }
-    for number in (1..=10).rev() {
-        site.forget(&timeline).await;
-        site.storage.delete(id(number)).await.unwrap();
-    }
-    assert!(timeline.ancestor().is_none());
-    site.assert_pages(100);
-    assert_content(&timeline, 10..90, 10).await;
-    assert_content(&timeline, 90..110, 0).await;
 }
 
 #[tokio::test(start_paused = true)]

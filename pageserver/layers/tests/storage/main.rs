@@ -2,9 +2,11 @@
 
 #![expect(clippy::unwrap_used, reason = "tests: the lint's own exception does not reach helpers")]
 
+mod ancestry;
 mod faults;
 mod fencing;
 mod history;
 mod manifests;
 mod model;
+mod pages;
 mod support;

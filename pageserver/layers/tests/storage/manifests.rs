@@ -100,6 +100,51 @@ async fn waking_a_timeline_writes_nothing() {
     assert_eq!((site.bucket.sizes(""), site.storage.open_ids()), (objects, Vec::new()));
 }
 
+/// So many processes open the timeline, one after the other.
+async fn start(bucket: &Arc<FaultyBucket>, times: usize) {
+    let dir = tempfile::tempdir().unwrap();
+    for _ in 0..times {
+        open(dir.path(), bucket).await.open_timeline(id(1)).await.unwrap().set_attributes(times.into()).await.unwrap();
+    }
+}
+
+/// H-S63.
+#[tokio::test(start_paused = true)]
+async fn starts_leave_no_manifests_behind() {
+    let (site, timeline) = Site::new().await;
+    let (_dir, bucket) = site.die(timeline);
+    for times in [100, 200] {
+        start(&bucket, times).await;
+        assert!(manifests(&bucket).len() <= 30, "{} manifests", manifests(&bucket).len());
+    }
+}
+
+/// H-D1, H-S63. The number that it puts next is free again.
+#[tokio::test(start_paused = true)]
+async fn a_writer_that_slept_through_many_starts_is_fenced() {
+    let (site, old) = Site::new().await;
+    start(&site.bucket, 100).await;
+    assert!(!manifests(&site.bucket).iter().any(|(key, _)| key.ends_with(&format!("{:016x}", u64::MAX - 2))));
+
+    assert!(matches!(old.set_attributes("stale".into()).await, Err(StorageError::Fenced { .. })));
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(open(dir.path(), &site.bucket).await.open_timeline(id(1)).await.unwrap().attributes(), 100);
+}
+
+/// H-D1, H-S63. Earlier releases take a put that succeeds as proof that they own the timeline.
+#[tokio::test(start_paused = true)]
+async fn the_numbers_that_fence_an_earlier_release_stay_taken() {
+    let (site, timeline) = Site::new().await;
+    let (_dir, bucket) = site.die(timeline);
+    bucket.land_next_edit(id(1), |edit| edit["stamp"] = json!({ "sequence": 2, "writer_epoch": 2, "attached_at": 2, "nonce": 7 }));
+    bucket.land_next_manifest(id(1), |_| ());
+    start(&bucket, 100).await;
+
+    let number = |(key, _): &(String, Bytes)| u64::MAX - u64::from_str_radix(&key[key.len() - 16..], 16).unwrap();
+    let kept: Vec<u64> = manifests(&bucket).iter().map(number).take_while(|number| *number < 50).collect();
+    assert_eq!(kept, [1, 2, 3, 4], "its last manifest is the third, and it may put that or the next");
+}
+
 /// H-S7.
 #[tokio::test(start_paused = true)]
 async fn a_former_owner_makes_no_branch_behind_the_cutoff() {

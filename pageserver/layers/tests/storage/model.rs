@@ -2,6 +2,8 @@
 //!
 //! The store holds one file that grows, shrinks and is dropped, and some notes that come and go as prepared transactions do. Cells and
 //! layers are so small that the file's size and its pages are merged apart from each other.
+//!
+//! Beside every page, the model checks the bounds on space and on the depth of ancestry: see [`World::check_bounds`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,11 +16,19 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use types::{Key, Lsn, TimelineId};
 
-use crate::support::{Append, DISTRUSTED, FaultyBucket, SIZE, Size, config, delta, id, note, page, read_size, try_read, until};
+use crate::support::{Append, DISTRUSTED, FaultyBucket, SIZE, Size, config, delta, id, noise, note, page, read_size, settle, try_read};
 
 const BLOCKS: u32 = 6;
 const NOTES: u32 = 3;
 const START: Lsn = Lsn(100);
+/// Bytes of a large page: much more than a layer's index and the keys of its entries.
+const LARGE: usize = 3000;
+/// Bytes that a timeline may keep for nothing: indexes, sizes and notes.
+const OVERHEAD: usize = 1600;
+/// With merges of this size, a cell holds several pages, and all whole pages are large: as outside of tests.
+const ROOMY_MERGE: u64 = 4 << 20;
+/// With merges of this size, most keys have cells of their own.
+const TIGHT_MERGE: u64 = 128 << 10;
 
 /// Most steps concern the current timeline. A percentage is a position in its history.
 #[derive(Clone, Debug)]
@@ -27,6 +37,8 @@ enum Step {
     Put(Vec<u32>),
     /// A whole page.
     Whole(u32),
+    /// Large whole pages.
+    Load(BTreeSet<u32>),
     /// Whole pages at one position, first those that are put ahead. The process may die between the two, and do all of it again.
     Ahead {
         first: BTreeSet<u32>,
@@ -60,6 +72,10 @@ enum Step {
     Forget {
         percent: u64,
     },
+    /// All timelines give up all history, and the process dies at this put of the work that follows.
+    Interrupt(u32),
+    /// All timelines give up all history, and the work that follows ends.
+    Expire,
     /// Reads everything.
     Read {
         percent: u64,
@@ -72,6 +88,7 @@ fn step() -> impl Strategy<Value = Step> {
         6 => proptest::collection::vec(0..BLOCKS, 1..40).prop_map(Step::Put),
         4 => (0..BLOCKS, 1..5_usize).prop_map(|(block, count)| Step::Put(vec![block; count])),
         2 => (0..BLOCKS).prop_map(Step::Whole),
+        3 => proptest::collection::btree_set(0..BLOCKS, 1..6).prop_map(Step::Load),
         1 => (proptest::collection::btree_set(0..BLOCKS - 1, 0..5), any::<bool>()).prop_map(|(first, dies)| Step::Ahead { first, dies }),
         4 => proptest::option::of(0..BLOCKS).prop_map(Step::Shrink),
         4 => (0..NOTES).prop_map(Step::Note),
@@ -80,12 +97,18 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Sleep),
         2 => (any::<bool>(), proptest::bool::weighted(0.1))
             .prop_map(|(lose_local_files, first_release)| Step::Crash { lose_local_files, first_release }),
-        3 => (recent(), any::<bool>()).prop_map(|(percent, is_restore)| Step::Branch { percent, is_restore }),
-        1 => (0..8_usize).prop_map(Step::Switch),
+        4 => (recent(), any::<bool>()).prop_map(|(percent, is_restore)| Step::Branch { percent, is_restore }),
+        2 => (0..8_usize).prop_map(Step::Switch),
         2 => (0..8_usize).prop_map(Step::Delete),
         5 => recent().prop_map(|percent| Step::Forget { percent }),
+        2 => (1..12_u32).prop_map(Step::Interrupt),
+        1 => Just(Step::Expire),
         4 => recent().prop_map(|percent| Step::Read { percent }),
     ]
+}
+
+fn merge_bytes() -> impl Strategy<Value = u64> {
+    prop_oneof![Just(TIGHT_MERGE), Just(ROOMY_MERGE)]
 }
 
 type Entry = (Key, Lsn, Value);
@@ -125,6 +148,7 @@ impl Wal {
 }
 
 struct World {
+    merge_bytes: u64,
     dir: tempfile::TempDir,
     bucket: Arc<FaultyBucket>,
     storage: Arc<Storage>,
@@ -133,13 +157,18 @@ struct World {
     timelines_made: u8,
 }
 
-async fn open(dir: &tempfile::TempDir, bucket: &Arc<FaultyBucket>) -> Arc<Storage> {
-    let config = StorageConfig { merge_bytes: 128 << 10, cache_bytes: 0, disk_bytes: 0, ..config(dir.path()) };
+async fn open(dir: &tempfile::TempDir, bucket: &Arc<FaultyBucket>, merge_bytes: u64) -> Arc<Storage> {
+    let config = StorageConfig { merge_bytes, cache_bytes: 0, disk_bytes: 0, ..config(dir.path()) };
     Storage::open(config, bucket.clone(), Arc::new(Append)).await.unwrap()
 }
 
-fn whole(block: u32, lsn: u64) -> Entry {
+fn small(block: u32, lsn: u64) -> Entry {
     (page(block), Lsn(lsn), Value::Whole(format!("whole {lsn} of {block},").into_bytes().into()))
+}
+
+fn large(block: u32, lsn: u64) -> Entry {
+    let text: Vec<u8> = noise(lsn << 8 | u64::from(block), LARGE).iter().map(|byte| byte % 128).collect();
+    (page(block), Lsn(lsn), Value::Whole(text.into()))
 }
 
 async fn notes(timeline: &Timeline, at: Lsn) -> Result<BTreeSet<Key>, StorageError> {
@@ -148,13 +177,13 @@ async fn notes(timeline: &Timeline, at: Lsn) -> Result<BTreeSet<Key>, StorageErr
 }
 
 impl World {
-    async fn new() -> World {
+    async fn new(merge_bytes: u64) -> World {
         let (dir, bucket) = (tempfile::tempdir().unwrap(), Arc::new(FaultyBucket::default()));
-        let storage = open(&dir, &bucket).await;
+        let storage = open(&dir, &bucket, merge_bytes).await;
         storage.create(id(1), Origin::Root { lsn: START }, serde_json::Value::Null).await.unwrap();
         let batches = vec![Batch { end: START, entries: Vec::new(), after: Truth::default() }];
         let wal = Wal { batches, cutoff: Lsn::INVALID, trusted: Lsn::INVALID, is_hidden: false };
-        World { dir, bucket, storage, wals: BTreeMap::from([(id(1), wal)]), current: id(1), timelines_made: 1 }
+        World { merge_bytes, dir, bucket, storage, wals: BTreeMap::from([(id(1), wal)]), current: id(1), timelines_made: 1 }
     }
 
     async fn timeline(&self) -> Arc<Timeline> {
@@ -163,6 +192,10 @@ impl World {
 
     fn wal(&mut self) -> &mut Wal {
         self.wals.get_mut(&self.current).unwrap()
+    }
+
+    fn whole(&self, block: u32, lsn: u64) -> Entry {
+        if self.merge_bytes == ROOMY_MERGE { large(block, lsn) } else { small(block, lsn) }
     }
 
     fn visible(&self) -> Vec<TimelineId> {
@@ -195,7 +228,7 @@ impl World {
     }
 
     async fn put_ahead(&mut self, first: BTreeSet<u32>, lsn: u64, dies: bool) {
-        let batch = self.writing(first.iter().chain([&(BLOCKS - 1)]).map(|block| whole(*block, lsn)).collect()).await;
+        let batch = self.writing(first.iter().chain([&(BLOCKS - 1)]).map(|block| self.whole(*block, lsn)).collect()).await;
         let (ahead, last) = batch.entries.split_at(first.len());
         self.timeline().await.put_ahead(batch.end, ahead.to_vec()).await.unwrap();
         self.check(100).await;
@@ -223,7 +256,7 @@ impl World {
     /// The process dies, and another one reads the WAL again from where storage ends.
     async fn crash(&mut self, lose_local_files: bool, first_release: bool) {
         let dir = if lose_local_files { Some(std::mem::replace(&mut self.dir, tempfile::tempdir().unwrap())) } else { None };
-        self.storage = open(&self.dir, &self.bucket).await;
+        self.storage = open(&self.dir, &self.bucket, self.merge_bytes).await;
         drop(dir);
         for id in self.wals.keys().filter(|_| first_release) {
             self.bucket.land_next_manifest(*id, |head| head["distrusted_until"] = Lsn::MAX.to_string().into());
@@ -305,25 +338,114 @@ impl World {
         }
     }
 
-    /// The oldest timeline drops its file and its history, and only then the others go. Next to nothing may be left.
+    /// All timelines, children before their ancestors.
+    async fn timelines(&self) -> Vec<Arc<Timeline>> {
+        let mut timelines = Vec::new();
+        for id in self.wals.keys().rev() {
+            timelines.push(self.storage.open_timeline(*id).await.unwrap());
+        }
+        timelines
+    }
+
+    /// Moves each cutoff to the end of its timeline, as the pageserver does when the window has passed. `before` runs when all is uploaded.
+    async fn forget_all(&mut self, before: impl FnOnce(&FaultyBucket)) {
+        let timelines = self.timelines().await;
+        for timeline in &timelines {
+            timeline.flush().await.unwrap();
+        }
+
+        before(&self.bucket);
+        for timeline in &timelines {
+            let wal = self.wals.get_mut(&timeline.id()).unwrap();
+            let end = if wal.is_hidden { timeline.highest_pin().unwrap_or_default() } else { wal.at(100).end };
+            wal.cutoff = wal.cutoff.max(end);
+            let outcome = self.storage.advance_cutoff(timeline, end).await;
+            assert!(outcome.is_ok() || self.bucket.is_away.load(Relaxed), "{outcome:?}");
+        }
+    }
+
+    async fn interrupt(&mut self, puts: u32) {
+        let cutoffs = self.wals.len() as u32;
+        self.forget_all(|bucket| bucket.puts_until_away.store(cutoffs / 2 + puts, Relaxed)).await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+
+        self.bucket.puts_until_away.store(0, Relaxed);
+        self.bucket.is_away.store(false, Relaxed);
+        self.crash(false, false).await;
+        self.check_all([100]).await;
+    }
+
+    /// Gives up all history, and deletes the hidden timelines that this frees.
+    async fn expire(&mut self) {
+        loop {
+            let count = self.wals.len();
+            self.forget_all(|_| ()).await;
+            settle(&self.timelines().await).await;
+            self.delete_hidden().await;
+            if self.wals.len() == count {
+                break;
+            }
+        }
+        self.check_all([100]).await;
+        self.check_bounds().await;
+    }
+
+    /// Without history, space and depth depend on the present of the branches alone, however many timelines there have been.
+    async fn check_bounds(&self) {
+        let timelines = self.timelines().await;
+        let describe = |timeline: &Arc<Timeline>| {
+            let base = timeline.ancestor().map(|(ancestor, lsn)| (ancestor.id().0[0], lsn));
+            (timeline.id().0[0], timeline.is_hidden(), base, timeline.stats().layer_bytes)
+        };
+        let described: Vec<_> = timelines.iter().map(describe).collect();
+
+        let visible = self.visible();
+        let versions = visible.iter().flat_map(|id| self.wals[id].at(100).after.file.iter().flatten().flatten());
+        // A delta brings its key and LSN along.
+        let readable: usize = versions.map(|(_, value)| value.bytes().len() + 20).sum();
+        let stored: usize = self.bucket.sizes("/layers/").iter().sum();
+        // The estimates of garbage take pages to be of one size, and much smaller than a cell.
+        if self.merge_bytes == ROOMY_MERGE || (readable == 0 && timelines.len() == 1) {
+            // No pin moves for less than a 2048th of a merge. A cell that ends inside the history of a key keeps one version of it.
+            let slack = OVERHEAD + self.merge_bytes as usize / 2048;
+            assert!(stored <= 2 * readable + slack * timelines.len(), "{stored} bytes for {readable} in {described:?}");
+        }
+
+        // Fewer hidden timelines than branches can have several children. Between those, each is at least four times as large as its child.
+        for timeline in timelines.iter().filter(|timeline| timeline.is_hidden()) {
+            let lineage = std::iter::successors(Some(timeline.clone()), |timeline| Some(timeline.ancestor()?.0));
+            let in_a_row = lineage.take_while(|timeline| timeline.is_hidden() && timeline.pins().len() == 1).count();
+            assert!(in_a_row <= 3, "{in_a_row} hidden timelines in a row have one child each in {described:?}");
+        }
+    }
+
+    /// One branch after the other drops its file. Then all but the oldest go. Next to nothing may be left.
     async fn clear(&mut self) {
         let visible = self.visible();
+        for id in &visible {
+            self.current = *id;
+            self.shrink(None).await;
+            self.expire().await;
+        }
+
         self.current = visible[0];
-        self.shrink(None).await;
-        let timeline = self.timeline().await;
-        timeline.flush().await.unwrap();
-        self.forget(100).await;
         for other in visible[1..].iter().rev() {
-            until("all work ends", || timeline.is_idle()).await;
             self.delete(*other).await;
         }
-        for _ in 0..self.wals.len() {
-            until("all work ends", || timeline.is_idle()).await;
-            self.delete_hidden().await;
+        self.expire().await;
+        assert_eq!(self.wals.len(), 1);
+    }
+
+    /// Every branch at these positions.
+    async fn check_all(&mut self, percents: impl IntoIterator<Item = u64> + Clone) {
+        let current = self.current;
+        for id in self.visible() {
+            self.current = id;
+            for percent in percents.clone() {
+                self.check(percent).await;
+            }
         }
-        self.check(100).await;
-        let sizes = self.bucket.sizes("/layers/");
-        assert!(self.wals.len() == 1 && sizes.iter().sum::<usize>() < 1600, "{sizes:?} are left in {} timelines", self.wals.len());
+        self.current = current;
     }
 
     /// Everything at a position. Where history was given up, storage may say so instead.
@@ -355,7 +477,11 @@ impl World {
                 self.put(batch).await;
             }
             Step::Whole(block) => {
-                let batch = self.writing(vec![whole(block, lsn)]).await;
+                let batch = self.writing(vec![self.whole(block, lsn)]).await;
+                self.put(batch).await;
+            }
+            Step::Load(blocks) => {
+                let batch = self.writing(blocks.into_iter().map(|block| large(block, lsn)).collect()).await;
                 self.put(batch).await;
             }
             Step::Ahead { first, dies } => self.put_ahead(first, lsn, dies).await,
@@ -388,31 +514,29 @@ impl World {
             Step::Delete(number) if visible[number % visible.len()] == self.current => {}
             Step::Delete(number) => self.delete(visible[number % visible.len()]).await,
             Step::Forget { percent } => self.forget(percent).await,
+            Step::Interrupt(puts) => self.interrupt(puts).await,
+            Step::Expire => self.expire().await,
             Step::Read { percent } => self.check(percent).await,
         }
     }
 }
 
-fn run(steps: Vec<Step>, failing_percent: u32) {
+fn run(steps: Vec<Step>, merge_bytes: u64, failing_percent: u32) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let mut world = World::new().await;
+        let mut world = World::new(merge_bytes).await;
         world.bucket.is_uneven.store(failing_percent > 0, Relaxed);
         for step in steps {
             world.take(step, failing_percent).await;
             world.check(100).await;
         }
-        for id in world.wals.keys().rev() {
-            let timeline = world.storage.open_timeline(*id).await.unwrap();
+        let timelines = world.timelines().await;
+        for timeline in &timelines {
             timeline.flush().await.unwrap();
-            until("all work ends", || timeline.is_idle() && timeline.stats().trouble.is_empty()).await;
         }
-        for id in world.visible() {
-            world.current = id;
-            for percent in (0..=100).step_by(5) {
-                world.check(percent).await;
-            }
-        }
+        settle(&timelines).await;
+        world.check_all((0..=100).step_by(5)).await;
+        world.expire().await;
         world.clear().await;
     });
 }
@@ -422,12 +546,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, max_shrink_iters: 400, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn every_page_at_every_position(steps in proptest::collection::vec(step(), 1..150)) {
-        run(steps, 0);
+    fn every_page_at_every_position(steps in proptest::collection::vec(step(), 1..150), merge_bytes in merge_bytes()) {
+        run(steps, merge_bytes, 0);
     }
 
     #[test]
-    fn also_on_a_failing_object_store(steps in proptest::collection::vec(step(), 1..150)) {
-        run(steps, 30);
+    fn also_on_a_failing_object_store(steps in proptest::collection::vec(step(), 1..150), merge_bytes in merge_bytes()) {
+        run(steps, merge_bytes, 30);
     }
 }

@@ -25,6 +25,8 @@ pub struct FaultyBucket {
     pub failing_percent: AtomicU32,
     /// All requests fail, and none takes effect.
     pub is_away: AtomicBool,
+    /// The store goes away after so many more puts, of which the last takes effect without an answer. Zero for never.
+    pub puts_until_away: AtomicU32,
     /// Puts of manifests take effect, but no answer comes back.
     pub loses_manifest_answers: AtomicBool,
     /// Puts of manifests take effect, but their requests never end.
@@ -51,6 +53,11 @@ impl FaultyBucket {
 
     /// Stores one more manifest of a timeline's last writer, as if its put had been on the way for long.
     pub fn land_next_manifest(&self, timeline: TimelineId, change_head: impl FnOnce(&mut serde_json::Value)) {
+        self.land_next_edit(timeline, |edit| change_head(&mut edit["head"]));
+    }
+
+    /// The same, with a change to any part of the manifest.
+    pub fn land_next_edit(&self, timeline: TimelineId, change: impl FnOnce(&mut serde_json::Value)) {
         let mut objects = self.objects.lock().unwrap();
         let folder = format!("/{timeline}/manifests/");
         let (key, newest) = objects.iter().find(|(key, _)| key.contains(&folder)).unwrap();
@@ -60,7 +67,7 @@ impl FaultyBucket {
         edit["stamp"]["sequence"] = sequence.into();
         edit["stamp"]["nonce"] = 7.into();
         edit["previous"] = newest["checksum"].clone();
-        change_head(&mut edit["head"]);
+        change(&mut edit);
         let manifest = serde_json::json!({ "format": 2, "checksum": crc32c::crc32c(edit.to_string().as_bytes()), "edit": edit });
         let (folder, _) = key.rsplit_once('/').unwrap();
         let next = format!("{folder}/{:016x}", u64::MAX - sequence);
@@ -112,6 +119,10 @@ impl Bucket for FaultyBucket {
             objects.insert(key.into(), bytes);
             Ok(Put::Created)
         });
+        if self.puts_until_away.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1) {
+            self.is_away.store(true, Relaxed);
+            return Err(FaultyBucket::trouble());
+        }
         if self.holds_manifest_puts.load(Relaxed) && key.contains("/manifests/") {
             std::future::pending::<()>().await;
         }
@@ -136,7 +147,10 @@ impl Bucket for FaultyBucket {
     }
 
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError> {
-        self.serve(|objects| Ok(objects.keys().filter(|key| key.starts_with(prefix)).take(limit).cloned().collect()))
+        self.serve(|objects| {
+            let from_prefix = objects.range(prefix.to_owned()..).map(|(key, _)| key);
+            Ok(from_prefix.take_while(|key| key.starts_with(prefix)).take(limit).cloned().collect())
+        })
     }
 
     async fn folders(&self, folder: &str) -> Result<Vec<String>, BucketError> {
@@ -326,6 +340,20 @@ pub async fn read(timeline: &Timeline, block: u32, at: Lsn) -> Vec<u8> {
 /// One delta of one page, named after its LSN.
 pub fn delta(block: u32, lsn: u64) -> (Key, Lsn, Value) {
     (page(block), Lsn(lsn), Value::Delta(format!("{lsn},").into_bytes().into()))
+}
+
+/// Lets the background work of `timelines` end. One may make work for another, which notices that within a second.
+pub async fn settle(timelines: &[Arc<Timeline>]) {
+    let is_idle = || timelines.iter().all(|timeline| timeline.is_idle() && timeline.stats().trouble.is_empty());
+    let stored = || timelines.iter().map(|timeline| (timeline.pins(), timeline.stats())).collect::<Vec<_>>();
+    loop {
+        until("all work ends", is_idle).await;
+        let before = stored();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        if is_idle() && stored() == before {
+            return;
+        }
+    }
 }
 
 /// Lets background work go on until `done`; time is simulated.
