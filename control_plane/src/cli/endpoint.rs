@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use serde_json::json;
+use wire::problems::Problem;
 
 use crate::branch_name::in_url;
 use crate::cli::{Options, Session, print, print_json, print_table, warn};
@@ -41,6 +43,15 @@ pub enum Endpoint {
     List,
 }
 
+/// What `start`, `stop` and `restart` print with `--json`.
+#[derive(Serialize)]
+struct Outcome {
+    #[serde(flatten)]
+    endpoint: EndpointRecord,
+    /// What is wrong with the running endpoint, such as settings that its start left out.
+    problems: Vec<Problem>,
+}
+
 impl Endpoint {
     /// Runs the subcommand.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
@@ -56,8 +67,13 @@ impl Endpoint {
             Endpoint::Restart(name) => call(&name, "restart")?,
             Endpoint::List => return list(&session, options.json),
         };
+
+        let problems = problems_of(&session, &endpoint);
+        for problem in &problems {
+            warn(&problem.message);
+        }
         if options.json {
-            return print_json(&endpoint);
+            return print_json(&Outcome { endpoint, problems });
         }
         let kind = if endpoint.standby {
             "standby"
@@ -69,6 +85,22 @@ impl Endpoint {
         let address = endpoint.connection_string.unwrap_or_default();
         print(format!("The {kind} of '{}' is {}. {address}", endpoint.branch, endpoint.state).trim_end())
     }
+}
+
+/// What is wrong with `endpoint`, if it runs. The start has succeeded, so a failure to find out is only a warning.
+fn problems_of(session: &Session, endpoint: &EndpointRecord) -> Vec<Problem> {
+    if endpoint.connection_string.is_none() {
+        return Vec::new();
+    }
+
+    let ask = || {
+        let path = format!("/v1/endpoints/{}/problems", in_url(&endpoint.branch)?);
+        session.wait(session.api.get(&path, &[("replica", endpoint.replica.to_string())]))
+    };
+    ask().unwrap_or_else(|error| {
+        warn(format!("'varve status' tells whether the start left out a setting. Asking for that failed: {error:#}"));
+        Vec::new()
+    })
 }
 
 fn list(session: &Session, json: bool) -> anyhow::Result<()> {

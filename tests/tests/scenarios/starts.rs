@@ -1,6 +1,6 @@
 //! What a start keeps, what it leaves out, and what a new cluster is made with.
 
-use harness::Cluster;
+use harness::{Cluster, eventually, query};
 
 /// H-P44
 #[test]
@@ -44,4 +44,35 @@ fn a_clean_restart_of_a_subscriber_loses_nothing() {
     assert_eq!(cluster.sql("main", "SELECT count(pg_xact_commit_timestamp(xmin)) FROM t"), "2");
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM pg_replication_origin_status"), "12");
     assert_eq!(cluster.sql("main", "SELECT subsynccommit FROM pg_subscription"), "on");
+}
+
+/// H-P43
+#[test]
+fn only_a_library_that_prevents_the_start_is_left_out_and_the_command_says_so() {
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "ALTER SYSTEM SET shared_preload_libraries = auto_explain, no_such_library");
+    let problems = &cluster.json(&["endpoint", "restart"])["problems"];
+    assert_eq!(
+        (problems[0]["code"].as_str(), problems[0]["subject"].as_str()),
+        (Some("setting-left-out"), Some("shared_preload_libraries"))
+    );
+    assert!(String::from_utf8_lossy(&cluster.output(&["endpoint", "start"]).stderr).contains("no_such_library"));
+
+    let replica = cluster.start_replica();
+
+    // A backend dies twice right after a start, as when the kernel runs out of memory.
+    let url = cluster.url("main");
+    for _ in 0..2 {
+        let started = query(&url, "SELECT pg_postmaster_start_time()");
+        query(&url, "COPY (SELECT) TO PROGRAM 'kill -9 $PPID'");
+        eventually("Postgres is back", || {
+            let now = query(&url, "SELECT pg_postmaster_start_time()");
+            now.starts_with('2') && now != started
+        });
+    }
+    assert_eq!(query(&url, "SHOW shared_preload_libraries"), "auto_explain");
+
+    // The replica has run for some seconds by now, and still has the same, with the workers for reading of 18 and 19.
+    let settings = r"SELECT name, setting FROM pg_settings WHERE name = 'shared_preload_libraries' OR name LIKE 'io\_%' ORDER BY 1";
+    assert_eq!(query(&replica, settings), query(&url, settings));
 }
