@@ -20,6 +20,7 @@
 //!   restarts               when a process that died is started again (pure)
 //!   background             starts this program as a role in the background
 //!   processes              which processes run, and which were stopped on purpose
+//!   own_files              a role writes its token and configuration again if they are deleted
 //!   api_client             calls a management API
 //!   control_plane_process  starts the control plane, and starts it again
 //! the catalog
@@ -100,6 +101,7 @@ mod lost_quorum;
 mod machine_status;
 mod membership;
 mod mistakes;
+mod own_files;
 mod postgres;
 mod private_files;
 mod process_start;

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use tokio::time::{Instant, sleep};
 use wire::auth::{Issuer, read_token};
 
 use crate::blocking;
@@ -29,6 +30,8 @@ pub const OLD_KEY_FILE: &str = "auth.old";
 pub const TOKEN_FILE: &str = "token";
 /// Between two looks. A machine that has slept for longer than tokens live can connect again after this time.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+/// Between two checks whether `auth.keys` was deleted. Without it no token counts.
+const KEYS_INTERVAL: Duration = Duration::from_millis(500);
 const PROBLEM: &str = "tokens-not-renewed";
 
 /// Keeps other threads and processes from changing keys and tokens, until it is dropped.
@@ -97,12 +100,30 @@ pub fn retire(cluster: &Cluster) -> anyhow::Result<()> {
     renew(cluster)
 }
 
+/// On a node, writes `auth.keys` again if it was deleted. On one machine [`renew`] does that.
+fn restore_node_keys(state: &SharedState) -> anyhow::Result<()> {
+    let Some(node) = &state.node else { return Ok(()) };
+    let _changing = lock(&state.cluster)?;
+    if state.cluster.public_keys_file().exists() {
+        return Ok(());
+    }
+    write_keys(&state.cluster, &node.roster.get().token_keys())
+}
+
 /// Renews tokens until the control plane ends.
 pub async fn keep_renewing(state: Arc<SharedState>) {
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        let cluster = state.cluster.clone();
-        match blocking::run(move || renew(&cluster)).await {
+        let due = Instant::now() + LOOK_INTERVAL;
+        loop {
+            sleep(KEYS_INTERVAL).await;
+            let has_keys = tokio::fs::try_exists(state.cluster.public_keys_file()).await.unwrap_or(true);
+            if !has_keys || Instant::now() >= due {
+                break;
+            }
+        }
+
+        let shared = state.clone();
+        match blocking::run(move || restore_node_keys(&shared).and_then(|()| renew(&shared.cluster))).await {
             Ok(()) => state.problems.clear(PROBLEM, ""),
             Err(error) => _ = state.problems.set(PROBLEM, "", format!("tokens are not renewed, and run out within days: {error}")),
         }

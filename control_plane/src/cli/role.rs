@@ -19,9 +19,9 @@ use crate::hosts::agent;
 use crate::hosts::config::{NodeConfig, keep_good_copy};
 use crate::processes::{CLUSTER, ProcessRecord, Processes, Registration};
 use crate::roles::{CONTROL_PLANE, Role};
-use crate::{api, control_plane_process, server, settings};
+use crate::{api, control_plane_process, own_files, server, settings};
 
-/// Descriptors that a node asks for.
+/// Descriptors that a node and a pageserver ask for.
 const OPEN_FILES: u64 = 65_536;
 
 /// Subcommands of `varve role`, called as [`Role::name`] says.
@@ -106,14 +106,19 @@ fn start_logging() {
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr).init();
 }
 
+fn raise_open_files() -> std::io::Result<()> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.map_or(OPEN_FILES, |limit| limit.min(OPEN_FILES));
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: current.map(|current| current.max(wanted)), maximum })?)
+}
+
 /// Runs the node that `config_file` describes.
 pub fn run_node(config_file: &Path) -> ExitCode {
     start_logging();
     let run = || {
         let (config, toml) = NodeConfig::read(config_file)?;
         // Each client takes two descriptors here, and the usual limit is 1024.
-        let limit = getrlimit(Resource::Nofile).maximum.map_or(OPEN_FILES, |limit| limit.min(OPEN_FILES));
-        setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..getrlimit(Resource::Nofile) })?;
+        raise_open_files()?;
         std::fs::create_dir_all(&config.dir).with_context(|| format!("cannot make {}", config.dir.display()))?;
         let dir = config.dir.canonicalize()?;
         let is_foreign = Cluster::exists(&dir) && settings::read(&dir)?.node.as_ref() != Some(&config.name);
@@ -149,19 +154,21 @@ impl RoleArguments {
     fn run_safekeeper(&self) -> anyhow::Result<()> {
         let config: safekeeper::Config = self.read_config()?;
         let record = self.record(Role::Safekeeper, &config.listen_pg, &config.listen_http, &config.data_dir);
-        self.run(record, |shutdown| safekeeper::run(config, shutdown))
+        self.run(record, config.token_file.clone(), |shutdown| safekeeper::run(config, shutdown))
     }
 
     fn run_pageserver(&self) -> anyhow::Result<()> {
+        // It keeps each layer open that waits for the object store.
+        raise_open_files()?;
         let config: pageserver::Config = self.read_config()?;
         let record = self.record(Role::Pageserver, &config.listen_pg, &config.listen_http, &config.data_dir);
-        self.run(record, |shutdown| pageserver::run(config, shutdown))
+        self.run(record, config.token_file.clone(), |shutdown| pageserver::run(config, shutdown))
     }
 
     fn run_compute(&self) -> anyhow::Result<()> {
         let config: compute_ctl::Config = self.read_config()?;
         let record = self.record(Role::Compute, &config.listen_pg, &config.listen_http, &config.local_dir);
-        self.run(record, |shutdown| compute_ctl::run(config, shutdown))
+        self.run(record, config.token_file.clone(), |shutdown| compute_ctl::run(config, shutdown))
     }
 
     fn read_config<C: DeserializeOwned>(&self) -> anyhow::Result<C> {
@@ -173,7 +180,7 @@ impl RoleArguments {
     }
 
     /// Runs a role, and registers it as a process of its cluster if it has one.
-    fn run<F>(&self, record: ProcessRecord, start: impl FnOnce(CancellationToken) -> F) -> anyhow::Result<()>
+    fn run<F>(&self, record: ProcessRecord, token_file: PathBuf, start: impl FnOnce(CancellationToken) -> F) -> anyhow::Result<()>
     where
         F: Future<Output = anyhow::Result<()>>,
     {
@@ -182,6 +189,7 @@ impl RoleArguments {
         let id = record.id.clone();
         let processes = Processes::new(cluster_dir);
         let registration = register(cluster_dir, record)?;
+        own_files::keep(cluster_dir, &[&self.config, &token_file])?;
         if settings::read(cluster_dir).is_ok_and(|settings| settings.node.is_some()) {
             control_plane_process::end_with_node(cluster_dir)?;
         } else if role != Role::Compute {
