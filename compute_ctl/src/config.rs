@@ -60,6 +60,9 @@ pub struct Config {
     /// connect to the safekeepers.
     #[serde(default)]
     pub replica: bool,
+    /// Whether the branch is made for a look at the past, and deleted afterwards. Scheduled jobs do not run there.
+    #[serde(default)]
+    pub ephemeral: bool,
     /// How pages get from the pageserver to Postgres.
     #[serde(default)]
     pub hydrate: Hydrate,

@@ -5,6 +5,7 @@
 //! - Started by another user, everything belongs to that one user. Then a [`Sandbox`] hides the cluster's directories. Containers and some
 //!   distributions forbid this to users.
 
+use std::collections::BTreeSet;
 use std::ffi::{CStr, CString};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -72,12 +73,13 @@ pub fn separate() {
     restrict_signals();
 }
 
-/// What a process of this user sees: everything but some hidden directories. One directory in them stays visible.
+/// What a process of this user sees: everything but some hidden directories. Some directories in them stay visible.
 #[derive(Clone, Debug)]
 pub struct Sandbox {
-    visible: CString,
+    /// Each with room for a descriptor of it, since nothing may be allocated between fork and exec.
+    visible: Vec<(CString, i64)>,
     hidden: Vec<CString>,
-    /// Directories between a hidden one and the visible one in it, outermost first.
+    /// Directories between a hidden one and a visible one in it, outermost first.
     between: Vec<CString>,
     /// Files that tell the kernel which user and group this process has in the sandbox, the same as outside, and what to write into them.
     id_maps: [(&'static CStr, String); 3],
@@ -85,21 +87,20 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Hides the directories `hidden`, but for `visible`. All of them must exist.
-    pub fn new(visible: &Path, hidden: &[PathBuf]) -> io::Result<Sandbox> {
+    pub fn new(visible: &[&Path], hidden: &[PathBuf]) -> io::Result<Sandbox> {
         let text = |path: &Path| CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from);
-        let visible = visible.canonicalize()?;
+        let visible = visible.iter().map(|path| path.canonicalize()).collect::<io::Result<Vec<_>>>()?;
         let hidden = hidden.iter().map(|path| path.canonicalize()).collect::<io::Result<Vec<_>>>()?;
         let is_inside_another = |path: &PathBuf| hidden.iter().any(|other| other != path && path.starts_with(other));
         let outermost: Vec<&PathBuf> = hidden.iter().filter(|path| !is_inside_another(path)).collect();
         let is_hidden = |path: &Path| outermost.iter().any(|hidden| path != *hidden && path.starts_with(hidden));
-        let mut between: Vec<&Path> = visible.ancestors().take_while(|path| is_hidden(path)).collect();
-        between.reverse();
+        let between: BTreeSet<&Path> = visible.iter().flat_map(|path| path.ancestors().take_while(|path| is_hidden(path))).collect();
         let uid = rustix::process::geteuid().as_raw();
         let gid = rustix::process::getegid().as_raw();
         Ok(Sandbox {
             hidden: outermost.into_iter().map(|path| text(path)).collect::<io::Result<_>>()?,
             between: between.into_iter().map(text).collect::<io::Result<_>>()?,
-            visible: text(&visible)?,
+            visible: visible.iter().map(|path| Ok((text(path)?, -1))).collect::<io::Result<_>>()?,
             id_maps: [
                 (c"/proc/self/setgroups", "deny".into()),
                 (c"/proc/self/uid_map", format!("{uid} {uid} 1")),
@@ -109,7 +110,7 @@ impl Sandbox {
     }
 
     /// Lets `command` run in the sandbox. Where the system forbids that, it does not start.
-    pub fn confine(self, command: &mut Command) {
+    pub fn confine(mut self, command: &mut Command) {
         // SAFETY: between fork and exec only system calls are made, with strings from before.
         unsafe { command.pre_exec(move || self.enter()) };
     }
@@ -121,7 +122,7 @@ impl Sandbox {
         status.map_err(|error| error.to_string()).and_then(|status| if status.success() { Ok(()) } else { Err(status.to_string()) })
     }
 
-    fn enter(&self) -> io::Result<()> {
+    fn enter(&mut self) -> io::Result<()> {
         // SAFETY: strings that outlive each call, and descriptors that were just made.
         unsafe {
             check(libc::unshare(libc::CLONE_NEWUSER | libc::CLONE_NEWNS | libc::CLONE_NEWIPC))?;
@@ -131,15 +132,18 @@ impl Sandbox {
                 libc::close(file);
             }
             let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | AT_RECURSIVE;
-            let visible = check(libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, self.visible.as_ptr(), flags))?;
+            for (path, tree) in &mut self.visible {
+                *tree = check(libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags))?;
+            }
             for directory in &self.hidden {
                 mount_empty(directory, c"mode=0755,size=64k")?;
             }
             for directory in &self.between {
                 check(libc::mkdir(directory.as_ptr(), 0o755))?;
             }
-            let (at, path) = (libc::AT_FDCWD, self.visible.as_ptr());
-            check(libc::syscall(libc::SYS_move_mount, visible, c"".as_ptr(), at, path, MOVE_MOUNT_F_EMPTY_PATH))?;
+            for (path, tree) in &self.visible {
+                check(libc::syscall(libc::SYS_move_mount, *tree, c"".as_ptr(), libc::AT_FDCWD, path.as_ptr(), MOVE_MOUNT_F_EMPTY_PATH))?;
+            }
             // Some systems have no such directory.
             let _ = mount_empty(c"/dev/shm", c"mode=1777");
         }
@@ -161,13 +165,14 @@ mod tests {
         let dir = tempfile::Builder::new().permissions(std::os::unix::fs::PermissionsExt::from_mode(0o755)).tempdir().unwrap();
         let cluster = dir.path().join("cluster");
         let visible = cluster.join("endpoint-a/local");
-        fs::create_dir_all(&visible).unwrap();
+        let logs = cluster.join("endpoint-a/postgres-log");
+        [&visible, &logs].iter().for_each(|path| fs::create_dir_all(path).unwrap());
         let files = [cluster.join("auth.key"), visible.join("own"), dir.path().join("outside")];
         files.iter().for_each(|file| fs::write(file, "x").unwrap());
         // Nothing can be hidden from root: where the test runs as root, another user takes its part.
         let (own, nobody) = (fs::metadata("/proc/self").unwrap().uid(), 65_534);
         let uid = if own == 0 { nobody } else { own };
-        let mut sandbox = Sandbox::new(&visible, &[cluster.clone(), cluster.join("endpoint-a")]).unwrap();
+        let mut sandbox = Sandbox::new(&[&visible, &logs], &[cluster.clone(), cluster.join("endpoint-a")]).unwrap();
         if own == 0 {
             [&cluster, &cluster.join("endpoint-a"), &visible].iter().for_each(|path| chown(path, Some(nobody), Some(nobody)).unwrap());
             (sandbox.id_maps[1].1, sandbox.id_maps[2].1) = (format!("{nobody} {nobody} 1"), format!("{nobody} {nobody} 1"));
@@ -186,6 +191,7 @@ mod tests {
         }
         let [key, own_file, outside] = files.map(|file| file.display().to_string());
         run(&format!("test -e {own_file} && test -e {outside} && test $(id -u) = {uid} && touch {own_file}-new")).unwrap();
+        run(&format!("test -d {}", logs.display())).unwrap();
         assert!(run(&format!("test -e {key}")).is_err());
         assert!(run(&format!("ls /proc/{}/root/", std::process::id())).is_err());
         assert!(visible.join("own-new").exists() && Path::new(&key).exists());

@@ -27,7 +27,7 @@ use crate::parameters::{self, Instance, Requirements, Settings};
 use crate::postmaster::Postmaster;
 use crate::settings::{self, AUTO_CONF, LeftOut, Source, UserSetting};
 use crate::trial::Trials;
-use crate::{Config, access, command_line, program};
+use crate::{Config, access, command_line, cron, program};
 
 /// Between two looks at a Postgres that is starting.
 const READY_POLL: Duration = Duration::from_millis(2);
@@ -61,6 +61,8 @@ pub struct Launch<'a> {
     pub requirements: Requirements,
     /// The subscriptions still have the slots of another branch. None may run, and transactions are read-only, so that none is dropped.
     pub hold_subscriptions: bool,
+    /// No job of `pg_cron` may run.
+    pub hold_jobs: bool,
     /// Postgres has crashed again and again right after it was ready. The start finds out whether a library is the cause.
     pub suspect_libraries: bool,
 }
@@ -124,6 +126,7 @@ impl<'a> Launch<'a> {
             auto_conf,
             requirements: Requirements::default(),
             hold_subscriptions: false,
+            hold_jobs: false,
             suspect_libraries: false,
         })
     }
@@ -147,6 +150,11 @@ impl<'a> Launch<'a> {
         let mut line: Vec<String> = fallbacks.map(|(name, value)| format!("{name}={value}")).collect();
         line.extend(command_line::command_line(&self.effective(settings), self.requirements, &self.instance));
         line
+    }
+
+    /// The port on which this Postgres will listen.
+    pub fn port(&self) -> u16 {
+        self.instance.port
     }
 
     /// Where compute_ctl itself connects to this Postgres.
@@ -205,6 +213,9 @@ impl<'a> Launch<'a> {
             if self.left_out.iter().any(|left_out| left_out.setting.name == name) {
                 line.push(format!("{name}={}", effective.get(name).map_or("", String::as_str)));
             }
+        }
+        if (self.hold_jobs || audience == Audience::Nobody) && cron::database(&effective).is_some() {
+            line.push(cron::HOLD.into());
         }
         if self.hold_subscriptions {
             line.extend(["max_logical_replication_workers=0", "default_transaction_read_only=on"].map(str::to_owned));

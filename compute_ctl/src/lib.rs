@@ -19,6 +19,7 @@
 //! isolation       keeps what Postgres starts away from keys and other computes
 //! owner           the user that runs Postgres
 //! postmaster      Postgres as a process, with everything below it
+//! postgres_log    the files that Postgres writes with `logging_collector`
 //! local_dir       the compute's place on local disk
 //! program         how the program `postgres` is run
 //!
@@ -42,6 +43,7 @@
 //! http            the management API
 //!
 //! single_user     SQL before anybody can connect
+//! cron            keeps the jobs of `pg_cron` on their own branch
 //! mend            what the last compute left half done
 //! culprits        finds the settings that prevent a start
 //! trial           starts Postgres without data, to try its settings
@@ -56,6 +58,7 @@ mod access;
 mod boot;
 mod command_line;
 mod config;
+mod cron;
 mod culprits;
 mod data_directory;
 mod eager;
@@ -76,6 +79,7 @@ mod page_client;
 mod parameters;
 mod patience;
 mod pg_catalog;
+mod postgres_log;
 mod postmaster;
 mod program;
 mod proposer;
@@ -95,9 +99,10 @@ pub use config::{Config, Hydrate, Pageserver, Standby};
 /// Whether computes can fetch pages when they need them.
 pub use fuse::{available as fuse_available, try_mount as try_fuse_mount};
 pub use http::openapi;
-pub use local_dir::unmount_below;
+pub use local_dir::{clean_up_after, unmount_below};
 pub use locale::initdb_locale_options;
 pub use notes::Notes;
+pub use postgres_log::DIRECTORY as LOG_DIRECTORY;
 pub use program::{check_isolation, name_user};
 pub use supervisor::{EXIT_FENCED, Fenced, exit_code, run};
 pub use version::{PostgresVersion, UnfitPostgres, check_postgres};

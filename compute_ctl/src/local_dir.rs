@@ -11,22 +11,32 @@
 //! LOCAL_DIR/cache/          pages behind the FUSE mount
 //! LOCAL_DIR/old-N/          an earlier compute's files, being deleted
 //! ```
-//! A crash at any moment leaves something that the next start takes away in the same manner.
+//! A crash at any moment leaves something that the next start takes away in the same manner. Any part may be deleted at any time (hazard
+//! H-D45), the marker too: the directory's permissions say the same. If a running compute loses a part that it needs, it ends.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use rustix::mount::{UnmountFlags, unmount};
 use wire::client::Address;
+use wire::problems::Problems;
 
 use crate::owner::Owner;
-use crate::postmaster;
+use crate::{postgres_log, postmaster};
 
 const MARKER: &str = "varve-compute";
+/// Permissions of the directory if Postgres has a group of its own, and if not. The sticky bit has no effect here, since only the owner may
+/// write. It makes them a second marker, which nobody would set otherwise and which cannot be deleted.
+const MODE_FOR_GROUP: u32 = 0o1710;
+const MODE_FOR_ALL: u32 = 0o1711;
+/// Between two checks whether anything was deleted.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An empty place for one compute.
 pub struct LocalDir {
@@ -34,6 +44,8 @@ pub struct LocalDir {
     owner: Owner,
     /// Keeps `run/` open: through `/proc/self/fd` the socket has a short path, however long the directory's is.
     run: File,
+    /// Holds a lock on the directory. `systemd-tmpfiles` leaves a locked one alone when it cleans `/var/tmp`.
+    _locked: File,
 }
 
 impl LocalDir {
@@ -41,16 +53,17 @@ impl LocalDir {
     pub fn prepare(root: &Path, owner: Owner) -> anyhow::Result<LocalDir> {
         fs::create_dir_all(root).with_context(|| format!("cannot make {}", root.display()))?;
         let root = root.canonicalize()?;
-        postmaster::kill_left_over(&root.join("postgres.pid")).context("an earlier compute's Postgres still runs")?;
-        unmount_below(&root)?;
+        clean_up_after(&root)?;
         clear(&root)?;
-        fs::write(root.join(MARKER), "Everything in this directory is deleted whenever the compute starts.\n")?;
+
         // Postgres passes through, and sees nothing but its own directories. If it has no group of its own, everybody must pass.
         let has_own_group = owner.usual_gid.is_some();
         if has_own_group {
             chown(&root, None, Some(owner.gid))?;
         }
-        fs::set_permissions(&root, fs::Permissions::from_mode(if has_own_group { 0o710 } else { 0o711 }))?;
+        fs::set_permissions(&root, fs::Permissions::from_mode(if has_own_group { MODE_FOR_GROUP } else { MODE_FOR_ALL }))?;
+        fs::write(root.join(MARKER), "Everything in this directory is deleted whenever the compute starts.\n")?;
+
         for (name, is_postgres) in [("data", true), ("wal", true), ("tmp", true), ("run", true), ("cache", false)] {
             let path = root.join(name);
             fs::create_dir(&path)?;
@@ -59,8 +72,13 @@ impl LocalDir {
                 chown(&path, Some(owner.uid), Some(owner.gid))?;
             }
         }
-        let run = File::open(root.join("run"))?;
-        Ok(LocalDir { root, owner, run })
+        let logs = postgres_log::directory(&root);
+        postgres_log::prepare(&logs, owner).with_context(|| format!("cannot make {}", logs.display()))?;
+
+        let (run, locked) = (File::open(root.join("run"))?, File::open(&root)?);
+        // Without the lock a cleaner may cost a restart, no more.
+        let _ = locked.try_lock_shared();
+        Ok(LocalDir { root, owner, run, _locked: locked })
     }
 
     /// The user that runs Postgres here.
@@ -78,9 +96,36 @@ impl LocalDir {
         self.join("data")
     }
 
-    /// Links in PGDATA that lead to what is on plain disk.
-    pub fn links(&self) -> Vec<(String, PathBuf)> {
-        vec![("pg_wal".to_owned(), self.join("wal")), ("base/pgsql_tmp".to_owned(), self.join("tmp"))]
+    /// Links in PGDATA that lead to what is on plain disk, for a Postgres with the user's `settings`.
+    pub fn links(&self, settings: &BTreeMap<String, String>) -> Vec<(String, PathBuf)> {
+        let mut links = vec![("pg_wal".to_owned(), self.join("wal")), ("base/pgsql_tmp".to_owned(), self.join("tmp"))];
+        let setting = |name: &str| settings.get(name).map(String::as_str);
+        if let Some(name) = postgres_log::link_name(setting("logging_collector"), setting("log_directory")) {
+            links.push((name.to_owned(), postgres_log::directory(&self.root)));
+        }
+        links
+    }
+
+    /// Looks after the files of a running Postgres. Returns when one was deleted that it cannot do without, with the reason.
+    pub async fn watch(&self, problems: &Problems) -> anyhow::Error {
+        let (logs, data) = (postgres_log::directory(&self.root), self.data());
+        tokio::select! {
+            () = postgres_log::watch(&logs, &data, self.owner, problems) => unreachable!("logs may always come"),
+            lost = self.lost_part() => anyhow::anyhow!("{} was deleted; the next start makes it anew", lost.display()),
+        }
+    }
+
+    async fn lost_part(&self) -> PathBuf {
+        let mut was_missing = false;
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let root = self.root.clone();
+            match tokio::task::spawn_blocking(move || missing_part(&root)).await.ok().flatten() {
+                // Not at the first sight: a Postgres that is stopped by hand removes its socket a moment before it ends.
+                Some(path) if was_missing => return path,
+                missing => was_missing = missing.is_some(),
+            }
+        }
     }
 
     /// The socket on which Postgres listens for compute_ctl alone.
@@ -89,15 +134,35 @@ impl LocalDir {
     }
 }
 
+/// Something that a running Postgres needs, is gone, and would not be made again. Single files of `wal` and `cache` are missed by their
+/// readers.
+fn missing_part(root: &Path) -> Option<PathBuf> {
+    let is_gone = |path: &PathBuf| matches!(path.try_exists(), Ok(false));
+    let directory = ["wal", "tmp", "run", "cache", "data/global/pg_control"].into_iter().map(|name| root.join(name)).find(is_gone);
+
+    let is_socket = |entry: fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_socket());
+    let lacks_socket = fs::read_dir(root.join("run")).is_ok_and(|entries| !entries.flatten().any(is_socket));
+    directory.or_else(|| lacks_socket.then(|| root.join("run/.s.PGSQL.*")))
+}
+
+/// Ends what a dead compute with the local directory `root` has left: processes and mounts.
+pub fn clean_up_after(root: &Path) -> anyhow::Result<()> {
+    // The directory may be gone, and its processes not.
+    let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
+    postmaster::kill_left_over(&root.join("postgres.pid")).context("an earlier compute's Postgres still runs")?;
+    unmount_below(&root)
+}
+
 /// Moves everything out of the way, which is quick, and deletes it in the background, which may not be.
 fn clear(root: &Path) -> anyhow::Result<()> {
     let entries = fs::read_dir(root)?.collect::<Result<Vec<_>, _>>()?;
     if entries.is_empty() {
         return Ok(());
     }
-    if !root.join(MARKER).exists() {
+    let mode = fs::metadata(root)?.permissions().mode() & 0o7777;
+    if !root.join(MARKER).exists() && ![MODE_FOR_GROUP, MODE_FOR_ALL].contains(&mode) {
         bail!(
-            "{} is not empty and no compute's directory: name another one as local_dir, since everything in it gets deleted",
+            "{} is not empty and no compute's directory: delete it or name another one as local_dir, since everything in it gets deleted",
             root.display()
         );
     }
@@ -112,7 +177,11 @@ fn clear(root: &Path) -> anyhow::Result<()> {
     };
     // The marker stays: without it, the next start after a crash here would take the directory for somebody else's.
     for entry in entries.iter().filter(|entry| entry.file_name() != MARKER) {
-        fs::rename(entry.path(), old.join(entry.file_name())).with_context(|| format!("cannot take away {}", entry.path().display()))?;
+        match fs::rename(entry.path(), old.join(entry.file_name())) {
+            // A cleaner was faster.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound && entry.path().symlink_metadata().is_err() => {}
+            moved => moved.with_context(|| format!("cannot take away {}", entry.path().display()))?,
+        }
     }
     std::thread::Builder::new().name("delete-old-files".into()).spawn(move || {
         if let Err(error) = fs::remove_dir_all(&old) {
@@ -191,6 +260,8 @@ mod tests {
         let owner = Owner { uid: own.uid(), gid: own.gid(), usual_gid: None, is_other_user: false };
         let local = LocalDir::prepare(&root, owner).unwrap();
         fs::write(local.data().join("stale"), "x").unwrap();
+        // H-D45
+        fs::remove_file(local.join(MARKER)).unwrap();
         let local = LocalDir::prepare(&root, owner).unwrap();
         assert_eq!(fs::read_dir(local.data()).unwrap().count(), 0);
 

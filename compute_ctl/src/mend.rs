@@ -96,15 +96,30 @@ pub async fn plan(snapshot: &mut Snapshot, pages: &Arc<dyn PageSource>) -> anyho
         databases.entry(db).or_default().has_indexes = true;
     }
     if !databases.is_empty() {
-        let pg_database = catalogs.read(0, PG_DATABASE).await?;
-        let mut named: Vec<Database> = pg_database.iter().flat_map(|(block, page)| pg_catalog::databases(page, *block)).collect();
-        named.sort_by_key(|database| !database.is_last);
-        for Database { oid, name, .. } in named {
+        for Database { oid, name, .. } in catalogs.databases().await? {
             databases.entry(oid).and_modify(|mending| mending.names.push(name));
         }
     }
     // A database without a name is what an unfinished CREATE DATABASE left.
     Ok(databases.into_values().filter(|mending| !mending.names.is_empty()).collect())
+}
+
+/// Databases that may have rows in `catalog`, each with the names that it may have, the likeliest first.
+pub async fn databases_that_use(catalog: Oid, snapshot: &Snapshot, pages: &Arc<dyn PageSource>) -> anyhow::Result<Vec<Vec<String>>> {
+    let sizes: BTreeMap<FileTag, BlockNumber> = snapshot.files.iter().copied().collect();
+    let is_own = |file: &&FileTag| file.db != 0 && file.as_slru().is_none();
+    let mut databases: BTreeMap<Oid, Vec<String>> = sizes.keys().filter(is_own).map(|file| (file.db, Vec::new())).collect();
+
+    // A catalog's file has its oid for a name until it is rewritten. After that, only Postgres can tell.
+    for (file, _) in sizes.iter().filter(|(file, blocks)| file.rel == catalog && file.fork == Fork::Main && **blocks == 0) {
+        databases.remove(&file.db);
+    }
+    if !databases.is_empty() {
+        for Database { oid, name, .. } in (Catalogs { snapshot, sizes: &sizes, pages }).databases().await? {
+            databases.entry(oid).and_modify(|names| names.push(name));
+        }
+    }
+    Ok(databases.into_values().filter(|names| !names.is_empty()).collect())
 }
 
 /// Databases in which an index on an unlogged table has an empty init fork, or may have.
@@ -147,6 +162,14 @@ struct Catalogs<'a> {
 }
 
 impl Catalogs<'_> {
+    /// All databases by all names that they have or had, the likeliest first.
+    async fn databases(&self) -> anyhow::Result<Vec<Database>> {
+        let pg_database = self.read(0, PG_DATABASE).await?;
+        let mut named: Vec<Database> = pg_database.iter().flat_map(|(block, page)| pg_catalog::databases(page, *block)).collect();
+        named.sort_by_key(|database| !database.is_last);
+        Ok(named)
+    }
+
     /// All pages of a catalog whose file a relation map names. Database 0 has those that all databases share.
     async fn read(&self, db: Oid, catalog: Oid) -> anyhow::Result<Vec<(BlockNumber, Box<Page>)>> {
         let map_name = if db == 0 { "global/pg_filenode.map".to_owned() } else { format!("/{db}/pg_filenode.map") };
@@ -192,6 +215,19 @@ mod tests {
         let planned = plan(&mut snapshot, &pages).await.unwrap();
         assert!(planned.len() == 1 && planned[0].names[0] == "postgres", "{planned:?}");
         assert!(!snapshot.small_files.iter().any(|(path, _)| path == SEQUENCES_PATH));
+    }
+
+    #[tokio::test]
+    async fn an_empty_catalog_needs_no_look() {
+        const PG_FOREIGN_SERVER: Oid = 1417;
+        let mut snapshot = stock_initdb().snapshot();
+        let pages: Arc<dyn PageSource> = Arc::new(StockFiles(stock_initdb().0.clone()));
+        assert!(databases_that_use(PG_FOREIGN_SERVER, &snapshot, &pages).await.unwrap().is_empty());
+
+        // As after VACUUM FULL.
+        snapshot.files.retain(|(file, _)| (file.db, file.rel) != (5, PG_FOREIGN_SERVER));
+        let found = databases_that_use(PG_FOREIGN_SERVER, &snapshot, &pages).await.unwrap();
+        assert!(found.len() == 1 && found[0][0] == "postgres", "{found:?}");
     }
 
     /// Damage that Postgres can live with is no reason to have no Postgres.

@@ -80,11 +80,6 @@ impl Postmaster {
         send_signal(&self.process, Signal::INT);
     }
 
-    /// Makes it read its configuration again.
-    pub fn reload(&self) {
-        send_signal(&self.process, Signal::HUP);
-    }
-
     /// Its exit status, once it is over.
     pub async fn exited(&self) -> ExitStatus {
         let mut exited = self.exited.clone();

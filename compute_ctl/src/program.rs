@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use crate::Config;
 use crate::isolation::Sandbox;
 use crate::owner::Owner;
-use crate::postmaster;
+use crate::{postgres_log, postmaster};
 
 /// `postgres`, run by `owner`, with nothing of this process's environment.
 pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
@@ -19,7 +19,7 @@ pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
     }
     if !owner.is_other_user && !config.hidden.is_empty() {
         // `can_hide` has tried it. If it fails now, Postgres does not start: one that sees the cluster's keys would be no way out.
-        Sandbox::new(&config.local_dir, &config.hidden)?.confine(&mut command);
+        sandbox(config)?.confine(&mut command);
     }
     if let Ok(root) = config.local_dir.canonicalize() {
         postmaster::mark(&mut command, &root.join("postgres.pid"));
@@ -59,10 +59,17 @@ pub fn name_user(command: &mut Command) {
     }
 }
 
+/// Hides what the configuration names, but for the compute's local directory and its logs.
+fn sandbox(config: &Config) -> io::Result<Sandbox> {
+    std::fs::create_dir_all(&config.local_dir)?;
+    let logs = postgres_log::directory(&config.local_dir.canonicalize()?);
+    std::fs::create_dir_all(&logs)?;
+    Sandbox::new(&[&config.local_dir, &logs], &config.hidden)
+}
+
 /// Which directories can be hidden from a Postgres that runs as this process's user: all that the configuration names, or none.
 pub fn can_hide(config: &Config) -> Vec<PathBuf> {
-    let sandbox = std::fs::create_dir_all(&config.local_dir).and_then(|()| Sandbox::new(&config.local_dir, &config.hidden));
-    match sandbox.map_err(|error| error.to_string()).and_then(|sandbox| sandbox.try_run(version(&config.postgres_dir))) {
+    match sandbox(config).map_err(|error| error.to_string()).and_then(|sandbox| sandbox.try_run(version(&config.postgres_dir))) {
         Ok(()) => config.hidden.clone(),
         Err(reason) => {
             tracing::warn!(
@@ -78,7 +85,7 @@ pub fn check_isolation(directory: &Path, postgres_dir: &Path) -> Result<(), Stri
     if rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    let sandbox = Sandbox::new(postgres_dir, &[directory.to_owned()]).map_err(|error| error.to_string())?;
+    let sandbox = Sandbox::new(&[postgres_dir], &[directory.to_owned()]).map_err(|error| error.to_string())?;
     sandbox.try_run(version(postgres_dir))
 }
 

@@ -38,6 +38,7 @@ pub fn config(dir: &Path) -> Config {
     let nowhere = || "127.0.0.1:1".to_owned();
     Config {
         replica: false,
+        ephemeral: false,
         endpoint_id: "test".into(),
         generation: Generation(1),
         tenant_id: TenantId([1; 16]),
@@ -174,7 +175,8 @@ impl Stock {
         let stock = Stock { config, local, _dir: dir };
         let boot = Boot::plan(&snapshot, timeline, 1_700_000_000, false).unwrap();
         let (data, configuration) = (stock.local.data(), stock.launch("").configuration());
-        let directory = DataDirectory::from_snapshot(&snapshot, &boot.control, &data, stock.local.links(), configuration).unwrap();
+        let directory =
+            DataDirectory::from_snapshot(&snapshot, &boot.control, &data, stock.local.links(&BTreeMap::new()), configuration).unwrap();
         let source: Arc<dyn PageSource> = Arc::new(StockFiles(files.0.clone()));
         eager::write(&data, &directory, &source, owner).await.unwrap();
         eager::write_wal(&stock.local.join("wal"), &boot.wal_files(&[]), owner).unwrap();

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 
 use crate::cluster::{Cluster, KEY_FILE, OBJECTS_DIR, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR};
+use crate::local_dirs;
 use crate::roles::{self, EndpointKind};
 use crate::tokens::OLD_KEY_FILE;
 
@@ -17,6 +18,7 @@ const LAST: [&str; 4] = ["run", SETTINGS_FILE, SAFEKEEPERS_FILE, KEY_FILE];
 /// Deletes a cluster, which must be down. What Varve did not make in its directory stays, and so does what links there lead to: the places
 /// that they lead to are returned.
 pub fn delete(cluster: &Cluster) -> anyhow::Result<Vec<PathBuf>> {
+    local_dirs::delete_outside_logs(cluster)?;
     let mut linked_places = Vec::new();
     for entry in std::fs::read_dir(&cluster.dir)?.collect::<Result<Vec<_>, _>>()? {
         let path = entry.path();
@@ -62,7 +64,7 @@ fn delete_objects(cluster: &Cluster, folder: &Path) -> anyhow::Result<()> {
 fn is_made_by_varve(path: &Path, name: &str) -> bool {
     if roles::has_directory(name) {
         // People may call something of theirs so too. A process's directory has one of these, even half deleted.
-        return ["config.toml", "token", "log", "data", "local"].iter().any(|part| path.join(part).exists());
+        return ["config.toml", "token", "log", "data", "local", compute_ctl::LOG_DIRECTORY].iter().any(|part| path.join(part).exists());
     }
     let files = [
         SETTINGS_FILE,

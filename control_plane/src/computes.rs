@@ -204,6 +204,7 @@ async fn spawn_compute(
         postgres_user: settings.postgres_user,
         superuser: compute_ctl::Config::default_superuser(),
         replica: kind == EndpointKind::Replica,
+        ephemeral: branch.ephemeral,
         hydrate: toml::Value::from(settings.hydrate).try_into().context("hydrate in cluster.toml")?,
         hidden: [cluster.dir.clone()].into_iter().chain(object_folder).collect(),
         safekeepers_file: cluster.safekeepers_file(),
@@ -258,7 +259,7 @@ pub async fn kill(state: &SharedState, id: &str) -> Result<(), ApiError> {
     let kill = move || {
         processes.keep_stopped(&id)?;
         processes.stop(&id, Duration::ZERO)?;
-        compute_ctl::unmount_below(&local_dirs::of_compute(&cluster, &id)?)
+        compute_ctl::clean_up_after(&local_dirs::of_compute(&cluster, &id)?)
     };
     blocking::run(kill).await
 }

@@ -23,6 +23,8 @@ const API_PATIENCE: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Between two looks of a role at whether its node lives.
 const NODE_LOOK_INTERVAL: Duration = Duration::from_millis(100);
+/// Longest that a compute outlives its node to end its processes: its disk may hang.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn log_file(cluster_dir: &Path) -> PathBuf {
     cluster_dir.join("control-plane.log")
@@ -79,11 +81,21 @@ pub fn watch(cluster_dir: PathBuf, own_id: String) {
 }
 
 /// Runs beside a role of a node, and kills this process once that node has ended. Whoever starts the node starts all of it again.
+///
+/// A compute first ends the programs that its Postgres has started: with the node gone, nobody else would.
 pub fn end_with_node(cluster_dir: &Path) -> anyhow::Result<()> {
     let node = Processes::new(cluster_dir).find(CONTROL_PLANE).context("its node does not run")?.record.pid;
+    let is_own = |process: &Process| process.running && process.record.role == Role::Compute && process.record.pid == std::process::id();
+    let local_dir = Processes::new(cluster_dir).list().into_iter().find(is_own).map(|own| own.record.local_dir);
+
     let watch = move || {
         while std::os::unix::process::parent_id() == node {
             std::thread::sleep(NODE_LOOK_INTERVAL);
+        }
+        if let Some(local_dir) = local_dir {
+            let (done, is_done) = std::sync::mpsc::channel();
+            let _ = std::thread::Builder::new().spawn(move || done.send(compute_ctl::clean_up_after(&local_dir)));
+            let _ = is_done.recv_timeout(CLEAN_UP_TIMEOUT);
         }
         // SAFETY: a plain system call. It is the end that every role is made for.
         unsafe { libc::raise(libc::SIGKILL) };

@@ -17,7 +17,13 @@ pub async fn delete(state: &SharedState, name: &str) -> Result<(), ApiError> {
     let ids = EndpointKind::ALL.map(|kind| kind.process_id(name));
     blocking::run(move || {
         for id in ids.iter().filter(|id| !processes.is_running(id)) {
-            for dir in [cluster.process_dir(id), local_dirs::of_compute(&cluster, id)?] {
+            // Once its record is forgotten, nobody else would look for what a killed compute has left.
+            if processes.find(id).is_some()
+                && let Err(error) = compute_ctl::clean_up_after(&local_dirs::of_compute(&cluster, id)?)
+            {
+                tracing::warn!("{error:#}");
+            }
+            for dir in [cluster.process_dir(id), local_dirs::reachable_by_postgres(&cluster, id)?] {
                 // Files that stay are disposable, and a new endpoint of that name clears them.
                 let _ = fs::remove_dir_all(dir);
             }
@@ -50,10 +56,27 @@ pub async fn copy_all(state: &SharedState, from: &str, to: &str) -> Result<(), A
         for (from, to) in &ids {
             processes.copy_record(from, to, &local_dirs::of_compute(&cluster, to)?)?;
             copy_files(&cluster.process_dir(from), &cluster.process_dir(to), |_| true)?;
+            link_files(&local_dirs::logs_of_compute(&cluster, from)?, &local_dirs::logs_of_compute(&cluster, to)?)?;
         }
         Ok(())
     })
     .await
+}
+
+/// Gives the plain files in `from`, if that exists, a second name in `to`. They keep their owner, and may be large.
+fn link_files(from: &Path, to: &Path) -> anyhow::Result<()> {
+    if !from.exists() {
+        return Ok(());
+    }
+    make_private_dir(to, None)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let link = to.join(entry.file_name());
+        if entry.file_type()?.is_file() && !link.exists() {
+            fs::hard_link(entry.path(), link)?;
+        }
+    }
+    Ok(to.ancestors().take(2).try_for_each(|dir| File::open(dir)?.sync_all())?)
 }
 
 /// Copies plain files that lie directly in `from`, if that exists, so that they outlast a loss of power.

@@ -1,4 +1,5 @@
-//! Where the files lie that Postgres works with: data directories of computes, and that of `initdb`. All of them are disposable.
+//! Where the files lie that Postgres works with: data directories of computes, and that of `initdb`. All of them are disposable,
+//! but for the logs that Postgres collects beside them.
 //!
 //! They lie in the cluster's directory if Postgres's own user can get there, and otherwise below `/var/tmp`: for example if the cluster is
 //! in root's home.
@@ -24,13 +25,18 @@ pub fn of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
     Ok(reachable_by_postgres(cluster, id)?.join("local"))
 }
 
+/// The directory with the logs that the Postgres of the compute `id` collects.
+pub fn logs_of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
+    Ok(reachable_by_postgres(cluster, id)?.join(compute_ctl::LOG_DIRECTORY))
+}
+
 /// Deletes the local files of the compute `id`, which does not run.
 pub fn delete_of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<()> {
     let dir = of_compute(cluster, id)?;
     if !dir.exists() {
         return Ok(());
     }
-    compute_ctl::unmount_below(&dir)?;
+    compute_ctl::clean_up_after(&dir)?;
     std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))
 }
 
@@ -51,14 +57,42 @@ pub fn is_own(cluster: &Cluster, dir: &Path) -> bool {
     dir.starts_with(&cluster.dir) || dir.starts_with(outside_dir(cluster)) || (dir.starts_with(&shared) && !is_in_use(&shared))
 }
 
-/// Deletes what lies outside of the cluster's directory. No compute may be running.
+/// Deletes what lies outside of the cluster's directory, but for collected logs. No compute may be running.
 pub fn delete_outside(cluster: &Cluster) -> anyhow::Result<()> {
     let shared = Some(shared_outside_dir(cluster)).filter(|dir| dir.exists() && !is_in_use(dir));
     for dir in [Some(outside_dir(cluster)), shared].into_iter().flatten().filter(|dir| dir.exists()) {
         compute_ctl::unmount_below(&dir)?;
-        std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))?;
+        delete_all_but_logs(&dir).with_context(|| format!("cannot delete {}", dir.display()))?;
     }
     Ok(())
+}
+
+/// Deletes the logs that [`delete_outside`] has left.
+pub fn delete_outside_logs(cluster: &Cluster) -> anyhow::Result<()> {
+    let dir = outside_dir(cluster);
+    if !dir.exists() {
+        return Ok(());
+    }
+    compute_ctl::unmount_below(&dir)?;
+    std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))
+}
+
+/// `dir` has a directory for each process, and stays only if one of them has collected logs.
+fn delete_all_but_logs(dir: &Path) -> std::io::Result<()> {
+    let mut has_logs = false;
+    for process in std::fs::read_dir(dir)? {
+        let process = process?.path();
+        if std::fs::read_dir(process.join(compute_ctl::LOG_DIRECTORY)).is_ok_and(|mut logs| logs.next().is_some()) {
+            has_logs = true;
+            let local = process.join("local");
+            if local.exists() {
+                std::fs::remove_dir_all(local)?;
+            }
+        } else if process.is_dir() {
+            std::fs::remove_dir_all(process)?;
+        }
+    }
+    if has_logs { Ok(()) } else { std::fs::remove_dir_all(dir) }
 }
 
 /// Whether a process works below `dir`, as each Postgres does in its data directory. If that cannot be found out, the answer is yes.
@@ -71,6 +105,24 @@ fn is_in_use(dir: &Path) -> bool {
 mod tests {
     use super::*;
     use crate::cluster::tests::cluster_with;
+
+    /// H-D46
+    #[test]
+    fn only_collected_logs_stay_outside() {
+        let scratch = tempfile::tempdir().unwrap();
+        let dir = scratch.path().join("outside");
+        for path in ["endpoint-a/local/wal", "endpoint-a/postgres-log", "endpoint-b/local", "endpoint-b/postgres-log"] {
+            std::fs::create_dir_all(dir.join(path)).unwrap();
+        }
+        let log = dir.join("endpoint-a/postgres-log/monday.csv");
+        std::fs::write(&log, "").unwrap();
+
+        delete_all_but_logs(&dir).unwrap();
+        assert!(log.exists() && !dir.join("endpoint-a/local").exists() && !dir.join("endpoint-b").exists());
+        std::fs::remove_file(log).unwrap();
+        delete_all_but_logs(&dir).unwrap();
+        assert!(!dir.exists());
+    }
 
     #[test]
     fn a_copy_leaves_the_files_of_the_original_alone() {

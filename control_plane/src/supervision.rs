@@ -31,8 +31,8 @@ struct Supervisor {
     state: Arc<SharedState>,
     /// Ids of processes that are being started.
     starting: Mutex<BTreeSet<String>>,
-    /// By id, dead computes whose mounts were taken away, with the start of the process that had them.
-    unmounted: Mutex<BTreeMap<String, Option<Timestamp>>>,
+    /// By id, dead computes whose processes and mounts were taken away, with the time at which they had started.
+    cleaned_up: Mutex<BTreeMap<String, Option<Timestamp>>>,
     /// One permit for each endpoint that may be started at the same time.
     endpoint_starts: Semaphore,
 }
@@ -56,7 +56,7 @@ impl Missing {
 /// Looks after all processes until `shutdown`.
 pub async fn supervise(state: Arc<SharedState>, shutdown: CancellationToken) {
     let supervisor =
-        Arc::new(Supervisor { state, starting: Mutex::default(), unmounted: Mutex::default(), endpoint_starts: Semaphore::new(PARALLEL) });
+        Arc::new(Supervisor { state, starting: Mutex::default(), cleaned_up: Mutex::default(), endpoint_starts: Semaphore::new(PARALLEL) });
     while !shutdown.is_cancelled() {
         // On a node the catalog says which endpoints run, and `hosts::hosting` sees to them.
         let catalog = supervisor.state.catalog.get().await.ok().filter(|_| supervisor.state.node.is_none());
@@ -83,7 +83,7 @@ impl Supervisor {
     fn find_missing(&self, catalog: Option<&Catalog>) -> Vec<Missing> {
         let processes = self.state.processes.list().into_iter();
         let processes: BTreeMap<String, Process> = processes.map(|process| (process.record.id.clone(), process)).collect();
-        self.take_away_dead_mounts(processes.values());
+        self.clean_up_after_computes(processes.values());
         let storage = storage_roles::all(&self.state);
         self.forget_failed_starts(&processes, &storage);
         let missing_storage = storage.into_iter().filter(|role| {
@@ -147,17 +147,23 @@ impl Supervisor {
         lock(&self.starting).remove(&id);
     }
 
-    /// A killed compute leaves a dead mount behind, on which every file call fails.
-    fn take_away_dead_mounts<'a>(&self, processes: impl Iterator<Item = &'a Process>) {
-        let mut unmounted = lock(&self.unmounted);
+    /// A killed compute leaves a dead mount behind, on which every file call fails, and may leave processes (hazard H-D47).
+    fn clean_up_after_computes<'a>(&self, processes: impl Iterator<Item = &'a Process>) {
+        let mut cleaned_up = lock(&self.cleaned_up);
         for process in processes.filter(|process| process.record.role == Role::Compute && !process.running) {
             let record = &process.record;
-            let is_done = unmounted.get(&record.id) == Some(&record.started_at);
+            let is_done = cleaned_up.get(&record.id) == Some(&record.started_at);
             if is_done || !local_dirs::is_own(&self.state.cluster, &record.local_dir) {
                 continue;
             }
-            match compute_ctl::unmount_below(&record.local_dir) {
-                Ok(()) => drop(unmounted.insert(record.id.clone(), record.started_at)),
+
+            // Its successor uses the same directory, and must not start meanwhile.
+            let Ok(_no_start) = self.state.process_lock(&record.id).try_lock_owned() else { continue };
+            if self.state.processes.is_running(&record.id) {
+                continue;
+            }
+            match compute_ctl::clean_up_after(&record.local_dir) {
+                Ok(()) => drop(cleaned_up.insert(record.id.clone(), record.started_at)),
                 Err(error) => tracing::warn!("{error:#}"),
             }
         }

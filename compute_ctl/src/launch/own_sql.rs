@@ -48,7 +48,7 @@ impl Launch<'_> {
 
     /// Runs `sql` in single-user mode, and returns what Postgres printed. The WAL that it writes is streamed with the rest when Postgres
     /// runs. A setting that prevents the run is left out, also for the start that follows.
-    pub(super) async fn single_user(&mut self, databases: &[String], sql: &str) -> anyhow::Result<String> {
+    pub async fn single_user(&mut self, databases: &[String], sql: &str) -> anyhow::Result<String> {
         let error = match self.run_single_user(databases, sql).await {
             Err(error) if !error.is::<Locked>() => error,
             outcome => return outcome,

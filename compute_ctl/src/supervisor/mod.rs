@@ -7,19 +7,21 @@
 //! # Files, from the bottom up
 //! Each uses only those above it in this list.
 //! ```text
-//! outcome  how a compute ended: exit codes
-//! compute  one compute: what it was told, and what of it runs
-//! report   what people are told about a start that could not do everything
-//! lease    how much history the compute still needs
-//! start    the start of a primary, step by step
-//! primary  the life of a primary: election, start, stop, epilogue
-//! replica  the life of a read replica
+//! outcome    how a compute ended: exit codes
+//! compute    one compute: what it was told, and what of it runs
+//! report     what people are told about a start that could not do everything
+//! lease      how much history the compute still needs
+//! inherited  jobs and foreign servers that would act on another branch
+//! start      the start of a primary, step by step
+//! primary    the life of a primary: election, start, stop, epilogue
+//! replica    the life of a read replica
 //! ```
 //!
 //! # After a crash
 //! Of everything local only `notes` are looked at again, so a crash at any point needs no care.
 
 mod compute;
+mod inherited;
 mod lease;
 mod outcome;
 mod primary;

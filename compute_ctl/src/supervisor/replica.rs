@@ -90,6 +90,7 @@ async fn follow(compute: &mut Compute, local: &LocalDir, requests: &mut Requests
             return Ok(Some("a new primary has asked for its pages".into()));
         }
         () = lease::follow_replay(&started.read_lsn, &started.socket, started.role.as_deref(), local) => unreachable!("replay never ends"),
+        error = local.watch(&compute.board.problems) => return Err(error),
         reason = compute.mount_failed() => bail!("the page file system failed: {reason}"),
     }
     compute.board.update(|status| status.state = State::Stopping);
@@ -169,7 +170,7 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
     launch.requirements = Requirements { primary: control.settings, ..boot::requirements(&snapshot, 0) };
     let mut configuration = launch.configuration();
     configuration.push(("standby.signal".into(), Bytes::new()));
-    let directory = DataDirectory::from_snapshot(&snapshot, &control, &local.data(), local.links(), configuration)?;
+    let directory = DataDirectory::from_snapshot(&snapshot, &control, &local.data(), local.links(&launch.settings()), configuration)?;
     compute.mount = hydrate(config, board, local, directory, &pages, None).await?;
     board.step("data directory");
 

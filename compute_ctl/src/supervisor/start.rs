@@ -8,7 +8,8 @@
 //!    (`boot`). `pg_wal` gets the segment in which the record lies, and older WAL if slots need it (`old_wal`).
 //! 4. *Data directory.* It is mounted, or written (`hydrate`), while the boot record goes through the quorum. If there is
 //!    a standby, that gives its pages in between (`handover`).
-//! 5. *Work before anybody connects.* In single-user mode, subscriptions are made safe, and what was half done is mended.
+//! 5. *Work before anybody connects.* In single-user mode, subscriptions and scheduled jobs are made safe (`inherited`), and what was
+//!    half done is mended.
 //! 6. *Postgres.* It starts, without those of the user's settings that would prevent it (`launch`).
 //!
 //! The election comes before this (`primary`). The management API shows how long each part took.
@@ -22,7 +23,7 @@ use pgformat::control::ControlFile;
 use wire::pages::Snapshot;
 
 use super::compute::Compute;
-use super::report;
+use super::{inherited, report};
 use crate::access::Socket;
 use crate::boot::{self, Boot, Subscriptions};
 use crate::command_line::allows_logical_slots;
@@ -99,7 +100,8 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     give_old_wal(config, board, &local, &boot, &mut slots, &mut snapshot).await?;
 
     // 4. Data directory
-    let directory = DataDirectory::from_snapshot(&snapshot, &boot.control, &local.data(), local.links(), launch.configuration())?;
+    let links = local.links(&launch.settings());
+    let directory = DataDirectory::from_snapshot(&snapshot, &boot.control, &local.data(), links, launch.configuration())?;
     compute.mount = append_and_hydrate(compute, leader, &boot, &local, directory, &pages, slots.to_keep(true)?).await?;
     if slots.had_slots() {
         // In this compute's term: from now on nothing counts that an earlier compute says, should it still run.
@@ -120,6 +122,10 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     if !mendings.is_empty() {
         mend(board, &mut launch, &mendings).await;
         board.step("mending");
+    }
+    inherited::secure_jobs(config, board, &mut launch).await;
+    if boot.control.check_point.prev_timeline != config.pg_timeline_id {
+        inherited::report_foreign_servers(board, &mut launch, &snapshot, &pages).await;
     }
 
     // 6. Postgres

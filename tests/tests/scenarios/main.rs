@@ -2,6 +2,7 @@
 
 mod branches;
 mod command_line;
+mod disposable;
 mod durability;
 mod files_without_wal;
 mod hosts;
