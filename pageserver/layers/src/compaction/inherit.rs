@@ -148,6 +148,7 @@ impl Timeline {
             Move::Lower(lsn) => self.lower(inheritance, lsn).await?,
         }
         self.context.ancestors_left.fetch_add(1, SeqCst);
+        self.change(|state| state.ancestry_check = None);
         *current = None;
         Ok(true)
     }
