@@ -168,7 +168,7 @@ impl Catalog {
 
     /// Whether a new branch may have this name.
     pub fn check_new_name(&self, name: &str) -> Result<(), CatalogError> {
-        if !branch_name::is_valid(name) || !branch_name::is_plain(name) {
+        if !branch_name::is_valid(name) {
             return Err(CatalogError::BadName(name.into()));
         }
         if self.branches.named(name).is_some() { Err(CatalogError::BranchExists(name.into())) } else { Ok(()) }

@@ -156,7 +156,7 @@ fn judge_computes(reports: Vec<(String, Result<compute::Status, CallError>)>, fi
 /// An endpoint whose port another program has listens on another one until its next start.
 fn judge_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings) {
     for Process { record, .. } in processes.iter().filter(|process| process.running) {
-        let Some((kind, name)) = EndpointKind::named_by(&record.id) else { continue };
+        let Some((kind, name)) = EndpointKind::of_process(&record.id) else { continue };
         let assigned = catalog.branch(&name).map_or(0, |branch| branch.port_of(kind));
         let port = record.listen_pg.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
         if let Some(port) = port.filter(|port| assigned != 0 && *port != assigned) {

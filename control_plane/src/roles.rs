@@ -76,12 +76,7 @@ impl EndpointKind {
     }
 
     /// The other way round: which endpoint of which branch the process `id` is, if it is one.
-    pub fn of_process(id: &str) -> Option<(EndpointKind, &str)> {
-        EndpointKind::ALL.into_iter().find_map(|kind| Some((kind, id.strip_prefix(kind.prefix())?)))
-    }
-
-    /// The same, with the name decoded.
-    pub fn named_by(id: &str) -> Option<(EndpointKind, String)> {
+    pub fn of_process(id: &str) -> Option<(EndpointKind, String)> {
         EndpointKind::ALL.into_iter().find_map(|kind| Some((kind, branch_name::decode(id.strip_prefix(kind.prefix())?)?)))
     }
 }
@@ -94,11 +89,11 @@ mod tests {
 
     #[test]
     fn a_process_id_names_its_branch() {
-        assert_eq!(EndpointKind::named_by("endpoint-replica-x"), Some((EndpointKind::Primary, "replica-x".into())));
-        assert_eq!(EndpointKind::named_by("replica-main"), Some((EndpointKind::Replica, "main".into())));
+        assert_eq!(EndpointKind::of_process("endpoint-replica-x"), Some((EndpointKind::Primary, "replica-x".into())));
+        assert_eq!(EndpointKind::of_process("replica-main"), Some((EndpointKind::Replica, "main".into())));
         assert_eq!(EndpointKind::Primary.process_id("feature/x"), "endpoint-feature%2Fx");
-        assert_eq!(EndpointKind::named_by("endpoint-feature%2Fx"), Some((EndpointKind::Primary, "feature/x".into())));
-        assert_eq!(EndpointKind::named_by("safekeeper-1"), None);
+        assert_eq!(EndpointKind::of_process("endpoint-feature%2Fx"), Some((EndpointKind::Primary, "feature/x".into())));
+        assert_eq!(EndpointKind::of_process("safekeeper-1"), None);
         assert!(["pageserver", "safekeeper-1", "replica-main"].into_iter().all(has_directory) && !has_directory(CONTROL_PLANE));
     }
 

@@ -92,10 +92,10 @@ impl Supervisor {
         });
         let missing_endpoints = processes.values().filter_map(|process| {
             let (kind, name) = EndpointKind::of_process(&process.record.id)?;
-            let branch = catalog?.live_branch(name).ok()?;
+            let branch = catalog?.live_branch(&name).ok()?;
             let is_missing =
                 !branch.ephemeral && self.state.processes.should_run(process) && self.is_due(&process.record.id, Some(process));
-            is_missing.then(|| Missing::Endpoint { branch: name.to_owned(), kind })
+            is_missing.then(|| Missing::Endpoint { branch: name, kind })
         });
         missing_storage.map(Missing::Storage).chain(missing_endpoints).collect()
     }

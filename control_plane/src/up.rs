@@ -138,7 +138,7 @@ async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), 
     }
     let catalog = state.catalog.get().await?;
     for process in state.processes.list() {
-        if let Some((_, name)) = EndpointKind::named_by(&process.record.id)
+        if let Some((_, name)) = EndpointKind::of_process(&process.record.id)
             && catalog.branch(&name).is_err()
         {
             endpoint_files::delete_leftovers(state, &name).await?;

@@ -157,7 +157,7 @@ pub async fn keep_sweeping(state: Arc<SharedState>, node: Arc<Node>) {
         let Ok(catalog) = state.catalog.get().await else { continue };
         let entries = std::fs::read_dir(&state.cluster.dir).into_iter().flatten().flatten();
         for id in entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<Vec<_>>() {
-            let Some((_, branch)) = EndpointKind::named_by(&id) else { continue };
+            let Some((_, branch)) = EndpointKind::of_process(&id) else { continue };
             let _starting = state.process_lock(&id).lock_owned().await;
             if node.view().own().endpoints.contains_key(&id) || state.processes.is_running(&id) {
                 continue;

@@ -20,5 +20,6 @@ mod starts;
 mod strangers;
 mod suites;
 mod supervision;
+mod typing;
 mod wal_archive;
 mod window;
