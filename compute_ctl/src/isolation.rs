@@ -185,10 +185,7 @@ mod tests {
             }
             sandbox.clone().try_run(command)
         };
-        if let Err(reason) = run("true") {
-            eprintln!("skipped: sandboxes are forbidden here: {reason}");
-            return;
-        }
+        run("true").expect("this test needs a system that lets users make namespaces");
         let [key, own_file, outside] = files.map(|file| file.display().to_string());
         run(&format!("test -e {own_file} && test -e {outside} && test $(id -u) = {uid} && touch {own_file}-new")).unwrap();
         run(&format!("test -d {}", logs.display())).unwrap();

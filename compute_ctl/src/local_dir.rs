@@ -222,10 +222,7 @@ mod tests {
     #[test]
     fn a_compute_cannot_reach_into_another() {
         let owners = ["one", "two"].map(|identity| Owner::of_compute("postgres", identity).unwrap());
-        if owners[0].usual_gid.is_none() {
-            eprintln!("skipped: not root, or without group ids");
-            return;
-        }
+        assert!(owners[0].usual_gid.is_some(), "this test needs root, with all group ids");
         let dir = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
         let locals = ["one", "two"].map(|name| dir.path().join(name));
         let _made: Vec<LocalDir> = locals.iter().zip(owners).map(|(path, owner)| LocalDir::prepare(path, owner).unwrap()).collect();

@@ -292,10 +292,7 @@ async fn a_failed_write_ends_the_mount() {
 /// Hazard H-P4: a small disk of its own runs full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_still_takes_what_was_written() {
-    if !geteuid().is_root() {
-        eprintln!("skipped: mounting a small disk needs root");
-        return;
-    }
+    assert!(geteuid().is_root(), "mounting a small disk needs root");
     const MIB: usize = 1 << 20;
     let small_disk = |path: &Path| {
         let options = c"size=96m";

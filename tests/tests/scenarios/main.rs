@@ -5,6 +5,7 @@ mod command_line;
 mod disposable;
 mod durability;
 mod files_without_wal;
+mod first_run;
 mod hosts;
 mod majors;
 mod object_store;
