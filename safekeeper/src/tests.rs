@@ -37,6 +37,15 @@ struct Cluster {
     nodes: Vec<Safekeeper>,
 }
 
+impl Drop for Cluster {
+    /// Stops the safekeepers before their directory is deleted. One that failed to write there would end this process.
+    fn drop(&mut self) {
+        self.nodes.iter().for_each(|node| node.shutdown.cancel());
+        let tasks = futures::future::join_all(self.nodes.iter_mut().filter_map(|node| node.task.take()));
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(tasks));
+    }
+}
+
 fn new_timeline(term: Term, members: &[Value]) -> Value {
     json!({
         "start_lsn": START, "prev_record_lsn": PREV, "system_id": 7, "pg_timeline_id": 1, "wal_segment_size": 1 << 24,

@@ -292,11 +292,14 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
             // Far less than it takes to give a silent member up.
             tokio::time::timeout(Duration::from_secs(3), leader.append(leader.end_lsn(), wal.into())).await.unwrap().unwrap();
         };
+        let begun = std::time::Instant::now();
         for _ in 0..COMMITS {
             commit().await;
         }
+        // A batch waits for 4 ms. On a machine so busy that each commit takes about as long, there is nothing to gather.
+        let commits_are_slow = begun.elapsed() > Duration::from_millis(3) * COMMITS as u32;
         let requests: usize = safekeepers.iter().map(|safekeeper| safekeeper.memory.lock().unwrap().requests).sum();
-        assert!(requests < 3 * COMMITS, "{requests} requests: everybody got each commit on its own");
+        assert!(requests < 3 * COMMITS || commits_are_slow, "{requests} requests: everybody got each commit on its own");
         safekeepers[frozen].memory.lock().unwrap().is_frozen = true;
         commit().await;
         commit().await;
