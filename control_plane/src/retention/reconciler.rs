@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
 use types::TimelineId;
@@ -27,6 +28,10 @@ use crate::state::SharedState;
 
 /// The code of the problem of a branch whose retention the pageserver has not taken.
 const PROBLEM: &str = "history-pending";
+/// The code of the error when the pageserver does not answer.
+const UNREACHABLE: &str = "storage_unreachable";
+/// Longest wait for the newest catalog.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why updates have failed, by timeline.
 type Failures = BTreeMap<TimelineId, ApiError>;
@@ -35,6 +40,8 @@ type Failures = BTreeMap<TimelineId, ApiError>;
 pub trait Backend {
     /// The catalog as of now.
     async fn catalog(&self) -> Result<Arc<Catalog>, ApiError>;
+    /// Reads what other control planes have written.
+    async fn refresh_catalog(&self) -> Result<(), ApiError>;
     /// Changes the catalog durably. `change` may be called again on a newer catalog.
     async fn update_catalog<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError>;
     /// Gives the pageserver a timeline's retention, durably.
@@ -44,6 +51,11 @@ pub trait Backend {
 impl Backend for SharedState {
     async fn catalog(&self) -> Result<Arc<Catalog>, ApiError> {
         self.catalog.get().await
+    }
+
+    async fn refresh_catalog(&self) -> Result<(), ApiError> {
+        let read = bucket::within(&*self.bucket, STORE_TIMEOUT, self.catalog.catch_up()).await;
+        read.map_err(|error| ApiError::unavailable("object_store", error.to_string()))?
     }
 
     async fn update_catalog<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError> {
@@ -133,26 +145,51 @@ pub async fn reconcile_in_background(state: &SharedState) -> Result<(), ApiError
     reconcile_and_report(state).await
 }
 
-/// Does the updates that `plan` finds in the catalog. One that fails does not stop the others.
-async fn apply(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Result<Failures, ApiError> {
-    if plan(&*backend.catalog().await?).is_empty() {
-        return Ok(Failures::new());
+/// Makes the catalog say that the retention is unknown wherever `plan` has an update, and returns these updates.
+///
+/// They come from the newest catalog: an outdated one could shorten what another control plane has promised since.
+async fn begin(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Result<Updates, ApiError> {
+    let marked_updates = |catalog: &Catalog| {
+        let updates = plan(catalog);
+        let is_marked = updates.keys().filter_map(|id| catalog.branches.get(*id)).all(|timeline| timeline.history_pending);
+        is_marked.then_some(updates)
+    };
+
+    // An update that keeps failing must not write a version of the catalog for each attempt.
+    if marked_updates(&*backend.catalog().await?).is_some() {
+        backend.refresh_catalog().await?;
+        if let Some(updates) = marked_updates(&*backend.catalog().await?) {
+            return Ok(updates);
+        }
     }
 
-    // The plan is made again on the newest catalog: an outdated one could shorten what another control plane has promised since.
-    let begin = |catalog: &mut Catalog| {
+    let mark = |catalog: &mut Catalog| {
         let updates = plan(catalog);
         for id in updates.keys() {
             catalog.branches.change(*id, |timeline| timeline.note_retention(None));
         }
         Ok(updates)
     };
-    let mut updates = backend.update_catalog(begin).await?;
+    backend.update_catalog(mark).await
+}
+
+/// Does the updates that `plan` finds in the catalog. One that the pageserver refuses does not stop the others.
+async fn apply(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Result<Failures, ApiError> {
+    if plan(&*backend.catalog().await?).is_empty() {
+        return Ok(Failures::new());
+    }
+    let mut updates = begin(backend, plan).await?;
 
     let catalog = backend.catalog().await?;
     let mut failures = Failures::new();
     for (id, retention) in &updates {
         let Err(error) = backend.set_retention(*id, *retention).await else { continue };
+        if error.code == UNREACHABLE {
+            // Each further request would wait as long, and all commands with it: the caller holds the change lock.
+            failures.extend(updates.range(*id..).map(|(id, _)| (*id, error.clone())));
+            break;
+        }
+
         // The pageserver deletes a hidden timeline by itself once nothing stands on it.
         let is_hidden = catalog.branches.get(*id).is_none_or(|timeline| timeline.deleting);
         if !(is_hidden && matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE)) {

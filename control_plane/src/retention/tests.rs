@@ -40,6 +40,8 @@ struct World {
     /// Steps until the crash. Each request has two: it arrives, and its answer does.
     steps_left: Cell<usize>,
     requests: Cell<usize>,
+    /// While set, the pageserver answers nobody. Counts the requests to it.
+    unanswered: Cell<Option<usize>>,
     model: BTreeMap<String, ModelBranch>,
     /// The end of all WAL. It only grows, so each timeline ends after its beginning.
     end_lsn: u64,
@@ -50,11 +52,19 @@ impl Backend for World {
         Ok(self.catalog.borrow().clone())
     }
 
+    async fn refresh_catalog(&self) -> Result<(), ApiError> {
+        self.step()
+    }
+
     async fn update_catalog<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError> {
         self.request(|| self.edit(change))?
     }
 
     async fn set_retention(&self, id: TimelineId, retention: Retention) -> Result<(), ApiError> {
+        if let Some(count) = self.unanswered.get() {
+            self.unanswered.set(Some(count + 1));
+            return Err(ApiError::unavailable("storage_unreachable", "no answer"));
+        }
         self.request(|| assert!(self.pageserver.borrow_mut().insert(id, retention).is_some(), "{id} is not stored"))
     }
 }
@@ -76,6 +86,7 @@ impl World {
             cluster_seconds: Cell::new(100),
             steps_left: Cell::new(usize::MAX),
             requests: Cell::new(0),
+            unanswered: Cell::new(None),
             model: [(MAIN.to_owned(), model)].into(),
             end_lsn: 1000,
         }
@@ -308,6 +319,22 @@ fn retention_that_an_earlier_version_got_wrong_is_repaired() {
     run(reconciler::reconcile(&world, 100)).unwrap();
     world.model = model;
     assert_eq!(world.kept(first), 10_000);
+    world.check_settled();
+}
+
+#[test]
+fn without_a_pageserver_each_attempt_waits_once_and_only_the_first_writes_the_catalog() {
+    let mut world = World::new();
+    for kept in ["first", "second", "third"] {
+        let now = world.now();
+        world.switch(MAIN, MAIN, now, Some(kept));
+    }
+
+    world.unanswered.set(Some(0));
+    for _ in 0..5 {
+        assert_eq!(run(reconciler::reconcile(&world, 100)).unwrap().len(), 3);
+    }
+    assert_eq!((world.unanswered.take(), world.requests.get()), (Some(5), 1));
     world.check_settled();
 }
 
