@@ -75,6 +75,27 @@ fn wal_of_a_loser_does_not_come_back() {
     assert_eq!(log.recovered_end(START), boundaries[1].lsn);
 }
 
+/// H-D80
+#[test]
+fn wal_that_a_killed_process_had_not_synced_is_synced_by_the_next() {
+    let mut log = Log::new();
+    let (wal, boundaries) = records("x", &[100, SEGMENT_SIZE as usize]);
+    log.appender.write(START, &wal).unwrap();
+    let end = boundaries[2].lsn;
+
+    let synced_after = |known_end| {
+        let mut synced = Vec::new();
+        let note = |path: &std::path::Path| {
+            synced.push(path.to_owned());
+            Ok(())
+        };
+        assert_eq!(log.segments.recover_with(known_end, note).unwrap(), end);
+        synced
+    };
+    assert_eq!(synced_after(START), [5, 6].map(|number| log.segments.path(number)));
+    assert!(synced_after(end).is_empty(), "a start syncs nothing for an idle timeline");
+}
+
 #[test]
 fn a_torn_record_is_wiped_out_at_the_next_start() {
     let mut log = Log::new();

@@ -9,6 +9,9 @@
 //! writing, so that a start need not sync a file for each idle timeline; a crash before then leaves the same end to be found again.
 //! [`WalSegments::wipe_after`] erases durably before a new leader's WAL is written. So no later scan can take old records for a part of the
 //! log (hazard H-D4).
+//!
+//! A process that is killed between a write and its sync leaves whole records that only the kernel has. The next one reports them as
+//! flushed, so [`WalSegments::recover`] syncs what it finds (hazard H-D80).
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -119,8 +122,27 @@ impl WalSegments {
         Ok(wal.into())
     }
 
-    /// Finds the end of the log after a start, and wipes what lies behind it. The log reaches at least to the record boundary `known_end`.
+    /// Finds the end of the log after a start, makes the log durable, and wipes what lies behind it. The log is durable at least up to the
+    /// record boundary `known_end`.
     pub fn recover(&self, known_end: Lsn) -> io::Result<Lsn> {
+        self.recover_with(known_end, |path| File::open(path)?.sync_data())
+    }
+
+    /// As [`WalSegments::recover`]. `sync` makes a segment's file durable; tests watch it.
+    pub(super) fn recover_with(&self, known_end: Lsn, mut sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<Lsn> {
+        let log_end = self.find_end(known_end)?;
+        self.erase_after(log_end)?;
+
+        if log_end > known_end {
+            for number in self.identity.segment_number(known_end)..=self.identity.segment_number(Lsn(log_end.0 - 1)) {
+                sync(&self.path(number))?;
+            }
+        }
+        Ok(log_end)
+    }
+
+    /// The end of the last whole record that follows `known_end` without a gap.
+    fn find_end(&self, known_end: Lsn) -> io::Result<Lsn> {
         let mut decoder = StreamDecoder::checked(known_end, self.identity.wal_segment_size);
         let mut log_end = known_end;
         let mut read_to = known_end;
@@ -146,7 +168,6 @@ impl WalSegments {
                 }
             }
         }
-        self.erase_after(log_end)?;
         Ok(log_end)
     }
 
