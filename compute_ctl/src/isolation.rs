@@ -182,6 +182,9 @@ mod tests {
             command.args(["-c", script]).current_dir("/");
             if own == 0 {
                 command.uid(uid).gid(uid);
+                // After a change of user, a process's files in /proc belong to root until it runs a program, and the sandbox writes some.
+                // SAFETY: a plain system call.
+                unsafe { command.pre_exec(|| check(libc::prctl(libc::PR_SET_DUMPABLE, 1)).map(drop)) };
             }
             sandbox.clone().try_run(command)
         };

@@ -95,7 +95,7 @@ impl Supervisor {
             let branch = catalog?.live_branch(&name).ok()?;
             let is_missing =
                 !branch.ephemeral && self.state.processes.should_run(process) && self.is_due(&process.record.id, Some(process));
-            is_missing.then(|| Missing::Endpoint { branch: name, kind })
+            is_missing.then_some(Missing::Endpoint { branch: name, kind })
         });
         missing_storage.map(Missing::Storage).chain(missing_endpoints).collect()
     }
