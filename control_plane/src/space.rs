@@ -68,8 +68,10 @@ async fn of_cluster(state: &SharedState) -> Result<Vec<BranchSpace>, ApiError> {
     let mut all = describe_all(state, &catalog, &usage, &catalog.needed_branches().collect::<Vec<_>>()).await?;
 
     let shown: BTreeSet<TimelineId> = all.iter().map(|branch| branch.timeline_id).collect();
+    // Only tombstones are left of a timeline that is gone, and they stay for as long as its entry does.
+    let has_data = |id| catalog.branches.get(id).is_some_and(|timeline| timeline.stage != Stage::Gone);
     if let Some(main) = all.iter_mut().find(|branch| branch.name == MAIN) {
-        main.cluster = Some(usage.of_cluster(|id| shown.contains(&id), |id| catalog.branches.get(id).is_some()));
+        main.cluster = Some(usage.of_cluster(|id| shown.contains(&id), has_data));
     }
     Ok(all)
 }

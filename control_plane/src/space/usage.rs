@@ -77,13 +77,13 @@ impl Usage {
         self.timelines.get(&id).copied().unwrap_or_default()
     }
 
-    /// The sums. `is_shown` says whether a timeline has an entry of its own, and `is_in_catalog` whether the catalog names it.
-    pub fn of_cluster(&self, is_shown: impl Fn(TimelineId) -> bool, is_in_catalog: impl Fn(TimelineId) -> bool) -> ClusterBytes {
+    /// The sums. `is_shown` says whether a timeline has an entry of its own, and `has_data` whether the catalog counts on its data.
+    pub fn of_cluster(&self, is_shown: impl Fn(TimelineId) -> bool, has_data: impl Fn(TimelineId) -> bool) -> ClusterBytes {
         let mut cluster = self.rest;
         for (id, stored) in &self.timelines {
             if is_shown(*id) {
                 cluster.branch_bytes += stored.total_bytes;
-            } else if is_in_catalog(*id) {
+            } else if has_data(*id) {
                 cluster.deleting_bytes += stored.total_bytes;
             } else {
                 cluster.unowned_bytes += stored.total_bytes;

@@ -85,6 +85,7 @@ fn the_wal_of_a_dropped_parent_goes_although_its_child_sleeps() {
     cluster.varve(&["branch", "delete", "parent"]);
     eventually("the parent's WAL is gone", || file_bytes(&wal) == 0);
     assert_eq!(cluster.sql("child", "SELECT count(*) FROM t"), "1000");
+    eventually("nothing is said to wait for deletion", || space(&cluster).iter().any(|branch| branch["cluster"]["deleting_bytes"] == 0));
 }
 
 #[test]
