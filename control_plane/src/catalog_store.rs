@@ -142,6 +142,12 @@ impl CatalogStore {
         self.reload().await
     }
 
+    /// Fails if the store has gone back to before the known catalog. That takes one request while all is well.
+    pub async fn confirm(&self) -> Result<(), ApiError> {
+        let _writer = self.writer.lock().await;
+        self.check_store().await
+    }
+
     /// Tells whenever [`CatalogStore::get`] may have something newer.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()

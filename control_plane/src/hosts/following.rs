@@ -85,8 +85,8 @@ async fn read_and_report(state: &SharedState, node: &Node, view: &View, what: Re
 
 async fn read(state: &SharedState, node: &Node, what: Read) -> anyhow::Result<()> {
     let store = &**node.roster.bucket();
-    let reading_roster =
-        async { if what == Read::RosterVersion { node.roster.refresh_if_changed().await } else { node.roster.refresh().await } };
+    let is_poll = matches!(what, Read::RosterVersion | Read::BothVersions);
+    let reading_roster = async { if is_poll { node.roster.refresh_if_changed().await } else { node.roster.refresh().await } };
     let reading_catalog = async {
         if state.catalog.trouble().await.is_some() {
             up::refresh_catalog(state).await?;
@@ -95,6 +95,8 @@ async fn read(state: &SharedState, node: &Node, what: Read) -> anyhow::Result<()
             state.catalog.refresh().await?;
         } else if what == Read::Everything {
             bucket::within(store, 2 * STORE_PATIENCE, state.catalog.catch_up()).await??;
+        } else if what == Read::BothVersions && state.catalog.exists().await {
+            bucket::within(store, 2 * STORE_PATIENCE, state.catalog.confirm()).await??;
         }
         anyhow::Ok(())
     };

@@ -15,6 +15,9 @@ const RECENT: Duration = Duration::from_secs(60);
 /// Between two listings of the roster by the node in control, for commands that could not call any node. Those of earlier versions never
 /// do, and wait 30 seconds for new keys.
 pub const ROSTER_INTERVAL: Duration = Duration::from_secs(25);
+/// Between two checks by the node in control that the store still has the known catalog. Nothing else shows an idle cluster that its
+/// store was restored from a copy (hazard H-N4).
+const CATALOG_CHECK_INTERVAL: Duration = Duration::from_secs(200);
 /// Between two reads of everything by every node.
 const FULL_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -51,6 +54,8 @@ pub struct Situation {
 pub enum Read {
     /// One listing, and the roster only if that shows another version.
     RosterVersion,
+    /// The same, and one byte of the known catalog.
+    BothVersions,
     /// The roster.
     Roster,
     /// The roster and the catalog.
@@ -63,6 +68,8 @@ pub struct Polls {
     roster_read_at: Instant,
     /// `None` before the first read of everything, and after any read that failed.
     catalog_read_at: Option<Instant>,
+    /// When the store last had the known catalog.
+    catalog_seen_at: Instant,
     /// The situation before the last read.
     last: Situation,
     degraded_since: Option<Instant>,
@@ -71,7 +78,13 @@ pub struct Polls {
 impl Polls {
     /// For a node that has just read everything, or tried to.
     pub fn new(now: Instant, situation: Situation, has_succeeded: bool) -> Polls {
-        Polls { roster_read_at: now, catalog_read_at: has_succeeded.then_some(now), last: situation, degraded_since: None }
+        Polls {
+            roster_read_at: now,
+            catalog_read_at: has_succeeded.then_some(now),
+            catalog_seen_at: now,
+            last: situation,
+            degraded_since: None,
+        }
     }
 
     /// What is to be read now, if anything.
@@ -96,7 +109,10 @@ impl Polls {
         if situation.unknown_callers != self.last.unknown_callers || self.degraded_since.is_some_and(|since| now - since < RECENT) {
             return Some(Read::Roster);
         }
-        (situation.is_in_control && roster_age >= ROSTER_INTERVAL).then_some(Read::RosterVersion)
+        if !situation.is_in_control || roster_age < ROSTER_INTERVAL {
+            return None;
+        }
+        Some(if now - self.catalog_seen_at >= CATALOG_CHECK_INTERVAL { Read::BothVersions } else { Read::RosterVersion })
     }
 
     /// Notes a read that began in `situation`, and has ended `now`.
@@ -105,7 +121,9 @@ impl Polls {
         if !has_succeeded {
             self.catalog_read_at = None;
         } else if read == Read::Everything {
-            self.catalog_read_at = Some(now);
+            (self.catalog_read_at, self.catalog_seen_at) = (Some(now), now);
+        } else if read == Read::BothVersions {
+            self.catalog_seen_at = now;
         }
     }
 }
@@ -147,7 +165,11 @@ mod tests {
     fn three_idle_nodes_keep_to_their_share_of_720_000_requests_a_month() {
         const DAY: u64 = 24 * 3600;
         let requests = |is_in_control| {
-            let cost = |(_, read)| if read == Read::RosterVersion { 1 } else { 5 };
+            let cost = |(_, read)| match read {
+                Read::RosterVersion => 1,
+                Read::BothVersions => 2,
+                Read::Roster | Read::Everything => 5,
+            };
             reads(Situation { is_in_control, ..calm() }, DAY).into_iter().map(cost).sum::<u64>()
         };
         let (mut numbers, mut unlisted) = (0, 0);
@@ -172,6 +194,14 @@ mod tests {
         let degraded = reads(Situation { is_degraded: true, ..calm() }, 660);
         assert_eq!(degraded.iter().filter(|(second, _)| *second <= 60).count(), 60);
         assert_eq!(degraded.iter().filter(|(second, _)| *second > 60).count(), 60);
+    }
+
+    /// Hazard H-N4.
+    #[test]
+    fn an_idle_cluster_looks_for_its_catalog_within_minutes() {
+        let mut reads = reads(Situation { is_in_control: true, ..calm() }, 600);
+        reads.retain(|(_, read)| *read != Read::RosterVersion);
+        assert_eq!(reads, [200, 400, 600].map(|second| (second, Read::BothVersions)));
     }
 
     #[test]
