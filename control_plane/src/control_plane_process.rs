@@ -36,6 +36,7 @@ pub async fn start(cluster: &Cluster) -> anyhow::Result<()> {
     let processes = Processes::new(&cluster.dir);
     let log = log_file(&cluster.dir);
     let dir = cluster.dir.to_str().context("the cluster's directory has a name that is not UTF-8")?;
+    processes.await_deleted_records();
     for id in [CLUSTER, CONTROL_PLANE] {
         processes.allow_start(id)?;
     }

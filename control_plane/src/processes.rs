@@ -20,7 +20,9 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -28,9 +30,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::background::log_tail;
+use crate::cluster::SOCKETS_DIR;
 use crate::private_files::write_private;
 use crate::restarts::{Failure, forget_old};
-use crate::roles::Role;
+use crate::roles::{CONTROL_PLANE, Role};
 
 /// Stands for all processes when they are stopped on purpose.
 pub const CLUSTER: &str = "cluster";
@@ -38,6 +41,8 @@ pub const CLUSTER: &str = "cluster";
 const LOCK_PATIENCE: Duration = Duration::from_secs(1);
 /// A killed process is gone within this time.
 const KILL_PATIENCE: Duration = Duration::from_secs(10);
+/// Between two checks of a process that its record is still there.
+const RECORD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Between two attempts to lock a record, or two looks at it.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -120,7 +125,8 @@ pub struct Processes {
 
 /// Keeps a process's record locked; dropping it says that the process is over.
 pub struct Registration {
-    file: File,
+    /// `None` once this is dropped. A thread shares it, and writes the record again if its file is deleted.
+    file: Arc<Mutex<Option<File>>>,
     record: ProcessRecord,
 }
 
@@ -128,9 +134,16 @@ impl Registration {
     /// Writes down how the process ends. One that is killed cannot.
     pub fn end(mut self, exit_code: u8) {
         self.record.exit_code = Some(exit_code);
-        if let Err(error) = write_record(&mut self.file, &self.record) {
+        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(Err(error)) = file.take().map(|mut file| write_record(&mut file, &self.record)) {
             tracing::warn!(%error, "cannot write down how this process ends");
         }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.file.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 }
 
@@ -178,6 +191,43 @@ impl Processes {
     /// Called by a role when it starts. Fails if it is running already, or should not run.
     pub fn register(&self, record: ProcessRecord) -> anyhow::Result<Registration> {
         std::fs::create_dir_all(&self.dir)?;
+        let file = Arc::new(Mutex::new(Some(self.lock_record(&record)?)));
+        let registration = Registration { file: file.clone(), record: record.clone() };
+        if self.is_stopped(&record.id) {
+            bail!("{} was stopped on purpose, and stays so until the next start of its cluster or node", record.id);
+        }
+
+        let processes = self.clone();
+        std::thread::Builder::new().name("record".into()).spawn(move || processes.keep_record(&record, &file))?;
+        Ok(registration)
+    }
+
+    /// Writes `record` again whenever its file is deleted, until its [`Registration`] is dropped. Without it nothing could stop the process.
+    fn keep_record(&self, record: &ProcessRecord, file: &Mutex<Option<File>>) {
+        loop {
+            std::thread::sleep(RECORD_CHECK_INTERVAL);
+            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            let Some(locked) = file.as_mut() else { return };
+            if locked.metadata().is_ok_and(|metadata| metadata.nlink() == 0) {
+                // Only `run/`: a cluster's directory that was deleted stays so, and then the record cannot be written either.
+                let _ = std::fs::create_dir(&self.dir);
+                if let Ok(new) = self.lock_record(record) {
+                    *locked = new;
+                }
+            }
+        }
+    }
+
+    /// If the records were deleted under a running cluster, gives its processes the time to write them again.
+    pub fn await_deleted_records(&self) {
+        let has_sockets = std::fs::read_dir(self.dir.with_file_name(SOCKETS_DIR)).is_ok_and(|mut entries| entries.next().is_some());
+        if has_sockets && self.find(CONTROL_PLANE).is_none() {
+            std::thread::sleep(4 * RECORD_CHECK_INTERVAL);
+        }
+    }
+
+    /// Writes `record`, and returns its locked file.
+    fn lock_record(&self, record: &ProcessRecord) -> anyhow::Result<File> {
         let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(self.record_file(&record.id))?;
         let deadline = Instant::now() + LOCK_PATIENCE;
         while !try_lock(&file, libc::LOCK_EX) {
@@ -186,14 +236,11 @@ impl Processes {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
-        write_record(&mut file, &record)?;
+        write_record(&mut file, record)?;
         // After a loss of power it tells what is to run again.
         file.sync_all()?;
         File::open(&self.dir)?.sync_all()?;
-        if self.is_stopped(&record.id) {
-            bail!("{} was stopped on purpose, and stays so until the next start of its cluster or node", record.id);
-        }
-        Ok(Registration { file, record })
+        Ok(file)
     }
 
     /// From now on nobody starts `id`, which may be [`CLUSTER`]. Call it before [`Processes::stop`].
@@ -345,6 +392,24 @@ mod tests {
         assert_eq!(processes.list().len(), 1);
         processes.forget("safekeeper-1");
         assert!(processes.list().is_empty());
+    }
+
+    #[test]
+    fn a_living_process_writes_its_deleted_record_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let processes = Processes::new(dir.path());
+        let registration = processes.register(record("safekeeper-1")).unwrap();
+        std::fs::rename(dir.path().join("run"), dir.path().join("deleted")).unwrap();
+        std::fs::remove_dir_all(dir.path().join("deleted")).unwrap();
+
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !processes.is_running("safekeeper-1") {
+            assert!(Instant::now() < deadline, "the record does not come back");
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        registration.end(3);
+        let ended = processes.find("safekeeper-1").unwrap();
+        assert_eq!((ended.running, ended.record.exit_code), (false, Some(3)));
     }
 
     #[test]

@@ -114,6 +114,7 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
 /// some processes running, and a repetition stops them.
 fn stop_all(processes: &Processes) -> anyhow::Result<()> {
     processes.keep_stopped(CLUSTER)?;
+    processes.await_deleted_records();
     processes.stop(CONTROL_PLANE, PATIENCE)?;
     for role in [Role::Compute, Role::Pageserver, Role::Safekeeper] {
         let running = processes.list().into_iter().filter(|process| process.running && process.record.role == role);
