@@ -65,7 +65,8 @@ pub enum CatalogError {
     BadName(String),
     /// Without it, `varve up` could never start the cluster again.
     #[error(
-        "the branch 'main' stays for as long as the cluster. For a fresh start beside it, make another branch with 'varve branch create'"
+        "the branch 'main' stays for as long as the cluster. For a fresh start beside it, make another branch with 'varve branch create'. \
+         On one machine, 'varve down --delete' deletes the whole cluster"
     )]
     MainStays,
     /// Somebody else was faster.

@@ -25,7 +25,7 @@ pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
             format!("the setting {name} = '{value}'")
         };
         let remedy = match source {
-            Source::Configuration => "change it in cluster.toml, or in each node.toml".to_owned(),
+            Source::Configuration => "change or remove it in cluster.toml, or in each node.toml".to_owned(),
             Source::AlterSystem => format!("change it with ALTER SYSTEM SET {name}, or drop it with ALTER SYSTEM RESET {name}"),
         };
         let message = format!("{what} is left out: {reason}; {remedy}, and restart the endpoint");

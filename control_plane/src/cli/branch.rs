@@ -24,7 +24,9 @@ use crate::cli::{Options, Session, confirm, print, print_json, print_table, spac
 use crate::restore::{Rename, Reset, Restore, Switched};
 use crate::window::Period;
 
-const KEEP_AS_HINT: &str = "With --keep-as NAME nothing is lost.";
+/// The end of the questions before a restore and a reset.
+const KEEP_AS_HINT: &str = "The branch also loses its replication slots, and passwords and ALTER SYSTEM go back to what they were. \
+    With --keep-as NAME, its present state stays as another branch.";
 
 /// Subcommands of `varve branch`.
 #[derive(Subcommand)]
