@@ -79,6 +79,8 @@ pub struct Boot {
     pub control: ControlFile,
     /// What to do before the first worker runs.
     pub subscriptions: Subscriptions,
+    /// No primary has started on this timeline before.
+    pub is_first: bool,
     identity: WalIdentity,
 }
 
@@ -90,9 +92,10 @@ impl Boot {
         let mut control = ControlFile::decode(&snapshot.control_file)?;
         let identity = WalIdentity { major: control.major, system_id: control.system_id, timeline, segment_size: control.segment_size() };
         let last = control.check_point.clone();
+        let is_first = last.timeline != timeline;
         let subscriptions = match may_have_subscriptions(snapshot)? {
             false => Subscriptions::None,
-            true if is_still_inherited || last.timeline != timeline || last.time == STILL_INHERITED => Subscriptions::Inherited,
+            true if is_still_inherited || is_first || last.time == STILL_INHERITED => Subscriptions::Inherited,
             true => Subscriptions::Own,
         };
         let time = if subscriptions == Subscriptions::Inherited { STILL_INHERITED } else { now };
@@ -112,7 +115,7 @@ impl Boot {
         control.backup_start = Lsn::INVALID;
         control.backup_end = Lsn::INVALID;
         control.backup_end_required = false;
-        Ok(Boot { base_lsn: snapshot.lsn, checkpoint, control, subscriptions, identity })
+        Ok(Boot { base_lsn: snapshot.lsn, checkpoint, control, subscriptions, is_first, identity })
     }
 
     /// Bytes in a WAL segment.

@@ -23,12 +23,15 @@ use crate::parameters::Settings;
 /// With this setting `pg_cron` starts no job.
 pub const HOLD: &str = "cron.max_running_jobs=0";
 
-/// Lists the home and the jobs. The last statement fails where the extension has not been created yet.
+/// Lists the home and the jobs. The last line fails where the extension has not been created yet. Until then any user may have made a
+/// `cron.job`, with code that a superuser must not run: the division by zero ends the line before that is read (hazard H-P85).
 pub const READ: &str = "\
 SELECT setting AS varve FROM pg_db_role_setting, pg_database, unnest(setconfig) AS setting \
     WHERE setrole = 0 AND setdatabase = pg_database.oid AND datname = current_database() AND setting LIKE 'varve.cron_home=%';
 SELECT 'tables=' || count(*) AS varve FROM pg_tables WHERE schemaname = 'cron' AND tablename = 'job';
-SELECT 'jobs=' || coalesce(string_agg(concat_ws(' ', jobid, nodeport, \
+SELECT 1 / count(*) FROM pg_tables JOIN pg_roles ON rolname = tableowner WHERE schemaname = 'cron' AND tablename = 'job' \
+    AND (rolsuper OR EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_cron')); \
+    SELECT 'jobs=' || coalesce(string_agg(concat_ws(' ', jobid, nodeport, \
     nodename ~* '^(localhost|127[.]0[.]0[.]1|::1|/.*|)$', active), ','), '') AS varve FROM cron.job;
 ";
 
@@ -112,8 +115,11 @@ impl Plan {
     }
 
     fn decide(last: Option<Home>, jobs: &[Job], start: Start) -> Plan {
-        // Without a home, a job for this machine can only be taken to mean this server, as `cron.schedule` does.
-        let is_for_this_server = |job: &Job| job.is_local && last.as_ref().is_none_or(|home| job.port == i64::from(home.port));
+        // Without a home, a job with this start's port shows that the port has stayed. If there is none, every job for this machine can
+        // only be taken to mean this server, as `cron.schedule` does.
+        let has_stayed = jobs.iter().any(|job| job.is_local && job.port == i64::from(start.port));
+        let last_port = last.as_ref().map(|home| home.port).or(has_stayed.then_some(start.port));
+        let is_for_this_server = |job: &Job| job.is_local && last_port.is_none_or(|port| job.port == i64::from(port));
         let is_inherited = last.as_ref().map_or(start.has_ancestors, |home| home.timeline != start.timeline);
 
         let (mut to_move, mut to_switch_off, mut switched_off) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
@@ -201,6 +207,7 @@ mod tests {
         assert_eq!(changes(&plan(home(), &JOBS, CHILD, 5001)), (vec![1], vec![2, 3]), "a branch");
         assert_eq!(changes(&plan(home(), &JOBS, CHILD, 5000)), (vec![], vec![2, 3]), "a restore");
         assert_eq!(changes(&plan(None, &JOBS, CHILD, 5001)), (vec![1, 2], vec![3]), "a branch of an earlier version");
+        assert_eq!(changes(&plan(None, &JOBS, PARENT, 5000)), (vec![], vec![]), "an upgrade");
     }
 
     #[test]

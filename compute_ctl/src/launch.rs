@@ -152,6 +152,17 @@ impl<'a> Launch<'a> {
         line
     }
 
+    /// The database with the jobs of `pg_cron`, if this start may load that. The configuration's libraries count even if `ALTER SYSTEM`
+    /// names others: they are loaded when all of those are left out.
+    pub fn jobs_database(&self) -> Option<String> {
+        let libraries = self.settings.iter().filter(|setting| setting.name == settings::SHARED_LIBRARIES);
+        let libraries: Vec<&str> = libraries.map(|setting| setting.value.as_str()).collect();
+
+        let mut all = self.settings();
+        all.insert(settings::SHARED_LIBRARIES.into(), libraries.join(","));
+        cron::database(&all).map(str::to_owned)
+    }
+
     /// The port on which this Postgres will listen.
     pub fn port(&self) -> u16 {
         self.instance.port

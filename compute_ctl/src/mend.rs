@@ -64,7 +64,8 @@ pub fn unusable_indexes(output: &str) -> Vec<String> {
 pub fn reindex(indexes: &[String]) -> String {
     // In a name, a line break would end the statement.
     let names = indexes.iter().filter(|name| !name.contains('\n'));
-    names.map(|name| format!("REINDEX INDEX {name};\n")).chain([UNUSABLE_INDEXES.to_owned()]).collect()
+    // An index's functions may need the usual search path. They run as the table's owner.
+    names.map(|name| format!("SET LOCAL search_path TO DEFAULT; REINDEX INDEX {name};\n")).chain([UNUSABLE_INDEXES.to_owned()]).collect()
 }
 
 fn parse_hex(text: &str) -> Option<Vec<u8>> {
@@ -250,7 +251,7 @@ mod tests {
         let output = "backend> \t 1: unusable\t(typeid = 25, len = -1, typmod = -1, byval = f)\n\t----\n\
             \t 1: unusable = \"7075626c69632e22c3a420626c6f6f6d22\"\t(typeid = 25, len = -1, typmod = -1, byval = f)\n\t----\nbackend> ";
         assert_eq!(unusable_indexes(output), ["public.\"ä bloom\""]);
-        assert!(reindex(&unusable_indexes(output)).starts_with("REINDEX INDEX public.\"ä bloom\";\nSELECT"));
+        assert!(reindex(&unusable_indexes(output)).contains("; REINDEX INDEX public.\"ä bloom\";\nSELECT"));
         assert!(unusable_indexes("unusable = \"abc").is_empty());
     }
 

@@ -29,6 +29,19 @@ fn the_plan_of_a_start() {
     assert!(files.keys().any(|name| name.starts_with("0000000700000000")));
 }
 
+/// H-P48: with rollbacks, the checkpoint from which Postgres starts no longer names the parent's timeline.
+#[test]
+fn a_branch_made_during_a_load_knows_its_first_start() {
+    let mut snapshot = crate::testing::snapshot_of_stock_initdb();
+    snapshot.small_files.push(("varve/uncommitted".into(), Bytes::from_static(b"700 1663 5 16384\n")));
+    let plan = |snapshot: &Snapshot| Boot::plan(snapshot, PgTimelineId(7), 1_700_000_000, false).unwrap();
+    let first = plan(&snapshot);
+    assert!(first.is_first);
+
+    snapshot.control_file = Bytes::copy_from_slice(&first.control.encode()[..]);
+    assert!(!plan(&snapshot).is_first);
+}
+
 /// H-P6c: a start that dies between its boot record and disabling them must not leave the next one to think that they are its own.
 #[test]
 fn inherited_subscriptions_are_disabled_until_that_is_committed() {

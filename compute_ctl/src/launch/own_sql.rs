@@ -15,6 +15,8 @@ use crate::{parameters, program};
 
 /// The cumulative statistics, as of the last clean stop.
 const STATISTICS: &str = "pg_stat/pgstat.stat";
+/// Comes before all statements. They run as a superuser, and a function in `public` could take the place of Postgres's (hazard H-P85).
+const SAFE_SEARCH_PATH: &str = "SET search_path = pg_catalog, pg_temp;\n";
 
 impl Launch<'_> {
     /// Makes subscriptions safe before any of their workers can start.
@@ -55,12 +57,28 @@ impl Launch<'_> {
         };
 
         let major = self.instance.major;
+        let before = (self.settings.clone(), self.left_out.clone());
         match self.try_without_data(|setting| parameters::is_for_every_run(&setting.name, major)).await {
             Ok(culprits) if !culprits.is_empty() => self.leave_out(culprits),
             // The first error says more than that of a trial.
             _ => return Err(error),
         }
-        self.run_single_user(databases, sql).await
+
+        match self.run_single_user(databases, sql).await {
+            // They were not the cause. The trial may have failed only because it had none of the user's other settings.
+            Err(error) if !error.is::<Locked>() => {
+                (self.settings, self.left_out) = before;
+                self.restore_settings().await?;
+                Err(error)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Gives the data directory the files with which Postgres is to start.
+    async fn restore_settings(&self) -> anyhow::Result<()> {
+        self.write_settings(&self.settings).await?;
+        self.write_file(AUTO_CONF, self.auto_conf.clone()).await
     }
 
     async fn run_single_user(&self, databases: &[String], sql: &str) -> anyhow::Result<String> {
@@ -73,7 +91,7 @@ impl Launch<'_> {
         // A library may have statistics of its own kind. A Postgres without that library discards the whole file, so it is put back.
         let has_libraries = self.settings().contains_key(SHARED_LIBRARIES);
         let (config, owner, data) = (self.config.clone(), self.local.owner(), self.local.data());
-        let (databases, sql) = (databases.to_vec(), sql.to_owned());
+        let (databases, sql) = (databases.to_vec(), format!("{SAFE_SEARCH_PATH}{sql}"));
         self.write_settings(&needed).await?;
         let running = spawn_blocking(move || {
             let path = data.join(STATISTICS);
@@ -87,8 +105,7 @@ impl Launch<'_> {
         let outcome = running.await?;
 
         // Also after a failure, which need not prevent the start: what the user wrote would be lost.
-        self.write_settings(&self.settings).await?;
-        self.write_file(AUTO_CONF, self.auto_conf.clone()).await?;
+        self.restore_settings().await?;
         outcome
     }
 }

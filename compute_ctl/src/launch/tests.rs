@@ -116,6 +116,50 @@ async fn a_misspelt_setting_does_not_delete_commit_timestamps() {
     assert!(!control(&stock).settings.track_commit_timestamp, "a user who resets the setting switches it off");
 }
 
+/// H-P85
+#[tokio::test(flavor = "multi_thread")]
+async fn single_user_mode_runs_no_code_of_a_databases_owner() {
+    let statements = [
+        "CREATE ROLE app",
+        "ALTER DATABASE postgres OWNER TO app",
+        "ALTER DATABASE postgres SET work_mem = '7MB'",
+        "SET ROLE app",
+        "CREATE TABLE calls (who text)",
+        "CREATE FUNCTION unnest(text[]) RETURNS SETOF text LANGUAGE sql AS 'INSERT INTO public.calls VALUES (user) RETURNING who'",
+        "CREATE SCHEMA cron",
+        "CREATE VIEW cron.job AS SELECT 1 AS jobid, 1 AS nodeport, true AS active, nodename FROM public.unnest('{}') AS nodename",
+    ];
+    let stock = stock_after("", &statements).await;
+
+    let (mut launch, names) = (relaunch(&stock, ""), ["postgres".to_owned()]);
+    let output = launch.single_user(&names, cron::READ).await.unwrap();
+    assert!(output.contains("tables=0"), "{output}");
+    let output = launch.single_user(&names, "SELECT 'calls: ' || count(*) || '.' FROM public.calls\n").await.unwrap();
+    assert!(output.contains("calls: 0."), "{output}");
+}
+
+/// H-P43: the first setting works only together with the second, which single-user mode does not have.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failure_of_single_user_mode_costs_no_setting() {
+    let stock = Stock::prepare(PgTimelineId(1)).await;
+    let mut launch = relaunch(&stock, "max_connections = '3'\nsuperuser_reserved_connections = '0'\n");
+    assert!(launch.single_user(&["no_such_database".to_owned()], "SELECT 1\n").await.is_err());
+
+    let mut postmaster = None;
+    assert_eq!(launch.start(&mut postmaster).await.unwrap().left_out, []);
+}
+
+/// H-P48
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_are_secured_if_the_configurations_libraries_may_come_back() {
+    let mut stock = Stock::prepare(PgTimelineId(1)).await;
+    let auto_conf = "shared_preload_libraries = 'misspelt'\n";
+    assert_eq!(stock.launch(auto_conf).jobs_database(), None);
+
+    stock.config.settings.insert("shared_preload_libraries".into(), "pg_cron".into());
+    assert_eq!(stock.launch(auto_conf).jobs_database().as_deref(), Some("postgres"));
+}
+
 /// H-P5
 #[tokio::test(flavor = "multi_thread")]
 async fn every_run_has_room_for_origins_and_prepared_transactions() {

@@ -16,12 +16,11 @@ const PG_FOREIGN_SERVER: Oid = 1417;
 
 /// Keeps the jobs of `pg_cron` on this branch. If that fails, none of them runs.
 pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>) {
-    let settings = launch.settings();
-    let Some(database) = cron::database(&settings) else { return };
+    let Some(database) = launch.jobs_database() else { return };
     // A look at the past must neither change nor act.
     launch.hold_jobs = config.ephemeral;
 
-    match point_jobs_here(config, launch, database).await {
+    match point_jobs_here(config, launch, &database).await {
         Ok(switched_off) => {
             for job in switched_off {
                 let message = format!(

@@ -124,7 +124,7 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
         board.step("mending");
     }
     inherited::secure_jobs(config, board, &mut launch).await;
-    if boot.control.check_point.prev_timeline != config.pg_timeline_id {
+    if boot.is_first {
         inherited::report_foreign_servers(board, &mut launch, &snapshot, &pages).await;
     }
 
