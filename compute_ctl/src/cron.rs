@@ -20,8 +20,8 @@ use types::TimelineId;
 
 use crate::parameters::Settings;
 
-/// With this setting `pg_cron` starts no job.
-pub const HOLD: &str = "cron.max_running_jobs=0";
+/// With this setting `pg_cron` starts no job: its launcher finds no database, and logs that every second (hazard H-P86).
+pub const HOLD: &str = "cron.database_name=varve_holds_all_jobs";
 
 /// Lists the home and the jobs. The last line fails where the extension has not been created yet. Until then any user may have made a
 /// `cron.job`, with code that a superuser must not run: the division by zero ends the line before that is read (hazard H-P85).

@@ -160,6 +160,25 @@ async fn jobs_are_secured_if_the_configurations_libraries_may_come_back() {
     assert_eq!(stock.launch(auto_conf).jobs_database().as_deref(), Some("postgres"));
 }
 
+/// H-P86. Another library stands in for `pg_cron`, which need not be installed.
+#[tokio::test(flavor = "multi_thread")]
+async fn held_jobs_are_hidden_from_their_launcher() {
+    let stock = Stock::prepare(PgTimelineId(1)).await;
+    let mut pg_config = std::process::Command::new(stock.config.postgres_dir.join("bin/pg_config"));
+    let libraries = String::from_utf8(pg_config.arg("--pkglibdir").output().unwrap().stdout).unwrap();
+    let library = stock.local.join("tmp/pg_cron.so");
+    std::os::unix::fs::symlink(format!("{}/auto_explain.so", libraries.trim()), &library).unwrap();
+
+    let auto_conf = format!("shared_preload_libraries = '{}'\ncron.database_name = 'postgres'\n", library.display());
+    let mut launch = relaunch(&stock, &auto_conf);
+    launch.hold_jobs = true;
+    let mut postmaster = None;
+    assert_eq!(launch.start(&mut postmaster).await.unwrap().left_out, []);
+
+    let found = "SELECT count(*) FROM pg_database WHERE datname = current_setting('cron.database_name')";
+    assert_eq!(value(&mut stock.connect("postgres").await, found).await, "0");
+}
+
 /// H-P5
 #[tokio::test(flavor = "multi_thread")]
 async fn every_run_has_room_for_origins_and_prepared_transactions() {
