@@ -94,10 +94,12 @@ fn clusters_of_two_majors_run_side_by_side() {
     let major = "SELECT current_setting('server_version_num')::int / 10000";
     let majors = [cluster.sql("main", major), beside(&["psql", "--", "-XAtc", major])];
     let refusal = beside(&["up", "--postgres-dir", &postgres_dir().display().to_string()]);
-    // As if the installation had been replaced where it is.
-    let settings = cluster.dir.with_file_name("beside").join("cluster.toml");
-    let replaced = std::fs::read_to_string(&settings).expect("settings").replace(&other, &postgres_dir().display().to_string());
-    std::fs::write(&settings, replaced).expect("settings");
+    // As if the installation had been replaced where it is. A change of the first file alone would be taken for a mistake.
+    for file in ["cluster.toml", "cluster.toml.good"] {
+        let settings = cluster.dir.with_file_name("beside").join(file);
+        let replaced = std::fs::read_to_string(&settings).expect("settings").replace(&other, &postgres_dir().display().to_string());
+        std::fs::write(&settings, replaced).expect("settings");
+    }
     beside(&["endpoint", "stop"]);
     let failure = beside(&["endpoint", "start"]);
     beside(&["down"]);
