@@ -123,17 +123,26 @@ fn a_slot_is_the_same_at_all_safekeepers_and_keeps_wal() {
     cluster.sql("main", "CREATE TABLE t (a int); SELECT pg_switch_wal()");
     cluster.sql("main", "CHECKPOINT; INSERT INTO t VALUES (1); SELECT pg_switch_wal()");
     cluster.sql("main", "CHECKPOINT; INSERT INTO t VALUES (2)");
-    let end = cluster.varve(&["lsn"]);
-    cluster.sql("main", "INSERT INTO t VALUES (3)");
     eventually("the slot holds WAL", || cluster.json(&["branch", "space", "main"])[0]["held_by"].to_string().contains("slot 'backup'"));
 
-    // Without files of its own it begins where the slot is, before the window.
-    with_slot("safekeeper-2", &["-D", &dir, "--endpos", &end, "--no-loop", "--synchronous"]);
-    let first = "000000010000000000000001";
-    assert!(Path::new(&dir).join(first).exists());
+    // Without files of its own it begins where the slot is, before the window. It reports its position only when it has caught up, and not
+    // when it ends, so its end lies in WAL that is not written yet.
+    let (source, received) = (follow(&cluster, "safekeeper-2"), dir.clone());
+    let receiver = std::thread::spawn(move || {
+        let until_end = ["--endpos", "0/5000000", "--no-loop", "--synchronous"];
+        as_postgres("pg_receivewal", &[&["-d", &source, "--slot", "backup", "-D", &received], &until_end[..]].concat())
+    });
     eventually("the slot moves", || command("safekeeper-1", "READ_REPLICATION_SLOT backup") != reserved);
+    let first = "000000010000000000000001";
     let fetched = format!("{dir}/fetched");
     eventually("its WAL goes", || !cluster.output(&["archive", "fetch", "main", first, &fetched]).status.success());
+    assert!(Path::new(&dir).join(first).exists());
+
+    for _ in 0..2 {
+        cluster.sql("main", "INSERT INTO t VALUES (3); SELECT pg_switch_wal()");
+    }
+    cluster.sql("main", "INSERT INTO t VALUES (4)");
+    receiver.join().expect("pg_receivewal ends");
 
     with_slot("safekeeper-3", &["--drop-slot"]);
     assert_eq!(command("safekeeper-1", "READ_REPLICATION_SLOT backup"), "||");
