@@ -9,10 +9,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
 
+use crate::role_log;
 use crate::roles::Role;
 
-/// At its next start a role begins a new log if the last one is longer; one old log stays beside it.
-const LOG_BYTES_MAX: u64 = 64 << 20;
 /// How much of a log's end is read for [`log_tail`], and how many lines of that are shown.
 const TAIL_BYTES: u64 = 8 << 10;
 const TAIL_LINES: usize = 8;
@@ -44,7 +43,7 @@ pub fn spawn_role(role: Role, arguments: &[&str], log: &Path) -> anyhow::Result<
 }
 
 fn open_log(log: &Path) -> anyhow::Result<File> {
-    if std::fs::metadata(log).is_ok_and(|metadata| metadata.len() > LOG_BYTES_MAX) {
+    if std::fs::metadata(log).is_ok_and(|metadata| metadata.len() > role_log::BYTES_MAX) {
         std::fs::rename(log, log.with_extension("old")).with_context(|| format!("cannot move {} away", log.display()))?;
     }
     let file = OpenOptions::new().create(true).append(true).open(log).with_context(|| format!("cannot write {}", log.display()))?;

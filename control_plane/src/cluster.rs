@@ -41,6 +41,8 @@ pub const KEY_FILE: &str = "auth.key";
 pub const PUBLIC_KEYS_FILE: &str = "auth.keys";
 /// A process's configuration, in its directory.
 pub const CONFIG_FILE: &str = "config.toml";
+/// A process's log, in its directory.
+pub const LOG_FILE: &str = "log";
 /// The user that runs Postgres unless the settings name another.
 pub const POSTGRES_USER: &str = "postgres";
 /// The folder below DIR that is the object store of a cluster without another one.
@@ -235,7 +237,7 @@ impl Cluster {
 
     /// The log of the process `id`, which is not the control plane.
     pub fn process_log(&self, id: &str) -> PathBuf {
-        self.process_dir(id).join("log")
+        self.process_dir(id).join(LOG_FILE)
     }
 
     /// The management API's address for clients.

@@ -26,7 +26,8 @@ const NODE_LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest that a compute outlives its node to end its processes: its disk may hang.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-fn log_file(cluster_dir: &Path) -> PathBuf {
+/// The log of the control plane that `varve up` starts.
+pub fn log_file(cluster_dir: &Path) -> PathBuf {
     cluster_dir.join("control-plane.log")
 }
 
@@ -90,6 +91,8 @@ pub fn end_with_node(cluster_dir: &Path) -> anyhow::Result<()> {
     let local_dir = Processes::new(cluster_dir).list().into_iter().find(is_own).map(|own| own.record.local_dir);
 
     let watch = move || {
+        // A role that was stopped with SIGSTOP would never notice. The kernel wakes it when its parent ends.
+        let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::CONT));
         while std::os::unix::process::parent_id() == node {
             std::thread::sleep(NODE_LOOK_INTERVAL);
         }

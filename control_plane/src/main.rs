@@ -18,6 +18,7 @@
 //!   cluster_deletion       deletes a cluster, and nothing else
 //! processes
 //!   restarts               when a process that died is started again (pure)
+//!   role_log               keeps a running role's log within bounds
 //!   background             starts this program as a role in the background
 //!   processes              which processes run, and which were stopped on purpose
 //!   own_files              a role writes its token and configuration again if they are deleted
@@ -109,6 +110,7 @@ mod processes;
 mod restarts;
 mod restore;
 mod retention;
+mod role_log;
 mod roles;
 mod server;
 mod settings;
@@ -175,7 +177,7 @@ enum Command {
     /// List the members of the WAL quorum, and replace one that lost its disk.
     #[command(subcommand, after_long_help = SAFEKEEPER_ROLE_HELP)]
     Safekeeper(cli::safekeeper::Safekeeper),
-    /// Check the WAL archive in the object store.
+    /// Check and read the WAL archive in the object store, and list its replication slots.
     #[command(subcommand)]
     Archive(cli::archive::Archive),
     /// Print a script that completes commands and options in a shell, for example: source <(varve completion bash)

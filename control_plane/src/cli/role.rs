@@ -14,12 +14,12 @@ use tokio_util::sync::CancellationToken;
 use wire::text_file::Toml;
 
 use crate::cli::{Options, exit_with};
-use crate::cluster::{Cluster, SOCKETS_DIR};
+use crate::cluster::{Cluster, LOG_FILE, SOCKETS_DIR};
 use crate::hosts::agent;
 use crate::hosts::config::{NodeConfig, keep_good_copy};
 use crate::processes::{CLUSTER, ProcessRecord, Processes, Registration};
 use crate::roles::{CONTROL_PLANE, Role};
-use crate::{api, control_plane_process, own_files, server, settings};
+use crate::{api, control_plane_process, own_files, role_log, server, settings};
 
 /// Descriptors that a node and a pageserver ask for.
 const OPEN_FILES: u64 = 65_536;
@@ -145,6 +145,7 @@ fn run_control_plane(dir: &Path) -> anyhow::Result<()> {
     cluster.check_local()?;
     let record = ProcessRecord::own(CONTROL_PLANE, Role::ControlPlane, "", &cluster.settings.api, &cluster.dir);
     let registration = register(&cluster.dir, record)?;
+    role_log::keep_rotating(control_plane_process::log_file(&cluster.dir))?;
     let Ended { outcome, .. } = run_until_signalled(Role::ControlPlane, |shutdown| server::run(cluster, shutdown));
     registration.end(exit_code(&outcome));
     outcome
@@ -190,6 +191,7 @@ impl RoleArguments {
         let processes = Processes::new(cluster_dir);
         let registration = register(cluster_dir, record)?;
         own_files::keep(cluster_dir, &[&self.config, &token_file])?;
+        role_log::keep_rotating(cluster_dir.join(&id).join(LOG_FILE))?;
         if settings::read(cluster_dir).is_ok_and(|settings| settings.node.is_some()) {
             control_plane_process::end_with_node(cluster_dir)?;
         } else if role != Role::Compute {

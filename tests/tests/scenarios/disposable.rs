@@ -219,3 +219,16 @@ fn jobs_of_pg_cron_stay_on_their_branch() {
     cluster.varve(&["endpoint", "restart"]);
     assert_eq!(cluster.sql("main", jobs), "1 t t, 2 t t");
 }
+
+#[test]
+fn a_stopped_role_does_not_outlive_its_node() {
+    harness::in_own_network(async {
+        let mut hosts = harness::Hosts::start_on_loopback(3);
+        let record = std::fs::read(hosts.dir(1).join("run/safekeeper-1.json")).expect("a record");
+        let pid = serde_json::from_slice::<serde_json::Value>(&record).expect("JSON")["pid"].as_i64().expect("a pid") as i32;
+
+        signal(pid, libc::SIGSTOP);
+        hosts.end(1, libc::SIGKILL);
+        eventually("the safekeeper has ended", || !is_alive(pid));
+    });
+}
