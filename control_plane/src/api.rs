@@ -86,6 +86,14 @@ struct DeleteQuery {
     keep_children: bool,
 }
 
+/// How the status is collected. Other parameters are ignored, as they were before there was this one.
+#[derive(Deserialize, IntoParams)]
+struct StatusQuery {
+    /// Make a request to the object store first, and wait up to 10 seconds for it.
+    #[serde(default)]
+    check_store: bool,
+}
+
 /// One of a branch's computes.
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -201,8 +209,11 @@ async fn metrics(app: AppState) -> Result<String, ApiError> {
 }
 
 /// Everything that runs, and how far each timeline has come.
-#[utoipa::path(get, path = "/v1/status", responses((status = 200, body = ClusterStatus), (status = 401, body = ErrorBody)))]
-async fn status(_: Admin, State(state): Shared) -> Answer<ClusterStatus> {
+#[utoipa::path(get, path = "/v1/status", params(StatusQuery), responses((status = 200, body = ClusterStatus), (status = 401, body = ErrorBody)))]
+async fn status(_: Admin, State(state): Shared, Query(query): Query<StatusQuery>) -> Answer<ClusterStatus> {
+    if query.check_store {
+        return status::collect_with_store(&state).await.map(Json);
+    }
     status::collect(&state).await.map(Json)
 }
 

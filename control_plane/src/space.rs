@@ -5,7 +5,6 @@
 pub mod usage;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use axum::http::StatusCode;
 use bucket::BucketError;
@@ -22,8 +21,6 @@ use crate::state::SharedState;
 
 /// Timelines that are asked for at the same time.
 const PARALLEL: usize = 8;
-/// Longest wait for the object store's first answer.
-const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What one branch holds, without its ancestors.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -54,7 +51,7 @@ pub struct BranchSpace {
 
 /// The space of all branches, deleted parents included, or that of one branch followed by its deleted ancestors.
 pub async fn collect(state: &SharedState, name: Option<&str>) -> Result<Vec<BranchSpace>, ApiError> {
-    check_store(state).await?;
+    state.check_store().await.map_err(unknown)?;
     match name {
         None => of_cluster(state).await,
         Some(name) => of_branch(state, name).await,
@@ -84,17 +81,6 @@ async fn of_branch(state: &SharedState, name: &str) -> Result<Vec<BranchSpace>, 
     let folders_of = |branch: &&Branch| ["timelines", "wal", "slots"].map(|kind| format!("{kind}/{}/", branch.timeline_id));
     let usage = list(state, &branches.iter().flat_map(folders_of).collect::<Vec<_>>()).await?;
     describe_all(state, &catalog, &usage, &branches).await
-}
-
-/// Fails unless the object store answers and has this cluster. One that is not mounted lists nothing, without an error.
-async fn check_store(state: &SharedState) -> Result<(), ApiError> {
-    let folder = format!("{}/catalog/", state.catalog.get().await?.tenant_id);
-    let listed = bucket::within(&*state.bucket, STORE_TIMEOUT, state.bucket.list(&folder, 1)).await;
-    if listed.flatten().map_err(unknown)?.is_empty() {
-        let reason = format!("the object store {} has no catalog of this cluster. Check that it is mounted", state.bucket.address());
-        return Err(unknown(BucketError::Unavailable(reason)));
-    }
-    Ok(())
 }
 
 fn unknown(error: BucketError) -> ApiError {

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use bucket::Bucket;
+use bucket::{Bucket, BucketError};
 use tokio::sync::Notify;
 use wire::http::ApiError;
 use wire::problems::Problems;
@@ -15,6 +16,9 @@ use crate::hosts::node::Node;
 use crate::lag::Lags;
 use crate::processes::Processes;
 use crate::storage::Storage;
+
+/// Longest wait for the object store's answer to a check.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a running control plane.
 pub struct SharedState {
@@ -70,6 +74,17 @@ impl SharedState {
             lags: Mutex::default(),
             process_locks: Mutex::default(),
         })
+    }
+
+    /// Fails unless the object store answers and has this cluster. One that is not mounted lists nothing, without an error.
+    pub async fn check_store(&self) -> Result<(), BucketError> {
+        let folder = format!("{}/catalog/", self.cluster.settings.tenant_id);
+        let listed = bucket::within(&*self.bucket, STORE_TIMEOUT, self.bucket.list(&folder, 1)).await??;
+        if listed.is_empty() {
+            let reason = format!("the object store {} has no catalog of this cluster. Check that it is mounted", self.bucket.address());
+            return Err(BucketError::Unavailable(reason));
+        }
+        Ok(())
     }
 
     /// The window of history that the cluster should have.

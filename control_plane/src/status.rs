@@ -119,13 +119,29 @@ fn fill_in(object: &mut Value, defaults: Value) {
 
 /// Asks all processes at the same time. Whoever does not answer is a problem in the list, not an error.
 pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
+    collect_with(state, Findings::default()).await
+}
+
+/// As [`collect`], after a request to the object store. An idle cluster makes few of its own, and learns late that the store is away.
+pub async fn collect_with_store(state: &SharedState) -> Result<ClusterStatus, ApiError> {
+    let mut findings = Findings::default();
+    if state.catalog.exists().await
+        && let Err(error) = state.check_store().await
+    {
+        let process = state.node.as_ref().map_or("cluster", |node| &node.entry.name);
+        findings.add(process, store_outage::STORE_AWAY, "", error.to_string());
+    }
+    collect_with(state, findings).await
+}
+
+async fn collect_with(state: &SharedState, mut findings: Findings) -> Result<ClusterStatus, ApiError> {
     let catalog = state.catalog.get().await.ok();
     let asking_storage = async {
         catalog.as_ref()?;
         Some(tokio::join!(state.storage.safekeeper_reports(), state.storage.pageserver_report()))
     };
     let (MachineStatus { processes, problems }, storage) = tokio::join!(machine_status::collect_all(state), asking_storage);
-    let mut findings = Findings(problems);
+    findings.0.extend(problems);
     let nodes = state.node.as_ref().map(|node| judge_nodes(&node.view(), &mut findings)).unwrap_or_default();
     let mut timelines = Vec::new();
     let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.wal_segment_size);

@@ -7,10 +7,10 @@ use serde::Serialize;
 
 use crate::advice::Deployment;
 use crate::cli::{Options, Session, print, print_json};
-use crate::cluster::{Cluster, FREE_BYTES_MIN};
+use crate::cluster::{Cluster, FREE_BYTES_MIN, POSTGRES_USER};
 use crate::processes::{CLUSTER, Processes};
 use crate::status::ClusterStatus;
-use crate::{local_dirs, mistakes, postgres, restarts};
+use crate::{local_dirs, mistakes, postgres, restarts, settings};
 
 /// With fewer free inodes, Postgres's next data directory may have no room.
 const FREE_FILES_MIN: u64 = 5000;
@@ -41,7 +41,12 @@ pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let mut outcomes = Vec::new();
     let mut report = |what: &str, outcome: Outcome| outcomes.push((what.to_owned(), outcome));
     match Cluster::open(&options.dir) {
-        Err(error) => report("cluster", Outcome::Trouble(format!("{error:#}"))),
+        Err(error) => {
+            report("cluster", Outcome::Trouble(format!("{error:#}")));
+            if !Cluster::exists(&options.dir) {
+                check_before_first_start(&mut report);
+            }
+        }
         Ok(cluster) => {
             report("cluster", Outcome::Ok(cluster.dir.display().to_string()));
             check_machine(&cluster, &mut report);
@@ -67,6 +72,16 @@ pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
     Ok(if checks.iter().all(|check| check.ok) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// What `varve up` would find on this machine.
+fn check_before_first_start(report: &mut impl FnMut(&str, Outcome)) {
+    let postgres = match settings::user_ids(POSTGRES_USER).and_then(|user| postgres::find(user, None)) {
+        Ok(found) => Outcome::Ok(format!("{} in {}", found.version.printed, found.dir.display())),
+        Err(error) => Outcome::Trouble(format!("{error:#}")),
+    };
+    report("Postgres", postgres);
+    report("FUSE", judge_fuse(compute_ctl::fuse_available(), Path::new("/dev/fuse").exists(), "auto", Deployment::OneMachine));
+}
+
 fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
     // Otherwise it is a node whose roles need none.
     if !cluster.settings.postgres_dir.as_os_str().is_empty() {
@@ -90,7 +105,9 @@ fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
 
 /// Reports the cluster's problems, or, if the control plane does not answer, what can be told without it.
 fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
-    let status = Session::connect(options).and_then(|session| session.wait(session.api.get::<ClusterStatus>("/v1/status", &[])));
+    let query = [("check_store", "true".to_owned())];
+    let status =
+        Session::connect(options).and_then(|session| Ok(session.block_on(session.api.get::<ClusterStatus>("/v1/status", &query))?));
     let error = match status {
         Ok(status) => {
             report("processes", Outcome::Ok(format!("{} running", status.processes.iter().filter(|process| process.running).count())));

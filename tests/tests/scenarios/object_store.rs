@@ -62,6 +62,7 @@ fn an_outage_is_one_problem_and_a_deletion_that_it_fails_does_not_happen() {
     let (store, away) = (cluster.dir.join("objects"), cluster.dir.join("away"));
     std::fs::rename(&store, &away).expect("a folder");
 
+    assert_eq!(cluster.refused(&["doctor"]).0, 1, "before any job has failed");
     let (_, message) = cluster.refused(&["branch", "delete", "dev"]);
     assert!(message.contains(store.to_str().expect("a path")), "{message}");
     cluster.sql("main", "INSERT INTO t VALUES (2)");
