@@ -65,7 +65,7 @@ pub async fn set_for_cluster(state: &SharedState, window: Period) -> Result<Peri
     }
 
     if has_data {
-        reconciler::reconcile_and_report(state).await.map_err(reconciler::only_noted)?;
+        reconciler::finish_for_cluster(state).await?;
     }
     of_cluster(state)
 }

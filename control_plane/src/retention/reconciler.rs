@@ -107,10 +107,32 @@ pub async fn set_window(backend: &impl Backend, name: &str, seconds: Option<u64>
     all_done(apply(backend, |catalog| in_lineage(super::updates(catalog, cluster_seconds))).await).map_err(only_noted)
 }
 
-/// The first step of changing the cluster's window: timelines that have it as a number get the longer of the two. [`reconcile`] is the last.
+/// The first step of changing the cluster's window: timelines that have it as a number get the longer of the two.
 pub async fn extend_for_cluster(backend: &impl Backend, seconds_now: u64, seconds_next: u64) -> Result<(), ApiError> {
     let longer = seconds_now.max(seconds_next);
-    all_done(apply(backend, |catalog| super::extensions(catalog, catalog, longer)).await).map_err(not_changed)
+    let failures = apply(backend, |catalog| super::extensions(catalog, catalog, longer)).await.map_err(not_changed)?;
+    if let Some(error) = failures.values().find(|error| error.code == UNREACHABLE) {
+        return Err(not_changed(error.clone()));
+    }
+
+    // A timeline that follows only the cluster's window needs nothing for a shorter one. If it is damaged, it must not keep a full
+    // store from being relieved.
+    let catalog = backend.catalog().await?;
+    let needed = super::extensions(&catalog, &catalog, longer);
+    let is_harmless = |id: &TimelineId| seconds_next <= seconds_now && needed.get(id).is_none_or(|wanted| wanted.seconds.is_none());
+    let Some((id, error)) = failures.into_iter().find(|(id, _)| !is_harmless(id)) else { return Ok(()) };
+
+    let name = catalog.branches.get(id).map_or("", |timeline| timeline.name_for_users());
+    let message = format!("the branch '{name}' cannot be prepared for the new one, and has to be repaired or deleted first: {error}");
+    Err(not_changed(ApiError { message, ..error }))
+}
+
+/// The last step of changing the cluster's window. A timeline that the pageserver refuses is only a problem: it keeps too much.
+pub async fn finish_for_cluster(state: &SharedState) -> Result<(), ApiError> {
+    match reconcile_and_report(state).await {
+        Err(error) if error.code == UNREACHABLE => Err(only_noted(error)),
+        _ => Ok(()),
+    }
 }
 
 /// As [`reconcile`]. What fails is a problem of the cluster until a later call has done it.
@@ -220,6 +242,6 @@ fn not_changed(error: ApiError) -> ApiError {
 }
 
 /// Adds to an error that the catalog, or the cluster's configuration, has the new window all the same.
-pub fn only_noted(error: ApiError) -> ApiError {
+fn only_noted(error: ApiError) -> ApiError {
     ApiError { message: format!("the new window is noted, and counts only once the pageserver has it: {error}"), ..error }
 }

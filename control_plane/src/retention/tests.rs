@@ -42,6 +42,8 @@ struct World {
     requests: Cell<usize>,
     /// While set, the pageserver answers nobody. Counts the requests to it.
     unanswered: Cell<Option<usize>>,
+    /// A timeline that the pageserver cannot open.
+    damaged: Option<TimelineId>,
     model: BTreeMap<String, ModelBranch>,
     /// The end of all WAL. It only grows, so each timeline ends after its beginning.
     end_lsn: u64,
@@ -61,6 +63,9 @@ impl Backend for World {
     }
 
     async fn set_retention(&self, id: TimelineId, retention: Retention) -> Result<(), ApiError> {
+        if self.damaged == Some(id) {
+            return Err(ApiError::internal("its manifest is damaged"));
+        }
         if let Some(count) = self.unanswered.get() {
             self.unanswered.set(Some(count + 1));
             return Err(ApiError::unavailable("storage_unreachable", "no answer"));
@@ -87,6 +92,7 @@ impl World {
             steps_left: Cell::new(usize::MAX),
             requests: Cell::new(0),
             unanswered: Cell::new(None),
+            damaged: None,
             model: [(MAIN.to_owned(), model)].into(),
             end_lsn: 1000,
         }
@@ -335,6 +341,21 @@ fn without_a_pageserver_each_attempt_waits_once_and_only_the_first_writes_the_ca
         assert_eq!(run(reconciler::reconcile(&world, 100)).unwrap().len(), 3);
     }
     assert_eq!((world.unanswered.take(), world.requests.get()), (Some(5), 1));
+    world.check_settled();
+}
+
+#[test]
+fn a_damaged_branch_allows_a_shorter_window_of_the_cluster_and_is_named_when_it_prevents_a_longer_one() {
+    let mut world = World::new();
+    let now = world.now();
+    world.create("dev", MAIN, now, None);
+    world.damaged = Some(world.branch("dev").timeline_id);
+    assert!(run(reconciler::set_window(&world, "dev", Some(1000), 100)).is_err());
+
+    run(world.set_cluster_window(10)).unwrap();
+    assert!(run(world.set_cluster_window(1000)).unwrap_err().message.contains("'dev'"));
+
+    world.damaged = None;
     world.check_settled();
 }
 
