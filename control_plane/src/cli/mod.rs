@@ -20,9 +20,10 @@ pub mod spelling;
 pub mod status;
 mod timestamp;
 pub mod up;
+mod waiting;
 
 use std::fmt::Display;
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, IsTerminal as _, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -129,9 +130,12 @@ impl Session {
         self.runtime.block_on(work)
     }
 
-    /// Waits for a call of the API.
+    /// Waits for a call of the API. If that takes long, a person at a terminal is told what is wrong in the cluster.
     pub fn wait<T>(&self, call: impl Future<Output = Result<T, CallError>>) -> anyhow::Result<T> {
-        Ok(self.runtime.block_on(call)?)
+        if std::io::stderr().is_terminal() {
+            return Ok(self.block_on(waiting::with_reports(&self.api, |line| warn(line), call))?);
+        }
+        Ok(self.block_on(call)?)
     }
 }
 

@@ -11,7 +11,7 @@ use serde::Serialize;
 use types::Major;
 
 use crate::catalog::MAIN;
-use crate::cli::{Options, Session, confirm, duration, print, print_json, warn};
+use crate::cli::{Options, Session, confirm, duration, print, print_json, waiting, warn};
 use crate::cluster::{Cluster, NewCluster, history_in};
 use crate::endpoints::Endpoint;
 use crate::processes::{Process, Processes};
@@ -66,13 +66,16 @@ impl Up {
         spinner.set_message("starting the safekeepers and the pageserver");
         let session = Session::new(cluster)?;
         session.block_on(control_plane_process::start(&session.cluster))?;
-        let status = session.wait(session.api.post::<ClusterStatus>("/v1/up", &()))?;
+
+        // Also without a terminal: a start that hangs in CI should leave its reason in the log.
+        let report = |line: &str| spinner.suspend(|| warn(line));
+        let status: ClusterStatus = session.block_on(waiting::with_reports(&session.api, report, session.api.post("/v1/up", &())))?;
         let dead_safekeepers = status.processes.iter().filter(|process| !process.running && process.record.role == Role::Safekeeper);
         for process in dead_safekeepers {
             warn(format_args!("{} does not start, and the cluster goes on without it: 'varve status' tells why", process.record.id));
         }
         spinner.set_message("starting Postgres");
-        let main = start_endpoints(&session)?;
+        let main = session.block_on(waiting::with_reports(&session.api, report, start_endpoints(&session)))?;
         spinner.finish_and_clear();
         let ready = Ready { api: session.cluster.api_url(), connection_string: main.connection_string, dir: session.cluster.dir.clone() };
         if options.json {
@@ -162,18 +165,18 @@ impl Up {
 
 /// Starts `main`, and whatever else ran before 'varve down'. Only `main` must succeed; what is wrong with another one stays a problem of
 /// the cluster.
-fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
+async fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
     let start = async |branch: &str, replica: bool| {
         let path = format!("/v1/endpoints/{}/start?replica={replica}", branch_name::encode(branch));
         session.api.post::<Endpoint>(&path, &()).await
     };
-    let endpoints: Vec<Endpoint> = session.wait(session.api.get("/v1/endpoints", &[]))?;
+    let endpoints: Vec<Endpoint> = session.api.get("/v1/endpoints", &[]).await?;
     let others = endpoints.iter().filter(|endpoint| endpoint.should_run && (endpoint.replica || endpoint.branch != MAIN));
     let starting_others = futures::stream::iter(others).for_each_concurrent(PARALLEL, async |endpoint| {
         if let Err(error) = start(&endpoint.branch, endpoint.replica).await {
             warn(format_args!("{error}"));
         }
     });
-    let (main, ()) = session.block_on(async { tokio::join!(start(MAIN, false), starting_others) });
+    let (main, ()) = tokio::join!(start(MAIN, false), starting_others);
     Ok(main?)
 }

@@ -3,6 +3,7 @@
 //! A command has no key that nodes know, and needs none: a node reads the roster whenever it turns a caller away, since that may be a new
 //! node. It believes only the object store, and asks that at most once a second.
 
+use std::io::Write as _;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -27,6 +28,10 @@ pub async fn announce(before: &Roster, after: &Roster) {
     let keys = |roster: &Roster| (roster.key_generation, roster.key_generation_min);
     let has_nodes = after.nodes.iter().any(|node| node.key.is_some());
     if !call_nodes(after).await && has_nodes && keys(before) != keys(after) {
+        // Only commands announce, and they have no log. If this cannot be written, there is nowhere else to say it.
+        let seconds = ROSTER_INTERVAL.as_secs();
+        let _ =
+            writeln!(std::io::stderr(), "varve: no node can be reached from here: waiting {seconds} s, until they have polled the store");
         sleep(ROSTER_INTERVAL).await;
     }
 }

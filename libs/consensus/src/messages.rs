@@ -140,7 +140,7 @@ pub enum Refusal {
     #[error("a malformed request: {0}")]
     Malformed(&'static str),
     /// The disk is nearly full (decided by the driver, not by the state machine).
-    #[error("no disk space for more WAL")]
+    #[error("no disk space for more WAL: make room on its disk, or lower the safekeepers' disk_reserve_bytes")]
     DiskFull,
     /// This timeline's WAL takes too much of the disk for what is left to all others (decided by the driver as well).
     #[error(

@@ -1,5 +1,8 @@
 //! Whatever dies comes back by itself, and what somebody stopped does not.
 
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
+
 use harness::{Cluster, eventually, query};
 use serde_json::Value;
 
@@ -69,4 +72,21 @@ fn a_process_that_fails_again_and_again_is_named() {
     cluster.varve(&["up"]);
     cluster.varve(&["branch", "create", "old"]);
     eventually("all of it is deleted", || cluster.problems() == "[]");
+}
+
+#[test]
+fn a_start_that_waits_says_what_for() {
+    let cluster = Cluster::start(&[]);
+    cluster.varve(&["down"]);
+    let file = cluster.dir.join("cluster.toml");
+    let section = "[configuration.safekeeper]\n";
+    let settings = std::fs::read_to_string(&file).expect("settings");
+    std::fs::write(&file, settings.replace(section, &format!("{section}disk_reserve_bytes = {}\n", i64::MAX))).expect("settings");
+
+    let mut command = Command::new(harness::varve_binary());
+    let mut up = command.arg("--dir").arg(&cluster.dir).arg("up").stderr(Stdio::piped()).spawn().expect("varve runs");
+    let mut lines = BufReader::new(up.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+    let is_named = lines.any(|line| line.contains("still waiting") && line.contains("disk_reserve_bytes"));
+    up.kill().and_then(|()| up.wait()).expect("a child");
+    assert!(is_named);
 }
