@@ -14,7 +14,7 @@ use serde::Serialize;
 use types::Lsn;
 
 use crate::catalog_store::CatalogStore;
-use crate::cli::{Options, exit_with, print, print_json, warn};
+use crate::cli::{Options, block_on, exit_with, print, print_json, print_table, warn};
 use crate::settings::StoreLocation;
 
 /// The file is not archived. For Postgres that is the end of the WAL.
@@ -27,6 +27,12 @@ const EXIT_STOP_RECOVERY: u8 = 200;
 pub enum Archive {
     /// Read a branch's whole WAL archive back, and check every record.
     Verify {
+        /// The branch.
+        #[arg(default_value = "main")]
+        branch: String,
+    },
+    /// List the physical replication slots that the safekeepers have for a branch, and from where on they keep WAL.
+    Slots {
         /// The branch.
         #[arg(default_value = "main")]
         branch: String,
@@ -54,6 +60,14 @@ struct Verified {
     records: u64,
 }
 
+/// What `varve archive slots --json` prints for each slot.
+#[derive(Serialize)]
+struct Slot {
+    name: String,
+    /// The oldest WAL that it needs; `None` until a reader has streamed with it.
+    restart_lsn: Option<Lsn>,
+}
+
 /// What `varve archive fetch --json` prints.
 #[derive(Serialize)]
 struct Fetched<'a> {
@@ -70,6 +84,7 @@ impl Archive {
     pub fn run(self, options: &Options) -> ExitCode {
         match self {
             Archive::Verify { branch } => exit_with(block_on(verify(options, branch)).map(|()| ExitCode::SUCCESS)),
+            Archive::Slots { branch } => exit_with(block_on(list_slots(options, &branch)).map(|()| ExitCode::SUCCESS)),
             Archive::Fetch { branch, file, path } => block_on(fetch(options, &branch, &file, path.as_deref().unwrap_or(file.as_ref())))
                 .unwrap_or_else(|error| {
                     warn(format_args!("{error:#}"));
@@ -77,10 +92,6 @@ impl Archive {
                 }),
         }
     }
-}
-
-fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
 
 /// The cluster's archive, and the timelines that hold the WAL of the branch `name`.
@@ -115,6 +126,18 @@ async fn verify(options: &Options, branch: String) -> anyhow::Result<()> {
         return print_json(&Verified { branch, start_lsn, end_lsn, segments, records });
     }
     print(format_args!("The archive of '{branch}' is whole from {start_lsn} to {end_lsn}: {segments} full segments, {records} records."))
+}
+
+async fn list_slots(options: &Options, branch: &str) -> anyhow::Result<()> {
+    let (archive, lineage) = open(options, branch).await?;
+    let Some(own) = lineage.stretches.last() else { unreachable!("a lineage ends with its branch") };
+    let slots = archive.slots(own.timeline_id).await?.into_iter();
+
+    if options.json {
+        return print_json(&slots.map(|(name, restart_lsn)| Slot { name, restart_lsn }).collect::<Vec<_>>());
+    }
+    let rows = slots.map(|(name, lsn)| vec![name, lsn.map(|lsn| lsn.to_string()).unwrap_or_default()]);
+    print_table(&["SLOT", "KEEPS WAL FROM"], &rows.collect::<Vec<_>>())
 }
 
 async fn fetch(options: &Options, branch: &str, file: &str, path: &Path) -> anyhow::Result<ExitCode> {

@@ -119,6 +119,8 @@ fn a_slot_is_the_same_at_all_safekeepers_and_keeps_wal() {
     assert_eq!(command("safekeeper-1", "CREATE_REPLICATION_SLOT backup PHYSICAL (RESERVE_WAL)"), "backup|0/0||");
     with_slot("safekeeper-2", &["--create-slot", "--if-not-exists"]);
     let reserved = command("safekeeper-3", "READ_REPLICATION_SLOT backup");
+    let listed = &cluster.json(&["archive", "slots"])[0];
+    assert!(listed["name"] == "backup" && reserved.contains(listed["restart_lsn"].as_str().expect("an LSN")), "{listed}");
 
     cluster.sql("main", "CREATE TABLE t (a int); SELECT pg_switch_wal()");
     cluster.sql("main", "CHECKPOINT; INSERT INTO t VALUES (1); SELECT pg_switch_wal()");
