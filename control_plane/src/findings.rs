@@ -59,7 +59,12 @@ impl Findings {
                 None => texts.push((text, vec![process])),
             }
         }
-        texts.into_iter().map(|(text, processes)| format!("{}{text}", processes.join(", "))).collect()
+
+        let sentence = |(text, processes): (String, Vec<&str>)| {
+            let needs_singular = processes.len() > 1 && text.starts_with(' ') && !text.starts_with(" (");
+            format!("{}{}{text}", if needs_singular { "each of " } else { "" }, processes.join(", "))
+        };
+        texts.into_iter().map(sentence).collect()
     }
 }
 
@@ -74,8 +79,12 @@ mod tests {
             findings.add(node, "x", "abc", "no room");
         }
         findings.add("pageserver", "x", "", "it lags");
+        findings.add("safekeeper-1", "x", "", "it lags");
         findings.add("pageserver", "x", "abc", "'main' is stuck");
         let words = findings.in_words(&[("abc".to_owned(), "main")].into());
-        assert_eq!(words, ["safekeeper-1, safekeeper-2 ('main'): no room", "pageserver lags", "pageserver: 'main' is stuck"]);
+        assert_eq!(
+            words,
+            ["safekeeper-1, safekeeper-2 ('main'): no room", "each of pageserver, safekeeper-1 lags", "pageserver: 'main' is stuck"]
+        );
     }
 }

@@ -39,7 +39,7 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 /// A removed safekeeper holds nothing that is needed: if it does not end by itself in this time, it is killed.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// Fewer members do not survive the loss of one.
-const MEMBERS_MIN: usize = 3;
+pub const MEMBERS_MIN: usize = 3;
 /// Branches that are changed at the same time.
 const PARALLEL: usize = 16;
 

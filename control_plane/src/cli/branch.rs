@@ -196,13 +196,23 @@ fn reset(session: &Session, name: &str, keep_as: Option<String>, options: &Optio
     if keep_as.is_none() {
         confirm::ask(options, || {
             // The API refuses a branch without a parent.
-            let has_parent = fetch(session, name)?.ancestor.is_some();
+            let branch = fetch(session, name)?;
+            let all: Vec<BranchRecord> = session.wait(session.api.get("/v1/branches", &[]))?;
+            let has_parent = all.iter().any(|other| is_parent(other, &branch));
             Ok(has_parent.then(|| format!("This deletes all changes that were made on '{name}', for good. {KEEP_AS_HINT}")))
         })?;
     }
 
     let done = format!("Branch '{name}' is as its parent is now.{}", remarks(keep_as.as_deref()));
     switch(session, &format!("{}/reset", path_of(name)?), &Reset { keep_as }, &done, options.json)
+}
+
+fn is_parent(parent: &BranchRecord, child: &BranchRecord) -> bool {
+    // The control plane of an earlier version gives no numbers.
+    if child.branch_id.0 == 0 {
+        return child.ancestor.is_some_and(|ancestor| ancestor.timeline_id == parent.timeline_id);
+    }
+    child.parent_id == Some(parent.branch_id)
 }
 
 /// What people should know after a restore or reset, which may have kept the old data under a `name`.

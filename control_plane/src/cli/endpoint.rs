@@ -11,6 +11,7 @@ use wire::problems::Problem;
 use crate::branch_name::in_url;
 use crate::cli::{Options, Session, print, print_json, print_table, warn};
 use crate::endpoints::Endpoint as EndpointRecord;
+use crate::roles::EndpointKind;
 
 /// Longest that `varve connection-string` tries to log in. A Postgres that waits for pages or for a quorum answers later, and its address
 /// is good all the same.
@@ -127,8 +128,9 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
 }
 
 /// Starts a branch's endpoint if needed, and tells how to connect, and which node has it.
-pub fn start(session: &Session, branch: &str) -> anyhow::Result<(String, Option<String>)> {
-    let endpoint: EndpointRecord = session.wait(session.api.post(&format!("/v1/endpoints/{}/start", in_url(branch)?), &()))?;
+pub fn start(session: &Session, branch: &str, kind: EndpointKind) -> anyhow::Result<(String, Option<String>)> {
+    let path = format!("/v1/endpoints/{}/start?replica={}", in_url(branch)?, kind == EndpointKind::Replica);
+    let endpoint: EndpointRecord = session.wait(session.api.post(&path, &()))?;
     let url =
         endpoint.connection_string.context("the endpoint stopped again right after its start: 'varve status' shows its log's directory")?;
     Ok((url, endpoint.node))
@@ -140,13 +142,17 @@ pub struct ConnectionString {
     /// The branch.
     #[arg(default_value = "main")]
     branch: String,
+    /// That of its read replica, which is started if needed.
+    #[arg(long)]
+    replica: bool,
 }
 
 impl ConnectionString {
     /// Prints it.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
-        let (mut url, node) = start(&session, &self.branch)?;
+        let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
+        let (mut url, node) = start(&session, &self.branch, kind)?;
         if node.is_none() && session.block_on(is_password_wrong(&url)) {
             warn("somebody changed the password that Varve had made: put the new one behind 'postgres:'");
             url = without_password(&url);

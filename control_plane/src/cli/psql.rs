@@ -43,6 +43,9 @@ pub struct Psql {
     /// Read it as it was at this LSN or time: on a branch of its own, which is deleted afterwards.
     #[arg(long, value_name = "LSN|TIME")]
     at: Option<String>,
+    /// Connect to its read replica, which is started if needed.
+    #[arg(long, conflicts_with = "at")]
+    replica: bool,
     /// Arguments for psql. Its options may also stand without the -- before them: varve psql dev -c "SELECT 1"
     #[arg(last = true)]
     arguments: Vec<String>,
@@ -69,7 +72,8 @@ impl Psql {
         let mut command = Command::new(if postgres_dir.as_os_str().is_empty() { "psql".into() } else { postgres_dir.join("bin/psql") });
         command.args(self.arguments);
         let Some(at) = self.at else {
-            let way = prepare_connection(&session, &self.branch, &mut command)?;
+            let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
+            let way = prepare_connection(&session, &self.branch, kind, &mut command)?;
             if way.relay.is_some() {
                 return run_beside(&mut command);
             }
@@ -86,7 +90,7 @@ impl Psql {
         session.wait(session.api.post::<Branch>("/v1/branches", &new))?;
         let renewing = keep_renewing(session.cluster.clone(), &name);
         // If this process does not live to delete the branch, that expires.
-        let outcome = prepare_connection(&session, &name, &mut command).and_then(|_way| run_beside(&mut command));
+        let outcome = prepare_connection(&session, &name, EndpointKind::Primary, &mut command).and_then(|_way| run_beside(&mut command));
         drop(renewing);
         // The first token may have run out by now.
         let session = Session::connect(options)?;
@@ -116,7 +120,7 @@ fn keep_renewing(cluster: Cluster, branch: &str) -> mpsc::Sender<()> {
     std::thread::spawn(move || {
         loop {
             // Each time with a new token. A control plane that is away counts no time, and the terminal is psql's: so nothing is said.
-            let _ = Session::new(cluster.clone()).and_then(|session| session.wait(session.api.post::<Branch>(&path, &LEASE)));
+            let _ = Session::new(cluster.clone()).and_then(|session| Ok(session.block_on(session.api.post::<Branch>(&path, &LEASE))?));
             if end.recv_timeout(RENEWAL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 break;
             }
@@ -129,9 +133,9 @@ fn keep_renewing(cluster: Cluster, branch: &str) -> mpsc::Sender<()> {
 ///
 /// psql connects through the socket that only the user who runs the cluster can reach: so it works after the password was changed, and
 /// nobody sees a secret in a list of processes.
-fn prepare_connection(session: &Session, branch: &str, command: &mut Command) -> anyhow::Result<Way> {
-    let (_, node) = endpoint::start(session, branch)?;
-    let id = EndpointKind::Primary.process_id(branch);
+fn prepare_connection(session: &Session, branch: &str, kind: EndpointKind, command: &mut Command) -> anyhow::Result<Way> {
+    let (_, node) = endpoint::start(session, branch, kind)?;
+    let id = kind.process_id(branch);
     let mut way = Way::default();
     let socket = if let Some(node) = node.filter(|node| Some(node) != session.cluster.settings.node.as_ref()) {
         let (runtime, dir) = way

@@ -5,7 +5,7 @@ use types::NodeId;
 
 use crate::cli::{Options, Session, confirm, print, print_json, print_table};
 use crate::lost_quorum::Recovered;
-use crate::membership::Safekeeper as SafekeeperRecord;
+use crate::membership::{MEMBERS_MIN, Safekeeper as SafekeeperRecord};
 
 /// Subcommands of `varve safekeeper`.
 #[derive(Subcommand)]
@@ -43,7 +43,13 @@ impl Safekeeper {
             Safekeeper::Remove { node_id } => {
                 let loss =
                     format!("This takes safekeeper {node_id} out of the quorum, and deletes its copy of the WAL. The others keep theirs.");
-                confirm::ask(options, || Ok(Some(loss)))?;
+                confirm::ask(options, || {
+                    // Nobody is asked about what the API refuses.
+                    let all = list()?;
+                    let exists = all.iter().any(|safekeeper| safekeeper.node_id == NodeId(node_id));
+                    let is_possible = exists && all.len() > MEMBERS_MIN && session.cluster.settings.node.is_none();
+                    Ok(is_possible.then_some(loss))
+                })?;
                 session.wait(session.api.delete(&format!("/v1/safekeepers/{}", NodeId(node_id))))?;
                 let all = list()?;
                 print_all(&all, Some(describe_strength(&all)), options.json)

@@ -30,6 +30,8 @@ pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<
         let name = short_name(branch);
         if branch.deleted {
             print(format_args!("{name} was deleted or replaced. What is left of it stays for: {}.", branch.kept_for.join(", ")))?;
+        } else if !branch.kept_for.is_empty() {
+            print(format_args!("{name} also holds data of: {}. That stays if it is deleted.", branch.kept_for.join(", ")))?;
         }
         for reason in branch.space.iter().flat_map(|space| &space.held_by) {
             print(format_args!("{name} keeps more than its window: {reason}"))?;

@@ -22,7 +22,8 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         let record = &process.record;
         let state = if process.running { "running" } else { "stopped" };
         let name = process.node.as_ref().map_or_else(|| record.id.clone(), |node| format!("{} on {node}", record.id));
-        vec![name, state.into(), record.pid.to_string(), record.listen_pg.clone(), record.listen_http.clone()]
+        let pid = if process.running { record.pid.to_string() } else { "-".into() };
+        vec![name, state.into(), pid, record.listen_pg.clone(), record.listen_http.clone()]
     });
     print_table(&["PROCESS", "STATE", "PID", "POSTGRES PROTOCOL", "HTTP"], &processes.collect::<Vec<_>>())?;
     print("")?;

@@ -2,7 +2,7 @@
 //!
 //! A text with two possible meanings is refused (hazard H-N65).
 
-use jiff::civil::{Date, DateTime, Time};
+use jiff::civil::{Date, DateTime, Time, Weekday};
 use jiff::tz::{Offset, TimeZone};
 use jiff::{Timestamp, Zoned};
 
@@ -64,6 +64,8 @@ struct Fields<'a> {
     days_from_today: Option<i8>,
     /// 0 for Monday.
     weekday: Option<i8>,
+    /// -1 for `last Friday`, 1 for `next Friday`.
+    direction: Option<i32>,
     time: Option<Time>,
     is_afternoon: Option<bool>,
     offset: Option<Offset>,
@@ -122,6 +124,8 @@ impl<'a> Fields<'a> {
             "yesterday" => set(&mut self.days_from_today, -1),
             "today" => set(&mut self.days_from_today, 0),
             "tomorrow" => set(&mut self.days_from_today, 1),
+            "last" => set(&mut self.direction, -1),
+            "next" => set(&mut self.direction, 1),
             "noon" => set(&mut self.time, Time::constant(12, 0, 0, 0)),
             "am" | "pm" => set(&mut self.is_afternoon, lower == "pm"),
             _ => set(&mut self.zone, word),
@@ -199,13 +203,23 @@ impl<'a> Fields<'a> {
     }
 
     fn date(&self, today: Date) -> Result<Date, Refusal> {
+        let has_date = self.year.is_some() || self.month.is_some() || self.day.is_some() || self.days_from_today.is_some();
+        match (self.weekday, self.direction, has_date) {
+            (Some(weekday), Some(direction), false) => {
+                return Weekday::from_monday_zero_offset(weekday).and_then(|day| today.nth_weekday(direction, day)).map_err(|_| NoTime);
+            }
+            (Some(_), None, false) => return Err(Advice("write 'last' or 'next' before the day of the week".into())),
+            (_, Some(_), _) => return Err(NoTime),
+            _ => {}
+        }
+
         let date = match (self.year, self.month, self.day, self.days_from_today) {
             (Some(year), Some(month), Some(day), None) => {
                 Date::new(year, month, day).map_err(|_| Advice("there is no such date".into()))?
             }
             (None, Some(_), Some(_), None) => return Err(Advice("the year is missing".into())),
             (None, None, None, Some(days)) => today.checked_add(jiff::Span::new().days(days)).map_err(|_| NoTime)?,
-            (None, None, None, None) if self.time.is_some() && self.weekday.is_none() => today,
+            (None, None, None, None) if self.time.is_some() => today,
             _ => return Err(NoTime),
         };
 
@@ -294,6 +308,9 @@ mod tests {
             ("Yesterday 3pm", "2026-11-21T14:00:00Z"),
             ("yesterday at 3 PM", "2026-11-21T14:00:00Z"),
             ("tomorrow noon", "2026-11-23T11:00:00Z"),
+            ("last Friday 17:00", "2026-11-20T16:00:00Z"),
+            ("last sunday", "2026-11-14T23:00:00Z"),
+            ("next mon", "2026-11-22T23:00:00Z"),
             ("1 Second Ago", "2026-11-22T10:59:59Z"),
             ("1h 30m ago", "2026-11-22T09:30:00Z"),
             ("an hour ago", "2026-11-22T10:00:00Z"),
@@ -319,12 +336,13 @@ mod tests {
             ("Mon Nov 22 10:00:00 UTC 2026", "Sunday"),
             ("2026-02-30", "no such date"),
             ("Nov 22 10:00", "year"),
+            ("monday 10:00", "'last' or 'next'"),
             ("1M ago", "'min' or 'mo'"),
         ] {
             let outcome = parse(text, &now());
             assert!(matches!(&outcome, Err(Advice(given)) if given.contains(advice)), "{text}: {outcome:?}");
         }
-        for text in ["", "soon", "5 minutes", "5d", "monday", "22/11/26", "13:00 pm", "10:00 11:00", "25:00", "@", "UTC"] {
+        for text in ["", "soon", "5 minutes", "5d", "last", "last today", "22/11/26", "13:00 pm", "10:00 11:00", "25:00", "@", "UTC"] {
             assert_eq!(parse(text, &now()), Err(NoTime), "{text}");
         }
     }

@@ -57,6 +57,17 @@ fn at_a_terminal_what_deletes_data_asks_first() {
     for name in ["dev", "other"] {
         cluster.varve(&["branch", "create", name]);
     }
+    // Nobody is asked about what would be refused.
+    cluster.varve(&["branch", "create", "parent"]);
+    cluster.varve(&["branch", "create", "orphan", "--from", "parent"]);
+    cluster.varve(&["branch", "delete", "parent"]);
+    for arguments in ["branch reset orphan", "branch reset main", "safekeeper remove 3", "safekeeper remove 9"] {
+        let (code, shown) = at_terminal(&cluster, arguments, "n\n");
+        assert!(code != 0 && !shown.contains(QUESTION), "{arguments}: {code} {shown}");
+    }
+    cluster.varve(&["branch", "delete", "orphan"]);
+
+    cluster.varve(&["safekeeper", "add"]);
     let state = || (cluster.json(&["branch", "list"]), cluster.json(&["history"]));
     let before = state();
 
@@ -137,7 +148,7 @@ fn a_branch_has_a_name_from_git_and_a_time_from_postgres() {
 
     // Its endpoint is started again like any other.
     cluster.varve(&["branch", "rename", name, "feature/x-123"]);
-    cluster.varve(&["endpoint", "start", "feature/x-123", "--replica"]);
+    assert_eq!(cluster.varve(&["psql", "feature/x-123", "--replica", "-XAtc", "SELECT pg_is_in_recovery()"]), "t");
     let id = "endpoint-feature%2Fx-123";
     let pid = cluster.process(id)["pid"].clone();
     cluster.crash(id);
