@@ -13,7 +13,8 @@ use std::time::Duration;
 use futures::future::maybe_done;
 use layers::{Origin, Storage, StorageConfig, StorageError, Timeline, Value};
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::{RngSeed, TestRunner};
 use types::{Key, Lsn, TimelineId};
 
 use crate::support::{Append, DISTRUSTED, FaultyBucket, SIZE, Size, config, delta, id, noise, note, page, read_size, settle, try_read};
@@ -406,6 +407,9 @@ impl World {
         let stored: usize = self.bucket.sizes("/layers/").iter().sum();
         // The estimates of garbage take pages to be of one size, and much smaller than a cell.
         if self.merge_bytes == ROOMY_MERGE || (readable == 0 && timelines.len() == 1) {
+            // A quarter of a cell may be garbage, and a pin may hold a third more than its timeline needs. Together that is 16/9 of what
+            // can be read, and both shares are estimated from samples.
+            //
             // No pin moves for less than a 2048th of a merge. A cell that ends inside the history of a key keeps one version of it.
             let slack = OVERHEAD + self.merge_bytes as usize / 2048;
             assert!(stored <= 2 * readable + slack * timelines.len(), "{stored} bytes for {readable} in {described:?}");
@@ -539,6 +543,20 @@ fn run(steps: Vec<Step>, merge_bytes: u64, failing_percent: u32) {
         world.expire().await;
         world.clear().await;
     });
+}
+
+/// The slack of [`World::check_bounds`] would hide a small leak in a short history. In this one, two bytes for each step exceed it.
+#[test]
+fn space_does_not_grow_with_the_number_of_steps() {
+    const ROUNDS: usize = 50;
+    const STEPS: usize = 40;
+    let mut runner = TestRunner::deterministic();
+    let mut steps = Vec::new();
+    for _ in 0..ROUNDS {
+        steps.extend((0..STEPS).map(|_| step().new_tree(&mut runner).unwrap().current()));
+        steps.extend([Step::Delete(1), Step::Expire]);
+    }
+    run(steps, ROOMY_MERGE, 0);
 }
 
 proptest! {
