@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use types::{Lsn, TimelineId};
 
 use crate::layer_meta::LayerName;
+use crate::place::Place;
 use crate::tree::Tree;
 
 /// Where a timeline's history begins.
@@ -50,6 +51,19 @@ impl Origin {
     }
 }
 
+/// Why some versions of a timeline may lie in two places, as deltas in its own layers and made whole further down.
+///
+/// Earlier releases would pass over the whole value and build the page on nothing. So a manifest with an overlap has a format that they
+/// refuse (hazard H-S80).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Overlap {
+    /// The timeline has a copy of its ancestor's versions after this LSN. The overlap ends when its base has moved here.
+    Lowering(Lsn),
+    /// It has a copy from a move that was given up.
+    Lasting,
+}
+
 /// The few values that every manifest repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
@@ -64,6 +78,12 @@ pub struct Head {
     /// Versions up to here count for nobody, of the keys of which the first release may have stored wrong ones. [`Lsn::MAX`] until it is
     /// known when the last process that worked with them has ended.
     pub distrusted_until: Lsn,
+    /// Whether versions may lie in two places.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overlap: Option<Overlap>,
+    /// Written only by earlier releases, while they inherit: they have copied the ancestor's keys before this place, and go on from there.
+    #[serde(default, skip_serializing)]
+    pub inherited_until: Option<Place>,
     /// A timeline that may have a pin for this one which is not needed: it has been left, or is not stood on yet.
     pub former_ancestor: Option<TimelineId>,
     /// It only exists for its branches: nothing is added, and nothing after the highest pin is kept.
@@ -94,6 +114,8 @@ impl Content {
             remote_consistent_lsn: origin.lsn(),
             gc_cutoff: Lsn::INVALID,
             distrusted_until: Lsn::INVALID,
+            overlap: None,
+            inherited_until: None,
             former_ancestor: None,
             hidden: false,
             deleted: false,
@@ -103,7 +125,7 @@ impl Content {
 
     /// What the last manifest of a timeline with this head says.
     pub fn deleted(head: Head) -> Content {
-        Content { head: Head { deleted: true, ..head }, ..Content::empty(head.origin, serde_json::Value::Null) }
+        Content { head: Head { deleted: true, overlap: None, ..head }, ..Content::empty(head.origin, serde_json::Value::Null) }
     }
 
     /// The names of all layers.

@@ -201,7 +201,7 @@ impl Storage {
                 if let Ok(Err(StorageError::Fenced { .. })) = tokio::time::timeout(ATTACH_PATIENCE, timeline.publish()).await {
                     continue;
                 }
-                match timeline.follow_lowered_pin().await {
+                match timeline.resume_lowering().await {
                     Err(StorageError::Fenced { .. }) if timeline.is_fenced() => continue,
                     outcome => outcome?,
                 }

@@ -102,6 +102,11 @@ impl Tree {
         layer.samples_in(&slice.span).iter().map(|sample| (*sample, layer.bytes_of_samples(1)))
     }
 
+    /// Whether a layer has a version at `lsn` or before.
+    pub fn has_versions_until(&self, lsn: Lsn) -> bool {
+        self.layers.values().any(|layer| layer.min_lsn <= lsn)
+    }
+
     /// Bytes of all layers.
     pub fn bytes(&self) -> u64 {
         self.layers.values().map(|layer| layer.size).sum()

@@ -19,11 +19,12 @@ use tokio::time::Instant;
 use types::{Lsn, TimelineId};
 
 use super::plan::{Sizes, place_after, sorted_samples};
-use super::prune::Inherited;
+use super::prune::{Inherited, unless_damaged};
 use super::rewrite::Rewrite;
 use crate::StorageError;
 use crate::layer::Layer;
-use crate::manifest::Origin;
+use crate::manifest::sequence::read_newest;
+use crate::manifest::{Origin, Overlap};
 use crate::place::{Place, Span};
 use crate::timeline::Timeline;
 use crate::timeline::state::{AncestryCheck, State};
@@ -177,6 +178,9 @@ impl Timeline {
 
         let mut inheritance = None;
         if let Some(goal) = goal {
+            if self.is_partly_copied().await? {
+                return Ok(None);
+            }
             let Some(begun) = self.begin_inheriting(ancestor, lsn, goal) else { return Ok(None) };
             inheritance = Some(begun);
         }
@@ -193,7 +197,8 @@ impl Timeline {
 
         // The cases that need no estimate.
         let is_before_ancestor = below.is_some_and(|(_, base)| lsn < base);
-        let was_interrupted = is_only_child && has_copies(&tree, lsn);
+        // Versions up to its base are copies: from a move that was given up, or from an earlier release, which made each part durable.
+        let was_interrupted = is_only_child && tree.has_versions_until(lsn);
         if is_before_ancestor || was_interrupted || plan::shortens_lineage(&child, ancestor.files().tree.bytes(), limits) {
             return Ok(Some(Move::Leave));
         }
@@ -301,10 +306,13 @@ impl Timeline {
     /// Step 3, to an earlier position of the same ancestor. A manifest has one pin for each child, so the copy comes first, then the pin
     /// moves, and the base follows it.
     ///
-    /// Dying after the first leaves versions in both timelines, which readers count once. After the second, the child finds its pin before
-    /// its base when it is opened: see [`Timeline::follow_lowered_pin`].
+    /// Dying in between leaves versions in both timelines, which readers count once. The manifest names that overlap, so earlier releases
+    /// refuse the timeline, and [`Timeline::resume_lowering`] does the rest.
     async fn lower(&self, inheritance: &mut Inheritance, lsn: Lsn) -> Result<(), StorageError> {
-        self.change(|state| put_below(state, inheritance));
+        self.change(|state| {
+            put_below(state, inheritance);
+            state.overlap.get_or_insert(Overlap::Lowering(lsn));
+        });
         self.publish().await?;
 
         // Readers go on using the old position until the base has changed.
@@ -318,30 +326,49 @@ impl Timeline {
     }
 
     /// Completes [`Timeline::lower`] after a crash. To be called before anybody reads.
-    pub(crate) async fn follow_lowered_pin(&self) -> Result<(), StorageError> {
-        let Some((ancestor, lsn)) = self.ancestor() else { return Ok(()) };
-        let Some(pin) = ancestor.state().pins.by_child().get(&self.id()).copied() else { return Ok(()) };
-        if pin < lsn && self.gc_cutoff() >= self.origin().lsn() {
-            // Attaching proves that we have read the newest manifest, which has the copy.
-            self.publish().await?;
-            ancestor.publish().await?;
-            self.stand_at(&ancestor, pin);
+    pub(crate) async fn resume_lowering(&self) -> Result<(), StorageError> {
+        let Some((ancestor, base)) = self.ancestor() else { return Ok(()) };
+        let pin = ancestor.state().pins.by_child().get(&self.id()).copied();
+        let overlap = self.state().overlap;
+        let goal = match (overlap, pin) {
+            (Some(Overlap::Lowering(goal)), _) => goal,
+            (Some(Overlap::Lasting), Some(pin)) if pin < base && self.gc_cutoff() >= self.origin().lsn() => pin,
+            _ => return Ok(()),
+        };
+
+        // Attaching proves that we have read the newest manifest, which has the copy.
+        self.publish().await?;
+
+        match ancestor.pin(self.id(), goal).await {
+            Ok(()) => {
+                self.stand_at(&ancestor, goal);
+                ancestor.change(State::note_release);
+            }
+            // The branch that stood there was deleted before our pin had moved.
+            Err(StorageError::Expired { .. }) => self.change(|state| state.overlap = Some(Overlap::Lasting)),
+            Err(error) => return Err(error),
         }
-        Ok(())
+        self.publish().await
     }
 
     fn stand_at(&self, ancestor: &Timeline, lsn: Lsn) {
         self.change(|state| {
             state.base = Origin::Branch { ancestor: ancestor.id(), lsn };
+            state.overlap.take_if(|overlap| *overlap == Overlap::Lowering(lsn));
             state.note_release();
         });
     }
-}
 
-/// Whether a timeline that stands at `base` has versions of its ancestor: from a move that a crash cut short, or from an earlier release,
-/// which made each part of a copy durable by itself.
-fn has_copies(tree: &Tree, base: Lsn) -> bool {
-    tree.layers.values().any(|layer| layer.min_lsn <= base)
+    /// Whether an earlier release has copied a part of this timeline into its child, and would copy only the rest if it came back. That rest
+    /// would lack what this timeline inherits meanwhile. Opening the child here takes the note of that part out of its manifest.
+    async fn is_partly_copied(&self) -> Result<bool, StorageError> {
+        // Earlier releases copied only into the one child of a hidden timeline.
+        let children: Vec<TimelineId> = self.state().pins.by_child().keys().take(2).copied().collect();
+        let (true, [child]) = (self.is_hidden(), &children[..]) else { return Ok(false) };
+
+        let newest = unless_damaged(read_newest(&*self.context.bucket, &self.context.prefix(*child)).await)?;
+        Ok(newest.is_some_and(|newest| newest.content.head.inherited_until.is_some()))
+    }
 }
 
 /// The keys from `from` on that have about `bytes`. All versions of a key are copied together, since the ancestor may merge them between
@@ -354,7 +381,7 @@ fn next_keys(tree: &Tree, from: Place, bytes: u64) -> Span {
 
 /// Makes the copy the oldest run of each cell. Up to its first reader, the child's versions need no merge with it (hazard H-S62).
 fn put_below(state: &mut State, inheritance: &mut Inheritance) {
-    let merged_until = if has_copies(&state.files.tree, inheritance.lsn) { Lsn::INVALID } else { inheritance.reader };
+    let merged_until = if state.files.tree.has_versions_until(inheritance.lsn) { Lsn::INVALID } else { inheritance.reader };
     let cutoff = state.gc_cutoff;
     state.edit_tree(std::mem::take(&mut inheritance.layers), |tree, mut copy| {
         copy.iter_mut().for_each(|slice| slice.cutoff = cutoff);

@@ -8,6 +8,9 @@
 //!
 //! The first manifest after one of format 1 is a snapshot with which a writer attaches. So it is never deleted, and programs that only know
 //! format 1 find the next number taken by something that they refuse (hazard H-S6).
+//!
+//! Format 3 has the same bytes. It marks a manifest with an [`Overlap`](super::Overlap), which programs that only know format 2 would
+//! misread. The next manifest without one is a snapshot, so that they can open the timeline again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,6 +28,8 @@ use crate::tree::{Run, SharedRun};
 
 /// The format that is written.
 const FORMAT: u32 = 2;
+/// The format that is written instead while a timeline has an overlap.
+const OVERLAP_FORMAT: u32 = 3;
 /// Most edits after a snapshot: opening a timeline reads all of them.
 const EDITS_MAX: u64 = 128;
 /// Edits may grow to the size of their snapshot, and at least to this.
@@ -95,7 +100,10 @@ impl Manifest {
     /// The manifest that says `content` after `before`, and its bytes.
     pub fn encode(before: Option<&Manifest>, stamp: Stamp, content: Content) -> serde_json::Result<(Manifest, Bytes)> {
         let has_room = |before: &&Manifest| before.chain.room > 0 && stamp.sequence - before.chain.snapshot <= EDITS_MAX;
-        let base = before.filter(has_room).filter(|_| !content.head.deleted);
+        let has_overlap = content.head.overlap.is_some();
+        let ends_overlap = !has_overlap && before.is_some_and(|before| before.content.head.overlap.is_some());
+        let base = if content.head.deleted || ends_overlap { None } else { before.filter(has_room) };
+
         let edit = Edit {
             stamp,
             snapshot: base.map_or(stamp.sequence, |base| base.chain.snapshot),
@@ -104,9 +112,11 @@ impl Manifest {
             head: content.head,
             changes: changes(base.map_or(&blank(content.head), |base| &base.content), &content),
         };
+
+        let format = if has_overlap { OVERLAP_FORMAT } else { FORMAT };
         let text = serde_json::value::to_raw_value(&edit)?;
         let checksum = crc32c::crc32c(text.get().as_bytes());
-        let bytes = serde_json::to_vec(&Envelope { format: FORMAT, checksum, edit: text })?;
+        let bytes = serde_json::to_vec(&Envelope { format, checksum, edit: text })?;
         Ok((Manifest { stamp, content, chain: chain(base, &edit, checksum, bytes.len()) }, bytes.into()))
     }
 
@@ -166,8 +176,10 @@ fn read_edit(bytes: &[u8]) -> Result<Option<(Edit, u32)>, String> {
     let text = |error: serde_json::Error| error.to_string();
     match serde_json::from_slice::<Format>(bytes).map_err(text)?.format {
         1 => return Ok(None),
-        FORMAT => {}
-        other => return Err(format!("it has format {other}, and this version of Varve reads formats 1 to {FORMAT}: use a newer one")),
+        FORMAT | OVERLAP_FORMAT => {}
+        other => {
+            return Err(format!("it has format {other}, and this version of Varve reads formats 1 to {OVERLAP_FORMAT}: use a newer one"));
+        }
     }
     let Envelope { checksum, edit, .. } = serde_json::from_slice(bytes).map_err(text)?;
     if crc32c::crc32c(edit.get().as_bytes()) != checksum {

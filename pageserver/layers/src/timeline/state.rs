@@ -14,7 +14,7 @@ use super::Timeline;
 use crate::StorageError;
 use crate::files::Files;
 use crate::layer::Layer;
-use crate::manifest::{Content, Head, Origin};
+use crate::manifest::{Content, Head, Origin, Overlap};
 use crate::memory::MemoryLayer;
 use crate::retention::{Pins, Retention};
 use crate::tree::{Run, Tree};
@@ -115,6 +115,8 @@ pub struct State {
     pub base: Origin,
     /// The timeline that `base` names. Its state may be locked while this one is, never the other way round.
     pub ancestor: Option<Arc<Timeline>>,
+    /// See [`Head::overlap`].
+    pub overlap: Option<Overlap>,
     /// Counts up whenever the timeline keeps less than before, or holds less in its ancestors.
     pub releases: u64,
     /// `None` until it has been decided once since the timeline was opened.
@@ -141,6 +143,11 @@ impl State {
     /// The state of a timeline of which nothing is in memory: `content` is what its newest manifest says, and `files` are the layers in it.
     pub fn restored(content: &Content, files: Files, ancestor: Option<Arc<Timeline>>, is_attached: bool) -> State {
         let Head { base, remote_consistent_lsn: lsn, gc_cutoff, distrusted_until, hidden, .. } = content.head;
+
+        // An earlier release has left a part of a copy. No move of ours completes that one.
+        let has_copies = content.head.inherited_until.is_some() && content.tree.has_versions_until(base.lsn());
+        let overlap = content.head.overlap.or(has_copies.then_some(Overlap::Lasting));
+
         State {
             open: MemoryLayer::default(),
             dirty_since: None,
@@ -152,6 +159,7 @@ impl State {
             lsns: TimelineLsns { ingest_lsn: lsn, disk_consistent_lsn: lsn, remote_consistent_lsn: lsn },
             base,
             ancestor,
+            overlap,
             releases: 0,
             ancestry_check: None,
             former_ancestor: None,
@@ -219,6 +227,8 @@ impl State {
             remote_consistent_lsn: tree.shared.get(sent).map_or(self.lsns.disk_consistent_lsn, |missing| missing.start),
             gc_cutoff: self.gc_cutoff,
             distrusted_until: self.distrusted_until,
+            overlap: self.overlap,
+            inherited_until: None,
             former_ancestor: self.former_ancestor.as_ref().map(|former| former.id()),
             hidden: self.hidden,
             deleted: false,

@@ -44,7 +44,7 @@ async fn drop_file(timeline: &Timeline) {
 
 impl Site {
     /// The windows of these timelines pass, and the work that follows ends.
-    async fn expire(&self, timelines: &[&Arc<Timeline>]) {
+    pub async fn expire(&self, timelines: &[&Arc<Timeline>]) {
         let timelines: Vec<Arc<Timeline>> = timelines.iter().map(|timeline| Arc::clone(timeline)).collect();
         for timeline in &timelines {
             timeline.flush().await.unwrap();

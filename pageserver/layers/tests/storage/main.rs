@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests: the lint's own exception does not reach helpers")]
 
 mod ancestry;
+mod downgrade;
 mod faults;
 mod fencing;
 mod history;

@@ -45,7 +45,7 @@ async fn a_lost_or_changed_edit_is_refused() {
     assert_eq!(stored.len(), 4);
     for (number, (key, good)) in stored.iter().enumerate() {
         let changed = |from: &str, to: &str| Some(Bytes::from(String::from_utf8_lossy(good).replace(from, to)));
-        let mut faults = vec![(changed("0/1", "0/2"), "checksum"), (changed("\"format\":2", "\"format\":3"), "it has format 3")];
+        let mut faults = vec![(changed("0/1", "0/2"), "checksum"), (changed("\"format\":2", "\"format\":4"), "it has format 4")];
         faults.extend(number.checked_sub(1).map(|before| (Some(stored[before].1.clone()), "manifest")));
         faults.extend((number + 1 < stored.len()).then_some((None, "has lost")));
         for (bad, reason) in faults {

@@ -43,6 +43,8 @@ pub struct FaultyBucket {
     pub bytes_read: AtomicU64,
     /// Bytes of all layers that were stored.
     pub layer_bytes_put: AtomicU64,
+    /// Unless `None`, it gets a copy of all objects after each put of a manifest: what a crash at that moment would leave.
+    pub states: Mutex<Option<Vec<BTreeMap<String, Bytes>>>>,
     dice: AtomicU32,
 }
 
@@ -117,6 +119,11 @@ impl Bucket for FaultyBucket {
             }
             self.layer_bytes_put.fetch_add(if key.contains("/layers/") { bytes.len() as u64 } else { 0 }, Relaxed);
             objects.insert(key.into(), bytes);
+            if let Some(states) = self.states.lock().unwrap().as_mut()
+                && key.contains("/manifests/")
+            {
+                states.push(objects.clone());
+            }
             Ok(Put::Created)
         });
         if self.puts_until_away.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1) {
