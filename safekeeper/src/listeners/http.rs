@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use archive::{Archive, ArchiveError};
 use axum::Router;
 use axum::extract::{FromRef, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post, put};
 use consensus::Committed;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use types::{Lsn, Term, TimelineId};
-use utoipa::{IntoParams, OpenApi};
+use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
 use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors};
 use wire::safekeeper::{Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, Status, TimelineState, Tombstones};
@@ -67,6 +68,16 @@ struct Part {
     to: Lsn,
 }
 
+/// A physical replication slot.
+#[derive(Serialize, ToSchema)]
+struct Slot {
+    /// Its name.
+    name: String,
+    /// The oldest WAL that it keeps; null until it is first used.
+    #[schema(value_type = Option<String>)]
+    restart_lsn: Option<Lsn>,
+}
+
 #[derive(OpenApi)]
 #[openapi(
     info(title = "Varve safekeeper", description = "One member of the WAL quorum. Every call needs a token: `Authorization: Bearer ...`."),
@@ -84,6 +95,7 @@ struct Part {
         get_snapshot,
         get_wal,
         get_archived,
+        list_slots,
         get_remains,
         recover_timeline
     ),
@@ -110,6 +122,7 @@ pub fn router(timelines: Arc<Timelines>, peers: Peers, verifier: Verifier) -> Ro
         .route("/v1/timelines/{id}/snapshot", get(get_snapshot))
         .route("/v1/timelines/{id}/wal", get(get_wal))
         .route("/v1/timelines/{id}/archived", get(get_archived))
+        .route("/v1/timelines/{id}/slots", get(list_slots))
         .route("/v1/timelines/{id}/recovery", get(get_remains).put(recover_timeline));
     with_errors(routes).with_state(AppState { timelines, peers, verifier })
 }
@@ -128,6 +141,15 @@ fn unreadable(lsn: Lsn, error: &std::io::Error) -> ApiError {
         }
         None => ApiError::internal(format!("cannot read WAL before {lsn}: {error}")),
     }
+}
+
+fn store_failed(error: ArchiveError) -> ApiError {
+    ApiError::unavailable("object_store", error.to_string())
+}
+
+async fn open_archive(state: &AppState) -> Result<&Archive, ApiError> {
+    let archive = state.timelines.context.archive.as_ref().ok_or_else(|| ApiError::not_found("no_archive", "WAL is not archived"))?;
+    archive.open().await.map_err(store_failed)
 }
 
 async fn get_metrics(state: AppState) -> Result<String, ApiError> {
@@ -337,10 +359,8 @@ async fn get_archived(
 ) -> Answer<Committed> {
     claims.require_timeline(id)?;
     let whole_segments_lsn = state.timelines.state(id)?.archived_lsn;
-    let unavailable = |error: archive::ArchiveError| ApiError::unavailable("object_store", error.to_string());
-    let archive = state.timelines.context.archive.as_ref().ok_or_else(|| ApiError::not_found("no_archive", "WAL is not archived"))?;
-    let archive = archive.open().await.map_err(unavailable)?;
-    let (terms, pieces) = futures::future::try_join(archive.terms(id), archive.pieces(id)).await.map_err(unavailable)?;
+    let archive = open_archive(&state).await?;
+    let (terms, pieces) = futures::future::try_join(archive.terms(id), archive.pieces(id)).await.map_err(store_failed)?;
     // The first release archived WAL without its terms. Until they have been added, the end of such WAL would be taken for an earlier
     // leader's.
     let pieces = pieces.iter().filter(|piece| piece.has_known_writer());
@@ -349,4 +369,14 @@ async fn get_archived(
     let (term, _) =
         writer.ok_or_else(|| ApiError::not_found("not_archived", "no WAL is archived, as far as anybody noted who wrote it"))?;
     Ok(Json(Committed { lsn, term: *term }))
+}
+
+/// A timeline's physical replication slots, in the order of their names. All safekeepers have the same.
+#[utoipa::path(get, path = "/v1/timelines/{id}/slots", responses((status = 200, body = Vec<Slot>), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
+async fn list_slots(Authenticated(claims): Authenticated, State(state): State<AppState>, Path(id): Path<TimelineId>) -> Answer<Vec<Slot>> {
+    claims.require_timeline(id)?;
+    state.timelines.state(id)?;
+
+    let slots = open_archive(&state).await?.slots(id).await.map_err(store_failed)?;
+    Ok(Json(slots.into_iter().map(|(name, restart_lsn)| Slot { name, restart_lsn }).collect()))
 }

@@ -24,8 +24,10 @@ const SLOTS_MAX: usize = 100;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest that the start of a stream waits to learn whether its slot exists.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
-/// Shortest time between two moves of a slot while its reader streams, and the pause after a failed one.
+/// Shortest time between two moves of a slot while its reader streams.
 const MOVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Longest backoff while a slot is missing or cannot be moved. A standby may name a missing slot for years.
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Problem: a reader streams with a slot that does not exist.
 const SLOT_MISSING: &str = "slot-missing";
@@ -183,6 +185,7 @@ async fn follow(
         timeline.id
     );
     let mut first_outcome = Some(first_outcome);
+    let mut backoff = None;
     loop {
         let is_last = positions.has_changed().is_err();
         let lsn = *positions.borrow_and_update();
@@ -200,14 +203,50 @@ async fn follow(
             return problems.clear(SLOT_MISSING, &name);
         }
 
-        // The end of the stream cuts both waits short. A slot that is missing may be created, and a failed move is repeated.
-        let mut ending = positions.clone();
-        tokio::select! {
-            () = sleep(MOVE_INTERVAL) => {}
-            _ = ending.wait_for(|_| false) => {}
+        backoff = if matches!(moved, Ok(true)) { None } else { Some(next_backoff(backoff)) };
+        wait_for_next_move(&mut positions, backoff).await;
+    }
+}
+
+fn next_backoff(last: Option<Duration>) -> Duration {
+    last.map_or(MOVE_INTERVAL, |last| (last * 2).min(RETRY_INTERVAL_MAX))
+}
+
+/// Waits for a new position. After a move that has failed or found no slot, it waits for `backoff` at most: the slot may be created
+/// meanwhile. The end of the stream cuts the wait short.
+async fn wait_for_next_move(positions: &mut watch::Receiver<Lsn>, backoff: Option<Duration>) {
+    let mut ending = positions.clone();
+    tokio::select! {
+        () = sleep(MOVE_INTERVAL) => {}
+        _ = ending.wait_for(|_| false) => {}
+    }
+
+    match backoff {
+        Some(backoff) => _ = timeout(backoff.saturating_sub(MOVE_INTERVAL), positions.changed()).await,
+        None => _ = positions.changed().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_reader_with_a_missing_slot_makes_few_requests() {
+        let (position, mut positions) = watch::channel(Lsn(1));
+        let (begun, mut backoff, mut attempts) = (Instant::now(), None, 0);
+        while begun.elapsed() < Duration::from_secs(3600) {
+            backoff = Some(next_backoff(backoff));
+            wait_for_next_move(&mut positions, backoff).await;
+            attempts += 1;
         }
-        if matches!(moved, Ok(true)) {
-            let _ = positions.changed().await;
-        }
+        assert!(attempts <= 12, "{attempts} attempts in an hour");
+
+        let moved_at = Instant::now();
+        position.send_replace(Lsn(2));
+        wait_for_next_move(&mut positions, backoff).await;
+        assert_eq!(moved_at.elapsed(), MOVE_INTERVAL, "a new position does not wait for the backoff");
     }
 }
