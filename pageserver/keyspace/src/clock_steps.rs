@@ -10,7 +10,8 @@
 //! - the commit that was found is still in the future;
 //! - no earlier commit has a time between the beginning of that later period and T, nor within [`STEP_MIN`] of that beginning.
 //!
-//! So a time that the clock showed twice means the first time.
+//! So a time that the clock showed twice means the first time, if there were commits then. A clock that is set back into a time without
+//! commits leaves the same WAL as one that had jumped ahead and is corrected, and is taken for that.
 
 use bytes::Bytes;
 use pgformat::{Cursor, Short};

@@ -58,6 +58,13 @@ fn a_time_that_the_clock_showed_twice_means_the_first() {
     assert_eq!([5, 15, 25, 45, 60].map(|minute| was_in_1970.seen_at(minute)), [0, 1, 2, 5, 6]);
 }
 
+/// These commits are also those of a clock that was ahead at 1000 and right from 500 on, and nothing stored says which it was.
+#[test]
+fn a_time_without_commits_before_the_step_means_the_later_period() {
+    let history = History::of(&[10, 20, 1000, 500, 510, 1010]);
+    assert_eq!([499, 505, 700, 1010].map(|minute| history.seen_at(minute)), [2, 4, 5, 6]);
+}
+
 /// H-S14: the oldest moment is not stuck in the future, and not set back to 1970 either.
 #[test]
 fn the_oldest_moment_follows_the_clock_that_was_right() {
