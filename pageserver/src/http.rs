@@ -44,6 +44,14 @@ struct AtTime {
     at: Timestamp,
 }
 
+/// Query of `put_history`.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct FromCatalog {
+    /// The version of the catalog from which the caller has computed the window.
+    catalog_version: Option<u64>,
+}
+
 /// Query of `page`.
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -191,22 +199,31 @@ async fn get_history(_: Admin, State(AppState(timelines)): State<AppState>, Path
     Ok(Json(point_in_time::history(&timelines.lineage(id).await?, &timelines.context).await?))
 }
 
-/// Sets the window of history. A shorter one gives up history at once, and a longer one brings none back.
-#[utoipa::path(put, path = "/v1/timelines/{id}/history", params(("id" = String, Path)), request_body = SetHistory,
-    responses((status = 200, body = History), (status = 404, body = ErrorBody)))]
+/// Sets the window of history. A shorter one gives up history at once, and a longer one brings none back. Refused (`old_catalog`) if the
+/// timeline has its window from a newer catalog.
+#[utoipa::path(put, path = "/v1/timelines/{id}/history", params(("id" = String, Path), FromCatalog), request_body = SetHistory,
+    responses((status = 200, body = History), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
 async fn put_history(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
     Path(id): Path<TimelineId>,
+    Query(FromCatalog { catalog_version }): Query<FromCatalog>,
     Json(SetHistory { seconds }): Json<SetHistory>,
 ) -> Answer<History> {
     run_to_the_end(async move {
         let (lineage, context) = (timelines.lineage(id).await?, &timelines.context);
+        let mut outcome = Ok(());
         let changed = lineage[0].change_window(context, |window| {
-            window.seconds = seconds;
-            window.move_to(context.age.seconds(), seconds.unwrap_or(context.history_seconds));
+            outcome = window.set_seconds(seconds, catalog_version);
+            window.move_to(context.age.seconds(), window.seconds.unwrap_or(context.history_seconds));
         });
         changed.await.map_err(change_failed)?;
+
+        if let Err(newest) = outcome {
+            let message =
+                format!("timeline {id} has its window from version {newest} of the catalog, and this request is older: try again");
+            return Err(ApiError::conflict("old_catalog", message));
+        }
         Ok(Json(point_in_time::history(&lineage, context).await?))
     })
     .await

@@ -18,7 +18,7 @@ use crate::context::OBJECT_STORE_BACKOFF;
 use crate::entry::{Entry, Usage};
 use crate::timeline::Timeline;
 use crate::timelines::{Timelines, if_found};
-use crate::window::{lease_grace, work_interval};
+use crate::window::{held_wal_interval, lease_grace, work_interval};
 
 /// Pause between two steps.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,7 +103,7 @@ impl Upkeep<'_> {
         if has_moved || comes_to_rest || timeline.store.is_hidden() {
             self.wal_checked_at = None;
         }
-        self.trim_archive(work_interval(seconds)).await.context("trimming the WAL archive")?;
+        self.trim_archive(held_wal_interval(seconds)).await.context("trimming the WAL archive")?;
         if is_resting { self.fall_asleep(usage).await } else { Ok(()) }
     }
 

@@ -39,6 +39,9 @@ pub struct Mark {
 pub struct Window {
     /// Its length in seconds; `None` for the cluster's.
     pub seconds: Option<u64>,
+    /// The version of the catalog from which `seconds` comes; `None` if that is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub catalog_version: Option<u64>,
     /// When the branch was made; `None` for imports and branches of the first release.
     pub born_at: Option<Timestamp>,
     /// The newest mark that has left the window; `None` while the window reaches back to the timeline's beginning.
@@ -55,6 +58,20 @@ impl Window {
     /// The window of a new branch.
     pub fn of_branch(seconds: Option<u64>, birth: Mark) -> Window {
         Window { seconds, born_at: Some(birth.time), marks: vec![birth], ..Window::default() }
+    }
+
+    /// Sets its length, unless the request was decided on an older catalog than the length that it has (hazard H-S81). Then the error is
+    /// that length's version. A request without a version always counts: it comes from an earlier release, or the catalog has gone back.
+    pub fn set_seconds(&mut self, seconds: Option<u64>, catalog_version: Option<u64>) -> Result<(), u64> {
+        if let Some(newest) = self.catalog_version
+            && catalog_version.is_some_and(|version| version < newest)
+        {
+            return Err(newest);
+        }
+
+        self.seconds = seconds;
+        self.catalog_version = catalog_version;
+        Ok(())
     }
 
     /// Whether it is time to [add](Window::add) a mark, in a window of `seconds`.
@@ -111,6 +128,11 @@ fn leaves_at(mark: &Mark, seconds: u64) -> u64 {
 /// How often work is done that a window of `seconds` waits for: uploads, deletions. Each keeps a sixteenth of a short window too long.
 pub fn work_interval(seconds: u64) -> Duration {
     Duration::from_secs((seconds / 16).clamp(1, 60))
+}
+
+/// How often an idle timeline asks again who needs the WAL before its window. Each time costs two requests to the object store.
+pub fn held_wal_interval(seconds: u64) -> Duration {
+    Duration::from_secs((seconds / 16).clamp(1, 900))
 }
 
 /// How long history waits for a reader that is to come back. Computes try to connect once a second.

@@ -111,6 +111,25 @@ async fn a_lease_holds_history_across_a_restart() {
     assert_eq!(now["lsn"], json!(second), "the last commit is before the cutoff");
 }
 
+/// Hazard H-S81.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_request_does_not_shorten_the_window() {
+    let set = async |world: &World, query: &str, seconds: u64| {
+        let (status, _) = world.call(Method::PUT, &format!("{TIMELINE}/history{query}"), json!({ "seconds": seconds })).await;
+        (status, world.get(&format!("{TIMELINE}/history")).await.1["seconds"].as_u64().unwrap())
+    };
+    let world = World::new(3600).await;
+    assert_eq!(set(&world, "?catalog_version=7", 9000).await, (200, 9000));
+
+    let world = world.restart(|_| ()).await;
+    assert_eq!(set(&world, "?catalog_version=6", 60).await, (409, 9000));
+    assert_eq!(set(&world, "?catalog_version=7", 8000).await, (200, 8000));
+
+    // The catalog was restored from an older copy.
+    assert_eq!(set(&world, "", 7000).await, (200, 7000));
+    assert_eq!(set(&world, "?catalog_version=2", 6000).await, (200, 6000));
+}
+
 /// Hazard H-P50.
 #[tokio::test(flavor = "multi_thread")]
 async fn times_are_found_after_a_commit_from_the_future() {
