@@ -1,11 +1,12 @@
 //! This version opens what an earlier one has stored, and still offers all that the earlier one did. `tests/released/make` recorded both.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use harness::{Cluster, varve_binary};
-use serde_json::Value;
+use reqwest::Method;
+use serde_json::{Value, json};
 
 /// The folders of `tests/released`.
 const RELEASES: [u32; 3] = [1, 2, 3];
@@ -48,6 +49,63 @@ fn what_was_stored_in_format_2_opens_whole() {
 fn what_was_stored_for_another_major_opens_whole() {
     let facts = "SELECT current_setting('server_version_num')::int / 10000, current_setting('data_checksums')";
     assert_eq!(open_and_ask(3).sql("child", facts), "18|on");
+}
+
+/// What is stored only after rare events. `tests/released/make-extras` says how each came about.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_rare_events_have_stored_is_understood() {
+    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("released/extras-1");
+    let facts = std::fs::read_to_string(folder.join("facts.tsv")).expect("facts");
+    let facts: BTreeMap<&str, &str> = facts.lines().filter_map(|line| line.split_once('\t')).collect();
+    let cluster = Cluster::unpack(&folder.join("cluster.tar.zst"));
+    let (main, middle) = (cluster.timeline_of("main"), cluster.timeline_of("middle"));
+
+    // The second row was committed in the future.
+    assert_eq!(cluster.sql_at("main", facts["time"], "SELECT array_agg(id ORDER BY id) FROM t"), "{1,2,3}");
+
+    let has_file = format!("SELECT (pg_stat_file('{}', true)).size IS NOT NULL", facts["uncommitted_file"]);
+    assert_eq!(["main", "middle"].map(|branch| cluster.sql(branch, &has_file)), ["t", "f"]);
+
+    let slots = call(&cluster, "safekeeper-2", Method::GET, &format!("timelines/{main}/slots")).await;
+    assert_eq!(slots, json!([{ "name": "reserved", "restart_lsn": facts["slot_lsn"] }, { "name": "unused", "restart_lsn": null }]));
+
+    let tombstones = call(&cluster, "safekeeper-1", Method::GET, "tombstones").await;
+    assert_eq!(tombstones["catalog_version_min"].to_string(), facts["catalog_version"]);
+
+    let late = call(&cluster, "pageserver", Method::PUT, &format!("timelines/{middle}/history?catalog_version=1")).await;
+    assert_eq!(late["code"], "old_catalog");
+
+    // This pageserver has attached, and has carried the number on.
+    let recorded_catalog = cluster.dir.join(facts["newest_catalog"]);
+    let store = recorded_catalog.ancestors().nth(2).expect("the cluster's folder");
+    let manifest = json_file(&files(&store.join(format!("timelines/{main}/manifests")))[0]);
+    let stamp = &manifest["edit"]["stamp"];
+    assert!(stamp["writer_epoch"] != 1 && stamp["checked_since"] == 1, "{stamp}");
+
+    // Setting a window brings all retentions in its lineage up to date. Those that the catalog has noted need no update.
+    cluster.varve(&["branch", "set", "restored", "--history", "36500d"]);
+    for version in files(&store.join("catalog")).iter().filter(|version| **version < recorded_catalog) {
+        assert!(!json_file(version).to_string().contains("history_pending"), "{}", version.display());
+    }
+    assert_eq!(cluster.sql("restored", "SELECT count(*) FROM t"), "6");
+}
+
+/// Asks the API of a storage role, with an empty object as the body.
+async fn call(cluster: &Cluster, process: &str, method: Method, path: &str) -> Value {
+    let url = format!("http://{}/v1/{path}", cluster.process(process)["listen_http"].as_str().expect("an address"));
+    let request = reqwest::Client::new().request(method, url).bearer_auth(cluster.varve(&["token"])).json(&json!({}));
+    request.send().await.expect("an answer").json().await.expect("JSON")
+}
+
+/// In the order of their names: of manifests and versions of the catalog, the newest comes first.
+fn files(folder: &Path) -> Vec<PathBuf> {
+    let mut files: Vec<PathBuf> = std::fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("a file").path()).collect();
+    files.sort();
+    files
+}
+
+fn json_file(path: &Path) -> Value {
+    serde_json::from_slice(&std::fs::read(path).expect("a file")).expect("JSON")
 }
 
 /// Starts the cluster of a release, which must answer as it did then.
