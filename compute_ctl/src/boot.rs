@@ -16,15 +16,14 @@ use pgformat::control::{CheckPoint, ControlError, ControlFile, DbState};
 use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use pgformat::wal::WalError;
 use pgformat::{relmap, segment};
-use types::{FileTag, Fork, Lsn, Oid, PgTimelineId};
+use types::{FileTag, Fork, Lsn, PgTimelineId};
 use wire::pages::Snapshot;
 use wire::safekeeper::Ancestor;
 
 use crate::data_directory::{DamagedSnapshot, Uncommitted};
 use crate::parameters::Requirements;
+use crate::pg_catalog::PG_SUBSCRIPTION;
 
-/// Oid of `pg_subscription` (catalog/pg_subscription.h).
-const PG_SUBSCRIPTION: Oid = 6100;
 /// How far each replication origin has come: a magic number and a checksum, and between them one entry for each origin.
 const ORIGINS_PATH: &str = "pg_logical/replorigin_checkpoint";
 const ORIGIN_SIZE: usize = 16;
@@ -64,8 +63,8 @@ pub enum Subscriptions {
     Inherited,
 }
 
-/// `time` of a boot record whose branch still has its parent's subscriptions. The checkpoint that Postgres writes after they were disabled
-/// has a real one; until it is committed every start finds this and disables them again.
+/// `time` of a boot record whose branch still has its parent's subscriptions. It tells the next start so until Postgres's first
+/// checkpoint is committed, which has a real time. From then on only the endpoint's note does.
 const STILL_INHERITED: i64 = 0;
 
 /// The boot record, and what follows from it.
@@ -87,7 +86,7 @@ pub struct Boot {
 impl Boot {
     /// Plans the start at the snapshot's LSN, on the Postgres timeline `timeline`; `now` is in seconds since 1970.
     ///
-    /// `is_still_inherited`: an earlier start could not disable the subscriptions that came with the branch.
+    /// `is_still_inherited`: no earlier start is known to have detached the subscriptions that came with the branch.
     pub fn plan(snapshot: &Snapshot, timeline: PgTimelineId, now: i64, is_still_inherited: bool) -> Result<Boot, BootError> {
         let mut control = ControlFile::decode(&snapshot.control_file)?;
         let identity = WalIdentity { major: control.major, system_id: control.system_id, timeline, segment_size: control.segment_size() };

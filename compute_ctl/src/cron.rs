@@ -95,6 +95,8 @@ impl Job {
 pub struct Plan {
     home: Home,
     is_home_new: bool,
+    /// The table `cron.job` exists.
+    has_table: bool,
     /// Jobs that get this start's port.
     to_move: BTreeSet<i64>,
     to_switch_off: BTreeSet<i64>,
@@ -106,7 +108,7 @@ impl Plan {
         let value = |name: &str| Some(output.split_once(&format!("varve = \"{name}="))?.1.split_once('"')?.0);
         let home = value("varve.cron_home").and_then(Home::parse);
         if value("tables") == Some("0") {
-            return Ok(Plan::decide(home, &[], start));
+            return Ok(Plan { has_table: false, ..Plan::decide(home, &[], start) });
         }
 
         let jobs = value("jobs").context("the table cron.job cannot be read")?;
@@ -137,7 +139,7 @@ impl Plan {
         }
 
         let home = Home { timeline: start.timeline, port: start.port, switched_off };
-        Plan { is_home_new: last.as_ref() != Some(&home), home, to_move, to_switch_off }
+        Plan { is_home_new: last.as_ref() != Some(&home), home, has_table: true, to_move, to_switch_off }
     }
 
     /// Jobs that are off because they would act on another server.
@@ -155,6 +157,10 @@ impl Plan {
 
         // The table's trigger would load the library, which refuses that outside of a server.
         let mut statements = vec!["SET session_replication_role = replica".to_owned()];
+        if self.has_table {
+            // This fails if a prepared transaction has scheduled a job, which nobody sees yet and which has the old port.
+            statements.push("LOCK TABLE cron.job IN SHARE MODE".to_owned());
+        }
         for (jobs, change) in [(&self.to_move, format!("nodeport = {port}")), (&self.to_switch_off, "active = false".to_owned())] {
             if !jobs.is_empty() {
                 statements.push(format!("UPDATE cron.job SET {change} WHERE jobid IN ({})", list(jobs, ", ")));

@@ -1,8 +1,9 @@
 //! From a finished data directory to a Postgres that accepts connections, compute_ctl's own among them.
 //!
 //! A cluster's owner may set, rename, lock and drop whatever stock Postgres allows, and the cluster still starts. This file runs Postgres
-//! once, with given settings. Two more build on that:
+//! once, with given settings. Three more build on that:
 //! - `own_sql`: work that must be done before anybody connects, in single-user mode
+//! - `subscriptions`: the part of that work which makes subscriptions safe
 //! - `start`: starts until one works, without settings that were shown to prevent it, and with a role for compute_ctl
 //!
 //! What the user wrote stays as it is: whenever another text had to stand in `ALTER SYSTEM`'s file, the user's is put back as soon as
@@ -10,6 +11,7 @@
 
 mod own_sql;
 mod start;
+mod subscriptions;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,6 +21,7 @@ use bytes::Bytes;
 use pgformat::control::ControlFile;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
+use types::Lsn;
 
 use crate::access::Socket;
 use crate::local_dir::LocalDir;
@@ -85,8 +88,8 @@ pub struct Launched {
 }
 
 impl<'a> Launch<'a> {
-    /// A start of the cluster with the control file `control` in `local`, with what `config` and `ALTER SYSTEM` have set; `auto_conf` is the latter's file. Commits wait for the standby
-    /// `standby_name`. `postgresql_conf` makes that file of the configuration's settings.
+    /// A start of the cluster with the control file `control` in `local`, with what `config` and `ALTER SYSTEM` have set; `auto_conf` is
+    /// the latter's file. Commits wait for the standby `standby_name`. `postgresql_conf` makes that file of the configuration's settings.
     pub fn new(
         config: &'a Config,
         local: &'a LocalDir,
@@ -173,6 +176,16 @@ impl<'a> Launch<'a> {
         Socket { address: self.local.socket(self.instance.port), major: self.instance.major }
     }
 
+    /// Where the last run of Postgres wrote its shutdown checkpoint. All other WAL of the runs so far lies before that.
+    pub async fn last_checkpoint_lsn(&self) -> anyhow::Result<Lsn> {
+        Ok(ControlFile::decode(&self.read_control_file().await?)?.check_point_lsn)
+    }
+
+    async fn read_control_file(&self) -> anyhow::Result<Vec<u8>> {
+        let (path, owner) = (self.local.data().join("global/pg_control"), self.local.owner());
+        spawn_blocking(move || owner.impersonate(|| std::fs::read(path))).await?.context("cannot read pg_control")
+    }
+
     /// Files of the data directory that say how Postgres runs, and who may connect.
     pub fn configuration(&self) -> Vec<(String, Bytes)> {
         let postgresql_conf = (self.postgresql_conf)(&settings::configured(&self.settings, self.instance.major));
@@ -187,15 +200,12 @@ impl<'a> Launch<'a> {
     /// Only settings for which `is_candidate` holds take part.
     async fn try_without_data(&self, is_candidate: impl Fn(&UserSetting) -> bool) -> anyhow::Result<Vec<(usize, String)>> {
         let (config, owner, requirements) = (self.config.clone(), self.local.owner(), self.requirements);
-        let data = self.local.data();
+        let control = self.read_control_file().await?;
         let (directory, log) = (self.local.join("trial"), self.local.join("trial.log"));
         let candidates = self.settings.iter().cloned().enumerate().filter(|(_, setting)| is_candidate(setting));
         let (places, candidates): (Vec<usize>, Vec<UserSetting>) = candidates.unzip();
 
-        let trying = spawn_blocking(move || {
-            let control = owner.impersonate(|| std::fs::read(data.join("global/pg_control")))?;
-            Trials::prepare(&config, owner, directory, log, &control, requirements)?.culprits(&candidates)
-        });
+        let trying = spawn_blocking(move || Trials::prepare(&config, owner, directory, log, &control, requirements)?.culprits(&candidates));
         let culprits = trying.await??;
         Ok(culprits.into_iter().map(|(index, reason)| (places[index], reason)).collect())
     }

@@ -21,6 +21,7 @@ use wire::pages::{BLOCKS_PER_REQUEST_MAX, Snapshot};
 
 use crate::page_client::{PageClientError, PageSource};
 use crate::pg_catalog::{self, Database, PG_CLASS, PG_DATABASE};
+use crate::single_user;
 
 /// The pageserver's list of sequences that may have given out numbers without logging them (`keyspace::SEQUENCES_PATH`): lines
 /// `TABLESPACE DATABASE RELATION NUMBERS`.
@@ -56,8 +57,7 @@ impl Mending {
 
 /// Names of the indexes that the statements of [`Mending::sql`] or [`reindex`] found unusable. `output` is what Postgres printed.
 pub fn unusable_indexes(output: &str) -> Vec<String> {
-    let names = output.split("unusable = \"").skip(1).filter_map(|rest| rest.split('"').next());
-    names.filter_map(|name| String::from_utf8(parse_hex(name)?).ok()).collect()
+    single_user::hex_values(output, "unusable")
 }
 
 /// Statements that build these indexes anew, and then list those that are still unusable.
@@ -66,11 +66,6 @@ pub fn reindex(indexes: &[String]) -> String {
     let names = indexes.iter().filter(|name| !name.contains('\n'));
     // An index's functions may need the usual search path. They run as the table's owner.
     names.map(|name| format!("SET LOCAL search_path TO DEFAULT; REINDEX INDEX {name};\n")).chain([UNUSABLE_INDEXES.to_owned()]).collect()
-}
-
-fn parse_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |digit: u8| char::from(digit).to_digit(16).map(|value| value as u8);
-    text.as_bytes().chunks(2).map(|pair| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?)).collect()
 }
 
 /// Whether an error of [`plan`] means that nothing else of a start can work either: the pageserver is away, or another compute has taken

@@ -9,7 +9,7 @@ use crate::Config;
 
 /// Holds a number: how many computes in a row ended by an early crash, that is, one soon after Postgres was ready.
 const EARLY_CRASHES: &str = "early-crashes";
-/// Exists while subscriptions that came with the branch could not be disabled.
+/// Exists from before a start disables the subscriptions that came with the branch, until that is committed.
 const INHERITED_SUBSCRIPTIONS: &str = "inherited-subscriptions";
 
 /// The notes of one endpoint, in this directory. Without one there are none.
@@ -24,6 +24,11 @@ impl Notes {
     /// The notes in an endpoint's directory, for whoever moves the endpoint to another host.
     pub fn in_dir(endpoint_dir: PathBuf) -> Notes {
         Notes(Some(endpoint_dir))
+    }
+
+    /// Whether notes can be written. A compute that was configured by hand may have no place for them.
+    pub fn has_directory(&self) -> bool {
+        self.0.is_some()
     }
 
     /// How many computes in a row ended by an early crash.
@@ -44,7 +49,7 @@ impl Notes {
         self.remove(EARLY_CRASHES);
     }
 
-    /// Whether the branch still has enabled subscriptions that came from the branch that it left.
+    /// Whether the branch may still have enabled subscriptions that came from the branch that it left.
     pub fn has_inherited_subscriptions(&self) -> bool {
         self.0.as_ref().is_some_and(|directory| directory.join(INHERITED_SUBSCRIPTIONS).exists())
     }

@@ -8,12 +8,16 @@
 use std::collections::BTreeSet;
 
 use pgformat::{Layout, Page, page};
-use types::{BlockNumber, Major, Oid};
+use types::{BlockNumber, Major, Oid, Xid};
 
 /// Oid of `pg_class`.
 pub const PG_CLASS: Oid = 1259;
 /// Oid of `pg_database`.
 pub const PG_DATABASE: Oid = 1262;
+/// Oid of `pg_subscription`.
+pub const PG_SUBSCRIPTION: Oid = 6100;
+/// Hints in a tuple's `t_infomask` that its writer has ended: `HEAP_XMIN_COMMITTED` and `HEAP_XMIN_INVALID`. A frozen tuple has both.
+const WRITER_HAS_ENDED: u16 = 0x0300;
 /// Bytes of a name.
 const NAME_LEN: usize = 64;
 
@@ -23,12 +27,14 @@ struct Row<'a> {
     fields: &'a [u8],
     /// No later version of the row was ever written.
     is_last: bool,
+    /// The transaction that wrote it, unless the row says that this has ended.
+    undecided_writer: Option<Xid>,
 }
 
 /// All rows on a page.
 ///
-/// A line pointer is `offset (15 bits) | flags (2), 1 if there is a tuple | length (15)`. A tuple has the place of its next version at byte
-/// 12, and at byte 22 the length of its header.
+/// A line pointer is `offset (15 bits) | flags (2), 1 if there is a tuple | length (15)`. A tuple begins with its writer. It has the place
+/// of its next version at byte 12, hints at byte 20, and at byte 22 the length of its header.
 fn rows(content: &Page, block: BlockNumber) -> impl Iterator<Item = Row<'_>> {
     (0..page::item_count(content)).filter_map(move |index| {
         let pointer = page::HEADER_SIZE + 4 * index;
@@ -38,12 +44,19 @@ fn rows(content: &Page, block: BlockNumber) -> impl Iterator<Item = Row<'_>> {
         let u16_at = |at: usize| u16::from_le_bytes([tuple[at], tuple[at + 1]]);
         let next_block = u32::from(u16_at(12)) << 16 | u32::from(u16_at(14));
         let next_item = usize::from(u16_at(16));
-        Some(Row { fields: tuple.get(usize::from(tuple[22])..)?, is_last: (next_block, next_item) == (block, index + 1) })
+        let undecided_writer = if u16_at(20) & WRITER_HAS_ENDED == 0 { u32_at(tuple, 0) } else { None };
+        Some(Row { fields: tuple.get(usize::from(tuple[22])..)?, is_last: (next_block, next_item) == (block, index + 1), undecided_writer })
     })
 }
 
-fn oid_at(fields: &[u8], at: usize) -> Option<Oid> {
-    Some(Oid::from_le_bytes(*fields.get(at..)?.first_chunk()?))
+fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+/// The transactions that wrote rows of this page and may not have ended yet.
+pub fn undecided_writers(content: &Page) -> impl Iterator<Item = Xid> {
+    // The block's number matters only for `is_last`.
+    rows(content, 0).filter_map(|row| row.undecided_writer)
 }
 
 /// Whether a page of `pg_class` has an index on an unlogged table that is in one of `files`.
@@ -51,7 +64,7 @@ pub fn has_unlogged_index(major: Major, content: &Page, block: BlockNumber, file
     // 88 relfilenode | .. | relpersistence | relkind
     let at = Layout::of(major).relpersistence_at;
     let is_one =
-        |row: Row<'_>| row.fields.get(at..at + 2) == Some(b"ui") && oid_at(row.fields, 88).is_some_and(|file| files.contains(&file));
+        |row: Row<'_>| row.fields.get(at..at + 2) == Some(b"ui") && u32_at(row.fields, 88).is_some_and(|file| files.contains(&file));
     rows(content, block).any(is_one)
 }
 
@@ -71,7 +84,7 @@ pub fn databases(content: &Page, block: BlockNumber) -> Vec<Database> {
     let database = |row: Row<'_>| {
         // 0 oid | 4 datname
         let name = row.fields.get(4..4 + NAME_LEN)?.split(|byte| *byte == 0).next()?;
-        Some(Database { oid: oid_at(row.fields, 0)?, name: String::from_utf8(name.to_vec()).ok()?, is_last: row.is_last })
+        Some(Database { oid: u32_at(row.fields, 0)?, name: String::from_utf8(name.to_vec()).ok()?, is_last: row.is_last })
     };
     rows(content, block).filter_map(database).collect()
 }

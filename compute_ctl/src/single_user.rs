@@ -11,17 +11,17 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context as _, bail};
-use pgformat::relmap;
-use types::BLOCK_SIZE;
+use pgformat::{Page, relmap};
+use types::Oid;
 
 use crate::pg_catalog::{self, PG_DATABASE};
 
 /// What Postgres says of a statement that `lock_timeout` ended.
 const LOCKED: &str = "due to lock timeout";
 
-/// A statement could not get a lock. In single-user mode only a prepared transaction can hold one.
+/// A prepared transaction is in the way: it holds a lock, which nobody else can in single-user mode, or it has written what is to be changed.
 #[derive(Debug, thiserror::Error)]
-#[error("a prepared transaction holds a lock on what is to be changed")]
+#[error("a prepared transaction has locked or written what is to be changed")]
 pub struct Locked;
 
 /// Runs `sql`, one statement a line, in the first of `databases` that exists, or in any if none is given, and returns what Postgres
@@ -55,7 +55,8 @@ pub fn run(command: impl Fn() -> std::io::Result<Command>, data_dir: &Path, data
 }
 
 fn run_in(mut command: Command, database: &str, sql: &str) -> anyhow::Result<Output> {
-    command.arg(database).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    // A database's name may begin with a dash.
+    command.args(["--", database]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().context("cannot run postgres --single")?;
     let stdin = child.stdin.take();
     // Postgres reads no more statements while nobody takes its answers: writing and reading must go on at once.
@@ -67,14 +68,32 @@ fn run_in(mut command: Command, database: &str, sql: &str) -> anyhow::Result<Out
     Ok(output?)
 }
 
-/// Names of databases, among them perhaps some that are gone: only Postgres itself can tell.
-fn find_databases(data_dir: &Path) -> anyhow::Result<Vec<String>> {
+/// The texts that Postgres printed for the column `name`. The query must give them in hexadecimal digits, since they may contain anything.
+pub fn hex_values(output: &str, name: &str) -> Vec<String> {
+    let label = format!("{name} = \"");
+    let values = output.split(&label).skip(1).filter_map(|rest| parse_hex(rest.split('"').next()?));
+    values.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).collect()
+}
+
+fn parse_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |digit: u8| char::from(digit).to_digit(16).map(|value| value as u8);
+    text.as_bytes().chunks(2).map(|pair| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?)).collect()
+}
+
+/// The pages of a small catalog that all databases share, from the files of a Postgres that is not running.
+pub fn read_shared_catalog(data_dir: &Path, catalog: Oid) -> anyhow::Result<Vec<Page>> {
     let global = data_dir.join("global");
     let map = relmap::decode(&fs::read(global.join("pg_filenode.map"))?)?;
-    let (_, file) = map.into_iter().find(|(oid, _)| *oid == PG_DATABASE).context("the cluster has no pg_database")?;
-    let content = fs::read(global.join(file.to_string())).context("cannot read pg_database")?;
-    let pages = content.chunks_exact(BLOCK_SIZE).filter_map(|page| page.try_into().ok());
-    let databases = (0..).zip(pages).flat_map(|(block, page)| pg_catalog::databases(page, block));
+    let (_, file) = map.into_iter().find(|(oid, _)| *oid == catalog).with_context(|| format!("the cluster has no catalog {catalog}"))?;
+
+    let content = fs::read(global.join(file.to_string())).with_context(|| format!("cannot read catalog {catalog}"))?;
+    Ok(content.as_chunks().0.to_vec())
+}
+
+/// Names of databases, among them perhaps some that are gone: only Postgres itself can tell.
+fn find_databases(data_dir: &Path) -> anyhow::Result<Vec<String>> {
+    let pages = read_shared_catalog(data_dir, PG_DATABASE)?;
+    let databases = (0..).zip(&pages).flat_map(|(block, page)| pg_catalog::databases(page, block));
     let mut names: Vec<String> = databases.map(|database| database.name).filter(|name| !name.is_empty()).collect();
     names.sort_unstable();
     names.dedup();

@@ -170,11 +170,13 @@ impl Storage {
     }
 
     fn compute_on(&self, timeline: TimelineId, pg_timeline: u32, place: &str, generation: u32, hydrate: Hydrate) -> Compute {
+        let endpoint_dir = self.path(&format!("{place}-notes"));
+        fs::create_dir_all(&endpoint_dir).unwrap();
         let config = json!({
             "endpoint_id": place, "generation": generation, "tenant_id": TENANT, "timeline_id": timeline, "pg_timeline_id": pg_timeline,
             "auth_public_key": self.issuer.verifier(TENANT).to_hex(), "token_file": self.token_file(place, Scope::Compute, Some(timeline)),
             "listen_pg": free_address(), "listen_http": free_address(), "local_dir": self.path(place), "postgres_dir": self.postgres_dir,
-            "hydrate": hydrate, "safekeepers_file": self.safekeepers_file(),
+            "hydrate": hydrate, "safekeepers_file": self.safekeepers_file(), "endpoint_dir": endpoint_dir,
             // Only once: a cluster that has prepared transactions must start without, too.
             "settings": if generation == 1 { json!({ "max_prepared_transactions": "5" }) } else { json!({}) },
             "pageserver": { "listen_pg": self.pageserver.0, "listen_http": self.pageserver.1 },
@@ -515,11 +517,13 @@ async fn a_branch_is_another_cluster() {
     assert_eq!(number(&on_branch, "SELECT timeline_id::bigint FROM pg_control_checkpoint()").await, 2);
     assert_eq!(number(&on_branch, "SELECT count(*) FROM pg_subscription WHERE subenabled OR subslotname IS NOT NULL").await, 0);
     on_branch.batch_execute("INSERT INTO t VALUES (3), (4)").await.unwrap();
+    on_branch.batch_execute("ALTER SUBSCRIPTION s SET (slot_name = 'own')").await.unwrap();
     child.crash().await;
 
     let mut child = storage.compute_on(branch, 2, "child", 2, Hydrate::Auto);
     let on_branch = storage.running(&mut child).await;
     assert_eq!(number(&on_branch, "SELECT count(*) FROM t").await, 3);
+    assert_eq!(number(&on_branch, "SELECT count(*) FROM pg_subscription WHERE subslotname = 'own'").await, 1, "it is detached only once");
     assert_eq!(number(&client, "SELECT count(*) FROM t").await, 2);
     assert_eq!(number(&client, "SELECT count(*) FROM pg_subscription WHERE subenabled AND subslotname = 'precious'").await, 1);
     child.stop(&storage).await;

@@ -3,11 +3,9 @@
 //! Such a run is a start like any other. It restores origins and prepared transactions, and resets what its settings switch off. So it has
 //! every setting of the user's on which stored state depends (hazard H-P40), and none of the others, which could stand in its way.
 
-use anyhow::bail;
 use tokio::task::spawn_blocking;
 
 use super::{KEEP_ALL_WAL, Launch};
-use crate::boot::Subscriptions;
 use crate::mend::{self, Mending};
 use crate::settings::{AUTO_CONF, SHARED_LIBRARIES, UserSetting};
 use crate::single_user::{self, Locked};
@@ -19,26 +17,6 @@ const STATISTICS: &str = "pg_stat/pgstat.stat";
 const SAFE_SEARCH_PATH: &str = "SET search_path = pg_catalog, pg_temp;\n";
 
 impl Launch<'_> {
-    /// Makes subscriptions safe before any of their workers can start.
-    ///
-    /// - Those that came with a new branch are disabled: they would use the same slot on the publisher as the branch that this one came
-    ///   from, and take its changes away (hazard H-P6c).
-    /// - A worker tells the publisher what is flushed, and the publisher forgets it. So that must mean the quorum, not the local disk
-    ///   (hazard H-P6a). It does only with `synchronous_commit = on`, which is no subscription's default.
-    pub async fn secure_subscriptions(&mut self, subscriptions: Subscriptions) -> anyhow::Result<()> {
-        const SYNCHRONOUS: &str = "UPDATE pg_subscription SET subsynccommit = 'on' WHERE subsynccommit <> 'on';\n";
-        const DISABLED: &str = "UPDATE pg_subscription SET subenabled = false, subslotname = NULL;\n";
-        const UNSAFE: &str = "SELECT 'unsafe: ' || count(*) || '.' FROM pg_subscription WHERE subsynccommit <> 'on'";
-
-        let is_inherited = subscriptions == Subscriptions::Inherited;
-        let (disable, or_enabled) = if is_inherited { (DISABLED, " OR subenabled OR subslotname IS NOT NULL") } else { ("", "") };
-        let output = self.single_user(&[], &format!("{SYNCHRONOUS}{disable}{UNSAFE}{or_enabled};\n")).await?;
-        if !output.contains("unsafe: 0.") {
-            bail!("the cluster's subscriptions cannot be made safe: {output}");
-        }
-        Ok(())
-    }
-
     /// Does what `mend` found in one database, and returns the indexes that stay unusable.
     pub async fn mend(&mut self, mending: &Mending) -> anyhow::Result<Vec<String>> {
         let mut unusable = mend::unusable_indexes(&self.single_user(&mending.names, &mending.sql()).await?);

@@ -8,6 +8,7 @@ use wire::pages::Snapshot;
 use super::*;
 use crate::boot::{self, Subscriptions};
 use crate::mend::Mending;
+use crate::single_user::Locked;
 use crate::testing::{Stock, major};
 
 async fn value(client: &mut Client, sql: &str) -> String {
@@ -231,6 +232,78 @@ async fn held_subscriptions_cannot_be_dropped_but_their_lock_can_be_ended() {
     value(&mut client, "ROLLBACK PREPARED 'lock'").await;
     let refused = client.query("DROP SUBSCRIPTION s").await.unwrap_err();
     assert!(matches!(&refused, wire::frame::WireError::Server { code, .. } if code == "25006"), "{refused}");
+}
+
+/// H-P41: nobody sees its row yet, and the transaction holds no lock on it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscription_that_a_prepared_transaction_created_does_not_count_as_detached() {
+    let auto_conf = "max_prepared_transactions = '2'\n";
+    let create = |name| format!("CREATE SUBSCRIPTION {name} CONNECTION 'host=/nonexistent' PUBLICATION p WITH (connect = false)");
+    let statements = [
+        &format!("BEGIN; SAVEPOINT a; {}; ROLLBACK TO a; PREPARE TRANSACTION 'harmless'", create("undone"))[..],
+        &format!("BEGIN; SAVEPOINT a; {}; PREPARE TRANSACTION 'creates'", create("s")),
+    ];
+    let stock = stock_after(auto_conf, &statements).await;
+
+    let mut launch = relaunch(&stock, auto_conf);
+    assert!(launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap_err().is::<Locked>());
+    launch.secure_subscriptions(Subscriptions::Own).await.unwrap();
+
+    launch.single_user(&["postgres".to_owned()], "COMMIT PREPARED 'creates'\n").await.unwrap();
+    launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap();
+    let output = launch.single_user(&[], "SELECT count(*) || ' with slots: ' || count(subslotname) FROM pg_subscription\n").await.unwrap();
+    assert!(output.contains("1 with slots: 0"), "{output}");
+}
+
+/// H-P6c. The cluster stands in for its own publisher, and a physical slot for that of the parent's copy.
+#[tokio::test(flavor = "multi_thread")]
+async fn dropping_an_inherited_subscription_leaves_the_slots_of_its_parents_first_copy() {
+    let stock = stock_after("", &["CREATE DATABASE \"-app\"", "CREATE ROLE copier LOGIN REPLICATION PASSWORD 'p'"]).await;
+    let mut postmaster = None;
+    relaunch(&stock, "").start(&mut postmaster).await.unwrap();
+    let mut client = stock.connect("-app").await;
+    for sql in [
+        "CREATE TABLE copied (); CREATE TABLE copying ()",
+        "CREATE SUBSCRIPTION s CONNECTION 'host=/proc/self/cwd/../run port=5432 dbname=postgres user=copier password=p' \
+         PUBLICATION p WITH (connect = false)",
+        "INSERT INTO pg_subscription_rel SELECT oid, 'copied'::regclass, 'r' FROM pg_subscription",
+        "INSERT INTO pg_subscription_rel SELECT oid, 'copying'::regclass, 'd' FROM pg_subscription",
+        "SELECT pg_create_physical_replication_slot(format('pg_%s_sync_%s_%s', srsubid, srrelid, system_identifier)::name) \
+         FROM pg_subscription_rel, pg_control_system() WHERE srsubstate = 'd'",
+        "SELECT pg_replication_origin_create('copy')",
+        "UPDATE pg_replication_origin SET roname = format('pg_%s_%s', srsubid, srrelid) \
+         FROM pg_subscription_rel WHERE srsubstate = 'd' AND roname = 'copy'",
+    ] {
+        value(&mut client, sql).await;
+    }
+    drop(client);
+    stop(&mut postmaster).await;
+
+    let mut launch = relaunch(&stock, "");
+    launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap();
+    launch.start(&mut postmaster).await.unwrap();
+    let mut client = stock.connect("-app").await;
+    assert_eq!(value(&mut client, "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate = 'r'").await, "1");
+
+    value(&mut client, "DROP SUBSCRIPTION s").await;
+    assert_eq!(value(&mut client, "SELECT count(*) FROM pg_replication_slots").await, "1");
+    assert_eq!(value(&mut client, "SELECT count(*) FROM pg_replication_origin").await, "0");
+}
+
+/// H-P48: after `COMMIT PREPARED` the job would run on the parent's port.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_that_a_prepared_transaction_scheduled_does_not_count_as_moved() {
+    let auto_conf = "max_prepared_transactions = '1'\n";
+    let statements = [
+        "CREATE SCHEMA cron CREATE TABLE job (jobid bigint, nodename text, nodeport int, active bool)",
+        "BEGIN; INSERT INTO cron.job VALUES (1, 'localhost', 5000, true); PREPARE TRANSACTION 'schedules'",
+    ];
+    let stock = stock_after(auto_conf, &statements).await;
+
+    let (mut launch, names) = (relaunch(&stock, auto_conf), ["postgres".to_owned()]);
+    let start = cron::Start { timeline: stock.config.timeline_id, port: 5001, has_ancestors: true };
+    let plan = cron::Plan::new(&launch.single_user(&names, cron::READ).await.unwrap(), start).unwrap();
+    assert!(launch.single_user(&names, &plan.sql("postgres").unwrap()).await.unwrap_err().is::<Locked>());
 }
 
 /// H-P43

@@ -90,8 +90,6 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     let options = started.socket.options();
     let mut streaming =
         pin!(leader.stream(started.socket.address.clone(), &started.role, &options, &started.standby_name, stopping.clone()));
-    compute.board.update(|status| status.state = State::Running);
-    tracing::info!(listen = compute.config.listen_pg, start = compute.board.start_summary(), "ready");
     let wal_dir = started.local.join("wal");
     let reason = tokio::select! {
         () = stop.cancelled() => None,
@@ -109,6 +107,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
             }
             return finish(compute, leader, &started, status).await;
         }
+        () = announce_ready(compute, leader, &started) => unreachable!("it announces once and stays"),
         () = compute.count_pages() => unreachable!("counting never ends"),
         () = forget_early_crashes(&compute.config) => unreachable!("it forgets once and stays"),
         () = check_locale(compute, &started) => unreachable!("it checks once and stays"),
@@ -133,6 +132,25 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         }
     }
     reason.map_or(Ok(()), |reason| Err(anyhow!(reason)))
+}
+
+/// Reports that the compute is running, and then waits for ever.
+///
+/// If the start has detached inherited subscriptions, their note goes first, once that work is committed: the control plane reads the note
+/// when it sees the report. A client's commit lies later in the WAL, so a subscription of the branch's own is taken for an inherited one
+/// only if this process dies in the same instant.
+async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) {
+    if let Some(detached_at) = started.detached_at {
+        if leader.commit_lsn().wait_for(|lsn| *lsn >= detached_at).await.is_err() {
+            // The proposer has ended, and that ends the compute.
+            return pending().await;
+        }
+        Notes::of(&compute.config).forget_inherited_subscriptions();
+    }
+
+    compute.board.update(|status| status.state = State::Running);
+    tracing::info!(listen = compute.config.listen_pg, start = compute.board.start_summary(), "ready");
+    pending().await
 }
 
 /// Waits for Postgres to end and for its last WAL to be committed.

@@ -48,10 +48,10 @@ pub fn lost_slots(board: &Board, lost: &[LostSlot]) {
     board.update(|status| status.lost_slots = lost.to_vec());
 }
 
-/// Subscriptions that came with the branch still have its parent's slots, because a prepared transaction holds a lock on them.
+/// Subscriptions that came with the branch still have its parent's slots, because a prepared transaction has locked or created one.
 pub fn held_subscriptions(board: &Board) {
-    let message = "the branch is read-only and no subscription runs: a prepared transaction locks the subscriptions that came with the \
-                   branch, so they still have its parent's slots. End what pg_prepared_xacts lists and restart the endpoint, which \
+    let message = "the branch is read-only and no subscription runs: a prepared transaction has locked or created a subscription that came \
+                   with the branch, so that still has its parent's slot. End what pg_prepared_xacts lists and restart the endpoint, which \
                    disables all subscriptions. Drop none of them before: that would drop the parent's slot";
     tracing::error!("{message}");
     board.problems.set(UNSAFE_SUBSCRIPTIONS, "", message);
@@ -61,7 +61,8 @@ pub fn held_subscriptions(board: &Board) {
 pub fn unsafe_subscriptions(board: &Board, error: &anyhow::Error) {
     let first = if error.is::<Locked>() { "End what pg_prepared_xacts lists. Then restart" } else { "Restart" };
     let message = format!(
-        "subscriptions may miss changes after a crash: {error:#}. {first} the endpoint, or use ALTER SUBSCRIPTION ... SET (synchronous_commit = on)"
+        "subscriptions may miss changes after a crash: {error:#}. {first} the endpoint, \
+         or use ALTER SUBSCRIPTION ... SET (synchronous_commit = on)"
     );
     tracing::error!("{message}");
     board.problems.set(UNSAFE_SUBSCRIPTIONS, "", message);

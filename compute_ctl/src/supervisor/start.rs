@@ -20,6 +20,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use pgformat::control::ControlFile;
+use types::Lsn;
 use wire::pages::Snapshot;
 
 use super::compute::Compute;
@@ -63,6 +64,8 @@ pub struct Started {
     pub since: SystemTime,
     /// The pageserver keeps slots or settings of this branch.
     pub has_kept_slots: bool,
+    /// This start has detached inherited subscriptions, with WAL that ends here.
+    pub detached_at: Option<Lsn>,
 }
 
 /// Does all of it. `leader` has won the election, and `local` is empty.
@@ -119,6 +122,8 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
         launch.hold_subscriptions = !secure_subscriptions(board, &mut launch, boot.subscriptions, &notes).await?;
         board.step("subscriptions");
     }
+    let has_detached = boot.subscriptions == Subscriptions::Inherited && !launch.hold_subscriptions;
+    let detached_at = if has_detached { Some(launch.last_checkpoint_lsn().await?) } else { None };
     if !mendings.is_empty() {
         mend(board, &mut launch, &mendings).await;
         board.step("mending");
@@ -136,7 +141,7 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     }
     report::left_out_settings(board, launched.left_out);
     let (socket, role) = (launch.socket(), launched.role.unwrap_or_default());
-    Ok(Started { local, pages, page_client, socket, role, standby_name, since, has_kept_slots: !snapshot.slots.is_empty() })
+    Ok(Started { local, pages, page_client, socket, role, standby_name, since, has_kept_slots: !snapshot.slots.is_empty(), detached_at })
 }
 
 /// Has the boot record committed, and makes the data directory real: at the same time, unless a replica is to give its pages first.
@@ -208,23 +213,27 @@ async fn give_old_wal(
 /// Makes subscriptions safe, or reports why they are not. Returns whether any may run.
 ///
 /// Subscriptions that came with the branch must lose the other branch's slots before anybody connects, or there is no start (hazard
-/// H-P41). The one exception is a prepared transaction that holds a lock on them, since only a running Postgres can end it. Then they are
-/// held, and the next start finds the note. The note may go as soon as they are disabled: until that is committed, the boot record, which
-/// the quorum has, says the same.
+/// H-P41). The one exception is a prepared transaction that has locked or created one, since only a running Postgres can end it. Then they
+/// are held.
+///
+/// Every run of Postgres ends with a checkpoint, even one that fails, and that replaces what the boot record says about subscriptions. So
+/// the note is written first. It stays until the quorum has the WAL of all runs (`primary`), and after a crash the next start does the same.
 async fn secure_subscriptions(board: &Board, launch: &mut Launch<'_>, subscriptions: Subscriptions, notes: &Notes) -> anyhow::Result<bool> {
-    let outcome = launch.secure_subscriptions(subscriptions).await;
-    match (subscriptions, outcome) {
-        (Subscriptions::Inherited, Ok(())) => notes.forget_inherited_subscriptions(),
-        (_, Ok(())) => {}
-        (Subscriptions::Inherited, Err(error)) if error.is::<Locked>() => {
-            notes.keep_inherited_subscriptions().with_context(|| format!("inherited subscriptions stay enabled: {error:#}"))?;
+    let is_inherited = subscriptions == Subscriptions::Inherited;
+    if is_inherited && notes.has_directory() {
+        notes.keep_inherited_subscriptions().context("cannot note that the branch has its parent's subscriptions")?;
+    }
+
+    match launch.secure_subscriptions(subscriptions).await {
+        Ok(()) => {}
+        Err(error) if !is_inherited => report::unsafe_subscriptions(board, &error),
+        Err(error) if error.is::<Locked>() && notes.has_directory() => {
             report::held_subscriptions(board);
             return Ok(false);
         }
-        (Subscriptions::Inherited, Err(error)) => {
+        Err(error) => {
             return Err(error.context("the branch does not start, because its subscriptions cannot be detached from its parent's slots"));
         }
-        (_, Err(error)) => report::unsafe_subscriptions(board, &error),
     }
     Ok(true)
 }
@@ -261,5 +270,19 @@ mod tests {
         let problems = board.problems.list();
         assert_eq!(problems[0].code, "subscriptions-unsafe");
         assert!(!problems[0].message.contains("pg_prepared_xacts"), "no prepared transaction is to blame: {problems:?}");
+    }
+
+    /// H-P6c: the run that misses `template1` ends with a checkpoint, and the quorum may get that without the WAL that follows.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn subscriptions_count_as_inherited_while_their_detachment_is_not_committed() {
+        let mut stock = Stock::prepare(PgTimelineId(1)).await;
+        stock.config.endpoint_dir = Some(stock.config.local_dir.clone());
+        let (board, notes) = (Board::new(&stock.config), Notes::of(&stock.config));
+        let mut launch = stock.launch("");
+        let sql = "ALTER DATABASE template1 IS_TEMPLATE false\nDROP DATABASE template1\n";
+        launch.single_user(&["postgres".to_owned()], sql).await.unwrap();
+
+        assert!(secure_subscriptions(&board, &mut launch, Subscriptions::Inherited, &notes).await.unwrap());
+        assert!(notes.has_inherited_subscriptions());
     }
 }
