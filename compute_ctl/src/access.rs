@@ -27,6 +27,8 @@ ALTER ROLE varve_compute SUPERUSER LOGIN REPLICATION CONNECTION LIMIT -1;
 pub struct Socket {
     /// The socket file.
     pub address: Address,
+    /// Postgres's port, which is in the file's name.
+    pub port: u16,
     /// The major that listens there. It refuses a connection with an option that it does not know.
     pub major: Major,
 }

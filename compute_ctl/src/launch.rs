@@ -173,7 +173,7 @@ impl<'a> Launch<'a> {
 
     /// Where compute_ctl itself connects to this Postgres.
     pub fn socket(&self) -> Socket {
-        Socket { address: self.local.socket(self.instance.port), major: self.instance.major }
+        Socket { address: self.local.socket(self.instance.port), port: self.instance.port, major: self.instance.major }
     }
 
     /// Where the last run of Postgres wrote its shutdown checkpoint. All other WAL of the runs so far lies before that.

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -28,7 +28,8 @@ use wire::client::Address;
 use wire::problems::Problems;
 
 use crate::owner::Owner;
-use crate::{postgres_log, postmaster};
+use crate::postgres_log::{self, Logs};
+use crate::postmaster::{self, Postmaster};
 
 const MARKER: &str = "varve-compute";
 /// Permissions of the directory if Postgres has a group of its own, and if not. The sticky bit has no effect here, since only the owner may
@@ -42,6 +43,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub struct LocalDir {
     root: PathBuf,
     owner: Owner,
+    logs: Logs,
     /// Keeps `run/` open: through `/proc/self/fd` the socket has a short path, however long the directory's is.
     run: File,
     /// Holds a lock on the directory. `systemd-tmpfiles` leaves a locked one alone when it cleans `/var/tmp`.
@@ -72,13 +74,14 @@ impl LocalDir {
                 chown(&path, Some(owner.uid), Some(owner.gid))?;
             }
         }
-        let logs = postgres_log::directory(&root);
-        postgres_log::prepare(&logs, owner).with_context(|| format!("cannot make {}", logs.display()))?;
+        let log_dir = postgres_log::directory(&root);
+        let logs =
+            Logs::prepare(log_dir.clone(), root.join("data"), owner).with_context(|| format!("cannot make {}", log_dir.display()))?;
 
         let (run, locked) = (File::open(root.join("run"))?, File::open(&root)?);
         // Without the lock a cleaner may cost a restart, no more.
         let _ = locked.try_lock_shared();
-        Ok(LocalDir { root, owner, run, _locked: locked })
+        Ok(LocalDir { root, owner, logs, run, _locked: locked })
     }
 
     /// The user that runs Postgres here.
@@ -106,21 +109,22 @@ impl LocalDir {
         links
     }
 
-    /// Looks after the files of a running Postgres. Returns when one was deleted that it cannot do without, with the reason.
-    pub async fn watch(&self, problems: &Problems) -> anyhow::Error {
-        let (logs, data) = (postgres_log::directory(&self.root), self.data());
-        tokio::select! {
-            () = postgres_log::watch(&logs, &data, self.owner, problems) => unreachable!("logs may always come"),
-            lost = self.lost_part() => anyhow::anyhow!("{} was deleted; the next start makes it anew", lost.display()),
-        }
+    /// Looks after the files of the running `postmaster`, which listens at `port`. Returns when one was deleted that it cannot do without,
+    /// with the reason.
+    pub async fn watch(&self, postmaster: &Postmaster, port: u16, problems: &Problems) -> anyhow::Error {
+        let lost = tokio::select! {
+            () = self.logs.watch(postmaster, problems) => postgres_log::directory(&self.root),
+            lost = self.lost_part(port) => lost,
+        };
+        anyhow::anyhow!("{} was deleted; the next start makes it anew", lost.display())
     }
 
-    async fn lost_part(&self) -> PathBuf {
+    async fn lost_part(&self, port: u16) -> PathBuf {
         let mut was_missing = false;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let root = self.root.clone();
-            match tokio::task::spawn_blocking(move || missing_part(&root)).await.ok().flatten() {
+            match tokio::task::spawn_blocking(move || missing_part(&root, port)).await.ok().flatten() {
                 // Not at the first sight: a Postgres that is stopped by hand removes its socket a moment before it ends.
                 Some(path) if was_missing => return path,
                 missing => was_missing = missing.is_some(),
@@ -136,13 +140,11 @@ impl LocalDir {
 
 /// Something that a running Postgres needs, is gone, and would not be made again. Single files of `wal` and `cache` are missed by their
 /// readers.
-fn missing_part(root: &Path) -> Option<PathBuf> {
-    let is_gone = |path: &PathBuf| matches!(path.try_exists(), Ok(false));
-    let directory = ["wal", "tmp", "run", "cache", "data/global/pg_control"].into_iter().map(|name| root.join(name)).find(is_gone);
-
-    let is_socket = |entry: fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_socket());
-    let lacks_socket = fs::read_dir(root.join("run")).is_ok_and(|entries| !entries.flatten().any(is_socket));
-    directory.or_else(|| lacks_socket.then(|| root.join("run/.s.PGSQL.*")))
+fn missing_part(root: &Path, port: u16) -> Option<PathBuf> {
+    // By its name: a replica has another socket in the same directory.
+    let socket = format!("run/.s.PGSQL.{port}");
+    let parts = ["wal", "tmp", "run", "cache", "data/global/pg_control", &socket];
+    parts.into_iter().map(|name| root.join(name)).find(|path| matches!(path.try_exists(), Ok(false)))
 }
 
 /// Ends what a dead compute with the local directory `root` has left: processes and mounts.
@@ -247,6 +249,20 @@ mod tests {
         victim.wait().unwrap();
         assert!(reads_own);
         assert_eq!(intruded, [false; 3]);
+    }
+
+    /// H-D45
+    #[test]
+    fn the_socket_of_a_replicas_relay_does_not_pass_for_that_of_postgres() {
+        let dir = tempfile::tempdir().unwrap();
+        let local = LocalDir::prepare(&dir.path().join("local"), Owner::find("postgres").unwrap()).unwrap();
+        fs::create_dir_all(local.data().join("global/pg_control")).unwrap();
+        let _sockets = [1, 5432].map(|port| std::os::unix::net::UnixListener::bind(local.join(&format!("run/.s.PGSQL.{port}"))).unwrap());
+        assert_eq!(missing_part(&local.root, 5432), None);
+
+        let socket = local.join("run/.s.PGSQL.5432");
+        fs::remove_file(&socket).unwrap();
+        assert_eq!(missing_part(&local.root, 5432), Some(socket));
     }
 
     #[test]

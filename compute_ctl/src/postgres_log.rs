@@ -2,27 +2,34 @@
 //!
 //! They lie in a directory beside the compute's local one, and `log_directory` in the data directory is a link to it. So Postgres writes
 //! there directly, a crash loses no more than it would with stock Postgres, and `pg_ls_logdir()` shows the files of earlier starts too.
+//!
+//! Postgres does not notice when the file that it is writing is deleted, so it is told to open a new one. In a sandbox it cannot if the
+//! whole directory was deleted, because it still sees the old one. Then the compute ends, and the next one sees the new directory.
 
 use std::fs;
 use std::io::{self, Read as _};
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use wire::problems::Problems;
 
 use crate::owner::Owner;
+use crate::postmaster::Postmaster;
 
 /// The directory's name, beside `local`.
 pub const DIRECTORY: &str = "postgres-log";
 /// Above this size the oldest files are deleted.
 const BYTES_MAX: u64 = 1 << 30;
-/// Between two checks of the size.
+/// Between two checks of the files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// `current_logfiles` has three lines, each with a path.
 const LIST_BYTES_MAX: u64 = 16 << 10;
+/// The file in the data directory that asks Postgres to open new log files, as `pg_ctl logrotate` does.
+const ROTATION_REQUEST: &str = "logrotate";
 
-/// Problem: Postgres logs to a place that the next start deletes.
+/// Problem: Postgres logs to a place that the next start deletes, or to a file that is deleted already.
 const NOT_KEPT: &str = "logs-not-kept";
 /// Problem: the files in use are above the limit by themselves.
 const TOO_LARGE: &str = "logs-too-large";
@@ -33,7 +40,7 @@ pub fn directory(local_dir: &Path) -> PathBuf {
 }
 
 /// Makes the directory if it is missing, and opens it to `owner` alone.
-pub fn prepare(directory: &Path, owner: Owner) -> io::Result<()> {
+fn make_directory(directory: &Path, owner: Owner) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     // All computes that root starts have the same user: only their group tells them apart (hazard H-D14).
     let has_own_group = owner.usual_gid.is_some();
@@ -82,56 +89,120 @@ fn surplus(mut files: Vec<LogFile>, bytes_max: u64) -> (Vec<PathBuf>, u64) {
     (deleted, total)
 }
 
-/// Keeps the logs of the Postgres in `data` within the limit, and reports those that will not last. Never returns.
-pub async fn watch(directory: &Path, data: &Path, owner: Owner, problems: &Problems) {
-    loop {
-        let (directory, data, problems) = (directory.to_owned(), data.to_owned(), problems.clone());
-        let checking = tokio::task::spawn_blocking(move || check(&directory, &data, owner, &problems, BYTES_MAX));
-        if let Ok(Err(error)) = checking.await {
-            tracing::warn!(%error, "cannot check the log files of postgres");
+/// What a check asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    /// Postgres writes to files that exist.
+    None,
+    /// Postgres must open new files.
+    Rotate,
+    /// Postgres was asked to, and cannot: it sees a directory that was deleted.
+    Restart,
+}
+
+/// Looks after the log files of one Postgres.
+#[derive(Clone)]
+pub struct Logs {
+    directory: PathBuf,
+    /// The directory as it was when Postgres started. While this is open, no other directory gets its inode number.
+    original: Arc<fs::File>,
+    data: PathBuf,
+    owner: Owner,
+    bytes_max: u64,
+}
+
+impl Logs {
+    /// Prepares the directory for a Postgres that `owner` is about to run in `data`.
+    pub fn prepare(directory: PathBuf, data: PathBuf, owner: Owner) -> io::Result<Logs> {
+        make_directory(&directory, owner)?;
+        Ok(Logs { original: Arc::new(fs::File::open(&directory)?), directory, data, owner, bytes_max: BYTES_MAX })
+    }
+
+    /// Keeps the logs within the limit, and reports those that will not last. Returns when only a new Postgres can log again.
+    pub async fn watch(&self, postmaster: &Postmaster, problems: &Problems) {
+        let mut action = Action::None;
+        loop {
+            let (logs, problems) = (self.clone(), problems.clone());
+            let checking = tokio::task::spawn_blocking(move || logs.check(action, &problems));
+            action = checking.await.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot check the log files of postgres");
+                Action::None
+            });
+
+            match action {
+                Action::None => {}
+                Action::Rotate => postmaster.check_signal_files(),
+                Action::Restart => return,
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+
+    /// `last` is what the check before this one asked for.
+    fn check(&self, last: Action, problems: &Problems) -> io::Result<Action> {
+        if !self.directory.exists() {
+            make_directory(&self.directory, self.owner)?;
+        }
+        let current = self.owner.impersonate(|| current_files(&self.data));
+        self.delete_surplus(&current, problems)?;
+
+        let local_dir = self.data.parent().unwrap_or(&self.data);
+        let doomed = current.iter().find(|path| path.starts_with(local_dir));
+        let deleted = current.iter().find(|path| path.starts_with(&self.directory) && matches!(path.try_exists(), Ok(false)));
+        match (doomed, deleted) {
+            (Some(path), _) => {
+                let remedy = "reset log_directory and restart the endpoint, or set it to an absolute path";
+                problems.set(NOT_KEPT, "", format!("Postgres logs to {}, which the next start deletes: {remedy}", path.display()));
+            }
+            (None, Some(path)) if last == Action::Rotate => {
+                if fs::metadata(&self.directory)?.ino() != self.original.metadata()?.ino() {
+                    return Ok(Action::Restart);
+                }
+                let remedy = "make sure that it can write to that directory, and that the disk has room";
+                problems.set(
+                    NOT_KEPT,
+                    "",
+                    format!("Postgres logs to {}, which was deleted, and opens no new file: {remedy}", path.display()),
+                );
+            }
+            (None, _) => problems.clear(NOT_KEPT, ""),
+        }
+
+        let Some(deleted) = deleted else { return Ok(Action::None) };
+        if last == Action::None {
+            tracing::warn!("{} was deleted: what postgres has logged since then is lost, and it is to open a new file", deleted.display());
+        }
+        self.owner.impersonate(|| fs::write(self.data.join(ROTATION_REQUEST), ""))?;
+        Ok(Action::Rotate)
+    }
+
+    fn delete_surplus(&self, current: &[PathBuf], problems: &Problems) -> io::Result<()> {
+        let (deleted, remaining) = surplus(list(&self.directory, current)?, self.bytes_max);
+        for path in deleted {
+            tracing::warn!("deleting {}: the log files of postgres take more than {} MiB", path.display(), self.bytes_max >> 20);
+            fs::remove_file(path)?;
+        }
+
+        if remaining > self.bytes_max {
+            let (taken, directory) = (remaining >> 20, self.directory.display());
+            let message = format!("the files that Postgres is writing in {directory} take {taken} MiB: set log_rotation_size, and reload");
+            problems.set(TOO_LARGE, "", message);
+        } else {
+            problems.clear(TOO_LARGE, "");
+        }
+        Ok(())
     }
 }
 
-fn check(directory: &Path, data: &Path, owner: Owner, problems: &Problems, bytes_max: u64) -> io::Result<()> {
-    if !directory.exists() {
-        prepare(directory, owner)?;
-    }
-    let current = owner.impersonate(|| current_files(data));
-
-    let local_dir = data.parent().unwrap_or(data);
-    if let Some(doomed) = current.iter().find(|path| path.starts_with(local_dir)) {
-        let message = format!(
-            "Postgres logs to {}, which the next start deletes: reset log_directory and restart the endpoint, or set it to an absolute path",
-            doomed.display()
-        );
-        problems.set(NOT_KEPT, "", message);
-    } else {
-        problems.clear(NOT_KEPT, "");
-    }
-
-    let (deleted, remaining) = surplus(list(directory, &current)?, bytes_max);
-    for path in deleted {
-        tracing::warn!("deleting {}: the log files of postgres take more than {} MiB", path.display(), bytes_max >> 20);
-        fs::remove_file(path)?;
-    }
-    if remaining > bytes_max {
-        let (taken, directory) = (remaining >> 20, directory.display());
-        let message = format!("the files that Postgres is writing in {directory} take {taken} MiB: set log_rotation_size, and reload");
-        problems.set(TOO_LARGE, "", message);
-    } else {
-        problems.clear(TOO_LARGE, "");
-    }
-    Ok(())
-}
-
-/// The files to which the Postgres in `data` is logging, with links resolved. Each line of its list has a format and a path.
+/// The files to which the Postgres in `data` is logging, with links to their directories resolved. They may have been deleted. Each line of
+/// Postgres's list has a format and a path.
 fn current_files(data: &Path) -> Vec<PathBuf> {
     let mut text = String::new();
     // Without the collector there is no list.
     let _ = fs::File::open(data.join("current_logfiles")).and_then(|file| file.take(LIST_BYTES_MAX).read_to_string(&mut text));
-    text.lines().filter_map(|line| data.join(line.split_once(' ')?.1).canonicalize().ok()).collect()
+
+    let resolve = |path: PathBuf| Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+    text.lines().filter_map(|line| resolve(data.join(line.split_once(' ')?.1))).collect()
 }
 
 fn list(directory: &Path, current: &[PathBuf]) -> io::Result<Vec<LogFile>> {
@@ -160,24 +231,50 @@ mod tests {
         }
     }
 
+    /// Logs beside a data directory that has the link to them.
+    fn logs_in(dir: &Path) -> Logs {
+        let local_dir = dir.canonicalize().unwrap().join("local");
+        let owner = Owner { uid: 0, gid: 0, usual_gid: None, is_other_user: false };
+        let logs = Logs::prepare(directory(&local_dir), local_dir.join("data"), owner).unwrap();
+        fs::create_dir_all(&logs.data).unwrap();
+        std::os::unix::fs::symlink(&logs.directory, logs.data.join("log")).unwrap();
+        logs
+    }
+
+    /// H-D46
+    #[test]
+    fn a_deleted_log_is_replaced_or_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let (logs, problems) = (logs_in(dir.path()), Problems::default());
+        let check = |last| (logs.check(last, &problems).unwrap(), problems.list().len());
+        fs::write(logs.data.join("current_logfiles"), "stderr log/current\n").unwrap();
+
+        assert_eq!(check(Action::None), (Action::Rotate, 0));
+        assert_eq!(check(Action::Rotate), (Action::Rotate, 1), "a restart would not help");
+        fs::write(logs.directory.join("current"), "").unwrap();
+        assert_eq!(check(Action::Rotate), (Action::None, 0));
+
+        fs::remove_dir_all(&logs.directory).unwrap();
+        assert_eq!(check(Action::None), (Action::Rotate, 0));
+        assert_eq!(check(Action::Rotate), (Action::Restart, 0), "as in a sandbox");
+    }
+
     /// H-D46
     #[test]
     fn the_oldest_logs_go_and_the_current_ones_stay() {
         let dir = tempfile::tempdir().unwrap();
-        let local_dir = dir.path().canonicalize().unwrap().join("local");
-        let (logs, data) = (directory(&local_dir), local_dir.join("data"));
-        [&logs, &data].iter().for_each(|path| fs::create_dir_all(path).unwrap());
-        std::os::unix::fs::symlink(&logs, data.join("log")).unwrap();
+        let watched = logs_in(dir.path());
+        let (logs, data) = (&watched.directory, &watched.data);
         for (second, name) in (1..).zip(["current", "oldest", "older", "newest"]) {
             let file = fs::File::create(logs.join(name)).unwrap();
             file.set_len(100).unwrap();
             file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(second)).unwrap();
         }
 
-        let (owner, problems) = (Owner { uid: 0, gid: 0, usual_gid: None, is_other_user: false }, Problems::default());
+        let problems = Problems::default();
         let after_check = |current: &str, bytes_max: u64| {
             fs::write(data.join("current_logfiles"), format!("csvlog {current}\n")).unwrap();
-            check(&logs, &data, owner, &problems, bytes_max).unwrap();
+            Logs { bytes_max, ..watched.clone() }.check(Action::None, &problems).unwrap();
             let left = ["current", "oldest", "older", "newest"].into_iter().filter(|name| logs.join(name).exists());
             left.map(str::to_owned).chain(problems.list().into_iter().map(|problem| problem.code)).collect::<Vec<_>>()
         };

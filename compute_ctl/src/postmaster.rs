@@ -80,6 +80,11 @@ impl Postmaster {
         send_signal(&self.process, Signal::INT);
     }
 
+    /// Has it look for files in its data directory that ask for something, such as new log files.
+    pub fn check_signal_files(&self) {
+        send_signal(&self.process, Signal::USR1);
+    }
+
     /// Its exit status, once it is over.
     pub async fn exited(&self) -> ExitStatus {
         let mut exited = self.exited.clone();

@@ -422,3 +422,25 @@ async fn a_start_depends_on_nothing_that_an_owner_may_change() {
     let output = launch.single_user(&[], "SELECT 'slots: ' || count(subslotname) || '.' FROM pg_subscription\n").await.unwrap();
     assert!(output.contains("slots: 0."), "{output}");
 }
+
+/// H-D46
+#[tokio::test(flavor = "multi_thread")]
+async fn postgres_logs_on_after_its_log_directory_was_deleted() {
+    let stock = Stock::prepare(PgTimelineId(1)).await;
+    let logs = crate::postgres_log::directory(stock.local.data().parent().unwrap());
+    std::os::unix::fs::symlink(&logs, stock.local.data().join("log")).unwrap();
+    let mut postmaster = None;
+    relaunch(&stock, "logging_collector = 'on'\n").start(&mut postmaster).await.unwrap();
+    let has_file = async || {
+        while !fs::read_dir(&logs).is_ok_and(|mut files| files.next().is_some()) {
+            tokio::time::sleep(READY_POLL).await;
+        }
+    };
+
+    fs::remove_dir_all(&logs).unwrap();
+    let problems = wire::problems::Problems::default();
+    tokio::select! {
+        error = stock.local.watch(postmaster.as_ref().unwrap(), crate::testing::SOCKET_PORT, &problems) => panic!("{error}"),
+        found = timeout(Duration::from_secs(60), has_file()) => found.unwrap(),
+    }
+}

@@ -113,7 +113,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         () = check_locale(compute, &started) => unreachable!("it checks once and stays"),
         () = compute.guard_slots(&started.socket, &started.role) => unreachable!("slots may always come"),
         () = lease::follow_slots(&started.page_client, &started.local), if compute.mount.is_none() => unreachable!("slots may always come"),
-        error = started.local.watch(&compute.board.problems) => return Err(error),
+        error = started.local.watch(postmaster, started.socket.port, &compute.board.problems) => return Err(error),
         reason = compute.mount_failed() => bail!("the page file system failed: {reason}"),
         () = compute.mount_full() => Some("the local disk is full: postgres was stopped; make room, or delete what is not needed"),
         () = disk_full(&wal_dir) => Some("the disk that holds pg_wal is full: postgres was stopped"),

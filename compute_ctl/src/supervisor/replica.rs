@@ -90,7 +90,7 @@ async fn follow(compute: &mut Compute, local: &LocalDir, requests: &mut Requests
             return Ok(Some("a new primary has asked for its pages".into()));
         }
         () = lease::follow_replay(&started.read_lsn, &started.socket, started.role.as_deref(), local) => unreachable!("replay never ends"),
-        error = local.watch(&compute.board.problems) => return Err(error),
+        error = local.watch(postmaster, started.socket.port, &compute.board.problems) => return Err(error),
         reason = compute.mount_failed() => bail!("the page file system failed: {reason}"),
     }
     compute.board.update(|status| status.state = State::Stopping);
