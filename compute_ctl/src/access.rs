@@ -100,6 +100,21 @@ pub async fn library_error(socket: &Socket, role: &str) -> Option<WireError> {
     if is_refused_anyway { None } else { Some(error) }
 }
 
+/// Those among the settings `names` that a session does not have, although it has loaded all the libraries that users' sessions load.
+///
+/// The names must hold nothing that SQL would need quoted.
+pub async fn unknown_settings<'a>(socket: &Socket, role: &str, names: &[&'a str]) -> Result<Vec<&'a str>, WireError> {
+    let mut client = open_session(socket, role, "-c log_statement=none").await?;
+
+    let mut unknown = Vec::new();
+    for name in names {
+        if client.query(&format!("SELECT pg_catalog.current_setting('{name}', true)")).await? == [[None]] {
+            unknown.push(*name);
+        }
+    }
+    Ok(unknown)
+}
+
 async fn open_session(socket: &Socket, role: &str, options: &str) -> Result<Client, WireError> {
     let options = format!("{} {options}", socket.options());
     let mut errors = Vec::new();

@@ -96,7 +96,8 @@ pub fn is_library_list(name: &str) -> bool {
     name == SHARED_LIBRARIES || SESSION_LIBRARIES.contains(&name)
 }
 
-/// The items of a list of libraries, as they were written: with their spaces, so that a whole list keeps its text. A comma in double quotes belongs to the name.
+/// The items of a list of libraries, as they were written: with their spaces, so that a whole list keeps its text. A comma in double quotes
+/// belongs to the name.
 fn split_libraries(list: &str) -> Vec<&str> {
     let mut is_quoted = false;
     let items = list.split(|letter| {

@@ -152,19 +152,30 @@ impl Drop for Trials {
 /// The lines of a log that say why Postgres ended: the first one about a setting, and the last fatal one.
 ///
 /// Not every line about a setting names a parameter ("SSL is not supported by this build"). But if the last line only blames the file, the
-/// reason stands before it.
+/// reason stands before it. The trial's files are never named: the user did not write them, and they are gone by now.
 fn summary(log: &str) -> Option<String> {
     let levels = ["FATAL: ", "PANIC: ", "ERROR: ", "LOG: ", "WARNING: ", "HINT: ", "DETAIL: "];
-    let text = |line: &str| levels.iter().find_map(|level| line.strip_prefix(level)).unwrap_or(line).trim().to_owned();
+    let text = |line: &str| without_place(levels.iter().find_map(|level| line.strip_prefix(level)).unwrap_or(line).trim());
     let lines: Vec<&str> = log.lines().filter(|line| !line.trim().is_empty() && !line.starts_with(char::is_whitespace)).collect();
     let last = lines.iter().rfind(|line| line.starts_with("FATAL: ") || line.starts_with("PANIC: ")).or(lines.last())?;
     let is_remark = |line: &str| line.starts_with("HINT: ") || line.starts_with("DETAIL: ");
     let names_parameter = lines.iter().find(|line| line.contains("parameter \""));
-    let first = names_parameter.or_else(|| lines.iter().find(|line| last.contains("contains errors") && !is_remark(line)));
+    let blames_file = last.contains("contains errors");
+    let first = names_parameter.or_else(|| lines.iter().find(|line| blames_file && !is_remark(line)));
     Some(match first {
+        Some(first) if blames_file => text(first),
         Some(first) if first != last => format!("{}; {}", text(first), text(last)),
         _ => text(last),
     })
+}
+
+/// A message of Postgres without its `in file "PATH" line N`.
+fn without_place(message: &str) -> String {
+    let parts = message.split_once(" in file \"").and_then(|(before, rest)| Some((before, rest.split_once("\" line ")?.1)));
+    match parts {
+        Some((before, after)) => format!("{before}{}", after.trim_start_matches(|letter: char| letter.is_ascii_digit())),
+        None => message.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -175,15 +186,12 @@ mod tests {
     fn postgres_is_quoted_briefly() {
         let log = "LOG:  invalid value for parameter \"huge_pages\": \"maybe\"\nHINT:  Available values: off, on, try.\n\
                    FATAL:  configuration file \"/x/postgresql.conf\" contains errors\n";
-        assert_eq!(
-            summary(log).unwrap(),
-            "invalid value for parameter \"huge_pages\": \"maybe\"; configuration file \"/x/postgresql.conf\" contains errors"
-        );
+        assert_eq!(summary(log).unwrap(), "invalid value for parameter \"huge_pages\": \"maybe\"");
         let log = "FATAL:  could not access file \"no_such_library\": No such file or directory\nLOG:  database system is shut down\n";
         assert_eq!(summary(log).unwrap(), "could not access file \"no_such_library\": No such file or directory");
         assert_eq!(summary("postgres: too much\n").unwrap(), "postgres: too much");
         let log = "LOG:  SSL is not supported by this build\nFATAL:  configuration file \"/x/postgresql.conf\" contains errors\n";
-        assert!(summary(log).unwrap().starts_with("SSL is not supported by this build; "));
+        assert_eq!(summary(log).unwrap(), "SSL is not supported by this build");
         assert_eq!(summary("\n"), None);
     }
 
@@ -200,6 +208,8 @@ mod tests {
         let settings = vec![
             setting(Source::Configuration, "work_mem", "64MB"),
             setting(Source::Configuration, "random_page_cost", "cheap"),
+            setting(Source::Configuration, "wrok_mem", "64MB"),
+            setting(Source::Configuration, "too.many.dots", "1"),
             setting(Source::AlterSystem, "shared_buffers", "4TB"),
             setting(Source::AlterSystem, "shared_preload_libraries", "no_such_library"),
             setting(Source::AlterSystem, "max_connections", "30"),
@@ -208,7 +218,8 @@ mod tests {
         ];
         let culprits = trials.culprits(&settings).unwrap();
         let reasons: Vec<(&str, &str)> = culprits.iter().map(|(index, reason)| (settings[*index].name.as_str(), reason.as_str())).collect();
-        assert_eq!(reasons.len(), 4, "{reasons:?}");
+        assert_eq!(reasons.len(), 6, "{reasons:?}");
+        assert!(reasons.iter().all(|(_, words)| !words.contains(".conf")), "the user has never seen the trial's files: {reasons:?}");
         for (name, word) in [("shared_buffers", "memory"), ("shared_preload_libraries", "no_such_library"), ("random_page_cost", "cheap")] {
             assert!(reasons.iter().any(|(other, words)| *other == name && words.contains(word)), "{name}: {reasons:?}");
         }

@@ -16,11 +16,13 @@ use tokio::time::timeout;
 use super::{Audience, EARLY_CRASH, Launch, Launched, stop};
 use crate::culprits::{self, Outcome, Step};
 use crate::postmaster::Postmaster;
-use crate::settings::{self, SESSION_LIBRARIES, SHARED_LIBRARIES, UserSetting};
+use crate::settings::{self, LeftOut, SESSION_LIBRARIES, SHARED_LIBRARIES, UserSetting};
 use crate::{access, parameters};
 
 /// How long a probe must last to show that Postgres does not crash early.
 const OBSERVATION: Duration = EARLY_CRASH.saturating_add(Duration::from_secs(1));
+/// For asking Postgres about the settings of extensions. No commit returns before the start has ended, so it must not wait for long.
+const SETTINGS_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a probe must achieve, and with that which settings are suspected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +68,28 @@ impl Launch<'_> {
             role = self.start_and_log_in(postmaster, true).await?;
         }
 
-        Ok(self.launched(role))
+        let mut launched = self.launched(role);
+        if let Some(role) = &launched.role {
+            match self.ignored_settings(role).await {
+                Ok(ignored) => launched.left_out.extend(ignored),
+                Err(error) => tracing::warn!("cannot check the settings of extensions: {error:#}"),
+            }
+        }
+        Ok(launched)
+    }
+
+    /// The settings that have the prefix of a loaded extension, which does not know them. Postgres drops these with a warning in its log.
+    async fn ignored_settings(&self, role: &str) -> anyhow::Result<Vec<LeftOut>> {
+        let names: Vec<&str> = self.settings.iter().map(|setting| setting.name.as_str()).filter(|name| name.contains('.')).collect();
+        let has_libraries = self.settings.iter().any(|setting| settings::is_library_list(&setting.name));
+        if names.is_empty() || !has_libraries {
+            return Ok(Vec::new());
+        }
+
+        let unknown = timeout(SETTINGS_CHECK_TIMEOUT, access::unknown_settings(&self.socket(), role, &names)).await??;
+        let ignored = self.settings.iter().filter(|setting| unknown.contains(&setting.name.as_str()));
+        let reason = "the extension to which its prefix belongs has no such setting";
+        Ok(ignored.map(|setting| LeftOut { setting: setting.clone(), reason: reason.into() }).collect())
     }
 
     fn launched(&self, role: Option<String>) -> Launched {

@@ -306,6 +306,17 @@ async fn a_job_that_a_prepared_transaction_scheduled_does_not_count_as_moved() {
     assert!(launch.single_user(&names, &plan.sql("postgres").unwrap()).await.unwrap_err().is::<Locked>());
 }
 
+/// Postgres starts with such a setting, and only writes a warning to its log.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_misspelt_setting_of_a_loaded_extension_is_named() {
+    let stock = Stock::prepare(PgTimelineId(1)).await;
+    let auto_conf = "shared_preload_libraries = 'pg_stat_statements'\nsession_preload_libraries = 'auto_explain'\n\
+                     pg_stat_statements.track = 'all'\npg_stat_statements.trakc = 'all'\nauto_explain.lgo = 'on'\napp.mine = ''\n";
+    let mut postmaster = None;
+    let launched = relaunch(&stock, auto_conf).start(&mut postmaster).await.unwrap();
+    assert_eq!(left_out(&launched), ["auto_explain.lgo=on", "pg_stat_statements.trakc=all"]);
+}
+
 /// H-P43
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_library_costs_no_other() {

@@ -18,24 +18,35 @@ pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
     }
 
     let mut messages: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for LeftOut { setting: UserSetting { source, name, value }, reason } in left_out {
-        let what = if settings::is_library_list(&name) {
-            format!("the library '{}' of {name}", value.trim())
-        } else {
-            format!("the setting {name} = '{value}'")
-        };
-        let remedy = match source {
-            Source::Configuration => "change or remove it in cluster.toml, or in each node.toml".to_owned(),
-            Source::AlterSystem => format!("change it with ALTER SYSTEM SET {name}, or drop it with ALTER SYSTEM RESET {name}"),
-        };
-        let message = format!("{what} is left out: {reason}; {remedy}, and restart the endpoint");
+    for LeftOut { setting, reason } in left_out {
+        let message = left_out_message(&setting, &reason);
         tracing::warn!("{message}");
-        messages.entry(name).or_default().push(message);
+        messages.entry(setting.name).or_default().push(message);
     }
 
     for (name, messages) in messages {
         board.problems.set(LEFT_OUT, name, messages.join(". Also, "));
     }
+}
+
+fn left_out_message(UserSetting { source, name, value }: &UserSetting, reason: &str) -> String {
+    let remedy = match source {
+        Source::Configuration => "change or remove it under [configuration.compute.settings] in cluster.toml, or in each node.toml".into(),
+        Source::AlterSystem => format!("change it with ALTER SYSTEM SET {name}, or drop it with ALTER SYSTEM RESET {name}"),
+    };
+    if !settings::is_library_list(name) {
+        return format!("the setting {name} = '{value}' is left out: {reason}; {remedy}, and restart the endpoint");
+    }
+
+    // An item has a comma only within double quotes. Single quotes mean nothing in a list, and stay on its first and last items.
+    let library = value.trim();
+    let has_stray_quotes = library.contains(',') || library.starts_with('\'') || library.ends_with('\'');
+    let hint = match source {
+        _ if !has_stray_quotes => String::new(),
+        Source::Configuration => format!(". Postgres takes what stands in inner quotes for part of one name, so write {name} = \"a, b\""),
+        Source::AlterSystem => format!(". Postgres takes a list in quotes for one name, so write ALTER SYSTEM SET {name} = a, b"),
+    };
+    format!("the library '{library}' of {name} is left out: {reason}; {remedy}, and restart the endpoint{hint}")
 }
 
 /// Replication slots that the last compute had and this one has not.
@@ -99,4 +110,25 @@ pub fn unusable_index(board: &Board, database: &str, index: &str) {
         "the index {index} in database '{database}' is unusable, and building it anew failed: see the log, then REINDEX INDEX {index}"
     );
     board.problems.set("index-unusable", format!("{database}.{index}"), message);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(source: Source, library: &str) -> String {
+        let board = Board::new(&crate::testing::config("/nonexistent".as_ref()));
+        let setting = UserSetting { source, name: settings::SHARED_LIBRARIES.into(), value: library.into() };
+        left_out_settings(&board, vec![LeftOut { setting, reason: "no such file".into() }]);
+        board.problems.list().remove(0).message
+    }
+
+    #[test]
+    fn quotes_around_a_list_of_libraries_are_named_as_the_cause() {
+        // `ALTER SYSTEM SET shared_preload_libraries = 'a,b'` stores the first.
+        for (source, library) in [(Source::AlterSystem, "\"a,b\""), (Source::Configuration, "'a"), (Source::Configuration, " b'")] {
+            assert!(message(source, library).contains("quotes"), "{}", message(source, library));
+        }
+        assert!(!message(Source::AlterSystem, "\"$libdir/a\"").contains("quotes"));
+    }
 }
