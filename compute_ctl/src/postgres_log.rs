@@ -155,7 +155,8 @@ impl Logs {
                 problems.set(NOT_KEPT, "", format!("Postgres logs to {}, which the next start deletes: {remedy}", path.display()));
             }
             (None, Some(path)) if last == Action::Rotate => {
-                if fs::metadata(&self.directory)?.ino() != self.original.metadata()?.ino() {
+                // A Postgres that root has started is in no sandbox.
+                if !self.owner.is_other_user && fs::metadata(&self.directory)?.ino() != self.original.metadata()?.ino() {
                     return Ok(Action::Restart);
                 }
                 let remedy = "make sure that it can write to that directory, and that the disk has room";
