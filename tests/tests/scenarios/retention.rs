@@ -78,12 +78,17 @@ fn the_wal_of_a_dropped_parent_goes_although_its_child_sleeps() {
     cluster.varve(&["branch", "create", "parent"]);
     cluster.sql("parent", "CREATE TABLE t AS SELECT generate_series(1, 1000) AS v");
     cluster.varve(&["endpoint", "stop", "--branch", "parent"]);
-    let wal = store(&cluster).join("wal").join(cluster.timeline_of("parent"));
-    eventually("the parent's WAL is archived", || file_bytes(&wal) > 0);
+    let parent = cluster.timeline_of("parent");
+    let wal = store(&cluster).join("wal").join(&parent);
+    let at_safekeeper = cluster.dir.join("safekeeper-1/data/timelines").join(&parent);
+    eventually("the parent's WAL is stored and archived", || file_bytes(&at_safekeeper) > 0 && file_bytes(&wal) > 0);
 
     cluster.varve(&["branch", "create", "child", "--from", "parent", "--history", "1s"]);
     cluster.varve(&["branch", "delete", "parent"]);
-    eventually("the parent's WAL is gone", || file_bytes(&wal) == 0);
+
+    // The child's short window alone empties the archive. Only files are watched here, since a command could wake the child.
+    eventually("the parent's WAL is gone from the archive", || file_bytes(&wal) == 0);
+    eventually("the parent's WAL is gone from the safekeeper", || !at_safekeeper.exists());
     assert_eq!(cluster.sql("child", "SELECT count(*) FROM t"), "1000");
     eventually("nothing is said to wait for deletion", || space(&cluster).iter().any(|branch| branch["cluster"]["deleting_bytes"] == 0));
 }
