@@ -131,6 +131,23 @@ fn a_typo_stops_neither_commands_nor_restarts() {
     assert!(std::fs::read_to_string(cluster.dir.join("run/pageserver.json")).expect("a record").contains("exit_code"));
 }
 
+/// H-N66
+#[test]
+fn a_wrong_file_as_configuration_is_neither_read_whole_nor_shown() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("dump.sql");
+
+    for (bytes, reason) in [(2 << 20, "more than 1 MiB"), (100_000, "dump.sql")] {
+        std::fs::write(&file, "x".repeat(bytes)).expect("a file");
+        for command in [&["node"][..], &["role", "safekeeper"], &["role", "pageserver"], &["role", "compute"]] {
+            let output = Command::new(varve_binary()).args(command).arg("--config").arg(&file).output().expect("varve runs");
+            let said = String::from_utf8_lossy(&output.stderr);
+            assert!(said.len() < 2000, "{command:?} prints {} bytes", said.len());
+            assert!(!output.status.success() && said.contains(reason), "{command:?}: {said}");
+        }
+    }
+}
+
 #[test]
 fn a_branch_has_a_name_from_git_and_a_time_from_postgres() {
     let cluster = Cluster::start(&[]);

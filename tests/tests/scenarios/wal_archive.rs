@@ -1,6 +1,10 @@
 //! The WAL archive: stock Postgres restores from it, and the quorum copes when its beginning expires.
 
-use harness::{Cluster, as_postgres, eventually, free_port, postgres_tool, query};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use harness::{Cluster, as_postgres, eventually, free_port, postgres_tool, query, varve_binary};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
@@ -50,6 +54,35 @@ async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
     let rows = query(&url, "SELECT string_agg(who, ' ') FROM t");
     as_postgres("pg_ctl", &["-D", &path("data"), "-w", "-m", "immediate", "stop"]);
     assert_eq!(rows, "main dev test");
+}
+
+/// Postgres refuses to run as root. So where root runs Varve, `restore_command` runs as a user who may read nothing but the objects.
+#[test]
+fn a_user_who_may_read_the_objects_can_fetch_wal() {
+    const NOBODY: u32 = 65_534;
+
+    let cluster = Cluster::start(&[]);
+    cluster.sql("main", "CREATE TABLE t ()");
+    let segment = cluster.sql("main", "SELECT pg_walfile_name(pg_switch_wal())");
+    let expected = cluster.dir.with_file_name("expected").display().to_string();
+    let size_of = |file: &str| std::fs::metadata(file).map_or(0, |file| file.len());
+    eventually("it is archived", || cluster.output(&["archive", "fetch", "main", &segment, &expected]).status.success());
+    cluster.varve(&["down"]);
+
+    let restore = cluster.dir.with_file_name("restore");
+    std::fs::create_dir(&restore).expect("a directory");
+    std::os::unix::fs::chown(&restore, Some(NOBODY), None).expect("this test needs root");
+    assert!(Command::new("chmod").args(["-R", "o+rX"]).arg(cluster.dir.join("objects")).status().expect("chmod runs").success());
+
+    // The program is named by a descriptor, since that user may be unable to enter the checkout.
+    let program = std::fs::File::open(varve_binary()).expect("the program");
+    let fetched = restore.join("segment").display().to_string();
+    let mut fetch = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
+    fetch.arg("--dir").arg(&cluster.dir).args(["archive", "fetch", "main", &segment, &fetched]);
+    let output = fetch.uid(NOBODY).gid(NOBODY).current_dir("/").output().expect("varve runs");
+
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(size_of(&fetched), size_of(&expected));
 }
 
 /// Hazard H-S40, and branches whose parent's WAL at the branch point is gone.
