@@ -54,6 +54,12 @@ pub fn varve_binary() -> PathBuf {
     binary
 }
 
+/// The text of a page in `docs/`.
+pub fn manual_page(name: &str) -> String {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
+    std::fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
+}
+
 /// A running cluster.
 pub struct Cluster {
     /// The cluster's directory: `varve --dir`.

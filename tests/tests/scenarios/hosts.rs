@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use harness::{Cluster, Hosts, Ledger, PATIENCE, eventually, in_own_network, query};
+use harness::{Cluster, Hosts, Ledger, PATIENCE, eventually, in_own_network, manual_page, query};
 use serde_json::Value;
 use types::Lsn;
 
@@ -332,5 +332,34 @@ fn new_hosts_go_on_from_the_bucket_alone() {
         assert_eq!(sql(&hosts, 5, &["dev"], "SELECT sum(a) FROM t"), "500500");
         hosts.boot(1);
         assert!(!hosts.await_end(1).success() && hosts.log(1).contains("replaced"));
+    });
+}
+
+/// H-N14: `varve node remove` refuses one of three nodes, so the manual has to name a command that does not.
+#[test]
+fn the_manuals_command_locks_out_a_stolen_host_of_three() {
+    let page = manual_page("hosts.md");
+    let (_, section) = page.split_once("## A host is stolen").expect("a section on stolen hosts");
+    let line = section.lines().find_map(|line| line.strip_prefix("varve ")).expect("a command");
+
+    in_own_network(async {
+        let mut hosts = Hosts::start_on_loopback(3);
+        let token = hosts.varve(3, &["token"]);
+        hosts.kill(3);
+        assert!(is_accepted(&hosts, 1, &token));
+
+        let (store, new_host) = (hosts.object_store.clone(), hosts.address(4));
+        let arguments = line.split(' ').take_while(|word| !word.starts_with('>')).map(|word| match word {
+            "db3" => "n3",
+            _ if word.starts_with("s3://") => &store,
+            _ if word.contains('.') => &new_host,
+            _ => word,
+        });
+        hosts.varve(1, &arguments.collect::<Vec<_>>());
+
+        for host in [1, 2] {
+            eventually("the stolen host's token opens nothing", || !is_accepted(&hosts, host, &token));
+        }
+        eventually("commits go on", || query(&hosts.url(1), "CREATE TABLE IF NOT EXISTS t (); SELECT 1") == "1");
     });
 }

@@ -8,6 +8,7 @@ mod files_without_wal;
 mod first_run;
 mod hosts;
 mod majors;
+mod manual;
 mod object_store;
 mod old_disks;
 mod owners;
