@@ -213,9 +213,11 @@ impl Storage {
         self.pageserver.get(&format!("/v1/timelines/{id}/history"), &[]).await.map_err(relay)
     }
 
-    /// Sets a timeline's window durably, or lets it have the cluster's.
-    pub async fn set_history(&self, id: TimelineId, seconds: Option<u64>) -> Result<(), ApiError> {
-        self.pageserver.put::<IgnoredAny>(&format!("/v1/timelines/{id}/history"), &SetHistory { seconds }).await.map(drop).map_err(relay)
+    /// Sets a timeline's window durably, or lets it have the cluster's. Refused if it has one from a newer catalog than `catalog_version`.
+    pub async fn set_history(&self, id: TimelineId, seconds: Option<u64>, catalog_version: Option<u64>) -> Result<(), ApiError> {
+        let query = catalog_version.map(|version| format!("?catalog_version={version}")).unwrap_or_default();
+        let path = format!("/v1/timelines/{id}/history{query}");
+        self.pageserver.put::<IgnoredAny>(&path, &SetHistory { seconds }).await.map(drop).map_err(relay)
     }
 
     /// What a timeline holds in the object store.

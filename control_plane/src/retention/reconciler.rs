@@ -44,8 +44,8 @@ pub trait Backend {
     async fn refresh_catalog(&self) -> Result<(), ApiError>;
     /// Changes the catalog durably. `change` may be called again on a newer catalog.
     async fn update_catalog<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError>;
-    /// Gives the pageserver a timeline's retention, durably.
-    async fn set_retention(&self, id: TimelineId, retention: Retention) -> Result<(), ApiError>;
+    /// Gives the pageserver a timeline's retention, durably, unless it has one from a newer catalog.
+    async fn set_retention(&self, id: TimelineId, retention: Retention, catalog_version: u64) -> Result<(), ApiError>;
 }
 
 impl Backend for SharedState {
@@ -62,8 +62,19 @@ impl Backend for SharedState {
         self.catalog.update(change).await
     }
 
-    async fn set_retention(&self, id: TimelineId, retention: Retention) -> Result<(), ApiError> {
-        self.storage.set_history(id, retention.seconds).await
+    async fn set_retention(&self, id: TimelineId, retention: Retention, catalog_version: u64) -> Result<(), ApiError> {
+        let outcome = self.storage.set_history(id, retention.seconds, Some(catalog_version)).await;
+        if !outcome.as_ref().is_err_and(|error| error.code == "old_catalog") {
+            return outcome;
+        }
+
+        self.refresh_catalog().await?;
+        if self.catalog.get().await?.version > catalog_version {
+            return outcome;
+        }
+
+        // There is no newer catalog: it was restored from a copy.
+        self.storage.set_history(id, retention.seconds, None).await
     }
 }
 
@@ -99,9 +110,17 @@ pub async fn set_window(backend: &impl Backend, name: &str, seconds: Option<u64>
         next.branches.change(branch.timeline_id, |branch| branch.set_history(seconds));
         in_lineage(super::extensions(now, &next, cluster_seconds))
     };
+    let extended: Vec<TimelineId> = extensions(&catalog).into_keys().collect();
     all_done(apply(backend, extensions).await).map_err(not_changed)?;
 
-    let promise = |catalog: &mut Catalog| Ok(catalog.change_branch(branch, |branch| branch.set_history(seconds))?);
+    // Requests for the old window may still be on their way, also from other control planes. So what was extended is sent once more, with
+    // the version that has the promise, and the pageserver refuses all older ones from then on (hazard H-S81).
+    let promise = |catalog: &mut Catalog| {
+        for id in &extended {
+            catalog.branches.change(*id, |timeline| timeline.note_retention(None));
+        }
+        Ok(catalog.change_branch(branch, |branch| branch.set_history(seconds))?)
+    };
     backend.update_catalog(promise).await?;
 
     all_done(apply(backend, |catalog| in_lineage(super::updates(catalog, cluster_seconds))).await).map_err(only_noted)
@@ -167,14 +186,14 @@ pub async fn reconcile_in_background(state: &SharedState) -> Result<(), ApiError
     reconcile_and_report(state).await
 }
 
-/// Makes the catalog say that the retention is unknown wherever `plan` has an update, and returns these updates.
+/// Makes the catalog say that the retention is unknown wherever `plan` has an update, and returns these updates with its version.
 ///
 /// They come from the newest catalog: an outdated one could shorten what another control plane has promised since.
-async fn begin(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Result<Updates, ApiError> {
+async fn begin(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Result<(Updates, u64), ApiError> {
     let marked_updates = |catalog: &Catalog| {
         let updates = plan(catalog);
         let is_marked = updates.keys().filter_map(|id| catalog.branches.get(*id)).all(|timeline| timeline.history_pending);
-        is_marked.then_some(updates)
+        is_marked.then_some((updates, catalog.version))
     };
 
     // An update that keeps failing must not write a version of the catalog for each attempt.
@@ -190,7 +209,7 @@ async fn begin(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Re
         for id in updates.keys() {
             catalog.branches.change(*id, |timeline| timeline.note_retention(None));
         }
-        Ok(updates)
+        Ok((updates, catalog.version + 1))
     };
     backend.update_catalog(mark).await
 }
@@ -200,12 +219,12 @@ async fn apply(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Re
     if plan(&*backend.catalog().await?).is_empty() {
         return Ok(Failures::new());
     }
-    let mut updates = begin(backend, plan).await?;
+    let (mut updates, catalog_version) = begin(backend, plan).await?;
 
     let catalog = backend.catalog().await?;
     let mut failures = Failures::new();
     for (id, retention) in &updates {
-        let Err(error) = backend.set_retention(*id, *retention).await else { continue };
+        let Err(error) = backend.set_retention(*id, *retention, catalog_version).await else { continue };
         if error.code == UNREACHABLE {
             // Each further request would wait as long, and all commands with it: the caller holds the change lock.
             failures.extend(updates.range(*id..).map(|(id, _)| (*id, error.clone())));

@@ -36,6 +36,8 @@ struct ModelBranch {
 struct World {
     catalog: RefCell<Arc<Catalog>>,
     pageserver: RefCell<BTreeMap<TimelineId, Retention>>,
+    /// The version of the catalog from which the pageserver has each retention.
+    versions: RefCell<BTreeMap<TimelineId, u64>>,
     cluster_seconds: Cell<u64>,
     /// Steps until the crash. Each request has two: it arrives, and its answer does.
     steps_left: Cell<usize>,
@@ -59,10 +61,11 @@ impl Backend for World {
     }
 
     async fn update_catalog<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError> {
-        self.request(|| self.edit(change))?
+        let stored = |catalog: &mut Catalog| change(catalog).inspect(|_| catalog.version += 1);
+        self.request(|| self.edit(stored))?
     }
 
-    async fn set_retention(&self, id: TimelineId, retention: Retention) -> Result<(), ApiError> {
+    async fn set_retention(&self, id: TimelineId, retention: Retention, catalog_version: u64) -> Result<(), ApiError> {
         if self.damaged == Some(id) {
             return Err(ApiError::internal("its manifest is damaged"));
         }
@@ -70,6 +73,10 @@ impl Backend for World {
             self.unanswered.set(Some(count + 1));
             return Err(ApiError::unavailable("storage_unreachable", "no answer"));
         }
+        if self.versions.borrow().get(&id).is_some_and(|newest| *newest > catalog_version) {
+            return Err(ApiError::conflict("old_catalog", "too late"));
+        }
+        self.versions.borrow_mut().insert(id, catalog_version);
         self.request(|| assert!(self.pageserver.borrow_mut().insert(id, retention).is_some(), "{id} is not stored"))
     }
 }
@@ -88,6 +95,7 @@ impl World {
         World {
             catalog: RefCell::new(Arc::new(catalog)),
             pageserver: RefCell::new([(main.timeline_id, Retention { seconds: None })].into()),
+            versions: RefCell::default(),
             cluster_seconds: Cell::new(100),
             steps_left: Cell::new(usize::MAX),
             requests: Cell::new(0),
@@ -357,6 +365,22 @@ fn a_damaged_branch_allows_a_shorter_window_of_the_cluster_and_is_named_when_it_
 
     world.damaged = None;
     world.check_settled();
+}
+
+/// H-S81. The first request has timed out, so the catalog does not change before the longer window is sent.
+#[test]
+fn a_short_window_that_arrives_after_a_long_one_is_refused() {
+    let world = World::new();
+    world.cluster_seconds.set(1);
+    world.unanswered.set(Some(0));
+    assert!(run(reconciler::set_window(&world, MAIN, Some(1), 1)).is_err());
+    let late_version = world.get().version;
+
+    world.unanswered.set(None);
+    run(reconciler::set_window(&world, MAIN, Some(1000), 1)).unwrap();
+
+    let late = world.set_retention(world.branch(MAIN).timeline_id, Retention { seconds: Some(1) }, late_version);
+    assert_eq!(run(late).unwrap_err().code, "old_catalog");
 }
 
 /// H-S57
