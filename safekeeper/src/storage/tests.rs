@@ -174,3 +174,44 @@ fn a_boundary_is_found_behind_a_segment_switch() {
     assert_eq!(find(0x60_0000), Boundary { lsn: Lsn(0x60_0000), prev_record_lsn: START });
     assert_eq!(find(0x58_0100).lsn, START);
 }
+
+/// From now on, `lseek` with `SEEK_DATA` or `SEEK_HOLE` fails in this thread.
+fn forbid_seeking_holes() {
+    // Offsets in the kernel's `seccomp_data`: the number of the system call, and the low half of its third argument.
+    const NUMBER: u32 = 0;
+    const WHENCE: u32 = if cfg!(target_endian = "little") { 32 } else { 36 };
+
+    let instruction = |code: u32, k, skip_if_false| libc::sock_filter { code: code as u16, jt: 0, jf: skip_if_false, k };
+    let mut filter = [
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, NUMBER, 0),
+        instruction(libc::BPF_JMP | libc::BPF_JEQ, libc::SYS_lseek as u32, 3),
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, WHENCE, 0),
+        instruction(libc::BPF_JMP | libc::BPF_JGE, libc::SEEK_DATA as u32, 1),
+        instruction(libc::BPF_RET, libc::SECCOMP_RET_ERRNO | libc::EPERM as u32, 0),
+        instruction(libc::BPF_RET, libc::SECCOMP_RET_ALLOW, 0),
+    ];
+    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+
+    // SAFETY: both calls change only this thread, and the kernel copies the filter.
+    unsafe {
+        assert_eq!(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize), 0);
+        assert_eq!(libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER as usize, &raw const program), 0);
+    }
+}
+
+/// To say where a changed file has holes, ZFS first writes out its whole pool.
+#[test]
+fn no_step_asks_the_file_system_for_holes() {
+    let steps = || {
+        forbid_seeking_holes();
+        let mut log = Log::new();
+        let (wal, boundaries) = records("x", &[100, SEGMENT_SIZE as usize, 100]);
+
+        log.appender.write(START, &wal).expect("a commit");
+        log.appender.go_idle(boundaries[3].lsn).expect("going idle");
+        log.segments.recover(START).expect("a start");
+        log.appender.truncate(boundaries[2].lsn).expect("a truncation");
+        log.segments.give_up_before(boundaries[2].lsn).expect("giving up old WAL");
+    };
+    std::thread::spawn(steps).join().unwrap();
+}
