@@ -24,6 +24,8 @@ const START: Lsn = Lsn(0x150_0000);
 const SEGMENT_SIZE: u32 = 1 << 24;
 const TENANT: TenantId = TenantId([1; 16]);
 const TIMELINE: TimelineId = TimelineId([2; 16]);
+/// What every connection to Postgres must ask for.
+const OPTIONS: &str = "-c wal_sender_shutdown_timeout=-1";
 
 fn member(node: u32) -> Member {
     Member { node_id: NodeId(node), incarnation: Incarnation([node as u8; 16]) }
@@ -217,6 +219,7 @@ async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
                 startup.windows(22).any(|part| part == b"wal_sender_timeout\x000\0\0"),
                 "a machine that slept would cost us the connection"
             );
+            assert!(String::from_utf8_lossy(&startup).contains(&format!("options\0{OPTIONS}\0")), "H-P42: a stop might not wait for us");
             let (reader, writer) = tokio::io::split(stream);
             let (mut reader, mut writer) = (MessageReader::new(reader), MessageWriter::new(writer));
             writer.put(b'R', |out| out.put_u32(0));
@@ -391,7 +394,7 @@ async fn a_stopped_postgres_whose_farewell_got_lost_has_ended_its_stream() {
     let stopping = CancellationToken::new();
     stopping.cancel();
     let nobody = Address::Unix("/nonexistent".into());
-    assert_eq!(leader.stream(nobody, "postgres", "", "varve_test", stopping).await, Ok(START));
+    assert_eq!(leader.stream(nobody, "postgres", OPTIONS, "varve_test", stopping).await, Ok(START));
     // The epilogue follows.
     assert!(leader.append(START, records(START, Lsn(8), 1, "after the stop").0.into()).await.is_ok());
 }
@@ -405,7 +408,7 @@ async fn a_torn_stream_from_postgres_goes_on() {
     let postgres =
         fake_postgres(START, wal.clone(), vec![End::Torn(0), End::Torn(wal.len() / 2), End::Torn(wal.len()), End::Stopped]).await;
     let end = Lsn(START.0 + wal.len() as u64);
-    assert_eq!(leader.stream(postgres, "postgres", "", "varve_test", CancellationToken::new()).await, Ok(end));
+    assert_eq!(leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new()).await, Ok(end));
     assert_eq!((leader.end_lsn(), leader.last_record_lsn()), (end, last));
     until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().unwrap().wal == wal)).await;
 }
@@ -425,7 +428,7 @@ async fn records_larger_than_all_that_may_be_uncommitted_pass() {
     wal.extend(records(Lsn(start.0 + wal.len() as u64), prev, 10, "a commit").0);
     let postgres = fake_postgres(start, wal.clone(), vec![End::Torn(70 << 20), End::Stopped]).await;
     let end = Lsn(start.0 + wal.len() as u64);
-    assert_eq!(leader.stream(postgres, "postgres", "", "varve_test", CancellationToken::new()).await, Ok(end));
+    assert_eq!(leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new()).await, Ok(end));
     until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().unwrap().wal.len() == old.len() + wal.len())).await;
     assert!(safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().unwrap().wal == [&old[..], &wal].concat()));
 }
