@@ -78,6 +78,8 @@ impl Toml {
         let mut reason: String = error.message().chars().filter(|letter| !letter.is_control()).take(REASON_CHARS_MAX).collect();
         if let Some(corrected) = line.and_then(with_quotes) {
             reason = format!("{reason}. Write: {corrected}");
+        } else if let Some((unknown, meant)) = misspelt(error.message()) {
+            reason = format!("unknown field `{unknown}`. Did you mean `{meant}`?");
         } else if reason.starts_with("duplicate key") {
             reason += ". A key or a [section] may stand only once: merge the two";
         }
@@ -89,6 +91,15 @@ impl Toml {
         let line = offset.map(|offset| format!(", line {}", line_at(self.text.as_bytes(), offset))).unwrap_or_default();
         Error::new(ErrorKind::InvalidData, format!("{}{line}: {reason}", self.file.display()))
     }
+}
+
+/// The unknown key in one of serde's messages, with the expected key that is nearly the same.
+fn misspelt(message: &str) -> Option<(&str, &str)> {
+    let mut names = message.strip_prefix("unknown field ")?.split('`').skip(1).step_by(2);
+    let unknown = names.next().filter(|name| name.len() <= LINE_BYTES_MAX && !name.contains(char::is_control))?;
+
+    let (distance, meant) = names.map(|name| (strsim::damerau_levenshtein(unknown, name), name)).min()?;
+    (distance <= 2).then_some((unknown, meant))
 }
 
 /// `line` as TOML wants it, if it is a setting whose value lacks proper quotes, as in `postgresql.conf`. Errors get into logs and status
@@ -142,6 +153,13 @@ mod tests {
             let message = mistake_in(&format!("a = 1\r\n\r\n{line}\r\nb = 2\r\n"));
             assert!(message.starts_with("f, line 3: ") && message.ends_with("Write: shared_buffers = \"1GB\""), "{message}");
         }
+    }
+
+    #[test]
+    fn a_misspelt_key_is_answered_with_the_right_one() {
+        let message = |unknown| <serde::de::value::Error as serde::de::Error>::unknown_field(unknown, &["hydrate", "settings"]).to_string();
+        assert_eq!(misspelt(&message("setings")), Some(("setings", "settings")));
+        assert_eq!(misspelt(&message("shared_buffers")), None);
     }
 
     #[test]
