@@ -1,8 +1,8 @@
 //! What a compute says about itself: to the management API and to monitoring.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use prometheus::{Encoder as _, IntGauge, Registry, TextEncoder};
 use tokio::sync::watch;
 use types::{Lsn, Term};
@@ -54,7 +54,7 @@ impl Board {
     /// Everything, as it is now.
     pub fn status(&self) -> Status {
         let mut status = self.status.borrow().clone();
-        if let Some((term, commit_lsn)) = &*self.proposer.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some((term, commit_lsn)) = &*self.proposer.lock() {
             (status.term, status.commit_lsn) = (*term.borrow(), *commit_lsn.borrow());
         }
         if let (None, Some(waiting)) = (&status.reason, &*self.waiting.borrow()) {
@@ -77,18 +77,18 @@ impl Board {
 
     /// Another start begins, in the same process.
     pub fn start_anew(&self) {
-        *self.last_step.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.last_step.lock() = Instant::now();
         self.update(|status| (status.state, status.start) = (State::Starting, Vec::new()));
     }
 
     /// Shows this term and this commit LSN from now on.
     pub fn follow(&self, term: watch::Receiver<Term>, commit_lsn: watch::Receiver<Lsn>) {
-        *self.proposer.lock().unwrap_or_else(PoisonError::into_inner) = Some((term, commit_lsn));
+        *self.proposer.lock() = Some((term, commit_lsn));
     }
 
     /// Notes that a part of the start has ended, and how long it took.
     pub fn step(&self, name: &str) {
-        let mut last = self.last_step.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_step.lock();
         let millis = last.elapsed().as_millis() as u64;
         *last = Instant::now();
         self.update(|status| status.start.push(Step { name: name.into(), millis }));

@@ -35,13 +35,14 @@ mod difference;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use futures::StreamExt as _;
+use parking_lot::MutexGuard;
 use tokio::sync::{Mutex, RwLock, watch};
 use types::{TenantId, TimelineId};
 use wire::http::ApiError;
@@ -71,7 +72,7 @@ pub struct CatalogStore {
     changed: watch::Sender<()>,
     writer: Mutex<Writer>,
     /// What [`Writer::pending`] would change. Apart from it, because the writer stays locked while a put hangs.
-    unsettled: std::sync::Mutex<Option<Unsettled>>,
+    unsettled: parking_lot::Mutex<Option<Unsettled>>,
 }
 
 #[derive(Clone)]
@@ -119,7 +120,7 @@ impl CatalogStore {
             current,
             changed: watch::Sender::default(),
             writer: Mutex::default(),
-            unsettled: std::sync::Mutex::default(),
+            unsettled: parking_lot::Mutex::default(),
         }
     }
 
@@ -160,7 +161,7 @@ impl CatalogStore {
     }
 
     fn unsettled(&self) -> MutexGuard<'_, Option<Unsettled>> {
-        self.unsettled.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unsettled.lock()
     }
 
     /// Whether a put has failed or hangs, so that [`CatalogStore::settle`] has work.

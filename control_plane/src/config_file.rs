@@ -5,8 +5,8 @@
 //! A good copy is replaced by a rename, so it always has the whole of some version that was checked.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, ValueDeserializer};
@@ -52,7 +52,7 @@ pub fn mistake_at(toml: &Toml, key: &str, reason: &str) -> anyhow::Error {
 pub fn update(file: &Path, text: &str) -> anyhow::Result<()> {
     // Processes start at the same time, and their starts would share one temporary file.
     static WRITING: Mutex<()> = Mutex::new(());
-    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _writing = WRITING.lock();
 
     if text_file::read(file).is_ok_and(|old| old == text) {
         return Ok(());

@@ -22,11 +22,12 @@ use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::background::log_tail;
@@ -134,7 +135,7 @@ impl Registration {
     /// Writes down how the process ends. One that is killed cannot.
     pub fn end(mut self, exit_code: u8) {
         self.record.exit_code = Some(exit_code);
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = self.file.lock();
         if let Some(Err(error)) = file.take().map(|mut file| write_record(&mut file, &self.record)) {
             tracing::warn!(%error, "cannot write down how this process ends");
         }
@@ -143,7 +144,7 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.file.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.file.lock().take();
     }
 }
 
@@ -206,7 +207,7 @@ impl Processes {
     fn keep_record(&self, record: &ProcessRecord, file: &Mutex<Option<File>>) {
         loop {
             std::thread::sleep(RECORD_CHECK_INTERVAL);
-            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut file = file.lock();
             let Some(locked) = file.as_mut() else { return };
             if locked.metadata().is_ok_and(|metadata| metadata.nlink() == 0) {
                 // Only `run/`: a cluster's directory that was deleted stays so, and then the record cannot be written either.

@@ -1,10 +1,11 @@
 //! What all operations of the control plane share. It knows none of them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bucket::{Bucket, BucketError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use wire::http::ApiError;
 use wire::problems::Problems;
@@ -109,12 +110,12 @@ impl SharedState {
 
     /// When branches expire.
     pub fn deadlines(&self) -> MutexGuard<'_, Deadlines> {
-        self.deadlines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.deadlines.lock()
     }
 
     /// The lock under which the process `id` is started or stopped.
     pub fn process_lock(&self, id: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.process_locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.process_locks.lock();
         // Names come and go; a lock that nobody holds or waits for is made again when it is needed.
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         locks.entry(id.into()).or_default().clone()

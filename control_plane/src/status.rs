@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use consensus::Member;
@@ -353,7 +353,7 @@ fn judge_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
 }
 
 fn judge_lags(state: &SharedState, timelines: &[BranchStatus], wal_segment_size: u32, findings: &mut Findings) {
-    let mut lags = state.lags.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut lags = state.lags.lock();
     let names: BTreeSet<&str> = timelines.iter().map(|timeline| timeline.branch.as_str()).collect();
     lags.keep(|branch| names.contains(branch));
     for timeline in timelines {

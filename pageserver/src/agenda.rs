@@ -12,10 +12,11 @@
 //! work waits for the timeline's next use.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bucket::{Bucket, BucketError};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use types::{TenantId, TimelineId};
 
 /// The age in the note of a timeline that is at work.
@@ -64,7 +65,7 @@ impl Agenda {
     }
 
     fn notes(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Vec<Note>>> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.notes.lock()
     }
 
     fn has_note(&self, id: TimelineId, fits: impl Fn(&Note) -> bool) -> bool {

@@ -4,9 +4,10 @@
 //! crash a timeline that was awake keeps everything until its computes have had time to come back.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use types::Lsn;
 
@@ -35,7 +36,7 @@ pub struct Lease {
 
 impl Leases {
     fn all(&self) -> MutexGuard<'_, BTreeMap<u64, Hold>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn insert(&self, lsn: Lsn, compute: Option<String>) -> Lease {

@@ -7,10 +7,10 @@
 //! the same name would get the old one's page.
 
 use std::num::NonZeroUsize;
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use lru::LruCache;
+use parking_lot::Mutex;
 use types::{BLOCK_SIZE, Key, Lsn, TimelineId};
 
 /// The least recently used page goes first.
@@ -38,14 +38,14 @@ impl PageCache {
 
     /// The page that `key` names, if the cache has it as of an LSN in `(floor, at]` and it was read at `cutoff` or later.
     pub fn get(&self, timeline: TimelineId, key: Key, floor: Lsn, at: Lsn, cutoff: Lsn) -> Option<CachedPage> {
-        let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pages = self.pages.lock();
         let cached = pages.get(&(timeline, key))?;
         (cached.read_at >= cutoff && floor < cached.lsn && cached.lsn <= at).then(|| cached.clone())
     }
 
     /// Keeps a page, unless the cache has it from a later read: readers of the past do not push out what the present needs.
     pub fn put(&self, timeline: TimelineId, key: Key, cached: CachedPage) {
-        let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pages = self.pages.lock();
         if pages.peek(&(timeline, key)).is_none_or(|kept| kept.read_at < cached.read_at) {
             pages.put((timeline, key), cached);
         }
@@ -82,6 +82,6 @@ mod tests {
         for block in 0..200 {
             cache.put(TIMELINE, Key::page(FileTag::new(1663, 5, 1, Fork::Main), block), page(50));
         }
-        assert_eq!(cache.pages.lock().unwrap().len(), 128);
+        assert_eq!(cache.pages.lock().len(), 128);
     }
 }

@@ -5,9 +5,10 @@
 //! Nothing here is durable but what `layers` keeps. After a crash the timeline is opened again and learns the rest from safekeepers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
@@ -238,22 +239,22 @@ impl Timeline {
 
     /// What the receiver does at the moment.
     pub fn receiver_status(&self) -> ReceiverStatus {
-        self.receiver_status.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.receiver_status.lock().clone()
     }
 
     /// For the receiver.
     pub fn set_receiver_status(&self, status: ReceiverStatus) {
-        *self.receiver_status.lock().unwrap_or_else(PoisonError::into_inner) = status;
+        *self.receiver_status.lock() = status;
     }
 
     /// Which files are being copied, if any.
     pub fn copy_progress(&self) -> Option<CopyProgress> {
-        *self.copy_progress.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.copy_progress.lock()
     }
 
     /// For ingest.
     pub fn set_copy_progress(&self, progress: Option<CopyProgress>) {
-        *self.copy_progress.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+        *self.copy_progress.lock() = progress;
     }
 
     /// Notes WAL of an extension's own resource manager, which cannot be replayed here: the pages that it changes are errors from then on,

@@ -4,12 +4,13 @@
 //! `upkeep.rs` puts it to sleep again. Nothing here has to survive a crash: the agenda tells the next start which timelines have work left.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
 use layers::{Origin, StorageError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 use types::{Lsn, TimelineId};
@@ -185,7 +186,7 @@ impl Timelines {
     }
 
     fn not_deleted(&self) -> MutexGuard<'_, BTreeSet<TimelineId>> {
-        self.not_deleted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.not_deleted.lock()
     }
 
     /// The status of this process and the timelines that are awake.
@@ -204,7 +205,7 @@ impl Timelines {
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Arc<Entry>>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     /// The timelines that are awake or being woken.

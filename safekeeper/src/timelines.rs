@@ -11,12 +11,13 @@ mod tombstones;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use consensus::{Configuration, Event, Member, Refusal, Standing};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use types::{Generation, TimelineId};
 use wire::http::ApiError;
 use wire::safekeeper::{NewTimeline, Quarantined, TimelineState};
@@ -120,7 +121,7 @@ impl Timelines {
         let context = Context::new(data_dir.member, config.disk_reserve_bytes, archive)?;
         context.is_listed.store(standing > Standing::Unknown, Ordering::Release);
         let found = Mutex::new(data_dir.timelines()?.into_iter());
-        let next = || found.lock().unwrap_or_else(PoisonError::into_inner).next();
+        let next = || found.lock().next();
         let open_some = || {
             let entries = std::iter::from_fn(next).map(|(id, found)| (id, Entry::open(id, found, &data_dir, &context)));
             entries.collect::<Vec<_>>()
@@ -155,7 +156,7 @@ impl Timelines {
     /// How many timelines can be used, and those that cannot.
     pub fn census(&self) -> (usize, Vec<Quarantined>) {
         let (mut usable, mut quarantined) = (0, Vec::new());
-        for (id, entry) in &self.entries.read().unwrap_or_else(PoisonError::into_inner).all {
+        for (id, entry) in &self.entries.read().all {
             match entry {
                 Entry::Open(_) | Entry::Asleep(_) => usable += 1,
                 Entry::Quarantined(reason) => quarantined.push(Quarantined { timeline_id: *id, reason: reason.clone() }),
@@ -167,7 +168,7 @@ impl Timelines {
 
     /// How all timelines stand that can be used. Wakes none.
     pub fn states(&self) -> Vec<TimelineState> {
-        let entries: Vec<Entry> = self.entries.read().unwrap_or_else(PoisonError::into_inner).all.values().cloned().collect();
+        let entries: Vec<Entry> = self.entries.read().all.values().cloned().collect();
         let free_bytes = self.disk_free_bytes();
         entries.into_iter().filter_map(|entry| self.state_of(entry, free_bytes)).collect()
     }
@@ -191,7 +192,7 @@ impl Timelines {
 
     /// All timelines that are awake and for which `is_wanted` holds.
     pub fn open_timelines(&self, is_wanted: impl Fn(&Timeline) -> bool) -> Vec<Arc<Timeline>> {
-        let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.entries.read();
         let open =
             entries.open.iter().filter_map(|id| if let Entry::Open(timeline) = entries.all.get(id)? { Some(timeline) } else { None });
         open.filter(|timeline| is_wanted(timeline)).cloned().collect()
@@ -206,7 +207,7 @@ impl Timelines {
             let published = timeline.published();
             timeline.go_idle();
             let state = timeline.state();
-            let mut entries = self.entries.write().unwrap_or_else(PoisonError::into_inner);
+            let mut entries = self.entries.write();
             // One that has left the list was stopped before, and is not free.
             if is_free(&timeline) && timeline.published() == published {
                 entries.set(timeline.id, Entry::Asleep(Box::new(state)));
@@ -266,15 +267,15 @@ impl Timelines {
     }
 
     fn entry(&self, id: TimelineId) -> Option<Entry> {
-        self.entries.read().unwrap_or_else(PoisonError::into_inner).all.get(&id).cloned()
+        self.entries.read().all.get(&id).cloned()
     }
 
     fn set_entry(&self, id: TimelineId, entry: Entry) {
-        self.entries.write().unwrap_or_else(PoisonError::into_inner).set(id, entry);
+        self.entries.write().set(id, entry);
     }
 
     fn lock_for_change(&self, id: TimelineId) -> MutexGuard<'_, ()> {
-        self.change_locks[usize::from(id.0[15]) % CHANGE_LOCKS].lock().unwrap_or_else(PoisonError::into_inner)
+        self.change_locks[usize::from(id.0[15]) % CHANGE_LOCKS].lock()
     }
 
     /// Refuses a quorum from before this disk left it: whoever names it has read an old catalog (hazard H-N17).

@@ -8,9 +8,10 @@
 //! interrupts.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -102,7 +103,7 @@ impl Cancellations {
     }
 
     fn cancelled_at(&self) -> MutexGuard<'_, BTreeMap<u32, Instant>> {
-        self.cancelled_at.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cancelled_at.lock()
     }
 }
 

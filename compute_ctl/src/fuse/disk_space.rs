@@ -12,8 +12,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
 use tokio::sync::watch;
 
@@ -96,7 +96,7 @@ impl DiskSpace {
     pub fn write_with_reserve(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         match write() {
             Err(error) if is_full(&error) => {
-                let reserve = self.reserve.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let reserve = self.reserve.lock().take();
                 if let Some(reserve) = reserve {
                     tracing::error!(directory = %self.directory.display(), "disk full: writing goes on in the reserve, Postgres has to stop");
                     reserve.set_len(0)?;

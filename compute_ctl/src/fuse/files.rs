@@ -2,11 +2,12 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use pagefs::{BLOCKS_PER_SEGMENT, Contents, Object, TABLESPACES_DIRECTORY, Tree};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use types::{FileTag, Fork, Major};
 use wire::compute::HandedFile;
 
@@ -98,12 +99,12 @@ impl Files {
 
     /// The tree of names, to look at.
     pub fn read(&self) -> RwLockReadGuard<'_, Tree<Arc<MountedFile>>> {
-        self.tree.read().unwrap_or_else(PoisonError::into_inner)
+        self.tree.read()
     }
 
     /// The tree of names, to change.
     pub fn write(&self) -> RwLockWriteGuard<'_, Tree<Arc<MountedFile>>> {
-        self.tree.write().unwrap_or_else(PoisonError::into_inner)
+        self.tree.write()
     }
 
     /// The file at `path`, if there is one.

@@ -6,11 +6,12 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use pagefs::{Inode, ROOT};
+use parking_lot::MutexGuard;
 use pgformat::slot;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -40,7 +41,7 @@ pub struct KeptFiles {
     pages: Arc<dyn PageSource>,
     /// What the pageserver keeps, as `slots::pack` made it.
     kept: Mutex<Bytes>,
-    settings: std::sync::Mutex<Settings>,
+    settings: parking_lot::Mutex<Settings>,
     problems: Problems,
     /// Requests to protect new slots.
     requests: mpsc::Sender<Request>,
@@ -75,7 +76,7 @@ impl KeptFiles {
             health,
             pages,
             kept: Mutex::new(kept),
-            settings: std::sync::Mutex::new(settings),
+            settings: parking_lot::Mutex::new(settings),
             problems,
             requests,
             guard: Mutex::new(guard),
@@ -83,7 +84,7 @@ impl KeptFiles {
     }
 
     fn settings(&self) -> MutexGuard<'_, Settings> {
-        self.settings.lock().unwrap_or_else(PoisonError::into_inner)
+        self.settings.lock()
     }
 
     /// Whether `name` in `parent` is a slot, a part of one, a mapping, or the file of settings.

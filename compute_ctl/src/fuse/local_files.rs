@@ -5,7 +5,9 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// All local files of a mount.
 pub struct LocalFiles {
@@ -56,7 +58,7 @@ impl LocalFiles {
         *handle = Some(opened.clone());
         drop(handle);
 
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         open.push_back(Arc::downgrade(file));
         let oldest = if open.len() > self.open_max { open.pop_front() } else { None };
         drop(open);
@@ -69,7 +71,7 @@ impl LocalFiles {
 
 impl LocalFile {
     fn handle(&self) -> MutexGuard<'_, Option<Arc<File>>> {
-        self.handle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.handle.lock()
     }
 
     /// Takes the file at `path` for its content.

@@ -9,10 +9,11 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use pagefs::{BLOCKS_PER_SEGMENT, Contents, Plan};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::FallocateFlags;
 use tokio::sync::Notify;
 use types::{BLOCK_SIZE, BlockNumber, FileTag};
@@ -85,7 +86,7 @@ impl MountedFile {
 
     /// Its size, and which of its bytes are local.
     pub fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contents.lock()
     }
 
     /// All of it. Every byte must be local.

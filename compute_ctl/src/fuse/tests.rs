@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use pagefs::BLOCKS_PER_SEGMENT;
+use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 use rustix::process::geteuid;
 use tokio::task::spawn_blocking;
@@ -46,9 +47,9 @@ fn remote_page(file: FileTag, block: BlockNumber) -> [u8; BLOCK_SIZE] {
 impl PageSource for Fake {
     async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber], since: Lsn) -> Result<Bytes, PageClientError> {
         assert_eq!(since, Lsn(0x1000));
-        self.asked.lock().unwrap().push(blocks.to_vec());
+        self.asked.lock().push(blocks.to_vec());
         tokio::time::sleep(Duration::from_micros(rand::random_range(0..2000))).await;
-        let trouble = self.trouble.lock().unwrap();
+        let trouble = self.trouble.lock();
         match blocks.iter().find_map(|block| trouble.get(block)) {
             Some(error) => Err(error.clone()),
             None => Ok(blocks.iter().flat_map(|block| remote_page(file, *block)).collect()),
@@ -215,7 +216,7 @@ async fn a_cold_scan_takes_few_large_requests() {
         }
     };
     setup.blocking(scan).await;
-    let asked = setup.fake.asked.lock().unwrap().clone();
+    let asked = setup.fake.asked.lock().clone();
     let mut blocks = asked.concat();
     blocks.sort_unstable();
     assert_eq!(blocks, (0..4096).collect::<Vec<_>>(), "each page once");
@@ -244,12 +245,12 @@ async fn later_segments_have_later_blocks() {
 async fn an_unreadable_page_fails_its_readers_only() {
     let setup = Setup::new(4).await;
     let refused = PageClientError::Refused { question: "block 2".into(), reason: Reason::Unreadable, message: "damaged".into() };
-    setup.fake.trouble.lock().unwrap().insert(2, refused);
+    setup.fake.trouble.lock().insert(2, refused);
     let read = |mount: &Path, block: u64| open(&mount.join(PATH)).read_exact_at(&mut [0; BLOCK_SIZE], block * BLOCK_SIZE as u64);
     let errors =
         setup.blocking(move |mount| [read(mount, 2), read(mount, 0)].map(|result| result.err().and_then(|error| error.raw_os_error())));
     assert_eq!(errors.await, [Some(libc::EIO), None]);
-    setup.fake.trouble.lock().unwrap().clear();
+    setup.fake.trouble.lock().clear();
     assert!(setup.blocking(move |mount| read(mount, 2)).await.is_ok(), "trouble that has passed is forgotten");
     setup.mounted.unmount().await.unwrap();
 }
@@ -258,7 +259,7 @@ async fn an_unreadable_page_fails_its_readers_only() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fenced_compute_loses_its_mount() {
     let setup = Setup::new(4).await;
-    setup.fake.trouble.lock().unwrap().insert(2, PageClientError::Fenced("term 9".into()));
+    setup.fake.trouble.lock().insert(2, PageClientError::Fenced("term 9".into()));
     let read = |mount: &Path, block: u64| open(&mount.join(PATH)).read_exact_at(&mut [0; BLOCK_SIZE], block * BLOCK_SIZE as u64);
     assert!(setup.blocking(move |mount| read(mount, 2)).await.is_err());
     assert!(setup.mounted.failed().await.contains("term 9"));

@@ -8,10 +8,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Term, TimelineId};
@@ -175,12 +176,12 @@ impl Destination {
 
     /// The last error, for messages about questions that were never answered.
     pub fn last_error(&self) -> String {
-        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_error.lock().clone()
     }
 
     /// Notes an error for [`Destination::last_error`].
     pub fn set_last_error(&self, error: String) {
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
+        *self.last_error.lock() = error;
     }
 
     /// How long there has been no connection.
@@ -189,7 +190,7 @@ impl Destination {
     }
 
     fn lost_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.lost_at.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lost_at.lock()
     }
 
     async fn connect(&self) -> Result<(CopyReader, CopyWriter), WireError> {
@@ -269,7 +270,7 @@ async fn send_calls(
             body.clear();
             request(id, question, term, commit_lsn).encode(&mut body);
             writer.copy_data(&body);
-            pending.lock().unwrap_or_else(PoisonError::into_inner).insert(id, Sent { at: Instant::now(), waiting });
+            pending.lock().insert(id, Sent { at: Instant::now(), waiting });
         }
         writer.flush().await?;
     }
@@ -330,7 +331,7 @@ async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<()
         let message = match timeout(SILENCE_MAX, reader.next()).await {
             Ok(message) => message?.ok_or_else(|| WireError::Protocol("the pageserver ended the page stream".into()))?,
             Err(_) => {
-                let pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
+                let pending = pending.lock();
                 if pending.values().any(|sent| sent.at.elapsed() >= SILENCE_MAX) {
                     return Err(WireError::Protocol("the pageserver has gone silent".into()));
                 }
@@ -338,7 +339,7 @@ async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<()
             }
         };
         let response = Response::decode(message).map_err(|error| WireError::Protocol(error.to_string()))?;
-        let sent = pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&response.id);
+        let sent = pending.lock().remove(&response.id);
         let sent = sent.ok_or_else(|| WireError::Protocol(format!("an answer to {}, which nobody asked", response.id)))?;
         deliver(sent.waiting, response.body)?;
     }

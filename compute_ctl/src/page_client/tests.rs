@@ -1,6 +1,5 @@
-use std::sync::Mutex;
-
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 use types::{BLOCK_SIZE, Fork, SlruKind, TenantId, TimelineId};
@@ -101,14 +100,14 @@ async fn the_interval_ends_at_the_own_commit_lsn() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let log = seen.clone();
     let fake = fake(Arc::new(move |request: &Request| {
-        log.lock().unwrap().push((request.term, request.not_modified_since, request.read_lsn));
+        log.lock().push((request.term, request.not_modified_since, request.read_lsn));
         pages(request)
     }))
     .await;
     fake.client.get_pages(FILE, &[1], BASE).await.unwrap();
     fake.commit_lsn.send_replace(Lsn(0x3000));
     fake.client.get_pages(FILE, &[1], BASE).await.unwrap();
-    assert_eq!(*seen.lock().unwrap(), [(Term(3), BASE, Lsn(0x2000)), (Term(3), BASE, Lsn(0x3000))]);
+    assert_eq!(*seen.lock(), [(Term(3), BASE, Lsn(0x2000)), (Term(3), BASE, Lsn(0x3000))]);
 }
 
 #[tokio::test]

@@ -1,9 +1,10 @@
 //! The driver against safekeepers whose disk is memory: the real state machine behind the real protocol.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes};
 use consensus::{Acceptor, Change, Configuration, Effect, Event, History, Member, Reign, Reply, Request, Saved, Standing, WriteId};
+use parking_lot::Mutex;
 use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
@@ -124,16 +125,16 @@ impl FakeSafekeeper {
                     assert_eq!(server.next().await.unwrap(), Some(ClientMessage::Query("START_PROPOSER".into())));
                     let (mut reader, mut writer) = server.copy_both().await.unwrap();
                     let mut answers = vec![FromSafekeeper::Hello { member: member(node), wal_segment_size: SEGMENT_SIZE }];
-                    answers.extend(memory.lock().unwrap().handle(Event::Connected, START, &[]).into_iter().map(FromSafekeeper::Reply));
-                    let deaf = std::mem::take(&mut memory.lock().unwrap().deaf);
+                    answers.extend(memory.lock().handle(Event::Connected, START, &[]).into_iter().map(FromSafekeeper::Reply));
+                    let deaf = std::mem::take(&mut memory.lock().deaf);
                     loop {
                         for answer in answers.drain(..) {
                             writer.put(b'd', |out| answer.encode(out));
                         }
                         writer.flush().await.unwrap();
                         let Ok(Some(ClientMessage::CopyData(body))) = reader.next().await else { return };
-                        if deaf || memory.lock().unwrap().is_frozen {
-                            memory.lock().unwrap().lost += 1;
+                        if deaf || memory.lock().is_frozen {
+                            memory.lock().lost += 1;
                             continue;
                         }
                         answers = answer(&memory, ToSafekeeper::decode(body).unwrap());
@@ -146,7 +147,7 @@ impl FakeSafekeeper {
 }
 
 fn answer(memory: &Mutex<Memory>, message: ToSafekeeper) -> Vec<FromSafekeeper> {
-    let mut memory = memory.lock().unwrap();
+    let mut memory = memory.lock();
     match message {
         ToSafekeeper::Request { request, wal } => {
             assert_eq!(memory.partial, None);
@@ -270,8 +271,8 @@ async fn an_election_spreads_and_announces_the_newest_log() {
     let leader = elect(config).await.unwrap();
     let end = Lsn(START.0 + newest.len() as u64);
     assert_eq!((*leader.term().borrow(), leader.start_lsn()), (Term(4), end));
-    assert!(safekeepers[1].memory.lock().unwrap().wal == newest);
-    until(|| safekeepers[..2].iter().all(|safekeeper| safekeeper.memory.lock().unwrap().acceptor.commit_lsn() == end)).await;
+    assert!(safekeepers[1].memory.lock().wal == newest);
+    until(|| safekeepers[..2].iter().all(|safekeeper| safekeeper.memory.lock().acceptor.commit_lsn() == end)).await;
 
     let (more, _) = records(end, prev, 1, "ours");
     assert!(matches!(leader.append(START, more.clone().into()).await, Err(ProposerError::InvalidWal(_))));
@@ -301,13 +302,13 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
         }
         // A batch waits for 4 ms. On a machine so busy that each commit takes about as long, there is nothing to gather.
         let commits_are_slow = begun.elapsed() > Duration::from_millis(3) * COMMITS as u32;
-        let requests: usize = safekeepers.iter().map(|safekeeper| safekeeper.memory.lock().unwrap().requests).sum();
+        let requests: usize = safekeepers.iter().map(|safekeeper| safekeeper.memory.lock().requests).sum();
         assert!(requests < 3 * COMMITS || commits_are_slow, "{requests} requests: everybody got each commit on its own");
-        safekeepers[frozen].memory.lock().unwrap().is_frozen = true;
+        safekeepers[frozen].memory.lock().is_frozen = true;
         commit().await;
         commit().await;
         for (_, other) in safekeepers.iter().enumerate().filter(|(number, _)| *number != frozen) {
-            assert!(other.memory.lock().unwrap().wal == all);
+            assert!(other.memory.lock().wal == all);
         }
     }
 }
@@ -316,7 +317,7 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
 async fn a_donor_that_falls_silent_is_given_up() {
     let (wal, _) = records(START, Lsn(8), 1, "nobody gets this");
     let (safekeepers, config) = quorum(&[(1, &wal)]).await;
-    safekeepers[0].memory.lock().unwrap().deaf = true;
+    safekeepers[0].memory.lock().deaf = true;
     let (address, end) = (safekeepers[0].place.listen_pg.clone(), Lsn(START.0 + wal.len() as u64));
     let credentials = link::Credentials {
         sockets: config.sockets,
@@ -326,7 +327,7 @@ async fn a_donor_that_falls_silent_is_given_up() {
         spill_dir: config.spill_dir,
     };
     let fetching = tokio::spawn(async move { link::fetch(&address, &credentials, Term(1), START, end).await });
-    until(|| safekeepers[0].memory.lock().unwrap().lost > 0).await;
+    until(|| safekeepers[0].memory.lock().lost > 0).await;
     // From here on the clock jumps whenever everybody waits.
     tokio::time::pause();
     let fetched = tokio::time::timeout(Duration::from_secs(60), fetching).await.expect("fetching ends").unwrap();
@@ -336,12 +337,12 @@ async fn a_donor_that_falls_silent_is_given_up() {
 #[tokio::test]
 async fn a_candidate_gives_silent_connections_up() {
     let (safekeepers, config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
-    safekeepers[1..].iter().for_each(|safekeeper| safekeeper.memory.lock().unwrap().deaf = true);
+    safekeepers[1..].iter().for_each(|safekeeper| safekeeper.memory.lock().deaf = true);
     let (_commands, receiver) = mpsc::channel(1);
     let (outlets, won) = driver::Outlets::new();
     // In this thread, whose clock can be moved.
     tokio::spawn(driver::Driver::new(config, receiver, outlets).run());
-    until(|| safekeepers[1..].iter().all(|safekeeper| safekeeper.memory.lock().unwrap().lost > 0)).await;
+    until(|| safekeepers[1..].iter().all(|safekeeper| safekeeper.memory.lock().lost > 0)).await;
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(16)).await;
     tokio::time::resume();
@@ -375,7 +376,7 @@ async fn without_a_quorum_the_reason_is_named() {
 async fn a_log_without_what_the_pageserver_applied_is_refused() {
     let (safekeepers, mut config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
     for safekeeper in &safekeepers {
-        let mut memory = safekeeper.memory.lock().unwrap();
+        let mut memory = safekeeper.memory.lock();
         memory.acceptor = Acceptor::new(member(safekeeper.place.node_id.0), memory.acceptor.saved().clone(), Standing::Listed);
     }
     let committed = Lsn(START.0 + 8);
@@ -410,7 +411,7 @@ async fn a_torn_stream_from_postgres_goes_on() {
     let end = Lsn(START.0 + wal.len() as u64);
     assert_eq!(leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new()).await, Ok(end));
     assert_eq!((leader.end_lsn(), leader.last_record_lsn()), (end, last));
-    until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().unwrap().wal == wal)).await;
+    until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().wal == wal)).await;
 }
 
 /// A record commits only whole, so it must pass whatever else may be under way: from Postgres, and from one member to another.
@@ -429,6 +430,6 @@ async fn records_larger_than_all_that_may_be_uncommitted_pass() {
     let postgres = fake_postgres(start, wal.clone(), vec![End::Torn(70 << 20), End::Stopped]).await;
     let end = Lsn(start.0 + wal.len() as u64);
     assert_eq!(leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new()).await, Ok(end));
-    until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().unwrap().wal.len() == old.len() + wal.len())).await;
-    assert!(safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().unwrap().wal == [&old[..], &wal].concat()));
+    until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().wal.len() == old.len() + wal.len())).await;
+    assert!(safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().wal == [&old[..], &wal].concat()));
 }

@@ -1,8 +1,8 @@
 //! What all parts of a running node share. It knows none of them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use relay::Relay;
 use tokio::sync::watch;
 use types::NodeId;
@@ -103,6 +103,6 @@ impl Node {
 
     /// By node, the port on loopback that leads to that node's own management API.
     pub fn ways_to_apis(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.ways_to_apis.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ways_to_apis.lock()
     }
 }

@@ -11,11 +11,12 @@ use std::io::{self, ErrorKind, Write};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::outage::Cause;
 use crate::requests::{self, Kind};
@@ -121,7 +122,7 @@ impl Shared {
 
     /// Removes the temporary files of puts that died or failed. Removing one too many is harmless: its put fails, and is repeated.
     fn sweep(&self) {
-        let mut swept_at = self.swept_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut swept_at = self.swept_at.lock();
         if swept_at.is_some_and(|swept_at| swept_at.elapsed() < ABANDONED) {
             return;
         }
@@ -137,7 +138,7 @@ impl Shared {
 
     /// Makes `path` below the root with all its parents, each name durable in the directory above it.
     fn make_dir(&self, path: &Path) -> io::Result<()> {
-        let is_durable = |path: &Path| self.durable_dirs.lock().unwrap_or_else(PoisonError::into_inner).contains(path);
+        let is_durable = |path: &Path| self.durable_dirs.lock().contains(path);
         if path == self.root || is_durable(path) {
             return Ok(());
         }
@@ -147,13 +148,13 @@ impl Shared {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => sync_dir(parent)?,
         }
-        self.durable_dirs.lock().unwrap_or_else(PoisonError::into_inner).insert(path.into());
+        self.durable_dirs.lock().insert(path.into());
         Ok(())
     }
 
     /// Forgets which directories are durable, if another process has removed `path` or there are too many.
     fn check_durable_dirs(&self, path: &Path) {
-        let mut dirs = self.durable_dirs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dirs = self.durable_dirs.lock();
         // Without the folder for temporary files the whole store is away, and nothing must be made in its place.
         let was_removed = dirs.contains(path) && !path.is_dir() && self.root.join(TEMPORARY).is_dir();
         if was_removed || dirs.len() > DURABLE_DIRS_MAX {

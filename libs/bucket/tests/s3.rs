@@ -6,13 +6,14 @@
 #![expect(clippy::unwrap_used, reason = "tests: the lint's own exception does not reach helpers")]
 
 use std::process::{Command, Output};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bucket::outage::{self, Cause};
 use bucket::testing::server_at;
 use bucket::{Bucket, BucketError, Put, open};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
@@ -53,7 +54,7 @@ async fn serve(line: Line, answer: impl Fn(&str) -> String + Send + Sync + 'stat
                 let mut stream = BufReader::with_capacity(32 << 10, stream);
                 while let Some(head) = receive(&mut stream, line, &broken).await {
                     let body = answer(&head);
-                    seen.lock().unwrap().push(head);
+                    seen.lock().push(head);
                     let text = if body.starts_with("HTTP/") { body } else { response(200, &body) };
                     stream.write_all(text.as_bytes()).await.unwrap();
                 }
@@ -91,8 +92,8 @@ async fn receive(stream: &mut BufReader<TcpStream>, line: Line, broken: &Mutex<u
         if read >= line.breaks_at {
             match line.breaks {
                 None => std::future::pending().await,
-                Some(times) if *broken.lock().unwrap() < times => {
-                    *broken.lock().unwrap() += 1;
+                Some(times) if *broken.lock() < times => {
+                    *broken.lock() += 1;
                     return None;
                 }
                 Some(_) => {}
@@ -115,7 +116,7 @@ async fn an_upload_may_take_as_long_as_it_moves() {
     let put = server_at(&url, "slow", patience).put_if_absent("layer", vec![7; 12 << 20].into()).await;
     assert_eq!(put, Ok(Put::Created));
     assert!(begun.elapsed() > 3 * patience, "it was too fast to show anything");
-    assert_eq!(heads.lock().unwrap().len(), 1, "at the first attempt");
+    assert_eq!(heads.lock().len(), 1, "at the first attempt");
 }
 
 #[tokio::test]
@@ -130,7 +131,7 @@ async fn an_upload_that_stands_still_ends() {
 async fn an_upload_that_is_cut_off_is_repeated() {
     let (url, heads) = serve(Line { breaks_at: 1 << 20, breaks: Some(2), ..FAST }, |_| String::new()).await;
     let put = server_at(&url, "cut", Duration::from_secs(30)).put_if_absent("layer", vec![7; 12 << 20].into()).await;
-    assert_eq!((put, heads.lock().unwrap().len()), (Ok(Put::Created), 1));
+    assert_eq!((put, heads.lock().len()), (Ok(Put::Created), 1));
 }
 
 /// Lists the store at `url`, and checks that the error is one short sentence with the address and the `expected` cause.
@@ -185,7 +186,7 @@ async fn a_write_waits_while_its_key_is_throttled() {
     // More refusals than the client's own three attempts, for a put and then for a deletion.
     let requests = Mutex::new(0);
     let (url, _) = serve(FAST, move |head| {
-        let mut requests = requests.lock().unwrap();
+        let mut requests = requests.lock();
         *requests += 1;
         match (*requests % 4, head.starts_with("put")) {
             (0, true) => refusal(412, "PreconditionFailed"),
@@ -232,13 +233,13 @@ fn in_seconds(seconds: u64) -> String {
 
 /// Whose signature each request to S3 had.
 fn signers(heads: &Heads) -> Vec<String> {
-    let heads = heads.lock().unwrap();
+    let heads = heads.lock();
     heads.iter().filter_map(|head| Some(head.split("credential=").nth(1)?.split('/').next()?.to_owned())).collect()
 }
 
 /// Temporary credentials: the first are over in two seconds.
 fn issue(count: &Mutex<u32>) -> (String, String) {
-    let mut count = count.lock().unwrap();
+    let mut count = count.lock();
     *count += 1;
     (format!("KEY{count}"), in_seconds(if *count == 1 { 2 } else { 3600 }))
 }
@@ -294,7 +295,7 @@ async fn a_profile_has_keys() {
     let output = put_two(profile).await;
     assert!(output.status.success(), "{output:?}");
     assert_eq!(signers(&heads), ["file", "file"]);
-    assert!(heads.lock().unwrap()[0].starts_with("put /varve/roles/1"), "a server of one's own has no host name for each bucket");
+    assert!(heads.lock()[0].starts_with("put /varve/roles/1"), "a server of one's own has no host name for each bucket");
 }
 
 #[tokio::test]
@@ -303,5 +304,5 @@ async fn without_credentials_nothing_starts() {
     let output = put_two(vec![("AWS_ENDPOINT_URL", url)]).await;
     let text = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
     assert!(!output.status.success() && text.contains("AWS_ACCESS_KEY_ID"), "{text}");
-    assert_eq!(heads.lock().unwrap().len(), 0);
+    assert_eq!(heads.lock().len(), 0);
 }

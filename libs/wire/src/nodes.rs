@@ -12,8 +12,9 @@
 
 use std::io::Result;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
 
@@ -68,7 +69,7 @@ impl Nodes {
     /// All safekeepers that the file lists now; those that it listed before if it has become unreadable.
     pub fn all(&self) -> Vec<Node> {
         let now = read(&self.file);
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         match now {
             Ok(nodes) => *last = nodes,
             Err(error) => tracing::error!("going on with the safekeepers known before: {error}"),
@@ -78,7 +79,7 @@ impl Nodes {
 
     /// What [`Nodes::all`] returned last, without a look at the file: for callers that must not wait for a disk.
     pub fn last_read(&self) -> Vec<Node> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last.lock().clone()
     }
 
     /// The safekeeper with this number, if the file lists it.

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 /// Most problems that are kept, so that ten thousand ailing timelines do not fill memory and answers.
@@ -29,7 +30,7 @@ pub struct Problems(Arc<Mutex<BTreeMap<(&'static str, String), String>>>);
 
 impl Problems {
     fn all(&self) -> MutexGuard<'_, BTreeMap<(&'static str, String), String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Says that something is wrong, or says it anew in other words. Returns whether it was not known before, so that the caller logs it

@@ -1,9 +1,10 @@
 //! Parts of layer files in memory, up to a limit.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use lru::LruCache;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OnceCell;
 
 /// Names a part: the layer's number in this process, then the byte at which the part begins.
@@ -34,7 +35,7 @@ impl<T> Cache<T> {
     }
 
     fn parts(&self) -> MutexGuard<'_, Parts<T>> {
-        self.parts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.parts.lock()
     }
 
     /// The part, loaded if it is not here. A failed load is forgotten: the next reader tries again.

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bucket::Bucket;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use types::TimelineId;
 
@@ -68,12 +69,12 @@ impl Context {
 
     /// Remembers an attaching manifest before it is put: it may land long after its attempt was given up.
     pub fn note_attempt(&self, nonce: u64) {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner).insert(nonce);
+        self.attempts.lock().insert(nonce);
     }
 
     /// Whether this process put the attaching manifest with this nonce.
     pub fn is_attempt(&self, nonce: u64) -> bool {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner).contains(&nonce)
+        self.attempts.lock().contains(&nonce)
     }
 
     /// Where a timeline's objects lie, with a slash at the end.

@@ -9,11 +9,12 @@ use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use types::{Key, Lsn, TimelineId, Version};
 
@@ -54,7 +55,7 @@ impl LocalFile {
     }
 
     fn held(&self) -> MutexGuard<'_, Option<Arc<File>>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 
     /// Reads a part of the file.
@@ -142,7 +143,7 @@ impl Layer {
     }
 
     fn damaged_parts(&self) -> MutexGuard<'_, BTreeMap<u64, Damage>> {
-        self.damage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.damage.lock()
     }
 
     /// What is lost of it, as far as reads have met it.

@@ -7,12 +7,13 @@ mod sleep;
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bucket::Bucket;
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture, join_all};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, RwLock};
 use types::{Lsn, TimelineId};
 
@@ -72,11 +73,11 @@ impl Storage {
     }
 
     fn slots(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Slot>> {
-        self.timelines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.timelines.lock()
     }
 
     fn sleepers(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Stamp>> {
-        self.sleepers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sleepers.lock()
     }
 
     /// The timelines that are open: because somebody asked for them, or for one that stands on them.

@@ -13,9 +13,10 @@
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::FutureExt;
+use parking_lot::MutexGuard;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -65,7 +66,7 @@ impl Work {
 
 impl Timeline {
     fn workers(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.workers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.workers.lock()
     }
 
     /// Starts the workers. They end when the timeline halts, or by [`Timeline::stop`] or [`Timeline::abort`].

@@ -2,11 +2,11 @@
 
 use std::io;
 use std::num::NonZeroUsize;
-use std::sync::{Mutex, PoisonError};
 
 use archive::{Archive, ArchiveError, Segment};
 use bytes::Bytes;
 use lru::LruCache;
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use types::{Lsn, TenantId, TimelineId};
 
@@ -39,7 +39,7 @@ impl WalArchive {
     /// What is archived of a segment, which must be more than `offset` bytes. Blocks on the object store, but lets tokio move other tasks
     /// to other threads meanwhile.
     pub fn read(&self, segment: Segment, offset: usize) -> io::Result<Bytes> {
-        let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || self.cache.lock();
         if let Some(wal) = cache().get(&segment).filter(|wal| wal.len() > offset) {
             return Ok(wal.clone());
         }
@@ -59,7 +59,7 @@ impl WalArchive {
 
     /// Forgets what was read, because the end of a timeline's archive may be written anew after the loss of its quorum.
     pub fn clear_cache(&self) {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.cache.lock().clear();
     }
 
     /// Removes everything of a deleted timeline. Blocks on the object store: not for threads that run tokio's tasks.

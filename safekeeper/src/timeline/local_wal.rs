@@ -6,9 +6,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use consensus::Refusal;
+use parking_lot::Mutex;
 use types::{Lsn, TimelineId};
 
 use crate::context::Context;
@@ -55,7 +55,7 @@ impl LocalWal {
 
     /// Start of the oldest segment. If there is none, the log ends where the next segment begins: `log_end`.
     pub fn first_lsn(&self, log_end: Lsn) -> io::Result<Lsn> {
-        let mut known = self.first_lsn.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.first_lsn.lock();
         if let Some(first_lsn) = *known {
             return Ok(first_lsn);
         }
@@ -67,14 +67,14 @@ impl LocalWal {
     /// Deletes the segments that end at or before `lsn`.
     pub fn remove_before(&self, lsn: Lsn) -> io::Result<()> {
         let removed = self.segments.remove_before(lsn);
-        *self.first_lsn.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.first_lsn.lock() = None;
         removed
     }
 
     /// See [`WalSegments::give_up_before`].
     pub fn give_up_before(&self, lsn: Lsn) -> io::Result<()> {
         let removed = self.segments.give_up_before(lsn);
-        *self.first_lsn.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.first_lsn.lock() = None;
         removed
     }
 
@@ -87,7 +87,7 @@ impl LocalWal {
     /// Whether WAL up to `to` may be written at `log_end`, if that takes new space. A compute can start, read and stop on a full disk too:
     /// half of the reserve is for that.
     pub fn admit(&self, log_end: Lsn, to: Lsn) -> Result<(), Refusal> {
-        let mut full_since = self.full_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut full_since = self.full_since.lock();
         let Err(refusal) = self.may_grow(log_end) else {
             if full_since.take().is_some() {
                 tracing::info!(timeline = %self.id, "there is room for WAL again");

@@ -13,7 +13,7 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -77,8 +77,9 @@ pub struct Timeline {
     pub readers: Arc<Readers>,
     context: Context,
     local_wal: Arc<LocalWal>,
-    archived: Mutex<Archived>,
+    archived: parking_lot::Mutex<Archived>,
     /// Locked while a request is written and synced.
+    /// The standard lock: a panic in the middle of a step poisons it, which stops the timeline.
     acceptor: Mutex<DurableAcceptor>,
     /// Changes only under the lock of `acceptor`.
     is_stopped: AtomicBool,
@@ -88,9 +89,9 @@ pub struct Timeline {
     /// Whether a leader has shown its history and sent nothing since. It may look for WAL that nobody has any more.
     waits_for_leader: AtomicBool,
     /// The state in which no member could tell whether the end of the log is committed. Only the next leader can.
-    undecidable: Mutex<Option<PeerState>>,
+    undecidable: parking_lot::Mutex<Option<PeerState>>,
     /// When somebody last asked for it.
-    used_at: Mutex<Instant>,
+    used_at: parking_lot::Mutex<Instant>,
 }
 
 impl Timeline {
@@ -118,14 +119,14 @@ impl Timeline {
             readers: Arc::default(),
             context: context.clone(),
             local_wal: acceptor.local_wal().clone(),
-            archived: Mutex::new(archived),
+            archived: parking_lot::Mutex::new(archived),
             published: watch::Sender::new(Published::of(acceptor.acceptor())),
             acceptor: Mutex::new(acceptor),
             is_stopped: AtomicBool::new(false),
             must_wake_subscribers: AtomicBool::new(false),
             waits_for_leader: AtomicBool::new(false),
-            undecidable: Mutex::new(None),
-            used_at: Mutex::new(Instant::now()),
+            undecidable: parking_lot::Mutex::new(None),
+            used_at: parking_lot::Mutex::new(Instant::now()),
         })
     }
 
@@ -239,12 +240,12 @@ impl Timeline {
     /// Whether there is such WAL, and the other members may know more about it.
     pub fn is_undecided(&self) -> bool {
         let state = self.published.borrow().peer_state;
-        state.commit_lsn < state.flush_lsn && *self.undecidable.lock().unwrap_or_else(PoisonError::into_inner) != Some(state)
+        state.commit_lsn < state.flush_lsn && *self.undecidable.lock() != Some(state)
     }
 
     /// Notes that asking the others is of no use for as long as this member stays in `state`.
     pub fn set_undecidable(&self, state: PeerState) {
-        *self.undecidable.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
+        *self.undecidable.lock() = Some(state);
     }
 
     /// Whether a leader has shown its history since the last call, and sent nothing after it.
@@ -259,13 +260,13 @@ impl Timeline {
 
     /// Notes that somebody has asked for it.
     pub fn touch(&self) {
-        *self.used_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.used_at.lock() = Instant::now();
     }
 
     /// Whether no job has work here, and nobody has asked for it for so long. A stopped one never may: waking would undo the stop.
     pub fn may_sleep(&self, unused: Duration) -> bool {
         let is_stopped = self.is_stopped.load(Ordering::Relaxed) || self.acceptor.is_poisoned();
-        let used_at = *self.used_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let used_at = *self.used_at.lock();
         !is_stopped && used_at.elapsed() >= unused && self.is_resting() && !self.is_undecided()
     }
 
@@ -335,8 +336,8 @@ impl Timeline {
         self.lock_archived().trouble = trouble;
     }
 
-    fn lock_archived(&self) -> MutexGuard<'_, Archived> {
-        self.archived.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_archived(&self) -> parking_lot::MutexGuard<'_, Archived> {
+        self.archived.lock()
     }
 
     /// Start of the oldest segment that is on this disk.

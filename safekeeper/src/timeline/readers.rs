@@ -2,10 +2,11 @@
 //! what read replicas show and which rows they need. Forgotten when the process ends: readers connect again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use types::Lsn;
@@ -82,7 +83,7 @@ impl Readers {
     }
 
     fn needed_from(&self) -> MutexGuard<'_, BTreeMap<u64, Lsn>> {
-        self.needed_from.lock().unwrap_or_else(PoisonError::into_inner)
+        self.needed_from.lock()
     }
 }
 

@@ -6,7 +6,7 @@
 //!
 //! Crash story: the number is durable before the first tombstone goes. Tombstones that a crash leaves are removed by the next call.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use types::TimelineId;
 use wire::http::ApiError;
@@ -18,8 +18,8 @@ use crate::timeline::Timeline;
 impl Timelines {
     /// The timelines that this disk remembers as deleted.
     pub fn tombstones(&self) -> Tombstones {
-        let catalog_version_min = *self.catalog_version_min.read().unwrap_or_else(PoisonError::into_inner);
-        let entries = self.entries.read().unwrap_or_else(PoisonError::into_inner);
+        let catalog_version_min = *self.catalog_version_min.read();
+        let entries = self.entries.read();
         let deleted = entries.all.iter().filter(|(_, entry)| matches!(entry, Entry::Deleted));
         Tombstones { timeline_ids: deleted.map(|(id, _)| *id).collect(), catalog_version_min }
     }
@@ -28,7 +28,7 @@ impl Timelines {
     pub fn forget(&self, request: &ForgetTombstones) -> Result<(), ApiError> {
         let failed = |error: std::io::Error| ApiError::internal(format!("cannot remove tombstones: {error}"));
 
-        let mut version_min = self.catalog_version_min.write().unwrap_or_else(PoisonError::into_inner);
+        let mut version_min = self.catalog_version_min.write();
         if *version_min != request.replaces {
             return Err(ApiError::conflict("tombstones_changed", "another request has removed tombstones meanwhile: list them again"));
         }
@@ -40,7 +40,7 @@ impl Timelines {
             let _lock = self.lock_for_change(*id);
             if matches!(self.entry(*id), Some(Entry::Deleted)) {
                 self.data_dir.forget(*id).map_err(failed)?;
-                self.entries.write().unwrap_or_else(PoisonError::into_inner).all.remove(id);
+                self.entries.write().all.remove(id);
             }
         }
         Ok(())
@@ -50,7 +50,7 @@ impl Timelines {
     /// none.
     pub fn create_for_catalog(&self, id: TimelineId, new: NewTimeline, catalog_version: Option<u64>) -> Result<Arc<Timeline>, ApiError> {
         // Held to the end, so that the tombstone cannot go between this check and the one for it.
-        let version_min = self.catalog_version_min.read().unwrap_or_else(PoisonError::into_inner);
+        let version_min = self.catalog_version_min.read();
         if let Some(version) = catalog_version
             && version < *version_min
             && self.entry(id).is_none()

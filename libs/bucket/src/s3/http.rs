@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,7 @@ use aws_smithy_runtime_api::client::http::{
 use aws_smithy_runtime_api::client::result::ConnectorError;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
 
 /// How long nothing may move before the exchange is given up. Stores with much to do let answers wait for some seconds.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -36,7 +37,7 @@ pub fn client(patience: Duration) -> SharedHttpClient {
     let routes: Mutex<BTreeMap<[Option<Duration>; 2], SharedHttpConnector>> = Mutex::default();
     http_client_fn(move |settings, _| {
         // One for each kind of request, of which there are few: whoever fetches credentials is less patient. Each keeps its connections.
-        let mut routes = routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut routes = routes.lock();
         let route = routes.entry([settings.connect_timeout(), settings.read_timeout()]).or_insert_with(|| {
             SharedHttpConnector::new(Route { settings: settings.clone(), patience, direct: OnceLock::new(), proxied: OnceLock::new() })
         });
@@ -85,7 +86,7 @@ impl HttpConnector for Route {
         HttpConnectorFuture::new(async move {
             let mut exchange = pin!(exchange);
             loop {
-                let silence = progress.lock().unwrap_or_else(PoisonError::into_inner).silence_left(patience);
+                let silence = progress.lock().silence_left(patience);
                 let Some(left) = silence else {
                     return Err(ConnectorError::timeout(format!("nothing moved for {patience:?}").into()));
                 };
@@ -136,7 +137,7 @@ impl Body for Pieces {
         }
         let len = self.rest.len().min(PIECE);
         let piece = self.rest.split_to(len);
-        let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut progress = self.progress.lock();
         progress.last = Instant::now();
         progress.sent_bytes += len as u64;
         drop(progress);

@@ -27,7 +27,7 @@ fn lsn(json: &Json) -> Lsn {
 /// `None` if it refuses the timeline.
 fn read_format_2(bucket: &FaultyBucket, timeline: TimelineId) -> Option<Stored> {
     let folder = format!("/{timeline}/manifests/");
-    let objects = bucket.objects.lock().unwrap();
+    let objects = bucket.objects.lock();
     let manifests = objects.iter().filter(|(key, _)| key.contains(&folder));
     let mut chain: Vec<Json> = manifests.map(|(_, bytes)| serde_json::from_slice(bytes).unwrap()).collect();
     chain.truncate(1 + chain.iter().position(|manifest| manifest["edit"]["previous"].is_null()).unwrap());
@@ -79,16 +79,16 @@ async fn states_while_lowering() -> Vec<BTreeMap<String, Bytes>> {
     write_odd_pages(&child, 2).await;
     child.flush().await.unwrap();
 
-    *site.bucket.states.lock().unwrap() = Some(Vec::new());
+    *site.bucket.states.lock() = Some(Vec::new());
     site.expire(&[&child]).await;
     assert_eq!(child.ancestor().map(|(_, base)| base), Some(early));
-    site.bucket.states.lock().unwrap().take().unwrap()
+    site.bucket.states.lock().take().unwrap()
 }
 
 /// Returns whether the earlier release opens the branch in this state, and whether it does after this one has opened it again.
 async fn go_on_from(state: &BTreeMap<String, Bytes>, loses_sibling: bool) -> (bool, bool) {
     let (dir, bucket) = (tempfile::tempdir().unwrap(), Arc::new(FaultyBucket::default()));
-    *bucket.objects.lock().unwrap() = state.clone();
+    *bucket.objects.lock() = state.clone();
     let opens_at_once = opens_and_is_plain(&bucket, id(3));
 
     let site = Site { storage: open(dir.path(), &bucket).await, dir, bucket };

@@ -82,8 +82,8 @@ async fn damaged_local_copies_are_replaced_by_the_object_store() {
     assert_eq!(read(&timeline, 0, Lsn(2)).await, vec![b'x'; 5000]);
 
     // And if the object store's bytes are damaged, too, the read fails.
-    let layer = bucket.objects.lock().unwrap().keys().find(|key| key.contains("/layers/")).unwrap().clone();
-    bucket.objects.lock().unwrap().insert(layer, bytes.into());
+    let layer = bucket.objects.lock().keys().find(|key| key.contains("/layers/")).unwrap().clone();
+    bucket.objects.lock().insert(layer, bytes.into());
     let elsewhere = tempfile::tempdir().unwrap();
     let timeline = open(elsewhere.path(), &bucket).await.open_timeline(id(1)).await.unwrap();
     let outcome = timeline.versions(&[(page(0), Lsn::INVALID)], Lsn(2)).await;
@@ -194,10 +194,10 @@ async fn a_damaged_block_costs_its_own_keys_only() {
     timeline.put(Lsn(2), (0..100).map(|block| whole(block, 2)).collect()).await.unwrap();
     timeline.flush().await.unwrap();
     until("its local copy is gone", || local_files(&site.dir).is_empty()).await;
-    let (key, good) = site.bucket.objects.lock().unwrap().clone().into_iter().find(|(key, _)| key.contains("/layers/")).unwrap();
+    let (key, good) = site.bucket.objects.lock().clone().into_iter().find(|(key, _)| key.contains("/layers/")).unwrap();
     let mut bad = good.to_vec();
     bad[good.len() / 2] ^= 1;
-    site.bucket.objects.lock().unwrap().insert(key.clone(), bad.into());
+    site.bucket.objects.lock().insert(key.clone(), bad.into());
     for lsn in 3..=40 {
         timeline.put(Lsn(lsn), (0..100).step_by(2).map(|block| whole(block, lsn)).collect()).await.unwrap();
         timeline.flush().await.unwrap();
@@ -211,7 +211,7 @@ async fn a_damaged_block_costs_its_own_keys_only() {
         lost.extend(crate::support::try_read(&timeline, block, Lsn(40)).await.is_err().then_some(block));
     }
     assert_eq!(lost, [49, 51]);
-    site.bucket.objects.lock().unwrap().insert(key.clone(), good);
+    site.bucket.objects.lock().insert(key.clone(), good);
     tokio::time::sleep(Duration::from_secs(3700)).await;
     assert!(site.bucket.sizes(&key).is_empty() && read(&timeline, 49, Lsn(40)).await == whole(49, 2).2.bytes()[..]);
 }
@@ -321,9 +321,9 @@ async fn a_damaged_layer_holds_up_no_other_merge() {
     timeline.put(Lsn(2), vec![whole(2)]).await.unwrap();
     timeline.flush().await.unwrap();
     until("its local copy is gone", || local_files(&site.dir).is_empty()).await;
-    let damaged = site.bucket.objects.lock().unwrap().keys().find(|key| key.contains("/layers/")).unwrap().clone();
-    let good = site.bucket.objects.lock().unwrap()[&damaged].clone();
-    site.bucket.objects.lock().unwrap().insert(damaged.clone(), vec![0; good.len()].into());
+    let damaged = site.bucket.objects.lock().keys().find(|key| key.contains("/layers/")).unwrap().clone();
+    let good = site.bucket.objects.lock()[&damaged].clone();
+    site.bucket.objects.lock().insert(damaged.clone(), vec![0; good.len()].into());
     for lsn in 3..60 {
         timeline.put(Lsn(lsn), vec![whole(lsn)]).await.unwrap();
         timeline.flush().await.unwrap();
@@ -333,7 +333,7 @@ async fn a_damaged_layer_holds_up_no_other_merge() {
     assert!(stats.runs <= 10, "{stats:?}");
     assert!(matches!(&stats.damage[..], [message] if message.contains(&damaged)), "{stats:?}");
     // Somebody found a copy.
-    site.bucket.objects.lock().unwrap().insert(damaged, good);
+    site.bucket.objects.lock().insert(damaged, good);
     assert_eq!(read(&timeline, 2, Lsn(2)).await, [2; 100]);
     assert_eq!(timeline.stats().damage, Vec::<String>::new());
 }
@@ -347,13 +347,13 @@ async fn one_unreadable_manifest_harms_nobody_else() {
         storage.create(id(number), ROOT, serde_json::Value::Null).await.unwrap();
     }
     drop(storage);
-    let key = bucket.objects.lock().unwrap().keys().find(|key| key.contains(&id(1).to_string())).unwrap().clone();
-    let good = bucket.objects.lock().unwrap().insert(key.clone(), "{\"format\": 2".into()).unwrap();
+    let key = bucket.objects.lock().keys().find(|key| key.contains(&id(1).to_string())).unwrap().clone();
+    let good = bucket.objects.lock().insert(key.clone(), "{\"format\": 2".into()).unwrap();
     let storage = open(dir.path(), &bucket).await;
     assert_eq!(storage.timelines().await.unwrap(), [id(1), id(2)]);
     assert!(matches!(storage.open_timeline(id(1)).await.err(), Some(StorageError::Corrupt(message)) if message.contains(&key)));
     storage.open_timeline(id(2)).await.unwrap().flush().await.unwrap();
-    bucket.objects.lock().unwrap().insert(key, good);
+    bucket.objects.lock().insert(key, good);
     storage.open_timeline(id(1)).await.unwrap().flush().await.unwrap();
 }
 

@@ -16,11 +16,11 @@ async fn sleep_through(manifests: u64, unresolved: bool) {
     old.flush().await.unwrap();
     if unresolved {
         // Its last manifest has landed, but it does not know.
-        let before = bucket.objects.lock().unwrap().len();
+        let before = bucket.objects.lock().len();
         bucket.loses_manifest_answers.store(true, Relaxed);
         old.put(Lsn(3), vec![delta(0, 3)]).await.unwrap();
         assert!(tokio::time::timeout(std::time::Duration::from_secs(5), old.flush()).await.is_err());
-        assert!(bucket.objects.lock().unwrap().len() >= before + 2, "a layer and a manifest");
+        assert!(bucket.objects.lock().len() >= before + 2, "a layer and a manifest");
         bucket.is_away.store(true, Relaxed);
         bucket.loses_manifest_answers.store(false, Relaxed);
     }
@@ -93,7 +93,7 @@ async fn branches_hold_their_parent() {
         matches!(storage.create(id(1), ROOT, serde_json::Value::Null).await.err(), Some(StorageError::Conflict(_))),
         "ids are not used again"
     );
-    assert!(bucket.objects.lock().unwrap().keys().all(|key| !key.contains("/layers/")));
+    assert!(bucket.objects.lock().keys().all(|key| !key.contains("/layers/")));
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,11 +102,11 @@ async fn what_a_crash_left_behind_is_removed() {
     timeline.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
     timeline.flush().await.unwrap();
     let (dir, bucket) = site.die(timeline);
-    let named = |wanted: &str| bucket.objects.lock().unwrap().keys().filter(|key| key.contains("/layers/") && key.contains(wanted)).count();
+    let named = |wanted: &str| bucket.objects.lock().keys().filter(|key| key.contains("/layers/") && key.contains(wanted)).count();
     assert_eq!(named(""), 1);
-    let layer = bucket.objects.lock().unwrap().keys().find(|key| key.contains("/layers/")).unwrap().clone();
+    let layer = bucket.objects.lock().keys().find(|key| key.contains("/layers/")).unwrap().clone();
     let left = format!("{}00000001-00000000deadbeef", &layer[..layer.len() - 25]);
-    bucket.objects.lock().unwrap().insert(left, bytes::Bytes::from_static(b"half a layer"));
+    bucket.objects.lock().insert(left, bytes::Bytes::from_static(b"half a layer"));
     let storage = open(dir.path(), &bucket).await;
     let timeline = storage.open_timeline(id(1)).await.unwrap();
     until("the leftover is gone", || named("deadbeef") == 0).await;
@@ -157,11 +157,11 @@ async fn an_attempt_of_our_own_is_no_other_pageserver() {
     bucket.holds_manifest_puts.store(true, Relaxed);
     assert!(tokio::time::timeout(std::time::Duration::from_secs(1), storage.open_timeline(id(1))).await.is_err());
     bucket.holds_manifest_puts.store(false, Relaxed);
-    let key = bucket.objects.lock().unwrap().keys().find(|key| key.contains("/manifests/")).unwrap().clone();
-    let late = bucket.objects.lock().unwrap().remove(&key).unwrap();
+    let key = bucket.objects.lock().keys().find(|key| key.contains("/manifests/")).unwrap().clone();
+    let late = bucket.objects.lock().remove(&key).unwrap();
     bucket.refuses_manifests.store(true, Relaxed);
     let overtaken = storage.open_timeline(id(1)).await.unwrap();
-    bucket.objects.lock().unwrap().insert(key, late);
+    bucket.objects.lock().insert(key, late);
     bucket.refuses_manifests.store(false, Relaxed);
     assert!(matches!(overtaken.flush().await, Err(StorageError::Fenced { .. })));
 
@@ -180,7 +180,7 @@ async fn an_orphan_can_be_deleted() {
     storage.create(id(1), ROOT, serde_json::Value::Null).await.unwrap();
     storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, serde_json::Value::Null).await.unwrap();
     drop(storage);
-    bucket.objects.lock().unwrap().retain(|key, _| !key.contains(&format!("/timelines/{}/", id(1))));
+    bucket.objects.lock().retain(|key, _| !key.contains(&format!("/timelines/{}/", id(1))));
     let storage = open(dir.path(), &bucket).await;
     assert_eq!(storage.timelines().await.unwrap(), [id(2)]);
     assert_eq!(storage.open_timeline(id(2)).await.err(), Some(StorageError::NotFound(id(1))));

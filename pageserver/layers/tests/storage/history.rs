@@ -142,11 +142,11 @@ async fn an_heir_waits_for_a_damaged_ancestor_to_be_repaired() {
     let heir = site.branch(2, &old, write(&old, 10..20, 0).await).await;
     old.hide().await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let (key, good) = site.bucket.objects.lock().unwrap().clone().into_iter().find(|(key, _)| key.contains("/layers/")).unwrap();
-    site.bucket.objects.lock().unwrap().insert(key.clone(), vec![0; good.len()].into());
+    let (key, good) = site.bucket.objects.lock().clone().into_iter().find(|(key, _)| key.contains("/layers/")).unwrap();
+    site.bucket.objects.lock().insert(key.clone(), vec![0; good.len()].into());
     site.forget(&heir).await;
     assert!(heir.ancestor().is_some() && old.stats().damage.len() == 1);
-    site.bucket.objects.lock().unwrap().insert(key, good);
+    site.bucket.objects.lock().insert(key, good);
     until("it has inherited", || heir.ancestor().is_none()).await;
     assert_content(&heir, 10..20, 0).await;
 }

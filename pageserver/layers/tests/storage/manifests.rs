@@ -13,7 +13,7 @@ use crate::support::{FaultyBucket, Site, delta, id, open, read, until};
 
 fn manifests(bucket: &FaultyBucket) -> Vec<(String, Bytes)> {
     let folder = format!("{}/manifests/", id(1));
-    bucket.objects.lock().unwrap().clone().into_iter().filter(|(key, _)| key.contains(&folder)).rev().collect()
+    bucket.objects.lock().clone().into_iter().filter(|(key, _)| key.contains(&folder)).rev().collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,12 +49,12 @@ async fn a_lost_or_changed_edit_is_refused() {
         faults.extend(number.checked_sub(1).map(|before| (Some(stored[before].1.clone()), "manifest")));
         faults.extend((number + 1 < stored.len()).then_some((None, "has lost")));
         for (bad, reason) in faults {
-            bucket.objects.lock().unwrap().remove(key);
-            bucket.objects.lock().unwrap().extend(bad.map(|bad| (key.clone(), bad)));
+            bucket.objects.lock().remove(key);
+            bucket.objects.lock().extend(bad.map(|bad| (key.clone(), bad)));
             let error = storage.open_timeline(id(1)).await.err();
             assert!(matches!(&error, Some(StorageError::Corrupt(message)) if message.contains(reason)), "{number}, {reason}: {error:?}");
         }
-        bucket.objects.lock().unwrap().insert(key.clone(), good.clone());
+        bucket.objects.lock().insert(key.clone(), good.clone());
     }
     assert_eq!(read(&storage.open_timeline(id(1)).await.unwrap(), 0, Lsn(4)).await, b"2,3,4,");
 }
@@ -69,7 +69,7 @@ async fn the_number_after_a_manifest_of_format_1_stays_taken() {
         "attributes": 5, "remote_consistent_lsn": "0/9", "gc_cutoff": "0/0", "pins": {}, "runs": [], "deleted": false
     });
     let (key, _) = manifests(&bucket).remove(0);
-    bucket.objects.lock().unwrap().insert(key, old.to_string().into());
+    bucket.objects.lock().insert(key, old.to_string().into());
     let storage = open(dir.path(), &bucket).await;
     let timeline = storage.open_timeline(id(1)).await.unwrap();
     assert!(timeline.is_distrusted() && timeline.attributes() == 5 && timeline.lsns().ingest_lsn == Lsn(9));
@@ -197,7 +197,7 @@ async fn a_pin_without_a_branch_goes_and_the_branch_cannot_come_later() {
     site.storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, Value::Null).await.unwrap();
     parent.hide().await.unwrap();
     let (dir, bucket) = site.die(parent);
-    let (on_its_way, _) = bucket.objects.lock().unwrap().pop_last().unwrap();
+    let (on_its_way, _) = bucket.objects.lock().pop_last().unwrap();
     let storage = open(dir.path(), &bucket).await;
     let parent = storage.open_timeline(id(1)).await.unwrap();
     storage.advance_cutoff(&parent, Lsn(1)).await.unwrap();

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bucket::{Bucket, BucketError, Put};
 use bytes::Bytes;
 use layers::{Materialize, Meaning, Origin, Storage, StorageConfig, StorageError, Timeline, Value, Version};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use tempfile::TempDir;
@@ -60,7 +61,7 @@ impl FaultyBucket {
 
     /// The same, with a change to any part of the manifest.
     pub fn land_next_edit(&self, timeline: TimelineId, change: impl FnOnce(&mut serde_json::Value)) {
-        let mut objects = self.objects.lock().unwrap();
+        let mut objects = self.objects.lock();
         let folder = format!("/{timeline}/manifests/");
         let (key, newest) = objects.iter().find(|(key, _)| key.contains(&folder)).unwrap();
         let newest: serde_json::Value = serde_json::from_slice(newest).unwrap();
@@ -78,7 +79,7 @@ impl FaultyBucket {
 
     /// The sizes of the objects whose keys contain `part`.
     pub fn sizes(&self, part: &str) -> Vec<usize> {
-        self.objects.lock().unwrap().iter().filter(|(key, _)| key.contains(part)).map(|(_, bytes)| bytes.len()).collect()
+        self.objects.lock().iter().filter(|(key, _)| key.contains(part)).map(|(_, bytes)| bytes.len()).collect()
     }
 
     /// A linear congruential generator: the same faults in each run.
@@ -101,7 +102,7 @@ impl FaultyBucket {
         if self.is_away.load(Relaxed) || (fails && dice.is_multiple_of(2)) {
             return Err(FaultyBucket::trouble());
         }
-        let outcome = request(&mut self.objects.lock().unwrap());
+        let outcome = request(&mut self.objects.lock());
         if fails { Err(FaultyBucket::trouble()) } else { outcome }
     }
 }
@@ -119,7 +120,7 @@ impl Bucket for FaultyBucket {
             }
             self.layer_bytes_put.fetch_add(if key.contains("/layers/") { bytes.len() as u64 } else { 0 }, Relaxed);
             objects.insert(key.into(), bytes);
-            if let Some(states) = self.states.lock().unwrap().as_mut()
+            if let Some(states) = self.states.lock().as_mut()
                 && key.contains("/manifests/")
             {
                 states.push(objects.clone());
