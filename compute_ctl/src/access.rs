@@ -4,8 +4,6 @@
 //! superuser. If that role was renamed or may not log in any more, a role of Varve's own takes its place: [`OWN_ROLE`]. It is made in
 //! single-user mode, which no setting, role or database can lock out.
 
-use std::fs;
-
 use types::Major;
 use wire::client::{Address, Client};
 use wire::frame::WireError;
@@ -72,10 +70,7 @@ pub fn configuration(superuser: &str, login: Option<&str>) -> [(String, String);
 
 /// The name of the user that runs this process, as Postgres will find it.
 pub fn own_login() -> Option<String> {
-    let uid = rustix::process::geteuid().as_raw().to_string();
-    let passwd = fs::read_to_string("/etc/passwd").ok()?;
-    let mut users = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    users.find(|fields| fields.get(2) == Some(&uid.as_str())).map(|fields| fields[0].to_owned())
+    Some(nix::unistd::User::from_uid(nix::unistd::geteuid()).ok()??.name)
 }
 
 /// Connects for physical replication, which needs no database: nothing that users do to theirs matters.

@@ -60,10 +60,8 @@ impl Owner {
         if own.uid() != 0 {
             return Ok(Owner { uid: own.uid(), gid: own.gid(), usual_gid: None, is_other_user: false });
         }
-        let passwd = fs::read_to_string("/etc/passwd").context("cannot read /etc/passwd")?;
-        let line = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>()).find(|fields| fields.first() == Some(&name));
-        let ids = line.and_then(|fields| Some((fields.get(2)?.parse().ok()?, fields.get(3)?.parse().ok()?)));
-        match ids {
+        let user = nix::unistd::User::from_name(name).with_context(|| format!("cannot look up the user '{name}'"))?;
+        match user.map(|user| (user.uid.as_raw(), user.gid.as_raw())) {
             Some((0, _)) => bail!("postgres_user = '{name}' is root, and Postgres refuses to run as root"),
             Some((uid, gid)) => Ok(Owner { uid, gid, usual_gid: None, is_other_user: true }),
             None => bail!("Postgres does not run as root, and there is no user '{name}': make one, or set postgres_user"),

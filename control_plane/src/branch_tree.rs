@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use types::{Lsn, TimelineId};
 use wire::safekeeper::Ancestor;
 
 use crate::branch::{Branch, BranchId, Position, Stage};
-use crate::shared_map::SharedMap;
 
 /// Most names that [`BranchTree::heirs`] gives.
 const HEIRS_MAX: usize = 10;
@@ -17,14 +17,14 @@ const HEIRS_MAX: usize = 10;
 /// All branches. Cheap to copy.
 #[derive(Clone, Debug, Default)]
 pub struct BranchTree {
-    by_timeline: SharedMap<TimelineId, Arc<Branch>>,
-    by_name: SharedMap<Arc<str>, Arc<Branch>>,
+    by_timeline: OrdMap<TimelineId, Arc<Branch>>,
+    by_name: OrdMap<Arc<str>, Arc<Branch>>,
     /// By the ancestor's timeline, then their own.
-    by_ancestor: SharedMap<(TimelineId, TimelineId), Arc<Branch>>,
+    by_ancestor: OrdMap<(TimelineId, TimelineId), Arc<Branch>>,
     /// Those that are not deleted.
-    live: SharedMap<BranchId, Arc<Branch>>,
+    live: OrdMap<BranchId, Arc<Branch>>,
     /// See [`BranchTree::watched`].
-    watched: SharedMap<TimelineId, Arc<Branch>>,
+    watched: OrdMap<TimelineId, Arc<Branch>>,
     /// Put or removed since [`BranchTree::take_changed`].
     changed: BTreeSet<TimelineId>,
 }
@@ -55,7 +55,7 @@ impl BranchTree {
     pub fn remove(&mut self, id: TimelineId) {
         self.changed.insert(id);
         let Some(branch) = self.by_timeline.remove(&id) else { return };
-        self.by_name.remove(&branch.name.as_str().into());
+        self.by_name.remove(branch.name.as_str());
         if let Some(ancestor) = branch.ancestor {
             self.by_ancestor.remove(&(ancestor.timeline_id, id));
         }
@@ -116,7 +116,7 @@ impl BranchTree {
 
     /// The branches whose timelines leave the timeline `id`.
     pub fn children(&self, id: TimelineId) -> impl Iterator<Item = &Branch> {
-        let following = self.by_ancestor.starting_at((id, TimelineId([0; 16])));
+        let following = self.by_ancestor.range((id, TimelineId([0; 16]))..);
         following.take_while(move |((ancestor, _), _)| *ancestor == id).map(|(_, child)| child.as_ref())
     }
 

@@ -1,6 +1,7 @@
 //! The endpoints of branches, wherever they run: on this machine (`computes`), or on the node that they are given (`hosts::placement`).
 
 use anyhow::Context as _;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 use types::Generation;
@@ -210,8 +211,8 @@ impl Paused {
 
 /// `text` as it may stand anywhere in a URL.
 fn urlencode(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-    text.bytes().map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, ENCODED).to_string()
 }
 
 #[cfg(test)]

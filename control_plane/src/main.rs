@@ -25,7 +25,6 @@
 //!   api_client             calls a management API
 //!   control_plane_process  starts the control plane, and starts it again
 //! the catalog
-//!   shared_map             a sorted map that is cheap to copy (pure)
 //!   branch, branch_tree    one branch, and how all descend from each other (pure)
 //!   catalog                branches and the quorum's members (pure)
 //!   catalog_file           snapshots and edits of the catalog as bytes
@@ -114,7 +113,6 @@ mod role_log;
 mod roles;
 mod server;
 mod settings;
-mod shared_map;
 mod space;
 mod state;
 mod status;

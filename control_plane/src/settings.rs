@@ -218,9 +218,8 @@ pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
     if std::fs::metadata("/proc/self")?.uid() != 0 {
         return Ok(None);
     }
-    let passwd = std::fs::read_to_string("/etc/passwd")?;
-    let line = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>()).find(|fields| fields.first() == Some(&user));
-    let ids = line.and_then(|fields| Some((fields.get(2)?.parse().ok()?, fields.get(3)?.parse().ok()?)));
+    let found = nix::unistd::User::from_name(user).with_context(|| format!("cannot look up the user '{user}'"))?;
+    let ids = found.map(|found| (found.uid.as_raw(), found.gid.as_raw()));
     ids.map(Some).with_context(|| {
         format!("Postgres does not run as root and there is no user '{user}': make one with 'useradd --system {user}', or run varve as another user")
     })

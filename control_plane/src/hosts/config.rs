@@ -114,7 +114,7 @@ pub fn file_of(dir: &Path) -> Option<PathBuf> {
 
 /// What the roster keeps of a ticket.
 pub fn ticket_hash(ticket: &str) -> String {
-    ring::digest::digest(&ring::digest::SHA256, ticket.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, ticket.as_bytes()))
 }
 
 #[cfg(test)]

@@ -114,12 +114,12 @@ impl Issuer {
 
     /// The secret key, for its file.
     pub fn to_hex(&self) -> String {
-        hex(&self.key.to_bytes())
+        hex::encode(self.key.to_bytes())
     }
 
     /// The public key, for roles' configuration: 64 hexadecimal digits.
     pub fn public_key(&self) -> String {
-        hex(self.key.verifying_key().as_bytes())
+        hex::encode(self.key.verifying_key().as_bytes())
     }
 
     /// A token that says the same as `token` and is valid for `ttl_secs`, if that one is signed with another key or has less than half of
@@ -206,7 +206,7 @@ impl Verifier {
 
     /// The public key, for roles' configuration.
     pub fn to_hex(&self) -> String {
-        hex(self.key.as_bytes())
+        hex::encode(self.key.as_bytes())
     }
 
     /// What `token` says, if this cluster signed it, its time is not over, and it is for this tenant.
@@ -238,19 +238,9 @@ impl Verifier {
     }
 }
 
-fn hex(bytes: &[u8; 32]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn parse_hex32(text: &str) -> Result<[u8; 32], AuthError> {
-    let text = text.trim();
     let mut bytes = [0; 32];
-    if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(AuthError::Invalid);
-    }
-    for (index, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&text[2 * index..2 * index + 2], 16).map_err(|_| AuthError::Invalid)?;
-    }
+    hex::decode_to_slice(text.trim(), &mut bytes).map_err(|_| AuthError::Invalid)?;
     Ok(bytes)
 }
 

@@ -100,7 +100,7 @@ impl Place {
 
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -120,11 +120,8 @@ impl<'de> Deserialize<'de> for Place {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Place, D::Error> {
         let text = String::deserialize(deserializer)?;
         let mut bytes = [0; Place::LEN];
-        if text.len() != 2 * Place::LEN || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        if hex::decode_to_slice(&text, &mut bytes).is_err() {
             return Err(de::Error::custom(format!("'{text}' is no key with an LSN")));
-        }
-        for (index, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * index..2 * index + 2], 16).map_err(de::Error::custom)?;
         }
         Ok(Place(bytes))
     }
