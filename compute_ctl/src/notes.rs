@@ -1,8 +1,8 @@
 //! What a compute leaves for the endpoint's next one: small files in a directory of the endpoint, since the compute's own is emptied at
 //! every start.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::PathBuf;
 
 use crate::Config;
@@ -67,10 +67,7 @@ impl Notes {
 
     fn write(&self, name: &str, content: &str) -> io::Result<()> {
         let directory = self.0.as_ref().ok_or_else(|| io::Error::other("the configuration has no endpoint_dir"))?;
-        let mut file = File::create(directory.join(name))?;
-        file.write_all(content.as_bytes())?;
-        file.sync_all()?;
-        File::open(directory)?.sync_all()
+        wire::durable_file::replace(directory, name, content.as_bytes())
     }
 
     fn remove(&self, name: &str) {

@@ -22,7 +22,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use types::{BlockNumber, FileTag, Lsn, Term};
+use types::{Backoff, BlockNumber, FileTag, Lsn, Term};
 use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Snapshot};
 use wire::problems::Problems;
 
@@ -128,7 +128,7 @@ impl PageClient {
     /// Asks until there is an answer that counts.
     async fn ask(&self, question: Question) -> Result<Answer, PageClientError> {
         let mut deadline = pin!(self.deadline(&question));
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         let mut is_separate = false;
         let mut was_expired = false;
         loop {
@@ -163,8 +163,7 @@ impl PageClient {
                 },
                 Some(answer) => return Ok(answer),
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            sleep(backoff.next_delay()).await;
         }
     }
 }

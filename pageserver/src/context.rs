@@ -13,13 +13,12 @@ use jiff::Timestamp;
 use layers::{Storage, StorageConfig};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use types::{Lsn, NodeId};
+use types::{Backoff, Lsn, NodeId};
 use wire::auth::Verifier;
 use wire::nodes::Nodes;
 use wire::problems::Problems;
 
 use crate::agenda::Agenda;
-use crate::backoff::Backoff;
 use crate::cluster_age::ClusterAge;
 use crate::config::Config;
 use crate::metrics::Metrics;
@@ -144,6 +143,6 @@ async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, Cluste
             Err(error @ BucketError::Unavailable(_)) => tracing::warn!(%error, "waiting for the object store"),
             Err(error) => return Err(error).with_context(|| format!("object store {url}")),
         }
-        tokio::time::sleep(backoff.next_pause()).await;
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }

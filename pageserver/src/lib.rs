@@ -23,7 +23,7 @@
 //!
 //! # All files, from the bottom up
 //! A file uses only files of its own line and of lines above it in this list.
-//! - basics: [`error`], [`config`], [`backoff`], [`window`], [`leases`]
+//! - basics: [`error`], [`config`], [`window`], [`leases`]
 //! - shared by all timelines: [`metrics`], [`safekeepers`], [`replication_slots`], [`page_cache`], [`page_builder`], [`cluster_age`],
 //!   [`agenda`]. All of it is in the [`context`]
 //! - one timeline: [`timeline`] is its state, [`entry`] who uses it, and [`reading`] its content at an LSN. [`resume_point`] says where its
@@ -34,7 +34,6 @@
 //! - listeners: [`interval`], [`page_stream`] and [`page_service`] for computes, [`http`] for management. [`run`] starts them
 
 mod agenda;
-mod backoff;
 mod cluster_age;
 mod config;
 mod context;

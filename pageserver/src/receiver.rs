@@ -15,12 +15,11 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use layers::StorageError;
 use tokio::time::{Instant, timeout};
-use types::{Lsn, NodeId};
+use types::{Backoff, Lsn, NodeId};
 use wire::client::{CopyReader, CopyWriter};
 use wire::frame::WireError;
 use wire::replication::{FromSender, StandbyStatus};
 
-use crate::backoff::Backoff;
 use crate::context::Context;
 use crate::error::ReadError;
 use crate::ingester::{Failure, Ingester};
@@ -114,7 +113,7 @@ async fn follow(context: &Context, timeline: &Arc<Timeline>) {
             () = timeline.closing.cancelled() => return,
             () = following_becomes(timeline, false) => return,
             () = timeline.wal_wanted.notified() => {}
-            () = tokio::time::sleep(backoff.next_pause()) => {}
+            () = tokio::time::sleep(backoff.next_delay()) => {}
         }
     }
 }

@@ -61,7 +61,7 @@ async fn open(timelines: &Timelines, entry: &Arc<Entry>) -> Arc<Timeline> {
             return timeline;
         }
         drop(gate);
-        sleep(backoff.next_pause()).await;
+        sleep(backoff.next_delay()).await;
     }
 }
 

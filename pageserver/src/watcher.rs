@@ -83,7 +83,7 @@ async fn reopen_if_ours(timelines: Arc<Timelines>, id: TimelineId) {
             Ok(closed) => break closed,
             Err(error) => tracing::warn!(timeline = %id, %error, "cannot find out who has taken the timeline over"),
         }
-        sleep(backoff.next_pause()).await;
+        sleep(backoff.next_delay()).await;
     };
     for id in closed {
         tracing::info!(timeline = %id, "the process before this one wrote later than it seemed: opening again");
@@ -109,6 +109,6 @@ async fn complete_agenda(context: Arc<Context>) {
         let attempt = async { Ok::<(), StorageError>(context.agenda.complete(context.storage.timelines().await?).await?) };
         let Err(error) = attempt.await else { return };
         tracing::warn!(%error, "waiting for the object store");
-        sleep(backoff.next_pause()).await;
+        sleep(backoff.next_delay()).await;
     }
 }

@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Lsn, Term, TimelineId};
+use types::{BLOCK_SIZE, Backoff, BlockNumber, FileTag, Fork, Lsn, Term, TimelineId};
 use wire::client::{Address, Client, CopyReader, CopyWriter};
 use wire::frame::WireError;
 use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Request, RequestBody, Response, ResponseBody, Snapshot};
@@ -204,11 +204,11 @@ impl Destination {
 
 /// Keeps the connection open for as long as anybody may ask.
 async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
-    let mut pause = PAUSE_MIN;
+    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
     while !calls.is_closed() {
         let ended = match timeout(SILENCE_MAX, pageserver.connect()).await {
             Ok(Ok((reader, writer))) => {
-                pause = PAUSE_MIN;
+                backoff.reset();
                 *pageserver.lost_at() = None;
                 pageserver.problems.clear(AWAY, "");
                 let pending = Pending::default();
@@ -231,8 +231,7 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
             );
             pageserver.problems.set(AWAY, "", message);
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep(backoff.next_delay()).await;
     }
 }
 

@@ -9,7 +9,7 @@ use consensus::Committed;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use types::{Lsn, NodeId, Term};
+use types::{Backoff, Lsn, NodeId, Term};
 use wire::frame::WireError;
 use wire::nodes::Nodes;
 
@@ -107,7 +107,7 @@ impl Background {
         let Background { safekeepers, credentials, reports, .. } = self.clone();
         self.spawn(async move {
             sleep(delay).await;
-            let mut pause = RETRY_PAUSE;
+            let mut backoff = Backoff::new(RETRY_PAUSE, RETRY_PAUSE_MAX);
             loop {
                 let Some(node) = safekeepers.last_read().into_iter().find(|node| node.node_id == node_id) else {
                     return Report::Unlisted(node_id);
@@ -118,8 +118,7 @@ impl Background {
                     Err(error) => error.to_string(),
                 };
                 let _ = reports.send(Report::Unreachable(node_id, reason));
-                sleep(pause).await;
-                pause = (pause * 2).min(RETRY_PAUSE_MAX);
+                sleep(backoff.next_delay()).await;
             }
         });
     }

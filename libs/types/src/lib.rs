@@ -3,6 +3,7 @@
 //! Nothing here does IO or knows a protocol. Textual forms are Postgres's own (`0/16B3748` for an LSN); binary forms belong to the
 //! crates that write them.
 
+mod backoff;
 mod ids;
 mod key;
 mod lsn;
@@ -10,6 +11,7 @@ mod major;
 mod relation;
 mod value;
 
+pub use backoff::Backoff;
 pub use ids::{Generation, IdError, Incarnation, NodeId, PgTimelineId, TenantId, Term, TimelineId};
 pub use key::{Key, KeyKind};
 pub use lsn::{Lsn, LsnError};

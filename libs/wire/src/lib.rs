@@ -11,6 +11,7 @@
 //! - [`compute`], [`safekeeper`] and [`pageserver`]: what each of these management APIs takes and answers
 //! - [`problems`]: what needs somebody's attention, in the same form from every role
 //! - [`text_file`]: small files that people write, read with a limit
+//! - [`durable_file`]: small files that Varve writes, replaced as a whole
 //! - [`nodes`]: where the safekeepers listen
 //! - [`listener`] and [`sockets`]: the two sides of a role's port and its private Unix socket
 //! - [`http_server`]: serves a management API there
@@ -22,6 +23,7 @@
 pub mod auth;
 pub mod client;
 pub mod compute;
+pub mod durable_file;
 pub mod frame;
 pub mod http;
 pub mod http_server;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
-use types::{Key, Lsn, TimelineId, Version};
+use types::{Backoff, Key, Lsn, TimelineId, Version};
 
 use crate::StorageError;
 use crate::context::Context;
@@ -28,7 +28,7 @@ use crate::search::Search;
 /// Blocks that a merge reads with one request: about two megabytes of entries.
 const BLOCKS_AT_ONCE: usize = 64;
 /// How long merges leave damaged bytes alone: the first time, and at most.
-const DAMAGE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
+const DAMAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
 /// With so many damaged parts, merges treat the whole file as damaged.
 const DAMAGED_PARTS_MAX: usize = 8;
 
@@ -122,8 +122,8 @@ pub struct Damage {
     pub message: String,
     /// When a merge may try again.
     pub retry_at: Instant,
-    /// The pause that ends then. Each is twice as long as the one before.
-    pause: Duration,
+    /// The delays after further failures.
+    backoff: Backoff,
 }
 
 static NUMBERS: AtomicU64 = AtomicU64::new(0);
@@ -159,9 +159,9 @@ impl Layer {
             Some(StorageError::Corrupt(message)) => {
                 let is_too_much = parts.len() >= DAMAGED_PARTS_MAX && !parts.contains_key(&offset);
                 let earlier = if is_too_much { parts.pop_last().map(|(_, damage)| damage) } else { parts.remove(&offset) };
-                let pause = earlier.as_ref().map_or(DAMAGE_PAUSE.0, |earlier| (earlier.pause * 2).min(DAMAGE_PAUSE.1));
+                let mut backoff = earlier.as_ref().map_or(DAMAGE_BACKOFF, |earlier| earlier.backoff);
                 let span = if is_too_much { self.meta.span() } else { earlier.map_or(span, |earlier| earlier.span) };
-                parts.insert(offset, Damage { span, message: message.clone(), retry_at: Instant::now() + pause, pause });
+                parts.insert(offset, Damage { span, message: message.clone(), retry_at: Instant::now() + backoff.next_delay(), backoff });
             }
             Some(_) => {}
             None => drop(parts.remove(&offset)),

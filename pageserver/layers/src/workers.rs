@@ -20,7 +20,7 @@ use parking_lot::MutexGuard;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::backoff::Backoff;
+use crate::backoff::BACKOFF;
 use crate::compaction::{Progress, rewrite, unsent};
 use crate::layer_meta::LayerName;
 use crate::timeline::Timeline;
@@ -121,21 +121,21 @@ impl Timeline {
     }
 
     async fn attach_in_background(self: Arc<Timeline>, named: BTreeSet<LayerName>) {
-        let mut backoff = Backoff::new();
+        let mut backoff = BACKOFF;
         loop {
             let outcome = self.attach(&named).await;
             self.report(ATTACHING, outcome.as_ref().err());
             if outcome.is_ok() || self.state().halted.is_some() {
                 return;
             }
-            backoff.wait().await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
     async fn work(self: Arc<Timeline>, work: Work) {
         let config = &self.context.config;
         let mut progress = Progress::default();
-        let mut backoff = Backoff::new();
+        let mut backoff = BACKOFF;
         loop {
             // Work that has failed is tried again even if somebody else has done it since: only a success ends its report.
             let is_wanted = |state: &State| work.is_wanted(state, config) || state.trouble.contains_key(work.name());
@@ -155,8 +155,8 @@ impl Timeline {
             let outcome = AssertUnwindSafe(Box::pin(step)).catch_unwind().await.unwrap_or_else(|panic| Err(defect(&*panic)));
             self.report(work.name(), outcome.as_ref().err());
             match outcome {
-                Ok(()) => backoff = Backoff::new(),
-                Err(_) => backoff.wait().await,
+                Ok(()) => backoff.reset(),
+                Err(_) => tokio::time::sleep(backoff.next_delay()).await,
             }
         }
     }

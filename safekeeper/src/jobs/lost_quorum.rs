@@ -21,15 +21,16 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use consensus::{Event, HISTORY_LEN_MAX, History, HistoryError, Reign};
 use types::{Lsn, Term, TimelineId};
+use wire::durable_file;
 use wire::http::ApiError;
 use wire::pageserver::Applied;
 use wire::safekeeper::LostTimeline;
 
 use crate::storage::control_file::{CONTROL_FILE, ControlFile, Identity};
+use crate::storage::record_boundary;
 use crate::storage::wal_archive::{WalArchive, expired_before};
 use crate::storage::wal_reader::WalReader;
 use crate::storage::wal_segments::WalSegments;
-use crate::storage::{disk, record_boundary};
 use crate::timeline::Timeline;
 use crate::timelines::{Timelines, on_disk, step_on_disk};
 
@@ -213,7 +214,7 @@ fn rebuild(
         unused.cut_archive(archive, last, end)?;
     }
     let term = control.term.max(history.newest().term);
-    disk::sync_dir(&dir)?;
+    durable_file::sync_dir(&dir)?;
     let mut control = ControlFile { term, history, commit_lsn: end, flush_lsn_min: end, ..control };
     control.give_up_before(local_from);
     control.write(&dir)?;

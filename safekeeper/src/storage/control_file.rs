@@ -15,9 +15,8 @@ use pgformat::encode::WalIdentity;
 use pgformat::segment;
 use serde::{Deserialize, Serialize};
 use types::{Lsn, Major, PgTimelineId, Term, TimelineId};
+use wire::durable_file;
 use wire::safekeeper::{Ancestor, NewTimeline};
-
-use crate::storage::disk;
 
 /// The file's name in a timeline's directory.
 pub const CONTROL_FILE: &str = "control";
@@ -160,7 +159,7 @@ impl ControlFile {
     /// Replaces the file in a timeline's directory, durably.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let json = serde_json::to_string(self)?;
-        disk::replace_file(dir, CONTROL_FILE, format!("{:08x}\n{json}", crc32c::crc32c(json.as_bytes())).as_bytes())
+        durable_file::replace(dir, CONTROL_FILE, format!("{:08x}\n{json}", crc32c::crc32c(json.as_bytes())).as_bytes())
     }
 
     /// What the state machine starts from, with a log that ends at `flush_lsn`.

@@ -28,10 +28,10 @@ use anyhow::{Context as _, bail};
 use consensus::Member;
 use serde::{Deserialize, Serialize};
 use types::{Generation, Incarnation, NodeId, TenantId, TimelineId};
+use wire::durable_file;
 
 use crate::config::Config;
 use crate::storage::control_file::CONTROL_FILE;
-use crate::storage::disk;
 
 /// How long a start waits for an earlier process to let go of the directory.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
@@ -116,7 +116,7 @@ impl DataDir {
     }
 
     fn write_format(&self) -> std::io::Result<()> {
-        disk::replace_file(&self.path, FORMAT_FILE, &serde_json::to_vec(&self.format)?)
+        durable_file::replace(&self.path, FORMAT_FILE, &serde_json::to_vec(&self.format)?)
     }
 
     /// Moves the files of the member that this disk was before to `earlier`. After a crash in the middle it does what is left.
@@ -130,9 +130,9 @@ impl DataDir {
             }
             fs::create_dir_all(self.path.join(name))?;
         }
-        disk::sync_dir(&target)?;
-        disk::sync_dir(&self.path.join(EARLIER))?;
-        disk::sync_dir(&self.path)?;
+        durable_file::sync_dir(&target)?;
+        durable_file::sync_dir(&self.path.join(EARLIER))?;
+        durable_file::sync_dir(&self.path)?;
         self.format.before = None;
         self.write_format()
     }
@@ -200,11 +200,11 @@ impl DataDir {
     /// Remembers for ever that this disk belongs to a timeline's quorum. To be called when its files are complete, and before anybody hears
     /// of them.
     pub fn mark_as_known(&self, id: TimelineId) -> std::io::Result<()> {
-        disk::sync_dir(&self.path.join(TIMELINES))?;
+        durable_file::sync_dir(&self.path.join(TIMELINES))?;
         // If the timeline was here before, its tombstone is overwritten. That must be durable, or the next start would delete the new
         // files.
         File::create(self.mark_path(id))?.sync_all()?;
-        disk::sync_dir(&self.path.join(KNOWN))?;
+        durable_file::sync_dir(&self.path.join(KNOWN))?;
         self.remove_earlier_copies(id)
     }
 
@@ -240,11 +240,11 @@ impl DataDir {
 
     /// Sets [`DataDir::catalog_version_min`] durably.
     pub fn set_catalog_version_min(&self, version: u64) -> std::io::Result<()> {
-        disk::replace_file(&self.path.join(KNOWN), CATALOG_VERSION_FILE, version.to_string().as_bytes())
+        durable_file::replace(&self.path.join(KNOWN), CATALOG_VERSION_FILE, version.to_string().as_bytes())
     }
 
     fn bury(&self, id: TimelineId, tombstone: &str) -> std::io::Result<()> {
-        disk::replace_file(&self.path.join(KNOWN), &id.to_string(), tombstone.as_bytes())?;
+        durable_file::replace(&self.path.join(KNOWN), &id.to_string(), tombstone.as_bytes())?;
         self.remove_earlier_copies(id)?;
         self.remove_files(id)
     }
@@ -253,7 +253,7 @@ impl DataDir {
     pub fn remove_files(&self, id: TimelineId) -> std::io::Result<()> {
         match fs::remove_dir_all(self.timeline_dir(id)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-            _ => disk::sync_dir(&self.path.join(TIMELINES)),
+            _ => durable_file::sync_dir(&self.path.join(TIMELINES)),
         }
     }
 }
@@ -282,7 +282,7 @@ fn format_empty(config: &Config) -> anyhow::Result<Format> {
     }
     let incarnation = Incarnation(rand::random());
     let format = Format { version: 1, node_id: config.node_id, tenant_id: config.tenant_id, incarnation, before: None };
-    disk::replace_file(path, FORMAT_FILE, &serde_json::to_vec(&format)?)?;
+    durable_file::replace(path, FORMAT_FILE, &serde_json::to_vec(&format)?)?;
     tracing::info!(%incarnation, "formatted {}", path.display());
     Ok(format)
 }

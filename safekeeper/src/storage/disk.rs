@@ -1,31 +1,15 @@
 //! System calls on files and on the disk that holds them. Nothing here knows what the files contain.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::fs::File;
+use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 /// The unit in which a file system allocates space.
 const BLOCK_BYTES: u64 = 4096;
 const ZEROS: &[u8] = &[0; 64 << 10];
-
-/// Makes creations, renames and deletions in `dir` durable.
-pub fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
-/// Replaces `dir/name` as a whole, durably. A crash leaves the old or the new content, and perhaps a `.new` file that the next call
-/// overwrites.
-pub fn replace_file(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.new"));
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(name))?;
-    sync_dir(dir)
-}
 
 /// Writes zeros between two offsets. They are not durable before the file is synced.
 pub fn write_zeros(file: &File, mut from: u64, to: u64) -> io::Result<()> {
@@ -110,11 +94,11 @@ mod tests {
         for way in [erase, overwrite_data] {
             let file = tempfile::NamedTempFile::new().unwrap();
             let mut expected = vec![7; 200_000];
-            fs::write(&file, &expected).unwrap();
+            std::fs::write(&file, &expected).unwrap();
 
             way(file.as_file(), 1001, 150_003).unwrap();
             expected[1001..150_003].fill(0);
-            assert!(fs::read(&file).unwrap() == expected);
+            assert!(std::fs::read(&file).unwrap() == expected);
         }
     }
 }

@@ -25,10 +25,10 @@ use consensus::Standing;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OnceCell;
 use types::{NodeId, TenantId};
+use wire::durable_file;
 
 use crate::config::Config;
 use crate::storage::data_dir::DataDir;
-use crate::storage::disk;
 
 /// How often a running safekeeper takes a number, or confirms its last one. A restored disk can lack this much of the past without being found
 /// out.
@@ -135,7 +135,7 @@ impl Registration {
     }
 
     fn write_ticket(&self, ticket: Ticket) -> std::io::Result<()> {
-        disk::replace_file(&self.data_dir, FILE, &serde_json::to_vec(&ticket)?)
+        durable_file::replace(&self.data_dir, FILE, &serde_json::to_vec(&ticket)?)
     }
 
     /// All numbers in the object store, ascending.

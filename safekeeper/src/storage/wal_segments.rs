@@ -25,6 +25,7 @@ use bytes::Bytes;
 use pgformat::wal::{PAGE_SIZE, StreamDecoder, WalError};
 use pgformat::{boot, segment};
 use types::Lsn;
+use wire::durable_file;
 
 use crate::storage::control_file::Identity;
 use crate::storage::disk;
@@ -81,7 +82,7 @@ impl WalSegments {
             file.write_all_at(&piece.bytes, u64::from(piece.offset))?;
             file.sync_all()?;
         }
-        disk::sync_dir(&self.dir)
+        durable_file::sync_dir(&self.dir)
     }
 
     /// Opens a segment for reading and writing. A new one is a single hole. It gets its name once it has its length, since the next start
@@ -94,7 +95,7 @@ impl WalSegments {
                 let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
                 file.set_len(u64::from(self.identity.wal_segment_size))?;
                 fs::rename(&unfinished, &path)?;
-                disk::sync_dir(&self.dir)?;
+                durable_file::sync_dir(&self.dir)?;
                 Ok(file)
             }
             // What `recover` has erased must be gone for good before new WAL lies in front of it.
@@ -203,7 +204,7 @@ impl WalSegments {
             file.write_all_at(page, offset)?;
         }
         file.sync_all()?;
-        disk::sync_dir(&self.dir)
+        durable_file::sync_dir(&self.dir)
     }
 
     /// Deletes the segments that end at or before `lsn`.
@@ -237,7 +238,7 @@ impl WalSegments {
         for number in others.numbers()? {
             fs::rename(others.path(number), self.path(number))?;
         }
-        disk::sync_dir(&self.dir)
+        durable_file::sync_dir(&self.dir)
     }
 
     /// Deletes all segments.
@@ -250,6 +251,6 @@ impl WalSegments {
         for number in numbers {
             fs::remove_file(self.path(*number))?;
         }
-        if numbers.is_empty() { Ok(()) } else { disk::sync_dir(&self.dir) }
+        if numbers.is_empty() { Ok(()) } else { durable_file::sync_dir(&self.dir) }
     }
 }

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use types::{Lsn, TimelineId};
+use types::{Backoff, Lsn, TimelineId};
 
 use super::plan::{Sizes, place_after, sorted_samples};
 use super::prune::{Inherited, unless_damaged};
@@ -33,7 +33,7 @@ use estimate::ANCESTORS_MAX;
 use plan::{Child, Limits, Move};
 
 /// How long a copy pauses after it has met damage: the first time, and at most. Each attempt may read a gigabyte before it gets there.
-const DAMAGE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
+const DAMAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
 
 /// A copy that is under way. The ancestor holds its position for as long as this value lives.
 pub struct Inheritance {
@@ -48,14 +48,15 @@ pub struct Inheritance {
     next: Place,
     /// The copy, until it is in the child's tree.
     layers: Vec<Arc<Layer>>,
-    /// After damage: when to go on, and how long that pause is.
-    pause: Option<(Instant, Duration)>,
+    /// When to go on after damage.
+    retry_at: Option<Instant>,
+    backoff: Backoff,
 }
 
 impl Inheritance {
     /// When the copy goes on, if it pauses.
     pub fn paused_until(&self) -> Option<Instant> {
-        self.pause.map(|(until, _)| until).filter(|until| *until > Instant::now())
+        self.retry_at.filter(|until| *until > Instant::now())
     }
 
     /// Where the child stands afterwards; `None` if it becomes a root.
@@ -138,8 +139,7 @@ impl Timeline {
         if inheritance.next < Place::END {
             let outcome = self.copy_next(inheritance).await;
             if let Err(StorageError::Corrupt(_)) = outcome {
-                let pause = inheritance.pause.map_or(DAMAGE_PAUSE.0, |(_, last)| (last * 2).min(DAMAGE_PAUSE.1));
-                inheritance.pause = Some((Instant::now() + pause, pause));
+                inheritance.retry_at = Some(Instant::now() + inheritance.backoff.next_delay());
             }
             return outcome.map(|()| true);
         }
@@ -230,7 +230,17 @@ impl Timeline {
             state.distrusted_until = state.distrusted_until.max(distrusted_until.min(lsn));
             Some(())
         })?;
-        Some(Inheritance { child: self.id(), ancestor, lsn, goal, reader, next: Place::MIN, layers: Vec::new(), pause: None })
+        Some(Inheritance {
+            child: self.id(),
+            ancestor,
+            lsn,
+            goal,
+            reader,
+            next: Place::MIN,
+            layers: Vec::new(),
+            retry_at: None,
+            backoff: DAMAGE_BACKOFF,
+        })
     }
 
     /// The timelines in which this one needs a new pin to leave `ancestor`, where it stands at `lsn`.

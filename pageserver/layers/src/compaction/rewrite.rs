@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::merge::MergedRuns;
 use super::prune::{Inherited, Pruner};
 use crate::StorageError;
-use crate::backoff::Backoff;
+use crate::backoff::BACKOFF;
 use crate::files::OpenRun;
 use crate::layer::Layer;
 use crate::place::Place;
@@ -66,7 +66,7 @@ impl Timeline {
     async fn upload_output(&self, layer: &Arc<Layer>) -> Result<(), StorageError> {
         // Until it is in the tree. However the merge ends, nothing is left behind.
         self.change(|state| state.replaced.push(Replaced::new(layer.clone())));
-        let mut backoff = Backoff::new();
+        let mut backoff = BACKOFF;
         while let Err(error) = self.upload(layer).await {
             self.state().check_running()?;
             if !layer.local.path().exists() {
@@ -74,7 +74,7 @@ impl Timeline {
             }
             // The work is done: an object store that is away for a while does not make us do it again.
             self.report(MERGING, Some(&error));
-            backoff.wait().await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
         self.report(MERGING, None);
         Ok(())
