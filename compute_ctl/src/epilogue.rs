@@ -50,7 +50,7 @@ const FILE_SIZE_MAX: u64 = 64 << 20;
 /// Pages in one epilogue: 64 MiB of WAL at most. Free space maps are hints; those that do not fit are rebuilt by VACUUM.
 const PAGES_MAX: usize = 8192;
 /// For asking the pageserver which pages it has already. It must ingest the last WAL first.
-const COMPARE_PATIENCE: Duration = Duration::from_secs(3);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pages in one record: as many as Postgres itself puts into one (`XLR_MAX_BLOCK_ID` + 1).
 const IMAGES_PER_RECORD: usize = 32;
 /// What the special space of a sequence's page contains (`SEQ_MAGIC`, commands/sequence.c).
@@ -201,7 +201,7 @@ fn is_sequence(content: &Page) -> bool {
 /// Those of `candidates` that the pageserver does not have as they are. Where it does not answer in time they count as changed.
 async fn changed_pages(source: &Arc<dyn PageSource>, mut candidates: Vec<LocalPage>, at: Lsn) -> Vec<LocalPage> {
     candidates.truncate(PAGES_MAX);
-    let deadline = Instant::now() + COMPARE_PATIENCE;
+    let deadline = Instant::now() + COMPARE_TIMEOUT;
     let mut changed = Vec::new();
     let parts: Vec<&[LocalPage]> = candidates.chunk_by(|a, b| a.0 == b.0).flat_map(|file| file.chunks(BLOCKS_PER_REQUEST_MAX)).collect();
     for part in parts {

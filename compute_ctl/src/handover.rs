@@ -25,7 +25,7 @@ use crate::config::Standby;
 use crate::data_directory::WarmFile;
 
 /// Longest that a start waits for a replica: to replay what it lacks, and to write its buffers. Clients wait meanwhile.
-pub const PATIENCE: Duration = Duration::from_secs(3);
+pub const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A primary's request, and where the answer goes.
 pub type Asked = (HandoverRequest, oneshot::Sender<anyhow::Result<Handover>>);
@@ -54,7 +54,7 @@ impl Drop for Taken {
 /// Asks `standby` for its pages as of the committed boot record at `checkpoint_lsn`, which ends at `end_lsn`.
 pub async fn ask(config: &Config, standby: &Standby, checkpoint_lsn: Lsn, end_lsn: Lsn) -> anyhow::Result<Taken> {
     let mut taken = Taken { files: BTreeMap::new(), directory: directory(&standby.local_dir) };
-    let request = wire::sockets::request(reqwest::Method::POST, &standby.listen_http, "/v1/handover").timeout(PATIENCE);
+    let request = wire::sockets::request(reqwest::Method::POST, &standby.listen_http, "/v1/handover").timeout(TIMEOUT);
     let request = request.bearer_auth(read_token(&config.token_file)?).json(&HandoverRequest { checkpoint_lsn, end_lsn });
     let answer = config.sockets().send(&standby.listen_http, request).await.context("it does not answer in time")?;
     ensure!(answer.status().is_success(), "{}", answer.text().await?);

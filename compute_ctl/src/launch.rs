@@ -35,9 +35,9 @@ use crate::{Config, access, command_line, cron, program};
 /// Between two looks at a Postgres that is starting.
 const READY_POLL: Duration = Duration::from_millis(2);
 /// For reading settings, loading libraries and getting memory. Recovery comes later and may take as long as it needs.
-const OPENING_PATIENCE: Duration = Duration::from_secs(30);
+const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
 /// For a shutdown before anybody has used Postgres.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A Postgres that crashes within this time of being ready may do so at every start, too soon for its user to change a setting.
 pub const EARLY_CRASH: Duration = Duration::from_secs(5);
@@ -259,7 +259,7 @@ impl<'a> Launch<'a> {
         let command = program::postmaster(self.config, self.local.owner(), &self.local.data(), &line)?;
         let started = Postmaster::start(command, &self.local.join("postgres.pid")).await;
         let postmaster = postmaster.insert(started.context("cannot start postgres")?);
-        let deadline = Instant::now() + OPENING_PATIENCE;
+        let deadline = Instant::now() + OPENING_TIMEOUT;
         self.wait_for_pid_file(postmaster, Some(deadline), |text| !text.is_empty()).await?;
         if rewrite {
             // Postgres has read the settings. From here on the user changes, or resets, what the user wrote.
@@ -291,7 +291,7 @@ impl<'a> Launch<'a> {
                 bail!("postgres did not start ({}): see its log", postmaster.exited().await);
             }
             if deadline.is_some_and(|deadline| Instant::now() > deadline) {
-                bail!("postgres has not opened its socket after {} seconds", OPENING_PATIENCE.as_secs());
+                bail!("postgres has not opened its socket after {} seconds", OPENING_TIMEOUT.as_secs());
             }
             tokio::time::sleep(READY_POLL).await;
         }
@@ -318,7 +318,7 @@ async fn stop(postmaster: &mut Option<Postmaster>) {
     if let Some(running) = postmaster.as_ref().filter(|running| running.ready_since().is_some()) {
         running.stop();
         // If it takes too long it is killed, which loses no commit.
-        let _ = timeout(STOP_PATIENCE, running.exited()).await;
+        let _ = timeout(STOP_TIMEOUT, running.exited()).await;
     }
 
     // On a thread that may wait: a process that waits for a page dies only when the runtime has answered it.

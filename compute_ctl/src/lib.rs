@@ -11,7 +11,7 @@
 //! Each uses only those above it in this list.
 //! ```text
 //! config          what a compute is told
-//! patience        waiting, on machines that sleep
+//! standstill      waiting, on machines that sleep
 //! notes           what a compute leaves for the endpoint's next one
 //! status          what a compute says about itself
 //! version         which builds of Postgres will do
@@ -71,22 +71,22 @@ mod isolation;
 mod launch;
 mod local_dir;
 mod locale;
-mod mend;
 mod notes;
 mod old_wal;
 mod owner;
 mod page_client;
 mod parameters;
-mod patience;
 mod pg_catalog;
 mod postgres_log;
 mod postmaster;
 mod program;
 mod proposer;
+mod repair;
 mod settings;
 mod single_user;
 mod slot_guard;
 mod slots;
+mod standstill;
 mod status;
 mod supervisor;
 #[cfg(test)]

@@ -30,12 +30,12 @@ use crate::owner::Owner;
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// How long a start waits for the segments before the last one.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a start asks again for the last segment, without which all slots are lost for good. Safekeepers may be starting as well.
-const LOSS_PATIENCE: Duration = Duration::from_secs(30);
+const LOSS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before all of them are asked again.
-const PAUSE: Duration = Duration::from_secs(1);
+const DELAY: Duration = Duration::from_secs(1);
 
 /// No safekeeper gives WAL that replication slots need.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +51,7 @@ pub struct Missing {
 #[error("cannot write old WAL")]
 struct CannotWrite;
 
-/// Puts all of `wal` into the `pg_wal` of the Postgres that is about to start at its end. What takes longer than [`PATIENCE`] goes on while
+/// Puts all of `wal` into the `pg_wal` of the Postgres that is about to start at its end. What takes longer than [`TIMEOUT`] goes on while
 /// Postgres runs. Fails with [`Missing`] if no slot can go on.
 pub async fn give(config: &Config, local: &LocalDir, wal: Range<Lsn>, segment_size: u32, problems: &Problems) -> anyhow::Result<()> {
     let old_wal = OldWal {
@@ -74,7 +74,7 @@ pub async fn give(config: &Config, local: &LocalDir, wal: Range<Lsn>, segment_si
         }
     });
     // After that it goes on by itself.
-    let _ = tokio::time::timeout(PATIENCE, fetching).await;
+    let _ = tokio::time::timeout(TIMEOUT, fetching).await;
     Ok(())
 }
 
@@ -98,10 +98,10 @@ impl OldWal {
     /// Writes the WAL before `end` into the segment of `end`, which exists.
     async fn complete_segment(&self, end: Lsn) -> anyhow::Result<()> {
         let number = end.segment_number(self.segment_size);
-        let deadline = Instant::now() + LOSS_PATIENCE;
+        let deadline = Instant::now() + LOSS_TIMEOUT;
         loop {
             match self.fetch(segment::start(number, self.segment_size), end, &self.path(number)).await {
-                Err(error) if error.is::<Missing>() && Instant::now() < deadline => sleep(PAUSE).await,
+                Err(error) if error.is::<Missing>() && Instant::now() < deadline => sleep(DELAY).await,
                 outcome => return outcome,
             }
         }

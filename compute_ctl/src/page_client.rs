@@ -28,16 +28,16 @@ use wire::problems::Problems;
 
 use self::connection::{Answer, Connection, Destination, Question};
 use crate::Config;
-use crate::patience::sleep_awake;
+use crate::standstill::sleep_awake;
 
 /// How long one question may take with all its repetitions. A backend that waits for a page cannot be cancelled, so this must end; it is
 /// long enough for a restart of the pageserver.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// The same once the pageserver has been away for longer than that: more waiting would not help.
 const DEADLINE_AWAY: Duration = Duration::from_secs(5);
-/// Pause before the first repetition; it doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Pause before the first repetition; it doubles up to [`DELAY_MAX`].
+const DELAY_MIN: Duration = Duration::from_millis(5);
+const DELAY_MAX: Duration = Duration::from_secs(1);
 /// Two, so that a large answer on one does not hold up a single page on the other.
 const CONNECTIONS: usize = 2;
 
@@ -128,7 +128,7 @@ impl PageClient {
     /// Asks until there is an answer that counts.
     async fn ask(&self, question: Question) -> Result<Answer, PageClientError> {
         let mut deadline = pin!(self.deadline(&question));
-        let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+        let mut backoff = Backoff::new(DELAY_MIN, DELAY_MAX);
         let mut is_separate = false;
         let mut was_expired = false;
         loop {

@@ -31,7 +31,7 @@ use tokio::sync::{oneshot, watch};
 /// Environment variable that is the second mark. Its value is the path of that compute's file about the postmaster.
 const MARK: &str = "VARVE_POSTMASTER";
 /// How long killed processes may take to be gone. One that waits for a disk cannot die earlier.
-const KILL_PATIENCE: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running postmaster. Dropping it kills it with all its children.
 pub struct Postmaster {
@@ -179,7 +179,7 @@ pub fn end_child(child: &mut Child) -> io::Result<()> {
     let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
     let process = open_process(pid)?;
     send_signal(&process, Signal::QUIT);
-    let deadline = Instant::now() + KILL_PATIENCE;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     while child.try_wait()?.is_none() {
         if Instant::now() > deadline {
             kill_tree(pid, &process);
@@ -211,7 +211,7 @@ fn kill_tree(pid: i32, postmaster: &OwnedFd) {
     let all = || std::iter::once(postmaster).chain(&children);
     all().for_each(|process| send_signal(process, Signal::KILL));
 
-    let deadline = Instant::now() + KILL_PATIENCE;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     all().for_each(|process| await_end(process, deadline));
 }
 
@@ -224,7 +224,7 @@ fn await_end(process: &OwnedFd, deadline: Instant) {
 
 /// Kills every process that has the mark of `pid_file`, and returns when they are gone.
 fn kill_strays(pid_file: &Path) {
-    let deadline = Instant::now() + KILL_PATIENCE;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     let mut seen = BTreeSet::new();
     let mut killed = Vec::new();
 
@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     fn wait_gone(pid: i32) {
-        let deadline = Instant::now() + KILL_PATIENCE;
+        let deadline = Instant::now() + KILL_TIMEOUT;
         while start_time(pid).is_some() {
             assert!(Instant::now() < deadline, "process {pid} lives on");
             std::thread::sleep(Duration::from_millis(1));
@@ -348,7 +348,7 @@ mod tests {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "setsid sleep 1000 & wait"]);
         let postgres = Postmaster::start(command, pid_file).await.unwrap();
-        let deadline = Instant::now() + KILL_PATIENCE;
+        let deadline = Instant::now() + KILL_TIMEOUT;
         loop {
             if let [child] = descendants(postgres.pid)[..]
                 && fs::read_to_string(format!("/proc/{child}/comm")).is_ok_and(|name| name.trim() == "sleep")

@@ -24,9 +24,9 @@ pub const MODULE_PATH: &str = "pg_dynshmem/varve_slot_failover.so";
 pub const MODULE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/slot_failover.so"));
 
 /// For one slot. Whoever makes it waits meanwhile.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// After a failure, slots go without protection for so long, so that not everybody waits for another failure.
-const PAUSE: Duration = Duration::from_secs(30);
+const DELAY: Duration = Duration::from_secs(30);
 /// Problem: a slot that could not be protected.
 pub const UNPROTECTED: &str = "slot-unprotected";
 
@@ -44,10 +44,10 @@ pub async fn run(requests: &mut mpsc::Receiver<Request>, socket: &Socket, superu
     let mut failed_at: Option<Instant> = None;
     // The sender lives as long as the mount.
     while let Some(Request { slot, done }) = requests.recv().await {
-        let is_protected = if failed_at.is_some_and(|at| at.elapsed() < PAUSE) {
+        let is_protected = if failed_at.is_some_and(|at| at.elapsed() < DELAY) {
             false
         } else {
-            let protecting = tokio::time::timeout(PATIENCE, protect(&slot, socket, superuser)).await;
+            let protecting = tokio::time::timeout(TIMEOUT, protect(&slot, socket, superuser)).await;
             let outcome = protecting.unwrap_or_else(|_| Err(WireError::Protocol("postgres does not answer".into())));
             failed_at = outcome.is_err().then(Instant::now);
             outcome.unwrap_or_else(|error| {

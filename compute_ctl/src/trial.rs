@@ -20,7 +20,7 @@ use crate::settings::{self, AUTO_CONF, Source, UserSetting};
 use crate::{Config, access, command_line, data_directory, postmaster, program};
 
 /// A library may take its time, but one that waits for ever is no better than one that fails.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Between two looks at a trial start.
 const POLL: Duration = Duration::from_millis(1);
 
@@ -101,7 +101,7 @@ impl Trials {
         let log = String::from_utf8_lossy(&fs::read(&self.log)?).into_owned();
         Ok(Err(match ended {
             Some(status) => summary(&log).unwrap_or_else(|| format!("it ended without a word ({status})")),
-            None => format!("it was not there after {} seconds", PATIENCE.as_secs()),
+            None => format!("it was not there after {} seconds", TIMEOUT.as_secs()),
         }))
     }
 
@@ -122,7 +122,7 @@ impl Trials {
     fn wait_for_start(&self, line: &[String]) -> anyhow::Result<Option<ExitStatus>> {
         let mut command = program::postmaster(&self.config, self.owner, &self.directory, line)?;
         let mut child = command.stderr(Stdio::from(File::create(&self.log)?)).spawn().context("cannot run postgres")?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = child.try_wait()? {
                 return Ok(Some(status));

@@ -24,7 +24,7 @@ const MAIN: TimelineId = TimelineId([2; 16]);
 const CHILD: &str = "VARVE_TEST_COMPUTE";
 const PASSWORD: &str = "secret";
 /// For everything that must happen sooner or later.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn free_address() -> String {
     format!("127.0.0.1:{}", wire::port::free_ports(1).unwrap()[0])
@@ -127,7 +127,7 @@ impl Storage {
     /// Tries until the role listens.
     async fn call(&self, method: reqwest::Method, address: &str, path: &str, body: Option<reqwest::Body>) -> Value {
         let token = self.issuer.issue("test", Scope::Admin, TENANT, None, 60);
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         while tokio::net::TcpStream::connect(address).await.is_err() {
             assert!(tokio::time::Instant::now() < deadline, "{address} does not listen");
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -189,7 +189,7 @@ impl Storage {
     }
 
     async fn running(&self, compute: &mut Compute) -> tokio_postgres::Client {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             assert_eq!(compute.process.try_wait().unwrap(), None, "the compute ended while it was to start");
             let status = self.call(reqwest::Method::GET, &compute.config.listen_http, "status", None).await;
@@ -232,7 +232,7 @@ impl Compute {
     }
 
     async fn exit_code(mut self) -> Option<i32> {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = self.process.try_wait().unwrap() {
                 return status.code();
@@ -432,7 +432,7 @@ async fn a_quorum_goes_and_comes_back() {
         safekeeper.run.await.unwrap().unwrap();
     }
     let waiting = tokio::spawn(async move { client.batch_execute("INSERT INTO t VALUES (2)").await });
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
         let status = storage.call(reqwest::Method::GET, &first.config.listen_http, "status", None).await;
         if status["reason"].as_str().is_some_and(|reason| reason.contains("quorum")) {

@@ -22,12 +22,12 @@ use crate::lost_quorum::{self, Recovered};
 use crate::machine_status::{self, MachineStatus};
 use crate::membership::{self, Safekeeper};
 use crate::restore::{self, Rename, Reset, Restore, Switched};
+use crate::retention_settings::{self, Period};
 use crate::roles::EndpointKind;
 use crate::space::{self, BranchSpace};
 use crate::state::SharedState;
 use crate::status::{self, ClusterStatus};
 use crate::up;
-use crate::window::{self, Period};
 
 #[derive(Clone)]
 struct AppState {
@@ -297,14 +297,14 @@ async fn renew_branch(_: Admin, State(state): Shared, Path(name): Path<String>, 
 #[utoipa::path(get, path = "/v1/branches/{name}/history", params(("name" = String, Path)),
     responses((status = 200, body = History)))]
 async fn branch_history(_: Admin, State(state): Shared, Path(name): Path<String>) -> Answer<History> {
-    window::of_branch(&state, &name).await.map(Json)
+    retention_settings::of_branch(&state, &name).await.map(Json)
 }
 
 /// Sets a branch's window of history; answers once it counts. A longer one brings nothing back.
 #[utoipa::path(put, path = "/v1/branches/{name}/history", params(("name" = String, Path)), request_body = SetHistory,
     responses((status = 200, body = History)))]
 async fn set_branch_history(_: Admin, State(state): Shared, Path(name): Path<String>, Json(new): Json<SetHistory>) -> Answer<History> {
-    to_the_end(async move { window::set_for_branch(&state, &name, new.seconds).await }).await.map(Json)
+    to_the_end(async move { retention_settings::set_for_branch(&state, &name, new.seconds).await }).await.map(Json)
 }
 
 /// What a branch holds in the object store, followed by its deleted ancestors.
@@ -325,14 +325,14 @@ async fn cluster_space(_: Admin, State(state): Shared) -> Answer<Vec<BranchSpace
 #[utoipa::path(get, path = "/v1/history",
     responses((status = 200, body = Period)))]
 async fn cluster_history(_: Admin, State(state): Shared) -> Answer<Period> {
-    window::of_cluster(&state).map(Json)
+    retention_settings::of_cluster(&state).map(Json)
 }
 
 /// Sets the cluster's window of history, which restarts the pageserver; answers once it counts.
 #[utoipa::path(put, path = "/v1/history", request_body = Period,
     responses((status = 200, body = Period)))]
 async fn set_cluster_history(_: Admin, State(state): Shared, Json(new): Json<Period>) -> Answer<Period> {
-    to_the_end(async move { window::set_for_cluster(&state, new).await }).await.map(Json)
+    to_the_end(async move { retention_settings::set_for_cluster(&state, new).await }).await.map(Json)
 }
 
 /// The end of a branch's WAL, or where it was at a moment.

@@ -13,9 +13,9 @@ use crate::processes::Processes;
 use crate::roles::CONTROL_PLANE;
 
 /// Longest that [`ApiClient::get_quickly`] waits.
-const QUICK_PATIENCE: Duration = Duration::from_secs(2);
+const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest that [`ApiClient::delete_data`] waits.
-const DELETION_PATIENCE: Duration = Duration::from_secs(600);
+const DELETION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -68,14 +68,14 @@ pub struct ApiClient {
 }
 
 impl ApiClient {
-    /// The API at `address` (`host:port`), for an administrator of `cluster`. A call may take `patience`, unless its method says otherwise.
-    pub fn new(address: &str, cluster: &Cluster, patience: Duration) -> ApiClient {
+    /// The API at `address` (`host:port`), for an administrator of `cluster`. A call may take `timeout`, unless its method says otherwise.
+    pub fn new(address: &str, cluster: &Cluster, timeout: Duration) -> ApiClient {
         let sockets = cluster.sockets();
         let cluster = cluster.clone();
         // A new one each time, since the key may have been exchanged. Without one the server refuses the call.
         let token =
             std::sync::Arc::new(move || cluster.admin_token().inspect_err(|error| tracing::error!("{error:#}")).unwrap_or_default());
-        ApiClient { sockets, address: address.into(), timeout: patience, token }
+        ApiClient { sockets, address: address.into(), timeout: timeout, token }
     }
 
     /// The API of the control plane of `cluster`.
@@ -124,7 +124,7 @@ impl ApiClient {
 
     /// `GET` of something that a healthy server has at hand: after two seconds without an answer this is an error.
     pub async fn get_quickly<T: DeserializeOwned>(&self, path: &str) -> Result<T, CallError> {
-        self.json(self.request(Method::GET, path).timeout(QUICK_PATIENCE)).await
+        self.json(self.request(Method::GET, path).timeout(QUICK_TIMEOUT)).await
     }
 
     /// `GET` of something that is not JSON.
@@ -156,7 +156,7 @@ impl ApiClient {
 
     /// `DELETE` of data, which takes the longer the more there is of it. The server goes on even after this has given up.
     pub async fn delete_data(&self, path: &str) -> Result<(), CallError> {
-        self.send(self.request(Method::DELETE, path).timeout(DELETION_PATIENCE)).await.map(drop)
+        self.send(self.request(Method::DELETE, path).timeout(DELETION_TIMEOUT)).await.map(drop)
     }
 
     /// `DELETE` whose answer does not matter.

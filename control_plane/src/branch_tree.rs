@@ -11,8 +11,8 @@ use wire::safekeeper::Ancestor;
 
 use crate::branch::{Branch, BranchId, Position, Stage};
 
-/// Most names that [`BranchTree::heirs`] gives.
-const HEIRS_MAX: usize = 10;
+/// Most names that [`BranchTree::descendant_names`] gives.
+const DESCENDANT_NAMES_MAX: usize = 10;
 
 /// All branches. Cheap to copy.
 #[derive(Clone, Debug, Default)]
@@ -121,12 +121,12 @@ impl BranchTree {
     }
 
     /// Names of the nearest descendants that are not deleted: of ten, if there are more.
-    pub fn heirs(&self, id: TimelineId) -> Vec<String> {
+    pub fn descendant_names(&self, id: TimelineId) -> Vec<String> {
         let mut names = Vec::new();
         let mut ancestors = vec![id];
         while let Some(ancestor) = ancestors.pop() {
             for child in self.children(ancestor) {
-                if names.len() == HEIRS_MAX {
+                if names.len() == DESCENDANT_NAMES_MAX {
                     break;
                 }
                 if child.deleting { ancestors.push(child.timeline_id) } else { names.push(child.name.clone()) }

@@ -14,9 +14,9 @@ use wire::http::ApiError;
 use crate::branch::{Branch, Stage};
 use crate::catalog::{Catalog, CatalogError, MAIN};
 use crate::history::Moment;
+use crate::retention_settings::check_seconds;
 use crate::state::SharedState;
-use crate::window::check_seconds;
-use crate::{chores, endpoint_files, expiry, history};
+use crate::{branch_reconciler, endpoint_files, expiry, history};
 
 /// What became of a deletion.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -67,7 +67,7 @@ pub struct Expiry {
 /// Makes a branch.
 ///
 /// After a failure it is deleted again. If the control plane dies before its storage is there, or if the object store is away, the catalog may
-/// have an incomplete branch, now or once the store is back: [`chores`] completes it.
+/// have an incomplete branch, now or once the store is back: [`branch_reconciler`] completes it.
 pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiError> {
     check_seconds(new.history_seconds)?;
     check_seconds(new.expires_seconds)?;
@@ -77,7 +77,7 @@ pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiE
     state.check_nodes_take(&new.name)?;
     let moment: Option<Moment> = new.at.as_deref().map(str::parse).transpose()?;
     let parent = catalog.live_branch(new.from.as_deref().unwrap_or(MAIN))?;
-    chores::complete(state, parent.timeline_id).await?;
+    branch_reconciler::complete(state, parent.timeline_id).await?;
     let (ancestor, start) = history::branch_point(state, parent, moment).await?;
     endpoint_files::delete_leftovers(state, &new.name).await?;
     let add = |catalog: &mut Catalog| {
@@ -98,9 +98,9 @@ pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiE
     // The quorum may have changed until the branch was in the catalog.
     if let Err(error) = state.storage.create_timeline(&*state.catalog.get().await?, &branch).await {
         // The first failure is what the user should see.
-        return Err(if chores::begin_deletion(state, &branch).await.is_ok() { error } else { may_remain(error, &branch.name) });
+        return Err(if branch_reconciler::begin_deletion(state, &branch).await.is_ok() { error } else { may_remain(error, &branch.name) });
     }
-    chores::advance(state, branch.timeline_id, Stage::Incomplete, Stage::Complete).await.map_err(not_stored)?;
+    branch_reconciler::advance(state, branch.timeline_id, Stage::Incomplete, Stage::Complete).await.map_err(not_stored)?;
     state.deadlines().set(&branch, expiry::now());
     Ok(Branch { stage: Stage::Complete, ..branch })
 }
@@ -131,9 +131,9 @@ pub async fn delete(state: &SharedState, name: &str, keep_children: bool) -> Res
     if !keep_children {
         catalog.check_childless(branch)?;
     }
-    let kept_for = catalog.branches.heirs(branch.timeline_id);
+    let kept_for = catalog.branches.descendant_names(branch.timeline_id);
     if !branch.deleting
-        && let Err(error) = chores::begin_deletion(state, branch).await
+        && let Err(error) = branch_reconciler::begin_deletion(state, branch).await
     {
         // Only the first step decides. The others are tried again in the background.
         if state.catalog.get().await?.same_branch(branch).is_ok() {
@@ -143,8 +143,8 @@ pub async fn delete(state: &SharedState, name: &str, keep_children: bool) -> Res
         return Err(ApiError { message, ..error });
     }
     drop(changing);
-    state.chores.notify_one();
-    Ok(Deleted { deleted: name.to_owned(), finished: chores::await_done(state, branch).await?, kept_for })
+    state.reconciler_wakeup.notify_one();
+    Ok(Deleted { deleted: name.to_owned(), finished: branch_reconciler::await_done(state, branch).await?, kept_for })
 }
 
 /// Says when a branch is deleted by itself, or that it never is.

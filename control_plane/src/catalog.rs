@@ -159,7 +159,7 @@ impl Catalog {
 
     /// Refuses a branch that others stand on, or were made from.
     pub fn check_childless(&self, branch: &Branch) -> Result<(), CatalogError> {
-        let mut children = self.branches.heirs(branch.timeline_id);
+        let mut children = self.branches.descendant_names(branch.timeline_id);
         if children.is_empty() && branch.was_switched() {
             // They stand on an earlier timeline of it.
             children.extend(self.live_branches().find(|child| child.parent_id == Some(branch.branch_id)).map(|child| child.name.clone()));
@@ -300,7 +300,7 @@ pub mod tests {
         assert_eq!(catalog.check_new_name("dev"), Ok(()));
         let test = catalog.branch("test").unwrap();
         assert_eq!((catalog.branches.history(test).len(), catalog.branches.parent(test)), (2, None));
-        assert_eq!(catalog.branches.heirs(TimelineId([1; 16])), ["test"]);
+        assert_eq!(catalog.branches.descendant_names(TimelineId([1; 16])), ["test"]);
         assert_eq!((catalog.live_branches().count(), catalog.needed_branches().count()), (2, 3));
         catalog.branches.remove(TimelineId([3; 16]));
         assert_eq!(catalog.needed_branches().count(), 1);

@@ -27,11 +27,11 @@ use crate::state::SharedState;
 use crate::{local_dirs, postgres, process_start};
 
 /// Longest that a compute may take to accept connections: it waits for a quorum and for the pageserver to catch up.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest that a compute may take to stop cleanly before it is killed; nothing committed is lost by that.
-const STOP_PATIENCE: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest that a port may stay taken before the endpoint goes to another one.
-const PORT_PATIENCE: Duration = Duration::from_secs(5);
+const PORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two looks at whether a compute is ready, or a port is free.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -219,7 +219,7 @@ async fn spawn_compute(
 /// Waits until a compute accepts connections; `false` if its process is gone.
 async fn await_ready(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Result<bool, ApiError> {
     let id = kind.process_id(&branch.name);
-    let deadline = Instant::now() + START_PATIENCE;
+    let deadline = Instant::now() + START_TIMEOUT;
     let mut reason = String::from("it does not answer");
     let api = ApiClient::new("", &state.cluster, Duration::from_secs(5));
     loop {
@@ -250,7 +250,7 @@ pub async fn stop(state: &SharedState, name: &str, kind: EndpointKind) -> Result
 /// Stops the compute `id` cleanly, without a note that it shall stay so. Needs its lock.
 pub async fn pause(state: &SharedState, id: String) -> Result<(), ApiError> {
     let processes = state.processes.clone();
-    blocking::run(move || processes.stop(&id, STOP_PATIENCE)).await
+    blocking::run(move || processes.stop(&id, STOP_TIMEOUT)).await
 }
 
 /// Ends the compute `id` at once; committed data stays.
@@ -267,7 +267,7 @@ pub async fn kill(state: &SharedState, id: &str) -> Result<(), ApiError> {
 /// Whether the management API of the compute `id` answers soon.
 pub async fn answers(state: &SharedState, id: &str) -> bool {
     let Some(process) = state.processes.find(id) else { return false };
-    let api = ApiClient::new(&process.record.listen_http, &state.cluster, START_PATIENCE);
+    let api = ApiClient::new(&process.record.listen_http, &state.cluster, START_TIMEOUT);
     api.get_quickly::<compute::Status>("/v1/status").await.is_ok()
 }
 
@@ -281,7 +281,7 @@ async fn stop_locked(state: &SharedState, id: String) -> Result<(), ApiError> {
     let processes = state.processes.clone();
     let stop = move || {
         processes.keep_stopped(&id)?;
-        processes.stop(&id, STOP_PATIENCE)
+        processes.stop(&id, STOP_TIMEOUT)
     };
     blocking::run(stop).await
 }
@@ -289,7 +289,7 @@ async fn stop_locked(state: &SharedState, id: String) -> Result<(), ApiError> {
 /// The port that an endpoint had before, so that connection strings stay right; another one for the time being if somebody took it. The
 /// Postgres of a compute that was killed needs a moment to let go.
 async fn usable_port(assigned: u16) -> Result<u16, ApiError> {
-    let deadline = Instant::now() + PORT_PATIENCE;
+    let deadline = Instant::now() + PORT_TIMEOUT;
     while assigned != 0 && Instant::now() < deadline {
         if TcpListener::bind(("127.0.0.1", assigned)).is_ok() {
             return Ok(assigned);

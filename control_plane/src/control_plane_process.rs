@@ -14,15 +14,15 @@ use crate::api_client::ApiClient;
 use crate::background::{log_tail, role_command, spawn_role, start_failure};
 use crate::cluster::Cluster;
 use crate::processes::{CLUSTER, Process, Processes};
-use crate::restarts::{self, Decision, ERROR_PAUSE, LOOK_INTERVAL};
+use crate::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
 use crate::roles::{CONTROL_PLANE, Role};
 
 /// Longest that the management API may take until it answers.
-const API_PATIENCE: Duration = Duration::from_secs(20);
+const API_TIMEOUT: Duration = Duration::from_secs(20);
 /// Between two looks at whether a new process is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Between two looks of a role at whether its node lives.
-const NODE_LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const NODE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest that a compute outlives its node to end its processes: its disk may hang.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -42,7 +42,7 @@ pub async fn start(cluster: &Cluster) -> anyhow::Result<()> {
         processes.allow_start(id)?;
     }
     let mut child = None;
-    let deadline = Instant::now() + API_PATIENCE;
+    let deadline = Instant::now() + API_TIMEOUT;
     loop {
         // Both count: a killed process looks alive until its last thread is gone.
         let api = ApiClient::of_control_plane(cluster, Duration::from_secs(2));
@@ -70,10 +70,10 @@ pub fn watch(cluster_dir: PathBuf, own_id: String) {
     let watch = move || {
         let processes = Processes::new(&cluster_dir);
         loop {
-            std::thread::sleep(LOOK_INTERVAL);
+            std::thread::sleep(CHECK_INTERVAL);
             if let Err(error) = start_again(&cluster_dir, &processes, &own_id) {
                 tracing::error!("the control plane does not start: {error:#}");
-                std::thread::sleep(ERROR_PAUSE);
+                std::thread::sleep(ERROR_DELAY);
             }
         }
     };
@@ -94,7 +94,7 @@ pub fn end_with_node(cluster_dir: &Path) -> anyhow::Result<()> {
         // A role that was stopped with SIGSTOP would never notice. The kernel wakes it when its parent ends.
         let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::CONT));
         while std::os::unix::process::parent_id() == node {
-            std::thread::sleep(NODE_LOOK_INTERVAL);
+            std::thread::sleep(NODE_CHECK_INTERVAL);
         }
         if let Some(local_dir) = local_dir {
             let (done, is_done) = std::sync::mpsc::channel();
@@ -123,7 +123,7 @@ fn start_again(cluster_dir: &Path, processes: &Processes, own_id: &str) -> anyho
     tracing::warn!("the control plane has died: starting it again");
     let mut child = role_command(Role::ControlPlane, &["--dir", &cluster_dir.display().to_string()], &log)?.spawn()?;
     // Once it has registered, the next look tells how things are.
-    let deadline = Instant::now() + ERROR_PAUSE;
+    let deadline = Instant::now() + ERROR_DELAY;
     while !processes.is_running(CONTROL_PLANE) && Instant::now() < deadline {
         if let Some(status) = child.try_wait()? {
             ensure!(processes.is_running(CONTROL_PLANE), "it ends at once ({status}):\n{}", log_tail(&log));

@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use crate::branch::{Branch, BranchId};
 
 /// Between two calls of [`Deadlines::look`] for one branch.
-pub const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// What an overdue branch gets, unless its whole life was shorter: enough for a clock to be set.
 const GRACE: Duration = Duration::from_secs(15 * 60);
 /// How long an ephemeral branch whose client never renews it may be without endpoint and requests.
@@ -64,10 +64,10 @@ impl Deadlines {
         self.silence.remove(&branch.branch_id);
     }
 
-    /// Judges a branch, [`LOOK_INTERVAL`] after the last look at it.
+    /// Judges a branch, [`POLL_INTERVAL`] after the last look at it.
     pub fn look(&mut self, branch: &Branch, now: Now) -> Verdict {
         if branch.ephemeral {
-            *self.silence.entry(branch.branch_id).or_default() += LOOK_INTERVAL;
+            *self.silence.entry(branch.branch_id).or_default() += POLL_INTERVAL;
         }
         self.judge(branch, now)
     }

@@ -9,10 +9,10 @@ use wire::http::ApiError;
 
 use crate::branch::Branch;
 use crate::catalog::Catalog;
-use crate::deadlines::{LOOK_INTERVAL, Now, Verdict};
+use crate::deadlines::{Now, POLL_INTERVAL, Verdict};
 use crate::roles::EndpointKind;
 use crate::state::SharedState;
-use crate::{chores, endpoints};
+use crate::{branch_reconciler, endpoints};
 
 const PROBLEM: &str = "branch-expired";
 /// A branch that has no more than this left is no problem worth naming.
@@ -27,10 +27,10 @@ pub fn now() -> Now {
 }
 
 /// Looks at the branches that expire until the control plane ends.
-pub async fn keep_looking(state: Arc<SharedState>) {
+pub async fn keep_polling(state: Arc<SharedState>) {
     let mut named = BTreeSet::new();
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(catalog) = state.catalog.get().await else { continue };
         let overdue = look(&state, &catalog).await;
         named.difference(&overdue).for_each(|name| state.problems.clear(PROBLEM, name));
@@ -81,5 +81,5 @@ async fn delete(state: &SharedState, seen: &Branch) -> Result<(), ApiError> {
     let branch = state.catalog.update(|catalog| Ok(catalog.branches.live(seen.branch_id).cloned())).await?;
     let Some(branch) = branch.filter(|branch| state.deadlines().judge(branch, now()) == Verdict::Expired) else { return Ok(()) };
     tracing::info!(branch = branch.name, "it has expired");
-    chores::begin_deletion(state, &branch).await
+    branch_reconciler::begin_deletion(state, &branch).await
 }

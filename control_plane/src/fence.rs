@@ -21,7 +21,7 @@ use crate::roles::CONTROL_PLANE;
 use crate::state::SharedState;
 
 /// Longest that a safekeeper may take to vote.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Deposes every compute of a branch that was started so far. Returns the branch with the generation that this took.
 pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Branch, ApiError> {
@@ -34,7 +34,7 @@ pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Bra
     for node in state.cluster.safekeepers.all() {
         let request = Request::Vote { generation: quorum.generation, term };
         votes.push(tokio::time::timeout(
-            PATIENCE,
+            TIMEOUT,
             ask_for_vote(state.cluster.sockets().address(&node.listen_pg), &token, branch.timeline_id, request),
         ));
     }

@@ -72,7 +72,7 @@ async fn delete_dropped_parents(state: &SharedState) -> anyhow::Result<()> {
         let archive = archive::Archive::new(state.bucket.clone(), catalog.tenant_id);
         archive.trim(id, Lsn::MAX, catalog.wal_segment_size).await?;
         state.catalog.update_branch(id, |parent| parent.stage = Stage::Gone).await?;
-        state.chores.notify_one();
+        state.reconciler_wakeup.notify_one();
     }
     Ok(())
 }

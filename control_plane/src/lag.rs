@@ -40,7 +40,7 @@ impl Follower {
 
     /// How long it may stand still while it is behind. Ingest takes milliseconds; the archive may have to wait until another safekeeper
     /// takes over from a dead one.
-    fn patience(self) -> Duration {
+    fn timeout(self) -> Duration {
         match self {
             Follower::Ingest => Duration::from_secs(20),
             Follower::Archive => Duration::from_secs(120),
@@ -72,7 +72,7 @@ impl Lags {
             return None;
         }
         let pause = now.duration_since(*since);
-        (pause >= follower.patience()).then_some(pause)
+        (pause >= follower.timeout()).then_some(pause)
     }
 
     /// Forgets branches that no longer exist.

@@ -17,7 +17,7 @@ use crate::state::SharedState;
 use crate::{mistakes, restarts};
 
 /// Longest that another node may take for its answer. It waits two seconds for its computes.
-const NODE_PATIENCE: Duration = Duration::from_secs(4);
+const NODE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// `GET /v1/machine`
 #[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
@@ -32,10 +32,10 @@ pub struct MachineStatus {
 pub async fn collect(state: &SharedState) -> MachineStatus {
     let mut processes = state.processes.list();
     let mut findings = Findings::default();
-    judge_processes(state, &processes, &mut findings);
-    judge_disk(state, &mut findings);
+    check_processes(state, &processes, &mut findings);
+    check_disk(state, &mut findings);
     findings.add_all(CONTROL_PLANE, mistakes::find(&state.cluster));
-    judge_computes(ask_computes(state, &processes).await, &mut findings);
+    check_computes(ask_computes(state, &processes).await, &mut findings);
     if let Some(reason) = state.catalog.trouble().await {
         let message = format!("{reason}. Until then no endpoint starts, and no branch is made");
         findings.add(CONTROL_PLANE, "catalog-unreadable", "", message);
@@ -59,7 +59,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
             }
         }
     } else if let Ok(catalog) = state.catalog.get().await {
-        judge_ports(&catalog, &processes, &mut findings);
+        check_ports(&catalog, &processes, &mut findings);
     }
     MachineStatus { processes, problems: findings.0 }
 }
@@ -70,7 +70,7 @@ pub async fn collect_all(state: &SharedState) -> MachineStatus {
     let (view, ways) = (node.view(), node.ways_to_apis().clone());
     let asked = view.reports.keys().map(async |id| {
         let Some(address) = ways.get(id) else { return if *id == node.id() { collect(state).await } else { MachineStatus::default() } };
-        ApiClient::new(address, &state.cluster, NODE_PATIENCE).get("/v1/machine", &[]).await.unwrap_or_else(|error| {
+        ApiClient::new(address, &state.cluster, NODE_TIMEOUT).get("/v1/machine", &[]).await.unwrap_or_else(|error| {
             let mut findings = Findings::default();
             findings.add_no_answer(&view.roster.name_of(*id), &error);
             MachineStatus { processes: vec![], problems: findings.0 }
@@ -94,7 +94,7 @@ async fn ask_computes(state: &SharedState, processes: &[Process]) -> Vec<(String
     join_all(reports).await
 }
 
-fn judge_processes(state: &SharedState, processes: &[Process], findings: &mut Findings) {
+fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Findings) {
     for process in processes {
         let id = &process.record.id;
         let is_compute = process.record.role == Role::Compute;
@@ -119,7 +119,7 @@ fn judge_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
     }
 }
 
-fn judge_disk(state: &SharedState, findings: &mut Findings) {
+fn check_disk(state: &SharedState, findings: &mut Findings) {
     let dir = state.cluster.dir.display();
     match state.cluster.free_bytes() {
         Ok(free) if free < FREE_BYTES_MIN => {
@@ -131,7 +131,7 @@ fn judge_disk(state: &SharedState, findings: &mut Findings) {
     }
 }
 
-fn judge_computes(reports: Vec<(String, Result<compute::Status, CallError>)>, findings: &mut Findings) {
+fn check_computes(reports: Vec<(String, Result<compute::Status, CallError>)>, findings: &mut Findings) {
     for (id, status) in reports {
         let status = match status {
             Ok(status) => status,
@@ -154,7 +154,7 @@ fn judge_computes(reports: Vec<(String, Result<compute::Status, CallError>)>, fi
 }
 
 /// An endpoint whose port another program has listens on another one until its next start.
-fn judge_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings) {
+fn check_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings) {
     for Process { record, .. } in processes.iter().filter(|process| process.running) {
         let Some((kind, name)) = EndpointKind::of_process(&record.id) else { continue };
         let assigned = catalog.branch(&name).map_or(0, |branch| branch.port_of(kind));

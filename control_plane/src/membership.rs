@@ -31,13 +31,13 @@ use crate::storage::SafekeeperReport;
 use crate::storage_roles::{self, StorageRole};
 
 /// Longest that one branch may take until its new members have its WAL.
-const HANDOVER_PATIENCE: Duration = Duration::from_secs(120);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Between two looks at how far the new members are.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Only a leader can settle where some logs end. If there is none after this time, the branch's compute is started for that.
-const LEADER_PATIENCE: Duration = Duration::from_secs(3);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A removed safekeeper holds nothing that is needed: if it does not end by itself in this time, it is killed.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fewer members do not survive the loss of one.
 pub const MEMBERS_MIN: usize = 3;
 /// Branches that are changed at the same time.
@@ -273,23 +273,23 @@ async fn await_handover(state: &SharedState, catalog: &Catalog, branch: &Branch)
         };
         // A deleted parent never has a leader again. Once it is reduced, its children's pages are safe without its WAL.
         if branch.deleting
-            && (has_wal_for_children(catalog, branch, &reports) || (branch.stage == Stage::Reduced && begun.elapsed() > LEADER_PATIENCE))
+            && (has_wal_for_children(catalog, branch, &reports) || (branch.stage == Stage::Reduced && begun.elapsed() > LEADER_TIMEOUT))
         {
             break Ok(reports.iter().map(|report| report.term).fold(branch.quorum_term, Term::max));
         }
-        if begun.elapsed() > HANDOVER_PATIENCE {
+        if begun.elapsed() > HANDOVER_TIMEOUT {
             let message =
                 format!("the safekeepers of '{}' cannot change yet: {missing}; {}", branch.name, state.cluster.deployment().retry_repair());
             break Err(ApiError::unavailable("safekeepers_changing", message));
         }
         let has_leader = endpoints::is_running(state, branch, EndpointKind::Primary);
-        if matches!(missing, NotYet::Successors { .. }) && !has_leader && !branch.deleting && begun.elapsed() > LEADER_PATIENCE {
+        if matches!(missing, NotYet::Successors { .. }) && !has_leader && !branch.deleting && begun.elapsed() > LEADER_TIMEOUT {
             // Its compute died before a majority had the last WAL. Whether that counts is the next leader's decision.
             let should_run = endpoints::describe(state, branch, EndpointKind::Primary).await?.should_run;
             endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
             has_started_compute = !should_run;
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     };
     if has_started_compute {
         endpoints::stop(state, &branch.name, EndpointKind::Primary).await?;
@@ -412,7 +412,7 @@ async fn delete_safekeepers(state: &SharedState, ids: Vec<String>, kept: Vec<Nod
         for id in &ids {
             // Nobody may start it again while it is still on the list.
             processes.keep_stopped(id)?;
-            processes.stop(id, STOP_PATIENCE)?;
+            processes.stop(id, STOP_TIMEOUT)?;
             match std::fs::remove_dir_all(cluster.process_dir(id)) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
                 _ => tracing::info!("{id} is gone"),

@@ -20,7 +20,7 @@ use crate::state::SharedState;
 use crate::tokens;
 
 /// Longest that a new process may take to appear in the cluster's directory. Many start at once on a small machine.
-const REGISTRATION_PATIENCE: Duration = Duration::from_secs(20);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Makes the directory of the process `id` if needed, and puts a new token for it there. Returns the token's file.
 pub fn write_token(cluster: &Cluster, id: &str, scope: Scope, timeline: Option<TimelineId>) -> anyhow::Result<PathBuf> {
@@ -65,7 +65,7 @@ pub async fn start<C: Serialize + DeserializeOwned>(state: &SharedState, role: R
 }
 
 async fn await_registration(state: &SharedState, id: &str, mut child: Child) -> anyhow::Result<()> {
-    let deadline = Instant::now() + REGISTRATION_PATIENCE;
+    let deadline = Instant::now() + REGISTRATION_TIMEOUT;
     while !state.processes.has_registered(id, child.id()) {
         let ended = child.try_wait()?;
         if ended.is_some() || Instant::now() > deadline {

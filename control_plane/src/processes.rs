@@ -39,9 +39,9 @@ use crate::roles::{CONTROL_PLANE, Role};
 /// Stands for all processes when they are stopped on purpose.
 pub const CLUSTER: &str = "cluster";
 /// Longest that a starting process tries to lock its record: other processes lock it for a moment to look whether it is locked.
-const LOCK_PATIENCE: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A killed process is gone within this time.
-const KILL_PATIENCE: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two checks of a process that its record is still there.
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Between two attempts to lock a record, or two looks at it.
@@ -230,7 +230,7 @@ impl Processes {
     /// Writes `record`, and returns its locked file.
     fn lock_record(&self, record: &ProcessRecord) -> anyhow::Result<File> {
         let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(self.record_file(&record.id))?;
-        let deadline = Instant::now() + LOCK_PATIENCE;
+        let deadline = Instant::now() + LOCK_TIMEOUT;
         while !try_lock(&file, libc::LOCK_EX) {
             if Instant::now() > deadline {
                 bail!("{} is running already", record.id);
@@ -353,14 +353,14 @@ impl Processes {
         }
     }
 
-    /// Asks a process to end and waits; kills it when `patience` is over. Nothing happens if it is not running.
-    pub fn stop(&self, id: &str, patience: Duration) -> anyhow::Result<()> {
-        for (signal, patience) in [(libc::SIGTERM, patience), (libc::SIGKILL, KILL_PATIENCE)] {
+    /// Asks a process to end and waits; kills it when `timeout` is over. Nothing happens if it is not running.
+    pub fn stop(&self, id: &str, timeout: Duration) -> anyhow::Result<()> {
+        for (signal, timeout) in [(libc::SIGTERM, timeout), (libc::SIGKILL, KILL_TIMEOUT)] {
             let Some(process) = self.find(id).filter(|process| process.running) else { return Ok(()) };
             let pid = i32::try_from(process.record.pid).context("a process id that is none")?;
             // SAFETY: plain system call; the pid is the lock holder's.
             unsafe { libc::kill(pid, signal) };
-            let deadline = Instant::now() + patience;
+            let deadline = Instant::now() + timeout;
             while Instant::now() < deadline {
                 if !self.is_running(id) {
                     return Ok(());

@@ -9,14 +9,14 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Between two looks at which processes live. A look costs some file locks.
-pub const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// After a start that failed before there was a process to fail.
-pub const ERROR_PAUSE: Duration = Duration::from_secs(5);
+pub const ERROR_DELAY: Duration = Duration::from_secs(5);
 
 /// A process that lived this long was healthy: what ended it is no reason to wait.
-const HEALTHY_LIFE: SignedDuration = SignedDuration::from_secs(30);
+const HEALTHY_UPTIME: SignedDuration = SignedDuration::from_secs(30);
 /// Longest pause before a start.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const DELAY_MAX: Duration = Duration::from_secs(60);
 /// Failures are remembered, and reported, for this long.
 const MEMORY: SignedDuration = SignedDuration::from_hours(1);
 /// The newest ones are kept. More of them would say nothing new.
@@ -55,15 +55,15 @@ pub fn decide(failures: &[Failure], now: Timestamp) -> Decision {
     if last.exit_code == Some(compute_ctl::EXIT_FENCED) {
         return Decision::Leave;
     }
-    let was_short_life = |failure: &&Failure| failure.ended_at.duration_since(failure.started_at) < HEALTHY_LIFE;
-    let short_lives = failures.iter().rev().take_while(was_short_life).count();
-    let pause = match u32::try_from(short_lives).unwrap_or(u32::MAX) {
+    let ended_early = |failure: &&Failure| failure.ended_at.duration_since(failure.started_at) < HEALTHY_UPTIME;
+    let early_ends = failures.iter().rev().take_while(ended_early).count();
+    let pause = match u32::try_from(early_ends).unwrap_or(u32::MAX) {
         0 | 1 => Duration::ZERO,
         // 1 s after the second, then twice as long each time.
-        count => Duration::from_secs(1 << (count - 2).min(10)).min(PAUSE_MAX),
+        count => Duration::from_secs(1 << (count - 2).min(10)).min(DELAY_MAX),
     };
     // With a clock that was set back it would wait for ever.
-    let waited = Duration::try_from(now.duration_since(last.ended_at)).unwrap_or(PAUSE_MAX);
+    let waited = Duration::try_from(now.duration_since(last.ended_at)).unwrap_or(DELAY_MAX);
     if waited >= pause { Decision::Start } else { Decision::Wait(pause - waited) }
 }
 

@@ -3,7 +3,7 @@
 //! # Crash story
 //! One change of the catalog decides each of them. A restore first makes its new timeline, as a draft that nobody sees; then it stops the
 //! endpoints, deposes whatever other compute there may be, and switches. Dying before the switch leaves the branch as it was and a draft,
-//! which `chores` deletes. After it, `chores` deletes what nobody needs of the old timeline.
+//! which `branch_reconciler` deletes. After it, `branch_reconciler` deletes what nobody needs of the old timeline.
 //!
 //! Endpoints are stopped without a note that they shall stay so: after a crash supervision starts them again. Each start is a change of the
 //! catalog, so a switch whose put is still under way either counts before it, or never.
@@ -23,7 +23,7 @@ use crate::catalog::{Catalog, CatalogError, MAIN};
 use crate::endpoints::Paused;
 use crate::history::Moment;
 use crate::state::SharedState;
-use crate::{chores, endpoint_files, fence, history};
+use crate::{branch_reconciler, endpoint_files, fence, history};
 
 /// Where a branch is to go back to.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -106,23 +106,23 @@ async fn replace_timeline(
         catalog.check_new_name(name)?;
         state.check_nodes_take(name)?;
     }
-    chores::complete(state, branch.timeline_id).await?;
+    branch_reconciler::complete(state, branch.timeline_id).await?;
     let draft = make_draft(state, branch, source, at).await;
     // Chores get the lock when this has ended, and find a draft if it has failed.
-    state.chores.notify_one();
+    state.reconciler_wakeup.notify_one();
     let draft = draft?;
     let paused = Paused::stop(state, &branch.name).await?;
     let switched = switch(state, branch, draft, keep_as).await;
     drop(changing);
-    state.chores.notify_one();
+    state.reconciler_wakeup.notify_one();
     let warnings = paused.start_as(state, &branch.name).await;
     let switched = switched?;
-    chores::await_done(state, branch).await?;
+    branch_reconciler::await_done(state, branch).await?;
     Ok(Switched { branch: switched, warnings })
 }
 
 async fn make_draft(state: &SharedState, branch: &Branch, source: &Branch, at: Option<Moment>) -> Result<TimelineId, ApiError> {
-    chores::complete(state, source.timeline_id).await?;
+    branch_reconciler::complete(state, source.timeline_id).await?;
     let (owner, start) = history::branch_point(state, source, at).await?;
     let ancestors = state.catalog.get().await?.branches.ancestors_for_switch(branch, Position { timeline_id: owner, lsn: start.lsn });
     for ancestor in ancestors.into_iter().filter(|ancestor| *ancestor != owner) {

@@ -24,28 +24,28 @@ pub type Updates = BTreeMap<TimelineId, Retention>;
 
 /// The windows of a set of branches. The default is that of no branch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Windows {
+struct Periods {
     /// Whether one of the branches has the cluster's window.
     has_default: bool,
     /// The longest window that one of them has set, in seconds.
     longest: Option<u64>,
 }
 
-impl Windows {
+impl Periods {
     /// The window of one branch, unless that is deleted.
-    fn of(branch: &Branch) -> Windows {
+    fn of(branch: &Branch) -> Periods {
         if branch.deleting {
-            return Windows::default();
+            return Periods::default();
         }
-        Windows { has_default: branch.history_seconds.is_none(), longest: branch.history_seconds }
+        Periods { has_default: branch.history_seconds.is_none(), longest: branch.history_seconds }
     }
 
     fn is_empty(self) -> bool {
-        self == Windows::default()
+        self == Periods::default()
     }
 
-    fn union(self, other: Windows) -> Windows {
-        Windows { has_default: self.has_default || other.has_default, longest: self.longest.max(other.longest) }
+    fn union(self, other: Periods) -> Periods {
+        Periods { has_default: self.has_default || other.has_default, longest: self.longest.max(other.longest) }
     }
 
     /// The retention that covers all of them.
@@ -64,15 +64,15 @@ impl Windows {
 #[derive(Clone, Copy, Debug)]
 struct Readers {
     /// The branches whose own past it is.
-    owners: Windows,
+    owners: Periods,
     /// The branches for which it is kept: the owners, if there are any.
-    kept_for: Windows,
+    kept_for: Periods,
 }
 
 impl Readers {
     /// The readers of a timeline that is in the own past of no branch but its own.
     fn alone(branch: &Branch) -> Readers {
-        Readers { owners: Windows::of(branch), kept_for: Windows::of(branch) }
+        Readers { owners: Periods::of(branch), kept_for: Periods::of(branch) }
     }
 }
 
@@ -84,8 +84,8 @@ fn readers(catalog: &Catalog) -> BTreeMap<TimelineId, Readers> {
 
     let mut all = BTreeMap::new();
     for timeline in timelines {
-        let mut owners = Windows::of(timeline);
-        let mut descendants = Windows::default();
+        let mut owners = Periods::of(timeline);
+        let mut descendants = Periods::default();
         if timeline.deleting || !timeline.former_ids.is_empty() {
             for child in catalog.branches.children(timeline.timeline_id) {
                 let of_child = all.get(&child.timeline_id).copied().unwrap_or_else(|| Readers::alone(child));

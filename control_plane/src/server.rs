@@ -11,7 +11,7 @@ use wire::sockets::Sockets;
 
 use crate::cluster::Cluster;
 use crate::state::SharedState;
-use crate::{api, chores, expiry, garbage, status, supervision, tokens, up};
+use crate::{api, branch_reconciler, expiry, garbage, status, supervision, tokens, up};
 
 /// Between two searches for sockets that killed computes have left. Each start of a compute takes a new one.
 const STALE_SOCKETS_INTERVAL: Duration = Duration::from_secs(600);
@@ -37,10 +37,10 @@ pub async fn run(cluster: Cluster, shutdown: CancellationToken) -> anyhow::Resul
 pub fn start_cluster_work(state: &Arc<SharedState>) -> JoinSet<()> {
     up::protect_objects(state);
     let mut tasks = JoinSet::new();
-    tasks.spawn(chores::keep_doing(state.clone()));
+    tasks.spawn(branch_reconciler::keep_reconciling(state.clone()));
     tasks.spawn(garbage::keep_collecting(state.clone()));
-    tasks.spawn(expiry::keep_looking(state.clone()));
-    tasks.spawn(status::keep_looking(state.clone()));
+    tasks.spawn(expiry::keep_polling(state.clone()));
+    tasks.spawn(status::keep_polling(state.clone()));
     tasks
 }
 

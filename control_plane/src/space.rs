@@ -122,7 +122,7 @@ async fn describe(state: &SharedState, catalog: &Catalog, usage: &Usage, branch:
         Err(error) => (None, Some(error.message)),
     };
     let history = if branch.deleting || space.is_none() { None } else { state.storage.history(timeline_id).await.ok() };
-    let kept_for = catalog.branches.heirs(timeline_id);
+    let kept_for = catalog.branches.descendant_names(timeline_id);
     Ok(Some(BranchSpace {
         name: branch.name.clone(),
         timeline_id,

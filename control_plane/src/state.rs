@@ -39,7 +39,7 @@ pub struct SharedState {
     /// example.
     pub change_lock: tokio::sync::Mutex<()>,
     /// Wakes whoever brings storage in line with the catalog.
-    pub chores: Notify,
+    pub reconciler_wakeup: Notify,
     /// What is wrong in the control plane's own work.
     pub problems: Problems,
     /// Positions in WAL that should move, as the last looks found them.
@@ -69,7 +69,7 @@ impl SharedState {
             cluster,
             node,
             change_lock: tokio::sync::Mutex::default(),
-            chores: Notify::new(),
+            reconciler_wakeup: Notify::new(),
             deadlines: Mutex::default(),
             problems: Problems::default(),
             lags: Mutex::default(),

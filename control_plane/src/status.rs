@@ -18,7 +18,7 @@ use crate::advice::Deployment;
 use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
 use crate::findings::{ClusterProblem, Findings, store_outage};
-use crate::hosts::status::{NodeStatus, judge_nodes};
+use crate::hosts::status::{NodeStatus, check_nodes};
 use crate::lag::Follower;
 use crate::lost_quorum::describe_loss;
 use crate::machine_status::{self, MachineStatus};
@@ -30,9 +30,9 @@ use crate::storage::{PageserverReport, SafekeeperReport};
 use crate::up::refresh_catalog;
 
 /// Between two looks at positions that should move.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Added to that for each branch: the safekeepers' answers grow with them.
-const LOOK_INTERVAL_PER_BRANCH: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_PER_BRANCH: Duration = Duration::from_millis(10);
 
 /// `GET /v1/status`
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -142,20 +142,20 @@ async fn collect_with(state: &SharedState, mut findings: Findings) -> Result<Clu
     };
     let (MachineStatus { processes, problems }, storage) = tokio::join!(machine_status::collect_all(state), asking_storage);
     findings.0.extend(problems);
-    let nodes = state.node.as_ref().map(|node| judge_nodes(&node.view(), &mut findings)).unwrap_or_default();
+    let nodes = state.node.as_ref().map(|node| check_nodes(&node.view(), &mut findings)).unwrap_or_default();
     let mut timelines = Vec::new();
     let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.wal_segment_size);
     if let (Some(catalog), Some((safekeepers, pageserver))) = (&catalog, storage) {
         timelines = describe_timelines(catalog, &safekeepers, pageserver.as_ref().ok());
-        judge_missing_wal(state.cluster.deployment(), catalog, &*state.catalog.get().await?, &safekeepers, &mut findings);
-        judge_safekeepers(state, catalog, safekeepers, &processes, &mut findings);
+        check_missing_wal(state.cluster.deployment(), catalog, &*state.catalog.get().await?, &safekeepers, &mut findings);
+        check_safekeepers(state, catalog, safekeepers, &processes, &mut findings);
         match pageserver {
             Ok(report) => findings.add_all(PAGESERVER, report.problems),
             Err(error) if is_running(&processes, PAGESERVER) => findings.add_no_answer(PAGESERVER, &error),
             Err(_) => {}
         }
-        judge_timelines(&timelines, &mut findings);
-        judge_lags(state, &timelines, wal_segment_size, &mut findings);
+        check_timelines(&timelines, &mut findings);
+        check_lags(state, &timelines, wal_segment_size, &mut findings);
     }
     let (shown, outage_details) = store_outage::merge(findings.0);
     let findings = Findings(shown);
@@ -178,7 +178,7 @@ fn is_running(processes: &[Process], id: &str) -> bool {
 
 /// Looks at the cluster now and then, since only who looks twice sees that something stands still. Whoever asks for the status gets to know
 /// what was found. A safekeeper that has missed a branch gets it.
-pub async fn keep_looking(state: Arc<SharedState>) {
+pub async fn keep_polling(state: Arc<SharedState>) {
     loop {
         if state.catalog.trouble().await.is_some() {
             // If it still cannot be read, that stays a problem.
@@ -193,7 +193,7 @@ pub async fn keep_looking(state: Arc<SharedState>) {
         {
             tracing::warn!("a safekeeper still lacks branches: {error}");
         }
-        tokio::time::sleep(LOOK_INTERVAL + LOOK_INTERVAL_PER_BRANCH * branches as u32).await;
+        tokio::time::sleep(POLL_INTERVAL + POLL_INTERVAL_PER_BRANCH * branches as u32).await;
     }
 }
 
@@ -268,7 +268,7 @@ fn describe_sleeper(branch: &Branch, commit_lsn: Lsn) -> pageserver::TimelineSta
     }
 }
 
-fn judge_safekeepers(
+fn check_safekeepers(
     state: &SharedState,
     catalog: &Catalog,
     reports: Vec<SafekeeperReport>,
@@ -318,7 +318,7 @@ fn judge_safekeepers(
 }
 
 /// Names branches that were complete `before` the safekeepers were asked, are still there `after` it, and that most of them lack.
-fn judge_missing_wal(deployment: Deployment, before: &Catalog, after: &Catalog, safekeepers: &[SafekeeperReport], findings: &mut Findings) {
+fn check_missing_wal(deployment: Deployment, before: &Catalog, after: &Catalog, safekeepers: &[SafekeeperReport], findings: &mut Findings) {
     for branch in before.live_branches().filter(|branch| branch.stage == Stage::Complete) {
         let lacking = safekeepers.iter().filter(|report| report.lacks(branch.timeline_id)).count();
         if 2 * lacking > safekeepers.len() && after.same_branch(branch).is_ok() {
@@ -332,7 +332,7 @@ fn judge_missing_wal(deployment: Deployment, before: &Catalog, after: &Catalog, 
     }
 }
 
-fn judge_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
+fn check_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
     for timeline in timelines {
         let subject = timeline.timeline_id.to_string();
         if let Some(reason) = timeline.pageserver.as_ref().and_then(|pageserver| pageserver.unreadable.clone()) {
@@ -352,7 +352,7 @@ fn judge_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
     }
 }
 
-fn judge_lags(state: &SharedState, timelines: &[BranchStatus], wal_segment_size: u32, findings: &mut Findings) {
+fn check_lags(state: &SharedState, timelines: &[BranchStatus], wal_segment_size: u32, findings: &mut Findings) {
     let mut lags = state.lags.lock();
     let names: BTreeSet<&str> = timelines.iter().map(|timeline| timeline.branch.as_str()).collect();
     lags.keep(|branch| names.contains(branch));

@@ -21,7 +21,7 @@ use crate::catalog::Catalog;
 use crate::cluster::Cluster;
 
 /// Longest that a call may take, unless it is made with `get_quickly` or deletes data.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timelines in one question whether they are deleted. The pageserver may have to read a manifest for each.
 const LOOKUP_STEP: usize = 64;
@@ -100,7 +100,7 @@ impl Storage {
     pub fn new(cluster: &Cluster) -> Storage {
         Storage {
             nodes: cluster.safekeepers.clone(),
-            pageserver: ApiClient::new(&cluster.settings.pageserver.listen_http, cluster, PATIENCE),
+            pageserver: ApiClient::new(&cluster.settings.pageserver.listen_http, cluster, TIMEOUT),
         }
     }
 

@@ -21,7 +21,7 @@ use crate::roles::{PAGESERVER, Role, safekeeper_id};
 use crate::state::SharedState;
 
 /// Longest that a storage role may take until its API answers. It replays what it has on disk first.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A storage role, with its number and its addresses.
 #[derive(Clone, Debug)]
@@ -159,7 +159,7 @@ fn pageserver_config(state: &SharedState, node: Node, token_file: PathBuf) -> an
 async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result<()> {
     let id = role.id();
     let api = ApiClient::new(role.listen_http(), &state.cluster, Duration::from_secs(2));
-    let deadline = Instant::now() + START_PATIENCE;
+    let deadline = Instant::now() + START_TIMEOUT;
     let mut tried_again = false;
     loop {
         if api.get_bytes("/healthz", &[]).await.is_ok() {

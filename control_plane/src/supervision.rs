@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::catalog::Catalog;
 use crate::processes::Process;
-use crate::restarts::{self, Decision, ERROR_PAUSE, LOOK_INTERVAL};
+use crate::restarts::{self, CHECK_INTERVAL, Decision, ERROR_DELAY};
 use crate::roles::{EndpointKind, Role};
 use crate::state::SharedState;
 use crate::storage_roles::{self, StorageRole};
@@ -70,7 +70,7 @@ pub async fn supervise(state: Arc<SharedState>, shutdown: CancellationToken) {
         }
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = tokio::time::sleep(LOOK_INTERVAL) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
 }
@@ -142,7 +142,7 @@ impl Supervisor {
             Err(reason) => {
                 tracing::error!("{id} does not start: {reason}");
                 self.state.problems.set("start-failed", &id, format!("{id} does not start, and is tried again: {reason}"));
-                tokio::time::sleep(ERROR_PAUSE).await;
+                tokio::time::sleep(ERROR_DELAY).await;
             }
         }
         lock(&self.starting).remove(&id);

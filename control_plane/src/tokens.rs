@@ -29,7 +29,7 @@ pub const OLD_KEY_FILE: &str = "auth.old";
 /// The token of a process, in its directory.
 pub const TOKEN_FILE: &str = "token";
 /// Between two looks. A machine that has slept for longer than tokens live can connect again after this time.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Between two checks whether `auth.keys` was deleted. Without it no token counts.
 const KEYS_INTERVAL: Duration = Duration::from_millis(500);
 const PROBLEM: &str = "tokens-not-renewed";
@@ -113,7 +113,7 @@ fn restore_node_keys(state: &SharedState) -> anyhow::Result<()> {
 /// Renews tokens until the control plane ends.
 pub async fn keep_renewing(state: Arc<SharedState>) {
     loop {
-        let due = Instant::now() + LOOK_INTERVAL;
+        let due = Instant::now() + POLL_INTERVAL;
         loop {
             sleep(KEYS_INTERVAL).await;
             let has_keys = tokio::fs::try_exists(state.cluster.public_keys_file()).await.unwrap_or(true);

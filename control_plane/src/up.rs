@@ -11,12 +11,12 @@ use crate::catalog::{Catalog, MAIN};
 use crate::processes::Process;
 use crate::roles::{EndpointKind, PAGESERVER};
 use crate::state::SharedState;
-use crate::{blocking, chores, endpoint_files, first_data, lost_quorum, membership, storage_roles, window};
+use crate::{blocking, bootstrap, branch_reconciler, endpoint_files, lost_quorum, membership, retention_settings, storage_roles};
 
 /// Longest that the pageserver may take to stop before it is killed; nothing is lost by that.
-const STOP_PATIENCE: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest that a branch for one look at the past may wait for the first start of its endpoint.
-const FIRST_START_PATIENCE: SignedDuration = SignedDuration::from_mins(5);
+const FIRST_START_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
 
 /// Starts what is not running, makes the first data if there is none, and finishes what was interrupted. Safe to repeat.
 pub async fn up(state: &SharedState) -> Result<(), ApiError> {
@@ -31,14 +31,14 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     if refresh_catalog(state).await? {
         storage_roles::start_all(state, &storage).await?;
     }
-    window::apply_to_pageserver(state).await?;
-    state.chores.notify_one();
+    retention_settings::apply_to_pageserver(state).await?;
+    state.reconciler_wakeup.notify_one();
     if state.catalog.exists().await {
         return repair(state).await;
     }
     // The catalog, with its password, comes last: nobody else can enter by then.
     protect_objects(state);
-    first_data::create(state, state.storage.members().await?).await?;
+    bootstrap::create(state, state.storage.members().await?).await?;
     protect_objects(state);
     Ok(())
 }
@@ -66,9 +66,9 @@ pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
     state.catalog.refresh().await?;
     if was_away {
         // Deletions that a predecessor had begun could not be seen until now.
-        state.chores.notify_one();
+        state.reconciler_wakeup.notify_one();
         let processes = state.processes.clone();
-        blocking::run(move || processes.stop(PAGESERVER, STOP_PATIENCE)).await?;
+        blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
     }
     Ok(was_away)
 }
@@ -87,7 +87,7 @@ pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
     if state.node.is_none() {
         delete_abandoned(state, &catalog).await?;
     }
-    chores::complete_all(state, &catalog).await;
+    branch_reconciler::complete_all(state, &catalog).await;
     create_missing_timelines(state).await?;
     membership::complete_change(state).await
 }
@@ -131,7 +131,7 @@ async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), 
     for branch in ephemeral {
         let endpoint = state.processes.find(&EndpointKind::Primary.process_id(&branch.name));
         if is_abandoned(branch, endpoint.as_ref(), Timestamp::now())
-            && let Err(error) = chores::begin_deletion(state, branch).await
+            && let Err(error) = branch_reconciler::begin_deletion(state, branch).await
         {
             tracing::warn!(branch = branch.name, "it stays until it expires: {error}");
         }
@@ -152,7 +152,7 @@ fn is_abandoned(branch: &Branch, endpoint: Option<&Process>, now: Timestamp) -> 
     match endpoint {
         Some(process) => !process.running,
         // The age may be negative if the clock was set back, which must not keep the branch for long.
-        None => now.duration_since(branch.created_at).abs() > FIRST_START_PATIENCE,
+        None => now.duration_since(branch.created_at).abs() > FIRST_START_TIMEOUT,
     }
 }
 

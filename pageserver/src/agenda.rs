@@ -52,8 +52,8 @@ impl Agenda {
             let mut parts = key.strip_prefix(&folder)?.split('.');
             let id: TimelineId = parts.next()?.parse().ok()?;
             let age: u64 = parts.next()?.parse().ok()?;
-            let window: u64 = parts.next()?.parse().ok()?;
-            let age = if window > history_seconds { age.min(SOON) } else { age };
+            let retention: u64 = parts.next()?.parse().ok()?;
+            let age = if retention > history_seconds { age.min(SOON) } else { age };
             Some((id, Note { key: key.clone(), age, is_ours: false }))
         };
         let mut notes: BTreeMap<TimelineId, Vec<Note>> = BTreeMap::new();
@@ -139,7 +139,7 @@ mod tests {
     async fn the_next_start_knows_what_is_due() {
         let dir = tempfile::tempdir().unwrap();
         let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
-        let load = async |window| Agenda::load(bucket.clone(), TenantId([1; 16]), window).await.unwrap();
+        let load = async |retention| Agenda::load(bucket.clone(), TenantId([1; 16]), retention).await.unwrap();
         let [working, sleeping, done, upgraded] = [1, 2, 3, 4].map(|byte| TimelineId([byte; 16]));
         let agenda = load(60).await;
         for id in [working, working, sleeping, done] {

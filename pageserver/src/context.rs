@@ -25,8 +25,8 @@ use crate::metrics::Metrics;
 use crate::page_builder::PageMaterializer;
 use crate::page_cache::PageCache;
 use crate::replication_slots::ReplicationSlots;
+use crate::retention::{Mark, work_interval};
 use crate::safekeepers::Safekeepers;
-use crate::window::{Mark, work_interval};
 
 /// Pauses between attempts to reach an object store that does not answer.
 pub const OBJECT_STORE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));

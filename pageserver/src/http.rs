@@ -213,9 +213,9 @@ async fn put_history(
     run_to_the_end(async move {
         let (lineage, context) = (timelines.lineage(id).await?, &timelines.context);
         let mut outcome = Ok(());
-        let changed = lineage[0].change_window(context, |window| {
-            outcome = window.set_seconds(seconds, catalog_version);
-            window.move_to(context.age.seconds(), window.seconds.unwrap_or(context.history_seconds));
+        let changed = lineage[0].change_retention(context, |retention| {
+            outcome = retention.set_seconds(seconds, catalog_version);
+            retention.move_to(context.age.seconds(), retention.seconds.unwrap_or(context.history_seconds));
         });
         changed.await.map_err(change_failed)?;
 

@@ -23,8 +23,8 @@ use crate::context::Context;
 use crate::data_directory::{self, DataDirectoryError, Part};
 use crate::error::{ReadError, change_failed};
 use crate::resume_point::{RESUME_POINT, ResumePoint};
+use crate::retention::Retention;
 use crate::timeline::{Attributes, Timeline};
-use crate::window::Window;
 
 /// Makes the timeline `id` from the archive `tar`.
 pub async fn import<E>(
@@ -61,12 +61,12 @@ where
 async fn create(context: &Context, id: TimelineId, dir: &Path, imported: Imported, attributes: Attributes) -> Result<(), ApiError> {
     let unfinished = Attributes { unfinished: true, ..attributes };
     let origin = Origin::Root { lsn: imported.lsn };
-    let store = context.storage.create(id, origin, unfinished.to_json(&Window::default())).await.map_err(change_failed)?;
+    let store = context.storage.create(id, origin, unfinished.to_json(&Retention::default())).await.map_err(change_failed)?;
     if !Attributes::of(&store)?.unfinished {
         return Err(ApiError::conflict("timeline_exists", format!("timeline {id} exists already: import into a new one")));
     }
     let outcome = match fill(&store, dir, imported, attributes).await {
-        Ok(()) => store.set_attributes(attributes.to_json(&Window::default())).await.map_err(change_failed),
+        Ok(()) => store.set_attributes(attributes.to_json(&Retention::default())).await.map_err(change_failed),
         error => error,
     };
     if outcome.is_err() {

@@ -23,7 +23,7 @@ use wire::pages::Reason;
 
 use crate::error::ReadError;
 use crate::resume_point::{RESUME_POINT, ResumePoint};
-use crate::safekeepers::{Reign, term_before};
+use crate::safekeepers::{TermStart, term_before};
 use crate::timeline::{CopyProgress, Timeline};
 
 /// Pages that are copied at a time: 8 MiB.
@@ -68,7 +68,12 @@ pub struct Ingester {
 impl Ingester {
     /// Ready for the record after `from`, where `resume_point` is. `history` says which term wrote the WAL that will come; a safekeeper
     /// ends the stream before that changes.
-    pub async fn load(timeline: Arc<Timeline>, from: Lsn, resume_point: ResumePoint, history: Vec<Reign>) -> Result<Ingester, ReadError> {
+    pub async fn load(
+        timeline: Arc<Timeline>,
+        from: Lsn,
+        resume_point: ResumePoint,
+        history: Vec<TermStart>,
+    ) -> Result<Ingester, ReadError> {
         let major = timeline.attributes.postgres_version;
         let decoder = StreamDecoder::new(from, timeline.attributes.wal_segment_size).of(major).after(resume_point.prev_record_lsn);
         let buffer = WriteBuffer::new(timeline, from, resume_point.prev_record_lsn, history);
@@ -136,7 +141,7 @@ impl Ingester {
 struct WriteBuffer {
     timeline: Arc<Timeline>,
     runtime: Handle,
-    history: Vec<Reign>,
+    history: Vec<TermStart>,
     pending: RefCell<Pending>,
 }
 
@@ -153,7 +158,7 @@ struct Pending {
 }
 
 impl WriteBuffer {
-    fn new(timeline: Arc<Timeline>, end: Lsn, prev_record_lsn: Lsn, history: Vec<Reign>) -> WriteBuffer {
+    fn new(timeline: Arc<Timeline>, end: Lsn, prev_record_lsn: Lsn, history: Vec<TermStart>) -> WriteBuffer {
         let pending = Pending { versions: Vec::new(), end, prev_record_lsn, sizes: HashMap::default(), failure: None };
         WriteBuffer { timeline, runtime: Handle::current(), history, pending: RefCell::new(pending) }
     }

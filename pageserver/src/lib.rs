@@ -18,16 +18,16 @@
 //! # The end of history
 //! 1. [`watcher`]: a timeline is awake, or the [`agenda`] says that it has work due
 //! 2. [`upkeep`]: each second its window moves on, until it falls asleep
-//! 3. [`window`]: where the cutoff is, by the [`cluster_age`] and by [`leases`]
-//! 4. [`retention`]: storage and the WAL archive give up what is before it
+//! 3. [`retention`]: where the cutoff is, by the [`cluster_age`] and by [`leases`]
+//! 4. [`garbage_collection`]: storage and the WAL archive give up what is before it
 //!
 //! # All files, from the bottom up
 //! A file uses only files of its own line and of lines above it in this list.
-//! - basics: [`error`], [`config`], [`window`], [`leases`]
+//! - basics: [`error`], [`config`], [`retention`], [`leases`]
 //! - shared by all timelines: [`metrics`], [`safekeepers`], [`replication_slots`], [`page_cache`], [`page_builder`], [`cluster_age`],
 //!   [`agenda`]. All of it is in the [`context`]
 //! - one timeline: [`timeline`] is its state, [`entry`] who uses it, and [`reading`] its content at an LSN. [`resume_point`] says where its
-//!   WAL continues, [`snapshot`] what a starting compute gets, [`retention`] what it keeps, and [`point_in_time`] which LSN a moment means
+//!   WAL continues, [`snapshot`] what a starting compute gets, [`garbage_collection`] what it keeps, and [`point_in_time`] which LSN a moment means
 //! - ingest: [`ingester`], [`receiver`]
 //! - all timelines: [`data_directory`], [`import`], [`status`], [`monitor`]. [`timelines`] opens, creates and deletes them
 //! - in the background: [`upkeep`], [`watcher`]
@@ -40,6 +40,7 @@ mod context;
 mod data_directory;
 mod entry;
 mod error;
+mod garbage_collection;
 mod http;
 mod import;
 mod ingester;
@@ -64,7 +65,6 @@ mod timeline;
 mod timelines;
 mod upkeep;
 mod watcher;
-mod window;
 
 use std::time::Duration;
 

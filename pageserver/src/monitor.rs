@@ -14,7 +14,7 @@ use crate::entry::{Entry, EntryState};
 use crate::timeline::{CopyProgress, StopReason};
 
 /// How long trouble may last that mostly passes.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long committed WAL may be unreadable. Commits do not wait for it, but a compute that starts does.
 const INGEST_LAG_MAX: Duration = Duration::from_secs(30);
 /// How long ingested WAL may be missing in the object store. It is written there every minute.
@@ -149,7 +149,7 @@ impl Monitor {
     fn symptoms(&mut self, now: Instant, id: TimelineId, observation: &Observation) -> Vec<Symptom> {
         if let Some(reason) = &observation.cannot_open {
             let message = format!("the pageserver cannot open the timeline and keeps trying: {reason}");
-            return vec![Symptom { code: "timeline-not-open", tolerance: PATIENCE, message }];
+            return vec![Symptom { code: "timeline-not-open", tolerance: TIMEOUT, message }];
         }
         let mut found = match &observation.stop_reason {
             Some(reason) => vec![stopped(reason, observation.ingest_lsn)],
@@ -157,7 +157,7 @@ impl Monitor {
         };
         for (work, error) in &observation.failing_work {
             let message = format!("{work} fails and is tried again: {error}");
-            found.push(Symptom { code: "storage-work-failing", tolerance: PATIENCE, message });
+            found.push(Symptom { code: "storage-work-failing", tolerance: TIMEOUT, message });
         }
         if let Some(why) = &observation.slowed {
             let message = format!("WAL is applied more slowly on purpose: {why}. Check the object store, or give the pageserver more CPU");
@@ -194,7 +194,7 @@ impl Monitor {
             let message = format!(
                 "the pageserver applies no WAL after {ingest_lsn}: {reason}. Start safekeepers that are down, and check that the object store answers"
             );
-            found.push(Symptom { code: "ingest-waiting", tolerance: PATIENCE, message });
+            found.push(Symptom { code: "ingest-waiting", tolerance: TIMEOUT, message });
         } else if ingest_lags {
             let why = observation.copy_progress.map_or_else(
                 || "it is busy: it needs more CPU, or fewer writes".to_owned(),
@@ -234,7 +234,7 @@ fn stopped(reason: &StopReason, ingest_lsn: Lsn) -> Symptom {
         },
         StopReason::Moved(reason) => Symptom {
             code: "timeline-moved",
-            tolerance: PATIENCE,
+            tolerance: TIMEOUT,
             message: format!("{reason}. Two pageservers must not work for one cluster: stop one, then restart the other"),
         },
     }

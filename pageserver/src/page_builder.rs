@@ -126,9 +126,9 @@ impl Materialize for PageMaterializer {
     fn meaning(&self, key: &Key, value: &[u8]) -> Meaning {
         match (key.kind, key.file()) {
             (KeyKind::Time, _) => Meaning::Event,
-            (KeyKind::Meta, _) if value.is_empty() => Meaning::Absent { hides: None },
+            (KeyKind::Meta, _) if value.is_empty() => Meaning::Tombstone { hides: None },
             (KeyKind::Size, Some(file)) if FileSize::decode(value).is_some_and(|size| size.blocks.is_none()) => {
-                Meaning::Absent { hides: Some(Key::page(file, 0)..=Key::page(file, BlockNumber::MAX)) }
+                Meaning::Tombstone { hides: Some(Key::page(file, 0)..=Key::page(file, BlockNumber::MAX)) }
             }
             _ => Meaning::State,
         }

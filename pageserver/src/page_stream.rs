@@ -52,7 +52,7 @@ const PAGES_MAX: usize = 8192;
 /// A snapshot counts as so many pages: it lists every file.
 const SNAPSHOT_PAGES: usize = 1024;
 /// Longest that a new connection waits for its timeline to get onto the agenda. Without the object store computes must still read.
-const AGENDA_PATIENCE: Duration = Duration::from_millis(500);
+const AGENDA_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serves `reader` until the peer is gone, or the timeline is closed here. `claims` are those of the peer's token.
 pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
@@ -65,7 +65,7 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let closing = timeline.closing.clone();
     let lease = timeline.leases.take_for_compute(claims.sub.clone());
     // After a crash the next start is to look for this compute's WAL, and to wait for its lease. If this fails, upkeep repeats it.
-    let _ = tokio::time::timeout(AGENDA_PATIENCE, context.agenda.begin_work(timeline.id)).await;
+    let _ = tokio::time::timeout(AGENDA_TIMEOUT, context.agenda.begin_work(timeline.id)).await;
     let mut session = Session {
         context,
         timeline,

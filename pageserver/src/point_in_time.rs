@@ -15,9 +15,9 @@ use crate::context::Context;
 use crate::entry::InUse;
 use crate::error::ReadError;
 use crate::leases::Lease;
+use crate::retention::{self, Edge};
 use crate::safekeepers::Safekeepers;
 use crate::timeline::Timeline;
-use crate::window::{self, Edge};
 
 /// Clocks of two hosts differ by less, so a moment that is "now" for one of them is not the future.
 const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_secs(2);
@@ -75,13 +75,13 @@ pub async fn history(lineage: &[InUse], context: &Context) -> Result<History, Re
 async fn hold_oldest(lineage: &[InUse]) -> Result<(Edge, Vec<Lease>), ReadError> {
     let timeline = &lineage[0];
     let leases: Vec<Lease> = lineage.iter().map(|timeline| timeline.leases.take(Lsn::INVALID)).collect();
-    let windows: Vec<_> = lineage.iter().map(|timeline| (timeline.store.origin().lsn(), timeline.window.borrow().clone())).collect();
-    let Some(edge) = window::edge(&windows) else {
+    let windows: Vec<_> = lineage.iter().map(|timeline| (timeline.store.origin().lsn(), timeline.retention.borrow().clone())).collect();
+    let Some(edge) = retention::edge(&windows) else {
         let lsn = windows.last().map_or(Lsn::INVALID, |(origin, _)| *origin);
         return Ok((Edge { lsn, time: timeline.first_moment().await? }, leases));
     };
-    for (lease, (_, window)) in leases.iter().zip(&windows) {
-        lease.move_to(window.oldest.map_or(Lsn::INVALID, |oldest| oldest.lsn));
+    for (lease, (_, retention)) in leases.iter().zip(&windows) {
+        lease.move_to(retention.oldest.map_or(Lsn::INVALID, |oldest| oldest.lsn));
     }
     if timeline.store.is_hidden() {
         return Ok((edge, leases));

@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes};
 use types::{Key, KeyKind, Lsn, Term};
 
 use crate::error::ReadError;
-use crate::safekeepers::{Reign, term_before};
+use crate::safekeepers::{TermStart, term_before};
 use crate::timeline::Timeline;
 
 /// The key under which storage keeps resume points. Keys of the kind `Meta` with this `spc` are the pageserver's own.
@@ -57,7 +57,7 @@ impl ResumePoint {
     ///
     /// Committed WAL never changes its term, so a safekeeper that names another term for the same bytes has another history. The safekeeper
     /// must have committed up to `ingest_lsn`.
-    pub fn check_history(self, ingest_lsn: Lsn, history: &[Reign]) -> Result<(), String> {
+    pub fn check_history(self, ingest_lsn: Lsn, history: &[TermStart]) -> Result<(), String> {
         let ours = self.term;
         let theirs = term_before(history, ingest_lsn);
         if theirs == ours {
@@ -73,8 +73,8 @@ impl ResumePoint {
 mod tests {
     use super::*;
 
-    fn history(reigns: &[(u64, u64)]) -> Vec<Reign> {
-        reigns.iter().map(|(term, start)| Reign { term: Term(*term), start_lsn: Lsn(*start) }).collect()
+    fn history(term_starts: &[(u64, u64)]) -> Vec<TermStart> {
+        term_starts.iter().map(|(term, start)| TermStart { term: Term(*term), start_lsn: Lsn(*start) }).collect()
     }
 
     #[test]

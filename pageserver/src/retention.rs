@@ -1,206 +1,257 @@
-//! Gives up the pages and archived WAL that have left a timeline's window, and says who keeps more. `window.rs` has the rules.
+//! The window of history: the one place that decides what a timeline gives up. Pure rules, without clock or IO.
 //!
-//! Crash story: each step is durable before the next begins, and any can be repeated.
-//! 1. The agenda has the timeline, so the next start goes on with what follows.
-//! 2. The manifest names the oldest moment, so no earlier one is taken for it (hazard H-S14).
-//! 3. The manifest has the cutoff. Merges drop pages from then on.
-//! 4. The manifest says which WAL goes. Only the timeline's owner can write that (hazard H-S10).
-//! 5. The archive is trimmed.
+//! Age is counted in seconds for which the cluster has run (`cluster_age.rs`), never by dates, so no step of a clock erases or freezes
+//! history (hazard H-S18). Now and then a timeline notes a [`Mark`]: at this age the object store had everything up to this LSN.
+//!
+//! ```text
+//!  --- given up ---|--- kept for leases ---|------- inside the window -------|--- not uploaded ---|
+//!                cutoff               oldest mark    later marks    remote_consistent_lsn     ingest_lsn
+//! ```
+//! The newest mark that is older than the window is the *oldest* one: users are promised everything from there on. The cutoff follows it as
+//! far as leases allow. What branches stand on is kept by storage itself.
 
-use layers::StorageError;
-use types::{Key, Lsn};
-use wire::pageserver::Space;
+use std::time::Duration;
 
-use crate::context::Context;
-use crate::error::ReadError;
-use crate::resume_point::ResumePoint;
-use crate::timeline::Timeline;
-use crate::window::Window;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use types::Lsn;
 
-/// Somebody who needs WAL from `lsn` on (hazard H-S5).
-struct WalNeed {
-    lsn: Lsn,
-    /// Who that is, and how it ends.
-    why: String,
-    /// It does not end by itself.
-    is_lasting: bool,
+/// Marks in one window: half a percent of it is kept too long, for some 15 KB of attributes.
+const MARKS: u64 = 200;
+/// A sleeping timeline is woken at most so often in one window.
+const WAKINGS: u64 = 10;
+
+/// At `age` the object store had everything up to `lsn`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    /// Whole seconds for which the cluster had run.
+    pub age: u64,
+    /// A `remote_consistent_lsn`: no crash takes it back.
+    pub lsn: Lsn,
+    /// What the clock showed. It names the oldest moment to people, and never decides what is kept.
+    pub time: Timestamp,
 }
 
-impl Timeline {
-    /// The length of its window, in seconds.
-    pub fn history_seconds(&self, context: &Context) -> u64 {
-        self.window.borrow().seconds.unwrap_or(context.history_seconds)
+/// What a timeline's manifest says about its history. A timeline of the first release begins with the default, so all that it has gets one
+/// full window.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Retention {
+    /// Its length in seconds; `None` for the cluster's.
+    pub seconds: Option<u64>,
+    /// The version of the catalog from which `seconds` comes; `None` if that is not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub catalog_version: Option<u64>,
+    /// When the branch was made; `None` for imports and branches of the first release.
+    pub born_at: Option<Timestamp>,
+    /// The newest mark that has left the window; `None` while the window reaches back to the timeline's beginning.
+    pub oldest: Option<Mark>,
+    /// The marks inside the window, oldest first.
+    marks: Vec<Mark>,
+    /// Archived WAL before this LSN is given up.
+    pub wal_cutoff: Lsn,
+    /// WAL from the segment of this LSN on is needed by replication slots that only the primary has files of; zero if there are none.
+    pub slots_lsn: Lsn,
+}
+
+impl Retention {
+    /// The window of a new branch.
+    pub fn of_branch(seconds: Option<u64>, birth: Mark) -> Retention {
+        Retention { seconds, born_at: Some(birth.time), marks: vec![birth], ..Retention::default() }
     }
 
-    /// Changes the window, durably. Writes nothing if `change` leaves it as it is.
-    pub async fn change_window(&self, context: &Context, change: impl FnOnce(&mut Window)) -> Result<(), StorageError> {
-        let _turn = self.changing_window.lock().await;
-        let mut window = self.window.borrow().clone();
-        change(&mut window);
-        if window == *self.window.borrow() {
-            return Ok(());
+    /// Sets its length, unless the request was decided on an older catalog than the length that it has (hazard H-S81). Then the error is
+    /// that length's version. A request without a version always counts: it comes from an earlier release, or the catalog has gone back.
+    pub fn set_seconds(&mut self, seconds: Option<u64>, catalog_version: Option<u64>) -> Result<(), u64> {
+        if let Some(newest) = self.catalog_version
+            && catalog_version.is_some_and(|version| version < newest)
+        {
+            return Err(newest);
         }
-        context.agenda.begin_work(self.id).await?;
-        self.store.set_attributes(self.attributes.to_json(&window)).await?;
-        self.window.send_replace(window);
+
+        self.seconds = seconds;
+        self.catalog_version = catalog_version;
         Ok(())
     }
 
-    /// Moves the window on to now, and the cutoff after it. Returns whether the cutoff has moved. A timeline that `is_resting` gets a mark
-    /// for its last changes at once, since it will not be awake when the next is due.
-    pub async fn advance_window(&self, context: &Context, is_resting: bool) -> Result<bool, StorageError> {
-        let remote_consistent_lsn = self.store.lsns().remote_consistent_lsn;
-        let mark = context.mark(remote_consistent_lsn);
-        self.change_window(context, |window| {
-            let seconds = window.seconds.unwrap_or(context.history_seconds);
-            let slots_lsn = *self.slots_lsn.borrow();
-            if self.segment(slots_lsn) != self.segment(window.slots_lsn) {
-                window.slots_lsn = slots_lsn;
-            }
-            window.move_to(mark.age, seconds);
-            if is_resting || window.wants_mark(mark.age, seconds) {
-                window.add(mark, seconds);
-            }
-        })
-        .await?;
-        // Leases after the window: whoever takes a lease and then looks at the window is either seen here or sees the new window.
-        let Some(cutoff) = self.cutoff(remote_consistent_lsn.min(self.hidden_end())) else { return Ok(false) };
-        if cutoff <= self.store.gc_cutoff() {
-            return Ok(false);
+    /// Whether it is time to [add](Retention::add) a mark, in a window of `seconds`.
+    pub fn wants_mark(&self, age: u64, seconds: u64) -> bool {
+        self.marks.last().is_none_or(|last| age >= last.age.saturating_add(mark_spacing(seconds)))
+    }
+
+    /// Adds a mark, unless nothing was uploaded since the last one. A mark that came early gives way to it, so marks stay few.
+    pub fn add(&mut self, mark: Mark, seconds: u64) {
+        if self.marks.last().or(self.oldest.as_ref()).is_some_and(|last| last.lsn >= mark.lsn) {
+            return;
         }
-        context.agenda.begin_work(self.id).await?;
-        context.storage.advance_cutoff(&self.store, cutoff).await?;
-        Ok(true)
-    }
-
-    /// The cutoff that window and leases allow, up to `end`.
-    fn cutoff(&self, end: Lsn) -> Option<Lsn> {
-        self.window.borrow().cutoff(self.store.origin().lsn(), end, self.leases.holds().iter().map(|hold| hold.lsn))
-    }
-
-    /// Where the pages of a hidden timeline end: at its last branch point. Other timelines have no such end.
-    pub fn hidden_end(&self) -> Lsn {
-        if self.store.is_hidden() { self.store.highest_pin().unwrap_or_default() } else { Lsn::MAX }
-    }
-
-    /// Gives up, in the manifest, the WAL that nobody needs. Returns who keeps older WAL than the window does and will not stop by itself.
-    pub async fn advance_wal_cutoff(&self, context: &Context) -> Result<Vec<String>, ReadError> {
-        let Some(edge) = self.wal_edge().await? else { return Ok(Vec::new()) };
-        let oldest_reader = self.leases.holds().iter().map(|hold| hold.lsn).fold(self.store.lsns().remote_consistent_lsn, Lsn::min);
-        let needs = self.wal_needs_before(context, edge, oldest_reader.max(self.store.gc_cutoff())).await?;
-        let wal_cutoff = needs.iter().map(|need| need.lsn).fold(edge, Lsn::min);
-        if self.has_segment_before(wal_cutoff) {
-            self.change_window(context, |window| window.wal_cutoff = wal_cutoff).await?;
+        if let [.., before, last] = self.marks[..]
+            && last.age < before.age.saturating_add(mark_spacing(seconds))
+        {
+            self.marks.pop();
         }
-        Ok(needs.into_iter().filter(|need| need.is_lasting).map(|need| need.why).collect())
+        self.marks.push(mark);
     }
 
-    fn segment(&self, lsn: Lsn) -> u64 {
-        lsn.segment_number(self.attributes.wal_segment_size)
+    /// Moves a window of `seconds` on to `age`.
+    pub fn move_to(&mut self, age: u64, seconds: u64) {
+        // A crash takes the cluster's age back to what was saved last. Whatever a mark says, it was made by now.
+        self.marks.iter_mut().for_each(|mark| mark.age = mark.age.min(age));
+        let outside = self.marks.partition_point(|mark| leaves_at(mark, seconds) <= age);
+        self.oldest = self.marks.drain(..outside).next_back().or(self.oldest);
     }
 
-    /// Whether a whole segment of its own WAL before `lsn` has not been given up.
-    fn has_segment_before(&self, lsn: Lsn) -> bool {
-        self.segment(lsn) > self.segment(self.window.borrow().wal_cutoff.max(self.store.origin().lsn()))
+    /// The age at which a timeline that falls asleep at `age` has history to give up; `None` if it never will.
+    pub fn next_due(&self, age: u64, seconds: u64) -> Option<u64> {
+        let (first, last) = (leaves_at(self.marks.first()?, seconds), leaves_at(self.marks.last()?, seconds));
+        Some(first.max(age.saturating_add(seconds / WAKINGS)).min(last))
     }
 
-    /// The oldest WAL that the kept pages need: the whole record that ends at the cutoff, which is read to make a branch there. `None` if
-    /// there is nothing to give up before it.
+    /// The LSN before which pages are given up; `None` while everything stays.
     ///
-    /// Existing branches need no WAL of their ancestor once its pages are uploaded, and the cutoff is never beyond that.
-    async fn wal_edge(&self) -> Result<Option<Lsn>, ReadError> {
-        let cutoff = self.store.gc_cutoff();
-        if self.cutoff(Lsn::MAX).is_some_and(|wanted| wanted >= self.hidden_end()) {
-            // Only branch points are left, and further branches there are made from the branches.
-            return Ok(Some(Lsn::MAX));
+    /// Never beyond `remote_consistent_lsn`, where the timeline goes on after a crash. Never before `origin`: a branch with a cutoff does
+    /// not look into its ancestor's past any more.
+    pub fn cutoff(&self, origin: Lsn, remote_consistent_lsn: Lsn, leases: impl IntoIterator<Item = Lsn>) -> Option<Lsn> {
+        let cutoff = leases.into_iter().fold(self.oldest?.lsn.min(remote_consistent_lsn), Lsn::min);
+        (cutoff >= origin).then_some(cutoff)
+    }
+}
+
+fn mark_spacing(seconds: u64) -> u64 {
+    seconds.div_ceil(MARKS).max(1)
+}
+
+/// Ages are rounded down, so a mark may be up to a second younger than it says.
+fn leaves_at(mark: &Mark, seconds: u64) -> u64 {
+    mark.age.saturating_add(seconds).saturating_add(1)
+}
+
+/// How often work is done that a window of `seconds` waits for: uploads, deletions. Each keeps a sixteenth of a short window too long.
+pub fn work_interval(seconds: u64) -> Duration {
+    Duration::from_secs((seconds / 16).clamp(1, 60))
+}
+
+/// How often an idle timeline asks again who needs the WAL before its window. Each time costs two requests to the object store.
+pub fn held_wal_interval(seconds: u64) -> Duration {
+    Duration::from_secs((seconds / 16).clamp(1, 900))
+}
+
+/// How long history waits for a reader that is to come back. Computes try to connect once a second.
+pub fn lease_grace(seconds: u64) -> Duration {
+    Duration::from_secs((seconds / 16).clamp(10, 600))
+}
+
+/// Where a history begins of which a part was given up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Edge {
+    /// The oldest position that is promised.
+    pub lsn: Lsn,
+    /// A moment by which that position had been written, if one is known.
+    pub time: Option<Timestamp>,
+}
+
+/// The edge of a timeline's history; `None` if all is there back to the import (hazard H-S14).
+///
+/// `lineage` is the origin and window of the timeline, then of its ancestors. An ancestor whose window has passed a branch point keeps that
+/// point and nothing before it.
+pub fn edge(lineage: &[(Lsn, Retention)]) -> Option<Edge> {
+    let mut branch_point = Edge { lsn: Lsn::MAX, time: None };
+    for (origin, retention) in lineage {
+        if let Some(oldest) = retention.oldest {
+            let time = branch_point.time.map(|born_at| born_at.min(oldest.time));
+            return Some(if oldest.lsn <= branch_point.lsn {
+                Edge { lsn: oldest.lsn, time: time.or(Some(oldest.time)) }
+            } else {
+                Edge { lsn: branch_point.lsn, time }
+            });
         }
-        if !self.has_segment_before(cutoff) || cutoff > self.hidden_end() {
-            return Ok(None);
-        }
-        Ok(Some(match ResumePoint::find(self, cutoff).await? {
-            Some(resume_point) => resume_point.prev_record_lsn,
-            None => self.redo_lsn(cutoff).await?,
-        }))
+        branch_point = Edge { lsn: branch_point.lsn.min(*origin), time: retention.born_at };
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn mark(age: u64, lsn: u64) -> Mark {
+        Mark { age, lsn: Lsn(lsn), time: Timestamp::from_second(age as i64).unwrap() }
     }
 
-    /// Who needs WAL of an earlier segment than that of `edge`. No replica starts before `oldest_reader`, which must be readable.
-    async fn wal_needs_before(&self, context: &Context, edge: Lsn, oldest_reader: Lsn) -> Result<Vec<WalNeed>, ReadError> {
-        if self.store.is_hidden() {
-            return Ok(Vec::new());
-        }
-        let redo_lsn = self.redo_lsn(oldest_reader).await?;
-        let why =
-            format!("a replica starts from the checkpoint at {redo_lsn}, and needs the WAL since then: the next checkpoint ends that");
-        let mut needs = vec![WalNeed { lsn: redo_lsn, why, is_lasting: false }];
-
-        // In this order: a primary without FUSE has its slots kept when it stops, and only its successor names another LSN.
-        let unnamed = Some(*self.slots_lsn.borrow()).filter(|lsn| lsn.is_valid()).map(|lsn| ("a replication slot".to_owned(), lsn));
-        let kept = context.replication_slots.restart_lsns(self.id).await?;
-        let named = kept.into_iter().map(|(name, lsn)| (format!("the replication slot '{name}'"), lsn));
-        needs.extend(named.chain(unnamed).map(|(slot, lsn)| WalNeed {
-            lsn,
-            why: format!("{slot} needs the WAL from {lsn} on: let its consumer catch up, or drop it"),
-            is_lasting: true,
-        }));
-
-        for (name, lsn) in context.archive.slots(self.id).await? {
-            let Some(lsn) = lsn else { continue };
-            let why = format!(
-                "the safekeepers' replication slot '{name}' needs the WAL from {lsn} on: let its reader catch up, or drop it there with \
-                 'pg_receivewal --drop-slot --slot {name}'"
-            );
-            needs.push(WalNeed { lsn, why, is_lasting: true });
-        }
-        needs.retain(|need| self.segment(need.lsn) < self.segment(edge));
-        Ok(needs)
+    fn passed(oldest: Mark) -> Retention {
+        Retention { oldest: Some(oldest), ..Retention::default() }
     }
 
-    /// Where a replica that starts at `at` begins to replay.
-    async fn redo_lsn(&self, at: Lsn) -> Result<Lsn, ReadError> {
-        Ok(self.cluster_state(at).await?.control_file().check_point.redo)
+    #[test]
+    fn the_cutoff_waits_for_age_leases_and_the_upload() {
+        let mut retention = Retention::of_branch(None, mark(10, 100));
+        retention.add(mark(20, 200), 60);
+        let cutoff =
+            |retention: &Retention, remote, leases: &[u64]| retention.cutoff(Lsn(100), Lsn(remote), leases.iter().copied().map(Lsn));
+        retention.move_to(70, 60);
+        assert_eq!((cutoff(&retention, 900, &[]), retention.next_due(20, 60)), (None, Some(71)));
+        retention.move_to(71, 60);
+        assert_eq!(cutoff(&retention, 900, &[]), Some(Lsn(100)));
+        retention.move_to(81, 60);
+        assert_eq!((cutoff(&retention, 900, &[300]), retention.next_due(81, 60)), (Some(Lsn(200)), None));
+        assert_eq!(cutoff(&retention, 900, &[300, 150]), Some(Lsn(150)));
+        assert_eq!(cutoff(&retention, 120, &[]), Some(Lsn(120)));
+        assert_eq!(cutoff(&retention, 900, &[99]), None, "somebody reads the ancestor's past");
+        retention.move_to(82, u64::MAX);
+        assert_eq!(retention.oldest, Some(mark(20, 200)), "a longer window brings nothing back");
     }
 
-    /// The cluster's counters as of `at`.
-    pub async fn cluster_state(&self, at: Lsn) -> Result<keyspace::ClusterState, ReadError> {
-        let entries = self.scan(Key::MIN, keyspace::LAST_COMMIT, at).await?;
-        keyspace::ClusterState::read(&entries).map_err(|error| ReadError::unreadable(format!("the cluster's state at {at}: {error}")))
+    #[test]
+    fn an_upgraded_timeline_keeps_all_for_one_window() {
+        let mut retention: Retention = serde_json::from_str("{}").unwrap();
+        retention.add(mark(5000, 700), 60);
+        retention.move_to(5060, 60);
+        assert_eq!(retention.oldest, None);
+        retention.move_to(5061, 60);
+        assert_eq!(retention.oldest, Some(mark(5000, 700)));
     }
 
-    /// The compute that reads the furthest before the window, if one does, with what to do about it.
-    pub fn lagging_compute(&self) -> Option<String> {
-        let oldest = self.window.borrow().oldest?.lsn;
-        let (lsn, name) = self.leases.holds().into_iter().filter_map(|hold| Some((hold.lsn, hold.compute?))).min()?;
-        let lsn = lsn.max(self.store.gc_cutoff());
-        (lsn < oldest).then(|| format!("'{name}' still reads at {lsn}, and the window begins at {oldest}: let it catch up, or restart it"))
+    #[test]
+    fn a_lost_age_does_not_freeze_history() {
+        let mut retention = Retention::of_branch(None, mark(1_000_000, 100));
+        retention.move_to(0, 60);
+        retention.move_to(61, 60);
+        assert!(retention.oldest.is_some());
     }
 
-    /// What it holds in the object store, and why.
-    pub async fn space(&self, context: &Context) -> Result<Space, ReadError> {
-        let head = self.ingest_lsn();
-        let _lease = self.leases.take(head);
-        let mut held_by = Vec::from_iter(self.lagging_compute());
-        let oldest = self.window.borrow().oldest;
-        if let Some(oldest) = oldest.filter(|oldest| self.has_segment_before(oldest.lsn)) {
-            held_by.extend(self.wal_needs_before(context, oldest.lsn, head).await?.into_iter().map(|need| need.why));
+    #[test]
+    fn a_branch_reaches_back_as_far_as_its_ancestors_do() {
+        let branch = Retention::of_branch(None, mark(50, 500));
+        let edge_of = |own: &Retention, parent: Retention| {
+            let edge = edge(&[(Lsn(500), own.clone()), (Lsn(1), parent)])?;
+            Some((edge.lsn.0, edge.time.map(Timestamp::as_second)))
+        };
+        assert_eq!(edge_of(&branch, Retention::default()), None);
+        assert_eq!(edge_of(&branch, passed(mark(30, 300))), Some((300, Some(30))));
+        assert_eq!(edge_of(&branch, passed(mark(90, 900))), Some((500, Some(50))));
+        assert_eq!(edge_of(&Retention::default(), passed(mark(90, 900))), Some((500, None)));
+        assert_eq!(edge_of(&passed(mark(60, 600)), Retention::default()), Some((600, Some(60))));
+    }
+
+    proptest! {
+        /// The LSN is the age at which it was written, and the clock shows any year (hazard H-S18).
+        #[test]
+        fn what_is_kept_depends_on_age_alone(
+            seconds in 0u64..1500,
+            steps in prop::collection::vec((any::<bool>(), 0i64..4_000_000_000), 2000),
+        ) {
+            let mut retention = Retention::default();
+            for (age, (falls_asleep, clock)) in (1u64..).zip(steps) {
+                if falls_asleep || retention.wants_mark(age, seconds) {
+                    retention.add(Mark { time: Timestamp::from_second(clock).unwrap(), ..mark(age, age) }, seconds);
+                }
+                retention.move_to(age, seconds);
+                let cutoff = retention.cutoff(Lsn(1), Lsn(age), []);
+                prop_assert!(cutoff.is_none_or(|cutoff| age - cutoff.0 > seconds));
+                prop_assert!(age - cutoff.unwrap_or_default().0 <= seconds + 2 * mark_spacing(seconds) + 1);
+                prop_assert!(retention.marks.len() as u64 <= MARKS + 2);
+            }
         }
-        if self.stop_reason().is_some() || !self.store.stats().trouble.is_empty() {
-            let uploaded = self.store.lsns().remote_consistent_lsn;
-            held_by.push(format!("the object store has pages only up to {uploaded}, and nothing later is given up: see 'varve status'"));
-        }
-        let mut blocks = 0;
-        if !self.store.is_hidden() {
-            blocks = self.files(head).await?.iter().map(|(_, blocks)| u64::from(*blocks)).sum();
-        }
-        let layers = self.store.space().await?;
-        Ok(Space {
-            layer_bytes: layers.stored_bytes,
-            present_bytes: layers.present_bytes,
-            history_bytes: layers.history_bytes,
-            branch_bytes: layers.branch_bytes,
-            reclaimable_bytes: layers.reclaimable_bytes,
-            wal_bytes: context.archive.bytes(self.id).await?,
-            logical_bytes: blocks * types::BLOCK_SIZE as u64,
-            held_by,
-        })
     }
 }

@@ -39,7 +39,7 @@ pub enum AskError {
 
 /// The part of a timeline's WAL that one term wrote: from `start_lsn` to the start of the next reign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-pub struct Reign {
+pub struct TermStart {
     /// The term.
     pub term: Term,
     /// Its first byte of WAL.
@@ -48,8 +48,8 @@ pub struct Reign {
 }
 
 /// The term in which the last byte before `lsn` was written; zero if that was before the timeline began.
-pub fn term_before(history: &[Reign], lsn: Lsn) -> Term {
-    history.iter().rev().find(|reign| reign.start_lsn < lsn).map_or(Term(0), |reign| reign.term)
+pub fn term_before(history: &[TermStart], lsn: Lsn) -> Term {
+    history.iter().rev().find(|term_start| term_start.start_lsn < lsn).map_or(Term(0), |term_start| term_start.term)
 }
 
 /// What one safekeeper knows of a timeline's WAL.
@@ -58,13 +58,13 @@ pub struct WalStatus {
     /// End of the WAL that is known to be durable on a majority.
     pub commit_lsn: Lsn,
     /// Which term wrote which part of its WAL, oldest first.
-    pub history: Vec<Reign>,
+    pub history: Vec<TermStart>,
 }
 
 impl WalStatus {
     /// The term of the newest compute that has written here, or is about to.
     pub fn newest_term(&self) -> Term {
-        self.history.last().map_or(Term(0), |reign| reign.term)
+        self.history.last().map_or(Term(0), |term_start| term_start.term)
     }
 
     /// From the answer to `TIMELINE_STATUS`: one row with `commit_lsn`, `flush_lsn`, `start_lsn`, `pg_timeline_id`, `term_history`.

@@ -18,15 +18,15 @@ use wire::pages::Reason;
 
 use crate::error::ReadError;
 use crate::leases::Leases;
+use crate::retention::Retention;
 use crate::safekeepers::Safekeepers;
-use crate::window::Window;
 
 /// Longest that a reader waits for WAL. Clients ask again after "busy", and take a connection for dead after 20 seconds.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// A reader that has waited this long makes the receiver look for a safekeeper that has more WAL.
 const WAL_WANTED_AFTER: Duration = Duration::from_millis(500);
-/// The name of the [`Window`] among a manifest's attributes.
-const WINDOW: &str = "window";
+/// The name of the [`Retention`] among a manifest's attributes.
+const RETENTION: &str = "window";
 
 /// What never changes about a timeline. The manifest in the object store keeps it as the timeline's `attributes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,9 +58,9 @@ impl Attributes {
     }
 
     /// As the manifest keeps them, with the timeline's window beside them.
-    pub fn to_json(self, window: &Window) -> serde_json::Value {
+    pub fn to_json(self, retention: &Retention) -> serde_json::Value {
         let mut json = serde_json::json!(self);
-        json[WINDOW] = serde_json::json!(window);
+        json[RETENTION] = serde_json::json!(retention);
         json
     }
 }
@@ -136,11 +136,11 @@ pub struct Timeline {
     /// Who still reads its past.
     pub leases: Leases,
     /// Its window of history, as far as that is durable.
-    pub window: watch::Sender<Window>,
-    /// [`Window::slots_lsn`] as the primary has named it last.
+    pub retention: watch::Sender<Retention>,
+    /// [`Retention::slots_lsn`] as the primary has named it last.
     pub slots_lsn: watch::Sender<Lsn>,
     /// Held while a change of the window is made durable.
-    pub changing_window: tokio::sync::Mutex<()>,
+    pub changing_retention: tokio::sync::Mutex<()>,
     progress: watch::Sender<IngestProgress>,
     receiver_status: Mutex<ReceiverStatus>,
     copy_progress: Mutex<Option<CopyProgress>>,
@@ -158,9 +158,9 @@ impl Timeline {
     /// Nothing is received yet. `closing` ends the timeline in this process.
     pub fn new(store: Arc<layers::Timeline>, closing: CancellationToken) -> Result<Timeline, ReadError> {
         let id = store.id();
-        let window = store.attributes().get(WINDOW).map(Window::deserialize).transpose();
-        let window = window.map_err(|error| ReadError::unreadable(format!("the manifest of {id} has a damaged window: {error}")))?;
-        let window = window.unwrap_or_default();
+        let retention = store.attributes().get(RETENTION).map(Retention::deserialize).transpose();
+        let retention = retention.map_err(|error| ReadError::unreadable(format!("the manifest of {id} has a damaged window: {error}")))?;
+        let retention = retention.unwrap_or_default();
         let ingest_lsn = store.lsns().ingest_lsn;
         Ok(Timeline {
             id,
@@ -172,9 +172,9 @@ impl Timeline {
             following: watch::Sender::new(false),
             receiving: tokio::sync::Mutex::default(),
             leases: Leases::default(),
-            slots_lsn: watch::Sender::new(window.slots_lsn),
-            window: watch::Sender::new(window),
-            changing_window: tokio::sync::Mutex::default(),
+            slots_lsn: watch::Sender::new(retention.slots_lsn),
+            retention: watch::Sender::new(retention),
+            changing_retention: tokio::sync::Mutex::default(),
             progress: watch::Sender::new(IngestProgress { ingest_lsn, stop_reason: None }),
             receiver_status: Mutex::default(),
             copy_progress: Mutex::default(),

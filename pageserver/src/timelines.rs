@@ -23,9 +23,9 @@ use crate::entry::{Entry, EntryState, InUse};
 use crate::error::{ReadError, change_failed};
 use crate::import;
 use crate::receiver;
+use crate::retention::Retention;
 use crate::status::{attaching_status, status_of};
 use crate::timeline::{Attributes, Timeline};
-use crate::window::Window;
 
 /// Longest that a request waits for its timeline to be opened.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -98,9 +98,9 @@ impl Timelines {
         parent.check_readable()?;
         parent.wait_for(at.lsn).await?;
         let attributes = Attributes { pg_timeline_id, prev_record_lsn: at.prev_record_lsn, ..parent.attributes };
-        let window = Window::of_branch(history_seconds, self.context.mark(at.lsn));
+        let retention = Retention::of_branch(history_seconds, self.context.mark(at.lsn));
         let origin = Origin::Branch { ancestor: at.timeline_id, lsn: at.lsn };
-        self.context.storage.create(id, origin, attributes.to_json(&window)).await.map_err(change_failed)?;
+        self.context.storage.create(id, origin, attributes.to_json(&retention)).await.map_err(change_failed)?;
         Ok(self.get(id).await?)
     }
 

@@ -1,7 +1,7 @@
 //! What is done for one timeline while it is awake, and how it falls asleep.
 //!
 //! One task per timeline opens it, however many attempts that takes, and then takes a step each second: the window moves on
-//! (`retention.rs`), and a hidden timeline sees to its own end. A step with nothing to do asks nobody. After an error the next step begins
+//! (`garbage_collection.rs`), and a hidden timeline sees to its own end. A step with nothing to do asks nobody. After an error the next step begins
 //! anew, and no other timeline is disturbed.
 //!
 //! A timeline falls asleep when nobody uses it, all its committed WAL is in the object store as pages, and storage has no work left. Only
@@ -16,9 +16,9 @@ use types::{Lsn, TimelineId};
 
 use crate::context::OBJECT_STORE_BACKOFF;
 use crate::entry::{Entry, Usage};
+use crate::retention::{held_wal_interval, lease_grace, work_interval};
 use crate::timeline::Timeline;
 use crate::timelines::{Timelines, if_found};
-use crate::window::{held_wal_interval, lease_grace, work_interval};
 
 /// Pause between two steps.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub async fn run(timelines: Arc<Timelines>, entry: Arc<Entry>) {
         let timeline = open(&timelines, &entry).await;
         let context = &timelines.context;
         // A timeline that fell asleep had trimmed its archive.
-        let trimmed_to = if context.agenda.is_at_work(entry.id) { Lsn::INVALID } else { timeline.window.borrow().wal_cutoff };
+        let trimmed_to = if context.agenda.is_at_work(entry.id) { Lsn::INVALID } else { timeline.retention.borrow().wal_cutoff };
         let mut upkeep = Upkeep {
             timelines: &timelines,
             entry: &entry,
@@ -41,7 +41,7 @@ pub async fn run(timelines: Arc<Timelines>, entry: Arc<Entry>) {
             uploaded_at: Instant::now(),
             wal_checked_at: None,
             trimmed_to,
-            heir: None,
+            child: None,
             rested: None,
         };
         loop {
@@ -76,7 +76,7 @@ struct Upkeep<'a> {
     /// The archive has been trimmed to here.
     trimmed_to: Lsn,
     /// The only branch of this hidden timeline, once it is on the agenda.
-    heir: Option<TimelineId>,
+    child: Option<TimelineId>,
     /// The usage with which it came to rest last.
     rested: Option<Usage>,
 }
@@ -98,7 +98,7 @@ impl Upkeep<'_> {
         let usage = self.entry.state().usage;
         let is_resting = self.is_unused(usage) && self.stop_following(usage).await;
         self.upload(if is_resting { Duration::ZERO } else { work_interval(seconds) }).await.context("uploading")?;
-        let has_moved = timeline.advance_window(context, is_resting).await.context("moving the window")?;
+        let has_moved = timeline.advance_retention(context, is_resting).await.context("moving the window")?;
         let comes_to_rest = is_resting && self.rested.replace(usage) != Some(usage);
         if has_moved || comes_to_rest || timeline.store.is_hidden() {
             self.wal_checked_at = None;
@@ -114,15 +114,15 @@ impl Upkeep<'_> {
         let branches: Vec<TimelineId> = self.timeline.store.pins().into_keys().take(2).collect();
         // Any of its branches may leave it while it is awake, and after a crash none of them would open it again.
         agenda.begin_work(self.timeline.id).await?;
-        if branches.len() > 1 || (self.heir.is_some() && self.heir == branches.first().copied()) {
+        if branches.len() > 1 || (self.child.is_some() && self.child == branches.first().copied()) {
             return Ok(());
         }
         // A crash can leave a pin without a branch. Storage finds that out when it deletes.
         if let [id] = branches[..]
-            && let Some(heir) = if_found(self.timelines.get(id).await)?
+            && let Some(child) = if_found(self.timelines.get(id).await)?
         {
-            agenda.begin_work(heir.id).await?;
-            self.heir = Some(id);
+            agenda.begin_work(child.id).await?;
+            self.child = Some(id);
             return Ok(());
         }
         self.timelines.delete(self.timeline.id).await.map_err(|error| anyhow!("deleting: {}", error.message))?;
@@ -159,12 +159,12 @@ impl Upkeep<'_> {
         timeline.receiving.try_lock().is_ok()
     }
 
-    /// Uploads what has been waiting for `patience`. History begins to grow old only when it is uploaded.
-    async fn upload(&mut self, patience: Duration) -> anyhow::Result<()> {
+    /// Uploads what has been waiting for `timeout`. History begins to grow old only when it is uploaded.
+    async fn upload(&mut self, timeout: Duration) -> anyhow::Result<()> {
         let lsns = self.timeline.store.lsns();
         if lsns.remote_consistent_lsn < lsns.ingest_lsn && !self.timeline.store.is_hidden() {
             self.timelines.context.agenda.begin_work(self.timeline.id).await?;
-            if self.uploaded_at.elapsed() < patience {
+            if self.uploaded_at.elapsed() < timeout {
                 return Ok(());
             }
             self.timeline.store.flush().await?;
@@ -181,7 +181,7 @@ impl Upkeep<'_> {
             self.entry.state().lagging_slots = lagging_slots;
             self.wal_checked_at = Some(Instant::now());
         }
-        let wal_cutoff = timeline.window.borrow().wal_cutoff;
+        let wal_cutoff = timeline.retention.borrow().wal_cutoff;
         if wal_cutoff > self.trimmed_to {
             context.archive.trim(timeline.id, wal_cutoff, timeline.attributes.wal_segment_size).await?;
             self.trimmed_to = wal_cutoff;
@@ -207,7 +207,7 @@ impl Upkeep<'_> {
         // Nothing else wakes it when other branches let go of data that its pin holds, too (hazard H-S61).
         let (shortest, longest) = ANCESTRY_CHECK_SECONDS;
         let next_check = timeline.store.may_inherit_later().then(|| age.saturating_add(seconds.clamp(shortest, longest)));
-        let next_due = timeline.window.borrow().next_due(age, seconds).into_iter().chain(next_check).min();
+        let next_due = timeline.retention.borrow().next_due(age, seconds).into_iter().chain(next_check).min();
 
         // If it is not due, its window has not changed since it slept last. After an error it stays due, and is woken to try again.
         let lacks_note = next_check.is_some_and(|due| !context.agenda.is_due(timeline.id, due));

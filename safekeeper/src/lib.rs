@@ -51,7 +51,7 @@ pub use timelines::Timelines;
 pub const WORKERS_MIN: usize = 16;
 
 /// How long a stopping safekeeper waits for calls of its management API to end.
-const CALL_PATIENCE: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a safekeeper until `shutdown`. Connections are accepted once every timeline has been checked.
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
@@ -92,7 +92,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     }
 
     futures::future::try_join_all(jobs).await?;
-    if tokio::time::timeout(CALL_PATIENCE, &mut management).await.is_err() {
+    if tokio::time::timeout(CALL_TIMEOUT, &mut management).await.is_err() {
         management.abort();
     }
     tokio::task::spawn_blocking(move || timelines.go_idle()).await?;

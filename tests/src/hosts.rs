@@ -14,7 +14,7 @@ use bucket::testing::Weed;
 use serde_json::Value;
 
 use crate::namespaces::{Namespace, run_network_tool};
-use crate::{Cluster, PATIENCE, eventually, lock_machine, postgres_dir, varve_binary};
+use crate::{Cluster, TIMEOUT, eventually, lock_machine, postgres_dir, varve_binary};
 
 /// Where clients and the object store are.
 const OUTSIDE: &str = "10.74.0.254";
@@ -160,7 +160,7 @@ impl Hosts {
 
     /// Waits until all running nodes are ready.
     pub fn await_ready(&self) {
-        let (deadline, running) = (Instant::now() + 2 * PATIENCE, self.running());
+        let (deadline, running) = (Instant::now() + 2 * TIMEOUT, self.running());
         loop {
             let status = self.status(running[0]);
             let is_ready = |host: &usize| {
@@ -277,7 +277,7 @@ impl Hosts {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, trying)
+        tokio::time::timeout(TIMEOUT, trying)
             .await
             .unwrap_or_else(|_| panic!("no commit through host {host}: {:#}", self.status(host)["problems"]));
     }

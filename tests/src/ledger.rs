@@ -96,7 +96,7 @@ impl Ledger {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(crate::PATIENCE, waiting).await.expect("transactions go on");
+        tokio::time::timeout(crate::TIMEOUT, waiting).await.expect("transactions go on");
     }
 
     /// Ends the clients and compares what they know with what the database has now.

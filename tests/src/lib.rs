@@ -28,7 +28,7 @@ pub use line::line;
 pub use namespaces::{in_own_network, isolate, run_network_tool};
 
 /// How long a test waits for something that should happen soon.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The stock Postgres installation with the test tools.
 pub fn postgres_dir() -> PathBuf {
@@ -331,7 +331,7 @@ impl Drop for Cluster {
 
 /// Waits until `done` holds; fails the test if that does not happen in time.
 pub fn eventually(what: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !done() {
         assert!(Instant::now() < deadline, "not in time: {what}");
         std::thread::sleep(Duration::from_millis(20));

@@ -118,7 +118,7 @@ fn run_profile(profile: &str, postgres: &str, other: &str) -> anyhow::Result<()>
 }
 
 /// Runs all of redo's judge on `postgres`: a major that is built from its source, or an installation's directory.
-fn judge_major(postgres: &str) -> anyhow::Result<()> {
+fn verify_major(postgres: &str) -> anyhow::Result<()> {
     let mut dir = postgres.to_owned();
     if postgres.parse::<u32>().is_ok() {
         let mut build = Command::new(root().join("vendor/postgres/build"));
@@ -126,7 +126,8 @@ fn judge_major(postgres: &str) -> anyhow::Result<()> {
         anyhow::ensure!(built.status.success(), "PostgreSQL {postgres} cannot be built: name the directory of an installed one instead");
         dir = String::from_utf8(built.stdout)?.trim_end().to_owned();
     }
-    let test = ["cargo", "test", "--locked", "-p", "redo", "--test", "judge", "--", "--include-ignored", "--nocapture", "--test-threads=1"];
+    let test =
+        ["cargo", "test", "--locked", "-p", "redo", "--test", "verify", "--", "--include-ignored", "--nocapture", "--test-threads=1"];
     run("env", &[&[format!("VARVE_TEST_POSTGRES={dir}").as_str()], &test[..]].concat())
 }
 
@@ -152,7 +153,7 @@ fn main() -> ExitCode {
         Task::Deps => deps::check(&root()),
         Task::Check { large } => check(large),
         Task::RedoCheck(redo_check::Args { dir: Some(dir), .. }) => redo_check::run(&dir),
-        Task::RedoCheck(redo_check::Args { postgres, .. }) => judge_major(&postgres.unwrap_or_default()),
+        Task::RedoCheck(redo_check::Args { postgres, .. }) => verify_major(&postgres.unwrap_or_default()),
         Task::Bench { parts } => run_release("bench", &parts),
         Task::Profile { parts } => run_release("bench", &[vec!["--profile=target/profiles".into()], parts].concat()),
         Task::Soak { options } => run_release("soak", &options),

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use redo::judge::{Judge, segment_start};
+use redo::verify::{Verifier, segment_start};
 
 /// What to judge.
 #[derive(clap::Args)]
@@ -20,21 +20,21 @@ pub struct Args {
 
 /// Fails if any page differs.
 pub fn run(dir: &Path) -> anyhow::Result<()> {
-    let judge = judge(dir)?;
-    print!("{judge}");
-    match judge.wrong() {
+    let verifier = verify(dir)?;
+    print!("{verifier}");
+    match verifier.wrong() {
         0 => Ok(()),
         wrong => bail!("{wrong} pages differ from Postgres's"),
     }
 }
 
-fn judge(dir: &Path) -> anyhow::Result<Judge> {
+fn verify(dir: &Path) -> anyhow::Result<Verifier> {
     let mut names: Vec<String> = Vec::new();
     for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
         names.extend(entry?.file_name().into_string());
     }
     names.sort();
-    let mut judge = None;
+    let mut verifier = None;
     for name in names {
         let path = dir.join(&name);
         if name.len() != 24 || !path.is_file() {
@@ -42,10 +42,10 @@ fn judge(dir: &Path) -> anyhow::Result<Judge> {
         }
         let content = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let Some((start, size)) = segment_start(&name, &content) else { break };
-        let more = judge.get_or_insert_with(|| Judge::new(start, size)).read(start, &content);
+        let more = verifier.get_or_insert_with(|| Verifier::new(start, size)).read(start, &content);
         if !more.with_context(|| format!("in {}", path.display()))? {
             break;
         }
     }
-    judge.with_context(|| format!("no WAL segments in {}", dir.display()))
+    verifier.with_context(|| format!("no WAL segments in {}", dir.display()))
 }

@@ -26,11 +26,11 @@ use crate::slot_guard::{self, Request};
 use crate::slots::{self, Files, MAPPINGS_DIRECTORY, SLOTS_DIRECTORY};
 
 /// Pause before the pageserver is asked again to keep something. Whoever changed a slot waits meanwhile.
-const PAUSE: Duration = Duration::from_secs(1);
+const DELAY: Duration = Duration::from_secs(1);
 /// Problem: the pageserver keeps nothing at the moment.
 const WAITING: &str = "slots-wait";
 /// How long the pageserver may take for one answer before that problem is reported.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Requests to the guard that may wait; each has a backend that waits for it.
 const REQUESTS_MAX: usize = 16;
 
@@ -165,7 +165,7 @@ impl KeptFiles {
                 tokio::select! {
                     () = self.health.stopped() => return,
                     outcome = &mut keeping => break outcome,
-                    () = sleep(PATIENCE) => self.report_waiting("it does not answer"),
+                    () = sleep(TIMEOUT) => self.report_waiting("it does not answer"),
                 }
             };
             match outcome {
@@ -173,7 +173,7 @@ impl KeptFiles {
                 Err(error @ PageClientError::Fenced(_)) => return self.health.fail(error.to_string()),
                 Err(error) => self.report_waiting(&error.to_string()),
             }
-            sleep(PAUSE).await;
+            sleep(DELAY).await;
         }
         self.problems.clear(WAITING, "");
         *kept = packed;
@@ -228,7 +228,7 @@ impl KeptFiles {
             let _ = self.requests.send(Request { slot: slot.into(), done }).await;
             is_protected.await.unwrap_or(false)
         };
-        timeout(slot_guard::PATIENCE, asking).await.unwrap_or(false)
+        timeout(slot_guard::TIMEOUT, asking).await.unwrap_or(false)
     }
 }
 
@@ -247,7 +247,7 @@ mod tests {
             assert!(!kept.ask_guard("one").await);
             start.elapsed()
         };
-        assert!(waited().await >= slot_guard::PATIENCE, "it may still come");
+        assert!(waited().await >= slot_guard::TIMEOUT, "it may still come");
         kept.settings().may_be_users = true;
         assert_eq!(waited().await, Duration::ZERO);
     }

@@ -6,7 +6,7 @@
 use tokio::task::spawn_blocking;
 
 use super::{KEEP_ALL_WAL, Launch};
-use crate::mend::{self, Mending};
+use crate::repair::{self, Repairs};
 use crate::settings::{AUTO_CONF, SHARED_LIBRARIES, UserSetting};
 use crate::single_user::{self, Locked};
 use crate::{parameters, program};
@@ -17,11 +17,11 @@ const STATISTICS: &str = "pg_stat/pgstat.stat";
 const SAFE_SEARCH_PATH: &str = "SET search_path = pg_catalog, pg_temp;\n";
 
 impl Launch<'_> {
-    /// Does what `mend` found in one database, and returns the indexes that stay unusable.
-    pub async fn mend(&mut self, mending: &Mending) -> anyhow::Result<Vec<String>> {
-        let mut unusable = mend::unusable_indexes(&self.single_user(&mending.names, &mending.sql()).await?);
+    /// Does what `repair` found in one database, and returns the indexes that stay unusable.
+    pub async fn repair(&mut self, repairs: &Repairs) -> anyhow::Result<Vec<String>> {
+        let mut unusable = repair::unusable_indexes(&self.single_user(&repairs.names, &repairs.sql()).await?);
         if !unusable.is_empty() {
-            unusable = mend::unusable_indexes(&self.single_user(&mending.names, &mend::reindex(&unusable)).await?);
+            unusable = repair::unusable_indexes(&self.single_user(&repairs.names, &repair::reindex(&unusable)).await?);
         }
         Ok(unusable)
     }

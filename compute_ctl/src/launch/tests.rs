@@ -7,7 +7,7 @@ use wire::pages::Snapshot;
 
 use super::*;
 use crate::boot::{self, Subscriptions};
-use crate::mend::Mending;
+use crate::repair::Repairs;
 use crate::single_user::Locked;
 use crate::testing::{Stock, major};
 
@@ -70,9 +70,9 @@ fn addresses_as_postgres_wants_them() {
 async fn failed_mending_leaves_the_users_settings() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
     let auto_conf = "# mine\nwork_mem = '7MB'\n";
-    let mut nowhere = Mending::default();
+    let mut nowhere = Repairs::default();
     nowhere.names.push("no_such_database".into());
-    assert!(stock.launch(auto_conf).mend(&nowhere).await.is_err());
+    assert!(stock.launch(auto_conf).repair(&nowhere).await.is_err());
     assert_eq!(fs::read_to_string(stock.local.data().join(AUTO_CONF)).unwrap(), auto_conf);
 }
 

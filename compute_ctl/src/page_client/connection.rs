@@ -23,9 +23,9 @@ use wire::problems::Problems;
 
 /// A connection on which a question has waited this long is taken for dead.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// Pause before a broken connection is made again; it doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Pause before a broken connection is made again; it doubles up to [`DELAY_MAX`].
+const DELAY_MIN: Duration = Duration::from_millis(5);
+const DELAY_MAX: Duration = Duration::from_secs(1);
 /// Questions that may wait to be sent on one connection: as many as FUSE's `max_background`. More wait at their senders.
 const QUEUE_MAX: usize = 256;
 /// Between two looks whether the lease can move.
@@ -204,7 +204,7 @@ impl Destination {
 
 /// Keeps the connection open for as long as anybody may ask.
 async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
-    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
+    let mut backoff = Backoff::new(DELAY_MIN, DELAY_MAX);
     while !calls.is_closed() {
         let ended = match timeout(SILENCE_MAX, pageserver.connect()).await {
             Ok(Ok((reader, writer))) => {
@@ -224,7 +224,7 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
         let Err(error) = ended else { return };
         tracing::warn!(pageserver = %pageserver.address, %error, "page stream lost, connecting again");
         pageserver.set_last_error(error.to_string());
-        if pageserver.lost_at().get_or_insert_with(Instant::now).elapsed() > PAUSE_MAX {
+        if pageserver.lost_at().get_or_insert_with(Instant::now).elapsed() > DELAY_MAX {
             let message = format!(
                 "pages that are not on local disk cannot be read: no connection to the pageserver at {}: {error}",
                 pageserver.address

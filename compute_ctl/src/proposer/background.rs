@@ -20,8 +20,8 @@ use super::spill::Piece;
 use super::witnesses::Witnesses;
 
 /// Pauses between attempts to connect to one safekeeper: the first, and the longest that doubling it gives.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// What came of a piece of slow work.
 pub enum Report {
@@ -107,7 +107,7 @@ impl Background {
         let Background { safekeepers, credentials, reports, .. } = self.clone();
         self.spawn(async move {
             sleep(delay).await;
-            let mut backoff = Backoff::new(RETRY_PAUSE, RETRY_PAUSE_MAX);
+            let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
             loop {
                 let Some(node) = safekeepers.last_read().into_iter().find(|node| node.node_id == node_id) else {
                     return Report::Unlisted(node_id);
@@ -124,8 +124,8 @@ impl Background {
     }
 
     /// Gets WAL from `from` on for the safekeeper `node_id`. `donors` have it, each up to a position of its own, and are asked in this
-    /// order. If none gives it, the report comes after a pause of `failure_pause`.
-    pub fn fetch(&self, node_id: NodeId, term: Term, from: Lsn, donors: Vec<(NodeId, Lsn)>, failure_pause: Duration) {
+    /// order. If none gives it, the report comes after a pause of `failure_delay`.
+    pub fn fetch(&self, node_id: NodeId, term: Term, from: Lsn, donors: Vec<(NodeId, Lsn)>, failure_delay: Duration) {
         let listed = self.safekeepers.last_read();
         let credentials = self.credentials.clone();
         self.spawn(async move {
@@ -138,7 +138,7 @@ impl Background {
                 }
             }
             if wal.is_err() {
-                sleep(failure_pause).await;
+                sleep(failure_delay).await;
             }
             Report::Fetched { node_id, term, from, wal }
         });

@@ -20,7 +20,7 @@ use super::postgres::StreamRequest;
 use super::safekeepers::{SILENCE_MAX, Safekeepers};
 use super::standby::{FromPostgres, Standby};
 use super::{Config, ProposerError};
-use crate::patience::StandstillDetector;
+use crate::standstill::StandstillDetector;
 
 /// How long safekeepers may not know of a commit when no WAL follows that could carry the news to them.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(5);
@@ -38,13 +38,13 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 const REFUSED_DELAY: Duration = Duration::from_secs(1);
 /// Pause after WAL for a lagging safekeeper could not be fetched. The next attempt begins with a new connection, which may cost an
 /// election.
-const FETCH_FAILURE_PAUSE: Duration = Duration::from_millis(200);
+const FETCH_FAILURE_DELAY: Duration = Duration::from_millis(200);
 /// The same if a majority has that WAL, so that no commit waits for it.
-const FETCH_FAILURE_PAUSE_COMMITTED: Duration = Duration::from_millis(2000);
+const FETCH_FAILURE_DELAY_COMMITTED: Duration = Duration::from_millis(2000);
 
 /// Longest pause after the first campaign, which doubles with each that is lost.
-const CAMPAIGN_PAUSE: Duration = Duration::from_millis(1500);
-const CAMPAIGN_PAUSE_MAX: Duration = Duration::from_secs(15);
+const CAMPAIGN_DELAY: Duration = Duration::from_millis(1500);
+const CAMPAIGN_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// After so many campaigns that nobody else won, votes must be missing that cannot be had.
 const CAMPAIGNS_MAX: u32 = 2;
@@ -386,8 +386,8 @@ impl Driver {
     /// Gets WAL for a lagging safekeeper that is no longer, or never was, in the window.
     fn fetch(&self, node_id: NodeId, from: Lsn) {
         let is_committed = self.core.commit_lsn() > from;
-        let failure_pause = if is_committed { FETCH_FAILURE_PAUSE_COMMITTED } else { FETCH_FAILURE_PAUSE };
-        self.background.fetch(node_id, self.core.term(), from, self.core.donors(from, node_id), failure_pause);
+        let failure_delay = if is_committed { FETCH_FAILURE_DELAY_COMMITTED } else { FETCH_FAILURE_DELAY };
+        self.background.fetch(node_id, self.core.term(), from, self.core.donors(from, node_id), failure_delay);
     }
 
     fn on_heartbeat(&mut self) -> Result<(), ProposerError> {
@@ -431,7 +431,7 @@ impl Driver {
     /// Asks for votes, and again after a pause if that does not decide anything. The pause is random, so that two candidates do not keep
     /// each other from winning, and grows, since each attempt is a write on every safekeeper.
     fn campaign(&mut self) -> Result<(), ProposerError> {
-        let pause_max = (CAMPAIGN_PAUSE * 2_u32.pow(self.campaigns.min(4))).min(CAMPAIGN_PAUSE_MAX);
+        let pause_max = (CAMPAIGN_DELAY * 2_u32.pow(self.campaigns.min(4))).min(CAMPAIGN_DELAY_MAX);
         self.campaign_at = Instant::now() + rand::random_range(pause_max / 3..pause_max);
         self.heartbeat_at = self.heartbeat_at.min(self.campaign_at);
         let term = self.core.term();

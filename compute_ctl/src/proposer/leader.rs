@@ -31,7 +31,7 @@ pub struct Leader {
 ///
 /// When this returns, everything that any earlier compute acknowledged to a client is committed, and the safekeepers have been told so.
 pub async fn elect(config: Config) -> Result<Leader, ProposerError> {
-    let patience = config.patience;
+    let time_limit = config.time_limit;
     let (commands, commands_receiver) = mpsc::channel(COMMANDS_MAX);
     let (outlets, won) = Outlets::new();
     let leader = Leader {
@@ -44,7 +44,7 @@ pub async fn elect(config: Config) -> Result<Leader, ProposerError> {
     };
     let waiting = outlets.waiting.subscribe();
     start_thread(Driver::new(config, commands_receiver, outlets))?;
-    match timeout(patience.unwrap_or(Duration::MAX), won).await {
+    match timeout(time_limit.unwrap_or(Duration::MAX), won).await {
         Ok(Ok(start_lsn)) => Ok(Leader { start_lsn, ..leader }),
         Ok(Err(_)) => Err(leader.failure()),
         Err(_) => Err(ProposerError::NoQuorum(waiting.borrow().clone().unwrap_or_else(|| "the election takes too long".into()))),

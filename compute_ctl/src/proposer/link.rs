@@ -96,8 +96,8 @@ async fn receive(reader: &mut CopyReader) -> Result<FromSafekeeper, WireError> {
     FromSafekeeper::decode(message).map_err(|error| protocol_error(error.to_string()))
 }
 
-async fn within<T>(patience: Duration, work: impl Future<Output = Result<T, WireError>>) -> Result<T, WireError> {
-    tokio::time::timeout(patience, work).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
+async fn within<T>(timeout: Duration, work: impl Future<Output = Result<T, WireError>>) -> Result<T, WireError> {
+    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
 
 impl Link {

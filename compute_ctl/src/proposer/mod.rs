@@ -75,7 +75,7 @@ pub struct Config {
     /// tests.
     pub pageserver: Option<String>,
     /// Longest to wait for a quorum in [`elect`]; `None` for as long as it takes.
-    pub patience: Option<Duration>,
+    pub time_limit: Option<Duration>,
     /// Local directory for WAL records that are too large to be held in memory.
     pub spill_dir: PathBuf,
     /// Holds the reason while there is no quorum, and `None` while there is one, for as long as the proposer lives.

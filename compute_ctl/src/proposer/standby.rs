@@ -33,7 +33,7 @@ use super::{Config, ProposerError};
 /// that this standby has caught up (`SyncRepReleaseWaiters`, syncrep.c).
 const REPEATS: u32 = 10;
 /// How long a stopping Postgres waits for a quorum that makes no progress.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before a broken connection to Postgres is made again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// The same after an attempt that failed.
@@ -348,7 +348,7 @@ impl Standby {
     /// Drops the connection to a stopping Postgres when the quorum makes no progress: Postgres would wait for ever.
     fn cut_short_stop(&mut self, now: Instant, no_quorum: Option<String>) {
         let Some(stream) = self.stream.as_mut().filter(|stream| stream.request.stopping.is_cancelled()) else { return };
-        let give_up_at = *stream.give_up_at.get_or_insert(now + STOP_PATIENCE);
+        let give_up_at = *stream.give_up_at.get_or_insert(now + STOP_TIMEOUT);
         if now > give_up_at && self.commit_lsn < self.window.received() {
             let reason = no_quorum.unwrap_or_else(|| "safekeepers do not confirm the last WAL".into());
             self.end_stream(Err(ProposerError::NoQuorum(reason)));

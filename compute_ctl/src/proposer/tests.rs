@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes};
-use consensus::{Acceptor, Change, Configuration, Effect, Event, History, Member, Reign, Reply, Request, Saved, Standing, WriteId};
+use consensus::{Acceptor, Change, Configuration, Effect, Event, History, Member, Reply, Request, Saved, Standing, TermStart, WriteId};
 use parking_lot::Mutex;
 use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use tokio::io::AsyncReadExt as _;
@@ -100,8 +100,8 @@ impl FakeSafekeeper {
     /// With a log of `term` that holds `wal`.
     async fn start(node: u32, term: u64, wal: &[u8], verifier: Verifier) -> FakeSafekeeper {
         let configuration = Configuration::new(Generation(1), (1..=3).map(member).collect()).unwrap();
-        let reigns = vec![Reign { term: Term(0), start_lsn: START }, Reign { term: Term(term), start_lsn: START }];
-        let history = History::from_reigns(reigns).unwrap();
+        let term_starts = vec![TermStart { term: Term(0), start_lsn: START }, TermStart { term: Term(term), start_lsn: START }];
+        let history = History::from_term_starts(term_starts).unwrap();
         let saved = Saved { configuration, term: Term(term), history, flush_lsn: Lsn(START.0 + wal.len() as u64), commit_lsn: START };
         let memory = Arc::new(Mutex::new(Memory {
             acceptor: Acceptor::new(member(node), saved, Standing::InStep),
@@ -190,7 +190,7 @@ async fn quorum(logs: &[(u64, &[u8])]) -> (Vec<FakeSafekeeper>, Config) {
         sockets: Sockets::default(),
         generation: Generation(0),
         pageserver: None,
-        patience: Some(Duration::from_secs(20)),
+        time_limit: Some(Duration::from_secs(20)),
         spill_dir: std::env::temp_dir(),
         waiting: None,
         problems: Problems::default(),
@@ -366,7 +366,7 @@ async fn without_a_quorum_the_reason_is_named() {
     let (safekeepers, mut config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
     safekeepers[1..].iter().for_each(|safekeeper| safekeeper.task.abort());
     until(|| safekeepers[1..].iter().all(|safekeeper| safekeeper.task.is_finished())).await;
-    config.patience = Some(Duration::from_millis(300));
+    config.time_limit = Some(Duration::from_millis(300));
     let Err(ProposerError::NoQuorum(reason)) = elect(config).await else { panic!("elected by one of three") };
     assert!(reason.starts_with("1 of 3 safekeepers answer") && reason.contains("safekeeper 2: "), "{reason}");
 }

@@ -13,11 +13,11 @@ use wire::nodes::Nodes;
 use wire::sockets::{Sockets, request};
 
 /// Longest that all answers together may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest to wait for the archive's part of them.
-const ARCHIVE_PATIENCE: Duration = Duration::from_secs(1);
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before a pageserver that may just be starting is asked again.
-const PAUSE: Duration = Duration::from_millis(50);
+const DELAY: Duration = Duration::from_millis(50);
 
 /// Whom to ask about which timeline.
 #[derive(Clone, Debug)]
@@ -44,14 +44,14 @@ impl Witnesses {
                     Ok(applied) => return applied,
                     Err(error) => tracing::debug!("the pageserver does not tell what it has applied: {error}"),
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(DELAY).await;
             }
         };
         let safekeepers = self.safekeepers.all();
         let archived = join_all(safekeepers.iter().map(|node| self.get(&node.listen_http, "archived")));
         // The archive is nearly always behind the pageserver: its answer is not worth a longer wait.
-        let archived = async { tokio::time::timeout(ARCHIVE_PATIENCE, archived).await.unwrap_or_default() };
-        let (applied, archived) = tokio::time::timeout(PATIENCE, async { tokio::join!(applied, archived) }).await.ok()?;
+        let archived = async { tokio::time::timeout(ARCHIVE_TIMEOUT, archived).await.unwrap_or_default() };
+        let (applied, archived) = tokio::time::timeout(TIMEOUT, async { tokio::join!(applied, archived) }).await.ok()?;
         Some(std::iter::once(applied).chain(archived.into_iter().flatten()).collect())
     }
 

@@ -9,7 +9,7 @@ use wire::pages::Snapshot;
 use crate::launch::Launch;
 use crate::page_client::PageSource;
 use crate::status::Board;
-use crate::{Config, cron, mend};
+use crate::{Config, cron, repair};
 
 /// Oid of `pg_foreign_server` (catalog/pg_foreign_server.h).
 const PG_FOREIGN_SERVER: Oid = 1417;
@@ -59,7 +59,7 @@ async fn point_jobs_here(config: &Config, launch: &mut Launch<'_>, database: &st
 
 /// For the first start of a timeline: reports foreign servers that are on this machine and are not this Postgres.
 pub async fn report_foreign_servers(board: &Board, launch: &mut Launch<'_>, snapshot: &Snapshot, pages: &Arc<dyn PageSource>) {
-    let databases = mend::databases_that_use(PG_FOREIGN_SERVER, snapshot, pages).await.unwrap_or_else(|error| {
+    let databases = repair::databases_that_use(PG_FOREIGN_SERVER, snapshot, pages).await.unwrap_or_else(|error| {
         tracing::warn!("cannot look for foreign servers: {error:#}");
         Vec::new()
     });

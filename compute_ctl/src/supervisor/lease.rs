@@ -22,7 +22,7 @@ use crate::slots::SLOTS_DIRECTORY;
 /// Between two looks.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// For one answer of Postgres, and the pause after none: each attempt that it refuses is a line in its log.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keeps `read_lsn` at what a replica has replayed (hazard H-S17). Never returns.
 ///
@@ -31,7 +31,7 @@ pub async fn follow_replay(read_lsn: &watch::Sender<Lsn>, socket: &Socket, role:
     let advance = |replayed: Lsn| read_lsn.send_modify(|lsn| *lsn = replayed.max(*lsn));
     loop {
         if let Some(role) = role
-            && let Ok(Ok(mut client)) = timeout(PATIENCE, access::connect_for_sql(socket, role, "-c log_statement=none")).await
+            && let Ok(Ok(mut client)) = timeout(TIMEOUT, access::connect_for_sql(socket, role, "-c log_statement=none")).await
         {
             while let Some(replayed) = replay_lsn(&mut client).await {
                 advance(replayed);
@@ -44,13 +44,13 @@ pub async fn follow_replay(read_lsn: &watch::Sender<Lsn>, socket: &Socket, role:
         {
             advance(control.check_point.redo);
         }
-        sleep(PATIENCE).await;
+        sleep(TIMEOUT).await;
     }
 }
 
 /// How far a replica has replayed; `None` if it does not say.
 pub async fn replay_lsn(client: &mut Client) -> Option<Lsn> {
-    let rows = timeout(PATIENCE, client.query("SELECT pg_catalog.pg_last_wal_replay_lsn()")).await.ok()?.ok()?;
+    let rows = timeout(TIMEOUT, client.query("SELECT pg_catalog.pg_last_wal_replay_lsn()")).await.ok()?.ok()?;
     rows.first()?.first()?.as_deref()?.parse().ok()
 }
 

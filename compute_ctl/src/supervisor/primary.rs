@@ -29,11 +29,11 @@ use crate::status::Board;
 use crate::{Config, epilogue, locale};
 
 /// For a fast shutdown: its checkpoint writes all of shared buffers. After that Postgres is killed, which loses nothing that was committed.
-const STOP_PATIENCE: Duration = Duration::from_secs(40);
+const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 /// For each part of the epilogue, which is worth no more.
-const EPILOGUE_PATIENCE: Duration = Duration::from_secs(10);
+const EPILOGUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between the loss of a connection to a Postgres that crashes, and its end.
-const CRASH_PATIENCE: Duration = Duration::from_secs(1);
+const CRASH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two looks at the disk that holds `pg_wal`.
 const DISK_POLL: Duration = Duration::from_secs(1);
 /// Postgres is stopped when `pg_wal`'s disk has less room: a full one would make it panic (hazard H-P19). Eight segments, and the last
@@ -69,7 +69,7 @@ async fn elect(config: &Config, board: &Board) -> anyhow::Result<Leader> {
         sockets: config.sockets(),
         generation: config.generation,
         pageserver: Some(config.pageserver.listen_http.clone()),
-        patience: None,
+        time_limit: None,
         spill_dir: config.local_dir.clone(),
         waiting: Some(board.waiting.clone()),
         problems: board.problems.clone(),
@@ -96,14 +96,14 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         outcome = &mut streaming => {
             outcome.context("the WAL stream from postgres ended")?;
             // Somebody is stopping Postgres by hand.
-            let status = timeout(STOP_PATIENCE, postmaster.exited()).await.context("postgres ended its WAL stream, but not itself")?;
+            let status = timeout(STOP_TIMEOUT, postmaster.exited()).await.context("postgres ended its WAL stream, but not itself")?;
             return finish(compute, leader, &started, status).await;
         }
         status = postmaster.exited() => {
             // After a crash there is nothing to stream from any more, and nobody to whom a commit that still waits could be acknowledged.
             if status.success() {
                 stopping.cancel();
-                timeout(STOP_PATIENCE, streaming).await.context("the last WAL was not committed")??;
+                timeout(STOP_TIMEOUT, streaming).await.context("the last WAL was not committed")??;
             }
             return finish(compute, leader, &started, status).await;
         }
@@ -125,10 +125,10 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     });
     stopping.cancel();
     postmaster.stop();
-    match timeout(STOP_PATIENCE, stopped(postmaster, streaming)).await {
+    match timeout(STOP_TIMEOUT, stopped(postmaster, streaming)).await {
         Ok(status) => finish(compute, leader, &started, status?).await?,
         Err(_) => {
-            tracing::warn!("postgres does not stop in {} seconds and is killed; nothing committed is lost", STOP_PATIENCE.as_secs());
+            tracing::warn!("postgres does not stop in {} seconds and is killed; nothing committed is lost", STOP_TIMEOUT.as_secs());
         }
     }
     reason.map_or(Ok(()), |reason| Err(anyhow!(reason)))
@@ -185,12 +185,12 @@ async fn finish(compute: &Compute, leader: &Leader, started: &Started, status: E
         }
         Ok::<(), anyhow::Error>(())
     };
-    match timeout(EPILOGUE_PATIENCE, keeping_slots).await {
+    match timeout(EPILOGUE_TIMEOUT, keeping_slots).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!("replication slots are as after a crash: {error:#}"),
         Err(_) => tracing::warn!("replication slots were not kept in time, and are as after a crash"),
     }
-    match timeout(EPILOGUE_PATIENCE, epilogue::write(leader, &started.pages, data_dir, owner, written)).await {
+    match timeout(EPILOGUE_TIMEOUT, epilogue::write(leader, &started.pages, data_dir, owner, written)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!("no epilogue, so the next start is like one after a crash: {error:#}"),
         Err(_) => tracing::warn!("no epilogue in time, so the next start is like one after a crash"),
@@ -221,7 +221,7 @@ pub async fn note_early_crash(compute: &Compute, outcome: &anyhow::Result<()>) {
             let was_early = postmaster.ready_since().is_some_and(|since| since.elapsed() < EARLY_CRASH);
             // Without its files Postgres crashes as well, and no library is to blame.
             let has_files = timeout(Duration::ZERO, compute.mount_failed()).await.is_err();
-            if was_early && has_files && timeout(CRASH_PATIENCE, postmaster.exited()).await.is_ok_and(|status| !status.success()) {
+            if was_early && has_files && timeout(CRASH_TIMEOUT, postmaster.exited()).await.is_ok_and(|status| !status.success()) {
                 notes.add_early_crash();
             }
         }

@@ -42,11 +42,11 @@ use crate::{Config, boot, settings};
 /// Between two looks at the primary's settings.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(1);
 /// For one safekeeper to say where its WAL ends.
-const STATUS_PATIENCE: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Between two looks at how far Postgres has replayed, while a new primary waits for that.
 const REPLAY_INTERVAL: Duration = Duration::from_millis(5);
 /// For a fast shutdown.
-const STOP_PATIENCE: Duration = Duration::from_secs(40);
+const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Returns without an error when the compute was asked to stop.
 pub async fn live(compute: &mut Compute, owner: Owner, mut requests: Requests) -> anyhow::Result<()> {
@@ -96,7 +96,7 @@ async fn follow(compute: &mut Compute, local: &LocalDir, requests: &mut Requests
     compute.board.update(|status| status.state = State::Stopping);
     // Everything that it has is elsewhere as well: how it ends does not matter.
     postmaster.stop();
-    let _ = timeout(STOP_PATIENCE, postmaster.exited()).await;
+    let _ = timeout(STOP_TIMEOUT, postmaster.exited()).await;
     Ok(None)
 }
 
@@ -113,7 +113,7 @@ async fn next_handover(requests: &mut Requests, started: &Started) -> Asked {
         let is_replayed = tokio::select! {
             biased;
             () = answer.closed() => false,
-            replayed = timeout(handover::PATIENCE, replayed) => replayed == Ok(Some(())),
+            replayed = timeout(handover::TIMEOUT, replayed) => replayed == Ok(Some(())),
         };
         if is_replayed {
             return (request, answer);
@@ -127,7 +127,7 @@ async fn next_handover(requests: &mut Requests, started: &Started) -> Asked {
 async fn hand_over(compute: &Compute, local: &LocalDir, request: HandoverRequest) -> anyhow::Result<Handover> {
     compute.board.update(|status| status.state = State::Stopping);
     compute.postmaster().stop();
-    let status = timeout(handover::PATIENCE, compute.postmaster().exited()).await.context("its Postgres does not stop in time")?;
+    let status = timeout(handover::TIMEOUT, compute.postmaster().exited()).await.context("its Postgres does not stop in time")?;
     let (path, owner) = (local.data().join("global/pg_control"), local.owner());
     let control = ControlFile::decode(&spawn_blocking(move || owner.impersonate(|| std::fs::read(path))).await??)?;
     let is_exact = control.check_point_lsn == request.checkpoint_lsn && control.min_recovery_point <= request.end_lsn;
@@ -192,7 +192,7 @@ async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Resul
             let mut client = Client::connect(&config.sockets().address(&safekeeper.listen_pg), &parameters, token).await?;
             client.query("TIMELINE_STATUS").await
         };
-        match timeout(STATUS_PATIENCE, status).await {
+        match timeout(STATUS_TIMEOUT, status).await {
             Ok(Ok(rows)) => {
                 let end = rows.first().and_then(|row| row.first()?.as_deref()?.parse().ok());
                 lsn = lsn.max(end.context("a safekeeper does not tell where its WAL ends")?);

@@ -87,7 +87,7 @@ pub fn missing_locale(board: &Board, refusal: &str) {
 }
 
 /// Nobody knows what the last compute left half done.
-pub fn mending_unknown(board: &Board, error: &anyhow::Error) {
+pub fn repairs_unknown(board: &Board, error: &anyhow::Error) {
     let message = format!(
         "sequences may give numbers again, and indexes on unlogged tables be unusable: looking for them failed: {error:#}. Restart the endpoint to try again"
     );
@@ -96,7 +96,7 @@ pub fn mending_unknown(board: &Board, error: &anyhow::Error) {
 }
 
 /// What the last compute left half done in `database` stays so.
-pub fn not_mended(board: &Board, database: &str, error: &anyhow::Error) {
+pub fn not_repaired(board: &Board, database: &str, error: &anyhow::Error) {
     let message = format!(
         "in database '{database}', sequences may give numbers again, and indexes on unlogged tables be unusable: {error:#}. Restart the endpoint to have it mended"
     );

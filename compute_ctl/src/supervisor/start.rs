@@ -3,7 +3,7 @@
 //! 1. *Snapshot.* The pageserver says what the data directory is like at the end of the log: small files with their content, files of pages
 //!    with their size.
 //! 2. *What the last compute left.* Its replication slots and settings go into the snapshot (`slots`). Sequences and indexes that it left
-//!    half done are looked for (`mend`).
+//!    half done are looked for (`repair`).
 //! 3. *Boot record.* A shutdown checkpoint is planned for the end of the log, so that Postgres will start as after a clean shutdown
 //!    (`boot`). `pg_wal` gets the segment in which the record lies, and older WAL if slots need it (`old_wal`).
 //! 4. *Data directory.* It is mounted, or written (`hydrate`), while the boot record goes through the quorum. If there is
@@ -33,10 +33,10 @@ use crate::fuse::Mounted;
 use crate::hydrate::hydrate;
 use crate::launch::Launch;
 use crate::local_dir::LocalDir;
-use crate::mend::{self, Mending};
 use crate::notes::Notes;
 use crate::page_client::{PageClient, PageSource};
 use crate::proposer::Leader;
+use crate::repair::{self, Repairs};
 use crate::settings::{self, AUTO_CONF};
 use crate::single_user::Locked;
 use crate::slots::{self, Restored};
@@ -93,7 +93,7 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     let mut slots = slots::restore(&snapshot.slots, snapshot.lsn, allows_logical_slots(&launch.settings(), major));
     report::lost_slots(board, &slots.lost);
     snapshot.small_files.extend(slots.files.iter().cloned());
-    let mendings = plan_mending(board, &mut snapshot, &pages).await?;
+    let all_repairs = plan_repairs(board, &mut snapshot, &pages).await?;
 
     // 3. Boot record
     let notes = Notes::of(config);
@@ -124,8 +124,8 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     }
     let has_detached = boot.subscriptions == Subscriptions::Inherited && !launch.hold_subscriptions;
     let detached_at = if has_detached { Some(launch.last_checkpoint_lsn().await?) } else { None };
-    if !mendings.is_empty() {
-        mend(board, &mut launch, &mendings).await;
+    if !all_repairs.is_empty() {
+        repair(board, &mut launch, &all_repairs).await;
         board.step("mending");
     }
     inherited::secure_jobs(config, board, &mut launch).await;
@@ -178,11 +178,11 @@ pub fn auto_conf(snapshot: &Snapshot) -> Bytes {
 }
 
 /// Finds out what the last compute left half done. Not to know it is no reason to have no Postgres.
-async fn plan_mending(board: &Board, snapshot: &mut Snapshot, pages: &Arc<dyn PageSource>) -> anyhow::Result<Vec<Mending>> {
-    match mend::plan(snapshot, pages).await {
-        Err(error) if mend::prevents_start(&error) => Err(error.context("looking for what the last compute left half done")),
+async fn plan_repairs(board: &Board, snapshot: &mut Snapshot, pages: &Arc<dyn PageSource>) -> anyhow::Result<Vec<Repairs>> {
+    match repair::plan(snapshot, pages).await {
+        Err(error) if repair::prevents_start(&error) => Err(error.context("looking for what the last compute left half done")),
         Err(error) => {
-            report::mending_unknown(board, &error);
+            report::repairs_unknown(board, &error);
             Ok(Vec::new())
         }
         planned => planned,
@@ -239,12 +239,12 @@ async fn secure_subscriptions(board: &Board, launch: &mut Launch<'_>, subscripti
 }
 
 /// Puts right what the log alone has wrong. A database that cannot be opened for that is still better than none.
-async fn mend(board: &Board, launch: &mut Launch<'_>, mendings: &[Mending]) {
-    for mending in mendings {
-        let database = mending.names.first().map_or("", String::as_str);
-        match launch.mend(mending).await {
+async fn repair(board: &Board, launch: &mut Launch<'_>, all_repairs: &[Repairs]) {
+    for repairs in all_repairs {
+        let database = repairs.names.first().map_or("", String::as_str);
+        match launch.repair(repairs).await {
             Ok(indexes) => indexes.iter().for_each(|index| report::unusable_index(board, database, index)),
-            Err(error) => report::not_mended(board, database, &error),
+            Err(error) => report::not_repaired(board, database, &error),
         }
     }
 }

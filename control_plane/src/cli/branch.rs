@@ -22,7 +22,7 @@ use crate::cli::duration::{self, Choice};
 use crate::cli::moment::{self, At};
 use crate::cli::{Options, Session, confirm, print, print_json, print_table, space, warn};
 use crate::restore::{Rename, Reset, Restore, Switched};
-use crate::window::Period;
+use crate::retention_settings::Period;
 
 /// The end of the questions before a restore and a reset.
 const KEEP_AS_HINT: &str = "The branch also loses its replication slots, and passwords and ALTER SYSTEM go back to what they were. \
@@ -251,8 +251,8 @@ fn set(session: &Session, name: &str, settings: &Settings, options: &Options) ->
     let mut history = None;
     if let Some(Choice(seconds)) = settings.history {
         let set: History = session.wait(session.api.put(&format!("{path}/history"), &SetHistory { seconds }))?;
-        let (window, oldest) = (duration::in_words(set.seconds), space::oldest_moment(&set));
-        say(format!("Branch '{name}' keeps {window} of history. Its oldest moment now is {oldest}."))?;
+        let (period, oldest) = (duration::in_words(set.seconds), space::oldest_moment(&set));
+        say(format!("Branch '{name}' keeps {period} of history. Its oldest moment now is {oldest}."))?;
         history = Some(set);
     }
 

@@ -79,7 +79,7 @@ fn check_before_first_start(report: &mut impl FnMut(&str, Outcome)) {
         Err(error) => Outcome::Trouble(format!("{error:#}")),
     };
     report("Postgres", postgres);
-    report("FUSE", judge_fuse(compute_ctl::fuse_available(), Path::new("/dev/fuse").exists(), "auto", Deployment::OneMachine));
+    report("FUSE", assess_fuse(compute_ctl::fuse_available(), Path::new("/dev/fuse").exists(), "auto", Deployment::OneMachine));
 }
 
 fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
@@ -170,11 +170,11 @@ fn check_fuse(cluster: &Cluster) -> Outcome {
         let _ = std::fs::remove_dir(&directory);
         mounted
     });
-    judge_fuse(mounted, Path::new("/dev/fuse").exists(), &cluster.settings.hydrate, cluster.deployment())
+    assess_fuse(mounted, Path::new("/dev/fuse").exists(), &cluster.settings.hydrate, cluster.deployment())
 }
 
 /// FUSE that is there and refused is trouble. A machine that has none is what `hydrate = "auto"` is for.
-fn judge_fuse(mounted: Result<(), String>, has_device: bool, hydrate: &str, deployment: Deployment) -> Outcome {
+fn assess_fuse(mounted: Result<(), String>, has_device: bool, hydrate: &str, deployment: Deployment) -> Outcome {
     let Err(reason) = mounted else { return Outcome::Ok("available: computes fetch pages when they need them".into()) };
 
     let effect = if hydrate == "auto" { "Every start copies the whole database first" } else { "No endpoint starts" };
@@ -196,12 +196,12 @@ fn is_same_disk(one: &Path, other: &Path) -> bool {
 fn check_disk(dir: &Path) -> Outcome {
     match rustix::fs::statvfs(dir) {
         // Some file systems have no fixed number of inodes, and say 0.
-        Ok(disk) => judge_disk(dir, disk.f_bavail.saturating_mul(disk.f_frsize), (disk.f_files > 0).then_some(disk.f_favail)),
+        Ok(disk) => assess_disk(dir, disk.f_bavail.saturating_mul(disk.f_frsize), (disk.f_files > 0).then_some(disk.f_favail)),
         Err(error) => Outcome::Trouble(format!("the free space of {} cannot be told: {error}", dir.display())),
     }
 }
 
-fn judge_disk(dir: &Path, free_bytes: u64, free_files: Option<u64>) -> Outcome {
+fn assess_disk(dir: &Path, free_bytes: u64, free_files: Option<u64>) -> Outcome {
     let dir = dir.display();
     if free_bytes < FREE_BYTES_MIN {
         return Outcome::Trouble(format!(
@@ -221,18 +221,18 @@ mod tests {
 
     #[test]
     fn fuse_that_cannot_be_used_is_never_ok() {
-        let judge = |has_device, hydrate| judge_fuse(Err("denied".into()), has_device, hydrate, Deployment::Node);
-        assert!(matches!(judge(true, "auto"), Outcome::Trouble(message) if message.contains("node.toml")));
-        assert!(matches!(judge(false, "auto"), Outcome::Note(_)));
-        assert!(matches!(judge(false, "lazy"), Outcome::Trouble(_)));
-        assert!(matches!(judge_fuse(Ok(()), true, "lazy", Deployment::Node), Outcome::Ok(_)));
+        let assess = |has_device, hydrate| assess_fuse(Err("denied".into()), has_device, hydrate, Deployment::Node);
+        assert!(matches!(assess(true, "auto"), Outcome::Trouble(message) if message.contains("node.toml")));
+        assert!(matches!(assess(false, "auto"), Outcome::Note(_)));
+        assert!(matches!(assess(false, "lazy"), Outcome::Trouble(_)));
+        assert!(matches!(assess_fuse(Ok(()), true, "lazy", Deployment::Node), Outcome::Ok(_)));
     }
 
     #[test]
     fn a_full_disk_is_trouble() {
         let dir = Path::new("/d");
-        assert!(matches!(judge_disk(dir, 100 << 20, None), Outcome::Trouble(_)));
-        assert!(matches!(judge_disk(dir, 100 << 30, Some(3)), Outcome::Trouble(_)));
-        assert!(matches!(judge_disk(dir, 100 << 30, None), Outcome::Ok(_)));
+        assert!(matches!(assess_disk(dir, 100 << 20, None), Outcome::Trouble(_)));
+        assert!(matches!(assess_disk(dir, 100 << 30, Some(3)), Outcome::Trouble(_)));
+        assert!(matches!(assess_disk(dir, 100 << 30, None), Outcome::Ok(_)));
     }
 }

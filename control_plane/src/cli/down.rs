@@ -15,7 +15,7 @@ use crate::roles::{CONTROL_PLANE, EndpointKind, Role};
 use crate::{cluster_deletion, local_dirs, mistakes};
 
 /// Longest that a process may take to stop before it is killed.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options of `varve down`.
 #[derive(Args)]
@@ -115,7 +115,7 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
 fn stop_all(processes: &Processes) -> anyhow::Result<()> {
     processes.keep_stopped(CLUSTER)?;
     processes.await_deleted_records();
-    processes.stop(CONTROL_PLANE, PATIENCE)?;
+    processes.stop(CONTROL_PLANE, TIMEOUT)?;
     for role in [Role::Compute, Role::Pageserver, Role::Safekeeper] {
         let running = processes.list().into_iter().filter(|process| process.running && process.record.role == role);
         let running: Vec<String> = running.map(|process| process.record.id).collect();
@@ -140,7 +140,7 @@ fn stop_some(processes: &Processes, ids: &[String], json: bool) -> anyhow::Resul
 
 fn stop_together(processes: &Processes, ids: &[String]) -> anyhow::Result<()> {
     std::thread::scope(|scope| {
-        let stops: Vec<_> = ids.iter().map(|id| scope.spawn(|| processes.stop(id, PATIENCE))).collect();
+        let stops: Vec<_> = ids.iter().map(|id| scope.spawn(|| processes.stop(id, TIMEOUT))).collect();
         stops.into_iter().try_for_each(|stop| stop.join().unwrap_or_else(|_| bail!("stopping a process failed")))
     })
 }

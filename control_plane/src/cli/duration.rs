@@ -2,7 +2,7 @@
 
 use jiff::{SignedDuration, Span, SpanRelativeTo};
 
-use crate::window::SECONDS_MAX;
+use crate::retention_settings::SECONDS_MAX;
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;

@@ -15,7 +15,7 @@ use crate::roles::EndpointKind;
 
 /// Longest that `varve connection-string` tries to log in. A Postgres that waits for pages or for a quorum answers later, and its address
 /// is good all the same.
-const LOGIN_PATIENCE: Duration = Duration::from_secs(5);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Names one endpoint.
 #[derive(Args)]
@@ -163,7 +163,7 @@ impl ConnectionString {
 
 /// Whether the server refuses the password in `url`. Any other error will be seen by whoever connects.
 async fn is_password_wrong(url: &str) -> bool {
-    let connecting = tokio::time::timeout(LOGIN_PATIENCE, tokio_postgres::connect(url, tokio_postgres::NoTls));
+    let connecting = tokio::time::timeout(LOGIN_TIMEOUT, tokio_postgres::connect(url, tokio_postgres::NoTls));
     let Ok(Err(error)) = connecting.await else { return false };
     error.code() == Some(&tokio_postgres::error::SqlState::INVALID_PASSWORD)
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::cli::{Options, Session, confirm, duration, print, print_json, warn};
-use crate::window::Period;
+use crate::retention_settings::Period;
 
 /// Options of `varve history`.
 #[derive(Args)]
@@ -19,7 +19,7 @@ impl History {
         let session = Session::open(options)?;
         let present = || session.wait(session.api.get::<Period>("/v1/history", &[]));
 
-        let window: Period = match self.seconds {
+        let period: Period = match self.seconds {
             Some(seconds) => {
                 confirm::ask(options, || Ok(confirm::shorter_cluster_history(present()?.seconds, seconds)))?;
                 session.wait(session.api.put("/v1/history", &Period { seconds }))?
@@ -27,13 +27,13 @@ impl History {
             None => present()?,
         };
         if options.json {
-            return print_json(&window);
+            return print_json(&period);
         }
 
         // Standard output has only the value, for scripts.
         if self.seconds.is_some() {
-            warn(format_args!("branches without a window of their own keep {} of history", duration::in_words(window.seconds)));
+            warn(format_args!("branches without a window of their own keep {} of history", duration::in_words(period.seconds)));
         }
-        print(duration::abbreviated(window.seconds))
+        print(duration::abbreviated(period.seconds))
     }
 }

@@ -8,9 +8,9 @@ use serde_json::json;
 use types::TenantId;
 use wire::pageserver::HISTORY_SECONDS_DEFAULT;
 
+use crate::bootstrap::new_password;
 use crate::cli::{Options, block_on, duration, print, print_json};
 use crate::cluster::object_store_url;
-use crate::first_data::new_password;
 use crate::hosts::roster::{Roster, SAFEKEEPERS_MIN};
 use crate::hosts::roster_store::RosterStore;
 

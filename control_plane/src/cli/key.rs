@@ -17,7 +17,7 @@ use crate::hosts::roster_store::RosterStore;
 use crate::tokens;
 
 /// A node that has no new key after this time is taken to be down. It makes one before anything else when it starts.
-const NODE_PATIENCE: Duration = Duration::from_secs(30);
+const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 /// For the Postgres of a replica to get its new token, and for nodes to hear that a key is retired.
 const SPREAD_TIME: Duration = Duration::from_secs(2);
 
@@ -73,7 +73,7 @@ async fn change_on_nodes(store: &RosterStore, rotates: bool, retires: bool) -> a
     };
     let begun = Instant::now();
     let waiting = async || {
-        Ok(behind(&*store.refresh().await?).filter(|_| begun.elapsed() < NODE_PATIENCE).map(|names| format!("waiting for {names}")))
+        Ok(behind(&*store.refresh().await?).filter(|_| begun.elapsed() < NODE_TIMEOUT).map(|names| format!("waiting for {names}")))
     };
     await_nodes(waiting).await?;
     if let Some(names) = behind(&store.get()) {

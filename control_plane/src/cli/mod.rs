@@ -38,11 +38,11 @@ use crate::processes::Processes;
 use crate::roles::CONTROL_PLANE;
 
 /// Starting a cluster or an endpoint may take a while; a command never waits for ever.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// A control plane that has just died is back within this time: the storage roles start it again.
-const RETURN_PATIENCE: Duration = Duration::from_secs(10);
+const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A healthy control plane answers within this time.
-const LOOK_PATIENCE: Duration = Duration::from_secs(2);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// What a shell sees when a signal ends a program because nobody reads its output any more.
 const EXIT_CLOSED_PIPE: u8 = 141;
 const DEFAULT_DIR: &str = ".varve";
@@ -94,7 +94,7 @@ impl Session {
         let cluster = Cluster::open(&options.dir)?;
         let processes = Processes::new(&cluster.dir);
         let session = Session::new(cluster)?;
-        let deadline = std::time::Instant::now() + RETURN_PATIENCE;
+        let deadline = std::time::Instant::now() + RETURN_TIMEOUT;
         while !processes.is_running(CONTROL_PLANE) || !session.has_answer() {
             let is_late = std::time::Instant::now() > deadline;
             if is_late && processes.is_running(CONTROL_PLANE) {
@@ -115,13 +115,13 @@ impl Session {
     fn new(cluster: Cluster) -> anyhow::Result<Session> {
         // A key that cannot be used is said here, and not as a refusal of the API.
         cluster.issuer()?;
-        let api = ApiClient::of_control_plane(&cluster, PATIENCE);
+        let api = ApiClient::of_control_plane(&cluster, TIMEOUT);
         Ok(Session { cluster, api, runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()? })
     }
 
     /// Whether the API answers soon. The call that follows may take longer.
     fn has_answer(&self) -> bool {
-        let look = async { tokio::time::timeout(LOOK_PATIENCE, self.api.get_bytes("/healthz", &[])).await };
+        let look = async { tokio::time::timeout(HEALTH_CHECK_TIMEOUT, self.api.get_bytes("/healthz", &[])).await };
         self.block_on(look).is_ok_and(|answer| answer.is_ok())
     }
 

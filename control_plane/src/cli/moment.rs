@@ -10,7 +10,7 @@ use types::Lsn;
 
 use crate::cli::timestamp::{self, Refusal};
 use crate::cli::{duration, warn};
-use crate::window::SECONDS_MAX;
+use crate::retention_settings::SECONDS_MAX;
 
 /// A moment of a branch's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

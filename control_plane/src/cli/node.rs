@@ -21,8 +21,8 @@ use crate::hosts::status::NodeInfo;
 use crate::roles::EndpointKind;
 
 /// Longest that a command waits for the nodes to do what it has asked. They go on without it.
-const PATIENCE: Duration = Duration::from_secs(300);
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Options of `varve node`.
 #[derive(Args)]
@@ -122,11 +122,11 @@ async fn find_roster(url: &str) -> anyhow::Result<RosterStore> {
 pub async fn await_nodes(mut left: impl AsyncFnMut() -> anyhow::Result<Option<String>>) -> anyhow::Result<()> {
     let (spinner, begun) = (ProgressBar::new_spinner(), Instant::now());
     while let Some(left) = left().await? {
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > TIMEOUT {
             bail!("{left}. The nodes go on with it: 'varve status' on one of them shows what they wait for");
         }
         spinner.set_message(left);
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     spinner.finish_and_clear();
     Ok(())

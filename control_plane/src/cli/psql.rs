@@ -22,8 +22,8 @@ use crate::hosts::addresses::socket_service;
 use crate::hosts::joining::NODE_KEY_FILE;
 use crate::hosts::roster_store;
 use crate::processes::Processes;
+use crate::retention_settings::Period;
 use crate::roles::EndpointKind;
-use crate::window::Period;
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
 const SOCKET_PATH_MAX: usize = 107;
@@ -32,7 +32,7 @@ const LEASE: Period = Period { seconds: 60 };
 /// Between two renewals: several may fail.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest that psql waits for an endpoint on another host.
-const RELAY_PATIENCE: Duration = Duration::from_secs(5);
+const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options of `varve psql`.
 #[derive(Args)]
@@ -166,7 +166,7 @@ async fn relay_to(dir: &Path, node: &str, id: &str, socket: &Path) -> anyhow::Re
     let relay = Relay::new(Identity::from_secret(&wire::text_file::read(&dir.join(NODE_KEY_FILE))?)?);
     let service = socket_service(id);
     relay.set_routes(Routes { services: [(service.clone(), Target::Remote(peer).into())].into(), ..Routes::default() });
-    tokio::spawn(relay.forward_socket(tokio::net::UnixListener::bind(socket)?, service, RELAY_PATIENCE));
+    tokio::spawn(relay.forward_socket(tokio::net::UnixListener::bind(socket)?, service, RELAY_TIMEOUT));
     Ok(())
 }
 

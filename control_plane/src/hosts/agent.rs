@@ -27,8 +27,8 @@ use crate::state::SharedState;
 use crate::{blocking, server};
 
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
-const ENDPOINTS_PATIENCE: Duration = Duration::from_secs(60);
-const STORAGE_PATIENCE: Duration = Duration::from_secs(10);
+const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(60);
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for the object store while a key is exchanged at the start, or a number is taken.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Nodes that are asked to end together get their signals within this time.
@@ -119,7 +119,7 @@ async fn keep_taking_numbers(node: &Node, (numbers, verdict): (Registration, Ver
 
         // A failure is counted, which makes the node read the store and report what is wrong.
         match bucket::within(&**node.roster.bucket(), STORE_TIMEOUT, taking).await.ok().flatten() {
-            Some(Verdict::Stranger { newest }) => bail!("another copy of this node has taken start number {newest}: this one ends"),
+            Some(Verdict::Superseded { newest }) => bail!("another copy of this node has taken start number {newest}: this one ends"),
             Some(Verdict::Unknown(_)) | None => {
                 last = None;
                 sleep(SHORT_INTERVAL).await;
@@ -139,11 +139,11 @@ async fn stop(state: &SharedState, node: &Node) -> anyhow::Result<()> {
     // Also those of other nodes that stop at the same time: they need this one's safekeeper.
     sleep(SIGNAL_SPREAD).await;
     let have_stopped = |view: &View| view.reports.values().all(|report| !report.is_stopping || report.endpoints.is_empty()).then_some(());
-    let _ = timeout(ENDPOINTS_PATIENCE, node.until(have_stopped)).await;
+    let _ = timeout(ENDPOINTS_TIMEOUT, node.until(have_stopped)).await;
     let (processes, ids) = (state.processes.clone(), [PAGESERVER.to_owned(), safekeeper_id(node.id())]);
     let stop = move || {
         processes.keep_stopped(CLUSTER)?;
-        ids.iter().try_for_each(|id| processes.stop(id, STORAGE_PATIENCE))
+        ids.iter().try_for_each(|id| processes.stop(id, STORAGE_TIMEOUT))
     };
     Ok(blocking::run(stop).await?)
 }

@@ -22,10 +22,10 @@ use crate::roles::{EndpointKind, PAGESERVER};
 use crate::state::SharedState;
 
 /// Between two looks while nothing changes.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// After a move, the same thing stays where it is for so long. That doubles with each further move, up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// After a move, the same thing stays where it is for so long. That doubles with each further move, up to [`DELAY_MAX`].
+const DELAY_MIN: Duration = Duration::from_secs(1);
+const DELAY_MAX: Duration = Duration::from_secs(30);
 /// After so long without a move the doubling begins anew.
 const CALM: Duration = Duration::from_secs(60);
 /// After a majority has found together, those who were alone still miss the others for a moment. Nobody counts as lost for so long.
@@ -36,23 +36,23 @@ const REUNION: Duration = Duration::from_secs(3);
 struct Move {
     at: Instant,
     pause: Duration,
-    /// The node that it left, and that node's [life](crate::hosts::view::Report::life) then.
+    /// The node that it left, and that node's [life](crate::hosts::view::Report::boot_id) then.
     origin: (NodeId, u64),
 }
 
 /// Keeps hosts that are only slow from handing their work round and round (hazard H-N9). No IO.
 #[derive(Default)]
-struct Pauses {
+struct MoveBackoff {
     moves: BTreeMap<String, Move>,
     /// Of each node, the life that was heard of last.
-    lives: BTreeMap<NodeId, u64>,
+    boot_ids: BTreeMap<NodeId, u64>,
 }
 
-impl Pauses {
+impl MoveBackoff {
     /// Forgets moves that were long ago, and those that proved right: the node has come back as a new process.
     fn observe(&mut self, view: &View, now: Instant) {
-        self.lives.extend(view.reports.iter().map(|(id, report)| (*id, report.life)));
-        let had_died = |(id, life): (NodeId, u64)| self.lives.get(&id).is_some_and(|now| *now != life);
+        self.boot_ids.extend(view.reports.iter().map(|(id, report)| (*id, report.boot_id)));
+        let had_died = |(id, boot_id): (NodeId, u64)| self.boot_ids.get(&id).is_some_and(|now| *now != boot_id);
         self.moves.retain(|_, last| now - last.at < CALM && !had_died(last.origin));
     }
 
@@ -60,10 +60,10 @@ impl Pauses {
     fn allow(&mut self, subject: &str, origin: NodeId, now: Instant) -> bool {
         let pause = match self.moves.get(subject) {
             Some(last) if now - last.at < last.pause => return false,
-            Some(last) => (2 * last.pause).min(PAUSE_MAX),
-            None => PAUSE_MIN,
+            Some(last) => (2 * last.pause).min(DELAY_MAX),
+            None => DELAY_MIN,
         };
-        let origin = (origin, self.lives.get(&origin).copied().unwrap_or_default());
+        let origin = (origin, self.boot_ids.get(&origin).copied().unwrap_or_default());
         self.moves.insert(subject.into(), Move { at: now, pause, origin });
         true
     }
@@ -123,7 +123,7 @@ pub fn stranded(view: &View) -> Vec<(String, String)> {
 /// Never returns.
 pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     let mut changes = node.subscribe();
-    let mut pauses = Pauses::default();
+    let mut backoff = MoveBackoff::default();
     let mut tasks = JoinSet::new();
     let mut moving: BTreeMap<String, Id> = BTreeMap::new();
     loop {
@@ -132,18 +132,18 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
             moving.retain(|_, task| *task != ended);
         }
         let view = changes.borrow_and_update().clone();
-        pauses.observe(&view, Instant::now());
+        backoff.observe(&view, Instant::now());
         let is_settled = view.majority_since.is_some_and(|since| since.elapsed() > REUNION);
         let is_certain = |due: &Due| is_settled || due.origin.is_none_or(|(_, reason)| reason != Reason::Lost);
         for due in due(&view).into_iter().filter(|due| due.target.is_some() && is_certain(due)) {
             let unasked = due.origin.filter(|(_, reason)| *reason != Reason::Asked);
-            if moving.contains_key(&due.id) || unasked.is_some_and(|(origin, _)| !pauses.allow(&due.id, origin, Instant::now())) {
+            if moving.contains_key(&due.id) || unasked.is_some_and(|(origin, _)| !backoff.allow(&due.id, origin, Instant::now())) {
                 continue;
             }
             let (state, node) = (state.clone(), node.clone());
             moving.insert(due.id.clone(), tasks.spawn(async move { attempt(&state, &node, &due).await }).id());
         }
-        let _ = timeout(LOOK_INTERVAL, changes.changed()).await;
+        let _ = timeout(POLL_INTERVAL, changes.changed()).await;
     }
 }
 
@@ -160,7 +160,7 @@ async fn attempt(state: &SharedState, node: &Node, due: &Due) {
             if error.code != "branch_changed" {
                 state.problems.set("move-failed", &due.id, format!("{} cannot be moved, and that is tried again: {error}", due.id));
             }
-            tokio::time::sleep(PAUSE_MIN).await;
+            tokio::time::sleep(DELAY_MIN).await;
         }
     }
 }
@@ -215,15 +215,15 @@ mod tests {
     /// Hazard H-N9.
     #[test]
     fn pauses_double_while_hosts_only_stand_still() {
-        let (mut pauses, mut view, start) = (Pauses::default(), view(1, 3, &[]), Instant::now());
+        let (mut backoff, mut view, start) = (MoveBackoff::default(), view(1, 3, &[]), Instant::now());
         let mut may_move = |view: &View, second: u64| {
             let now = start + Duration::from_secs(second);
-            pauses.observe(view, now);
-            pauses.allow("x", NodeId(2), now)
+            backoff.observe(view, now);
+            backoff.allow("x", NodeId(2), now)
         };
         let moves: Vec<u64> = (0..100).filter(|second| may_move(&view, *second)).collect();
         assert_eq!(moves, [0, 1, 3, 7, 15, 31, 61, 91]);
-        view.reports.entry(NodeId(2)).or_default().life = 1;
+        view.reports.entry(NodeId(2)).or_default().boot_id = 1;
         assert!(may_move(&view, 100), "that node had really died");
     }
 }

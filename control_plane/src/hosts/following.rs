@@ -16,7 +16,7 @@ use crate::{tokens, up};
 /// How often a node decides whether to read. Deciding asks nobody.
 const TICK: Duration = Duration::from_millis(250);
 /// A store that takes longer for the roster counts as away.
-const STORE_PATIENCE: Duration = Duration::from_secs(5);
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The versions of the roster and the catalog that this node has read.
 async fn own_versions(state: &SharedState, node: &Node) -> [u64; 2] {
@@ -94,13 +94,13 @@ async fn read(state: &SharedState, node: &Node, what: Read) -> anyhow::Result<()
             // The node that has put it may not be in control any more.
             state.catalog.refresh().await?;
         } else if what == Read::Everything {
-            bucket::within(store, 2 * STORE_PATIENCE, state.catalog.catch_up()).await??;
+            bucket::within(store, 2 * STORE_TIMEOUT, state.catalog.catch_up()).await??;
         } else if what == Read::BothVersions && state.catalog.exists().await {
-            bucket::within(store, 2 * STORE_PATIENCE, state.catalog.confirm()).await??;
+            bucket::within(store, 2 * STORE_TIMEOUT, state.catalog.confirm()).await??;
         }
         anyhow::Ok(())
     };
-    tokio::try_join!(async { bucket::within(store, STORE_PATIENCE, reading_roster).await? }, reading_catalog).map(drop)
+    tokio::try_join!(async { bucket::within(store, STORE_TIMEOUT, reading_roster).await? }, reading_catalog).map(drop)
 }
 
 /// Puts each roster and catalog that this node reads or writes into its view. Never returns.

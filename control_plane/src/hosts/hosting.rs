@@ -17,7 +17,7 @@ use crate::state::SharedState;
 use crate::{blocking, computes, endpoint_files, local_dirs};
 
 /// Between two looks at whether a compute lives.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Between two questions to its management API.
 const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
 /// A compute that has left so many of them unanswered in a row hangs, and is killed.
@@ -27,7 +27,7 @@ const WITHOUT_PAGES_MAX: u32 = 3;
 /// After so many short lives or failed starts in a row, another node may try.
 const FAILURES_MAX: u32 = 3;
 /// A compute that lived this long was healthy.
-const HEALTHY_LIFE: Duration = Duration::from_secs(30);
+const HEALTHY_UPTIME: Duration = Duration::from_secs(30);
 /// Between two looks for files of endpoints that are not here any more.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -83,7 +83,7 @@ impl Hosted {
 
     async fn run(self, stop: CancellationToken) {
         stop.run_until_cancelled(self.keep_serving()).await;
-        self.report(|report| report.life = None);
+        self.report(|report| report.boot_id = None);
         // A clean stop needs the quorum, and the term that this compute has.
         let is_hopeless = |view: &View| {
             let branch = view.catalog.as_ref().and_then(|catalog| catalog.branch(&self.branch).ok());
@@ -113,12 +113,14 @@ impl Hosted {
             } else {
                 tracing::info!("{} accepts connections", self.id);
                 self.node.problems.clear("start-failed", &self.id);
-                self.report(|report| *report = EndpointReport { life: Some(rand::random()), failure: None, is_failing: false, ..*report });
+                self.report(|report| {
+                    *report = EndpointReport { boot_id: Some(rand::random()), failure: None, is_failing: false, ..*report }
+                });
                 self.watch().await;
-                self.report(|report| report.life = None);
+                self.report(|report| report.boot_id = None);
             }
             // A start that only takes long is no failure.
-            failures = if begun.elapsed() > HEALTHY_LIFE { 0 } else { failures + 1 };
+            failures = if begun.elapsed() > HEALTHY_UPTIME { 0 } else { failures + 1 };
             self.report(|report| report.is_failing = failures >= FAILURES_MAX);
             sleep(Duration::from_secs((1 << failures.min(5)) / 4)).await;
         }
@@ -128,14 +130,14 @@ impl Hosted {
     async fn watch(&self) {
         let ending = async {
             while self.state.processes.is_running(&self.id) {
-                sleep(LOOK_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         let hanging = async {
             let (mut unanswered, mut without_pages) = (0, 0);
             while unanswered < UNANSWERED_MAX {
                 sleep(QUESTION_INTERVAL).await;
-                without_pages = if self.node.view().misses_pageserver(self.node.id()) { without_pages + 1 } else { 0 };
+                without_pages = if self.node.view().cannot_reach_pageserver(self.node.id()) { without_pages + 1 } else { 0 };
                 self.report(|report| report.is_failing = without_pages > WITHOUT_PAGES_MAX);
                 unanswered = if computes::answers(&self.state, &self.id).await { 0 } else { unanswered + 1 };
             }

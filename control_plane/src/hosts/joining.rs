@@ -37,7 +37,7 @@ const PLACE_FILE: &str = "place";
 /// Says which object store was found to be good.
 const PROBED_FILE: &str = "probed";
 /// A node that has started before waits no longer for the object store (hazard H-N13).
-const STORE_PATIENCE: Duration = Duration::from_secs(5);
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node that may run.
 pub struct Joined {
@@ -86,7 +86,7 @@ async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterS
     let bucket = bucket::open(&config.object_store).await?;
     if let Some(copy) = roster_store::read_copy(dir)? {
         let store = RosterStore::resume(bucket, copy, Some(dir));
-        let refreshed = bucket::within(&**store.bucket(), STORE_PATIENCE, store.refresh()).await.map_err(Into::into).flatten();
+        let refreshed = bucket::within(&**store.bucket(), STORE_TIMEOUT, store.refresh()).await.map_err(Into::into).flatten();
         let refreshed = refreshed.inspect_err(|error| tracing::warn!("going on with the nodes known before: {error:#}"));
         return Ok((store, refreshed.is_ok()));
     }
@@ -96,7 +96,7 @@ async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterS
             Err(error) if matches!(error.downcast_ref(), Some(BucketError::Unavailable(_))) => tracing::warn!("waiting: {error:#}"),
             Err(error) => return Err(error),
         }
-        sleep(STORE_PATIENCE).await;
+        sleep(STORE_TIMEOUT).await;
     }
 }
 
@@ -124,13 +124,13 @@ async fn take_number(numbers: &Registration, dir: &Path, name: &str) -> anyhow::
         await_silence(numbers, name).await?;
     }
     let mut verdict = numbers.check().await?;
-    if let Verdict::Stranger { newest } = verdict {
+    if let Verdict::Superseded { newest } = verdict {
         if !has_moved {
             await_silence(numbers, name).await?;
         }
         verdict = numbers.begin_after(newest).await?;
     }
-    ensure!(!matches!(verdict, Verdict::Stranger { .. }), "another copy of the node '{name}' has just started: this one ends");
+    ensure!(!matches!(verdict, Verdict::Superseded { .. }), "another copy of the node '{name}' has just started: this one ends");
     write_private(&dir.join(PLACE_FILE), &place)?;
     Ok(verdict)
 }
@@ -138,9 +138,9 @@ async fn take_number(numbers: &Registration, dir: &Path, name: &str) -> anyhow::
 /// Fails if somebody else takes this node's numbers.
 async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()> {
     let Some(newest) = numbers.newest_number().await? else { return Ok(()) };
-    let patience = WATCH_TIME.as_secs();
-    tracing::warn!("this folder is new, or a copy: looking for {patience} s whether '{name}' runs elsewhere");
-    for _ in 0..patience {
+    let timeout = WATCH_TIME.as_secs();
+    tracing::warn!("this folder is new, or a copy: looking for {timeout} s whether '{name}' runs elsewhere");
+    for _ in 0..timeout {
         sleep(Duration::from_secs(1)).await;
         if numbers.newest_number().await? != Some(newest) {
             bail!("the node '{name}' is running elsewhere, and this is a copy of it: stop that one first, or use 'varve node add'");

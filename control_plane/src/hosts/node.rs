@@ -35,7 +35,7 @@ impl Node {
     /// A node that has heard nobody yet.
     pub fn new(entry: NodeEntry, listen: String, roster: RosterStore, relay: Relay) -> Node {
         let own_id = entry.node_id;
-        let reports = [(own_id, Report { life: rand::random(), ..Report::default() })].into();
+        let reports = [(own_id, Report { boot_id: rand::random(), ..Report::default() })].into();
         let view = watch::Sender::new(View { own_id, roster: roster.get(), catalog: None, reports, majority_since: None });
         Node {
             loopback: Loopback::of(roster.get().tenant_id, own_id),

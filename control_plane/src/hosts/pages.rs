@@ -19,11 +19,11 @@ use crate::state::SharedState;
 use crate::storage_roles::{self, StorageRole};
 
 /// Between two looks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A pageserver that has not answered for so long, or has been without the object store, may do better on another node.
 const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// For a clean stop, after which there is less WAL to read again.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Never returns.
 pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
@@ -33,7 +33,7 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
         let is_ours = storage_roles::has_pageserver(&node.view());
         let is_moved = node.until(|view| (storage_roles::has_pageserver(view) != is_ours).then_some(()));
         let looking = async {
-            let outcome = if is_ours { look_after(&state, &node, was_ours).await } else { give_up(&state, &node).await.map(|()| None) };
+            let outcome = if is_ours { supervise(&state, &node, was_ours).await } else { give_up(&state, &node).await.map(|()| None) };
             let history_seconds = outcome.inspect_err(|error| tracing::warn!("the pageserver: {error}")).ok().flatten();
             if history_seconds.is_some() || node.roster.get().pageserver != Some(node.id()) {
                 answered_at = Instant::now();
@@ -43,12 +43,12 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
         };
         looking.await;
         was_ours = is_ours;
-        let _ = timeout(LOOK_INTERVAL, is_moved).await;
+        let _ = timeout(POLL_INTERVAL, is_moved).await;
     }
 }
 
 /// Returns the window of history of a pageserver that answers and need not be started anew.
-async fn look_after(state: &SharedState, node: &Node, was_ours: bool) -> Result<Option<u64>, ApiError> {
+async fn supervise(state: &SharedState, node: &Node, was_ours: bool) -> Result<Option<u64>, ApiError> {
     if !was_ours {
         tracing::info!("the pageserver is to run here");
         // Supervision would do so too, a little later.
@@ -65,7 +65,7 @@ async fn look_after(state: &SharedState, node: &Node, was_ours: bool) -> Result<
     if node.roster.refresh().await.map_err(internal)?.pageserver == Some(node.id()) {
         tracing::info!(is_fenced, "the pageserver is started anew");
         let processes = state.processes.clone();
-        blocking::run(move || processes.stop(PAGESERVER, STOP_PATIENCE)).await?;
+        blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
     }
     Ok(None)
 }

@@ -23,9 +23,9 @@ use crate::roles::EndpointKind;
 use crate::state::SharedState;
 
 /// Longer than a node waits for a start or a stop itself.
-const PATIENCE: Duration = Duration::from_secs(75);
+const TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a start waits for the last nodes to open the endpoint's port.
-const SPREAD_PATIENCE: Duration = Duration::from_secs(2);
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps this node from moving an endpoint, and from starting or stopping it for somebody else.
 pub async fn lock(state: &SharedState, branch: &str, kind: EndpointKind) -> OwnedMutexGuard<()> {
@@ -57,13 +57,13 @@ pub async fn start(state: &SharedState, node: &Node, name: &str, kind: EndpointK
             return Some(Err(format!("the endpoint of '{name}' was stopped while it started")));
         };
         let report = view.endpoint(branch, kind)?;
-        if report.life.is_some() { Some(Ok(())) } else { report.failure.clone().map(Err) }
+        if report.boot_id.is_some() { Some(Ok(())) } else { report.failure.clone().map(Err) }
     };
-    let outcome = timeout(PATIENCE, node.until(outcome)).await;
+    let outcome = timeout(TIMEOUT, node.until(outcome)).await;
     let outcome = outcome.unwrap_or_else(|_| Err(format!("the endpoint of '{name}' does not start: 'varve status' tells why")));
     outcome.map_err(|reason| ApiError::unavailable("endpoint_start_failed", reason))?;
     let has_spread = |view: &View| view.reports.values().all(|report| report.catalog_version >= version).then_some(());
-    let _ = timeout(SPREAD_PATIENCE, node.until(has_spread)).await;
+    let _ = timeout(SPREAD_TIMEOUT, node.until(has_spread)).await;
     Ok(())
 }
 
@@ -80,7 +80,7 @@ pub async fn stop(state: &SharedState, node: &Node, branch: &Branch, kind: Endpo
         let report = view.reports.get(&node_id);
         report.is_none_or(|report| report.catalog_version >= version && !report.endpoints.contains_key(&id)).then_some(())
     };
-    timeout(PATIENCE, node.until(has_stopped)).await.map_err(|_| {
+    timeout(TIMEOUT, node.until(has_stopped)).await.map_err(|_| {
         let message = format!("{} has not stopped {id} yet: 'varve status' tells why", node.roster.get().name_of(node_id));
         ApiError::unavailable("endpoint_stop_failed", message)
     })?;

@@ -16,12 +16,12 @@ use crate::blocking::internal;
 use crate::hosts::node::Node;
 use crate::hosts::roster::{NodeState, Roster, SAFEKEEPERS_MIN};
 use crate::state::SharedState;
-use crate::{first_data, membership, up};
+use crate::{bootstrap, membership, up};
 
 /// Between two looks.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// After an error.
-const ERROR_PAUSE: Duration = Duration::from_secs(2);
+const ERROR_DELAY: Duration = Duration::from_secs(2);
 const PROBLEM: &str = "quorum-unfinished";
 
 /// Never returns.
@@ -33,10 +33,10 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
             Err(error) => {
                 tracing::warn!("the quorum is not what it should be: {error}");
                 state.problems.set(PROBLEM, "", format!("the quorum is not what it should be, and that is tried again: {error}"));
-                sleep(ERROR_PAUSE).await;
+                sleep(ERROR_DELAY).await;
             }
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -83,7 +83,7 @@ async fn begin(state: &SharedState, node: &Node, members: Vec<Member>) -> Result
     state.catalog.refresh().await?;
     if !state.catalog.exists().await {
         tracing::info!("making the first data");
-        first_data::create(state, members).await?;
+        bootstrap::create(state, members).await?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! How nodes hear of each other: each asks each other one for its [`Report`], again and again, over one connection.
 //!
-//! The question is one byte, and the answer a line of JSON. It comes as soon as there is news, and after [`ANSWER_PAUSE`] without any. So
+//! The question is one byte, and the answer a line of JSON. It comes as soon as there is news, and after [`ANSWER_DELAY`] without any. So
 //! an answer shows that packets pass in both directions.
 
 use std::collections::BTreeMap;
@@ -19,12 +19,12 @@ use crate::hosts::node::Node;
 use crate::hosts::view::Report;
 
 /// Longest pause before an answer.
-const ANSWER_PAUSE: Duration = Duration::from_millis(250);
+const ANSWER_DELAY: Duration = Duration::from_millis(250);
 /// A node that has not answered for so long is missed. It is most of the time that a failover takes; with less, a busy host would lose its
 /// endpoints.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Between two attempts to connect.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Longest report: room for ten thousand endpoints with their errors.
 const REPORT_BYTES_MAX: u64 = 16 << 20;
 
@@ -41,7 +41,7 @@ async fn answer(node: &Node, mut connection: Connection) -> io::Result<()> {
     loop {
         timeout(2 * SILENCE_MAX, connection.read_u8()).await??;
         let news = node.until(|view| (Some(view.own()) != last.as_ref()).then(|| view.own().clone()));
-        last = timeout(ANSWER_PAUSE, news).await.ok().or(last);
+        last = timeout(ANSWER_DELAY, news).await.ok().or(last);
         let mut line = serde_json::to_vec(&last)?;
         line.push(b'\n');
         connection.write_all(&line).await?;
@@ -59,7 +59,7 @@ pub async fn keep_asking(node: Arc<Node>) {
         let peers: BTreeMap<NodeId, Peer> = others.filter_map(|other| Some((other.node_id, other.peer()?))).collect();
         tasks.retain(|id, (peer, _)| peers.get(id) == Some(peer));
         node.change_view(|view| view.reports.retain(|id, _| *id == node.id() || tasks.contains_key(id)));
-        node.report(|report| report.misses.retain(|id| peers.contains_key(id)));
+        node.report(|report| report.unreachable.retain(|id| peers.contains_key(id)));
         for (id, peer) in peers {
             let follow = || AbortOnDropHandle::new(tokio::spawn(follow(node.clone(), id, peer.clone())));
             tasks.entry(id).or_insert_with(|| (peer.clone(), follow()));
@@ -71,29 +71,35 @@ pub async fn keep_asking(node: Arc<Node>) {
 
 async fn follow(node: Arc<Node>, id: NodeId, peer: Peer) {
     let mut deadline = Instant::now() + SILENCE_MAX;
-    let mut is_missed = false;
+    let mut is_unreachable = false;
     loop {
-        let Err(error) = ask(&node, id, &peer, &mut deadline, &mut is_missed).await;
+        let Err(error) = ask(&node, id, &peer, &mut deadline, &mut is_unreachable).await;
         // Its last words may be those of a process that is over.
         node.change_view(|view| _ = view.reports.get_mut(&id).map(|report| report.is_ready = false));
         let now = Instant::now();
-        if now > deadline + ANSWER_PAUSE && !is_missed {
+        if now > deadline + ANSWER_DELAY && !is_unreachable {
             // This process stood still itself: the other one gets a little time to show that it has not.
             deadline = now + SILENCE_MAX / 2;
         } else if now >= deadline {
-            if !std::mem::replace(&mut is_missed, true) {
+            if !std::mem::replace(&mut is_unreachable, true) {
                 tracing::warn!("{} does not answer at {}: {error}", node.roster.get().name_of(id), peer.address);
                 node.change_view(|view| drop(view.reports.remove(&id)));
-                node.report(|report| _ = report.misses.insert(id));
+                node.report(|report| _ = report.unreachable.insert(id));
             }
             deadline = now + SILENCE_MAX;
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
 /// Asks over one connection until that fails. Each answer moves the `deadline` for the next.
-async fn ask(node: &Node, id: NodeId, peer: &Peer, deadline: &mut Instant, is_missed: &mut bool) -> io::Result<std::convert::Infallible> {
+async fn ask(
+    node: &Node,
+    id: NodeId,
+    peer: &Peer,
+    deadline: &mut Instant,
+    is_unreachable: &mut bool,
+) -> io::Result<std::convert::Infallible> {
     let mut connection = BufReader::new(timeout_at(*deadline, node.relay.call(peer, REPORTS)).await??);
     let mut line = Vec::new();
     loop {
@@ -106,12 +112,12 @@ async fn ask(node: &Node, id: NodeId, peer: &Peer, deadline: &mut Instant, is_mi
         timeout_at(*deadline, asking).await??;
         let report: Report = serde_json::from_slice(&line)?;
         *deadline = Instant::now() + SILENCE_MAX;
-        if std::mem::take(is_missed) {
+        if std::mem::take(is_unreachable) {
             tracing::info!("{} answers", node.roster.get().name_of(id));
         }
         node.change_view(|view| {
             view.reports.insert(id, report);
-            view.reports.entry(view.own_id).or_default().misses.remove(&id);
+            view.reports.entry(view.own_id).or_default().unreachable.remove(&id);
         });
     }
 }

@@ -24,13 +24,13 @@ use crate::roles::{EndpointKind, PAGESERVER, safekeeper_id};
 use crate::state::SharedState;
 
 /// How long a client is held while its endpoint starts or moves.
-const CLIENT_PATIENCE: Duration = Duration::from_secs(30);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a role is held while the pageserver starts or moves. A safekeeper that is away is waited for by nobody.
-const PAGESERVER_PATIENCE: Duration = Duration::from_secs(1);
+const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node without a majority ends the sessions of its endpoints after this time: they may be reading the past (hazard H-N19).
 const ALONE_MAX: Duration = Duration::from_secs(10);
 /// Between two attempts to get a port that another program has.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 const PORT_TAKEN: &str = "port-taken";
 
 /// Where all services are. `computes` has the records of this node's endpoints that may be used.
@@ -40,10 +40,10 @@ fn routes(view: &View, loopback: Loopback, sockets: &Sockets, computes: impl Fn(
         Address::Unix(path) => Some(Target::Unix(path)),
     };
     let mut routes = Routes::default();
-    let mut add = |service: String, node_id: NodeId, life: u64, local: Option<Target>| {
+    let mut add = |service: String, node_id: NodeId, boot_id: u64, local: Option<Target>| {
         let remote = || view.roster.node(node_id).filter(|_| view.reports.contains_key(&node_id))?.peer().map(Target::Remote);
         let target = if node_id == view.own_id { local } else { remote() };
-        routes.services.extend(target.map(|target| (service, Route { target, life })));
+        routes.services.extend(target.map(|target| (service, Route { target, boot_id })));
     };
     let mut add_role = |id: &str, node_id: NodeId, local: wire::nodes::Node| {
         add(pg_service(id), node_id, 0, listener(&local.listen_pg));
@@ -59,17 +59,17 @@ fn routes(view: &View, loopback: Loopback, sockets: &Sockets, computes: impl Fn(
         add(api_service(node.node_id), node.node_id, 0, listener(&loopback.api()));
     }
     for (branch, kind) in view.wanted_endpoints() {
-        let life = view.endpoint(branch, kind).and_then(|report| report.life);
-        let (Some(node_id), Some(life)) = (branch.placement(kind).node_id, life) else { continue };
+        let boot_id = view.endpoint(branch, kind).and_then(|report| report.boot_id);
+        let (Some(node_id), Some(boot_id)) = (branch.placement(kind).node_id, boot_id) else { continue };
         let id = kind.process_id(&branch.name);
         let record = if node_id == view.own_id { computes(&id) } else { None };
-        add(socket_service(&id), node_id, life, record.as_ref().map(|record| Target::Unix(record.socket())));
-        add(pg_service(&id), node_id, life, record.map(|record| Target::Tcp(record.listen_pg)));
+        add(socket_service(&id), node_id, boot_id, record.as_ref().map(|record| Target::Unix(record.socket())));
+        add(pg_service(&id), node_id, boot_id, record.map(|record| Target::Tcp(record.listen_pg)));
     }
     // Without anybody in control this node answers itself, so that people can see why.
     routes.aliases.insert(API.into(), api_service(view.controller().unwrap_or(view.own_id)));
     routes.trusted = view.roster.nodes.iter().filter_map(|node| node.key.clone()).collect();
-    routes.lost = view.own().misses.iter().filter_map(|id| view.roster.node(*id)?.key.clone()).collect();
+    routes.lost = view.own().unreachable.iter().filter_map(|id| view.roster.node(*id)?.key.clone()).collect();
     routes
 }
 
@@ -79,38 +79,38 @@ struct Way {
     /// `host:port`; with port 0 the kernel chooses one.
     address: String,
     service: String,
-    patience: Duration,
+    time_limit: Duration,
     /// Varve's own programs send tokens this way, so it has a Unix socket too.
     is_for_roles: bool,
 }
 
 fn inner_way(node: &Node, service: String) -> Way {
-    Way { address: node.loopback.at(0), service, patience: Duration::ZERO, is_for_roles: true }
+    Way { address: node.loopback.at(0), service, time_limit: Duration::ZERO, is_for_roles: true }
 }
 
 /// The ports that should be open.
 fn ways(node: &Node, view: &View) -> BTreeSet<Way> {
     let pageserver = node.loopback.way_to_pageserver();
     let mut ways = BTreeSet::from([
-        Way { address: node.loopback.way_to_api(), service: API.into(), patience: CLIENT_PATIENCE, is_for_roles: true },
-        Way { address: pageserver.listen_pg, service: pg_service(PAGESERVER), patience: PAGESERVER_PATIENCE, is_for_roles: true },
-        Way { address: pageserver.listen_http, service: http_service(PAGESERVER), patience: PAGESERVER_PATIENCE, is_for_roles: true },
+        Way { address: node.loopback.way_to_api(), service: API.into(), time_limit: CLIENT_TIMEOUT, is_for_roles: true },
+        Way { address: pageserver.listen_pg, service: pg_service(PAGESERVER), time_limit: PAGESERVER_TIMEOUT, is_for_roles: true },
+        Way { address: pageserver.listen_http, service: http_service(PAGESERVER), time_limit: PAGESERVER_TIMEOUT, is_for_roles: true },
     ]);
     for other in view.roster.nodes.iter().filter(|other| other.node_id != node.id() && other.key.is_some()) {
         ways.insert(inner_way(node, api_service(other.node_id)));
         let id = safekeeper_id(other.node_id);
         ways.extend([pg_service(&id), http_service(&id)].map(|service| inner_way(node, service)));
     }
-    let mut open = |port: u16, id: &str, patience| {
-        ways.insert(Way { address: with_port(&node.listen, port), service: pg_service(id), patience, is_for_roles: false })
+    let mut open = |port: u16, id: &str, time_limit| {
+        ways.insert(Way { address: with_port(&node.listen, port), service: pg_service(id), time_limit, is_for_roles: false })
     };
     if node.entry.is(NodeRole::Safekeeper) {
         open(node.entry.port + 1, &safekeeper_id(node.id()), Duration::ZERO);
     }
     if node.entry.is(NodeRole::Proxy) {
-        open(POSTGRES_PORT, &EndpointKind::Primary.process_id(MAIN), CLIENT_PATIENCE);
+        open(POSTGRES_PORT, &EndpointKind::Primary.process_id(MAIN), CLIENT_TIMEOUT);
         for (branch, kind) in view.wanted_endpoints().filter(|(branch, kind)| branch.port_of(*kind) != 0) {
-            open(branch.port_of(kind), &kind.process_id(&branch.name), CLIENT_PATIENCE);
+            open(branch.port_of(kind), &kind.process_id(&branch.name), CLIENT_TIMEOUT);
         }
     }
     ways
@@ -144,7 +144,7 @@ impl Routing {
                 Ok(()) => self.node.problems.clear("routes-outdated", ""),
                 Err(error) => _ = self.node.problems.set("routes-outdated", "", format!("its roles do not hear of new nodes: {error:#}")),
             }
-            let _ = timeout(RETRY_PAUSE, changes.changed()).await;
+            let _ = timeout(RETRY_DELAY, changes.changed()).await;
         }
     }
 
@@ -174,7 +174,7 @@ impl Routing {
             match Listener::bind(&way.address, &sockets).await {
                 Ok(listener) => {
                     let address = listener.address().to_owned();
-                    let task = tokio::spawn(self.node.relay.clone().forward(listener, way.service.clone(), way.patience));
+                    let task = tokio::spawn(self.node.relay.clone().forward(listener, way.service.clone(), way.time_limit));
                     self.open.insert(way, (address, AbortOnDropHandle::new(task)));
                 }
                 Err(error) => {

@@ -25,8 +25,8 @@ use crate::tokens;
 
 const NEXT_KEY_FILE: &str = "auth.next";
 /// Longest to wait for the other nodes to accept a new key. One that is later refuses this node's tokens until it has read the roster.
-const SPREAD_PATIENCE: Duration = Duration::from_secs(5);
-const ERROR_PAUSE: Duration = Duration::from_secs(2);
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
+const ERROR_DELAY: Duration = Duration::from_secs(2);
 
 /// Never returns.
 pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
@@ -35,7 +35,7 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
         rosters.mark_unchanged();
         if let Err(error) = exchange(&state.cluster, &node).await {
             node.problems.set("key-not-exchanged", "", format!("its signing key is not exchanged, and that is tried again: {error:#}"));
-            tokio::time::sleep(ERROR_PAUSE).await;
+            tokio::time::sleep(ERROR_DELAY).await;
             continue;
         }
         node.problems.clear("key-not-exchanged", "");
@@ -68,7 +68,7 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
         let is_accepted = node.until(|view| {
             view.reports.iter().all(|(id, report)| *id == node.id() || report.roster_version >= roster.version).then_some(())
         });
-        let _ = timeout(SPREAD_PATIENCE, is_accepted).await;
+        let _ = timeout(SPREAD_TIMEOUT, is_accepted).await;
         std::fs::rename(cluster.dir.join(NEXT_KEY_FILE), cluster.dir.join(KEY_FILE))?;
         sync_dir(&cluster.dir)?;
     }

@@ -53,7 +53,7 @@ pub struct NodeStatus {
 }
 
 /// All nodes. What is wrong with them goes into `findings`.
-pub fn judge_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
+pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
     for node in view.roster.nodes.iter() {
         let name = &node.name;
         let Some(report) = view.reports.get(&node.node_id) else {
@@ -66,8 +66,8 @@ pub fn judge_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
             findings.add(name, "node-missing", "", message);
             continue;
         };
-        for missed in report.misses.iter().filter(|id| view.reports.contains_key(id)) {
-            let other = view.roster.name_of(*missed);
+        for target in report.unreachable.iter().filter(|id| view.reports.contains_key(id)) {
+            let other = view.roster.name_of(*target);
             findings.add(
                 name,
                 "node-cut-off",

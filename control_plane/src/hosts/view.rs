@@ -22,13 +22,15 @@ use crate::roles::EndpointKind;
 #[serde(default)]
 pub struct Report {
     /// Random for each start of the node.
-    pub life: u64,
+    #[serde(rename = "life")]
+    pub boot_id: u64,
     /// The version of the roster whose keys it accepts.
     pub roster_version: u64,
     /// The version of the catalog whose endpoints it runs and leads to.
     pub catalog_version: u64,
     /// The nodes from which it has heard nothing for too long.
-    pub misses: BTreeSet<NodeId>,
+    #[serde(rename = "misses")]
+    pub unreachable: BTreeSet<NodeId>,
     /// Whether it hears a majority of the quorum's nodes.
     pub has_majority: bool,
     /// Whether its last look at the object store succeeded.
@@ -52,7 +54,8 @@ pub struct EndpointReport {
     /// The [placement](crate::branch::Placement::placed_at) for which it runs.
     pub placed_at: u64,
     /// While it accepts connections: a number that is new with each start.
-    pub life: Option<u64>,
+    #[serde(rename = "life")]
+    pub boot_id: Option<u64>,
     /// Why its last start failed, until one succeeds.
     pub failure: Option<String>,
     /// It fails again and again: another node may do better.
@@ -105,18 +108,18 @@ impl View {
         self.is_majority(|id| self.reports.contains_key(&id))
     }
 
-    fn misses(&self, witness: NodeId, missed: NodeId) -> bool {
-        self.reports.get(&witness).is_some_and(|report| report.misses.contains(&missed))
+    fn cannot_reach(&self, witness: NodeId, target: NodeId) -> bool {
+        self.reports.get(&witness).is_some_and(|report| report.unreachable.contains(&target))
     }
 
     /// Whether a node and a majority miss each other. One that is cut off itself misses everybody, and is no majority (hazard H-N9).
     pub fn is_lost(&self, id: NodeId) -> bool {
-        self.is_majority(|other| self.misses(other, id) || self.misses(id, other))
+        self.is_majority(|other| self.cannot_reach(other, id) || self.cannot_reach(id, other))
     }
 
     /// Whether a node misses that of the pageserver.
-    pub fn misses_pageserver(&self, id: NodeId) -> bool {
-        self.roster.pageserver.is_some_and(|owner| self.misses(id, owner))
+    pub fn cannot_reach_pageserver(&self, id: NodeId) -> bool {
+        self.roster.pageserver.is_some_and(|owner| self.cannot_reach(id, owner))
     }
 
     /// The nodes with this role that could take on work now.
@@ -137,7 +140,7 @@ impl View {
 
     /// Whether this node misses another one, or nobody is in control.
     pub fn is_degraded(&self) -> bool {
-        !self.own().misses.is_empty() || self.controller().is_none()
+        !self.own().unreachable.is_empty() || self.controller().is_none()
     }
 
     /// The endpoints that should run.
@@ -155,7 +158,7 @@ impl View {
 
     /// Whether an endpoint accepts connections.
     pub fn is_serving(&self, branch: &Branch, kind: EndpointKind) -> bool {
-        self.endpoint(branch, kind).is_some_and(|report| report.life.is_some())
+        self.endpoint(branch, kind).is_some_and(|report| report.boot_id.is_some())
     }
 
     /// Why something cannot stay on a node, if it cannot.
@@ -197,7 +200,7 @@ impl View {
         let candidates = self.candidates(NodeRole::Compute, branch.placement(kind).node_id).filter(|node| node.has_fuse || !needs_fuse);
         let is_warm = branch.has_standby && kind == EndpointKind::Primary && self.is_serving(branch, EndpointKind::Replica);
         let standby = branch.replica_placement.node_id.filter(|_| is_warm);
-        let rank = |id| (self.misses_pageserver(id), Some(id) != standby, has_branch(id), self.load(id), Reverse(id));
+        let rank = |id| (self.cannot_reach_pageserver(id), Some(id) != standby, has_branch(id), self.load(id), Reverse(id));
         candidates.min_by_key(|node| (node.state, rank(node.node_id))).map(|node| node.node_id)
     }
 }
@@ -212,9 +215,9 @@ pub mod tests {
     pub fn view(own: u32, count: u32, cuts: &[(u32, u32)]) -> View {
         let is_cut = |one, other| cuts.contains(&(one, other)) || cuts.contains(&(other, one));
         let report = |id: u32| {
-            let misses: BTreeSet<NodeId> = (1..=count).filter(|other| is_cut(id, *other)).map(NodeId).collect();
-            let has_majority = 2 * (count - misses.len() as u32) > count;
-            (NodeId(id), Report { misses, has_majority, reaches_store: true, ..Report::default() })
+            let unreachable: BTreeSet<NodeId> = (1..=count).filter(|other| is_cut(id, *other)).map(NodeId).collect();
+            let has_majority = 2 * (count - unreachable.len() as u32) > count;
+            (NodeId(id), Report { unreachable, has_majority, reaches_store: true, ..Report::default() })
         };
         let reports = (1..=count).filter(|id| !is_cut(own, *id)).map(report).collect();
         View { own_id: NodeId(own), roster: Arc::new(roster_of(count)), catalog: None, reports, majority_since: None }

@@ -96,7 +96,7 @@ pub async fn reconcile(backend: &impl Backend, cluster_seconds: u64) -> Result<F
 }
 
 /// Sets the window of the branch `name`, and returns once it counts. Trouble with timelines on which the branch does not stand is no error.
-pub async fn set_window(backend: &impl Backend, name: &str, seconds: Option<u64>, cluster_seconds: u64) -> Result<(), ApiError> {
+pub async fn set_period(backend: &impl Backend, name: &str, seconds: Option<u64>, cluster_seconds: u64) -> Result<(), ApiError> {
     let catalog = backend.catalog().await?;
     let branch = catalog.live_branch(name)?;
     let lineage: BTreeSet<TimelineId> = catalog.branches.lineage(branch).map(|timeline| timeline.timeline_id).collect();

@@ -20,7 +20,7 @@ use crate::catalog::{Catalog, MAIN};
 
 const SEEDS: u64 = 300;
 const OPERATIONS: usize = 60;
-const WINDOWS: [u64; 5] = [1, 10, 100, 1000, 10_000];
+const PERIODS: [u64; 5] = [1, 10, 100, 1000, 10_000];
 
 /// What users know of a branch.
 #[derive(Clone, Debug)]
@@ -133,7 +133,7 @@ impl World {
     }
 
     /// The window that `varve branch list` shows.
-    fn window(&self, branch: &ModelBranch) -> u64 {
+    fn period(&self, branch: &ModelBranch) -> u64 {
         self.get().branches.live(branch.id).unwrap().history_seconds.unwrap_or(self.cluster_seconds.get())
     }
 
@@ -145,7 +145,7 @@ impl World {
     fn check_promises(&self) {
         for (name, branch) in &self.model {
             for id in &branch.own {
-                assert!(self.kept(*id) >= self.window(branch), "'{name}' loses history in {id}");
+                assert!(self.kept(*id) >= self.period(branch), "'{name}' loses history in {id}");
             }
         }
     }
@@ -156,7 +156,7 @@ impl World {
         for branch in self.model.values() {
             for id in &branch.own {
                 let longest = owned.entry(*id).or_default();
-                *longest = self.window(branch).max(*longest);
+                *longest = self.period(branch).max(*longest);
             }
         }
 
@@ -259,13 +259,13 @@ impl World {
         }
     }
 
-    fn set_window(&self, name: &str, seconds: Option<u64>) {
-        if run(reconciler::set_window(self, name, seconds, self.cluster_seconds.get())).is_ok() {
+    fn set_period(&self, name: &str, seconds: Option<u64>) {
+        if run(reconciler::set_period(self, name, seconds, self.cluster_seconds.get())).is_ok() {
             assert_eq!(self.branch(name).history_seconds, seconds);
         }
     }
 
-    async fn set_cluster_window(&self, seconds: u64) -> Result<(), ApiError> {
+    async fn set_cluster_period(&self, seconds: u64) -> Result<(), ApiError> {
         reconciler::extend_for_cluster(self, self.cluster_seconds.get(), seconds).await?;
         self.request(|| self.cluster_seconds.set(seconds))?;
         reconciler::reconcile(self, seconds).await.map(drop)
@@ -273,24 +273,24 @@ impl World {
 
     fn random_operation(&mut self, new_name: &str, random: &mut StdRng) {
         let name = self.model.keys().nth(random.random_range(0..self.model.len())).unwrap().clone();
-        let seconds = *WINDOWS.choose(random).unwrap();
-        let window = random.random_bool(0.7).then_some(seconds);
+        let seconds = *PERIODS.choose(random).unwrap();
+        let period = random.random_bool(0.7).then_some(seconds);
         let keep_as = random.random_bool(0.5).then_some(new_name);
         let lsn = self.moment(&name, random);
         let parent = self.get().branches.parent(&self.branch(&name)).map(|parent| parent.name.clone());
 
         self.steps_left.set(if random.random_bool(0.4) { random.random_range(0..12) } else { usize::MAX });
         match (random.random_range(0..12), parent) {
-            (0 | 1, _) => self.create(new_name, &name, lsn, window),
+            (0 | 1, _) => self.create(new_name, &name, lsn, period),
             (2..=4, _) => self.switch(&name, &name, lsn, keep_as),
             (5, Some(parent)) => {
                 let now = self.now();
                 self.switch(&name, &parent, now, keep_as);
             }
             (6 | 7, _) if name != MAIN => self.delete(&name),
-            (8, _) => drop(run(self.set_cluster_window(seconds))),
+            (8, _) => drop(run(self.set_cluster_period(seconds))),
             (9, _) => drop(run(reconciler::reconcile(self, self.cluster_seconds.get()))),
-            _ => self.set_window(&name, window),
+            _ => self.set_period(&name, period),
         }
         self.check_promises();
     }
@@ -358,10 +358,10 @@ fn a_damaged_branch_allows_a_shorter_window_of_the_cluster_and_is_named_when_it_
     let now = world.now();
     world.create("dev", MAIN, now, None);
     world.damaged = Some(world.branch("dev").timeline_id);
-    assert!(run(reconciler::set_window(&world, "dev", Some(1000), 100)).is_err());
+    assert!(run(reconciler::set_period(&world, "dev", Some(1000), 100)).is_err());
 
-    run(world.set_cluster_window(10)).unwrap();
-    assert!(run(world.set_cluster_window(1000)).unwrap_err().message.contains("'dev'"));
+    run(world.set_cluster_period(10)).unwrap();
+    assert!(run(world.set_cluster_period(1000)).unwrap_err().message.contains("'dev'"));
 
     world.damaged = None;
     world.check_settled();
@@ -373,11 +373,11 @@ fn a_short_window_that_arrives_after_a_long_one_is_refused() {
     let world = World::new();
     world.cluster_seconds.set(1);
     world.unanswered.set(Some(0));
-    assert!(run(reconciler::set_window(&world, MAIN, Some(1), 1)).is_err());
+    assert!(run(reconciler::set_period(&world, MAIN, Some(1), 1)).is_err());
     let late_version = world.get().version;
 
     world.unanswered.set(None);
-    run(reconciler::set_window(&world, MAIN, Some(1000), 1)).unwrap();
+    run(reconciler::set_period(&world, MAIN, Some(1000), 1)).unwrap();
 
     let late = world.set_retention(world.branch(MAIN).timeline_id, Retention { seconds: Some(1) }, late_version);
     assert_eq!(run(late).unwrap_err().code, "old_catalog");

@@ -18,7 +18,7 @@
 //! ```
 //! Only committed WAL comes here, so all members of a quorum have the same to give, and it does not matter which of them does.
 //!
-//! From the bottom up: `error`, `folder`, `object` (names and compression), `segments`, `pieces`, `window` (expiry and size), `read`,
+//! From the bottom up: `error`, `folder`, `object` (names and compression), `segments`, `pieces`, `retention` (expiry and size), `read`,
 //! `verify`, `restore` (files for stock Postgres).
 
 mod error;
@@ -27,11 +27,11 @@ mod object;
 mod pieces;
 mod read;
 mod restore;
+mod retention;
 mod segments;
 #[cfg(test)]
 mod tests;
 mod verify;
-mod window;
 
 pub use error::ArchiveError;
 pub use folder::Archive;

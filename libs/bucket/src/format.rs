@@ -13,7 +13,7 @@ use crate::{Bucket, BucketError};
 /// The newest format that this program knows, and the one that it writes.
 const FORMAT: u64 = 2;
 /// Longest that [`check_if_reachable`] waits.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Refuses the cluster in the folder `tenant` if a newer program has marked it.
 pub async fn check(bucket: &dyn Bucket, tenant: &str) -> Result<(), BucketError> {
@@ -23,7 +23,7 @@ pub async fn check(bucket: &dyn Bucket, tenant: &str) -> Result<(), BucketError>
 /// As [`check`], for a role that can work without the object store at `url`: one that cannot be asked is no error.
 pub async fn check_if_reachable(url: &str, tenant: &str) -> Result<(), BucketError> {
     let reading = async { read(&*crate::open(url).await?, tenant).await };
-    match tokio::time::timeout(PATIENCE, reading).await {
+    match tokio::time::timeout(TIMEOUT, reading).await {
         Ok(Ok(format)) => refuse_newer(format),
         Ok(Err(_)) | Err(_) => Ok(()),
     }

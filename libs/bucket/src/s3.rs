@@ -36,7 +36,7 @@ const KEYS_PER_DELETE: usize = 1000;
 const DELETES_AT_ONCE: usize = 8;
 /// Some stores take one write a second for each key (Cloudflare R2), and answer 429 to more. A write waits this long, and up to half as
 /// long again so that contenders part.
-const THROTTLED_PAUSE: Duration = Duration::from_secs(1);
+const THROTTLED_DELAY: Duration = Duration::from_secs(1);
 /// How often a write waits so. Enough for the nodes of a cluster, or the probe's writers, to have a second each.
 const THROTTLED_RETRIES: usize = 10;
 
@@ -57,7 +57,7 @@ impl S3 {
         // do.
         let region = RegionProviderChain::first_try(EnvironmentVariableRegionProvider::new());
         let region = region.or_else(ProfileFileRegionProvider::new()).or_else(Region::new("us-east-1"));
-        let settings = aws_config::from_env().http_client(http::client(http::PATIENCE)).region(region).load().await;
+        let settings = aws_config::from_env().http_client(http::client(http::TIMEOUT)).region(region).load().await;
         // Asked for now, so that "none" is an answer to whoever starts Varve and not a failure of its first request.
         if let Some(credentials) = settings.credentials_provider() {
             credentials.provide_credentials().await.map_err(|error| errors::of_credentials(&format!("s3://{place}"), &error))?;
@@ -192,7 +192,7 @@ where
             Err(error) if has_status(&error, 429) && retries < THROTTLED_RETRIES => retries += 1,
             outcome => return outcome,
         }
-        tokio::time::sleep(THROTTLED_PAUSE.mul_f64(1.0 + rand::random::<f64>() / 2.0)).await;
+        tokio::time::sleep(THROTTLED_DELAY.mul_f64(1.0 + rand::random::<f64>() / 2.0)).await;
     }
 }
 

@@ -103,10 +103,10 @@ impl Weed {
     }
 }
 
-/// The objects below `prefix` in [`BUCKET`] of the S3 server at `url`, which is given up when nothing moves for `patience`.
-pub fn server_at(url: &str, prefix: &str, patience: Duration) -> S3 {
+/// The objects below `prefix` in [`BUCKET`] of the S3 server at `url`, which is given up when nothing moves for `timeout`.
+pub fn server_at(url: &str, prefix: &str, timeout: Duration) -> S3 {
     let credentials = SharedCredentialsProvider::new(Credentials::new(KEY, SECRET, None, None, "test"));
     let settings = SdkConfig::builder().behavior_version(BehaviorVersion::latest()).region(Region::new("us-east-1")).endpoint_url(url);
-    let settings = settings.credentials_provider(credentials).http_client(crate::s3::http::client(patience)).build();
+    let settings = settings.credentials_provider(credentials).http_client(crate::s3::http::client(timeout)).build();
     S3::new(&format!("{BUCKET}/{prefix}"), &settings).unwrap_or_else(|error| panic!("{error}"))
 }

@@ -111,11 +111,11 @@ async fn receive(stream: &mut BufReader<TcpStream>, line: Line, broken: &Mutex<u
 #[tokio::test]
 async fn an_upload_may_take_as_long_as_it_moves() {
     let (url, heads) = serve(Line { bytes_per_second: 2 << 20, ..FAST }, |_| String::new()).await;
-    let patience = Duration::from_millis(1500);
+    let timeout = Duration::from_millis(1500);
     let begun = Instant::now();
-    let put = server_at(&url, "slow", patience).put_if_absent("layer", vec![7; 12 << 20].into()).await;
+    let put = server_at(&url, "slow", timeout).put_if_absent("layer", vec![7; 12 << 20].into()).await;
     assert_eq!(put, Ok(Put::Created));
-    assert!(begun.elapsed() > 3 * patience, "it was too fast to show anything");
+    assert!(begun.elapsed() > 3 * timeout, "it was too fast to show anything");
     assert_eq!(heads.lock().len(), 1, "at the first attempt");
 }
 

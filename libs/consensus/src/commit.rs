@@ -11,10 +11,10 @@ use crate::{Configuration, Member, PeerState, Standing};
 /// How far the log of a term's leader is committed; `None` if that is not known yet. `flushed` says how much of it each member has on disk,
 /// by what that member acknowledged in this term.
 ///
-/// Nothing counts before a majority has reached `reign_start`, where the leader's own WAL begins. Until then that majority has only WAL of
+/// Nothing counts before a majority has reached `term_start_lsn`, where the leader's own WAL begins. Until then that majority has only WAL of
 /// an older leader, and a log whose last term is newer than that could still win an election and replace it.
-pub fn commit_lsn_of_leader(configuration: &Configuration, reign_start: Lsn, flushed: impl Fn(Member) -> Option<Lsn>) -> Option<Lsn> {
-    configuration.reached_by_majority(flushed).filter(|reached| *reached >= reign_start)
+pub fn commit_lsn_of_leader(configuration: &Configuration, term_start_lsn: Lsn, flushed: impl Fn(Member) -> Option<Lsn>) -> Option<Lsn> {
+    configuration.reached_by_majority(flushed).filter(|reached| *reached >= term_start_lsn)
 }
 
 /// How far the log that ended in `term` is committed, although nobody leads who could say so (hazard H-D18); `None` if that cannot be told.

@@ -10,7 +10,7 @@ pub const HISTORY_LEN_MAX: usize = 1024;
 
 /// The part of a log that one term wrote: from `start_lsn` to the start of the next, or to the log's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Reign {
+pub struct TermStart {
     /// The term that wrote it.
     pub term: Term,
     /// Where it begins.
@@ -30,7 +30,7 @@ pub struct Committed {
 ///
 /// A member's history may name reigns past the end of its WAL: it has accepted a leader's log whose bytes are still to come.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct History(Vec<Reign>);
+pub struct History(Vec<TermStart>);
 
 /// A list of reigns that no log has.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,61 +46,61 @@ pub enum HistoryError {
 impl History {
     /// The history of a timeline that nobody has written yet.
     pub fn new(start_lsn: Lsn) -> History {
-        History(vec![Reign { term: Term(0), start_lsn }])
+        History(vec![TermStart { term: Term(0), start_lsn }])
     }
 
-    /// The history that consists of `reigns`; an error if they are too many or out of order.
-    pub fn from_reigns(reigns: Vec<Reign>) -> Result<History, HistoryError> {
-        if !(1..=HISTORY_LEN_MAX).contains(&reigns.len()) {
-            return Err(HistoryError::Length(reigns.len()));
+    /// The history that consists of `term_starts`; an error if they are too many or out of order.
+    pub fn from_term_starts(term_starts: Vec<TermStart>) -> Result<History, HistoryError> {
+        if !(1..=HISTORY_LEN_MAX).contains(&term_starts.len()) {
+            return Err(HistoryError::Length(term_starts.len()));
         }
-        match reigns.windows(2).position(|pair| pair[0].term >= pair[1].term || pair[0].start_lsn > pair[1].start_lsn) {
+        match term_starts.windows(2).position(|pair| pair[0].term >= pair[1].term || pair[0].start_lsn > pair[1].start_lsn) {
             Some(at) => Err(HistoryError::Order(at)),
-            None => Ok(History(reigns)),
+            None => Ok(History(term_starts)),
         }
     }
 
     /// All reigns, oldest first.
-    pub fn reigns(&self) -> &[Reign] {
+    pub fn term_starts(&self) -> &[TermStart] {
         &self.0
     }
 
     /// The newest reign.
-    pub fn newest(&self) -> Reign {
+    pub fn newest(&self) -> TermStart {
         self.0.last().copied().unwrap_or_else(|| unreachable!("a history has a reign"))
     }
 
     /// The term of the newest WAL in a log that ends at `flush_lsn`. A reign that begins right there counts: its leader's log is complete
     /// up to its own beginning. Zero if the history begins later.
     pub fn last_log_term(&self, flush_lsn: Lsn) -> Term {
-        self.0.iter().rev().find(|reign| reign.start_lsn <= flush_lsn).map_or(Term(0), |reign| reign.term)
+        self.0.iter().rev().find(|term_start| term_start.start_lsn <= flush_lsn).map_or(Term(0), |term_start| term_start.term)
     }
 
     /// Whether the log that ends at `end` holds what is known to be committed. Its length alone says nothing: a deposed leader may have
     /// written a longer one (hazard H-N3).
     pub fn contains_committed(&self, end: Lsn, committed: Committed) -> bool {
         // The oldest reigns may have been dropped; whoever has the newer ones has those, too.
-        let last_reign = self.0.iter().rev().find(|reign| reign.start_lsn < committed.lsn);
-        committed.lsn <= end && last_reign.is_none_or(|reign| reign.term == committed.term)
+        let last_term_start = self.0.iter().rev().find(|term_start| term_start.start_lsn < committed.lsn);
+        committed.lsn <= end && last_term_start.is_none_or(|term_start| term_start.term == committed.term)
     }
 
     /// The history of a new leader whose log is ours up to `end`.
     pub fn succeeded_by(&self, term: Term, end: Lsn) -> History {
-        let mut reigns: Vec<Reign> = self.0.iter().copied().filter(|reign| reign.start_lsn <= end).collect();
-        assert!(reigns.last().is_none_or(|reign| reign.term < term), "term {term} after {reigns:?}");
-        reigns.push(Reign { term, start_lsn: end });
-        let surplus = reigns.len().saturating_sub(HISTORY_LEN_MAX);
-        History(reigns.split_off(surplus))
+        let mut term_starts: Vec<TermStart> = self.0.iter().copied().filter(|term_start| term_start.start_lsn <= end).collect();
+        assert!(term_starts.last().is_none_or(|term_start| term_start.term < term), "term {term} after {term_starts:?}");
+        term_starts.push(TermStart { term, start_lsn: end });
+        let surplus = term_starts.len().saturating_sub(HISTORY_LEN_MAX);
+        History(term_starts.split_off(surplus))
     }
 
     /// How far our log, which ends at `flush_lsn`, is also `leader`'s; `None` if the histories share no reign.
     pub fn common_end(&self, flush_lsn: Lsn, leader: &History) -> Option<Lsn> {
         let end_of = |history: &History, index: usize| history.0.get(index + 1).map_or(Lsn::MAX, |next| next.start_lsn);
-        let newest_common_reign = self.0.iter().enumerate().rev().find_map(|(our_index, reign)| {
-            let their_index = leader.0.binary_search_by_key(&reign.term, |other| other.term).ok()?;
-            (leader.0[their_index] == *reign).then_some((our_index, their_index))
+        let newest_common_term = self.0.iter().enumerate().rev().find_map(|(our_index, term_start)| {
+            let their_index = leader.0.binary_search_by_key(&term_start.term, |other| other.term).ok()?;
+            (leader.0[their_index] == *term_start).then_some((our_index, their_index))
         });
-        let (our_index, their_index) = newest_common_reign?;
+        let (our_index, their_index) = newest_common_term?;
         Some(flush_lsn.min(end_of(self, our_index)).min(end_of(leader, their_index)))
     }
 }
@@ -109,8 +109,9 @@ impl History {
 mod tests {
     use super::*;
 
-    fn history(reigns: &[(u64, u64)]) -> History {
-        History::from_reigns(reigns.iter().map(|(term, start)| Reign { term: Term(*term), start_lsn: Lsn(*start) }).collect()).unwrap()
+    fn history(term_starts: &[(u64, u64)]) -> History {
+        History::from_term_starts(term_starts.iter().map(|(term, start)| TermStart { term: Term(*term), start_lsn: Lsn(*start) }).collect())
+            .unwrap()
     }
 
     #[test]
@@ -151,15 +152,15 @@ mod tests {
         for term in 1..3000 {
             log = log.succeeded_by(Term(term), Lsn(8 * term));
         }
-        assert_eq!(log.reigns().len(), HISTORY_LEN_MAX);
-        assert_eq!(log.newest(), Reign { term: Term(2999), start_lsn: Lsn(8 * 2999) });
+        assert_eq!(log.term_starts().len(), HISTORY_LEN_MAX);
+        assert_eq!(log.newest(), TermStart { term: Term(2999), start_lsn: Lsn(8 * 2999) });
     }
 
     #[test]
     fn disorder_is_refused() {
-        let reign = |term, start| Reign { term: Term(term), start_lsn: Lsn(start) };
-        assert_eq!(History::from_reigns(vec![]), Err(HistoryError::Length(0)));
-        assert_eq!(History::from_reigns(vec![reign(1, 8), reign(1, 9)]), Err(HistoryError::Order(0)));
-        assert_eq!(History::from_reigns(vec![reign(1, 8), reign(2, 16), reign(3, 8)]), Err(HistoryError::Order(1)));
+        let term_start = |term, start| TermStart { term: Term(term), start_lsn: Lsn(start) };
+        assert_eq!(History::from_term_starts(vec![]), Err(HistoryError::Length(0)));
+        assert_eq!(History::from_term_starts(vec![term_start(1, 8), term_start(1, 9)]), Err(HistoryError::Order(0)));
+        assert_eq!(History::from_term_starts(vec![term_start(1, 8), term_start(2, 16), term_start(3, 8)]), Err(HistoryError::Order(1)));
     }
 }

@@ -55,7 +55,7 @@ mod proposer;
 
 pub use acceptor::{Acceptor, Change, Effect, Event, Saved, WriteId};
 pub use commit::{commit_lsn_of_leader, commit_lsn_without_leader};
-pub use history::{Committed, HISTORY_LEN_MAX, History, HistoryError, Reign};
+pub use history::{Committed, HISTORY_LEN_MAX, History, HistoryError, TermStart};
 pub use invariants::{invariant_committed_is_kept, invariant_committed_logs_agree, invariant_one_leader_per_term};
 pub use membership::{Configuration, ConfigurationError, MEMBERS_MAX, Member, NotYet, Report, check_handover};
 pub use messages::{PeerState, Refusal, Reply, Request, Standing, State};

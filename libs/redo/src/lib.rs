@@ -22,11 +22,11 @@ mod gist;
 mod hash;
 mod heap;
 mod heap2;
-pub mod judge;
 pub mod page;
 mod prune;
 mod sequence;
 mod spgist;
+pub mod verify;
 pub mod visibility_map;
 mod xlog;
 

@@ -35,7 +35,7 @@ pub use routes::{Peer, Route, Routes, Target};
 pub use tls::{Identity, PublicKey};
 
 /// Longest that connecting to another node may take, and that a caller may take to show its key and name a service.
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Callers whose key is not known yet. Further ones wait in the kernel's queue, so that strangers take no more than some 10 MB.
 const HANDSHAKES_MAX: usize = 256;
 /// Connections of one port: more than any Postgres takes, and few enough to leave descriptors for the other ports.
@@ -45,7 +45,7 @@ const NAME_LEN_MAX: usize = 255;
 /// What is copied in one go in each direction: two records of TLS.
 const BUFFER_BYTES: usize = 32 << 10;
 /// Before a service that did not take a connection is tried again, and after a listener ran out of file descriptors.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 const ACCEPTED: u8 = b'+';
 
 /// A connection to a service, wherever that is.
@@ -99,7 +99,7 @@ impl Relay {
                 other => Err(io::Error::other(format!("it answers '{}'", other.escape_ascii()))),
             }
         };
-        timeout(HANDSHAKE_PATIENCE, calling).await?
+        timeout(HANDSHAKE_TIMEOUT, calling).await?
     }
 
     async fn open(&self, service: &str, target: &Target) -> io::Result<Connection> {
@@ -116,30 +116,30 @@ impl Relay {
         let _ = self.routes.subscribe().wait_for(|routes| !holds(routes)).await;
     }
 
-    /// Leads every connection of `listener` to a service. While that has no route, or does not answer, a client is held for `patience`.
+    /// Leads every connection of `listener` to a service. While that has no route, or does not answer, a client is held for `time_limit`.
     /// Never returns.
-    pub async fn forward(self, listener: Listener, service: String, patience: Duration) {
+    pub async fn forward(self, listener: Listener, service: String, time_limit: Duration) {
         let mut listener = listener.for_relay();
         let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
         // The semaphore is never closed.
         while let Ok(turn) = clients.clone().acquire_owned().await {
             // Logging in is the service's business.
             let client = listener.accept().await.socket;
-            let carrying = self.clone().carry(Box::new(client), service.clone(), patience);
+            let carrying = self.clone().carry(Box::new(client), service.clone(), time_limit);
             tokio::spawn(carrying.map(|()| drop(turn)));
         }
     }
 
     /// As [`Relay::forward`], for clients on this machine. Returns when the listener fails.
-    pub async fn forward_socket(self, listener: UnixListener, service: String, patience: Duration) {
+    pub async fn forward_socket(self, listener: UnixListener, service: String, time_limit: Duration) {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(self.clone().carry(Box::new(client), service.clone(), patience));
+            tokio::spawn(self.clone().carry(Box::new(client), service.clone(), time_limit));
         }
     }
 
     /// Nothing is read from the client before the service has taken the connection: so another attempt repeats no byte.
-    async fn carry(self, client: Connection, service: String, patience: Duration) {
-        let deadline = Instant::now() + patience;
+    async fn carry(self, client: Connection, service: String, time_limit: Duration) {
+        let deadline = Instant::now() + time_limit;
         loop {
             let mut changes = self.routes.subscribe();
             let found = changes.borrow_and_update().find(&service);
@@ -153,7 +153,7 @@ impl Relay {
                     Ok(server) => return copy_until(client, server, self.as_long_as(is_current)).await,
                     Err(error) => tracing::debug!(service, %error, "not reached"),
                 }
-                sleep(RETRY_PAUSE.min(patience)).await;
+                sleep(RETRY_DELAY.min(time_limit)).await;
             } else {
                 let _ = timeout_at(deadline, changes.changed()).await;
             }
@@ -171,7 +171,7 @@ impl Relay {
             let stream = accept(&listener).await;
             let (relay, handler) = (self.clone(), handler.clone());
             tokio::spawn(async move {
-                let greeted = timeout(HANDSHAKE_PATIENCE, relay.greet(stream)).await.map_err(io::Error::from).flatten();
+                let greeted = timeout(HANDSHAKE_TIMEOUT, relay.greet(stream)).await.map_err(io::Error::from).flatten();
                 drop(turn);
                 let served = match greeted {
                     Ok((caller, key, service)) if service == own_service => relay.serve_own(caller, &key, &handler).await,
@@ -254,6 +254,6 @@ async fn accept(listener: &TcpListener) -> TcpStream {
             Ok(stream) => return stream,
             Err(error) => tracing::warn!(%error, "cannot accept a connection"),
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }

@@ -31,12 +31,12 @@ pub struct Route {
     /// Where it listens.
     pub target: Target,
     /// Tells one life of the service from the next at the same place: connections to the earlier one end.
-    pub life: u64,
+    pub boot_id: u64,
 }
 
 impl From<Target> for Route {
     fn from(target: Target) -> Route {
-        Route { target, life: 0 }
+        Route { target, boot_id: 0 }
     }
 }
 

@@ -42,10 +42,10 @@ async fn server_for(caller: &Relay) -> (Relay, Routes, Peer) {
     (relay, routes, peer)
 }
 
-async fn client_of(relay: &Relay, patience: Duration) -> TcpStream {
+async fn client_of(relay: &Relay, timeout: Duration) -> TcpStream {
     let listener = Listener::bind("127.0.0.1:0", &Sockets::default()).await.expect("a port");
     let address = listener.address().to_owned();
-    tokio::spawn(relay.clone().forward(listener, SERVICE.into(), patience));
+    tokio::spawn(relay.clone().forward(listener, SERVICE.into(), timeout));
     TcpStream::connect(address).await.expect("a connection")
 }
 
@@ -124,7 +124,7 @@ async fn a_connection_ends_with_its_route_or_with_the_trust_in_its_caller() {
         let mut client = client_of(&caller, Duration::ZERO).await;
         assert!(is_echoed(&mut client).await);
         match case {
-            0 => caller.set_routes(routes_to(Route { target: Target::Remote(peer), life: 1 })),
+            0 => caller.set_routes(routes_to(Route { target: Target::Remote(peer), boot_id: 1 })),
             1 => server.set_routes(Routes { trusted: [].into(), ..routes }),
             2 => server.set_routes(Routes { lost: routes.trusted.clone(), ..routes }),
             _ => server.set_routes(Routes { services: [].into(), ..routes }),

@@ -29,7 +29,7 @@
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use consensus::{Configuration, History, Member, Refusal, Reign, Reply, Request, Standing, State};
+use consensus::{Configuration, History, Member, Refusal, Reply, Request, Standing, State, TermStart};
 use types::{Generation, Incarnation, Lsn, NodeId, Term};
 
 use crate::replication::HotStandbyFeedback;
@@ -172,15 +172,15 @@ fn get_history(input: &mut Bytes) -> Decoded<History> {
     if input.len() < count.saturating_mul(16) {
         return Err(malformed("it ends early"));
     }
-    let reigns = (0..count).map(|_| Reign { term: Term(input.get_u64()), start_lsn: Lsn(input.get_u64()) }).collect();
-    History::from_reigns(reigns).map_err(|error| malformed(error.to_string()))
+    let term_starts = (0..count).map(|_| TermStart { term: Term(input.get_u64()), start_lsn: Lsn(input.get_u64()) }).collect();
+    History::from_term_starts(term_starts).map_err(|error| malformed(error.to_string()))
 }
 
 fn put_history(out: &mut BytesMut, history: &History) {
-    out.put_u32(history.reigns().len() as u32);
-    for reign in history.reigns() {
-        out.put_u64(reign.term.0);
-        out.put_u64(reign.start_lsn.0);
+    out.put_u32(history.term_starts().len() as u32);
+    for term_start in history.term_starts() {
+        out.put_u64(term_start.term.0);
+        out.put_u64(term_start.start_lsn.0);
     }
 }
 

@@ -20,7 +20,7 @@ const CANCEL_REQUEST: u32 = 80_877_102;
 
 /// Time that a client has for its token, once connected. Honest ones need some milliseconds, and a busy machine is no reason to turn them
 /// away.
-const AUTHENTICATION_PATIENCE: Duration = Duration::from_secs(20);
+const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Column types that our answers use, by Postgres's oid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,10 +133,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     /// A failure has been reported to the client when this returns. Until the token is known to be good, the client gets little time and
     /// memory.
     pub async fn accept(stream: S, verifier: &Verifier) -> Result<Option<(Server<S>, Startup)>, WireError> {
-        let late = |_| WireError::protocol(format!("no token after {} seconds", AUTHENTICATION_PATIENCE.as_secs()));
+        let late = |_| WireError::protocol(format!("no token after {} seconds", AUTHENTICATION_TIMEOUT.as_secs()));
         let (reader, writer) = tokio::io::split(stream);
         let mut server = Server { reader: MessageReader::unauthenticated(reader), writer: MessageWriter::new(writer) };
-        let startup = timeout(AUTHENTICATION_PATIENCE, server.start_up(verifier)).await.map_err(late).flatten();
+        let startup = timeout(AUTHENTICATION_TIMEOUT, server.start_up(verifier)).await.map_err(late).flatten();
         match startup {
             Ok(startup) => {
                 server.reader.allow_long_messages();
@@ -145,7 +145,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
             Err(error) => {
                 let code = if matches!(error, WireError::Auth(_)) { "28P01" } else { "08P01" };
                 // The peer may be gone, or not listen; the first error is the one to report.
-                let _ = timeout(AUTHENTICATION_PATIENCE, server.fatal(code, &error.to_string())).await;
+                let _ = timeout(AUTHENTICATION_TIMEOUT, server.fatal(code, &error.to_string())).await;
                 Err(error)
             }
         }

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 /// `TCP_RTO_MAX_MS` (linux/tcp.h), since Linux 6.15.
 const TCP_RTO_MAX_MS: libc::c_int = 44;
 /// Longest pause before a retransmission, in milliseconds: the least that Linux allows.
-const RETRANSMISSION_PAUSE_MAX: libc::c_int = 1000;
+const RETRANSMISSION_DELAY_MAX: libc::c_int = 1000;
 /// The connection ends when the peer has acknowledged nothing for so many milliseconds. By default Linux tries for a quarter of an hour.
 const UNACKNOWLEDGED_MAX: libc::c_int = 30_000;
 
@@ -22,7 +22,7 @@ pub fn make_responsive(stream: &TcpStream) -> io::Result<()> {
     }
     set(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, UNACKNOWLEDGED_MAX)?;
     // Older kernels do not know this option, and keep their default.
-    let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_PAUSE_MAX);
+    let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_DELAY_MAX);
     Ok(())
 }
 
@@ -34,7 +34,7 @@ pub fn make_relayed(stream: &TcpStream) -> io::Result<()> {
     for (option, value) in [(libc::TCP_KEEPIDLE, 60), (libc::TCP_KEEPINTVL, 10), (libc::TCP_KEEPCNT, 6)] {
         set(stream, libc::IPPROTO_TCP, option, value)?;
     }
-    let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_PAUSE_MAX);
+    let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_DELAY_MAX);
     Ok(())
 }
 

@@ -18,8 +18,8 @@ use std::collections::BTreeSet;
 use tokio::time::Instant;
 
 use crate::StorageError;
+use crate::key_lsn::KeyLsn;
 use crate::layer_meta::LayerName;
-use crate::place::Place;
 use crate::retention::Retention;
 use crate::timeline::Timeline;
 use crate::timeline::whole::WholeValues;
@@ -63,7 +63,7 @@ impl Timeline {
         };
         if let Some(merge) = planner.for_garbage(survey) {
             let written = self.merge(&merge, sizes).await?;
-            if let Merge::Cell { .. } = merge {
+            if let Merge::Partition { .. } = merge {
                 survey.rewritten.extend(written);
             }
             return Ok(());
@@ -98,12 +98,12 @@ impl Timeline {
     async fn survey(&self, tree: &Tree, retention: Retention) -> Result<Survey, StorageError> {
         let mut whole_values = WholeValues::new(self, &retention, None);
         let mut ended = BTreeSet::new();
-        let mut samples = plan::sorted_samples(tree, tree.runs_in(&Place::ALL));
-        samples.retain(|(place, _)| place.lsn() <= retention.cutoff);
-        for (place, _) in samples {
-            let (Some(key), Some(reader)) = (place.key(), retention.first_reader(place.lsn())) else { continue };
-            if prune::unless_damaged(whole_values.floor(&key, reader).await)?.is_some_and(|floor| place.lsn() <= floor) {
-                ended.insert(place);
+        let mut samples = plan::sorted_samples(tree, tree.runs_in(&KeyLsn::ALL));
+        samples.retain(|(key_lsn, _)| key_lsn.lsn() <= retention.cutoff);
+        for (key_lsn, _) in samples {
+            let (Some(key), Some(reader)) = (key_lsn.key(), retention.first_reader(key_lsn.lsn())) else { continue };
+            if prune::unless_damaged(whole_values.floor(&key, reader).await)?.is_some_and(|floor| key_lsn.lsn() <= floor) {
+                ended.insert(key_lsn);
             }
         }
         Ok(Survey { retention, ended, rewritten: BTreeSet::new() })
@@ -117,9 +117,9 @@ impl Timeline {
         let retention = self.state().retention();
         let files = self.files();
         let rewrite = Rewrite {
-            inputs: merge.inputs(&files.tree).into_iter().map(|run| files.open(run, &Place::ALL)).collect(),
+            inputs: merge.inputs(&files.tree).into_iter().map(|run| files.open(run, &KeyLsn::ALL)).collect(),
             retention: &retention,
-            oldest_from: if let Merge::Cell { span, kept: 0 } = merge { Some(span.start) } else { None },
+            oldest_from: if let Merge::Partition { span, kept: 0 } = merge { Some(span.start) } else { None },
             inherited: None,
             borders: merge.borders(&files.tree),
             file_bytes: sizes.file(),

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use types::TimelineId;
 
+use crate::backpressure::BusyClock;
 use crate::cache::Cache;
 use crate::format::{Block, Index};
 use crate::layer_meta::LayerName;
-use crate::pace::BusyClock;
 use crate::{Materialize, StorageConfig};
 
 /// Merges at a time, over all timelines. Each has one file on the local disk, and in memory while it is uploaded.

@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use types::Lsn;
 
 use crate::StorageError;
+use crate::key_lsn::{Span, overlap};
 use crate::layer::Layer;
 use crate::layer_meta::LayerName;
 use crate::manifest::rules;
-use crate::place::{Span, overlap};
 use crate::search::{Scan, Search};
 use crate::tree::{Run, SharedRun, Tree, bytes_of, slices_in};
 

@@ -20,8 +20,8 @@ use bytes::Bytes;
 use types::{Key, Lsn};
 
 use crate::Value;
+use crate::key_lsn::{KeyLsn, Span, array_at};
 use crate::layer_meta::{LayerMeta, LayerName};
-use crate::place::{Place, Span, array_at};
 use crate::search::Search;
 use sampler::Sampler;
 
@@ -32,9 +32,9 @@ const BLOCK_BYTES: usize = 32 << 10;
 /// An index is closed at this size: as much as a block, and some thirty of them for the largest files.
 const INDEX_BYTES: usize = 32 << 10;
 const TRAILER_BYTES: usize = 16;
-const INDEX_HEAD_BYTES: usize = Place::LEN + 8;
-const BLOCK_REF_BYTES: usize = Place::LEN + 20;
-const ENTRY_HEAD_BYTES: usize = Place::LEN + 4;
+const INDEX_HEAD_BYTES: usize = KeyLsn::LEN + 8;
+const BLOCK_REF_BYTES: usize = KeyLsn::LEN + 20;
+const ENTRY_HEAD_BYTES: usize = KeyLsn::LEN + 4;
 /// The bit of an entry's length that says that its value is whole.
 const WHOLE: u32 = 1 << 31;
 const MAGIC: &[u8; 4] = b"VRV1";
@@ -50,8 +50,8 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(array_at(bytes, at))
 }
 
-fn place_at(bytes: &[u8], at: usize) -> Place {
-    Place(array_at(bytes, at))
+fn key_lsn_at(bytes: &[u8], at: usize) -> KeyLsn {
+    KeyLsn(array_at(bytes, at))
 }
 
 /// A key's hash in the filter. Part of the format: must never change.
@@ -89,8 +89,8 @@ pub struct Encoder {
     /// The closed indexes, without their trailers.
     indexes: Vec<Vec<u8>>,
     sampler: Sampler,
-    first: Option<Place>,
-    last: Place,
+    first: Option<KeyLsn>,
+    last: KeyLsn,
     min_lsn: Lsn,
     max_lsn: Lsn,
 }
@@ -107,7 +107,7 @@ impl Encoder {
             indexes: Vec::new(),
             sampler: Sampler::new(),
             first: None,
-            last: Place::MIN,
+            last: KeyLsn::MIN,
             min_lsn: Lsn::MAX,
             max_lsn: Lsn::INVALID,
         }
@@ -115,21 +115,21 @@ impl Encoder {
 
     /// Adds an entry, which must stand after the one before it.
     pub fn push(&mut self, key: &Key, lsn: Lsn, value: &Value) {
-        let place = Place::new(key, lsn);
-        debug_assert!(self.first.is_none() || place > self.last, "entries out of order: {place} after {}", self.last);
-        let key_bytes = place.key_bytes();
+        let key_lsn = KeyLsn::new(key, lsn);
+        debug_assert!(self.first.is_none() || key_lsn > self.last, "entries out of order: {key_lsn} after {}", self.last);
+        let key_bytes = key_lsn.key_bytes();
         if self.hashes.is_empty() || self.last.key_bytes() != key_bytes {
             self.hashes.push(hash(&key_bytes));
         }
-        self.first.get_or_insert(place);
-        self.last = place;
+        self.first.get_or_insert(key_lsn);
+        self.last = key_lsn;
         self.min_lsn = self.min_lsn.min(lsn);
         self.max_lsn = self.max_lsn.max(lsn);
         let bytes = value.bytes();
-        self.block.extend_from_slice(&place.0);
+        self.block.extend_from_slice(&key_lsn.0);
         self.block.extend_from_slice(&(bytes.len() as u32 | if value.is_whole() { WHOLE } else { 0 }).to_le_bytes());
         self.block.extend_from_slice(bytes);
-        self.sampler.add_entry(place, value.is_whole(), ENTRY_HEAD_BYTES + bytes.len());
+        self.sampler.add_entry(key_lsn, value.is_whole(), ENTRY_HEAD_BYTES + bytes.len());
         if self.block.len() >= BLOCK_BYTES {
             self.close_block();
             if self.blocks.len() + self.hashes.len() * FILTER_BITS / 8 >= INDEX_BYTES {
@@ -147,7 +147,7 @@ impl Encoder {
         let stored = lz4_flex::block::compress_into(&self.block, &mut self.out[start..])
             .unwrap_or_else(|error| unreachable!("the output has the size that LZ4 asks for: {error}"));
         self.out.truncate(start + stored);
-        self.blocks.extend_from_slice(&self.block[..Place::LEN]);
+        self.blocks.extend_from_slice(&self.block[..KeyLsn::LEN]);
         self.blocks.extend_from_slice(&(self.taken + start as u64).to_le_bytes());
         self.blocks.extend_from_slice(&(stored as u32).to_le_bytes());
         self.blocks.extend_from_slice(&(self.block.len() as u32).to_le_bytes());
@@ -191,7 +191,7 @@ impl Encoder {
         let index_offset = self.size();
         let mut indexes = Vec::new();
         for mut index in std::mem::take(&mut self.indexes) {
-            indexes.push((place_at(&index, INDEX_HEAD_BYTES), self.size()));
+            indexes.push((key_lsn_at(&index, INDEX_HEAD_BYTES), self.size()));
             index.extend_from_slice(&self.size().to_le_bytes());
             self.out.extend_from_slice(&index);
             self.out.extend_from_slice(&crc32c::crc32c(&index).to_le_bytes());
@@ -216,7 +216,7 @@ impl Encoder {
 #[derive(Clone, Debug)]
 pub struct BlockRef {
     /// Place of its first entry.
-    pub first: Place,
+    pub first: KeyLsn,
     /// Its bytes in the file.
     pub range: std::ops::Range<u64>,
     /// Bytes of its entries, unpacked.
@@ -231,7 +231,7 @@ pub struct Index {
     /// In the order of their places.
     pub blocks: Vec<BlockRef>,
     /// Place of the last entry of the last block.
-    last: Place,
+    last: KeyLsn,
     filter: Vec<u64>,
 }
 
@@ -247,8 +247,8 @@ impl Index {
         if crc32c::crc32c(&bytes[..body + 8]) != u32_at(bytes, body + 8) || u64_at(bytes, body) != index_offset {
             return Err("the index does not match its checksum".into());
         }
-        let blocks = u32_at(bytes, Place::LEN) as usize;
-        let words = u32_at(bytes, Place::LEN + 4) as usize;
+        let blocks = u32_at(bytes, KeyLsn::LEN) as usize;
+        let words = u32_at(bytes, KeyLsn::LEN + 4) as usize;
         let filter_at = INDEX_HEAD_BYTES + blocks * BLOCK_REF_BYTES;
         if blocks == 0 || words == 0 || filter_at + words * 8 != body {
             return Err("the index contradicts its own length".into());
@@ -262,10 +262,10 @@ impl Index {
             if end > index_offset || u64::from(length) > (end - start) * 256 {
                 return Err(format!("block {number} has impossible lengths"));
             }
-            Ok(BlockRef { first: place_at(bytes, at), range: start..end, length, crc })
+            Ok(BlockRef { first: key_lsn_at(bytes, at), range: start..end, length, crc })
         };
         let filter = (0..words).map(|word| u64_at(bytes, filter_at + word * 8)).collect();
-        Ok(Index { blocks: (0..blocks).map(block).collect::<Result<_, String>>()?, last: place_at(bytes, 0), filter })
+        Ok(Index { blocks: (0..blocks).map(block).collect::<Result<_, String>>()?, last: key_lsn_at(bytes, 0), filter })
     }
 
     /// The numbers of the blocks that may have entries in `span`.
@@ -319,7 +319,7 @@ impl Block {
                 return Err(damaged());
             }
             offsets.push(at as u32);
-            at += ENTRY_HEAD_BYTES + (u32_at(&entries, at + Place::LEN) & !WHOLE) as usize;
+            at += ENTRY_HEAD_BYTES + (u32_at(&entries, at + KeyLsn::LEN) & !WHOLE) as usize;
         }
         if at != entries.len() || offsets.is_empty() {
             return Err(damaged());
@@ -328,14 +328,14 @@ impl Block {
     }
 
     /// Place of an entry.
-    pub fn place(&self, entry: usize) -> Place {
-        place_at(&self.entries, self.offsets[entry] as usize)
+    pub fn key_lsn(&self, entry: usize) -> KeyLsn {
+        key_lsn_at(&self.entries, self.offsets[entry] as usize)
     }
 
     /// Value of an entry, sharing the block's memory.
     pub fn value(&self, entry: usize) -> Value {
         let at = self.offsets[entry] as usize;
-        let length = u32_at(&self.entries, at + Place::LEN);
+        let length = u32_at(&self.entries, at + KeyLsn::LEN);
         let start = at + ENTRY_HEAD_BYTES;
         let bytes = self.entries.slice(start..start + (length & !WHOLE) as usize);
         if length & WHOLE != 0 { Value::Whole(bytes) } else { Value::Delta(bytes) }
@@ -343,13 +343,13 @@ impl Block {
 
     /// The numbers of the entries in `span`.
     pub fn entries_in(&self, span: &Span) -> std::ops::Range<usize> {
-        let before = |place: Place| self.offsets.partition_point(|at| place_at(&self.entries, *at as usize) < place);
+        let before = |key_lsn: KeyLsn| self.offsets.partition_point(|at| key_lsn_at(&self.entries, *at as usize) < key_lsn);
         before(span.start)..before(span.end)
     }
 
     /// Adds the versions in `span` to a search. Returns whether it is done.
     pub fn search(&self, search: &mut Search, span: &Span) -> bool {
-        self.entries_in(span).rev().any(|entry| search.add(self.place(entry).lsn(), &self.value(entry)))
+        self.entries_in(span).rev().any(|entry| search.add(self.key_lsn(entry).lsn(), &self.value(entry)))
     }
 
     /// Memory in use.

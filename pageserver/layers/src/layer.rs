@@ -21,8 +21,8 @@ use types::{Backoff, Key, Lsn, TimelineId, Version};
 use crate::StorageError;
 use crate::context::Context;
 use crate::format::{Block, BlockRef, Index};
+use crate::key_lsn::{KeyLsn, Span, overlap};
 use crate::layer_meta::LayerMeta;
-use crate::place::{Place, Span, overlap};
 use crate::search::Search;
 
 /// Blocks that a merge reads with one request: about two megabytes of entries.
@@ -213,7 +213,7 @@ impl Layer {
 
     /// The first blocks with entries in `span`, with one request and for a reader that needs them once, and the place at which to go on.
     /// They end before a damaged block, so an error is about the very first one.
-    pub async fn read_blocks(&self, span: &Span) -> Result<(Vec<Block>, Place), StorageError> {
+    pub async fn read_blocks(&self, span: &Span) -> Result<(Vec<Block>, KeyLsn), StorageError> {
         let index_number = self.meta.indexes_in(span).start;
         let index = self.index(index_number).await?;
         let numbers = index.blocks_in(span);
@@ -283,20 +283,21 @@ impl Layer {
     /// The newest whole version up to `at` of the first `limit` keys in `span` that have one, or of some more. Blocks with nothing but
     /// older versions of one key are not read.
     pub async fn scan(&self, mut span: Span, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, StorageError> {
-        let key_of = |place: Place| place.key().ok_or_else(|| StorageError::Corrupt(format!("{}: an entry has no valid key", self.object)));
+        let key_of =
+            |key_lsn: KeyLsn| key_lsn.key().ok_or_else(|| StorageError::Corrupt(format!("{}: an entry has no valid key", self.object)));
         let mut found: Vec<(Key, Version)> = Vec::new();
         while found.len() < limit
             && let Some(block) = self.first_block(span.clone()).await?
         {
             let entries = block.entries_in(&span);
             // The last key may go on in further blocks.
-            let last = block.place(entries.end - 1);
-            for entry in entries.take_while(|entry| block.place(*entry).key_bytes() != last.key_bytes()) {
-                let (place, value) = (block.place(entry), block.value(entry));
-                if place.lsn() <= at && value.is_whole() {
-                    let key = key_of(place)?;
+            let last = block.key_lsn(entries.end - 1);
+            for entry in entries.take_while(|entry| block.key_lsn(*entry).key_bytes() != last.key_bytes()) {
+                let (key_lsn, value) = (block.key_lsn(entry), block.value(entry));
+                if key_lsn.lsn() <= at && value.is_whole() {
+                    let key = key_of(key_lsn)?;
                     found.pop_if(|(before, _)| *before == key);
-                    found.push((key, Version { lsn: place.lsn(), value }));
+                    found.push((key, Version { lsn: key_lsn.lsn(), value }));
                 }
             }
             let mut search = Search::new(key_of(last)?, Lsn::INVALID);

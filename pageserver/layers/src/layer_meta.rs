@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use types::Lsn;
 
-use crate::place::{Place, Span};
+use crate::key_lsn::{KeyLsn, Span};
 
 /// Name of a layer, never used twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,7 +55,8 @@ impl<'de> Deserialize<'de> for LayerName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     /// The entry's key and LSN.
-    pub place: Place,
+    #[serde(rename = "place")]
+    pub key_lsn: KeyLsn,
     /// LSN of the next whole version of its key in this file. Readers from there on do not need the entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<Lsn>,
@@ -72,11 +73,11 @@ pub struct LayerMeta {
     pub index_offset: u64,
     /// For each further index: the place of the first entry that it describes, and the byte at which it begins.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub more_indexes: Vec<(Place, u64)>,
+    pub more_indexes: Vec<(KeyLsn, u64)>,
     /// Place of its first entry.
-    pub first: Place,
+    pub first: KeyLsn,
     /// Place of its last entry.
-    pub last: Place,
+    pub last: KeyLsn,
     /// Lowest LSN of an entry.
     pub min_lsn: Lsn,
     /// Highest LSN of an entry.
@@ -101,13 +102,13 @@ impl LayerMeta {
 
     /// The numbers of the indexes that describe `span`.
     pub fn indexes_in(&self, span: &Span) -> Range<usize> {
-        let first = self.more_indexes.partition_point(|(place, _)| *place <= span.start);
-        first..self.more_indexes.partition_point(|(place, _)| *place < span.end) + 1
+        let first = self.more_indexes.partition_point(|(key_lsn, _)| *key_lsn <= span.start);
+        first..self.more_indexes.partition_point(|(key_lsn, _)| *key_lsn < span.end) + 1
     }
 
     /// The samples in `span`.
     pub fn samples_in(&self, span: &Span) -> &[Sample] {
-        let before = |place: Place| self.samples.partition_point(|sample| sample.place < place);
+        let before = |key_lsn: KeyLsn| self.samples.partition_point(|sample| sample.key_lsn < key_lsn);
         &self.samples[before(span.start)..before(span.end)]
     }
 
@@ -120,6 +121,6 @@ impl LayerMeta {
     pub fn is_possible(&self) -> bool {
         let mut indexes = (0..=self.more_indexes.len()).map(|number| self.index(number));
         let has_indexes = indexes.all(|(span, bytes)| !span.is_empty() && !bytes.is_empty());
-        has_indexes && !self.samples.is_empty() && self.samples.is_sorted_by_key(|sample| sample.place)
+        has_indexes && !self.samples.is_empty() && self.samples.is_sorted_by_key(|sample| sample.key_lsn)
     }
 }

@@ -10,8 +10,8 @@
 //! | file | what it does |
 //! |---|---|
 //! | `config`, `error`, `materialize` | settings; what can go wrong; what storage must know about values |
-//! | `backoff`, `pace` | pauses between attempts of work that fails; pauses of ingest while merges are behind |
-//! | `place`, `search`, `retention` | the order of entries; the versions that a read needs; where somebody may still read |
+//! | `backoff`, `backpressure` | pauses between attempts of work that fails; pauses of ingest while merges are behind |
+//! | `key_lsn`, `search`, `retention` | the order of entries; the versions that a read needs; where somebody may still read |
 //! | `layer_meta`, `tree` | what is known of a file; **how files lie on each other** |
 //! | `manifest` | what a manifest says |
 //! | `manifest/rules` | **who writes what first, and what may be deleted when** |
@@ -36,6 +36,7 @@
 //! | `storage`, `storage/delete`, `sleep` | all timelines of a tenant |
 
 mod backoff;
+mod backpressure;
 mod cache;
 mod compaction;
 mod config;
@@ -43,13 +44,12 @@ mod context;
 mod error;
 mod files;
 mod format;
+mod key_lsn;
 mod layer;
 mod layer_meta;
 mod manifest;
 mod materialize;
 mod memory;
-mod pace;
-mod place;
 mod retention;
 mod search;
 mod storage;

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use types::{Lsn, TimelineId};
 
+use crate::key_lsn::KeyLsn;
 use crate::layer_meta::LayerName;
-use crate::place::Place;
 use crate::tree::Tree;
 
 /// Where a timeline's history begins.
@@ -83,7 +83,7 @@ pub struct Head {
     pub overlap: Option<Overlap>,
     /// Written only by earlier releases, while they inherit: they have copied the ancestor's keys before this place, and go on from there.
     #[serde(default, skip_serializing)]
-    pub inherited_until: Option<Place>,
+    pub inherited_until: Option<KeyLsn>,
     /// A timeline that may have a pin for this one which is not needed: it has been left, or is not stood on yet.
     pub former_ancestor: Option<TimelineId>,
     /// It only exists for its branches: nothing is added, and nothing after the highest pin is kept.

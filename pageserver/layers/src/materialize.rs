@@ -15,7 +15,7 @@ pub enum Meaning {
     /// That something happened, for example a commit. It is dropped once the cutoff has reached it.
     Event,
     /// That something does not exist any more, which is the same as a key without versions. It is dropped once it hides nothing.
-    Absent {
+    Tombstone {
         /// The keys whose guard it is.
         hides: Option<RangeInclusive<Key>>,
     },

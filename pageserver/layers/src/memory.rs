@@ -10,7 +10,7 @@ use foldhash::HashMap;
 use types::{Key, Lsn, Version};
 
 use crate::Value;
-use crate::place::Entry;
+use crate::key_lsn::Entry;
 use crate::search::Search;
 
 /// Memory of a key without its versions: its places in the map and in the set, with the free room beside them.

@@ -2,7 +2,7 @@
 
 use types::{Key, Lsn};
 
-use crate::place::{Place, Span};
+use crate::key_lsn::{KeyLsn, Span};
 use crate::{Value, Version};
 
 /// One key of a read, and the versions found so far.
@@ -23,7 +23,7 @@ impl Search {
 
     /// The places of the versions that count for a reader at `at`.
     pub fn span(&self, at: Lsn) -> Span {
-        Place::new(&self.key, self.floor).next()..Place::new(&self.key, at).next()
+        KeyLsn::new(&self.key, self.floor).next()..KeyLsn::new(&self.key, at).next()
     }
 
     /// Whether a whole value was found, so that no older version is needed.
@@ -76,7 +76,7 @@ impl Scan {
         self.found.dedup_by_key(|(key, _)| *key);
         self.found.truncate(self.limit);
         if let Some((last, _)) = self.found.last().filter(|_| self.found.len() == self.limit) {
-            self.span.end = Place::new(last, Lsn::INVALID);
+            self.span.end = KeyLsn::new(last, Lsn::INVALID);
         }
     }
 }

@@ -27,13 +27,13 @@ use crate::{Materialize, StorageConfig, StorageError};
 /// How often the memory is shared out anew and old changes are looked for.
 const TICK: Duration = Duration::from_secs(1);
 /// How long opening a timeline waits for the attaching manifest; after that reads begin without it.
-const ATTACH_PATIENCE: Duration = Duration::from_secs(3);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(3);
 /// A sleeping writer can take the next number once or twice before it notices. More is a duel of two pageservers.
 const ATTACH_TRIES: usize = 4;
 /// Ancestors that are opened by nested calls. Each takes some of the stack, so the rest of a longer lineage is opened in a loop.
 const NESTING_MAX: usize = 16;
 /// How long closing waits for the object store.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(20);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A timeline, once it is open.
 type Slot = Arc<OnceCell<Arc<Timeline>>>;
@@ -199,7 +199,7 @@ impl Storage {
                 let timeline = restore::restore(&self.context, id, ancestor, manifests).await?;
                 timeline.change(|state| state.former_ancestor = former_ancestor);
                 // Whoever wrote before may have been faster with one more manifest. Then that one counts: see rule 8 of `manifest::rules`.
-                if let Ok(Err(StorageError::Fenced { .. })) = tokio::time::timeout(ATTACH_PATIENCE, timeline.publish()).await {
+                if let Ok(Err(StorageError::Fenced { .. })) = tokio::time::timeout(ATTACH_TIMEOUT, timeline.publish()).await {
                     continue;
                 }
                 match timeline.resume_lowering().await {
@@ -312,7 +312,7 @@ impl Storage {
     pub async fn close(&self) -> Result<(), StorageError> {
         let timelines = self.open_timelines();
         let flushes = join_all(timelines.iter().map(|timeline| timeline.flush()));
-        let outcome = match tokio::time::timeout(CLOSE_PATIENCE, flushes).await {
+        let outcome = match tokio::time::timeout(CLOSE_TIMEOUT, flushes).await {
             Ok(flushes) => flushes.into_iter().find(|flush| matches!(flush, Err(StorageError::Unavailable(_)))).unwrap_or(Ok(())),
             Err(_) => Err(StorageError::Unavailable("the object store does not take what is only here: its WAL will be read again".into())),
         };

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use types::Lsn;
 
+use crate::key_lsn::{KeyLsn, Span, overlap};
 use crate::layer_meta::{LayerMeta, LayerName, Sample};
-use crate::place::{Place, Span, overlap};
 
 /// The part of a layer that belongs to a run. The layer's other entries belong to other runs, or have been replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,33 +67,33 @@ pub struct Tree {
     /// Oldest first.
     pub shared: Vec<SharedRun>,
     /// The runs of each cell, oldest first, by the cell's first place. A cell ends where the next begins; the first begins at
-    /// [`Place::MIN`].
-    pub cells: BTreeMap<Place, Vec<Run>>,
+    /// [`KeyLsn::MIN`].
+    pub partitions: BTreeMap<KeyLsn, Vec<Run>>,
 }
 
 impl Default for Tree {
     fn default() -> Tree {
-        Tree { layers: BTreeMap::new(), shared: Vec::new(), cells: BTreeMap::from([(Place::MIN, Vec::new())]) }
+        Tree { layers: BTreeMap::new(), shared: Vec::new(), partitions: BTreeMap::from([(KeyLsn::MIN, Vec::new())]) }
     }
 }
 
 impl Tree {
-    /// The places of the cell in which `place` lies.
-    pub fn cell_at(&self, place: Place) -> Span {
-        let start = self.cells.range(..=place).next_back().map_or(Place::MIN, |(start, _)| *start);
-        start..self.cells.range((Excluded(place), Unbounded)).next().map_or(Place::END, |(end, _)| *end)
+    /// The places of the cell in which `key_lsn` lies.
+    pub fn partition_at(&self, key_lsn: KeyLsn) -> Span {
+        let start = self.partitions.range(..=key_lsn).next_back().map_or(KeyLsn::MIN, |(start, _)| *start);
+        start..self.partitions.range((Excluded(key_lsn), Unbounded)).next().map_or(KeyLsn::END, |(end, _)| *end)
     }
 
     /// The runs that may have entries in `span`. Older versions of a key come first.
     pub fn runs_in(&self, span: &Span) -> impl DoubleEndedIterator<Item = &Run> + use<'_> {
-        let start = self.cell_at(span.start).start;
-        let in_cells = self.cells.range(start..span.end.max(start)).flat_map(|(_, runs)| runs);
-        in_cells.chain(self.shared.iter().map(|shared| &shared.run))
+        let start = self.partition_at(span.start).start;
+        let in_partitions = self.partitions.range(start..span.end.max(start)).flat_map(|(_, runs)| runs);
+        in_partitions.chain(self.shared.iter().map(|shared| &shared.run))
     }
 
     /// All slices.
     pub fn slices(&self) -> impl Iterator<Item = &Slice> {
-        self.runs_in(&Place::ALL).flatten()
+        self.runs_in(&KeyLsn::ALL).flatten()
     }
 
     /// The samples of a slice, each with the bytes that it stands for.
@@ -114,7 +114,7 @@ impl Tree {
 
     /// The most runs that lie on each other anywhere.
     pub fn depth(&self) -> usize {
-        self.shared.len() + self.cells.values().map(Vec::len).max().unwrap_or(0)
+        self.shared.len() + self.partitions.values().map(Vec::len).max().unwrap_or(0)
     }
 
     /// Takes in new layers, which come in the order of their places. Returns them as a run that the caller puts in its place.
@@ -145,31 +145,31 @@ impl Tree {
     /// Gives each cell its part of a run: `add` gets the cell's runs and that part.
     pub fn spread(&mut self, run: &Run, mut add: impl FnMut(&mut Vec<Run>, Run)) {
         let (Some(first), Some(last)) = (run.first(), run.last()) else { return };
-        let mut place = first.span.start;
-        while place < last.span.end {
-            let cell = self.cell_at(place);
-            if let Some(part) = self.clip(run, &cell) {
-                add(self.cells.entry(cell.start).or_default(), part);
+        let mut key_lsn = first.span.start;
+        while key_lsn < last.span.end {
+            let partition = self.partition_at(key_lsn);
+            if let Some(part) = self.clip(run, &partition) {
+                add(self.partitions.entry(partition.start).or_default(), part);
             }
-            place = cell.end;
+            key_lsn = partition.end;
         }
     }
 
-    /// Lets a cell begin at `place`.
-    pub fn split(&mut self, place: Place) {
-        let cell = self.cell_at(place);
-        let runs = self.cells.remove(&cell.start).unwrap_or_default();
-        for half in [cell.start..place, place..cell.end].into_iter().filter(|half| !half.is_empty()) {
-            self.cells.insert(half.start, runs.iter().filter_map(|run| self.clip(run, &half)).collect());
+    /// Lets a cell begin at `key_lsn`.
+    pub fn split(&mut self, key_lsn: KeyLsn) {
+        let partition = self.partition_at(key_lsn);
+        let runs = self.partitions.remove(&partition.start).unwrap_or_default();
+        for half in [partition.start..key_lsn, key_lsn..partition.end].into_iter().filter(|half| !half.is_empty()) {
+            self.partitions.insert(half.start, runs.iter().filter_map(|run| self.clip(run, &half)).collect());
         }
     }
 
-    /// Adds the cell that begins at `place` to the one before it. No key may have versions on both sides, unless that one has a single
+    /// Adds the cell that begins at `key_lsn` to the one before it. No key may have versions on both sides, unless that one has a single
     /// run: an older version could come to lie above a newer one.
-    pub fn join(&mut self, place: Place) {
-        let right = self.cells.remove(&place).unwrap_or_default();
-        let start = self.cell_at(place).start;
-        let left = self.cells.entry(start).or_default();
+    pub fn join(&mut self, key_lsn: KeyLsn) {
+        let right = self.partitions.remove(&key_lsn).unwrap_or_default();
+        let start = self.partition_at(key_lsn).start;
+        let left = self.partitions.entry(start).or_default();
         left.resize(left.len().max(right.len()), Run::new());
         left.iter_mut().zip(right).for_each(|(left, right)| left.extend(right));
     }
@@ -183,9 +183,9 @@ impl Tree {
             !run.is_empty() && is_in_order && run.iter().all(|slice| has_layer(slice) && is_inside(slice, bounds))
         };
         let is_possible = self.layers.values().all(|layer| layer.is_possible())
-            && self.cells.contains_key(&Place::MIN)
-            && self.cells.iter().all(|(start, runs)| runs.iter().all(|run| fits(run, &self.cell_at(*start))))
-            && self.shared.iter().all(|shared| fits(&shared.run, &Place::ALL))
+            && self.partitions.contains_key(&KeyLsn::MIN)
+            && self.partitions.iter().all(|(start, runs)| runs.iter().all(|run| fits(run, &self.partition_at(*start))))
+            && self.shared.iter().all(|shared| fits(&shared.run, &KeyLsn::ALL))
             && self.shared.is_sorted_by(|older, newer| older.end <= newer.start);
         if is_possible { Ok(()) } else { Err("it names impossible layers".into()) }
     }

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::StorageError;
+use crate::key_lsn::KeyLsn;
 use crate::layer::Layer;
 use crate::layer_meta::LayerName;
 use crate::manifest::rules;
-use crate::place::Place;
 use crate::timeline::Timeline;
 use crate::timeline::state::Replaced;
 
@@ -18,7 +18,7 @@ impl Timeline {
         let oldest = {
             // Under the lock, so that no merge of waiting runs takes this one meanwhile.
             let files = &self.state().files;
-            files.unsent().first().map(|oldest| files.open(&oldest.run, &Place::ALL))
+            files.unsent().first().map(|oldest| files.open(&oldest.run, &KeyLsn::ALL))
         };
         if let Some(run) = oldest {
             for (layer, _) in run {

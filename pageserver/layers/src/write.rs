@@ -13,12 +13,12 @@ use types::TimelineId;
 use crate::StorageError;
 use crate::context::Context;
 use crate::format::Encoder;
+use crate::key_lsn::{Entry, KeyLsn};
 use crate::layer::{Layer, LocalFile};
 use crate::layer_meta::LayerName;
-use crate::place::{Entry, Place};
 use crate::retention::EVERYTHING;
 use crate::timeline::Timeline;
-use crate::timeline::whole::{ChainShortener, SHORT_PATIENCE};
+use crate::timeline::whole::{ChainShortener, SHORT_TIMEOUT};
 use crate::tree::SharedRun;
 
 /// Bytes of entries that are taken from memory, shortened and encoded at a time.
@@ -41,7 +41,7 @@ pub struct RunWriter {
     /// Size at which a new file begins.
     file_bytes: u64,
     /// The places ahead at which a new file begins.
-    borders: VecDeque<Place>,
+    borders: VecDeque<KeyLsn>,
     /// Whether its time counts as that of merges.
     is_merge: bool,
     output: Option<Box<Output>>,
@@ -65,7 +65,7 @@ impl RunWriter {
     }
 
     /// For the output of a merge: a new file also begins after `file_bytes`, and at each of `borders`, which come in order.
-    pub fn for_merge(self, file_bytes: u64, borders: Vec<Place>) -> RunWriter {
+    pub fn for_merge(self, file_bytes: u64, borders: Vec<KeyLsn>) -> RunWriter {
         RunWriter { file_bytes: self.file_bytes.min(file_bytes), borders: borders.into(), is_merge: true, ..self }
     }
 
@@ -79,7 +79,7 @@ impl RunWriter {
 
     fn add(&mut self, entries: &[Entry]) -> io::Result<()> {
         for (key, lsn, value) in entries {
-            while self.borders.front().is_some_and(|border| *border <= Place::new(key, *lsn)) {
+            while self.borders.front().is_some_and(|border| *border <= KeyLsn::new(key, *lsn)) {
                 self.borders.pop_front();
                 self.end_file()?;
             }
@@ -136,7 +136,7 @@ impl Timeline {
     pub(crate) async fn write_oldest(&self) -> Result<(), StorageError> {
         let Some(frozen) = self.state().frozen.front().cloned() else { return Ok(()) };
         // The cutoff does not reach what is not uploaded.
-        let mut chains = ChainShortener::new(self, &EVERYTHING, Some(SHORT_PATIENCE));
+        let mut chains = ChainShortener::new(self, &EVERYTHING, Some(SHORT_TIMEOUT));
         let mut writer = RunWriter::new(self);
         for mut piece in frozen.layer.pieces(PIECE_BYTES) {
             chains.shorten(&mut piece).await;

@@ -4,8 +4,8 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod cluster;
+mod retention;
 mod safekeeper;
-mod window;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -106,10 +106,10 @@ impl Steps<'_> {
             // They come in their order.
             None => self.archive.terms(self.timeline.id).await?.last().map_or(Term(0), |(term, _)| *term),
         };
-        for reign in history.reigns() {
-            if reign.start_lsn < self.due.commit_lsn && reign.term > noted_term {
-                self.archive.put_term(self.timeline.id, reign.term, reign.start_lsn).await?;
-                noted_term = reign.term;
+        for term_start in history.term_starts() {
+            if term_start.start_lsn < self.due.commit_lsn && term_start.term > noted_term {
+                self.archive.put_term(self.timeline.id, term_start.term, term_start.start_lsn).await?;
+                noted_term = term_start.term;
             }
         }
         self.progress.noted_term = Some(noted_term);

@@ -42,7 +42,7 @@ const SLOW: Duration = Duration::from_secs(10);
 /// Slow tasks beside the others. If even more are slow, the others wait until the object store's client gives some of them up.
 const SLOW_SLOTS: usize = 12;
 /// A timeline that has committed nothing for this long has paused: the beginning of its newest segment is archived as it is.
-const PAUSE: Duration = Duration::from_secs(5);
+const DELAY: Duration = Duration::from_secs(5);
 /// If writing never pauses and yet does not fill the segment, WAL that was committed this long ago is archived as a piece.
 const LINGER: Duration = Duration::from_secs(30);
 
@@ -205,7 +205,7 @@ impl Watched {
         let turn_delay = TURN * members_before(timelines.member(), self.timeline.id, &configuration);
         let upload_to = self.commit_times.commit_lsn_before(now, turn_delay);
         let pieces_to =
-            if pause >= PAUSE + turn_delay { commit_lsn } else { self.commit_times.commit_lsn_before(now, LINGER + turn_delay) };
+            if pause >= DELAY + turn_delay { commit_lsn } else { self.commit_times.commit_lsn_before(now, LINGER + turn_delay) };
         let is_disk_short = timelines.disk_free_bytes() / 2 < timelines.context.disk_reserve_bytes || self.timeline.refusal().is_some();
         let keep_bytes = if is_disk_short || is_idle { 0 } else { archiver.wal_keep_bytes };
         let due = Due { commit_lsn, upload_to, pieces_to, keep_bytes, is_idle };

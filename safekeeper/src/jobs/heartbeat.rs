@@ -94,7 +94,7 @@ pub async fn run(
             _ => renewals.renew(&registration, tokio::task::block_in_place(|| DiskState::of(&timelines))).await,
         };
         has_failed = matches!(latest, Verdict::Unknown(_));
-        if let Verdict::Stranger { newest } = &latest {
+        if let Verdict::Superseded { newest } = &latest {
             timelines.stop_all();
             anyhow::bail!(
                 "this disk is no longer the newest of safekeeper {}, or another copy of it is running: number {newest} has been taken. The next start makes it a member without a vote, which 'varve safekeeper replace' admits",

@@ -20,7 +20,7 @@ use crate::timelines::Timelines;
 /// How often timelines are looked at. A leader announces commits far sooner, so a timeline that has not moved in this time has no leader.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Longest pause between two questions about one timeline. A member that comes back asks at once by itself.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const DELAY_MAX: Duration = Duration::from_secs(60);
 /// After this time nothing of a dead leader is under way any more. What all members together cannot tell then, only the next leader can.
 const SETTLED: Duration = Duration::from_secs(10);
 /// Timelines that are asked about at a time, each over a connection to every other member.
@@ -48,7 +48,7 @@ pub async fn run(timelines: Arc<Timelines>, peers: Peers, shutdown: Cancellation
             let mut known = unmoved.unwrap_or(Undecided { state, since: now, due: now + INTERVAL });
             if known.due <= now {
                 let (peers, age) = (&peers, now - known.since);
-                known.due = now + (age / 4).min(PAUSE_MAX);
+                known.due = now + (age / 4).min(DELAY_MAX);
                 questions.push(async move {
                     if learn_commit_lsn(peers, &timeline).await && age >= SETTLED {
                         timeline.set_undecidable(state);

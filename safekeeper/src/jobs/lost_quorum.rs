@@ -19,7 +19,7 @@ use std::sync::Arc;
 use archive::{Archive, ArchiveError};
 use axum::http::StatusCode;
 use bytes::Bytes;
-use consensus::{Event, HISTORY_LEN_MAX, History, HistoryError, Reign};
+use consensus::{Event, HISTORY_LEN_MAX, History, HistoryError, TermStart};
 use types::{Lsn, Term, TimelineId};
 use wire::durable_file;
 use wire::http::ApiError;
@@ -101,16 +101,16 @@ async fn find_in_archive(archive: &Archive, id: TimelineId, identity: &Identity,
 /// The reigns in a log that ends at `end`, from the terms that the archive notes. Terms of WAL that was lost once and written anew do not
 /// fit those after them, and are left out.
 fn history_from_terms(start_lsn: Lsn, terms: &[(Term, Lsn)], end: Lsn) -> Option<History> {
-    let mut newest_first: Vec<Reign> = Vec::new();
+    let mut newest_first: Vec<TermStart> = Vec::new();
     for (term, start) in terms.iter().rev().filter(|(term, start)| *term > Term(0) && *start < end) {
         let fits = newest_first.last().is_none_or(|newer| *start <= newer.start_lsn);
         if fits && newest_first.len() + 1 < HISTORY_LEN_MAX {
-            newest_first.push(Reign { term: *term, start_lsn: *start });
+            newest_first.push(TermStart { term: *term, start_lsn: *start });
         }
     }
-    newest_first.push(Reign { term: Term(0), start_lsn });
+    newest_first.push(TermStart { term: Term(0), start_lsn });
     newest_first.reverse();
-    History::from_reigns(newest_first).ok()
+    History::from_term_starts(newest_first).ok()
 }
 
 /// The history of a log that begins again where the pageserver is.
@@ -119,15 +119,15 @@ fn history_from_terms(start_lsn: Lsn, terms: &[(Term, Lsn)], end: Lsn) -> Option
 /// start than it had. `terms`, as the archive has them, may tell of reigns that came after everything that is left of `log`.
 fn resumed_history(log: &History, terms: &[(Term, Lsn)], applied: Applied) -> Result<History, HistoryError> {
     let terms: Vec<(Term, Lsn)> = terms.iter().copied().filter(|(term, _)| *term <= applied.term).collect();
-    let noted = history_from_terms(log.reigns()[0].start_lsn, &terms, applied.lsn);
+    let noted = history_from_terms(log.term_starts()[0].start_lsn, &terms, applied.lsn);
     let noted = noted.filter(|noted| noted.newest().term == applied.term);
     let log = noted.as_ref().unwrap_or(log);
-    let is_before = |reign: &&Reign| reign.term <= applied.term && reign.start_lsn <= applied.prev_record_lsn;
-    let mut reigns: Vec<Reign> = log.reigns().iter().filter(is_before).copied().collect();
-    if reigns.last().is_none_or(|last| last.term < applied.term) {
-        reigns.push(Reign { term: applied.term, start_lsn: applied.prev_record_lsn });
+    let is_before = |term_start: &&TermStart| term_start.term <= applied.term && term_start.start_lsn <= applied.prev_record_lsn;
+    let mut term_starts: Vec<TermStart> = log.term_starts().iter().filter(is_before).copied().collect();
+    if term_starts.last().is_none_or(|last| last.term < applied.term) {
+        term_starts.push(TermStart { term: applied.term, start_lsn: applied.prev_record_lsn });
     }
-    History::from_reigns(reigns)
+    History::from_term_starts(term_starts)
 }
 
 /// Makes the timeline, and returns it in use. Repeating it changes nothing. Refuses if this disk has kept the timeline, but with less than
@@ -312,13 +312,17 @@ mod tests {
     #[test]
     fn the_archive_tells_who_wrote_it() {
         let terms = |pairs: &[(u64, u64)]| pairs.iter().map(|(term, start)| (Term(*term), Lsn(*start))).collect::<Vec<_>>();
-        let reigns = |found: Option<History>| {
-            found.map(|found| found.reigns().iter().map(|reign| (reign.term.0, reign.start_lsn.0)).collect::<Vec<_>>())
+        let term_starts = |found: Option<History>| {
+            found.map(|found| found.term_starts().iter().map(|term_start| (term_start.term.0, term_start.start_lsn.0)).collect::<Vec<_>>())
         };
-        assert_eq!(reigns(history_from_terms(Lsn(8), &terms(&[(1, 8), (3, 50)]), Lsn(90))), Some(vec![(0, 8), (1, 8), (3, 50)]));
-        assert_eq!(reigns(history_from_terms(Lsn(8), &terms(&[(1, 8), (3, 50)]), Lsn(50))), Some(vec![(0, 8), (1, 8)]), "not archived yet");
+        assert_eq!(term_starts(history_from_terms(Lsn(8), &terms(&[(1, 8), (3, 50)]), Lsn(90))), Some(vec![(0, 8), (1, 8), (3, 50)]));
         assert_eq!(
-            reigns(history_from_terms(Lsn(8), &terms(&[(1, 8), (3, 50), (7, 40)]), Lsn(90))),
+            term_starts(history_from_terms(Lsn(8), &terms(&[(1, 8), (3, 50)]), Lsn(50))),
+            Some(vec![(0, 8), (1, 8)]),
+            "not archived yet"
+        );
+        assert_eq!(
+            term_starts(history_from_terms(Lsn(8), &terms(&[(1, 8), (3, 50), (7, 40)]), Lsn(90))),
             Some(vec![(0, 8), (1, 8), (7, 40)]),
             "term 3 was lost"
         );

@@ -30,7 +30,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// What it is called among [problems](wire::problems).
 const PROBLEM: &str = "member-behind";
 /// A failure that has not come again in this time keeps no leader waiting any more.
-const PROBLEM_LIFE: Duration = Duration::from_secs(10);
+const PROBLEM_LIFETIME: Duration = Duration::from_secs(10);
 /// Where the copy is made, in the timeline's directory.
 const FOLDER: &str = "ahead";
 
@@ -58,7 +58,7 @@ pub async fn run(timelines: Arc<Timelines>, archive: Arc<WalArchive>, peers: Pee
                     failed_at.insert(id, Instant::now());
                 }
             }
-            for (id, _) in failed_at.extract_if(.., |_, at| at.elapsed() > PROBLEM_LIFE) {
+            for (id, _) in failed_at.extract_if(.., |_, at| at.elapsed() > PROBLEM_LIFETIME) {
                 problems.clear(PROBLEM, &id.to_string());
             }
         }

@@ -27,7 +27,7 @@ const GROUP_LEN_MAX: usize = 1024;
 /// A group with this much WAL is full. One connection does not hold much more in memory.
 const GROUP_BYTES_MAX: usize = WAL_PART_LEN_MAX;
 /// While a large record arrives, the proposer gets an answer at least this often, so that it does not take this safekeeper for dead.
-const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An append whose WAL comes in several messages.
 struct PartialAppend {
@@ -273,7 +273,7 @@ impl Session {
             let is_refused = self.partial.take().is_some_and(|partial| partial.is_refused);
             return if is_refused { Ok(vec![]) } else { self.timeline.handle(vec![(request, Bytes::new())]) };
         }
-        if self.answered_at.elapsed() < SIGN_OF_LIFE_INTERVAL {
+        if self.answered_at.elapsed() < HEARTBEAT_INTERVAL {
             return Ok(vec![]);
         }
         // The answer to an append of nothing says that this safekeeper lives, and whether its leader is still the newest.

@@ -1,6 +1,6 @@
 //! Physical replication slots, for stock standbys and `pg_receivewal` (hazard H-P53).
 //!
-//! A slot is kept in the WAL archive (`libs/archive/src/window/slots.rs`), so a client finds it at every safekeeper, and the pageserver does not
+//! A slot is kept in the WAL archive (`libs/archive/src/retention/slots.rs`), so a client finds it at every safekeeper, and the pageserver does not
 //! trim the WAL that it needs. Commands for slots need the object store. A stream does not: its slot then stays behind and keeps more WAL.
 
 use std::sync::Arc;

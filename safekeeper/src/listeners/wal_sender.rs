@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::BufMut as _;
-use consensus::Reign;
+use consensus::TermStart;
 use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
 use tokio::time::{Instant, sleep_until};
 use types::Lsn;
@@ -37,7 +37,7 @@ pub struct WalSender<'a> {
     /// Keeps WAL on this disk that has not been sent.
     reader: Reader,
     /// The stream ends when the newest reign is not this one any more; `None` if the reader does not care.
-    expected_reign: Option<Reign>,
+    expected_term_start: Option<TermStart>,
     /// Keeps WAL in the archive that the reader does not have on its disk.
     slot: Option<ActiveSlot>,
     /// The oldest transactions whose rows the reader's queries need, as it said last.
@@ -46,9 +46,15 @@ pub struct WalSender<'a> {
 
 impl<'a> WalSender<'a> {
     /// A stream from `lsn` on.
-    pub fn new(timeline: &'a Timeline, name: String, lsn: Lsn, expected_reign: Option<Reign>, slot: Option<ActiveSlot>) -> WalSender<'a> {
+    pub fn new(
+        timeline: &'a Timeline,
+        name: String,
+        lsn: Lsn,
+        expected_term_start: Option<TermStart>,
+        slot: Option<ActiveSlot>,
+    ) -> WalSender<'a> {
         let reader = timeline.readers.connect(lsn);
-        WalSender { timeline, name, sent_lsn: lsn, reader, expected_reign, slot, feedback: HotStandbyFeedback::default() }
+        WalSender { timeline, name, sent_lsn: lsn, reader, expected_term_start, slot, feedback: HotStandbyFeedback::default() }
     }
 
     /// Streams until the reader ends the copy, leaves, or the newest reign changes. In the first case the connection can go on, and is
@@ -72,11 +78,11 @@ impl<'a> WalSender<'a> {
         // No new WAL is sent before this.
         let mut pause_end = None;
         loop {
-            let (commit_lsn, newest_reign) = {
+            let (commit_lsn, newest_term_start) = {
                 let published = published.borrow_and_update();
                 (published.peer_state.commit_lsn, published.history.newest())
             };
-            if self.expected_reign.is_some_and(|expected| expected != newest_reign) {
+            if self.expected_term_start.is_some_and(|expected| expected != newest_term_start) {
                 writer.put(b'c', |_| ());
                 writer.flush().await?;
                 return Ok(None);

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use consensus::Reign;
+use consensus::TermStart;
 use futures::future::OptionFuture;
 use pgformat::segment;
 use serde_json::json;
@@ -57,7 +57,7 @@ async fn serve(timelines: &Timelines, verifier: Verifier, accepted: Accepted, pr
         Err((code, message)) => return refuse_all(server, code, &message).await,
     };
     // Set once the client has asked for the terms: then it wants to know when they change.
-    let mut reign_told = None;
+    let mut term_start_told = None;
     loop {
         let query = match server.next().await? {
             None | Some(ClientMessage::Terminate) => return Ok(()),
@@ -90,7 +90,7 @@ async fn serve(timelines: &Timelines, verifier: Verifier, accepted: Accepted, pr
                     }
                 };
                 let (reader, writer) = server.copy_both().await?;
-                let sender = WalSender::new(&timeline, reader_name(&startup), lsn, reign_told, slot);
+                let sender = WalSender::new(&timeline, reader_name(&startup), lsn, term_start_told, slot);
                 let Some(same_server) = sender.run(reader, writer).await? else { return Ok(()) };
                 server = same_server;
                 server.complete("COPY 0").await?;
@@ -98,7 +98,7 @@ async fn serve(timelines: &Timelines, verifier: Verifier, accepted: Accepted, pr
             Ok(command) => {
                 let published = timeline.published();
                 if command == Command::TimelineStatus {
-                    reign_told = Some(published.history.newest());
+                    term_start_told = Some(published.history.newest());
                 }
                 answer(&mut server, &timeline, &published, command).await?;
             }
@@ -154,8 +154,8 @@ where
         Command::TimelineStatus => {
             let columns =
                 [("commit_lsn", Text), ("flush_lsn", Text), ("start_lsn", Text), ("pg_timeline_id", Text), ("term_history", Text)];
-            let to_json = |reign: &Reign| json!({ "term": reign.term, "lsn": reign.start_lsn });
-            let history = serde_json::Value::Array(published.history.reigns().iter().map(to_json).collect());
+            let to_json = |term_start: &TermStart| json!({ "term": term_start.term, "lsn": term_start.start_lsn });
+            let history = serde_json::Value::Array(published.history.term_starts().iter().map(to_json).collect());
             let row = vec![
                 text(&state.commit_lsn),
                 text(&state.flush_lsn),

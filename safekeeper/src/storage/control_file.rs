@@ -152,7 +152,7 @@ impl ControlFile {
             return Err(damaged(format!("version {} is newer than this program", control.version)));
         }
         // The checksum is right, but a person may have edited the file, and the state machine relies on the order of reigns.
-        History::from_reigns(control.history.reigns().to_vec()).map_err(|error| damaged(error.to_string()))?;
+        History::from_term_starts(control.history.term_starts().to_vec()).map_err(|error| damaged(error.to_string()))?;
         Ok(control)
     }
 

@@ -34,7 +34,7 @@ use crate::config::Config;
 use crate::storage::control_file::CONTROL_FILE;
 
 /// How long a start waits for an earlier process to let go of the directory.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const FORMAT_FILE: &str = "format.json";
 const TIMELINES: &str = "timelines";
 const KNOWN: &str = "known";
@@ -261,7 +261,7 @@ impl DataDir {
 /// A process that has just ended, or was killed, keeps its lock until its last thread is gone. So this waits for a while.
 fn lock(path: &Path) -> anyhow::Result<File> {
     let lock = OpenOptions::new().write(true).create(true).truncate(false).open(path.join("lock"))?;
-    let deadline = Instant::now() + LOCK_PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     while let Err(error) = lock.try_lock() {
         if Instant::now() > deadline {
             return Err(error).with_context(|| format!("another safekeeper uses {}", path.display()));

@@ -35,7 +35,7 @@ use crate::storage::data_dir::DataDir;
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest that a start waits for the object store. Without an answer, the votes of this member count only together with those of all
 /// others.
-const START_PATIENCE: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many of the newest numbers stay in the object store. One would do; two let people see that a safekeeper lives.
 const NUMBERS_KEPT: usize = 2;
 /// Older numbers are deleted once there are so many, in one request.
@@ -66,7 +66,7 @@ pub enum Verdict {
     /// It is in the newest state of this safekeeper.
     Newest,
     /// There was a newer state, or another copy of the disk is in use.
-    Stranger {
+    Superseded {
         /// The highest number in the object store.
         newest: u64,
     },
@@ -82,7 +82,7 @@ impl Verdict {
     pub fn standing(&self) -> Standing {
         match self {
             Verdict::Newest => Standing::Listed,
-            Verdict::Stranger { .. } | Verdict::StoreOutdated(_) | Verdict::Unknown(_) => Standing::Unknown,
+            Verdict::Superseded { .. } | Verdict::StoreOutdated(_) | Verdict::Unknown(_) => Standing::Unknown,
         }
     }
 }
@@ -157,7 +157,7 @@ impl Registration {
     /// Finds out whether this disk is in its newest state, and takes the next number if so. Ends in a few seconds.
     pub async fn check(&self) -> std::io::Result<Verdict> {
         let ticket = self.read_ticket()?;
-        let verdict = self.within(START_PATIENCE, self.compare(ticket)).await;
+        let verdict = self.within(START_TIMEOUT, self.compare(ticket)).await;
         Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_string())))
     }
 
@@ -193,11 +193,11 @@ impl Registration {
                     taken.number
                 )))
             }
-            _ => Ok(Verdict::Stranger { newest: newest_number }),
+            _ => Ok(Verdict::Superseded { newest: newest_number }),
         }
     }
 
-    /// Takes the next number while the safekeeper runs. [`Verdict::Stranger`] if another copy of this disk was faster: then this one must
+    /// Takes the next number while the safekeeper runs. [`Verdict::Superseded`] if another copy of this disk was faster: then this one must
     /// not vote any more. Ends within [`RENEWAL_INTERVAL`].
     pub async fn renew(&self) -> Result<Verdict, BucketError> {
         let ticket = self.read_ticket().map_err(ticket_error)?;
@@ -212,7 +212,7 @@ impl Registration {
         let confirming = async {
             match self.newest_number().await? {
                 Some(newest) if newest == taken.number => Ok(Verdict::Newest),
-                Some(newest) if newest > taken.number => Ok(Verdict::Stranger { newest }),
+                Some(newest) if newest > taken.number => Ok(Verdict::Superseded { newest }),
                 // The store went back in time.
                 _ => self.take(taken.number + 1).await,
             }
@@ -228,7 +228,7 @@ impl Registration {
         let advancing = async {
             let (next, is_ours) = self.put(number).await?;
             if !is_ours {
-                return Ok(Verdict::Stranger { newest: next.number });
+                return Ok(Verdict::Superseded { newest: next.number });
             }
             self.write_ticket(Ticket { taken: Some(next), next: None }).map_err(ticket_error)?;
             Ok(Verdict::Newest)
@@ -252,7 +252,7 @@ impl Registration {
         let numbers = self.numbers().await?;
         let newest = numbers.last().copied().unwrap_or_default().max(next.number);
         if !is_ours || newest != next.number {
-            return Ok(Verdict::Stranger { newest });
+            return Ok(Verdict::Superseded { newest });
         }
         self.write_ticket(Ticket { taken: Some(next), next: None }).map_err(ticket_error)?;
 
@@ -268,7 +268,7 @@ impl Registration {
     pub async fn begin_after(&self, newest: u64) -> std::io::Result<Verdict> {
         let number = newest + 1;
         self.write_ticket(Ticket { taken: None, next: Some(Pair { number, nonce: rand::random() }) })?;
-        let verdict = self.within(START_PATIENCE, self.take(number)).await;
+        let verdict = self.within(START_TIMEOUT, self.take(number)).await;
         Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_string())))
     }
 }
@@ -283,7 +283,7 @@ pub struct Admitted {
     pub data_dir: DataDir,
     /// Its numbers, for renewal while the safekeeper runs.
     pub registration: Registration,
-    /// Never [`Verdict::Stranger`]: such a disk has become another member by now.
+    /// Never [`Verdict::Superseded`]: such a disk has become another member by now.
     pub verdict: Verdict,
 }
 
@@ -293,7 +293,7 @@ pub async fn admit(config: &Config) -> anyhow::Result<Admitted> {
     let mut data_dir = tokio::task::spawn_blocking(move || DataDir::open(&settings)).await??;
     let registration = Registration::new(config.object_store.as_deref(), config.tenant_id, config.node_id, data_dir.path());
     let mut verdict = registration.check().await?;
-    if let Verdict::Stranger { newest } = verdict {
+    if let Verdict::Superseded { newest } = verdict {
         if !data_dir.is_new {
             let old = data_dir.member.incarnation;
             data_dir.become_another_member()?;
@@ -350,9 +350,9 @@ mod tests {
         }
         let new = disks.ticket_file();
         disks.restore(&old);
-        assert_eq!(disks.open().check().await.unwrap(), Verdict::Stranger { newest: 7 });
+        assert_eq!(disks.open().check().await.unwrap(), Verdict::Superseded { newest: 7 });
         std::fs::remove_file(disks.data_dir.join(FILE)).unwrap();
-        assert_eq!(disks.open().check().await.unwrap(), Verdict::Stranger { newest: 7 }, "a copy from before there were numbers");
+        assert_eq!(disks.open().check().await.unwrap(), Verdict::Superseded { newest: 7 }, "a copy from before there were numbers");
         disks.restore(&new);
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest);
         for _ in 8..NUMBERS_MAX {
@@ -368,12 +368,12 @@ mod tests {
         let original = disks.ticket_file();
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "the copy starts");
         disks.restore(&original);
-        assert_eq!(disks.open().renew().await.unwrap(), Verdict::Stranger { newest: 2 });
+        assert_eq!(disks.open().renew().await.unwrap(), Verdict::Superseded { newest: 2 });
         for _ in 0..NUMBERS_MAX {
             disks.open().begin_after(disks.open().numbers().await.unwrap().pop().unwrap()).await.unwrap();
         }
         disks.restore(&original);
-        assert_eq!(disks.open().renew().await.unwrap(), Verdict::Stranger { newest: 18 }, "its own next number has been deleted");
+        assert_eq!(disks.open().renew().await.unwrap(), Verdict::Superseded { newest: 18 }, "its own next number has been deleted");
     }
 
     /// Hazard H-N72.
@@ -388,8 +388,8 @@ mod tests {
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "the copy starts");
         let copy = disks.ticket_file();
         disks.restore(&original);
-        assert_eq!(disks.open().confirm().await.unwrap(), Verdict::Stranger { newest: 2 });
-        assert_eq!(disks.open().advance().await.unwrap(), Verdict::Stranger { newest: 2 });
+        assert_eq!(disks.open().confirm().await.unwrap(), Verdict::Superseded { newest: 2 });
+        assert_eq!(disks.open().advance().await.unwrap(), Verdict::Superseded { newest: 2 });
 
         disks.restore(&copy);
         assert_eq!(disks.open().advance().await.unwrap(), Verdict::Newest);
@@ -414,7 +414,7 @@ mod tests {
         disks.restore(&put);
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "died right after the put");
         disks.restore(&before);
-        assert!(matches!(disks.open().check().await.unwrap(), Verdict::Stranger { .. }));
+        assert!(matches!(disks.open().check().await.unwrap(), Verdict::Superseded { .. }));
         disks.open().begin_after(9).await.unwrap();
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "a stranger with its new incarnation");
     }

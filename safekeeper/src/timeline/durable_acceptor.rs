@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
-use consensus::{Acceptor, Change, Effect, Event, Refusal, Reign, Reply, Request, Standing, WriteId};
+use consensus::{Acceptor, Change, Effect, Event, Refusal, Reply, Request, Standing, TermStart, WriteId};
 use types::{Lsn, Term, TimelineId};
 
 use crate::context::{Context, WriteCounters};
@@ -171,14 +171,14 @@ impl DurableAcceptor {
         self.local_wal.give_up_before(local_from_lsn)
     }
 
-    /// Lets the log go on with `copied`, which holds the committed `wal` of the leader of `reign`, in later segments than this log's
+    /// Lets the log go on with `copied`, which holds the committed `wal` of the leader of `term_start`, in later segments than this log's
     /// end. That is what the leader's appends would do, and it is refused when they would be: then the answer is `false`.
     ///
     /// The control file decides. After a crash before it is written, the next start finds the old end, and wipes the new segments behind
     /// it. After that, the next start removes the old ones.
-    pub fn skip_ahead(&mut self, reign: Reign, copied: &WalSegments, wal: Range<Lsn>) -> bool {
+    pub fn skip_ahead(&mut self, term_start: TermStart, copied: &WalSegments, wal: Range<Lsn>) -> bool {
         let is_later = self.acceptor.written_lsn() < self.control.identity.segment_at(self.id, wal.start).start();
-        if self.control.history.newest() != reign || self.control.term != reign.term || !is_later {
+        if self.control.history.newest() != term_start || self.control.term != term_start.term || !is_later {
             return false;
         }
         self.go_idle();

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use consensus::{Acceptor, Configuration, Event, History, PeerState, Refusal, Reign, Reply, Request, Standing};
+use consensus::{Acceptor, Configuration, Event, History, PeerState, Refusal, Reply, Request, Standing, TermStart};
 use tokio::sync::watch;
 use types::{Lsn, Term, TimelineId};
 use wire::safekeeper::TimelineState;
@@ -366,9 +366,9 @@ impl Timeline {
     }
 
     /// See [`DurableAcceptor::skip_ahead`]. Blocks on the disk.
-    pub fn skip_ahead(&self, reign: Reign, copied: &WalSegments, wal: Range<Lsn>) -> Result<bool, Stopped> {
+    pub fn skip_ahead(&self, term_start: TermStart, copied: &WalSegments, wal: Range<Lsn>) -> Result<bool, Stopped> {
         let mut acceptor = self.lock()?;
-        let is_done = acceptor.skip_ahead(reign, copied, wal);
+        let is_done = acceptor.skip_ahead(term_start, copied, wal);
         self.publish(acceptor.acceptor());
         self.wake_subscribers();
         Ok(is_done)

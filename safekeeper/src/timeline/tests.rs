@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use consensus::{Member, Reign};
+use consensus::{Member, TermStart};
 use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use types::{Generation, Incarnation, NodeId, PgTimelineId};
 
@@ -60,8 +60,8 @@ impl Fixture {
     }
 
     fn lead(&mut self, term: u64, from: Lsn) {
-        let first = Reign { term: Term(0), start_lsn: START };
-        let history = History::from_reigns(vec![first, Reign { term: Term(term), start_lsn: from }]).unwrap();
+        let first = TermStart { term: Term(0), start_lsn: START };
+        let history = History::from_term_starts(vec![first, TermStart { term: Term(term), start_lsn: from }]).unwrap();
         let reply = self.handle(Request::Elected { generation: GENERATION, term: Term(term), history }, &[]);
         assert_eq!(reply, Reply::Flushed { generation: GENERATION, term: Term(term), flush_lsn: from });
     }
@@ -184,7 +184,7 @@ fn a_log_skips_ahead_only_where_its_leader_could_append() {
     let dir = tempfile::tempdir().unwrap();
     let copied = WalSegments::new(dir.path(), &fixture.timeline.identity);
     let skip =
-        |fixture: &Fixture, term, to: Lsn| fixture.timeline.skip_ahead(Reign { term: Term(term), start_lsn: START }, &copied, to..to);
+        |fixture: &Fixture, term, to: Lsn| fixture.timeline.skip_ahead(TermStart { term: Term(term), start_lsn: START }, &copied, to..to);
     let far = Lsn(1 << 30);
     assert_eq!(skip(&fixture, 1, Lsn(START.0 + 8)), Ok(false), "within its own segment");
     fixture.handle(Request::Vote { generation: GENERATION, term: Term(2) }, &[]);

@@ -70,10 +70,11 @@ pub struct Recording {
 /// Adds a record at each place where a reign begins.
 fn log(content: &[u64], history: &History, end: Lsn) -> Log {
     let content = &content[records(Lsn(START), end)];
-    let reigns_from = |lsn: Lsn| history.reigns().iter().filter(move |reign| reign.start_lsn == lsn && reign.term != Term(0));
+    let term_starts_from =
+        |lsn: Lsn| history.term_starts().iter().filter(move |term_start| term_start.start_lsn == lsn && term_start.term != Term(0));
     let mut log = Log::new();
     for (lsn, writer) in (START..).zip(content.iter().map(Some).chain([None])) {
-        log.extend(reigns_from(Lsn(lsn)).map(|reign| reign.term.0).chain(writer.copied()));
+        log.extend(term_starts_from(Lsn(lsn)).map(|term_start| term_start.term.0).chain(writer.copied()));
     }
     log
 }

@@ -294,7 +294,7 @@ impl World {
             Action::Tell { node } => self.tell_member(node, bounds),
             Action::HandOver => self.hand_over(bounds),
             Action::RestartControlPlane => self.control_plane.restart(),
-            Action::Retire { node } => self.become_stranger(node, bounds),
+            Action::Retire { node } => self.become_new_member(node, bounds),
         }
         self.note_commits();
     }

@@ -283,7 +283,7 @@ impl Twin {
         let place = url.split('@').nth(1).and_then(|rest| rest.split('/').next()).expect("host and port");
         let twin = Twin { process, url: url.replace(place, &format!("127.0.0.1:{pg}")), dir };
 
-        let deadline = std::time::Instant::now() + harness::PATIENCE;
+        let deadline = std::time::Instant::now() + harness::TIMEOUT;
         while Cluster::connect(&twin.url).await.is_err() {
             let log = || std::fs::read_to_string(twin.dir.path().join("log")).unwrap_or_default();
             assert!(std::time::Instant::now() < deadline, "the twin accepts connections:\n{}", log());

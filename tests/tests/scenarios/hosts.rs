@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use harness::{Cluster, Hosts, Ledger, PATIENCE, eventually, in_own_network, manual_page, query};
+use harness::{Cluster, Hosts, Ledger, TIMEOUT, eventually, in_own_network, manual_page, query};
 use serde_json::Value;
 use types::Lsn;
 
@@ -36,7 +36,7 @@ fn json(hosts: &Hosts, host: usize, arguments: &[&str]) -> Value {
 
 fn await_no_problems(hosts: &Hosts) {
     let problems = || hosts.status(hosts.running()[0])["problems"].clone();
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while problems() != serde_json::json!([]) {
         assert!(std::time::Instant::now() < deadline, "{:#}", problems());
         std::thread::sleep(Duration::from_millis(200));

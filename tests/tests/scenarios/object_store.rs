@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::{Cluster, Hosts, PATIENCE, eventually, in_own_network};
+use harness::{Cluster, Hosts, TIMEOUT, eventually, in_own_network};
 use serde_json::Value;
 
 /// The requests of these `kinds` that all processes with this `role` have made, by their metrics.
@@ -89,7 +89,7 @@ fn idle_nodes_seldom_ask_the_store_and_still_hear_of_changes_at_once() {
         let status = hosts.status(1);
 
         // A number of each node and a listing of the roster can fall into any such time. One poll a second would not fit.
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let before = requests(&status, "control-plane", ALL).await;
             tokio::time::sleep(Duration::from_secs(8)).await;

@@ -25,21 +25,21 @@ use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 
 /// How long nothing may move before the exchange is given up. Stores with much to do let answers wait for some seconds.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// Bodies are handed over in pieces of so many bytes. Each piece that is taken shows that the exchange goes on.
 const PIECE: usize = 64 << 10;
 /// The kernel takes up to so many bytes (`tcp_wmem`) before they leave, and nobody can see them go. While it may hold all that was sent,
 /// patience is up to twice as long: enough for 35 KiB a second.
 const UNSEEN_BYTES: u64 = 4 << 20;
 
-/// A client that gives an exchange up when nothing moves for `patience`.
-pub fn client(patience: Duration) -> SharedHttpClient {
+/// A client that gives an exchange up when nothing moves for `timeout`.
+pub fn client(timeout: Duration) -> SharedHttpClient {
     let routes: Mutex<BTreeMap<[Option<Duration>; 2], SharedHttpConnector>> = Mutex::default();
     http_client_fn(move |settings, _| {
         // One for each kind of request, of which there are few: whoever fetches credentials is less patient. Each keeps its connections.
         let mut routes = routes.lock();
         let route = routes.entry([settings.connect_timeout(), settings.read_timeout()]).or_insert_with(|| {
-            SharedHttpConnector::new(Route { settings: settings.clone(), patience, direct: OnceLock::new(), proxied: OnceLock::new() })
+            SharedHttpConnector::new(Route { settings: settings.clone(), timeout, direct: OnceLock::new(), proxied: OnceLock::new() })
         });
         route.clone()
     })
@@ -49,7 +49,7 @@ pub fn client(patience: Duration) -> SharedHttpClient {
 #[derive(Debug)]
 struct Route {
     settings: HttpConnectorSettings,
-    patience: Duration,
+    timeout: Duration,
     /// To this machine and to the services that its cloud gives it.
     direct: OnceLock<Connector>,
     /// As `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` say.
@@ -82,13 +82,13 @@ impl HttpConnector for Route {
         let body = Pieces { body: request.take_body(), rest: Bytes::new(), progress: progress.clone() };
         *request.body_mut() = SdkBody::from_body_1_x(body);
         let exchange = connector.call(request);
-        let patience = self.patience;
+        let timeout = self.timeout;
         HttpConnectorFuture::new(async move {
             let mut exchange = pin!(exchange);
             loop {
-                let silence = progress.lock().silence_left(patience);
+                let silence = progress.lock().silence_left(timeout);
                 let Some(left) = silence else {
-                    return Err(ConnectorError::timeout(format!("nothing moved for {patience:?}").into()));
+                    return Err(ConnectorError::timeout(format!("nothing moved for {timeout:?}").into()));
                 };
                 tokio::select! {
                     answer = &mut exchange => return answer,
@@ -108,9 +108,9 @@ struct Progress {
 
 impl Progress {
     /// How much longer it may be silent; `None` if that was too long.
-    fn silence_left(&self, patience: Duration) -> Option<Duration> {
-        let unseen = patience.mul_f64(self.sent_bytes.min(UNSEEN_BYTES) as f64 / UNSEEN_BYTES as f64);
-        (patience + unseen).checked_sub(self.last.elapsed()).filter(|left| !left.is_zero())
+    fn silence_left(&self, timeout: Duration) -> Option<Duration> {
+        let unseen = timeout.mul_f64(self.sent_bytes.min(UNSEEN_BYTES) as f64 / UNSEEN_BYTES as f64);
+        (timeout + unseen).checked_sub(self.last.elapsed()).filter(|left| !left.is_zero())
     }
 }
 

@@ -1,7 +1,7 @@
 use types::{Generation, Incarnation, NodeId};
 
 use super::*;
-use crate::Reign;
+use crate::TermStart;
 
 const GENERATION: Generation = Generation(1);
 
@@ -9,12 +9,12 @@ fn member(node: u32) -> Member {
     Member { node_id: NodeId(node), incarnation: Incarnation([node as u8; 16]) }
 }
 
-fn reign(term: u64, start: u64) -> Reign {
-    Reign { term: Term(term), start_lsn: Lsn(start) }
+fn term_start(term: u64, start: u64) -> TermStart {
+    TermStart { term: Term(term), start_lsn: Lsn(start) }
 }
 
-fn history(reigns: &[Reign]) -> History {
-    History::from_reigns(reigns.to_vec()).unwrap()
+fn history(term_starts: &[TermStart]) -> History {
+    History::from_term_starts(term_starts.to_vec()).unwrap()
 }
 
 fn acceptor() -> Acceptor {
@@ -23,8 +23,8 @@ fn acceptor() -> Acceptor {
     Acceptor::new(member(1), saved, Standing::InStep)
 }
 
-fn elected(term: u64, reigns: &[Reign]) -> Event {
-    Event::Received(Request::Elected { generation: GENERATION, term: Term(term), history: history(reigns) })
+fn elected(term: u64, term_starts: &[TermStart]) -> Event {
+    Event::Received(Request::Elected { generation: GENERATION, term: Term(term), history: history(term_starts) })
 }
 
 fn append(term: u64, from: u64, to: u64, commit: u64) -> Event {
@@ -52,7 +52,7 @@ fn refusal(effects: &[Effect]) -> &Refusal {
 /// A member of term 3 with a log up to 100, committed up to 40.
 fn follower() -> Acceptor {
     let mut acceptor = acceptor();
-    settle(&mut acceptor, elected(3, &[reign(0, 8), reign(3, 8)]));
+    settle(&mut acceptor, elected(3, &[term_start(0, 8), term_start(3, 8)]));
     settle(&mut acceptor, append(3, 8, 100, 40));
     acceptor
 }
@@ -79,7 +79,7 @@ fn a_term_is_promised_once() {
 #[test]
 fn a_divergent_tail_goes_before_the_new_history_comes() {
     let mut acceptor = follower();
-    let effects = acceptor.step(elected(5, &[reign(0, 8), reign(3, 8), reign(4, 60), reign(5, 80)]));
+    let effects = acceptor.step(elected(5, &[term_start(0, 8), term_start(3, 8), term_start(4, 60), term_start(5, 80)]));
     let changes: Vec<&Change> =
         effects.iter().filter_map(|effect| if let Effect::Write { change, .. } = effect { Some(change) } else { None }).collect();
     assert_eq!(changes[0], &Change::Truncate { to: Lsn(60) });
@@ -93,7 +93,7 @@ fn a_divergent_tail_goes_before_the_new_history_comes() {
 fn committed_wal_is_never_cut_off() {
     let mut acceptor = follower();
     let before = acceptor.clone();
-    let effects = acceptor.step(elected(9, &[reign(0, 8), reign(9, 30)]));
+    let effects = acceptor.step(elected(9, &[term_start(0, 8), term_start(9, 30)]));
     assert_eq!(refusal(&effects), &Refusal::WouldLoseCommitted { commit_lsn: Lsn(40), common_lsn: Lsn(8) });
     assert_eq!(acceptor, before);
 }
@@ -116,7 +116,7 @@ fn appends_need_the_leaders_history_and_no_gap() {
     assert_eq!(refusal(&acceptor.step(append(3, 101, 120, 0))), &Refusal::NotJoined);
     settle(&mut acceptor, vote(4));
     assert_eq!(refusal(&acceptor.step(append(4, 100, 120, 0))), &Refusal::NotJoined);
-    assert!(matches!(refusal(&acceptor.step(elected(5, &[reign(0, 8), reign(4, 30)]))), Refusal::Malformed(_)));
+    assert!(matches!(refusal(&acceptor.step(elected(5, &[term_start(0, 8), term_start(4, 30)]))), Refusal::Malformed(_)));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn a_leader_commits_what_it_sent_and_nothing_later() {
     settle(&mut acceptor, append(3, 100, 120, u64::MAX));
     assert_eq!(acceptor.commit_lsn(), Lsn(120));
     settle(&mut acceptor, append(3, 120, 160, 130));
-    settle(&mut acceptor, elected(5, &[reign(0, 8), reign(3, 8), reign(5, 140)]));
+    settle(&mut acceptor, elected(5, &[term_start(0, 8), term_start(3, 8), term_start(5, 140)]));
     settle(&mut acceptor, append(5, 140, 180, 0));
     assert_eq!(acceptor.commit_lsn(), Lsn(130), "the next leader has committed nothing yet");
     let ahead = PeerState { flush_lsn: Lsn(900), commit_lsn: Lsn(900), ..peer(2, 5, 5, 0, 0) };
@@ -207,7 +207,7 @@ fn a_member_is_in_step_with_a_leader_that_it_follows() {
     let mut acceptor = begin(Standing::Unknown);
     assert_eq!(acceptor.standing(), Standing::Unknown, "that leader may be deposed, and the promise forgotten");
     settle(&mut acceptor, vote(4));
-    settle(&mut acceptor, elected(4, &[reign(0, 8), reign(3, 8), reign(4, 160)]));
+    settle(&mut acceptor, elected(4, &[term_start(0, 8), term_start(3, 8), term_start(4, 160)]));
     settle(&mut acceptor, append(4, 160, 160, 0));
     assert_eq!(acceptor.standing(), Standing::Unknown, "nothing is committed yet in that reign");
     settle(&mut acceptor, append(4, 160, 160, 160));
@@ -227,7 +227,7 @@ fn the_last_log_that_is_left_counts_as_committed() {
     let mut acceptor = follower();
     settle(&mut acceptor, Event::WholeLogCommitted);
     assert_eq!(acceptor.saved().commit_lsn, Lsn(100));
-    let effects = settle(&mut acceptor, elected(4, &[reign(0, 8), reign(3, 8), reign(4, 60)]));
+    let effects = settle(&mut acceptor, elected(4, &[term_start(0, 8), term_start(3, 8), term_start(4, 60)]));
     assert_eq!(refusal(&effects), &Refusal::WouldLoseCommitted { commit_lsn: Lsn(100), common_lsn: Lsn(60) });
 }
 

@@ -193,7 +193,7 @@ impl Proposer {
             self.phase = Phase::Deposed;
             return vec![Effect::LostData { end_lsn, commit_lsn }];
         }
-        self.begin_reign(donor, &newest)
+        self.begin_term(donor, &newest)
     }
 
     /// Whether `newest`, the newest log among the voters, shows that another compute has written since we led.
@@ -218,12 +218,12 @@ impl Proposer {
             return Some((end_lsn, lost.lsn));
         }
         // Another term wrote there, so the logs had parted when its reign began.
-        let other_reign = newest.history.reigns().iter().rev().find(|reign| reign.start_lsn < lost.lsn);
-        Some((other_reign.map_or(end_lsn, |reign| reign.start_lsn), lost.lsn))
+        let other_term = newest.history.term_starts().iter().rev().find(|term_start| term_start.start_lsn < lost.lsn);
+        Some((other_term.map_or(end_lsn, |term_start| term_start.start_lsn), lost.lsn))
     }
 
     /// Leads, with the log of `donor`.
-    fn begin_reign(&mut self, donor: Member, newest: &State) -> Vec<Effect> {
+    fn begin_term(&mut self, donor: Member, newest: &State) -> Vec<Effect> {
         self.phase = Phase::Leader;
         for follower in self.followers.values_mut().filter(|follower| follower.stage == Stage::Voted) {
             follower.is_counted = true;

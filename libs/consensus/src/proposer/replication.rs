@@ -16,10 +16,10 @@ impl Proposer {
     /// Members other than `not` that have our log past `lsn`, with how far they have it, the fullest first: each can give the WAL behind
     /// `lsn`.
     pub fn donors(&self, lsn: Lsn, not: NodeId) -> Vec<(NodeId, Lsn)> {
-        let reign_start = self.history.as_ref().map_or(Lsn::INVALID, |history| history.newest().start_lsn);
+        let term_start_lsn = self.history.as_ref().map_or(Lsn::INVALID, |history| history.newest().start_lsn);
         let end_of_common_log = |member: &Member, follower: &Follower| {
             // The log that we took over is ours up to our reign, even before its owner has acknowledged anything.
-            let elected = (self.elected_donor == Some(member.node_id)).then_some(reign_start);
+            let elected = (self.elected_donor == Some(member.node_id)).then_some(term_start_lsn);
             follower.flush_lsn.max(elected)
         };
         let mut donors: Vec<(NodeId, Lsn)> = self

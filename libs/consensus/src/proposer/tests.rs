@@ -1,7 +1,7 @@
 use types::{Generation, Incarnation};
 
 use super::*;
-use crate::{Reign, Standing};
+use crate::{Standing, TermStart};
 
 const GENERATION: Generation = Generation(1);
 
@@ -9,11 +9,11 @@ fn member(node: u32) -> Member {
     Member { node_id: NodeId(node), incarnation: Incarnation([node as u8; 16]) }
 }
 
-fn state(term: u64, reigns: &[(u64, u64)], flush: u64, commit: u64) -> State {
-    let reigns = reigns.iter().map(|(term, start)| Reign { term: Term(*term), start_lsn: Lsn(*start) }).collect();
+fn state(term: u64, term_starts: &[(u64, u64)], flush: u64, commit: u64) -> State {
+    let term_starts = term_starts.iter().map(|(term, start)| TermStart { term: Term(*term), start_lsn: Lsn(*start) }).collect();
     State {
         term: Term(term),
-        history: History::from_reigns(reigns).unwrap(),
+        history: History::from_term_starts(term_starts).unwrap(),
         flush_lsn: Lsn(flush),
         commit_lsn: Lsn(commit),
         standing: Standing::InStep,
@@ -164,7 +164,7 @@ fn a_leader_goes_on_among_new_members() {
     vote_again(&mut proposer, 1, ours.clone());
     assert_eq!(sent_to(&vote_again(&mut proposer, 2, ours)), vec![1, 2]);
     assert_eq!((proposer.phase(), proposer.end_lsn()), (Phase::Leader, Lsn(80)));
-    assert_eq!(proposer.history().unwrap().newest(), Reign { term: Term(6), start_lsn: Lsn(50) });
+    assert_eq!(proposer.history().unwrap().newest(), TermStart { term: Term(6), start_lsn: Lsn(50) });
     let late = Reply::Flushed { generation: GENERATION, term: Term(5), flush_lsn: Lsn(50) };
     assert_eq!(proposer.step(Event::Received { from: member(1), reply: late }), vec![], "acknowledged among the old members");
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use pgformat::control::ControlFile;
-use redo::judge::segment_start;
+use redo::verify::segment_start;
 use types::Lsn;
 
 /// A stock server in a directory of its own, which ends with it.

@@ -18,14 +18,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use types::{Backoff, Lsn, TimelineId};
 
-use super::plan::{Sizes, place_after, sorted_samples};
+use super::plan::{Sizes, key_lsn_after, sorted_samples};
 use super::prune::{Inherited, unless_damaged};
 use super::rewrite::Rewrite;
 use crate::StorageError;
+use crate::key_lsn::{KeyLsn, Span};
 use crate::layer::Layer;
 use crate::manifest::sequence::read_newest;
 use crate::manifest::{Origin, Overlap};
-use crate::place::{Place, Span};
 use crate::timeline::Timeline;
 use crate::timeline::state::{AncestryCheck, State};
 use crate::tree::Tree;
@@ -45,7 +45,7 @@ pub struct Inheritance {
     /// The child's first reader at the beginning. The copy lacks what the child had replaced by then.
     reader: Lsn,
     /// The keys before this place have been copied.
-    next: Place,
+    next: KeyLsn,
     /// The copy, until it is in the child's tree.
     layers: Vec<Arc<Layer>>,
     /// When to go on after damage.
@@ -136,7 +136,7 @@ impl Timeline {
             return Ok(false);
         }
 
-        if inheritance.next < Place::END {
+        if inheritance.next < KeyLsn::END {
             let outcome = self.copy_next(inheritance).await;
             if let Err(StorageError::Corrupt(_)) = outcome {
                 inheritance.retry_at = Some(Instant::now() + inheritance.backoff.next_delay());
@@ -236,7 +236,7 @@ impl Timeline {
             lsn,
             goal,
             reader,
-            next: Place::MIN,
+            next: KeyLsn::MIN,
             layers: Vec::new(),
             retry_at: None,
             backoff: DAMAGE_BACKOFF,
@@ -259,7 +259,7 @@ impl Timeline {
 
         let files = inheritance.ancestor.files();
         let sizes = Sizes::new(self.context.config.merge_bytes, files.tree.bytes());
-        let span = next_keys(&files.tree, inheritance.next, sizes.cell);
+        let span = next_keys(&files.tree, inheritance.next, sizes.partition);
         let mut inputs: Vec<_> = files.tree.runs_in(&span).map(|run| files.open(run, &span)).collect();
         for run in &mut inputs {
             run.retain(|(layer, _)| layer.meta.max_lsn > after && layer.meta.min_lsn <= until);
@@ -271,9 +271,9 @@ impl Timeline {
         let rewrite = Rewrite {
             inputs,
             retention: &retention,
-            oldest_from: Some(Place::MIN),
+            oldest_from: Some(KeyLsn::MIN),
             inherited: Some(Inherited { after, until, new_base: inheritance.new_base() }),
-            borders: self.files().tree.cells.keys().copied().collect(),
+            borders: self.files().tree.partitions.keys().copied().collect(),
             file_bytes: sizes.file(),
         };
         let layers = self.rewrite(rewrite).await?;
@@ -383,10 +383,10 @@ impl Timeline {
 
 /// The keys from `from` on that have about `bytes`. All versions of a key are copied together, since the ancestor may merge them between
 /// two steps.
-fn next_keys(tree: &Tree, from: Place, bytes: u64) -> Span {
-    let mut samples = sorted_samples(tree, tree.runs_in(&(from..Place::END)));
-    samples.retain(|(place, _)| *place >= from);
-    from..place_after(&samples, bytes).map_or(Place::END, |last| last.key_span().end)
+fn next_keys(tree: &Tree, from: KeyLsn, bytes: u64) -> Span {
+    let mut samples = sorted_samples(tree, tree.runs_in(&(from..KeyLsn::END)));
+    samples.retain(|(key_lsn, _)| *key_lsn >= from);
+    from..key_lsn_after(&samples, bytes).map_or(KeyLsn::END, |last| last.key_span().end)
 }
 
 /// Makes the copy the oldest run of each cell. Up to its first reader, the child's versions need no merge with it (hazard H-S62).

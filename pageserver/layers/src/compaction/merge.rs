@@ -8,8 +8,8 @@ use std::sync::Arc;
 use crate::backoff::retry;
 use crate::files::OpenRun;
 use crate::format::Block;
+use crate::key_lsn::{Entry, KeyLsn, Span};
 use crate::layer::Layer;
-use crate::place::{Entry, Place, Span};
 use crate::{StorageError, Value};
 
 /// Bytes of entries that are given out at a time.
@@ -27,12 +27,12 @@ struct Cursor {
 
 impl Cursor {
     /// Goes to the next entry and returns its place; `None` at the end.
-    async fn advance(&mut self) -> Result<Option<Place>, StorageError> {
+    async fn advance(&mut self) -> Result<Option<KeyLsn>, StorageError> {
         loop {
             while let Some((block, entries)) = self.blocks.front_mut() {
                 if let Some(entry) = entries.next() {
                     self.value = Some(block.value(entry));
-                    return Ok(Some(block.place(entry)));
+                    return Ok(Some(block.key_lsn(entry)));
                 }
                 self.blocks.pop_front();
             }
@@ -54,14 +54,14 @@ impl Cursor {
 pub struct MergedRuns {
     cursors: Vec<Cursor>,
     /// Where each cursor stands that has not reached its end.
-    places: BinaryHeap<Reverse<(Place, usize)>>,
+    key_lsns: BinaryHeap<Reverse<(KeyLsn, usize)>>,
 }
 
 impl MergedRuns {
     /// At the first entry of all.
     pub async fn new(runs: Vec<OpenRun>) -> Result<MergedRuns, StorageError> {
         let cursors = runs.into_iter().map(|run| Cursor { slices: run.into(), blocks: VecDeque::new(), value: None }).collect();
-        let mut merged = MergedRuns { cursors, places: BinaryHeap::new() };
+        let mut merged = MergedRuns { cursors, key_lsns: BinaryHeap::new() };
         for number in 0..merged.cursors.len() {
             merged.advance(number).await?;
         }
@@ -69,8 +69,8 @@ impl MergedRuns {
     }
 
     async fn advance(&mut self, number: usize) -> Result<(), StorageError> {
-        if let Some(place) = self.cursors[number].advance().await? {
-            self.places.push(Reverse((place, number)));
+        if let Some(key_lsn) = self.cursors[number].advance().await? {
+            self.key_lsns.push(Reverse((key_lsn, number)));
         }
         Ok(())
     }
@@ -80,20 +80,20 @@ impl MergedRuns {
         let mut piece: Vec<Entry> = Vec::new();
         let mut bytes = 0;
         let mut last = None;
-        while let Some(&Reverse((place, number))) = self.places.peek()
-            && (bytes < PIECE_BYTES || last == Some(place))
+        while let Some(&Reverse((key_lsn, number))) = self.key_lsns.peek()
+            && (bytes < PIECE_BYTES || last == Some(key_lsn))
         {
-            self.places.pop();
-            let (Some(key), Some(value)) = (place.key(), self.cursors[number].value.take()) else {
-                return Err(StorageError::Corrupt(format!("entry {place} has no valid key")));
+            self.key_lsns.pop();
+            let (Some(key), Some(value)) = (key_lsn.key(), self.cursors[number].value.take()) else {
+                return Err(StorageError::Corrupt(format!("entry {key_lsn} has no valid key")));
             };
-            bytes += value.bytes().len() + Place::LEN;
-            match piece.last_mut().filter(|_| last == Some(place)) {
+            bytes += value.bytes().len() + KeyLsn::LEN;
+            match piece.last_mut().filter(|_| last == Some(key_lsn)) {
                 Some((_, _, same)) if value.is_whole() => *same = value,
                 Some(_) => {}
-                None => piece.push((key, place.lsn(), value)),
+                None => piece.push((key, key_lsn.lsn(), value)),
             }
-            last = Some(place);
+            last = Some(key_lsn);
             self.advance(number).await?;
         }
         Ok(piece)

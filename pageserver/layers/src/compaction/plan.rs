@@ -9,19 +9,19 @@ use std::ops::Range;
 
 use types::Lsn;
 
+use crate::key_lsn::{KeyLsn, Span, overlap};
 use crate::layer_meta::{LayerName, Sample};
-use crate::place::{Place, Span, overlap};
 use crate::retention::Retention;
 use crate::tree::{Run, SharedRun, Slice, Tree, bytes_of};
 
 /// Most shared runs at rest.
 pub const SHARED_RUNS_MAX: usize = 4;
 /// Most runs of a cell at rest.
-const CELL_RUNS_MAX: usize = 6;
+const PARTITION_RUNS_MAX: usize = 6;
 /// A cell's merge for depth may read so many times its two newest runs at once. A larger merge waits for its turn.
 const MERGE_AT_ONCE: u64 = 4;
 /// A cell is written anew when one of so many bytes is garbage: at most three bytes are written for each that is freed.
-const CELL_GARBAGE_ONE_IN: u64 = 4;
+const PARTITION_GARBAGE_ONE_IN: u64 = 4;
 /// Shared runs are cut into cells when their garbage is one of so many bytes of the timeline.
 const SHARED_GARBAGE_ONE_IN: u64 = 16;
 
@@ -33,19 +33,19 @@ pub struct Sizes {
     /// All shared runs together.
     shared: u64,
     /// A cell.
-    pub cell: u64,
+    pub partition: u64,
 }
 
 impl Sizes {
     /// For a timeline of `bytes`, if a merge may read `merge`. The margins are for the next flush, and because slices are only estimated.
     pub fn new(merge: u64, bytes: u64) -> Sizes {
         let unit = (bytes / 6).clamp(merge / 128, merge);
-        Sizes { merge, shared: unit / 8 * 7, cell: unit / 4 * 3 }
+        Sizes { merge, shared: unit / 8 * 7, partition: unit / 4 * 3 }
     }
 
     /// Size of the files that a merge writes. A cell has several, so that little of it lies across the border when it is split.
     pub const fn file(&self) -> u64 {
-        self.cell / 4
+        self.partition / 4
     }
 }
 
@@ -57,7 +57,7 @@ pub enum Merge {
     /// So many of the oldest shared runs become one new run in each cell.
     Cut(usize),
     /// The newest runs of a cell become one.
-    Cell {
+    Partition {
         /// The cell's places.
         span: Span,
         /// How many of its oldest runs stay as they are.
@@ -71,13 +71,13 @@ impl Merge {
         match self {
             Merge::Shared(range) => tree.shared[range.clone()].iter().map(|shared| &shared.run).collect(),
             Merge::Cut(count) => Merge::Shared(0..*count).inputs(tree),
-            Merge::Cell { span, kept } => tree.cells[&span.start][*kept..].iter().collect(),
+            Merge::Partition { span, kept } => tree.partitions[&span.start][*kept..].iter().collect(),
         }
     }
 
     /// The places at which its output goes on in a new file.
-    pub fn borders(&self, tree: &Tree) -> Vec<Place> {
-        if let Merge::Cut(_) = self { tree.cells.keys().copied().collect() } else { Vec::new() }
+    pub fn borders(&self, tree: &Tree) -> Vec<KeyLsn> {
+        if let Merge::Cut(_) = self { tree.partitions.keys().copied().collect() } else { Vec::new() }
     }
 
     /// Puts its output, which may be empty, in the place of its inputs. It was written with this `cutoff`.
@@ -89,7 +89,7 @@ impl Merge {
                 return;
             }
             Merge::Cut(count) => drop(tree.shared.drain(..count)),
-            Merge::Cell { span, kept } => tree.cells.entry(span.start).or_default().truncate(*kept),
+            Merge::Partition { span, kept } => tree.partitions.entry(span.start).or_default().truncate(*kept),
         }
         tree.spread(&output, |runs, mut part| {
             if runs.is_empty() {
@@ -104,9 +104,9 @@ impl Merge {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reshape {
     /// See [`Tree::split`].
-    Split(Place),
+    Split(KeyLsn),
     /// See [`Tree::join`].
-    Join(Place),
+    Join(KeyLsn),
     /// The oldest shared run goes into the cells as it is.
     Lower,
 }
@@ -115,8 +115,8 @@ impl Reshape {
     /// Takes the step.
     pub fn apply(self, tree: &mut Tree) {
         match self {
-            Reshape::Split(place) => tree.split(place),
-            Reshape::Join(place) => tree.join(place),
+            Reshape::Split(key_lsn) => tree.split(key_lsn),
+            Reshape::Join(key_lsn) => tree.join(key_lsn),
             Reshape::Lower => {
                 let oldest = tree.shared.remove(0);
                 tree.spread(&oldest.run, Vec::push);
@@ -140,7 +140,7 @@ pub struct Survey {
     /// That retention.
     pub retention: Retention,
     /// Samples that a truncation or a drop has ended before anybody can read them.
-    pub ended: BTreeSet<Place>,
+    pub ended: BTreeSet<KeyLsn>,
     /// Layers that were written for the sake of garbage under it. Doing so again would free nothing, whatever their samples say.
     pub rewritten: BTreeSet<LayerName>,
 }
@@ -148,10 +148,10 @@ pub struct Survey {
 impl Survey {
     /// Whether merging frees the bytes of a sample, or as many of what it replaces.
     fn is_garbage(&self, slice: &Slice, sample: &Sample) -> bool {
-        let lsn = sample.place.lsn();
+        let lsn = sample.key_lsn.lsn();
         let Some(reader) = self.retention.first_reader(lsn) else { return true };
         let has_left_the_window = slice.cutoff < lsn && lsn <= self.retention.cutoff;
-        has_left_the_window || sample.until.is_some_and(|until| until <= reader) || self.ended.contains(&sample.place)
+        has_left_the_window || sample.until.is_some_and(|until| until <= reader) || self.ended.contains(&sample.key_lsn)
     }
 
     fn garbage(&self, tree: &Tree, slice: &Slice) -> u64 {
@@ -176,9 +176,9 @@ pub struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn cells(&self) -> impl Iterator<Item = (Span, &Vec<Run>)> {
-        let ends = self.tree.cells.keys().skip(1).chain([&Place::END]);
-        self.tree.cells.iter().zip(ends).map(|((start, runs), end)| (*start..*end, runs))
+    fn partitions(&self) -> impl Iterator<Item = (Span, &Vec<Run>)> {
+        let ends = self.tree.partitions.keys().skip(1).chain([&KeyLsn::END]);
+        self.tree.partitions.iter().zip(ends).map(|((start, runs), end)| (*start..*end, runs))
     }
 
     fn shared(&self) -> impl Iterator<Item = &Run> {
@@ -202,20 +202,20 @@ impl Planner<'_> {
         }
         // The cell before this one, unless it is damaged: its bytes and its number of runs.
         let mut before: Option<(u64, usize)> = None;
-        for (span, runs) in self.cells() {
-            let is_inside = |place: &Place| span.start < *place && *place < span.end;
+        for (span, runs) in self.partitions() {
+            let is_inside = |key_lsn: &KeyLsn| span.start < *key_lsn && *key_lsn < span.end;
             let damage: Vec<&Unreadable> = runs.iter().flat_map(|run| self.damage_in(run)).collect();
             if let Some(edge) = damage.iter().flat_map(|damage| [damage.span.start, damage.span.end]).find(is_inside) {
                 return Some(Reshape::Split(edge));
             }
             let bytes: u64 = runs.iter().map(bytes_of).sum();
-            if bytes > self.sizes.cell
+            if bytes > self.sizes.partition
                 && let Some(middle) = middle(self.tree, runs)
             {
                 return Some(Reshape::Split(middle));
             }
             let is_between_keys = span.start.lsn() == Lsn::INVALID;
-            let is_small = |other: u64| other + bytes <= self.sizes.cell / 2;
+            let is_small = |other: u64| other + bytes <= self.sizes.partition / 2;
             if damage.is_empty() && before.is_some_and(|(other, runs)| is_small(other) && (is_between_keys || runs <= 1)) {
                 return Some(Reshape::Join(span.start));
             }
@@ -231,11 +231,11 @@ impl Planner<'_> {
         if !is_full && shared.len() > SHARED_RUNS_MAX {
             return vec![Merge::Shared(runs_to_keep(&shared, SHARED_RUNS_MAX)..shared.len())];
         }
-        let too_deep = self.cells().filter(|(_, runs)| runs.len() > CELL_RUNS_MAX).filter_map(|(span, runs)| {
+        let too_deep = self.partitions().filter(|(_, runs)| runs.len() > PARTITION_RUNS_MAX).filter_map(|(span, runs)| {
             let sizes: Vec<u64> = runs.iter().map(bytes_of).collect();
-            let untouched = runs_out_of_turn(&sizes, CELL_RUNS_MAX, draw(span.start, runs));
-            let kept = (untouched + runs_to_keep(&sizes[untouched..], CELL_RUNS_MAX - untouched)).max(self.blocked(runs));
-            (kept + 1 < runs.len()).then_some(Merge::Cell { span, kept })
+            let untouched = runs_out_of_turn(&sizes, PARTITION_RUNS_MAX, draw(span.start, runs));
+            let kept = (untouched + runs_to_keep(&sizes[untouched..], PARTITION_RUNS_MAX - untouched)).max(self.blocked(runs));
+            (kept + 1 < runs.len()).then_some(Merge::Partition { span, kept })
         });
         let merges: Vec<Merge> = too_deep.collect();
         // Cells first: a cut adds a run to each of them.
@@ -268,12 +268,12 @@ impl Planner<'_> {
             let (bytes, slices) = named[&slice.layer];
             tree.layers[&slice.layer].size.saturating_sub(bytes) / slices
         };
-        let shares = self.cells().filter(|(_, runs)| self.blocked(runs) == 0).filter_map(|(span, runs)| {
+        let shares = self.partitions().filter(|(_, runs)| self.blocked(runs) == 0).filter_map(|(span, runs)| {
             let garbage: u64 = runs.iter().flatten().map(|slice| survey.garbage(tree, slice) + replaced_beside(slice)).sum();
             let bytes: u64 = runs.iter().flatten().map(|slice| slice.bytes + replaced_beside(slice)).sum();
-            (garbage > 0 && garbage * CELL_GARBAGE_ONE_IN >= bytes).then(|| (garbage * 100 / bytes.max(1), span))
+            (garbage > 0 && garbage * PARTITION_GARBAGE_ONE_IN >= bytes).then(|| (garbage * 100 / bytes.max(1), span))
         });
-        shares.max_by_key(|(percent, _)| *percent).map(|(_, span)| Merge::Cell { span, kept: 0 })
+        shares.max_by_key(|(percent, _)| *percent).map(|(_, span)| Merge::Partition { span, kept: 0 })
     }
 }
 
@@ -303,36 +303,36 @@ fn runs_out_of_turn(sizes: &[u64], runs_max: usize, draw: u32) -> usize {
 }
 
 /// A number that differs from cell to cell and from cut to cut: the names of layers are random.
-fn draw(cell: Place, runs: &[Run]) -> u32 {
+fn draw(partition: KeyLsn, runs: &[Run]) -> u32 {
     let newest = runs.last().and_then(|run| run.first()).map_or(0, |slice| slice.layer.number);
     let mut hasher = DefaultHasher::new();
-    (cell.0, newest).hash(&mut hasher);
+    (partition.0, newest).hash(&mut hasher);
     hasher.finish() as u32
 }
 
 /// The place that divides the bytes of a cell in two, between keys if that leaves something on both sides.
-fn middle(tree: &Tree, runs: &[Run]) -> Option<Place> {
+fn middle(tree: &Tree, runs: &[Run]) -> Option<KeyLsn> {
     let samples = sorted_samples(tree, runs.iter());
     let first = samples.first()?.0;
-    let middle = place_after(&samples, samples.iter().map(|(_, bytes)| bytes).sum::<u64>() / 2)?;
-    [middle.key_span().start, middle].into_iter().find(|place| *place > first)
+    let middle = key_lsn_after(&samples, samples.iter().map(|(_, bytes)| bytes).sum::<u64>() / 2)?;
+    [middle.key_span().start, middle].into_iter().find(|key_lsn| *key_lsn > first)
 }
 
 /// The places of the samples of `runs` in order, with the bytes that each stands for.
-pub fn sorted_samples<'a>(tree: &Tree, runs: impl Iterator<Item = &'a Run>) -> Vec<(Place, u64)> {
-    let mut samples: Vec<_> = runs.flatten().flat_map(|slice| tree.samples(slice)).map(|(sample, bytes)| (sample.place, bytes)).collect();
+pub fn sorted_samples<'a>(tree: &Tree, runs: impl Iterator<Item = &'a Run>) -> Vec<(KeyLsn, u64)> {
+    let mut samples: Vec<_> = runs.flatten().flat_map(|slice| tree.samples(slice)).map(|(sample, bytes)| (sample.key_lsn, bytes)).collect();
     samples.sort_unstable();
     samples
 }
 
 /// The first of the samples with which they stand for more than `bytes`.
-pub fn place_after(samples: &[(Place, u64)], bytes: u64) -> Option<Place> {
+pub fn key_lsn_after(samples: &[(KeyLsn, u64)], bytes: u64) -> Option<KeyLsn> {
     let mut sum = 0;
     let found = samples.iter().find(|(_, more)| {
         sum += more;
         sum > bytes
     });
-    found.map(|(place, _)| *place)
+    found.map(|(key_lsn, _)| *key_lsn)
 }
 
 #[cfg(test)]

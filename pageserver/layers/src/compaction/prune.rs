@@ -9,7 +9,7 @@ use std::sync::Arc;
 use types::{BLOCK_SIZE, Key, Lsn};
 
 use crate::backoff::retry;
-use crate::place::{Entry, Place};
+use crate::key_lsn::{Entry, KeyLsn};
 use crate::retention::Retention;
 use crate::timeline::Timeline;
 use crate::timeline::whole::WholeValues;
@@ -37,7 +37,7 @@ pub struct Pruner<'a> {
     retention: &'a Retention,
     whole_values: WholeValues<'a>,
     /// From this place on the merge has the oldest versions that the timeline itself holds; `None` if older runs take no part.
-    oldest_from: Option<Place>,
+    oldest_from: Option<KeyLsn>,
     inherited: Option<Inherited>,
     stretch: Option<Stretch>,
     /// The key of the last stretch of which something was kept.
@@ -59,7 +59,7 @@ impl<'a> Pruner<'a> {
     pub const fn new(
         timeline: &'a Timeline,
         retention: &'a Retention,
-        oldest_from: Option<Place>,
+        oldest_from: Option<KeyLsn>,
         inherited: Option<Inherited>,
     ) -> Pruner<'a> {
         let whole_values = WholeValues::new(timeline, retention, None);
@@ -156,8 +156,8 @@ impl<'a> Pruner<'a> {
     /// Whether a value says "absent", and nothing would come back without it: no older version here or in an ancestor, and none of the keys
     /// that it guards, which other merges drop (hazard H-S11).
     async fn hides_nothing(&self, key: Key, value: &Value) -> Result<bool, StorageError> {
-        let Meaning::Absent { hides } = self.meaning(&key, value) else { return Ok(false) };
-        let is_oldest = self.last_kept != Some(key) && self.oldest_from.is_some_and(|from| from <= Place::new(&key, Lsn::INVALID));
+        let Meaning::Tombstone { hides } = self.meaning(&key, value) else { return Ok(false) };
+        let is_oldest = self.last_kept != Some(key) && self.oldest_from.is_some_and(|from| from <= KeyLsn::new(&key, Lsn::INVALID));
         // A child that is inheriting may be reading older files of this timeline, and asks here which of their pages have ended. And an
         // ancestor that is being left will not be there for long to hide what its own ancestors have.
         let is_in_use = self.inherited.is_none() && (self.timeline.is_inheriting() || self.timeline.state().pins.has_holds());
@@ -165,7 +165,7 @@ impl<'a> Pruner<'a> {
             return Ok(false);
         }
         if let Some(guarded) = hides {
-            let span = Place::new(guarded.start(), Lsn::INVALID)..Place::new(guarded.end(), Lsn::MAX);
+            let span = KeyLsn::new(guarded.start(), Lsn::INVALID)..KeyLsn::new(guarded.end(), Lsn::MAX);
             let files = self.timeline.files();
             if Box::pin(retry(|| files.has_entries(&span))).await? {
                 return Ok(false);
@@ -174,7 +174,7 @@ impl<'a> Pruner<'a> {
         let base = self.inherited.as_ref().map_or_else(|| self.timeline.ancestor(), |inherited| inherited.new_base.clone());
         let Some((ancestor, lsn)) = base else { return Ok(true) };
         let below = retry(|| ancestor.search_one(key, Lsn::INVALID, lsn)).await?;
-        Ok(below.last().is_none_or(|newest| matches!(self.meaning(&key, &newest.value), Meaning::Absent { .. })))
+        Ok(below.last().is_none_or(|newest| matches!(self.meaning(&key, &newest.value), Meaning::Tombstone { .. })))
     }
 }
 

@@ -7,8 +7,8 @@ use super::prune::{Inherited, Pruner};
 use crate::StorageError;
 use crate::backoff::BACKOFF;
 use crate::files::OpenRun;
+use crate::key_lsn::KeyLsn;
 use crate::layer::Layer;
-use crate::place::Place;
 use crate::retention::Retention;
 use crate::timeline::Timeline;
 use crate::timeline::state::Replaced;
@@ -25,11 +25,11 @@ pub struct Rewrite<'a> {
     /// What must stay readable.
     pub retention: &'a Retention,
     /// See [`Pruner::new`].
-    pub oldest_from: Option<Place>,
+    pub oldest_from: Option<KeyLsn>,
     /// Set if the inputs are the ancestor's.
     pub inherited: Option<Inherited>,
     /// Places at which a new file begins, in order.
-    pub borders: Vec<Place>,
+    pub borders: Vec<KeyLsn>,
     /// Size at which a new file begins.
     pub file_bytes: u64,
 }

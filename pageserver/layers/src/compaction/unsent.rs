@@ -11,7 +11,7 @@ use super::merge::MergedRuns;
 use super::plan::{Merge, SHARED_RUNS_MAX, runs_to_keep};
 use crate::StorageError;
 use crate::files::Files;
-use crate::place::Place;
+use crate::key_lsn::KeyLsn;
 use crate::timeline::Timeline;
 use crate::tree::bytes_of;
 use crate::write::RunWriter;
@@ -36,7 +36,7 @@ impl Timeline {
         let files = self.files();
         let Some(range) = next_runs(&files, self.context.config.merge_bytes) else { return Ok(()) };
         let inputs = &files.tree.shared[range];
-        let mut entries = MergedRuns::new(inputs.iter().map(|shared| files.open(&shared.run, &Place::ALL)).collect()).await?;
+        let mut entries = MergedRuns::new(inputs.iter().map(|shared| files.open(&shared.run, &KeyLsn::ALL)).collect()).await?;
         let mut writer = RunWriter::new(self);
         let mut is_last = false;
         while !is_last {

@@ -1,7 +1,7 @@
 //! Chooses the entries that stand for a file in its manifest, while the file is written.
 
+use crate::key_lsn::KeyLsn;
 use crate::layer_meta::Sample;
-use crate::place::Place;
 
 /// Samples of one file. Each stands for 6 percent of it, and takes some 70 bytes of a manifest.
 const SAMPLES: u64 = 16;
@@ -26,16 +26,16 @@ impl Sampler {
     }
 
     /// Notes an entry that has `bytes` before compression.
-    pub fn add_entry(&mut self, place: Place, is_whole: bool, bytes: usize) {
+    pub fn add_entry(&mut self, key_lsn: KeyLsn, is_whole: bool, bytes: usize) {
         if is_whole {
             let earlier = self.candidates.iter_mut().rev();
-            for replaced in earlier.take_while(|other| other.until.is_none() && other.place.key_bytes() == place.key_bytes()) {
-                replaced.until = Some(place.lsn());
+            for replaced in earlier.take_while(|other| other.until.is_none() && other.key_lsn.key_bytes() == key_lsn.key_bytes()) {
+                replaced.until = Some(key_lsn.lsn());
             }
         }
         self.plain_bytes += bytes as u64;
         while self.candidates.len() as u64 * self.stride < self.plain_bytes {
-            self.candidates.push(Sample { place, until: None });
+            self.candidates.push(Sample { key_lsn, until: None });
             if self.candidates.len() == CANDIDATES_MAX {
                 self.candidates = self.candidates.iter().step_by(2).copied().collect();
                 self.stride *= 2;

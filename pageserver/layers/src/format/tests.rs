@@ -83,16 +83,16 @@ fn samples_follow_the_stored_bytes() {
         encoder.push(&key(block), Lsn(2), &Value::Whole(Bytes::new()));
     }
     let (_, meta) = encoder.finish(LayerName { epoch: 1, number: 7 }).unwrap();
-    let from = |block| meta.samples_in(&(Place::new(&key(block), Lsn(0))..Place::END)).len();
+    let from = |block| meta.samples_in(&(KeyLsn::new(&key(block), Lsn(0))..KeyLsn::END)).len();
     assert_eq!([0, 500, 750].map(from), [16, 16, 8]);
-    assert!(meta.samples.iter().all(|sample| sample.until == (sample.place.lsn() == Lsn(1)).then_some(Lsn(2))));
+    assert!(meta.samples.iter().all(|sample| sample.until == (sample.key_lsn.lsn() == Lsn(1)).then_some(Lsn(2))));
 }
 
 proptest::proptest! {
     #[test]
     fn any_bytes_are_survived(bytes: Vec<u8>, length in 0..100_000_u32) {
         let _ = Index::decode(&bytes, 0);
-        let block = BlockRef { first: Place([0; Place::LEN]), range: 0..bytes.len() as u64, length, crc: crc32c::crc32c(&bytes) };
+        let block = BlockRef { first: KeyLsn([0; KeyLsn::LEN]), range: 0..bytes.len() as u64, length, crc: crc32c::crc32c(&bytes) };
         let _ = Block::decode(&bytes, &block);
     }
 }

@@ -7,8 +7,8 @@ use serde::Deserialize;
 use types::{Lsn, TimelineId};
 
 use super::{Content, Head, Origin, Stamp};
+use crate::key_lsn::KeyLsn;
 use crate::layer_meta::{LayerMeta, Sample};
-use crate::place::Place;
 use crate::tree::Tree;
 
 /// Writers of format 1 kept so many manifests of their epoch.
@@ -40,12 +40,12 @@ pub fn decode(bytes: &[u8]) -> serde_json::Result<(Stamp, Content)> {
     let old: Manifest = serde_json::from_slice(bytes)?;
     // Of these files only two entries are known, until they are merged for the first time.
     let with_samples = |layer: LayerMeta| {
-        let samples = [layer.first, layer.last].map(|place| Sample { place, until: None }).to_vec();
+        let samples = [layer.first, layer.last].map(|key_lsn| Sample { key_lsn, until: None }).to_vec();
         Arc::new(LayerMeta { samples, ..layer })
     };
     let mut tree = Tree::default();
     let runs = old.runs.into_iter().rev().map(|run| tree.add(run.layers.into_iter().map(with_samples))).collect();
-    tree.cells.insert(Place::MIN, runs);
+    tree.partitions.insert(KeyLsn::MIN, runs);
     let empty = Content::empty(old.origin, old.attributes);
     let head = Head {
         remote_consistent_lsn: old.remote_consistent_lsn,

@@ -22,8 +22,8 @@ use serde_json::value::RawValue;
 use types::{Lsn, TimelineId};
 
 use super::{Content, Head, Stamp, format_1, rules};
+use crate::key_lsn::KeyLsn;
 use crate::layer_meta::{LayerMeta, LayerName};
-use crate::place::Place;
 use crate::tree::{Run, SharedRun};
 
 /// The format that is written.
@@ -68,7 +68,8 @@ enum Change {
     Pin(TimelineId, Option<Lsn>),
     Layer(LayerName, Option<Arc<LayerMeta>>),
     Shared(Vec<SharedRun>),
-    Cell(Place, Option<Vec<Run>>),
+    #[serde(rename = "cell")]
+    Partition(KeyLsn, Option<Vec<Run>>),
 }
 
 /// A manifest, with everything that it and the edits before it say.
@@ -194,7 +195,7 @@ fn changes(old: &Content, new: &Content) -> Vec<Change> {
     changes.extend(differences(&old.pins, &new.pins, Change::Pin));
     changes.extend(differences(&old.tree.layers, &new.tree.layers, Change::Layer));
     changes.extend((old.tree.shared != new.tree.shared).then(|| Change::Shared(new.tree.shared.clone())));
-    changes.extend(differences(&old.tree.cells, &new.tree.cells, Change::Cell));
+    changes.extend(differences(&old.tree.partitions, &new.tree.partitions, Change::Partition));
     changes
 }
 
@@ -232,6 +233,6 @@ fn apply(content: &mut Content, change: Change) {
         Change::Pin(child, lsn) => set(Arc::make_mut(&mut content.pins), child, lsn),
         Change::Layer(name, layer) => set(&mut Arc::make_mut(&mut content.tree).layers, name, layer),
         Change::Shared(runs) => Arc::make_mut(&mut content.tree).shared = runs,
-        Change::Cell(start, runs) => set(&mut Arc::make_mut(&mut content.tree).cells, start, runs),
+        Change::Partition(start, runs) => set(&mut Arc::make_mut(&mut content.tree).partitions, start, runs),
     }
 }

@@ -15,12 +15,12 @@ use types::{Key, Lsn};
 
 use super::Timeline;
 use super::state::State;
-use crate::place::Place;
+use crate::key_lsn::KeyLsn;
 use crate::search::{Scan, Search};
 use crate::{StorageError, Version};
 
 /// How long a branch waits for its ancestor to read WAL up to the branch point again after a restart.
-const ANCESTOR_PATIENCE: Duration = Duration::from_secs(10);
+const ANCESTOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Who looks.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -87,11 +87,11 @@ impl Timeline {
     /// The newest whole version up to `at` of the first `limit` keys in a range that have one, here or in an ancestor. It may be distrusted.
     pub(crate) async fn newest_whole(&self, from: Bound<Key>, to: Key, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, StorageError> {
         let start = match from {
-            Bound::Included(key) => Place::new(&key, Lsn::INVALID),
-            Bound::Excluded(key) => Place::new(&key, Lsn::MAX).next(),
-            Bound::Unbounded => Place::MIN,
+            Bound::Included(key) => KeyLsn::new(&key, Lsn::INVALID),
+            Bound::Excluded(key) => KeyLsn::new(&key, Lsn::MAX).next(),
+            Bound::Unbounded => KeyLsn::MIN,
         };
-        let mut scan = Scan { span: start..Place::new(&to, Lsn::INVALID), limit, found: Vec::new() };
+        let mut scan = Scan { span: start..KeyLsn::new(&to, Lsn::INVALID), limit, found: Vec::new() };
         let mut below = self.scan_here(&mut scan, from, to, at).await?;
         while let Some((ancestor, at)) = below {
             ancestor.wait_for_lsn(at).await?;
@@ -119,7 +119,7 @@ impl Timeline {
         });
         let too_late =
             |_| StorageError::Unavailable(format!("timeline {} has not read its WAL up to {lsn} yet, where a branch begins", self.id));
-        tokio::time::timeout(ANCESTOR_PATIENCE, reached).await.map_err(too_late)?
+        tokio::time::timeout(ANCESTOR_TIMEOUT, reached).await.map_err(too_late)?
     }
 }
 

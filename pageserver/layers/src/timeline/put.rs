@@ -10,17 +10,17 @@ use types::{Key, Lsn, Value};
 use super::Timeline;
 use super::state::State;
 use crate::StorageError;
+use crate::backpressure;
 use crate::format::VALUE_BYTES_MAX;
+use crate::key_lsn::Entry;
 use crate::manifest::Origin;
-use crate::pace;
-use crate::place::Entry;
 
 /// Full layers that wait to be written. With the one that fills, a timeline holds at most three times its share of memory.
 const FROZEN_MAX: usize = 2;
 /// What is put ahead fills layers of a fraction of the usual size: a change larger than memory shall leave most of it to others.
 const AHEAD_FRACTION: usize = 4;
 /// How often a `put` that waits for room on the local disk looks again.
-const DISK_PAUSE: Duration = Duration::from_millis(100);
+const DISK_DELAY: Duration = Duration::from_millis(100);
 
 impl Timeline {
     /// Adds versions with `ingest_lsn < lsn <= end`; they become visible together, and `ingest_lsn` becomes `end`. An empty batch only
@@ -44,11 +44,11 @@ impl Timeline {
     async fn put_when_there_is_room(&self, end: Option<Lsn>, last: Lsn, batch: &[Entry]) -> Result<(), StorageError> {
         while self.is_disk_full() {
             self.state().check_running()?;
-            tokio::time::sleep(DISK_PAUSE).await;
+            tokio::time::sleep(DISK_DELAY).await;
         }
         let now = self.context.merge_clock.nanos();
         let merges_busy = Duration::from_nanos(now.saturating_sub(self.merge_nanos.swap(now, Relaxed)));
-        let pause = pace::pause(self.depth_to_merge(), merges_busy);
+        let pause = backpressure::pause(self.depth_to_merge(), merges_busy);
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
@@ -77,7 +77,7 @@ impl Timeline {
             return Some(format!("{} MiB of layers wait for the object store", self.context.unsent_bytes.load(Relaxed) >> 20));
         }
         let depth = self.depth_to_merge();
-        (depth > pace::SLOW_DEPTH).then(|| format!("merges are behind, and a read may have to look through {depth} layers"))
+        (depth > backpressure::SLOW_DEPTH).then(|| format!("merges are behind, and a read may have to look through {depth} layers"))
     }
 
     /// Returns `None` while there is no room.

@@ -7,7 +7,7 @@ use types::{Key, Lsn};
 
 use super::Timeline;
 use super::lookup::Looker;
-use super::whole::{SHORT_PATIENCE, WholeValues};
+use super::whole::{SHORT_TIMEOUT, WholeValues};
 use crate::retention::EVERYTHING;
 use crate::search::Search;
 use crate::{StorageError, Version};
@@ -54,7 +54,7 @@ impl Timeline {
         if !self.state().open.contains(key, lsn) {
             return;
         }
-        let mut whole_values = WholeValues::new(self, &EVERYTHING, Some(SHORT_PATIENCE));
+        let mut whole_values = WholeValues::new(self, &EVERYTHING, Some(SHORT_TIMEOUT));
         match whole_values.build(&key, lsn, &[]).await {
             Ok(None) => {}
             Ok(Some(whole)) => self.change(|state| {

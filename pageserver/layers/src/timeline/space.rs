@@ -5,7 +5,7 @@ use types::Lsn;
 
 use super::Timeline;
 use super::whole::WholeValues;
-use crate::place::Place;
+use crate::key_lsn::KeyLsn;
 use crate::retention::Retention;
 use crate::{Meaning, StorageError};
 
@@ -48,9 +48,9 @@ impl Timeline {
         let mut sum = 0;
         for (sample, bytes) in tree.slices().flat_map(|slice| tree.samples(slice)) {
             sum += bytes;
-            probes.resize((sum * PROBES).div_ceil(named_bytes.max(1)) as usize, sample.place);
+            probes.resize((sum * PROBES).div_ceil(named_bytes.max(1)) as usize, sample.key_lsn);
         }
-        let uses = stream::iter(probes).map(|place| self.use_of(place, &retention)).buffer_unordered(PROBES_AT_ONCE);
+        let uses = stream::iter(probes).map(|key_lsn| self.use_of(key_lsn, &retention)).buffer_unordered(PROBES_AT_ONCE);
         let uses: Vec<Use> = uses.try_collect().await?;
         let share = |wanted: Use| named_bytes * uses.iter().filter(|found| **found == wanted).count() as u64 / uses.len().max(1) as u64;
         let [present_bytes, history_bytes, branch_bytes] = [Use::Present, Use::History, Use::Branch].map(share);
@@ -58,26 +58,26 @@ impl Timeline {
         Ok(Space { stored_bytes, present_bytes, history_bytes, branch_bytes, reclaimable_bytes })
     }
 
-    async fn use_of(&self, place: Place, retention: &Retention) -> Result<Use, StorageError> {
-        let Some(reader) = retention.first_reader(place.lsn()) else { return Ok(Use::None) };
+    async fn use_of(&self, key_lsn: KeyLsn, retention: &Retention) -> Result<Use, StorageError> {
+        let Some(reader) = retention.first_reader(key_lsn.lsn()) else { return Ok(Use::None) };
         let newest = self.lsns().ingest_lsn.min(retention.ceiling);
-        Ok(if self.is_seen(place, newest, retention).await? {
+        Ok(if self.is_seen(key_lsn, newest, retention).await? {
             if self.is_hidden() { Use::Branch } else { Use::Present }
-        } else if place.lsn() > retention.cutoff {
+        } else if key_lsn.lsn() > retention.cutoff {
             Use::History
-        } else if self.is_seen(place, reader, retention).await? {
+        } else if self.is_seen(key_lsn, reader, retention).await? {
             if reader < retention.cutoff { Use::Branch } else { Use::History }
         } else {
             Use::None
         })
     }
 
-    /// Whether the state at `at` is built from the version at `place`.
-    pub(crate) async fn is_seen(&self, place: Place, at: Lsn, retention: &Retention) -> Result<bool, StorageError> {
-        let Some(key) = place.key() else { return Ok(false) };
+    /// Whether the state at `at` is built from the version at `key_lsn`.
+    pub(crate) async fn is_seen(&self, key_lsn: KeyLsn, at: Lsn, retention: &Retention) -> Result<bool, StorageError> {
+        let Some(key) = key_lsn.key() else { return Ok(false) };
         let floor = WholeValues::new(self, retention, None).floor(&key, at).await?.unwrap_or(Lsn::INVALID);
         let versions = self.search_one(key, floor, at).await?;
-        let found = versions.iter().find(|version| version.lsn == place.lsn());
+        let found = versions.iter().find(|version| version.lsn == key_lsn.lsn());
         Ok(found
             .is_some_and(|found| !found.value.is_whole() || self.context.materialize.meaning(&key, found.value.bytes()) != Meaning::Event))
     }

@@ -9,28 +9,28 @@ use types::{Key, Lsn};
 
 use super::Timeline;
 use crate::backoff::retry;
-use crate::place::Entry;
+use crate::key_lsn::Entry;
 use crate::retention::Retention;
 use crate::{StorageError, Value, Version};
 
 /// How long older layers may be read while ingest or a reader waits. Ingest needs its memory, also while the object store hangs
 /// (hazard H-D21).
-pub const SHORT_PATIENCE: Duration = Duration::from_secs(2);
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Builds whole values of a timeline's keys.
 pub struct WholeValues<'a> {
     timeline: &'a Timeline,
     retention: &'a Retention,
     /// How much longer reading older layers may take, if that has a limit.
-    patience: Option<Duration>,
+    time_limit: Option<Duration>,
     /// The values of the last guard at pins and at the cutoff. All pages of a file ask for the same ones.
     guards: BTreeMap<(Key, Lsn), Option<Bytes>>,
 }
 
 impl<'a> WholeValues<'a> {
-    /// Nothing that `retention` keeps may have been dropped. Reading older layers may take as long as `patience` in all.
-    pub const fn new(timeline: &'a Timeline, retention: &'a Retention, patience: Option<Duration>) -> WholeValues<'a> {
-        WholeValues { timeline, retention, patience, guards: BTreeMap::new() }
+    /// Nothing that `retention` keeps may have been dropped. Reading older layers may take as long as `time_limit` in all.
+    pub const fn new(timeline: &'a Timeline, retention: &'a Retention, time_limit: Option<Duration>) -> WholeValues<'a> {
+        WholeValues { timeline, retention, time_limit, guards: BTreeMap::new() }
     }
 
     /// The whole value of `key` at `lsn`; `None` if it holds nothing there, or if that is not certain. `newest` are its newest versions up
@@ -88,10 +88,10 @@ impl<'a> WholeValues<'a> {
 
     async fn search(&mut self, key: Key, floor: Lsn, at: Lsn) -> Result<Vec<Version>, StorageError> {
         let timeline = self.timeline;
-        let Some(patience) = &mut self.patience else { return retry(|| timeline.search_one(key, floor, at)).await };
+        let Some(time_limit) = &mut self.time_limit else { return retry(|| timeline.search_one(key, floor, at)).await };
         let begun = Instant::now();
-        let read = timeout(*patience, timeline.search_one(key, floor, at)).await;
-        *patience = patience.saturating_sub(begun.elapsed());
+        let read = timeout(*time_limit, timeline.search_one(key, floor, at)).await;
+        *time_limit = time_limit.saturating_sub(begun.elapsed());
         read.map_err(|_| StorageError::Unavailable("reading older layers takes too long".into()))?
     }
 
@@ -115,9 +115,9 @@ pub struct ChainShortener<'a> {
 }
 
 impl<'a> ChainShortener<'a> {
-    /// For one layer. Reading older layers may take as long as `patience` in all; then chains stay long until a merge sees them.
-    pub const fn new(timeline: &'a Timeline, retention: &'a Retention, patience: Option<Duration>) -> ChainShortener<'a> {
-        let whole_values = WholeValues::new(timeline, retention, patience);
+    /// For one layer. Reading older layers may take as long as `time_limit` in all; then chains stay long until a merge sees them.
+    pub const fn new(timeline: &'a Timeline, retention: &'a Retention, time_limit: Option<Duration>) -> ChainShortener<'a> {
+        let whole_values = WholeValues::new(timeline, retention, time_limit);
         ChainShortener { whole_values, key: None, chain: Vec::new(), skips_key: false, has_given_up: false }
     }
 

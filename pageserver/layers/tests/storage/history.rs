@@ -130,25 +130,25 @@ async fn wrong_versions_of_the_first_release_are_not_inherited() {
     bucket.land_next_manifest(id(1), |head| head["distrusted_until"] = Lsn::MAX.to_string().into());
     let site = Site { storage: open(dir.path(), &bucket).await, dir, bucket };
     let old = site.storage.open_timeline(id(1)).await.unwrap();
-    let heir = site.branch(2, &old, lsn).await;
+    let child = site.branch(2, &old, lsn).await;
     old.hide().await.unwrap();
-    site.forget(&heir).await;
-    assert!(heir.ancestor().is_none() && read(&heir, DISTRUSTED, lsn).await.is_empty());
+    site.forget(&child).await;
+    assert!(child.ancestor().is_none() && read(&child, DISTRUSTED, lsn).await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_heir_waits_for_a_damaged_ancestor_to_be_repaired() {
     let (site, old) = Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
-    let heir = site.branch(2, &old, write(&old, 10..20, 0).await).await;
+    let child = site.branch(2, &old, write(&old, 10..20, 0).await).await;
     old.hide().await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (key, good) = site.bucket.objects.lock().clone().into_iter().find(|(key, _)| key.contains("/layers/")).unwrap();
     site.bucket.objects.lock().insert(key.clone(), vec![0; good.len()].into());
-    site.forget(&heir).await;
-    assert!(heir.ancestor().is_some() && old.stats().damage.len() == 1);
+    site.forget(&child).await;
+    assert!(child.ancestor().is_some() && old.stats().damage.len() == 1);
     site.bucket.objects.lock().insert(key, good);
-    until("it has inherited", || heir.ancestor().is_none()).await;
-    assert_content(&heir, 10..20, 0).await;
+    until("it has inherited", || child.ancestor().is_none()).await;
+    assert_content(&child, 10..20, 0).await;
 }
 
 /// H-S11. While the heir reads its ancestor's files, that one merges the pages of a dropped file away, and then the cell with its size.
@@ -160,18 +160,18 @@ async fn a_slow_heir_inherits_no_page_of_a_dropped_file() {
     size.shrink(None, write(&old, 0..1, 0).await);
     let dropped = put(&old, [(SIZE, size.encode())]).await;
     let end = put(&old, [(note(0), Value::Whole(noise(0, 1000).into()))]).await;
-    let heir = site.branch(2, &old, end).await;
+    let child = site.branch(2, &old, end).await;
     old.hide().await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
     // Indexes into the cache: else the ancestor would wait for the same reads as its heir.
-    heir.scan(Key::MIN, Key::MAX, end, 10).await.unwrap();
-    for (timeline, cutoff, delay_ms) in [(&heir, end, 60_000), (&old, dropped, 0), (&old, end, 0)] {
+    child.scan(Key::MIN, Key::MAX, end, 10).await.unwrap();
+    for (timeline, cutoff, delay_ms) in [(&child, end, 60_000), (&old, dropped, 0), (&old, end, 0)] {
         site.bucket.delay_ms.store(delay_ms, Relaxed);
         site.storage.advance_cutoff(timeline, cutoff).await.unwrap();
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
-    until("it has inherited", || heir.ancestor().is_none()).await;
-    assert!(heir.versions(&[(page(0), Lsn::INVALID)], end).await.unwrap()[0].is_empty());
+    until("it has inherited", || child.ancestor().is_none()).await;
+    assert!(child.versions(&[(page(0), Lsn::INVALID)], end).await.unwrap()[0].is_empty());
 }
 
 /// A database that changes without growing. Prints the figures of `docs/performance.md`.

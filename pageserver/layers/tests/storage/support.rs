@@ -195,11 +195,11 @@ impl Materialize for Append {
 
     fn meaning(&self, key: &Key, value: &[u8]) -> Meaning {
         if *key == SIZE && serde_json::from_slice::<Size>(value).unwrap().blocks.is_none() {
-            return Meaning::Absent { hides: Some(page(0)..=page(u32::MAX)) };
+            return Meaning::Tombstone { hides: Some(page(0)..=page(u32::MAX)) };
         }
         match key.kind {
             KeyKind::Time => Meaning::Event,
-            KeyKind::Meta if value.is_empty() => Meaning::Absent { hides: None },
+            KeyKind::Meta if value.is_empty() => Meaning::Tombstone { hides: None },
             _ => Meaning::State,
         }
     }

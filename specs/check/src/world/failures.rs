@@ -57,11 +57,11 @@ impl World {
             let empty = self.nodes[node].copy.as_ref().map(|copy| Disk::empty(copy.disk.saved.configuration.clone()));
             return self.restart(node, empty, bounds);
         }
-        self.become_stranger(node, bounds);
+        self.become_new_member(node, bounds);
     }
 
     /// A node comes back as another member, which has no vote and no timeline.
-    pub(super) fn become_stranger(&mut self, node: usize, bounds: &Bounds) {
+    pub(super) fn become_new_member(&mut self, node: usize, bounds: &Bounds) {
         self.nodes[node].member.incarnation.0[0] += 1;
         self.nodes[node].snapshot = None;
         self.restart(node, None, bounds);
@@ -85,7 +85,7 @@ impl World {
         self.network.retain(|message| message.member != member);
         self.recorded_peer_states.retain(|state| state.member != member);
         if bounds.object_store_answers && !is_recent && bounds.mutation != Some(Mutation::OldDiskVotes) {
-            return self.become_stranger(node, bounds);
+            return self.become_new_member(node, bounds);
         }
         snapshot.recover(bounds.mutation);
         self.restart(node, Some(snapshot), bounds);

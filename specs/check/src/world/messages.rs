@@ -58,12 +58,12 @@ impl World {
     }
 
     fn deliver_donation(&mut self, compute: usize, node: usize, term: Term, from: Lsn, mut wal: Wal, bounds: &Bounds) {
-        let newest_reign = self.computes[compute].core.history().map(History::newest);
-        if let Some(reign) = newest_reign.filter(|reign| reign.term != term) {
-            // The compute has won another term since it asked. The same bytes belong to its new reign by now: see `note_reign`.
+        let newest_term_start = self.computes[compute].core.history().map(History::newest);
+        if let Some(term_start) = newest_term_start.filter(|term_start| term_start.term != term) {
+            // The compute has won another term since it asked. The same bytes belong to its new reign by now: see `note_term_start`.
             let records_with_positions = wal.iter_mut().zip(from.0..);
-            for (record, _) in records_with_positions.filter(|(_, position)| *position >= reign.start_lsn.0) {
-                *record = reign.term.0;
+            for (record, _) in records_with_positions.filter(|(_, position)| *position >= term_start.start_lsn.0) {
+                *record = term_start.term.0;
             }
         }
         let to = Lsn(from.0 + wal.len() as u64);
@@ -128,11 +128,11 @@ impl World {
         if self.computes[compute].core.term() != term {
             self.computes[compute].votes.clear();
         }
-        self.note_reign(compute);
+        self.note_term_start(compute);
         while let Some(effect) = effects.pop_front() {
             if let Some(answer) = self.carry_out(compute, effect, bounds) {
                 effects.extend(self.computes[compute].core.step(answer));
-                self.note_reign(compute);
+                self.note_term_start(compute);
             }
         }
     }

@@ -14,7 +14,7 @@ impl World {
     }
 
     /// Gives a compute that has just won a term its log: that of the vote that it chose, or its own if it has led before.
-    pub(super) fn note_reign(&mut self, compute: usize) {
+    pub(super) fn note_term_start(&mut self, compute: usize) {
         let Compute { core, last_won_term, votes, wal, fetched } = &mut self.computes[compute];
         let Some(history) = core.history() else { return };
         if core.phase() != Phase::Leader || core.term() <= *last_won_term {
@@ -25,7 +25,7 @@ impl World {
         if *last_won_term == Term(0) {
             // Its history shows which vote it chose: the reign before its own, and where that ends. There may be late votes that it did not
             // count.
-            let previous_term = history.reigns().iter().rev().nth(1).map_or(Term(0), |reign| reign.term);
+            let previous_term = history.term_starts().iter().rev().nth(1).map_or(Term(0), |term_start| term_start.term);
             let chosen = votes.iter().find(|(log_position, _)| *log_position == (previous_term, start_lsn));
             *wal = chosen.map(|(_, wal)| wal.clone()).unwrap_or_default();
         }

@@ -50,7 +50,7 @@ pub fn endpoints(bench: &Bench) {
 }
 
 async fn first_answer(url: &str) {
-    let deadline = Instant::now() + harness::PATIENCE;
+    let deadline = Instant::now() + harness::TIMEOUT;
     loop {
         match Cluster::connect(url).await {
             Ok(client) => return client.batch_execute("SELECT 1").await.expect("an answer"),

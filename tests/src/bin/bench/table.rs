@@ -12,7 +12,7 @@ use crate::profile::Recording;
 /// The machine counts as quiet when it has used at most one tick of CPU time, 10 ms, in so long.
 const QUIET: Duration = Duration::from_millis(150);
 /// Longest wait for that.
-const QUIET_PATIENCE: Duration = Duration::from_secs(30);
+const QUIET_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What Varve aims for.
 #[derive(Clone, Copy)]
@@ -147,7 +147,7 @@ fn number(value: f64) -> String {
 }
 
 fn wait_until_quiet() {
-    let deadline = Instant::now() + QUIET_PATIENCE;
+    let deadline = Instant::now() + QUIET_TIMEOUT;
     loop {
         let before = busy_ticks();
         std::thread::sleep(QUIET);

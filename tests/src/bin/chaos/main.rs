@@ -38,7 +38,7 @@ async fn compare_replica(replica: &str, primary: &str) {
     let expected = entries(primary).await.expect("the primary answers");
     let begun = Instant::now();
     while entries(replica).await != Some(expected) {
-        assert!(begun.elapsed() < harness::PATIENCE, "the replica does not get to {expected:?}");
+        assert!(begun.elapsed() < harness::TIMEOUT, "the replica does not get to {expected:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

@@ -8,7 +8,7 @@ use clap::Parser;
 use harness::{Hosts, Ledger, eventually, in_own_network};
 
 /// Between two transactions of one client. All hosts share this machine's cores.
-const CLIENT_PAUSE: Duration = Duration::from_millis(5);
+const CLIENT_DELAY: Duration = Duration::from_millis(5);
 
 #[derive(Parser)]
 enum Run {
@@ -42,7 +42,7 @@ fn main() {
 /// Clients at the addresses of `count` hosts, whether those exist yet or not.
 async fn start_load(hosts: &Hosts, count: usize) -> Ledger {
     let urls: Vec<String> = (1..=count).map(|host| hosts.url(host)).collect();
-    Ledger::start_persistent(&urls, 4, CLIENT_PAUSE).await
+    Ledger::start_persistent(&urls, 4, CLIENT_DELAY).await
 }
 
 async fn time_failovers(tries: usize, standby: bool) {

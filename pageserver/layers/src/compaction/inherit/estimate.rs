@@ -10,8 +10,8 @@ use super::plan::{Held, Probe};
 use crate::StorageError;
 use crate::backoff::retry;
 use crate::compaction::plan::sorted_samples;
+use crate::key_lsn::KeyLsn;
 use crate::manifest::Origin;
-use crate::place::Place;
 use crate::retention::EVERYTHING;
 use crate::timeline::Timeline;
 
@@ -39,10 +39,10 @@ impl Timeline {
         let lineage = self.readers_of_ancestors();
         let mut found = Vec::new();
         for (level, ancestor) in lineage.iter().enumerate() {
-            for (place, bytes) in ancestor.places() {
-                let is_needed = sees(self, place, reader).await?;
-                if is_needed || sees(&lineage[0].timeline, place, lineage[0].point).await? {
-                    found.push((level, place, Probe { lsn: place.lsn(), bytes, is_needed, holders: None }));
+            for (key_lsn, bytes) in ancestor.key_lsns() {
+                let is_needed = sees(self, key_lsn, reader).await?;
+                if is_needed || sees(&lineage[0].timeline, key_lsn, lineage[0].point).await? {
+                    found.push((level, key_lsn, Probe { lsn: key_lsn.lsn(), bytes, is_needed, holders: None }));
                 }
             }
         }
@@ -51,9 +51,9 @@ impl Timeline {
         let has_unneeded = found.iter().any(|(_, _, probe)| !probe.is_needed);
         let mut held: Vec<Held> =
             lineage.iter().map(|ancestor| Held { earlier_pins: ancestor.earlier_pins.clone(), probes: vec![] }).collect();
-        for (level, place, mut probe) in found {
+        for (level, key_lsn, mut probe) in found {
             if has_unneeded {
-                probe.holders = count_holders(&lineage[..=level], place).await?;
+                probe.holders = count_holders(&lineage[..=level], key_lsn).await?;
             }
             held[level].probes.push(probe);
         }
@@ -89,38 +89,38 @@ impl Timeline {
 
 impl Readers {
     /// Versions up to the point at about equal distances, each with the bytes that it stands for.
-    fn places(&self) -> Vec<(Place, u64)> {
+    fn key_lsns(&self) -> Vec<(KeyLsn, u64)> {
         let tree = self.timeline.files().tree.clone();
-        let mut samples = sorted_samples(&tree, tree.runs_in(&Place::ALL));
-        samples.retain(|(place, _)| place.lsn() <= self.point);
+        let mut samples = sorted_samples(&tree, tree.runs_in(&KeyLsn::ALL));
+        samples.retain(|(key_lsn, _)| key_lsn.lsn() <= self.point);
         let distance = samples.iter().map(|(_, bytes)| bytes).sum::<u64>() / PROBES;
 
-        let mut places = Vec::new();
+        let mut key_lsns = Vec::new();
         let mut passed = 0;
-        for (place, bytes) in samples {
+        for (key_lsn, bytes) in samples {
             passed += bytes;
             if passed >= distance {
-                places.push((place, std::mem::take(&mut passed)));
+                key_lsns.push((key_lsn, std::mem::take(&mut passed)));
             }
         }
-        places
+        key_lsns
     }
 
     /// Whether a version that is seen at the point can be seen inside the window, too.
-    async fn window_holds(&self, place: Place) -> Result<bool, StorageError> {
+    async fn window_holds(&self, key_lsn: KeyLsn) -> Result<bool, StorageError> {
         match self.window {
-            Some((start, end)) if place.lsn() <= end => Ok(start <= self.point || sees(&self.timeline, place, start).await?),
+            Some((start, end)) if key_lsn.lsn() <= end => Ok(start <= self.point || sees(&self.timeline, key_lsn, start).await?),
             _ => Ok(false),
         }
     }
 
     /// How many of the other pins hold a version that is seen at the point. It is seen from its own LSN until it is replaced.
-    async fn other_holders(&self, place: Place) -> Result<u64, StorageError> {
-        let first = self.other_pins.partition_point(|pin| *pin < place.lsn());
+    async fn other_holders(&self, key_lsn: KeyLsn) -> Result<u64, StorageError> {
+        let first = self.other_pins.partition_point(|pin| *pin < key_lsn.lsn());
         let mut unknown = self.other_pins.partition_point(|pin| *pin <= self.point)..self.other_pins.len();
         while !unknown.is_empty() {
             let middle = unknown.start.midpoint(unknown.end);
-            if sees(&self.timeline, place, self.other_pins[middle]).await? {
+            if sees(&self.timeline, key_lsn, self.other_pins[middle]).await? {
                 unknown.start = middle + 1;
             } else {
                 unknown.end = middle;
@@ -131,24 +131,24 @@ impl Readers {
 }
 
 /// See [`Probe::holders`]. The version lies in the last timeline of `lineage`.
-async fn count_holders(lineage: &[Readers], place: Place) -> Result<Option<u64>, StorageError> {
+async fn count_holders(lineage: &[Readers], key_lsn: KeyLsn) -> Result<Option<u64>, StorageError> {
     let mut holders = 1;
     for ancestor in lineage {
-        if ancestor.window_holds(place).await? {
+        if ancestor.window_holds(key_lsn).await? {
             return Ok(None);
         }
-        holders += ancestor.other_holders(place).await?;
+        holders += ancestor.other_holders(key_lsn).await?;
     }
     Ok(Some(holders))
 }
 
 /// Whether a reader at `at` sees a version. Where damage or a pin that has just gone hides the answer, it counts as seen.
-async fn sees(timeline: &Timeline, place: Place, at: Lsn) -> Result<bool, StorageError> {
+async fn sees(timeline: &Timeline, key_lsn: KeyLsn, at: Lsn) -> Result<bool, StorageError> {
     // After a restart an ancestor may not have read its WAL up to all its pins yet.
     if at > timeline.lsns().ingest_lsn {
         return Ok(true);
     }
-    match retry(|| timeline.is_seen(place, at, &EVERYTHING)).await {
+    match retry(|| timeline.is_seen(key_lsn, at, &EVERYTHING)).await {
         Err(StorageError::Corrupt(_) | StorageError::Expired { .. }) => Ok(true),
         answer => answer,
     }

@@ -14,12 +14,12 @@ const FILE: u64 = 128 * MIB;
 /// Keys are the numbers below this.
 const KEYS: u64 = 1 << 31;
 
-fn place(key: u64) -> Place {
-    Place::new(&Key { kind: KeyKind::Page, block: key as u32, ..Key::MIN }, Lsn::INVALID)
+fn key_lsn(key: u64) -> KeyLsn {
+    KeyLsn::new(&Key { kind: KeyKind::Page, block: key as u32, ..Key::MIN }, Lsn::INVALID)
 }
 
-fn key(place: Place) -> u64 {
-    place.key().map_or(KEYS, |key| u64::from(key.block))
+fn key(key_lsn: KeyLsn) -> u64 {
+    key_lsn.key().map_or(KEYS, |key| u64::from(key.block))
 }
 
 /// A timeline whose files have their bytes evenly spread over their keys.
@@ -44,11 +44,11 @@ impl Simulation {
             size: bytes / files,
             index_offset: 0,
             more_indexes: Vec::new(),
-            first: place(at(16 * file)),
-            last: Place::new(&place(at(16 * file + 16) - 1).key().unwrap(), Lsn::MAX),
+            first: key_lsn(at(16 * file)),
+            last: KeyLsn::new(&key_lsn(at(16 * file + 16) - 1).key().unwrap(), Lsn::MAX),
             min_lsn: Lsn(1),
             max_lsn: Lsn(1),
-            samples: (16 * file..16 * file + 16).map(|n| Sample { place: place(at(n).midpoint(at(n + 1))), until: None }).collect(),
+            samples: (16 * file..16 * file + 16).map(|n| Sample { key_lsn: key_lsn(at(n).midpoint(at(n + 1))), until: None }).collect(),
         };
         let layers: Vec<_> = (0..files).map(layer).map(Arc::new).collect();
         self.files += files;
@@ -68,8 +68,8 @@ impl Simulation {
 
     fn merge(&mut self, merge: &Merge) {
         let inputs: Vec<Run> = merge.inputs(&self.tree).into_iter().cloned().collect();
-        self.largest_merge = self.largest_merge.max(self.content(&inputs, &Place::ALL).1);
-        let borders = [vec![Place::MIN], merge.borders(&self.tree), vec![Place::END]].concat();
+        self.largest_merge = self.largest_merge.max(self.content(&inputs, &KeyLsn::ALL).1);
+        let borders = [vec![KeyLsn::MIN], merge.borders(&self.tree), vec![KeyLsn::END]].concat();
         let mut output = Run::new();
         for border in borders.windows(2) {
             let (keys, bytes) = self.content(&inputs, &(border[0]..border[1]));
@@ -119,7 +119,7 @@ fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
         per_byte(written),
         per_byte(tree.bytes()),
         largest_merge / MIB,
-        tree.cells.len(),
+        tree.partitions.len(),
         tree.layers.len()
     );
     println!("{name}: at most {} GiB written between two cuts", largest_backlog / GIB);
@@ -142,9 +142,9 @@ fn a_terabyte_of_rising_keys_stays_within_the_bounds() {
 fn large_runs_of_format_1_are_merged_in_pieces() {
     let mut simulation = Simulation::default();
     let runs = [64, 64, 64, 16, 16, 16, 4, 4, 4, 1, 1, 1].map(|gib| simulation.write(0..KEYS, gib * GIB));
-    simulation.tree.cells.insert(Place::MIN, runs.to_vec());
+    simulation.tree.partitions.insert(KeyLsn::MIN, runs.to_vec());
     simulation.settle(255 * GIB);
-    assert!(simulation.tree.depth() <= CELL_RUNS_MAX && simulation.largest_merge <= 2 * GIB);
+    assert!(simulation.tree.depth() <= PARTITION_RUNS_MAX && simulation.largest_merge <= 2 * GIB);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 
 use pgformat::Page;
-use redo::judge::Judge;
+use redo::verify::Verifier;
 use server::{Server, for_each_segment};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Major};
 
@@ -141,14 +141,14 @@ fn recover(server: &Server, end: Lsn) -> Child {
     command.stderr(std::fs::File::create(server.path("replica.log")).unwrap()).spawn().unwrap()
 }
 
-/// Judges the WAL between two positions; `judge` knows what came before.
-fn judge(wal: &Path, mut judge: Option<Judge>, from: Lsn, to: Lsn) -> Judge {
+/// Judges the WAL between two positions; `verifier` knows what came before.
+fn verify(wal: &Path, mut verifier: Option<Verifier>, from: Lsn, to: Lsn) -> Verifier {
     for_each_segment(wal, |start, size, content| {
         let offset = |lsn: Lsn| lsn.bytes_since(start).min(size.into()) as usize;
-        let judge = judge.get_or_insert_with(|| Judge::new(start, size));
-        offset(from) >= offset(to) || judge.read(start.max(from), &content[offset(from)..offset(to)]).unwrap()
+        let verifier = verifier.get_or_insert_with(|| Verifier::new(start, size));
+        offset(from) >= offset(to) || verifier.read(start.max(from), &content[offset(from)..offset(to)]).unwrap()
     });
-    judge.unwrap()
+    verifier.unwrap()
 }
 
 /// A page of a stopped server's relation.
@@ -169,7 +169,7 @@ fn read_page(data: &Path, file: FileTag, block: BlockNumber) -> Option<Box<Page>
 }
 
 /// Runs `workload` on a new server and compares all pages with the server's own images, and with those of a copy that recovers.
-fn judge_workload(workload: impl FnOnce(&Server, &Path)) -> (Server, Judge, Lsn) {
+fn verify_workload(workload: impl FnOnce(&Server, &Path)) -> (Server, Verifier, Lsn) {
     let postgres = std::env::var_os("VARVE_TEST_POSTGRES").map(PathBuf::from);
     let postgres = postgres.expect("VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build --tests' prints");
     let server = Server::new(&postgres, SETTINGS);
@@ -181,7 +181,7 @@ fn judge_workload(workload: impl FnOnce(&Server, &Path)) -> (Server, Judge, Lsn)
     server.stop("fast");
     let end = server.check_point_lsn();
     let mut replica = recover(&server, end);
-    let mut verdict = judge(&server.path("data/pg_wal"), None, Lsn::INVALID, end);
+    let mut verdict = verify(&server.path("data/pg_wal"), None, Lsn::INVALID, end);
     assert!(replica.wait().unwrap().success(), "{}", std::fs::read_to_string(server.path("replica.log")).unwrap());
     verdict.compare_with(start, |file, block| read_page(&server.path("replica"), file, block));
     (server, verdict, end)
@@ -189,12 +189,12 @@ fn judge_workload(workload: impl FnOnce(&Server, &Path)) -> (Server, Judge, Lsn)
 
 #[test]
 fn postgres_agrees_with_every_page() {
-    let (server, verdict, end) = judge_workload(|server, _| psql(server, "workload.sql"));
+    let (server, verdict, end) = verify_workload(|server, _| psql(server, "workload.sql"));
     server.start("-c wal_log_hints=on");
     psql(&server, "hints.sql");
     server.stop("fast");
     let wal = server.path("data/pg_wal");
-    let verdict = judge(&wal, Some(verdict), end, Lsn::MAX);
+    let verdict = verify(&wal, Some(verdict), end, Lsn::MAX);
     println!("{verdict}");
     assert_eq!(verdict.wrong(), 0);
     let types = RECORD_TYPES.iter().chain(heap2_types(server.control_file().major));
@@ -215,12 +215,12 @@ fn suite(server: &Server, postgres: &Path, program: &str, inputs: &Path, option:
 }
 
 /// Judges the WAL of one of Postgres's own test suites.
-fn judge_suite(name: &str, program: &str, schedule: &str) {
+fn verify_suite(name: &str, program: &str, schedule: &str) {
     let run = |server: &Server, postgres: &Path| {
         let inputs = postgres.join("test").join(name);
         suite(server, postgres, program, &inputs, &format!("--schedule={}", inputs.join(schedule).display()), &[]);
     };
-    let (_server, verdict, _) = judge_workload(run);
+    let (_server, verdict, _) = verify_workload(run);
     println!("{verdict}");
     assert_eq!(verdict.wrong(), 0);
 }
@@ -228,13 +228,13 @@ fn judge_suite(name: &str, program: &str, schedule: &str) {
 #[test]
 #[ignore = "takes four minutes and 5 GB of disk"]
 fn postgres_agrees_after_its_regression_suite() {
-    judge_suite("regress", "pg_regress", "parallel_schedule");
+    verify_suite("regress", "pg_regress", "parallel_schedule");
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn postgres_agrees_after_its_isolation_suite() {
-    judge_suite("isolation", "pg_isolation_regress", "isolation_schedule");
+    verify_suite("isolation", "pg_isolation_regress", "isolation_schedule");
 }
 
 /// Modules with index methods, operator classes or generic WAL of their own.
@@ -254,7 +254,7 @@ fn postgres_agrees_after_the_tests_of_its_modules() {
             suite(server, postgres, "pg_regress", &inputs, &format!("--load-extension={module}"), &tests);
         }
     };
-    let (_server, verdict, _) = judge_workload(run);
+    let (_server, verdict, _) = verify_workload(run);
     println!("{verdict}");
     assert_eq!(verdict.wrong(), 0);
 }

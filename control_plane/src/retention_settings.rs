@@ -17,12 +17,12 @@ use crate::retention::reconciler;
 use crate::roles::{PAGESERVER, Role};
 use crate::state::SharedState;
 use crate::storage_roles::{self, StorageRole};
-use crate::{chores, process_start};
+use crate::{branch_reconciler, process_start};
 
 /// Longest window, lease or life of a branch: a hundred years, with which no date overflows.
 pub const SECONDS_MAX: u64 = 36_525 * 24 * 3600;
 /// Longest that the pageserver may take to stop before it is killed; nothing is lost by that.
-const STOP_PATIENCE: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A length of time.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -48,19 +48,19 @@ pub fn of_cluster(state: &SharedState) -> Result<Period, ApiError> {
 }
 
 /// Sets the window of all branches that have none of their own.
-pub async fn set_for_cluster(state: &SharedState, window: Period) -> Result<Period, ApiError> {
-    check_seconds(Some(window.seconds))?;
+pub async fn set_for_cluster(state: &SharedState, period: Period) -> Result<Period, ApiError> {
+    check_seconds(Some(period.seconds))?;
     let _changing = state.change_lock.lock().await;
     let has_data = state.catalog.exists().await;
     if has_data {
         state.catalog.refresh().await?;
-        reconciler::extend_for_cluster(state, reconciler::cluster_seconds(state)?, window.seconds).await?;
+        reconciler::extend_for_cluster(state, reconciler::cluster_seconds(state)?, period.seconds).await?;
     }
 
     if let Some(node) = &state.node {
-        set_in_roster(node, window.seconds).await?;
+        set_in_roster(node, period.seconds).await?;
     } else {
-        state.cluster.set_history(window.seconds).map_err(internal)?;
+        state.cluster.set_history(period.seconds).map_err(internal)?;
         apply_to_pageserver(state).await?;
     }
 
@@ -79,7 +79,7 @@ async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
     set.await.map_err(internal)?;
     let counts = node.until(|view| (view.reports.get(&view.roster.pageserver?)?.history_seconds == Some(seconds)).then_some(()));
     let late = |_| ApiError::unavailable("storage_unreachable", "the new window is noted, and counts once a pageserver runs");
-    tokio::time::timeout(STOP_PATIENCE, counts).await.map_err(late)
+    tokio::time::timeout(STOP_TIMEOUT, counts).await.map_err(late)
 }
 
 /// Restarts the pageserver if `cluster.toml` has another window than it. Needs the change lock.
@@ -93,7 +93,7 @@ pub async fn apply_to_pageserver(state: &SharedState) -> Result<(), ApiError> {
     process_start::check_configuration::<pageserver::Config>(&state.cluster, Role::Pageserver, PAGESERVER).map_err(internal)?;
     state.catalog.refresh().await?;
     let processes = state.processes.clone();
-    blocking::run(move || processes.stop(PAGESERVER, STOP_PATIENCE)).await?;
+    blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
     drop(stopping);
     storage_roles::start_all(state, &[StorageRole::Pageserver(state.cluster.settings.pageserver.clone())]).await
 }
@@ -108,10 +108,10 @@ pub async fn of_branch(state: &SharedState, name: &str) -> Result<History, ApiEr
 pub async fn set_for_branch(state: &SharedState, name: &str, seconds: Option<u64>) -> Result<History, ApiError> {
     check_seconds(seconds)?;
     let _changing = state.change_lock.lock().await;
-    chores::complete(state, state.catalog.get().await?.live_branch(name)?.timeline_id).await?;
-    let outcome = reconciler::set_window(state, name, seconds, reconciler::cluster_seconds(state)?).await;
+    branch_reconciler::complete(state, state.catalog.get().await?.live_branch(name)?.timeline_id).await?;
+    let outcome = reconciler::set_period(state, name, seconds, reconciler::cluster_seconds(state)?).await;
     // What a failure has left is finished or undone in the background.
-    state.chores.notify_one();
+    state.reconciler_wakeup.notify_one();
     outcome?;
     of_branch(state, name).await
 }

@@ -11,7 +11,7 @@
 //! For some pages it also checks that another way to the same version gives the same page: from the whole record instead of the compact
 //! form that the pageserver stores, and from an earlier image instead of from the start.
 //!
-//! [`Judge::compare_with`] compares the pages with those that Postgres's own recovery left, byte by byte.
+//! [`Verifier::compare_with`] compares the pages with those that Postgres's own recovery left, byte by byte.
 //!
 //! If the WAL does not show how a page began, Postgres's first image of it is taken as its beginning ("adopted"), and nothing is judged by
 //! that image.
@@ -40,7 +40,7 @@ pub struct Tally {
     /// Records of this type.
     pub records: u64,
     /// Pages compared with Postgres's.
-    pub judged: u64,
+    pub verified: u64,
     /// Pages that the record brought as a whole.
     pub images: u64,
     /// Pages taken over from Postgres, since their beginning was not in the WAL.
@@ -73,7 +73,7 @@ impl Entry {
 }
 
 /// Rebuilds pages from WAL and compares them. See the module's text.
-pub struct Judge {
+pub struct Verifier {
     decoder: StreamDecoder,
     pages: BTreeMap<(FileTag, BlockNumber), Entry>,
     /// Relations whose creation is in the WAL: pages of theirs that no record has shown yet are empty.
@@ -83,11 +83,11 @@ pub struct Judge {
     tallies: BTreeMap<String, Tally>,
 }
 
-impl Judge {
+impl Verifier {
     /// Starts at the first byte of a WAL segment.
-    pub fn new(start: Lsn, segment_size: u32) -> Judge {
+    pub fn new(start: Lsn, segment_size: u32) -> Verifier {
         let decoder = StreamDecoder::from_page(start, segment_size);
-        Judge { decoder, pages: BTreeMap::new(), created: BTreeSet::new(), log_hints: false, tallies: BTreeMap::new() }
+        Verifier { decoder, pages: BTreeMap::new(), created: BTreeSet::new(), log_hints: false, tallies: BTreeMap::new() }
     }
 
     /// What was found, by record type.
@@ -107,7 +107,7 @@ impl Judge {
             match self.decoder.next() {
                 Ok(Some(raw)) => {
                     let major = self.decoder.major().ok_or(WalError::Malformed("it lies before the first page header"))?;
-                    self.judge(Record::decode(raw.bytes, major)?, raw.end);
+                    self.verify(Record::decode(raw.bytes, major)?, raw.end);
                 }
                 Ok(None) => return Ok(true),
                 Err(WalError::Zeros { .. }) => return Ok(false),
@@ -129,7 +129,7 @@ impl Judge {
             let ours = hide(&entry.page);
             let truth = hide(&truth);
             if ours == truth {
-                tally.judged += 1;
+                tally.verified += 1;
                 continue;
             }
             tally.wrong += 1;
@@ -140,7 +140,7 @@ impl Judge {
         }
     }
 
-    fn judge(&mut self, mut record: Record, end: Lsn) {
+    fn verify(&mut self, mut record: Record, end: Lsn) {
         match (record.rmid, record.kind()) {
             // Such records that are too short say nothing.
             (rmgr::SMGR, _) => drop(self.change_storage(&record)),
@@ -165,10 +165,10 @@ impl Judge {
         let name = record.name();
         self.tallies.entry(name.clone()).or_default().records += 1;
         for block in &record.blocks {
-            let result = self.judge_block(&record, block, end, &name);
+            let result = self.verify_block(&record, block, end, &name);
             let tally = self.tallies.entry(name.clone()).or_default();
             match result {
-                Ok(Verdict::Equal) => tally.judged += 1,
+                Ok(Verdict::Equal) => tally.verified += 1,
                 Ok(Verdict::Image) => tally.images += 1,
                 Ok(Verdict::Adopted) => tally.adopted += 1,
                 Ok(Verdict::NotShown) => {}
@@ -214,7 +214,7 @@ impl Judge {
     }
 
     /// Rebuilds one page of a record, and compares it with `truth`, Postgres's image of the page after the record, if there is one.
-    fn judge_block(&mut self, record: &Record, block: &BlockRef, end: Lsn, name: &str) -> Result<Verdict, String> {
+    fn verify_block(&mut self, record: &Record, block: &BlockRef, end: Lsn, name: &str) -> Result<Verdict, String> {
         let key = (block.file, block.block);
         let truth = block.image.as_ref().filter(|image| !image.apply).map(|image| image.restore()).transpose();
         let truth = truth.map_err(|error| error.to_string())?;
@@ -378,12 +378,12 @@ fn describe(ours: &Page, truth: &Page) -> String {
 }
 
 /// A table of all record types, then the differences in words.
-impl fmt::Display for Judge {
+impl fmt::Display for Verifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{:32}{:>10}{:>10}{:>10}{:>10}{:>10}", "record type", "records", "judged", "images", "adopted", "wrong")?;
         for (name, tally) in &self.tallies {
-            let Tally { records, judged, images, adopted, wrong, .. } = tally;
-            writeln!(f, "{name:32}{records:>10}{judged:>10}{images:>10}{adopted:>10}{wrong:>10}")?;
+            let Tally { records, verified, images, adopted, wrong, .. } = tally;
+            writeln!(f, "{name:32}{records:>10}{verified:>10}{images:>10}{adopted:>10}{wrong:>10}")?;
         }
         for (name, tally) in &self.tallies {
             tally.described.iter().try_for_each(|difference| writeln!(f, "{name} {difference}"))?;

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 /// From so many layers for one read on, ingest pauses.
 pub const SLOW_DEPTH: usize = 11;
 /// The longest pause before one batch: ingest becomes slow, but never stops.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The pause before a batch, if reads meet `depth` layers and merges have computed for `busy` since the batch before. Each further layer
 /// halves the time that is left for ingest.
 pub fn pause(depth: usize, busy: Duration) -> Duration {
     let halvings = (depth + 1).saturating_sub(SLOW_DEPTH).min(16);
-    (busy - busy / (1 << halvings)).min(PAUSE_MAX)
+    (busy - busy / (1 << halvings)).min(DELAY_MAX)
 }
 
 /// Adds up the time in which work keeps a thread busy.

@@ -22,15 +22,15 @@ use crate::state::SharedState;
 use crate::{endpoints, membership};
 
 /// Longest that whoever deletes a branch waits for the end of its data.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two attempts.
-const PAUSE: Duration = Duration::from_secs(10);
+const DELAY: Duration = Duration::from_secs(10);
 /// Chores that are done at the same time.
 const PARALLEL: usize = 16;
 
 /// The next thing to do about one branch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Chore {
+enum Step {
     /// Take a draft away from its restore, which has failed or died.
     GiveUp,
     /// Remove the endpoints of a deleted branch, and free its name.
@@ -45,17 +45,17 @@ enum Chore {
     MergeGone,
 }
 
-impl Chore {
-    fn of(catalog: &Catalog, branch: &Branch) -> Option<Chore> {
+impl Step {
+    fn of(catalog: &Catalog, branch: &Branch) -> Option<Step> {
         let children = || catalog.branches.children(branch.timeline_id);
         let may_lack_storage = |child: &Branch| matches!(child.stage, Stage::Draft | Stage::Incomplete);
         match branch.stage {
-            Stage::Draft => Some(Chore::GiveUp),
-            _ if branch.deleting && !branch.is_hidden() => Some(Chore::FreeName),
-            _ if branch.deleting && children().next().is_none() => Some(Chore::Delete),
-            Stage::Incomplete => Some(Chore::Complete),
-            Stage::Complete if branch.deleting && !children().any(may_lack_storage) => Some(Chore::Reduce),
-            Stage::Gone if catalog.branches.gone_ancestor(branch).is_some() => Some(Chore::MergeGone),
+            Stage::Draft => Some(Step::GiveUp),
+            _ if branch.deleting && !branch.is_hidden() => Some(Step::FreeName),
+            _ if branch.deleting && children().next().is_none() => Some(Step::Delete),
+            Stage::Incomplete => Some(Step::Complete),
+            Stage::Complete if branch.deleting && !children().any(may_lack_storage) => Some(Step::Reduce),
+            Stage::Gone if catalog.branches.gone_ancestor(branch).is_some() => Some(Step::MergeGone),
             _ => None,
         }
     }
@@ -63,10 +63,8 @@ impl Chore {
     /// The code of the problem while it fails, and what that means for the branch `name`.
     fn problem(self, name: &str) -> (&'static str, String) {
         match self {
-            Chore::Complete => {
-                ("branch-incomplete", format!("the storage of '{name}' is not complete ('varve branch delete' gives it up)"))
-            }
-            Chore::GiveUp | Chore::FreeName | Chore::Delete | Chore::Reduce | Chore::MergeGone => {
+            Step::Complete => ("branch-incomplete", format!("the storage of '{name}' is not complete ('varve branch delete' gives it up)")),
+            Step::GiveUp | Step::FreeName | Step::Delete | Step::Reduce | Step::MergeGone => {
                 ("deletion", format!("data of the deleted branch '{name}', or from before it was restored, is still there"))
             }
         }
@@ -74,46 +72,46 @@ impl Chore {
 }
 
 /// What is to be done now, ancestors first.
-fn due(catalog: &Catalog) -> Vec<(TimelineId, Chore)> {
-    let mut due: Vec<(&Branch, Chore)> =
-        catalog.branches.watched().filter_map(|branch| Some((branch, Chore::of(catalog, branch)?))).collect();
+fn due(catalog: &Catalog) -> Vec<(TimelineId, Step)> {
+    let mut due: Vec<(&Branch, Step)> =
+        catalog.branches.watched().filter_map(|branch| Some((branch, Step::of(catalog, branch)?))).collect();
     due.sort_by_key(|(branch, _)| branch.pg_timeline_id);
-    due.into_iter().map(|(branch, chore)| (branch.timeline_id, chore)).collect()
+    due.into_iter().map(|(branch, step)| (branch.timeline_id, step)).collect()
 }
 
 /// Does all chores until the control plane ends.
 ///
 /// It also looks without being woken: a change whose put seemed to have failed may be in the catalog later.
-pub async fn keep_doing(state: Arc<SharedState>) {
+pub async fn keep_reconciling(state: Arc<SharedState>) {
     loop {
         if let Err(error) = state.catalog.settle().await {
             tracing::warn!("a change of the catalog is still open: {error}");
         }
         let due = state.catalog.get().await.map(|catalog| due(&catalog)).unwrap_or_default();
-        let attempts = futures::stream::iter(due).map(|(id, chore)| attempt_in_background(&state, id, chore));
+        let attempts = futures::stream::iter(due).map(|(id, step)| attempt_in_background(&state, id, step));
         let succeeded: Vec<bool> = attempts.buffer_unordered(PARALLEL).collect().await;
         if let Err(error) = reconciler::reconcile_in_background(&state).await {
             // It is a problem of the cluster already: the branch's, or the object store's.
             tracing::debug!("retention is reconciled later: {error}");
         }
         // One chore may make way for the next: a parent is deleted after its children.
-        let pause = if succeeded.contains(&true) { Duration::ZERO } else { PAUSE };
+        let pause = if succeeded.contains(&true) { Duration::ZERO } else { DELAY };
         tokio::select! {
-            () = state.chores.notified() => {}
+            () = state.reconciler_wakeup.notified() => {}
             () = sleep(pause) => {}
         }
     }
 }
 
-async fn attempt_in_background(state: &SharedState, id: TimelineId, chore: Chore) -> bool {
+async fn attempt_in_background(state: &SharedState, id: TimelineId, step: Step) -> bool {
     // These two may take long, and concern nothing that users can still change.
-    let _changing = if matches!(chore, Chore::Delete | Chore::Reduce) { None } else { Some(state.change_lock.lock().await) };
-    attempt(state, id, chore).await.is_ok()
+    let _changing = if matches!(step, Step::Delete | Step::Reduce) { None } else { Some(state.change_lock.lock().await) };
+    attempt(state, id, step).await.is_ok()
 }
 
 /// Makes what storage lacks of a branch. Needs the change lock.
 pub async fn complete(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
-    attempt(state, id, Chore::Complete).await
+    attempt(state, id, Step::Complete).await
 }
 
 /// As [`complete`], for all branches that need it, and gives all timelines their retention. What fails stays a problem of the cluster.
@@ -124,25 +122,25 @@ pub async fn complete_all(state: &SharedState, catalog: &Catalog) {
     let _ = reconciler::reconcile_and_report(state).await;
 }
 
-/// Deletes a branch for its users, and leaves its data to [`keep_doing`]. Needs the change lock.
+/// Deletes a branch for its users, and leaves its data to [`keep_reconciling`]. Needs the change lock.
 ///
 /// The branch is marked first, and loses its name when no process of it is left.
 pub async fn begin_deletion(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
     let mark = |catalog: &mut Catalog| Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?);
     state.catalog.update(mark).await?;
     state.problems.clear_subject(&branch.name);
-    let freed = attempt(state, branch.timeline_id, Chore::FreeName).await;
-    state.chores.notify_one();
+    let freed = attempt(state, branch.timeline_id, Step::FreeName).await;
+    state.reconciler_wakeup.notify_one();
     freed
 }
 
 /// Waits a little until nothing is left to do about a branch and its ancestors, and says whether it is so.
 pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, ApiError> {
     let ids: Vec<TimelineId> = state.catalog.get().await?.branches.lineage(branch).map(|branch| branch.timeline_id).collect();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let catalog = state.catalog.get().await?;
-        let is_done = ids.iter().filter_map(|id| catalog.branches.get(*id)).all(|branch| Chore::of(&catalog, branch).is_none());
+        let is_done = ids.iter().filter_map(|id| catalog.branches.get(*id)).all(|branch| Step::of(&catalog, branch).is_none());
         if is_done || Instant::now() > deadline {
             return Ok(is_done);
         }
@@ -151,15 +149,15 @@ pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, Ap
 }
 
 /// Does a chore if it is still the branch's next one. A failure is a problem of the cluster until it is over.
-async fn attempt(state: &SharedState, id: TimelineId, chore: Chore) -> Result<(), ApiError> {
+async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
-    let Some(branch) = catalog.branches.get(id).filter(|branch| Chore::of(&catalog, branch) == Some(chore)) else { return Ok(()) };
+    let Some(branch) = catalog.branches.get(id).filter(|branch| Step::of(&catalog, branch) == Some(step)) else { return Ok(()) };
     let name = branch.name_for_users();
-    let (code, meaning) = chore.problem(name);
-    if matches!(chore, Chore::Delete | Chore::Reduce) {
+    let (code, meaning) = step.problem(name);
+    if matches!(step, Step::Delete | Step::Reduce) {
         state.problems.set(code, name, format!("{meaning}, and is being deleted"));
     }
-    let outcome = perform(state, &catalog, branch, chore).await;
+    let outcome = perform(state, &catalog, branch, step).await;
     match &outcome {
         Ok(()) => state.problems.clear(code, name),
         Err(error) => {
@@ -170,15 +168,15 @@ async fn attempt(state: &SharedState, id: TimelineId, chore: Chore) -> Result<()
     outcome
 }
 
-async fn perform(state: &SharedState, catalog: &Catalog, branch: &Branch, chore: Chore) -> Result<(), ApiError> {
+async fn perform(state: &SharedState, catalog: &Catalog, branch: &Branch, step: Step) -> Result<(), ApiError> {
     let id = branch.timeline_id;
-    match chore {
-        Chore::GiveUp => advance(state, id, Stage::Draft, Stage::Incomplete).await,
-        Chore::FreeName => {
+    match step {
+        Step::GiveUp => advance(state, id, Stage::Draft, Stage::Incomplete).await,
+        Step::FreeName => {
             endpoints::remove(state, &branch.name).await?;
             state.catalog.update_branch(id, Branch::hide).await
         }
-        Chore::Delete => {
+        Step::Delete => {
             state.storage.delete_timeline(id).await?;
             let forget = |catalog: &mut Catalog| {
                 catalog.branches.remove(id);
@@ -186,18 +184,18 @@ async fn perform(state: &SharedState, catalog: &Catalog, branch: &Branch, chore:
             };
             state.catalog.update(forget).await
         }
-        Chore::Complete => {
+        Step::Complete => {
             state.storage.create_on_pageserver(branch).await?;
             membership::create_missing_timelines(state, catalog, branch).await?;
             // Answers only if a majority has the timeline.
             state.storage.commit_lsn(id, &catalog.quorum).await?;
             advance(state, id, Stage::Incomplete, Stage::Complete).await
         }
-        Chore::Reduce => {
+        Step::Reduce => {
             state.storage.hide(id).await?;
             advance(state, id, Stage::Complete, Stage::Reduced).await
         }
-        Chore::MergeGone => {
+        Step::MergeGone => {
             let merge = |catalog: &mut Catalog| {
                 catalog.branches.merge_gone_ancestors(id);
                 Ok(())
@@ -230,13 +228,13 @@ mod tests {
             due(&catalog)
         };
         after(test, |test| test.stage = Stage::Incomplete);
-        assert_eq!(after(dev, |dev| dev.deleting = true), [(dev, Chore::FreeName), (test, Chore::Complete)]);
-        assert_eq!(after(dev, Branch::hide), [(test, Chore::Complete)], "the pageserver does not know yet what the child needs");
-        assert_eq!(after(test, |test| test.stage = Stage::Complete), [(dev, Chore::Reduce)]);
+        assert_eq!(after(dev, |dev| dev.deleting = true), [(dev, Step::FreeName), (test, Step::Complete)]);
+        assert_eq!(after(dev, Branch::hide), [(test, Step::Complete)], "the pageserver does not know yet what the child needs");
+        assert_eq!(after(test, |test| test.stage = Stage::Complete), [(dev, Step::Reduce)]);
         assert_eq!(after(dev, |dev| dev.stage = Stage::Reduced), []);
-        assert_eq!(after(test, Branch::hide), [(test, Chore::Delete)]);
+        assert_eq!(after(test, Branch::hide), [(test, Step::Delete)]);
         catalog.branches.remove(test);
-        assert_eq!(due(&catalog), [(dev, Chore::Delete)]);
+        assert_eq!(due(&catalog), [(dev, Step::Delete)]);
     }
 
     /// H-S58
@@ -252,10 +250,10 @@ mod tests {
             catalog.branches.put(Branch { stage: Stage::Draft, ..draft });
             catalog.switch_timeline(&test, TimelineId([round; 16]), None).unwrap();
             catalog.branches.change(test.timeline_id, |old| old.stage = Stage::Gone);
-            while let Some((id, chore)) = due(&catalog).pop() {
-                match chore {
-                    Chore::MergeGone => catalog.branches.merge_gone_ancestors(id),
-                    Chore::Delete => catalog.branches.remove(id),
+            while let Some((id, step)) = due(&catalog).pop() {
+                match step {
+                    Step::MergeGone => catalog.branches.merge_gone_ancestors(id),
+                    Step::Delete => catalog.branches.remove(id),
                     other => panic!("{other:?}"),
                 }
             }
@@ -271,8 +269,8 @@ mod tests {
     fn a_draft_is_deleted_only_when_no_restore_can_switch_to_it() {
         let mut catalog = catalog();
         let draft = add_draft(&mut catalog, 4);
-        assert_eq!(due(&catalog), [(draft, Chore::GiveUp)]);
+        assert_eq!(due(&catalog), [(draft, Step::GiveUp)]);
         catalog.branches.change(draft, |draft| draft.stage = Stage::Incomplete);
-        assert_eq!(due(&catalog), [(draft, Chore::Delete)]);
+        assert_eq!(due(&catalog), [(draft, Step::Delete)]);
     }
 }

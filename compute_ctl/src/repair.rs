@@ -33,7 +33,7 @@ const UNUSABLE_INDEXES: &str = "SELECT encode(convert_to(format('%I.%I', nspname
 
 /// What is to be done in one database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mending {
+pub struct Repairs {
     /// Names that the database may have, the likeliest first.
     pub names: Vec<String>,
     /// Sequences, and how many numbers are to be skipped in each.
@@ -42,7 +42,7 @@ pub struct Mending {
     has_indexes: bool,
 }
 
-impl Mending {
+impl Repairs {
     /// The first statements, one a line.
     pub fn sql(&self) -> String {
         // A sequence that is at its end answers with an error. Then it has given out all its numbers, and none can come twice.
@@ -55,7 +55,7 @@ impl Mending {
     }
 }
 
-/// Names of the indexes that the statements of [`Mending::sql`] or [`reindex`] found unusable. `output` is what Postgres printed.
+/// Names of the indexes that the statements of [`Repairs::sql`] or [`reindex`] found unusable. `output` is what Postgres printed.
 pub fn unusable_indexes(output: &str) -> Vec<String> {
     single_user::hex_values(output, "unusable")
 }
@@ -75,11 +75,11 @@ pub fn prevents_start(error: &anyhow::Error) -> bool {
 }
 
 /// Finds out what has to be mended. Takes out of `snapshot` what is not for Postgres.
-pub async fn plan(snapshot: &mut Snapshot, pages: &Arc<dyn PageSource>) -> anyhow::Result<Vec<Mending>> {
+pub async fn plan(snapshot: &mut Snapshot, pages: &Arc<dyn PageSource>) -> anyhow::Result<Vec<Repairs>> {
     let list = snapshot.small_files.iter().position(|(path, _)| path == SEQUENCES_PATH);
     let list = list.map(|index| snapshot.small_files.swap_remove(index).1).unwrap_or_default();
     let sizes: BTreeMap<FileTag, BlockNumber> = snapshot.files.iter().copied().collect();
-    let mut databases: BTreeMap<Oid, Mending> = BTreeMap::new();
+    let mut databases: BTreeMap<Oid, Repairs> = BTreeMap::new();
     for (file, numbers) in parse_sequences(&list) {
         let is_unlogged = sizes.contains_key(&file.with_fork(Fork::Init));
         // Unlogged ones start again from their first number anyway.
@@ -93,11 +93,11 @@ pub async fn plan(snapshot: &mut Snapshot, pages: &Arc<dyn PageSource>) -> anyho
     }
     if !databases.is_empty() {
         for Database { oid, name, .. } in catalogs.databases().await? {
-            databases.entry(oid).and_modify(|mending| mending.names.push(name));
+            databases.entry(oid).and_modify(|repairs| repairs.names.push(name));
         }
     }
     // A database without a name is what an unfinished CREATE DATABASE left.
-    Ok(databases.into_values().filter(|mending| !mending.names.is_empty()).collect())
+    Ok(databases.into_values().filter(|repairs| !repairs.names.is_empty()).collect())
 }
 
 /// Databases that may have rows in `catalog`, each with the names that it may have, the likeliest first.
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn numbers_that_may_be_in_use_are_skipped_one_by_one() {
-        let mending = Mending { sequences: parse_sequences(b"1663 5 16390 32\nnonsense\n"), ..Mending::default() };
-        assert!(mending.sql().contains("generate_series(1, 32), pg_filenode_relation(1663, 16390)"));
+        let repairs = Repairs { sequences: parse_sequences(b"1663 5 16390 32\nnonsense\n"), ..Repairs::default() };
+        assert!(repairs.sql().contains("generate_series(1, 32), pg_filenode_relation(1663, 16390)"));
     }
 }

@@ -11,7 +11,7 @@ use types::{Key, Lsn, Value};
 pub type Entry = (Key, Lsn, Value);
 
 /// A range of places.
-pub type Span = Range<Place>;
+pub type Span = Range<KeyLsn>;
 
 /// The places that both have; `None` if there are none.
 pub fn overlap(a: &Span, b: &Span) -> Option<Span> {
@@ -28,45 +28,45 @@ pub fn array_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 
 /// A key and an LSN as bytes that sort as the pair does: 18 bytes of [`Key::encode`], then the LSN, big-endian.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Place(pub [u8; Place::LEN]);
+pub struct KeyLsn(pub [u8; KeyLsn::LEN]);
 
 /// The order of the bytes. Every read and every merge consists of these comparisons, and two numbers need no call of `memcmp`.
-impl Ord for Place {
+impl Ord for KeyLsn {
     #[inline]
-    fn cmp(&self, other: &Place) -> Ordering {
+    fn cmp(&self, other: &KeyLsn) -> Ordering {
         // The two overlap, where they are equal if the second one matters.
-        let number = |place: &Place, at: usize| u128::from_be_bytes(array_at(&place.0, at));
-        number(self, 0).cmp(&number(other, 0)).then_with(|| number(self, Place::LEN - 16).cmp(&number(other, Place::LEN - 16)))
+        let number = |key_lsn: &KeyLsn, at: usize| u128::from_be_bytes(array_at(&key_lsn.0, at));
+        number(self, 0).cmp(&number(other, 0)).then_with(|| number(self, KeyLsn::LEN - 16).cmp(&number(other, KeyLsn::LEN - 16)))
     }
 }
 
-impl PartialOrd for Place {
+impl PartialOrd for KeyLsn {
     #[inline]
-    fn partial_cmp(&self, other: &Place) -> Option<Ordering> {
+    fn partial_cmp(&self, other: &KeyLsn) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Place {
+impl KeyLsn {
     /// Bytes of a place.
     pub const LEN: usize = Key::LEN + 8;
     /// Before every entry.
-    pub const MIN: Place = Place([0; Place::LEN]);
+    pub const MIN: KeyLsn = KeyLsn([0; KeyLsn::LEN]);
     /// After every entry.
-    pub const END: Place = Place([u8::MAX; Place::LEN]);
+    pub const END: KeyLsn = KeyLsn([u8::MAX; KeyLsn::LEN]);
     /// All places.
-    pub const ALL: Span = Place::MIN..Place::END;
+    pub const ALL: Span = KeyLsn::MIN..KeyLsn::END;
 
     /// The place of the version of `key` at `lsn`.
-    pub fn new(key: &Key, lsn: Lsn) -> Place {
-        let mut bytes = [0; Place::LEN];
+    pub fn new(key: &Key, lsn: Lsn) -> KeyLsn {
+        let mut bytes = [0; KeyLsn::LEN];
         bytes[..Key::LEN].copy_from_slice(&key.encode());
         bytes[Key::LEN..].copy_from_slice(&lsn.0.to_be_bytes());
-        Place(bytes)
+        KeyLsn(bytes)
     }
 
     /// The place right after this one.
-    pub fn next(mut self) -> Place {
+    pub fn next(mut self) -> KeyLsn {
         if let Some(last) = self.0.iter().rposition(|byte| *byte < u8::MAX) {
             self.0[last] += 1;
             self.0[last + 1..].fill(0);
@@ -98,32 +98,32 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for KeyLsn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&hex::encode(self.0))
     }
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for KeyLsn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self}")
     }
 }
 
-impl Serialize for Place {
+impl Serialize for KeyLsn {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
 }
 
-impl<'de> Deserialize<'de> for Place {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Place, D::Error> {
+impl<'de> Deserialize<'de> for KeyLsn {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<KeyLsn, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let mut bytes = [0; Place::LEN];
+        let mut bytes = [0; KeyLsn::LEN];
         if hex::decode_to_slice(&text, &mut bytes).is_err() {
             return Err(de::Error::custom(format!("'{text}' is no key with an LSN")));
         }
-        Ok(Place(bytes))
+        Ok(KeyLsn(bytes))
     }
 }
 
@@ -133,9 +133,9 @@ mod tests {
 
     #[test]
     fn places_sort_as_their_bytes() {
-        let with = |(at, byte): (usize, u8)| Place(std::array::from_fn(|index| if index == at { byte } else { 7 }));
-        let places: Vec<Place> = (0..Place::LEN).flat_map(|at| [(at, 0), (at, 7), (at, 255)]).map(with).collect();
-        for (a, b) in places.iter().flat_map(|a| places.iter().map(move |b| (a, b))) {
+        let with = |(at, byte): (usize, u8)| KeyLsn(std::array::from_fn(|index| if index == at { byte } else { 7 }));
+        let key_lsns: Vec<KeyLsn> = (0..KeyLsn::LEN).flat_map(|at| [(at, 0), (at, 7), (at, 255)]).map(with).collect();
+        for (a, b) in key_lsns.iter().flat_map(|a| key_lsns.iter().map(move |b| (a, b))) {
             assert_eq!(a.cmp(b), a.0.cmp(&b.0), "{a} and {b}");
         }
     }
