@@ -1,4 +1,5 @@
-//! Compiles the module that `src/slot_guard.rs` loads into Postgres: a shared library of a few kilobytes that needs no other.
+//! Compiles the module that `src/slot_guard.rs` loads into Postgres: a shared library of a few
+//! kilobytes that needs no other.
 
 use std::env;
 use std::path::PathBuf;
@@ -12,16 +13,36 @@ fn main() {
     let variable = |name: &str| env::var(name).unwrap_or_else(|_| panic!("cargo sets {name}"));
     let module = PathBuf::from(variable("OUT_DIR")).join("slot_failover.so");
     let mut command = Command::new(variable("RUSTC"));
-    command.args(["--edition", "2024", "--crate-type", "cdylib", "--target", &variable("TARGET"), SOURCE, "-o"]).arg(&module);
-    // Without the C library the same file suits every Postgres, whatever this program itself is linked with.
-    for option in
-        ["panic=abort", "opt-level=s", "strip=symbols", "target-feature=-crt-static", "link-arg=-nostdlib", "link-arg=-nostartfiles"]
-    {
+    command
+        .args([
+            "--edition",
+            "2024",
+            "--crate-type",
+            "cdylib",
+            "--target",
+            &variable("TARGET"),
+            SOURCE,
+            "-o",
+        ])
+        .arg(&module);
+    // Without the C library the same file suits every Postgres, whatever this program itself is
+    // linked with.
+    for option in [
+        "panic=abort",
+        "opt-level=s",
+        "strip=symbols",
+        "target-feature=-crt-static",
+        "link-arg=-nostdlib",
+        "link-arg=-nostartfiles",
+    ] {
         command.args(["-C", option]);
     }
     if let Ok(linker) = env::var("RUSTC_LINKER") {
         command.args(["-C", &format!("linker={linker}")]);
     }
     let status = command.status();
-    assert!(status.as_ref().is_ok_and(|status| status.success()), "compiling {SOURCE} failed: {status:?}");
+    assert!(
+        status.as_ref().is_ok_and(|status| status.success()),
+        "compiling {SOURCE} failed: {status:?}"
+    );
 }

@@ -1,12 +1,14 @@
-//! A module for stock Postgres 17 to 19: `LOAD` sets `failover` for the replication slot that the setting `varve.slot` names, also while it
-//! is in use.
+//! A module for stock Postgres 17 to 19: `LOAD` sets `failover` for the replication slot that the
+//! setting `varve.slot` names, also while it is in use.
 //!
-//! Postgres's own command, `ALTER_REPLICATION_SLOT`, can do that only while nobody uses the slot, and takes it away from its owner
-//! meanwhile. `src/slot_guard.rs` says why and when this is loaded. `build.rs` compiles this file, without any library, and `compute_ctl`
-//! contains the result.
+//! Postgres's own command, `ALTER_REPLICATION_SLOT`, can do that only while nobody uses the slot,
+//! and takes it away from its owner meanwhile. `src/slot_guard.rs` says why and when this is
+//! loaded. `build.rs` compiles this file, without any library, and `compute_ctl` contains the
+//! result.
 //!
-//! Nothing here depends on a minor version: Postgres finds the slot itself, and from its name on the layout is that of the state file
-//! (`ReplicationSlotPersistentData`, see `libs/pgformat/src/slot.rs`).
+//! Nothing here depends on a minor version: Postgres finds the slot itself, and from its name on
+//! the layout is that of the state file (`ReplicationSlotPersistentData`, see
+//! `libs/pgformat/src/slot.rs`).
 #![no_std]
 
 use core::ffi::{c_char, c_int};
@@ -50,9 +52,10 @@ static MAGIC: [Magic; 3] = [magic(17), magic(18), magic(19)];
 
 /// From a slot's name to its `failover`, in memory as on disk: bytes 16 and 194 of the file.
 const NAME_TO_FAILOVER: usize = 178;
-/// Where the name is in `ReplicationSlot`, behind a lock, flags, a process id and two transaction ids. A lock takes one byte or four, which
-/// alignment makes the same. If the name is not there, nothing is changed. It is not searched for: the bytes of a process id could look
-/// like a short name.
+/// Where the name is in `ReplicationSlot`, behind a lock, flags, a process id and two transaction
+/// ids. A lock takes one byte or four, which alignment makes the same. If the name is not there,
+/// nothing is changed. It is not searched for: the bytes of a process id could look like a short
+/// name.
 const NAME_AT: usize = 24;
 
 #[unsafe(no_mangle)]
@@ -71,9 +74,10 @@ pub extern "C" fn Pg_magic_func() -> *const Magic {
 /// For Postgres to call, when it has loaded this.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn _PG_init() {
-    // SAFETY: both functions are Postgres's own and answer with null, or with memory that outlives this call: a setting's text, and a slot
-    // in shared memory. The slot cannot be dropped meanwhile, since its owner waits for us. All offsets lie within `ReplicationSlot`, which
-    // is longer than 300 bytes. One byte changes, which its readers read whole.
+    // SAFETY: both functions are Postgres's own and answer with null, or with memory that outlives
+    // this call: a setting's text, and a slot in shared memory. The slot cannot be dropped
+    // meanwhile, since its owner waits for us. All offsets lie within `ReplicationSlot`, which is
+    // longer than 300 bytes. One byte changes, which its readers read whole.
     unsafe {
         let name = GetConfigOption(c"varve.slot".as_ptr(), true, false);
         if name.is_null() {
@@ -96,7 +100,8 @@ pub unsafe extern "C" fn _PG_init() {
 unsafe fn is_name(place: *const u8, name: *const u8) -> bool {
     let mut at = 0;
     loop {
-        // SAFETY: the caller's promise; nothing behind the first difference, or the end of the name, is read.
+        // SAFETY: the caller's promise; nothing behind the first difference, or the end of the
+        // name, is read.
         let (found, wanted) = unsafe { (*place.add(at), *name.add(at)) };
         if found != wanted || wanted == 0 {
             return found == wanted;

@@ -1,8 +1,10 @@
-//! Who may connect to Postgres, and how compute_ctl itself does, whatever the cluster's owner did to roles and settings.
+//! Who may connect to Postgres, and how compute_ctl itself does, whatever the cluster's owner did
+//! to roles and settings.
 //!
-//! Everybody else needs a password. compute_ctl connects through the socket, where Postgres knows it by its user id, as the cluster's first
-//! superuser. If that role was renamed or may not log in any more, a role of Varve's own takes its place: [`OWN_ROLE`]. It is made in
-//! single-user mode, which no setting, role or database can lock out.
+//! Everybody else needs a password. compute_ctl connects through the socket, where Postgres knows
+//! it by its user id, as the cluster's first superuser. If that role was renamed or may not log in
+//! any more, a role of Varve's own takes its place: [`OWN_ROLE`]. It is made in single-user mode,
+//! which no setting, role or database can lock out.
 
 use types::Major;
 use wire::client::{Address, Client};
@@ -10,11 +12,12 @@ use wire::frame::WireError;
 
 use crate::parameters;
 
-/// A superuser without a password, for compute_ctl's user id alone. It exists only in clusters that needed it.
+/// A superuser without a password, for compute_ctl's user id alone. It exists only in clusters that
+/// needed it.
 pub const OWN_ROLE: &str = "varve_compute";
 
-/// Makes that role, in single-user mode: one statement a line. The first fails if the role exists. Then the second gives back what somebody
-/// took from it.
+/// Makes that role, in single-user mode: one statement a line. The first fails if the role exists.
+/// Then the second gives back what somebody took from it.
 pub const MAKE_OWN_ROLE: &str = "\
 CREATE ROLE varve_compute;
 ALTER ROLE varve_compute SUPERUSER LOGIN REPLICATION CONNECTION LIMIT -1;
@@ -32,13 +35,15 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Options of compute_ctl's own connections: nothing that `ALTER SYSTEM` or `ALTER ROLE` says may end them or stand in their way.
+    /// Options of compute_ctl's own connections: nothing that `ALTER SYSTEM` or `ALTER ROLE` says
+    /// may end them or stand in their way.
     pub fn options(&self) -> String {
         parameters::session_options(self.major)
     }
 }
 
-/// Databases in which compute_ctl runs SQL. Any will do, and these exist unless somebody dropped them.
+/// Databases in which compute_ctl runs SQL. Any will do, and these exist unless somebody dropped
+/// them.
 const DATABASES: [&str; 2] = ["postgres", "template1"];
 
 /// SQLSTATE of a database that does not exist.
@@ -49,22 +54,20 @@ const GOING_DOWN: &str = "57";
 /// SQLSTATEs of a role that does not exist, may not log in, or may not replicate.
 const LOCKED_OUT: [&str; 3] = ["28000", "28P01", "42501"];
 
-/// `pg_hba.conf` and `pg_ident.conf`. `login` is the name of the system's user that runs compute_ctl, if that user has one.
+/// `pg_hba.conf` and `pg_ident.conf`. `login` is the name of the system's user that runs
+/// compute_ctl, if that user has one.
 pub fn configuration(superuser: &str, login: Option<&str>) -> [(String, String); 2] {
-    // Nobody but root and Postgres's own user reaches the socket. If Postgres has no name for who connects there, that must do.
+    // Nobody but root and Postgres's own user reaches the socket. If Postgres has no name for who
+    // connects there, that must do.
     let method = if login.is_some() { "peer map=varve" } else { "trust" };
     let hba = format!(
-        "# Written anew at every start.\n\
-         local all \"{superuser}\",{OWN_ROLE} {method}\n\
-         local replication \"{superuser}\",{OWN_ROLE} {method}\n\
-         host all {OWN_ROLE} all reject\n\
-         host replication {OWN_ROLE} all reject\n\
-         local all all scram-sha-256\n\
-         local replication all scram-sha-256\n\
-         host all all all scram-sha-256\n\
-         host replication all all scram-sha-256\n"
+        "# Written anew at every start.\nlocal all \"{superuser}\",{OWN_ROLE} {method}\nlocal \
+         replication \"{superuser}\",{OWN_ROLE} {method}\nhost all {OWN_ROLE} all reject\nhost \
+         replication {OWN_ROLE} all reject\nlocal all all scram-sha-256\nlocal replication all \
+         scram-sha-256\nhost all all all scram-sha-256\nhost replication all all scram-sha-256\n"
     );
-    let ident = login.map(|login| format!("varve \"{login}\" \"{superuser}\"\nvarve \"{login}\" {OWN_ROLE}\n"));
+    let ident = login
+        .map(|login| format!("varve \"{login}\" \"{superuser}\"\nvarve \"{login}\" {OWN_ROLE}\n"));
     [("pg_hba.conf".into(), hba), ("pg_ident.conf".into(), ident.unwrap_or_default())]
 }
 
@@ -73,37 +76,59 @@ pub fn own_login() -> Option<String> {
     Some(nix::unistd::User::from_uid(nix::unistd::geteuid()).ok()??.name)
 }
 
-/// Connects for physical replication, which needs no database: nothing that users do to theirs matters.
+/// Connects for physical replication, which needs no database: nothing that users do to theirs
+/// matters.
 pub async fn connect(socket: &Socket, role: &str) -> Result<Client, WireError> {
     let options = socket.options();
-    let parameters = [("user", role), ("replication", "true"), ("application_name", "compute_ctl"), ("options", &options)];
+    let parameters = [
+        ("user", role),
+        ("replication", "true"),
+        ("application_name", "compute_ctl"),
+        ("options", &options),
+    ];
     Client::connect(&socket.address, &parameters, "").await
 }
 
 /// Connects to some database, with further `options`.
-pub async fn connect_for_sql(socket: &Socket, role: &str, options: &str) -> Result<Client, WireError> {
+pub async fn connect_for_sql(
+    socket: &Socket,
+    role: &str,
+    options: &str,
+) -> Result<Client, WireError> {
     // Libraries that users attach to every connection do not belong here.
-    open_session(socket, role, &format!("{options} -c session_preload_libraries= -c local_preload_libraries=")).await
+    open_session(
+        socket,
+        role,
+        &format!("{options} -c session_preload_libraries= -c local_preload_libraries="),
+    )
+    .await
 }
 
-/// Why the libraries that every session loads keep sessions from beginning; `None` if they do not, or if none begins without them either.
+/// Why the libraries that every session loads keep sessions from beginning; `None` if they do not,
+/// or if none begins without them either.
 pub async fn library_error(socket: &Socket, role: &str) -> Option<WireError> {
     let error = open_session(socket, role, "").await.err()?;
     // A library that crashes its session ends Postgres: then the second connection is not answered.
-    let is_refused_anyway =
-        matches!(connect_for_sql(socket, role, "").await, Err(WireError::Server { code, .. }) if !code.starts_with(GOING_DOWN));
+    let is_refused_anyway = matches!(connect_for_sql(socket, role, "").await, Err(WireError::Server { code, .. }) if !code.starts_with(GOING_DOWN));
     if is_refused_anyway { None } else { Some(error) }
 }
 
-/// Those among the settings `names` that a session does not have, although it has loaded all the libraries that users' sessions load.
+/// Those among the settings `names` that a session does not have, although it has loaded all the
+/// libraries that users' sessions load.
 ///
 /// The names must hold nothing that SQL would need quoted.
-pub async fn unknown_settings<'a>(socket: &Socket, role: &str, names: &[&'a str]) -> Result<Vec<&'a str>, WireError> {
+pub async fn unknown_settings<'a>(
+    socket: &Socket,
+    role: &str,
+    names: &[&'a str],
+) -> Result<Vec<&'a str>, WireError> {
     let mut client = open_session(socket, role, "-c log_statement=none").await?;
 
     let mut unknown = Vec::new();
     for name in names {
-        if client.query(&format!("SELECT pg_catalog.current_setting('{name}', true)")).await? == [[None]] {
+        if client.query(&format!("SELECT pg_catalog.current_setting('{name}', true)")).await?
+            == [[None]]
+        {
             unknown.push(*name);
         }
     }
@@ -114,7 +139,12 @@ async fn open_session(socket: &Socket, role: &str, options: &str) -> Result<Clie
     let options = format!("{} {options}", socket.options());
     let mut errors = Vec::new();
     for database in DATABASES {
-        let parameters = [("user", role), ("database", database), ("application_name", "compute_ctl"), ("options", options.as_str())];
+        let parameters = [
+            ("user", role),
+            ("database", database),
+            ("application_name", "compute_ctl"),
+            ("options", options.as_str()),
+        ];
         match Client::connect(&socket.address, &parameters, "").await {
             Ok(client) => return Ok(client),
             Err(error) => errors.push(error),
@@ -123,7 +153,10 @@ async fn open_session(socket: &Socket, role: &str, options: &str) -> Result<Clie
 
     // That a database was dropped says the least.
     let is_dropped = |error: &WireError| matches!(error, WireError::Server { code, .. } if code == NO_SUCH_DATABASE);
-    Err(errors.into_iter().min_by_key(is_dropped).unwrap_or_else(|| WireError::Protocol("there is no database".into())))
+    Err(errors
+        .into_iter()
+        .min_by_key(is_dropped)
+        .unwrap_or_else(|| WireError::Protocol("there is no database".into())))
 }
 
 /// The role as which compute_ctl can connect, or `None` if the cluster's owner has locked it out.
@@ -154,9 +187,14 @@ mod tests {
     #[test]
     fn only_we_need_no_password() {
         let [(_, hba), (_, ident)] = configuration("postgres", Some("root"));
-        let free = hba.lines().filter(|line| !line.starts_with('#') && !line.ends_with("scram-sha-256") && !line.ends_with("reject"));
+        let free = hba.lines().filter(|line| {
+            !line.starts_with('#') && !line.ends_with("scram-sha-256") && !line.ends_with("reject")
+        });
         assert!(
-            free.clone().count() == 2 && free.clone().all(|line| line.starts_with("local") && line.ends_with("peer map=varve")),
+            free.clone().count() == 2
+                && free
+                    .clone()
+                    .all(|line| line.starts_with("local") && line.ends_with("peer map=varve")),
             "{hba}"
         );
         assert_eq!(ident.lines().count(), 2);

@@ -1,11 +1,15 @@
-//! Makes stock Postgres start as after a clean shutdown, at the end of the log as the pageserver's snapshot knows it.
+//! Makes stock Postgres start as after a clean shutdown, at the end of the log as the pageserver's
+//! snapshot knows it.
 //!
-//! A snapshot ends at a record boundary. The *boot record*, a genuine shutdown checkpoint, is written behind it and goes through the quorum
-//! like any WAL; `pg_control` points at it. Its counters and settings are those *as of the snapshot*, so that Postgres itself logs what has
-//! changed since (hazard H-P12). Postgres reads nothing before that record, but for the page headers around it.
+//! A snapshot ends at a record boundary. The *boot record*, a genuine shutdown checkpoint, is
+//! written behind it and goes through the quorum like any WAL; `pg_control` points at it. Its
+//! counters and settings are those *as of the snapshot*, so that Postgres itself logs what has
+//! changed since (hazard H-P12). Postgres reads nothing before that record, but for the page
+//! headers around it.
 //!
-//! If transactions have left [`Uncommitted`] files, their rollbacks follow that record, and Postgres starts from a second checkpoint behind
-//! them. They cannot come first: a branch must begin with a checkpoint.
+//! If transactions have left [`Uncommitted`] files, their rollbacks follow that record, and
+//! Postgres starts from a second checkpoint behind them. They cannot come first: a branch must
+//! begin with a checkpoint.
 //!
 //! Pure: no IO.
 
@@ -24,11 +28,12 @@ use crate::data_directory::{DamagedSnapshot, Uncommitted};
 use crate::parameters::Requirements;
 use crate::pg_catalog::PG_SUBSCRIPTION;
 
-/// How far each replication origin has come: a magic number and a checksum, and between them one entry for each origin.
+/// How far each replication origin has come: a magic number and a checksum, and between them one
+/// entry for each origin.
 const ORIGINS_PATH: &str = "pg_logical/replorigin_checkpoint";
 const ORIGIN_SIZE: usize = 16;
-/// How the header of a lock begins in a prepared transaction's file: the length as a `u32`, then the resource manager
-/// (`TwoPhaseRecordOnDisk`, access/twophase_rmgr.h).
+/// How the header of a lock begins in a prepared transaction's file: the length as a `u32`, then
+/// the resource manager (`TwoPhaseRecordOnDisk`, access/twophase_rmgr.h).
 const LOCK_HEADER: [u8; 5] = [20, 0, 0, 0, 1];
 /// The same for a predicate lock. A serializable transaction has one more such record for itself.
 const PREDICATE_LOCK_HEADER: [u8; 5] = [24, 0, 0, 0, 4];
@@ -44,7 +49,8 @@ pub enum BootError {
     /// The boot record cannot be written.
     #[error("the boot record: {0}")]
     Wal(#[from] WalError),
-    /// The branch has no WAL of its own Postgres timeline yet, which a replica could stream: that begins with the first start of a primary.
+    /// The branch has no WAL of its own Postgres timeline yet, which a replica could stream: that
+    /// begins with the first start of a primary.
     #[error("a branch can have a read replica once its endpoint has been started")]
     NeverStarted,
     /// The snapshot contradicts itself.
@@ -52,7 +58,8 @@ pub enum BootError {
     Snapshot(#[from] DamagedSnapshot),
 }
 
-/// Whose subscriptions the cluster has: that decides what must happen to them before their workers may start.
+/// Whose subscriptions the cluster has: that decides what must happen to them before their workers
+/// may start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subscriptions {
     /// It never had any.
@@ -63,8 +70,9 @@ pub enum Subscriptions {
     Inherited,
 }
 
-/// `time` of a boot record whose branch still has its parent's subscriptions. It tells the next start so until Postgres's first
-/// checkpoint is committed, which has a real time. From then on only the endpoint's note does.
+/// `time` of a boot record whose branch still has its parent's subscriptions. It tells the next
+/// start so until Postgres's first checkpoint is committed, which has a real time. From then on
+/// only the endpoint's note does.
 const STILL_INHERITED: i64 = 0;
 
 /// The boot record, and what follows from it.
@@ -84,23 +92,38 @@ pub struct Boot {
 }
 
 impl Boot {
-    /// Plans the start at the snapshot's LSN, on the Postgres timeline `timeline`; `now` is in seconds since 1970.
+    /// Plans the start at the snapshot's LSN, on the Postgres timeline `timeline`; `now` is in
+    /// seconds since 1970.
     ///
-    /// `is_still_inherited`: no earlier start is known to have detached the subscriptions that came with the branch.
-    pub fn plan(snapshot: &Snapshot, timeline: PgTimelineId, now: i64, is_still_inherited: bool) -> Result<Boot, BootError> {
+    /// `is_still_inherited`: no earlier start is known to have detached the subscriptions that came
+    /// with the branch.
+    pub fn plan(
+        snapshot: &Snapshot,
+        timeline: PgTimelineId,
+        now: i64,
+        is_still_inherited: bool,
+    ) -> Result<Boot, BootError> {
         let mut control = ControlFile::decode(&snapshot.control_file)?;
-        let identity = WalIdentity { major: control.major, system_id: control.system_id, timeline, segment_size: control.segment_size() };
+        let identity = WalIdentity {
+            major: control.major,
+            system_id: control.system_id,
+            timeline,
+            segment_size: control.segment_size(),
+        };
         let last = control.check_point.clone();
         let is_first = last.timeline != timeline;
         let subscriptions = match may_have_subscriptions(snapshot)? {
             false => Subscriptions::None,
-            true if is_still_inherited || is_first || last.time == STILL_INHERITED => Subscriptions::Inherited,
+            true if is_still_inherited || is_first || last.time == STILL_INHERITED => {
+                Subscriptions::Inherited
+            }
             true => Subscriptions::Own,
         };
         let time = if subscriptions == Subscriptions::Inherited { STILL_INHERITED } else { now };
         // The first record of a branch says which timeline it leaves (hazard H-P8).
         let counters = CheckPoint { prev_timeline: last.timeline, time, ..last };
-        let checkpoint = shutdown_checkpoint(identity, snapshot.lsn, snapshot.prev_record_lsn, &counters)?;
+        let checkpoint =
+            shutdown_checkpoint(identity, snapshot.lsn, snapshot.prev_record_lsn, &counters)?;
         let rollbacks = Uncommitted::of(snapshot).map_err(DamagedSnapshot)?.rollbacks(now);
         let checkpoint = followed_by(identity, checkpoint, &rollbacks)?;
 
@@ -122,16 +145,22 @@ impl Boot {
         self.identity.segment_size
     }
 
-    /// Files of `pg_wal`: the segment with the boot record, as pieces of files that are zero elsewhere, and the timeline's history.
+    /// Files of `pg_wal`: the segment with the boot record, as pieces of files that are zero
+    /// elsewhere, and the timeline's history.
     pub fn wal_files(&self, ancestors: &[Ancestor]) -> BTreeMap<String, WalFile> {
         let mut files: BTreeMap<String, WalFile> = BTreeMap::new();
         let size = self.identity.segment_size;
         for piece in segment_pieces(self.identity, self.base_lsn, &self.checkpoint.bytes) {
             let name = segment::file_name(self.identity.timeline, piece.segment, size);
-            files.entry(name).or_insert_with(|| WalFile { len: u64::from(size), pieces: Vec::new() }).pieces.push(piece);
+            files
+                .entry(name)
+                .or_insert_with(|| WalFile { len: u64::from(size), pieces: Vec::new() })
+                .pieces
+                .push(piece);
         }
         if !ancestors.is_empty() {
-            let ancestors: Vec<_> = ancestors.iter().map(|ancestor| (ancestor.pg_timeline_id, ancestor.lsn)).collect();
+            let ancestors: Vec<_> =
+                ancestors.iter().map(|ancestor| (ancestor.pg_timeline_id, ancestor.lsn)).collect();
             let bytes = segment::history(&ancestors, "branch").into_bytes();
             let piece = SegmentPiece { segment: 0, offset: 0, bytes };
             let file = WalFile { len: piece.bytes.len() as u64, pieces: vec![piece] };
@@ -141,8 +170,13 @@ impl Boot {
     }
 }
 
-/// The checkpoint `first`, then `records` and another checkpoint, with the bytes of all. Without records it is only `first`.
-fn followed_by(identity: WalIdentity, first: ShutdownCheckPoint, records: &[NewRecord]) -> Result<ShutdownCheckPoint, WalError> {
+/// The checkpoint `first`, then `records` and another checkpoint, with the bytes of all. Without
+/// records it is only `first`.
+fn followed_by(
+    identity: WalIdentity,
+    first: ShutdownCheckPoint,
+    records: &[NewRecord],
+) -> Result<ShutdownCheckPoint, WalError> {
     if records.is_empty() {
         return Ok(first);
     }
@@ -159,9 +193,13 @@ fn followed_by(identity: WalIdentity, first: ShutdownCheckPoint, records: &[NewR
 
 /// `pg_control` for a standby that starts from the snapshot, on the Postgres timeline `timeline`.
 ///
-/// It looks like that of a standby which was stopped at the snapshot's LSN: recovery begins at the last checkpoint and is consistent there,
-/// and no `backup_label` is needed. Records that the pages have already are passed over, as after every base backup.
-pub fn standby_control(snapshot: &Snapshot, timeline: PgTimelineId) -> Result<ControlFile, BootError> {
+/// It looks like that of a standby which was stopped at the snapshot's LSN: recovery begins at the
+/// last checkpoint and is consistent there, and no `backup_label` is needed. Records that the pages
+/// have already are passed over, as after every base backup.
+pub fn standby_control(
+    snapshot: &Snapshot,
+    timeline: PgTimelineId,
+) -> Result<ControlFile, BootError> {
     let mut control = ControlFile::decode(&snapshot.control_file)?;
     if control.check_point.timeline != timeline {
         return Err(BootError::NeverStarted);
@@ -182,12 +220,15 @@ pub struct WalFile {
     pub pieces: Vec<SegmentPiece>,
 }
 
-/// Whether the cluster has, or had, subscriptions: then `pg_subscription` is not empty. If that cannot be told the answer is yes.
+/// Whether the cluster has, or had, subscriptions: then `pg_subscription` is not empty. If that
+/// cannot be told the answer is yes.
 fn may_have_subscriptions(snapshot: &Snapshot) -> Result<bool, DamagedSnapshot> {
     let map = snapshot.small_files.iter().find(|(path, _)| path == "global/pg_filenode.map");
     let map = map.ok_or_else(|| DamagedSnapshot("it has no global/pg_filenode.map".into()))?;
     let pairs = relmap::decode(&map.1).map_err(|error| DamagedSnapshot(error.to_string()))?;
-    let Some((_, rel)) = pairs.into_iter().find(|(oid, _)| *oid == PG_SUBSCRIPTION) else { return Ok(true) };
+    let Some((_, rel)) = pairs.into_iter().find(|(oid, _)| *oid == PG_SUBSCRIPTION) else {
+        return Ok(true);
+    };
     let file = FileTag::new(FileTag::GLOBAL_TABLESPACE, 0, rel, Fork::Main);
     Ok(snapshot.files.iter().any(|(other, blocks)| *other == file && *blocks > 0))
 }
@@ -196,12 +237,16 @@ fn may_have_subscriptions(snapshot: &Snapshot) -> Result<bool, DamagedSnapshot> 
 pub fn requirements(snapshot: &Snapshot, slots: usize) -> Requirements {
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let files = || snapshot.small_files.iter();
-    let prepared = || files().filter(|(path, _)| path.starts_with("pg_twophase/")).map(|(_, content)| content);
+    let prepared =
+        || files().filter(|(path, _)| path.starts_with("pg_twophase/")).map(|(_, content)| content);
 
-    // Headers are aligned to eight bytes. Other bytes that look like one are counted too, which only makes a little more room.
+    // Headers are aligned to eight bytes. Other bytes that look like one are counted too, which
+    // only makes a little more room.
     let words = || prepared().flat_map(|content| content.chunks_exact(8));
     let records = |header: &[u8]| count(words().filter(|word| word.starts_with(header)).count());
-    let origins = files().find(|(path, _)| path == ORIGINS_PATH).map_or(0, |(_, content)| content.len() / ORIGIN_SIZE);
+    let origins = files()
+        .find(|(path, _)| path == ORIGINS_PATH)
+        .map_or(0, |(_, content)| content.len() / ORIGIN_SIZE);
 
     Requirements {
         prepared_transactions: count(prepared().count()),

@@ -1,4 +1,5 @@
-//! The configuration of a compute: a TOML file that the control plane writes for each start. Unknown keys are errors.
+//! The configuration of a compute: a TOML file that the control plane writes for each start.
+//! Unknown keys are errors.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,10 +21,11 @@ pub struct Config {
     pub tenant_id: TenantId,
     /// The branch's timeline.
     pub timeline_id: TimelineId,
-    /// The branch's own Postgres timeline id: no other branch of the same cluster has it (hazard H-P8).
+    /// The branch's own Postgres timeline id: no other branch of the same cluster has it (hazard
+    /// H-P8).
     pub pg_timeline_id: PgTimelineId,
-    /// The timelines from which the branch comes, oldest first, for Postgres's timeline history file. Empty if it is not a branch of
-    /// another.
+    /// The timelines from which the branch comes, oldest first, for Postgres's timeline history
+    /// file. Empty if it is not a branch of another.
     #[serde(default)]
     pub ancestors: Vec<Ancestor>,
     /// Checks the tokens of whoever uses the management API: 64 hexadecimal digits.
@@ -31,43 +33,46 @@ pub struct Config {
     /// File with the public keys that count in its place, one a line. Read anew for each token.
     #[serde(default)]
     pub auth_keys_file: Option<PathBuf>,
-    /// File with the token that opens this timeline, and nothing else, on safekeepers and pageserver. Postgres's user must not be able to
-    /// read it.
+    /// File with the token that opens this timeline, and nothing else, on safekeepers and
+    /// pageserver. Postgres's user must not be able to read it.
     pub token_file: PathBuf,
     /// `host:port` on which Postgres itself listens.
     pub listen_pg: String,
     /// `host:port` of the management API.
     pub listen_http: String,
-    /// The cluster's private folder of Unix sockets, see `wire::sockets`. Without it, tokens are sent over TCP.
+    /// The cluster's private folder of Unix sockets, see `wire::sockets`. Without it, tokens are
+    /// sent over TCP.
     #[serde(default)]
     pub socket_dir: Option<PathBuf>,
     /// Directory for everything on local disk. A start begins by deleting all that is in it.
     pub local_dir: PathBuf,
-    /// Where a compute leaves notes for the endpoint's next one. It stays as long as the endpoint, and Postgres's user must not be able to
-    /// write there.
+    /// Where a compute leaves notes for the endpoint's next one. It stays as long as the endpoint,
+    /// and Postgres's user must not be able to write there.
     #[serde(default)]
     pub endpoint_dir: Option<PathBuf>,
     /// Installation directory of the branch's major of Postgres, with `bin/postgres`.
     pub postgres_dir: PathBuf,
-    /// The user that runs Postgres if root runs compute_ctl: Postgres refuses to run as root. Otherwise it runs as whoever runs
-    /// compute_ctl.
+    /// The user that runs Postgres if root runs compute_ctl: Postgres refuses to run as root.
+    /// Otherwise it runs as whoever runs compute_ctl.
     #[serde(default = "default_postgres_user")]
     pub postgres_user: String,
-    /// The cluster's first superuser, as which compute_ctl itself connects to Postgres, through a socket that only it can reach.
+    /// The cluster's first superuser, as which compute_ctl itself connects to Postgres, through a
+    /// socket that only it can reach.
     #[serde(default = "Config::default_superuser")]
     pub superuser: String,
-    /// Whether this is a read replica, which only follows the branch's WAL. Its token is one for reading only, since Postgres gets it to
-    /// connect to the safekeepers.
+    /// Whether this is a read replica, which only follows the branch's WAL. Its token is one for
+    /// reading only, since Postgres gets it to connect to the safekeepers.
     #[serde(default)]
     pub replica: bool,
-    /// Whether the branch is made for a look at the past, and deleted afterwards. Scheduled jobs do not run there.
+    /// Whether the branch is made for a look at the past, and deleted afterwards. Scheduled jobs do
+    /// not run there.
     #[serde(default)]
     pub ephemeral: bool,
     /// How pages get from the pageserver to Postgres.
     #[serde(default)]
     pub hydrate: Hydrate,
-    /// Directories with keys, tokens and other computes, which programs that Postgres starts must not see. They matter only without root,
-    /// where everything belongs to one user.
+    /// Directories with keys, tokens and other computes, which programs that Postgres starts must
+    /// not see. They matter only without root, where everything belongs to one user.
     #[serde(default)]
     pub hidden: Vec<PathBuf>,
     /// File that lists the safekeepers, see `wire::nodes`.
@@ -77,9 +82,11 @@ pub struct Config {
     /// A replica of the branch on this machine, whose pages a primary is to take over.
     #[serde(default)]
     pub standby: Option<Standby>,
-    /// Settings for `postgresql.conf`. Those on which durability rests cannot be changed here: Postgres gets them on its command line.
+    /// Settings for `postgresql.conf`. Those on which durability rests cannot be changed here:
+    /// Postgres gets them on its command line.
     ///
-    /// People write them, so numbers and booleans need no quotes, and names with a dot may be tables, as TOML has it.
+    /// People write them, so numbers and booleans need no quotes, and names with a dot may be
+    /// tables, as TOML has it.
     #[serde(default, deserialize_with = "read_settings")]
     pub settings: BTreeMap<String, String>,
 }
@@ -93,7 +100,8 @@ pub enum Hydrate {
     Auto,
     /// Through a FUSE mount, when Postgres reads them. Needs `/dev/fuse` and the right to mount.
     Lazy,
-    /// All of them before Postgres starts, into a plain directory. Needs no privileges, but time and disk for the whole database.
+    /// All of them before Postgres starts, into a plain directory. Needs no privileges, but time
+    /// and disk for the whole database.
     Eager,
 }
 
@@ -129,13 +137,19 @@ enum SettingValue {
     WithPrefix(BTreeMap<String, SettingValue>),
 }
 
-fn read_settings<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<String, String>, D::Error> {
+fn read_settings<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<BTreeMap<String, String>, D::Error> {
     let mut settings = BTreeMap::new();
     add_settings(&mut settings, "", BTreeMap::deserialize(input)?);
     Ok(settings)
 }
 
-fn add_settings(settings: &mut BTreeMap<String, String>, prefix: &str, values: BTreeMap<String, SettingValue>) {
+fn add_settings(
+    settings: &mut BTreeMap<String, String>,
+    prefix: &str,
+    values: BTreeMap<String, SettingValue>,
+) {
     for (name, value) in values {
         let name = format!("{prefix}{name}");
         let text = match value {
@@ -193,18 +207,46 @@ mod tests {
     fn a_typing_error_is_an_error() {
         let config: Config = toml::from_str(SMALLEST).unwrap();
         assert_eq!((config.hydrate, config.postgres_user.as_str()), (Hydrate::Auto, "postgres"));
-        assert!(toml::from_str::<Config>(&format!("hydrat = \"lazy\"\n{SMALLEST}")).unwrap_err().to_string().contains("hydrat"));
+        assert!(
+            toml::from_str::<Config>(&format!("hydrat = \"lazy\"\n{SMALLEST}"))
+                .unwrap_err()
+                .to_string()
+                .contains("hydrat")
+        );
         let whole = toml::to_string(&config).unwrap();
         assert_eq!(toml::from_str::<Config>(&whole).unwrap(), config);
     }
 
     #[test]
     fn settings_are_read_as_people_write_them() {
-        let with = |settings: &str| toml::from_str::<Config>(&format!("{SMALLEST}\n[settings]\n{settings}"));
-        let config =
-            with("max_connections = 200\nrandom_page_cost = 1.1\njit = false\nwork_mem = '1GB'\nauto_explain.log_min_duration = 0");
-        let settings: Vec<String> = config.unwrap().settings.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
-        assert_eq!(settings, ["auto_explain.log_min_duration=0", "jit=off", "max_connections=200", "random_page_cost=1.1", "work_mem=1GB"]);
-        assert!(with("work_mem = [1]").unwrap_err().to_string().contains("a text, a number, true or false"));
+        let with = |settings: &str| {
+            toml::from_str::<Config>(&format!("{SMALLEST}\n[settings]\n{settings}"))
+        };
+        let config = with(
+            "max_connections = 200\nrandom_page_cost = 1.1\njit = false\nwork_mem = \
+             '1GB'\nauto_explain.log_min_duration = 0",
+        );
+        let settings: Vec<String> = config
+            .unwrap()
+            .settings
+            .into_iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        assert_eq!(
+            settings,
+            [
+                "auto_explain.log_min_duration=0",
+                "jit=off",
+                "max_connections=200",
+                "random_page_cost=1.1",
+                "work_mem=1GB"
+            ]
+        );
+        assert!(
+            with("work_mem = [1]")
+                .unwrap_err()
+                .to_string()
+                .contains("a text, a number, true or false")
+        );
     }
 }

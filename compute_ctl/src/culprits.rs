@@ -1,7 +1,8 @@
 //! Finds the settings that prevent a start, by trying selections of them.
 //!
-//! A setting is a culprit only if it alone makes the difference: Postgres works with all the remaining settings, and fails when this one
-//! is added. That is shown twice, in turns, so that one outage of something else cannot be taken for a setting's fault (hazard H-P43).
+//! A setting is a culprit only if it alone makes the difference: Postgres works with all the
+//! remaining settings, and fails when this one is added. That is shown twice, in turns, so that one
+//! outage of something else cannot be taken for a setting's fault (hazard H-P43).
 //!
 //! Pure: [`next`] says what to try, given the outcomes so far. Settings are numbered from zero.
 
@@ -16,15 +17,18 @@ pub type Outcome = Result<(), String>;
 pub enum Step {
     /// Try these settings, which are in ascending order, and ask again with the outcome added.
     Try(Vec<usize>),
-    /// These are the culprits, each with its reason; there may be none. The last try had all the other settings, and worked.
+    /// These are the culprits, each with its reason; there may be none. The last try had all the
+    /// other settings, and worked.
     Found(Vec<(usize, String)>),
     /// Postgres fails without any suspect too, for this reason. Nothing was shown.
     Unrelated(String),
 }
 
-/// The next step of a search among `count` settings. `outcomes` are those of the tries that it has asked for, in order.
+/// The next step of a search among `count` settings. `outcomes` are those of the tries that it has
+/// asked for, in order.
 pub fn next(count: usize, outcomes: &[Outcome]) -> Step {
-    // The search is run from its beginning each time, up to the first try whose outcome is not known yet.
+    // The search is run from its beginning each time, up to the first try whose outcome is not
+    // known yet.
     match search(count, &mut Tries(outcomes.iter())) {
         Ok(culprits) => Step::Found(culprits),
         Err(step) => step,
@@ -54,7 +58,8 @@ fn search(count: usize, tries: &mut Tries<'_>) -> Result<Vec<(usize, String)>, S
     let mut good = Vec::new();
     let mut suspects = Vec::new();
     while !untried.is_empty() && tries.outcome(&good, &untried)?.is_err() {
-        // The first `works` of the untried ones work, the first `fails` do not. In the end the last of these is a suspect.
+        // The first `works` of the untried ones work, the first `fails` do not. In the end the last
+        // of these is a suspect.
         let (mut works, mut fails) = (0, untried.len());
         while fails - works > 1 {
             let middle = works + (fails - works) / 2;
@@ -71,8 +76,13 @@ fn search(count: usize, tries: &mut Tries<'_>) -> Result<Vec<(usize, String)>, S
     confirm(good, suspects, tries)
 }
 
-/// Keeps the suspects that fail every time. One that only needed a later setting, or met an outage, joins the `good` ones.
-fn confirm(mut good: Vec<usize>, mut suspects: Vec<usize>, tries: &mut Tries<'_>) -> Result<Vec<(usize, String)>, Step> {
+/// Keeps the suspects that fail every time. One that only needed a later setting, or met an outage,
+/// joins the `good` ones.
+fn confirm(
+    mut good: Vec<usize>,
+    mut suspects: Vec<usize>,
+    tries: &mut Tries<'_>,
+) -> Result<Vec<(usize, String)>, Step> {
     let mut confirmations = 0;
     loop {
         let mut culprits = Vec::new();
@@ -96,20 +106,29 @@ fn confirm(mut good: Vec<usize>, mut suspects: Vec<usize>, tries: &mut Tries<'_>
 mod tests {
     use super::*;
 
-    /// The culprits, or `None` if nothing was shown, and the number of tries. `works` gets a selection and the number of its try.
+    /// The culprits, or `None` if nothing was shown, and the number of tries. `works` gets a
+    /// selection and the number of its try.
     fn run(count: usize, works: impl Fn(&[usize], usize) -> bool) -> (Option<Vec<usize>>, usize) {
         let mut outcomes = Vec::new();
         let mut last = Vec::new();
         loop {
             match next(count, &outcomes) {
                 Step::Try(selection) => {
-                    outcomes.push(if works(&selection, outcomes.len()) { Ok(()) } else { Err("no".into()) });
+                    outcomes.push(if works(&selection, outcomes.len()) {
+                        Ok(())
+                    } else {
+                        Err("no".into())
+                    });
                     last = selection;
                 }
                 Step::Found(culprits) => {
-                    let culprits: Vec<usize> = culprits.into_iter().map(|(culprit, _)| culprit).collect();
+                    let culprits: Vec<usize> =
+                        culprits.into_iter().map(|(culprit, _)| culprit).collect();
                     assert_eq!(outcomes.last(), Some(&Ok(())));
-                    assert_eq!(last, (0..count).filter(|one| !culprits.contains(one)).collect::<Vec<_>>());
+                    assert_eq!(
+                        last,
+                        (0..count).filter(|one| !culprits.contains(one)).collect::<Vec<_>>()
+                    );
                     return (Some(culprits), outcomes.len());
                 }
                 Step::Unrelated(_) => return (None, outcomes.len()),
@@ -130,19 +149,27 @@ mod tests {
     #[test]
     fn a_setting_that_needs_a_later_one_is_not_blamed() {
         let needs = |some: &[usize], one, other| !some.contains(&one) || some.contains(&other);
-        let (found, _) = run(10, |some, _| !some.contains(&5) && needs(some, 1, 3) && needs(some, 3, 8));
+        let (found, _) =
+            run(10, |some, _| !some.contains(&5) && needs(some, 1, 3) && needs(some, 3, 8));
         assert_eq!(found, Some(vec![5]));
     }
 
-    /// H-P43: every outage, wherever it begins and however long it lasts, with and without real culprits.
+    /// H-P43: every outage, wherever it begins and however long it lasts, with and without real
+    /// culprits.
     #[test]
     fn an_outage_never_costs_a_setting() {
         for culprits in [vec![], vec![2], vec![0, 5]] {
             for begin in 0..30 {
                 for end in begin..60 {
-                    let works = |some: &[usize], number| !(begin..end).contains(&number) && !some.iter().any(|one| culprits.contains(one));
+                    let works = |some: &[usize], number| {
+                        !(begin..end).contains(&number)
+                            && !some.iter().any(|one| culprits.contains(one))
+                    };
                     let (found, _) = run(6, works);
-                    assert!(found.as_ref().is_none_or(|found| *found == culprits), "{found:?} with an outage of {begin}..{end}");
+                    assert!(
+                        found.as_ref().is_none_or(|found| *found == culprits),
+                        "{found:?} with an outage of {begin}..{end}"
+                    );
                 }
             }
         }

@@ -1,7 +1,8 @@
-//! A data directory before it exists: everything that Postgres finds when it starts, described but not written.
+//! A data directory before it exists: everything that Postgres finds when it starts, described but
+//! not written.
 //!
-//! It is made from the pageserver's snapshot. `fuse` shows it lazily, `eager` writes it into a plain directory; neither knows of WAL,
-//! checkpoints or configuration.
+//! It is made from the pageserver's snapshot. `fuse` shows it lazily, `eager` writes it into a
+//! plain directory; neither knows of WAL, checkpoints or configuration.
 //!
 //! Pure: no IO.
 
@@ -19,7 +20,8 @@ use wire::pages::Snapshot;
 
 pub use self::uncommitted::Uncommitted;
 
-/// Every directory that Postgres misses at some time if it is absent, even if only at the first checkpoint.
+/// Every directory that Postgres misses at some time if it is absent, even if only at the first
+/// checkpoint.
 pub const DIRECTORIES: &[&str] = &[
     "base",
     "global",
@@ -84,18 +86,20 @@ pub struct WarmFile {
 pub struct PagedFile {
     /// Which file Postgres sees.
     pub file: FileTag,
-    /// Which file's pages it has to begin with. Another one only for unlogged relations, whose main fork starts as a copy of their init
-    /// fork.
+    /// Which file's pages it has to begin with. Another one only for unlogged relations, whose main
+    /// fork starts as a copy of their init fork.
     pub source: FileTag,
     /// Its size. A fork is cut into segment files of 131072 blocks (1 GiB), as Postgres does.
     pub blocks: BlockNumber,
 }
 
 impl DataDirectory {
-    /// The data directory that `snapshot` describes, with `control` as its control file and the files of `configuration` in place of its
-    /// own. A primary, whose control file says "shut down", gets no [`Uncommitted`] files: its boot record comes with their deletion.
+    /// The data directory that `snapshot` describes, with `control` as its control file and the
+    /// files of `configuration` in place of its own. A primary, whose control file says "shut
+    /// down", gets no [`Uncommitted`] files: its boot record comes with their deletion.
     ///
-    /// It will stand at `data_dir`. `links` say what is elsewhere on plain disk: `pg_wal` and temporary files.
+    /// It will stand at `data_dir`. `links` say what is elsewhere on plain disk: `pg_wal` and
+    /// temporary files.
     pub fn from_snapshot(
         snapshot: &Snapshot,
         control: &ControlFile,
@@ -105,36 +109,49 @@ impl DataDirectory {
     ) -> Result<DataDirectory, DamagedSnapshot> {
         // A replica must see these files: their transactions may still commit.
         let is_primary = control.state == DbState::ShutDown;
-        let deleted = if is_primary { Uncommitted::of(snapshot).map_err(DamagedSnapshot)? } else { Uncommitted::default() };
+        let deleted = if is_primary {
+            Uncommitted::of(snapshot).map_err(DamagedSnapshot)?
+        } else {
+            Uncommitted::default()
+        };
 
-        let (mut small_files, mut tablespaces) = small_files(snapshot, |path| deleted.has_small_file(path, control.major))?;
-        small_files.insert("global/pg_control".into(), Bytes::copy_from_slice(&control.encode()[..]));
+        let (mut small_files, mut tablespaces) =
+            small_files(snapshot, |path| deleted.has_small_file(path, control.major))?;
+        small_files
+            .insert("global/pg_control".into(), Bytes::copy_from_slice(&control.encode()[..]));
         small_files.extend(configuration);
 
         let mut paged_files = paged_files(&snapshot.files);
         paged_files.retain(|paged| !deleted.has_file(paged.file));
-        let is_builtin = |spc| matches!(spc, 0 | FileTag::DEFAULT_TABLESPACE | FileTag::GLOBAL_TABLESPACE);
-        tablespaces.extend(paged_files.iter().map(|paged| paged.file.spc).filter(|spc| !is_builtin(*spc)));
+        let is_builtin =
+            |spc| matches!(spc, 0 | FileTag::DEFAULT_TABLESPACE | FileTag::GLOBAL_TABLESPACE);
+        tablespaces
+            .extend(paged_files.iter().map(|paged| paged.file.spc).filter(|spc| !is_builtin(*spc)));
         let mut links = links;
         links.extend(tablespaces.iter().map(|oid| {
             let target = data_dir.join(TABLESPACES_DIRECTORY).join(oid.to_string());
             (format!("pg_tblspc/{oid}"), target)
         }));
 
-        let mut directories: BTreeSet<String> = DIRECTORIES.iter().map(|path| (*path).to_owned()).collect();
+        let mut directories: BTreeSet<String> =
+            DIRECTORIES.iter().map(|path| (*path).to_owned()).collect();
         for oid in tablespaces {
-            let path = format!("{TABLESPACES_DIRECTORY}/{oid}/{}", tablespace_directory(control.major));
+            let path =
+                format!("{TABLESPACES_DIRECTORY}/{oid}/{}", tablespace_directory(control.major));
             directories.extend(parents(&path).map(str::to_owned));
             directories.insert(path);
         }
         for path in small_files.keys() {
             directories.extend(parents(path).map(str::to_owned));
         }
-        // One file for each directory. Postgres has all files of a database or none; of SLRUs, not every fork.
-        let is_beside = |a: &PagedFile, b: &PagedFile| a.file.spc != 0 && (a.file.spc, a.file.db) == (b.file.spc, b.file.db);
+        // One file for each directory. Postgres has all files of a database or none; of SLRUs, not
+        // every fork.
+        let is_beside = |a: &PagedFile, b: &PagedFile| {
+            a.file.spc != 0 && (a.file.spc, a.file.db) == (b.file.spc, b.file.db)
+        };
         for paged in paged_files.chunk_by(is_beside).flat_map(<[PagedFile]>::first) {
-            let path =
-                pagefs::path(control.major, paged.file, 0).ok_or_else(|| DamagedSnapshot(format!("it has a file {}", paged.file)))?;
+            let path = pagefs::path(control.major, paged.file, 0)
+                .ok_or_else(|| DamagedSnapshot(format!("it has a file {}", paged.file)))?;
             directories.extend(parents(&path).map(str::to_owned));
         }
         Ok(DataDirectory {
@@ -149,7 +166,8 @@ impl DataDirectory {
     }
 }
 
-/// The small files with the paths that they will have, and the tablespaces that show in the snapshot's paths.
+/// The small files with the paths that they will have, and the tablespaces that show in the
+/// snapshot's paths.
 fn small_files(
     snapshot: &Snapshot,
     is_left_out: impl Fn(&str) -> bool,
@@ -163,7 +181,8 @@ fn small_files(
             continue;
         };
         match in_tablespaces.split_once('/') {
-            // A tablespace itself comes as a file with its location, which counts for nothing here (hazard H-P9).
+            // A tablespace itself comes as a file with its location, which counts for nothing here
+            // (hazard H-P9).
             None => drop(tablespaces.insert(parse_oid(in_tablespaces)?)),
             Some((oid, below)) => {
                 tablespaces.insert(parse_oid(oid)?);
@@ -176,7 +195,9 @@ fn small_files(
 
 /// A path below PGDATA that cannot lead out of it.
 fn checked_path(path: &str) -> Result<&str, DamagedSnapshot> {
-    let is_plain = !path.is_empty() && path.split('/').all(|part| !matches!(part, "" | "." | "..")) && !path.contains('\0');
+    let is_plain = !path.is_empty()
+        && path.split('/').all(|part| !matches!(part, "" | "." | ".."))
+        && !path.contains('\0');
     if is_plain { Ok(path) } else { Err(DamagedSnapshot(format!("it has a file {path:?}"))) }
 }
 
@@ -189,10 +210,14 @@ fn parents(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').map(|(at, _)| &path[..at])
 }
 
-/// Unlogged relations start empty: as a copy of their init fork, without free space and visibility maps (hazard H-P15).
+/// Unlogged relations start empty: as a copy of their init fork, without free space and visibility
+/// maps (hazard H-P15).
 fn paged_files(files: &[(FileTag, u32)]) -> Vec<PagedFile> {
-    let unlogged: BTreeSet<FileTag> =
-        files.iter().filter(|(file, _)| file.fork == Fork::Init).map(|(file, _)| file.with_fork(Fork::Main)).collect();
+    let unlogged: BTreeSet<FileTag> = files
+        .iter()
+        .filter(|(file, _)| file.fork == Fork::Init)
+        .map(|(file, _)| file.with_fork(Fork::Main))
+        .collect();
     let mut paged = Vec::with_capacity(files.len());
     for &(file, blocks) in files {
         if file.fork == Fork::Init {
@@ -215,7 +240,12 @@ mod tests {
     /// H-P15: a main fork of size zero makes every use of an unlogged index fail.
     #[test]
     fn unlogged_relations_begin_as_their_init_fork() {
-        let files = [(TABLE, 0), (TABLE.with_fork(Fork::Fsm), 3), (TABLE.with_fork(Fork::Vm), 1), (TABLE.with_fork(Fork::Init), 2)];
+        let files = [
+            (TABLE, 0),
+            (TABLE.with_fork(Fork::Fsm), 3),
+            (TABLE.with_fork(Fork::Vm), 1),
+            (TABLE.with_fork(Fork::Init), 2),
+        ];
         let other = FileTag { rel: 1, ..TABLE };
         let files = [&files[..], &[(other, 9), (other.with_fork(Fork::Fsm), 3)]].concat();
         let mine = |file, source, blocks| PagedFile { file, source, blocks };

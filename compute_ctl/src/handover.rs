@@ -1,14 +1,20 @@
-//! A new primary takes over the pages that a replica on its machine has, so that it does not begin with an empty cache.
+//! A new primary takes over the pages that a replica on its machine has, so that it does not begin
+//! with an empty cache.
 //!
-//! A replica's files are no state of the database: newer pages are in its buffers, and its stop writes them only if it has replayed a
-//! checkpoint since its last restartpoint (hazard H-N6). So:
+//! A replica's files are no state of the database: newer pages are in its buffers, and its stop
+//! writes them only if it has replayed a checkpoint since its last restartpoint (hazard H-N6). So:
 //!
-//! 1. The primary wins its election, and has its boot record committed. That is a checkpoint, changes no page, and nothing follows it yet.
-//! 2. The replica replays it and stops its Postgres. It goes on only if `pg_control` then names that record.
-//! 3. It links its files into [`directory`], answers which of their bytes are there, and starts anew without them.
-//! 4. The primary takes the main forks of logged relations that have the size which the pageserver says. All else it fetches as always.
+//! 1. The primary wins its election, and has its boot record committed. That is a checkpoint,
+//!    changes no page, and nothing follows it yet.
+//! 2. The replica replays it and stops its Postgres. It goes on only if `pg_control` then names
+//!    that record.
+//! 3. It links its files into [`directory`], answers which of their bytes are there, and starts
+//!    anew without them.
+//! 4. The primary takes the main forks of logged relations that have the size which the pageserver
+//!    says. All else it fetches as always.
 //!
-//! Nothing here is durable, and nothing is needed: after any failure, crash or delay the primary starts without these pages.
+//! Nothing here is durable, and nothing is needed: after any failure, crash or delay the primary
+//! starts without these pages.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +30,8 @@ use crate::Config;
 use crate::config::Standby;
 use crate::data_directory::WarmFile;
 
-/// Longest that a start waits for a replica: to replay what it lacks, and to write its buffers. Clients wait meanwhile.
+/// Longest that a start waits for a replica: to replay what it lacks, and to write its buffers.
+/// Clients wait meanwhile.
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A primary's request, and where the answer goes.
@@ -32,12 +39,14 @@ pub type Asked = (HandoverRequest, oneshot::Sender<anyhow::Result<Handover>>);
 /// The requests that reach a replica.
 pub type Requests = mpsc::Receiver<Asked>;
 
-/// Where the replica with this local directory puts its files. Each is named after its place in the answer.
+/// Where the replica with this local directory puts its files. Each is named after its place in the
+/// answer.
 pub fn directory(local_dir: &Path) -> PathBuf {
     local_dir.with_extension("handover")
 }
 
-/// The replica's files, by their paths in the data directory. Those that nobody has taken are deleted when this is dropped.
+/// The replica's files, by their paths in the data directory. Those that nobody has taken are
+/// deleted when this is dropped.
 pub struct Taken {
     /// See above.
     pub files: BTreeMap<String, WarmFile>,
@@ -51,16 +60,33 @@ impl Drop for Taken {
     }
 }
 
-/// Asks `standby` for its pages as of the committed boot record at `checkpoint_lsn`, which ends at `end_lsn`.
-pub async fn ask(config: &Config, standby: &Standby, checkpoint_lsn: Lsn, end_lsn: Lsn) -> anyhow::Result<Taken> {
+/// Asks `standby` for its pages as of the committed boot record at `checkpoint_lsn`, which ends at
+/// `end_lsn`.
+pub async fn ask(
+    config: &Config,
+    standby: &Standby,
+    checkpoint_lsn: Lsn,
+    end_lsn: Lsn,
+) -> anyhow::Result<Taken> {
     let mut taken = Taken { files: BTreeMap::new(), directory: directory(&standby.local_dir) };
-    let request = wire::sockets::request(reqwest::Method::POST, &standby.listen_http, "/v1/handover").timeout(TIMEOUT);
-    let request = request.bearer_auth(read_token(&config.token_file)?).json(&HandoverRequest { checkpoint_lsn, end_lsn });
-    let answer = config.sockets().send(&standby.listen_http, request).await.context("it does not answer in time")?;
+    let request =
+        wire::sockets::request(reqwest::Method::POST, &standby.listen_http, "/v1/handover")
+            .timeout(TIMEOUT);
+    let request = request
+        .bearer_auth(read_token(&config.token_file)?)
+        .json(&HandoverRequest { checkpoint_lsn, end_lsn });
+    let answer = config
+        .sockets()
+        .send(&standby.listen_http, request)
+        .await
+        .context("it does not answer in time")?;
     ensure!(answer.status().is_success(), "{}", answer.text().await?);
     for (number, file) in answer.json::<Handover>().await?.files.into_iter().enumerate() {
         let remote = file.remote.into_iter().map(|[start, end]| start..end).collect();
-        taken.files.insert(file.path, WarmFile { content: taken.directory.join(number.to_string()), size: file.size, remote });
+        taken.files.insert(
+            file.path,
+            WarmFile { content: taken.directory.join(number.to_string()), size: file.size, remote },
+        );
     }
     Ok(taken)
 }

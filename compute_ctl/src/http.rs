@@ -12,7 +12,9 @@ use tokio_util::sync::CancellationToken;
 use utoipa::{IntoParams, OpenApi};
 use wire::auth::Verifier;
 use wire::compute::{self, Handover, HandoverRequest, Status};
-use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Query, common_routes, with_errors};
+use wire::http::{
+    Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Query, common_routes, with_errors,
+};
 use wire::listener::Listener;
 
 use crate::handover::Asked;
@@ -49,7 +51,9 @@ struct ApiDoc;
 
 /// The API's description, as JSON.
 pub fn openapi() -> String {
-    ApiDoc::openapi().to_pretty_json().unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+    ApiDoc::openapi()
+        .to_pretty_json()
+        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
 }
 
 /// Serves the API until dropped.
@@ -60,7 +64,9 @@ pub async fn serve(
     stop: CancellationToken,
     handovers: Option<mpsc::Sender<Asked>>,
 ) {
-    let routes = common_routes(openapi, metrics).route("/v1/status", get(get_status)).route("/v1/stop", post(self::stop));
+    let routes = common_routes(openapi, metrics)
+        .route("/v1/status", get(get_status))
+        .route("/v1/stop", post(self::stop));
     let routes = routes.route("/v1/handover", post(hand_over));
     wire::http_server::serve(
         listener,
@@ -88,14 +94,16 @@ async fn get_status(
     Ok(Json(state.board.status()))
 }
 
-/// Stops Postgres cleanly, and then this process. Answers at once; the API is gone when everything is over.
+/// Stops Postgres cleanly, and then this process. Answers at once; the API is gone when everything
+/// is over.
 #[utoipa::path(post, path = "/v1/stop", responses((status = 202, body = Status), (status = 401, body = ErrorBody)))]
 async fn stop(_: Admin, State(state): State<AppState>) -> (StatusCode, Json<Status>) {
     state.stop.cancel();
     (StatusCode::ACCEPTED, Json(state.board.status()))
 }
 
-/// For a new primary on this machine: the replica replays the whole log, gives up its pages, and starts anew.
+/// For a new primary on this machine: the replica replays the whole log, gives up its pages, and
+/// starts anew.
 #[utoipa::path(post, path = "/v1/handover", request_body = HandoverRequest,
     responses((status = 200, body = Handover), (status = 409, body = ErrorBody)))]
 async fn hand_over(
@@ -111,6 +119,13 @@ async fn hand_over(
     let refused = |reason: String| ApiError::conflict("no_handover", reason);
     let (sender, answer) = oneshot::channel();
     let replica = state.handovers.filter(|_| status.state == compute::State::Running);
-    replica.and_then(|replica| replica.try_send((request, sender)).ok()).ok_or_else(|| refused("this is no running replica".into()))?;
-    answer.await.map_err(anyhow::Error::from).flatten().map(Json).map_err(|error| refused(format!("{error:#}")))
+    replica
+        .and_then(|replica| replica.try_send((request, sender)).ok())
+        .ok_or_else(|| refused("this is no running replica".into()))?;
+    answer
+        .await
+        .map_err(anyhow::Error::from)
+        .flatten()
+        .map(Json)
+        .map_err(|error| refused(format!("{error:#}")))
 }

@@ -1,5 +1,5 @@
-//! Makes a described data directory real, in one of two ways: as a FUSE mount whose pages come when Postgres reads them (lazy), or as plain
-//! files that are all fetched first (eager).
+//! Makes a described data directory real, in one of two ways: as a FUSE mount whose pages come when
+//! Postgres reads them (lazy), or as plain files that are all fetched first (eager).
 
 use std::sync::Arc;
 
@@ -13,9 +13,11 @@ use crate::page_client::PageSource;
 use crate::status::Board;
 use crate::{Config, Hydrate, eager};
 
-/// Makes `directory` real at `local`'s PGDATA, in the way that `config` asks for. Returns the mount, if it is one.
+/// Makes `directory` real at `local`'s PGDATA, in the way that `config` asks for. Returns the
+/// mount, if it is one.
 ///
-/// `kept_slots` is what the pageserver keeps at the moment of the replication slots; `None` if it is not to keep their changes.
+/// `kept_slots` is what the pageserver keeps at the moment of the replication slots; `None` if it
+/// is not to keep their changes.
 pub async fn hydrate(
     config: &Config,
     board: &Board,
@@ -24,8 +26,14 @@ pub async fn hydrate(
     pages: &Arc<dyn PageSource>,
     kept_slots: Option<Bytes>,
 ) -> anyhow::Result<Option<Mounted>> {
-    let mounted = if config.hydrate == Hydrate::Eager { None } else { mount(config, board, local, &directory, pages, kept_slots).await? };
-    board.update(|status| status.hydrate = Some(if mounted.is_some() { "lazy" } else { "eager" }.into()));
+    let mounted = if config.hydrate == Hydrate::Eager {
+        None
+    } else {
+        mount(config, board, local, &directory, pages, kept_slots).await?
+    };
+    board.update(|status| {
+        status.hydrate = Some(if mounted.is_some() { "lazy" } else { "eager" }.into())
+    });
     if mounted.is_none() {
         tracing::info!("without FUSE, replication slots outlive a clean stop only");
         eager::write(&local.data(), &directory, pages, local.owner()).await?;
@@ -33,7 +41,8 @@ pub async fn hydrate(
     Ok(mounted)
 }
 
-/// Mounts `directory`. `None` if the system does not allow that, and `config` does not insist on a mount.
+/// Mounts `directory`. `None` if the system does not allow that, and `config` does not insist on a
+/// mount.
 async fn mount(
     config: &Config,
     board: &Board,
@@ -62,10 +71,14 @@ async fn mount(
     };
     match fuse::mount(options, directory.clone(), pages.clone()).await {
         Ok(mounted) => Ok(Some(mounted)),
-        // Containers may show the device and forbid its use, and AppArmor keeps fusermount3 out of most folders on some systems.
+        // Containers may show the device and forbid its use, and AppArmor keeps fusermount3 out of
+        // most folders on some systems.
         Err(error @ MountError::System { .. }) => {
             let advice = "allow the mount, or set hydrate = \"eager\" if this is wanted";
-            let message = format!("{}: every start copies the whole database first; {advice}", error.to_string().trim());
+            let message = format!(
+                "{}: every start copies the whole database first; {advice}",
+                error.to_string().trim()
+            );
             board.problems.set("mount-refused", "", message);
             do_without(error.to_string())
         }

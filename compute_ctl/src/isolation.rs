@@ -1,9 +1,10 @@
-//! Keeps programs that a superuser's SQL starts away from other computes, and from the cluster's keys, as far as the kernel allows.
+//! Keeps programs that a superuser's SQL starts away from other computes, and from the cluster's
+//! keys, as far as the kernel allows.
 //!
-//! - Started by root, each compute has a group of its own (`owner`), which guards files and memory. [`separate`] adds what groups do not:
-//!   shared memory, mounts and signals.
-//! - Started by another user, everything belongs to that one user. Then a [`Sandbox`] hides the cluster's directories. Containers and some
-//!   distributions forbid this to users.
+//! - Started by root, each compute has a group of its own (`owner`), which guards files and memory.
+//!   [`separate`] adds what groups do not: shared memory, mounts and signals.
+//! - Started by another user, everything belongs to that one user. Then a [`Sandbox`] hides the
+//!   cluster's directories. Containers and some distributions forbid this to users.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, CString};
@@ -37,16 +38,29 @@ fn check(result: impl Into<i64>) -> io::Result<i64> {
 
 fn mount_empty(at: &CStr, options: &CStr) -> io::Result<i64> {
     // SAFETY: strings that outlive the call.
-    check(unsafe { libc::mount(c"varve".as_ptr(), at.as_ptr(), c"tmpfs".as_ptr(), MS_NOSUID | MS_NODEV, options.as_ptr().cast()) })
+    check(unsafe {
+        libc::mount(
+            c"varve".as_ptr(),
+            at.as_ptr(),
+            c"tmpfs".as_ptr(),
+            MS_NOSUID | MS_NODEV,
+            options.as_ptr().cast(),
+        )
+    })
 }
 
-/// From now on this process, and all that it starts, can send signals only to each other. Older kernels do not know this, which is no
-/// error.
+/// From now on this process, and all that it starts, can send signals only to each other. Older
+/// kernels do not know this, which is no error.
 fn restrict_signals() {
     let ruleset = Ruleset { handled_access_fs: 0, handled_access_net: 0, scoped: SCOPE_SIGNAL };
     // SAFETY: a structure that outlives the call, with its size.
     unsafe {
-        let rules = libc::syscall(libc::SYS_landlock_create_ruleset, &raw const ruleset, size_of::<Ruleset>(), 0);
+        let rules = libc::syscall(
+            libc::SYS_landlock_create_ruleset,
+            &raw const ruleset,
+            size_of::<Ruleset>(),
+            0,
+        );
         if rules >= 0 {
             libc::syscall(libc::SYS_landlock_restrict_self, rules, 0);
             libc::close(rules as libc::c_int);
@@ -54,16 +68,24 @@ fn restrict_signals() {
     }
 }
 
-/// Separates a new process of root's from other computes, before it changes its user. What the system refuses is left out.
+/// Separates a new process of root's from other computes, before it changes its user. What the
+/// system refuses is left out.
 ///
 /// It makes system calls only, so it may be called between fork and exec.
 pub fn separate() {
     // SAFETY: constants.
     unsafe {
-        // With slave mounts, what the machine mounts and unmounts changes here as well, and not the other way round. Where that cannot be
-        // had, as in a chroot, nothing is mounted: the whole machine would get it.
+        // With slave mounts, what the machine mounts and unmounts changes here as well, and not the
+        // other way round. Where that cannot be had, as in a chroot, nothing is mounted: the whole
+        // machine would get it.
         if libc::unshare(libc::CLONE_NEWNS) == 0
-            && libc::mount(std::ptr::null(), c"/".as_ptr(), std::ptr::null(), MS_REC | MS_SLAVE, std::ptr::null()) == 0
+            && libc::mount(
+                std::ptr::null(),
+                c"/".as_ptr(),
+                std::ptr::null(),
+                MS_REC | MS_SLAVE,
+                std::ptr::null(),
+            ) == 0
         {
             // Parallel queries leave rows there, in files that the computes' common user can read.
             let _ = mount_empty(c"/dev/shm", c"mode=1777");
@@ -73,7 +95,8 @@ pub fn separate() {
     restrict_signals();
 }
 
-/// What a process of this user sees: everything but some hidden directories. Some directories in them stay visible.
+/// What a process of this user sees: everything but some hidden directories. Some directories in
+/// them stay visible.
 #[derive(Clone, Debug)]
 pub struct Sandbox {
     /// Each with room for a descriptor of it, since nothing may be allocated between fork and exec.
@@ -81,7 +104,8 @@ pub struct Sandbox {
     hidden: Vec<CString>,
     /// Directories between a hidden one and a visible one in it, outermost first.
     between: Vec<CString>,
-    /// Files that tell the kernel which user and group this process has in the sandbox, the same as outside, and what to write into them.
+    /// Files that tell the kernel which user and group this process has in the sandbox, the same as
+    /// outside, and what to write into them.
     id_maps: [(&'static CStr, String); 3],
 }
 
@@ -89,12 +113,21 @@ impl Sandbox {
     /// Hides the directories `hidden`, but for `visible`. All of them must exist.
     pub fn new(visible: &[&Path], hidden: &[PathBuf]) -> io::Result<Sandbox> {
         let text = |path: &Path| CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from);
-        let visible = visible.iter().map(|path| path.canonicalize()).collect::<io::Result<Vec<_>>>()?;
-        let hidden = hidden.iter().map(|path| path.canonicalize()).collect::<io::Result<Vec<_>>>()?;
-        let is_inside_another = |path: &PathBuf| hidden.iter().any(|other| other != path && path.starts_with(other));
-        let outermost: Vec<&PathBuf> = hidden.iter().filter(|path| !is_inside_another(path)).collect();
-        let is_hidden = |path: &Path| outermost.iter().any(|hidden| path != *hidden && path.starts_with(hidden));
-        let between: BTreeSet<&Path> = visible.iter().flat_map(|path| path.ancestors().take_while(|path| is_hidden(path))).collect();
+        let visible =
+            visible.iter().map(|path| path.canonicalize()).collect::<io::Result<Vec<_>>>()?;
+        let hidden =
+            hidden.iter().map(|path| path.canonicalize()).collect::<io::Result<Vec<_>>>()?;
+        let is_inside_another =
+            |path: &PathBuf| hidden.iter().any(|other| other != path && path.starts_with(other));
+        let outermost: Vec<&PathBuf> =
+            hidden.iter().filter(|path| !is_inside_another(path)).collect();
+        let is_hidden = |path: &Path| {
+            outermost.iter().any(|hidden| path != *hidden && path.starts_with(hidden))
+        };
+        let between: BTreeSet<&Path> = visible
+            .iter()
+            .flat_map(|path| path.ancestors().take_while(|path| is_hidden(path)))
+            .collect();
         let uid = rustix::process::geteuid().as_raw();
         let gid = rustix::process::getegid().as_raw();
         Ok(Sandbox {
@@ -118,8 +151,11 @@ impl Sandbox {
     /// Tries whether `command` runs in the sandbox; if not, why.
     pub fn try_run(self, mut command: Command) -> Result<(), String> {
         self.confine(&mut command);
-        let status = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
-        status.map_err(|error| error.to_string()).and_then(|status| if status.success() { Ok(()) } else { Err(status.to_string()) })
+        let status =
+            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        status
+            .map_err(|error| error.to_string())
+            .and_then(|status| if status.success() { Ok(()) } else { Err(status.to_string()) })
     }
 
     fn enter(&mut self) -> io::Result<()> {
@@ -127,13 +163,19 @@ impl Sandbox {
         unsafe {
             check(libc::unshare(libc::CLONE_NEWUSER | libc::CLONE_NEWNS | libc::CLONE_NEWIPC))?;
             for (file, content) in &self.id_maps {
-                let file = check(libc::open(file.as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC))? as libc::c_int;
+                let file = check(libc::open(file.as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC))?
+                    as libc::c_int;
                 check(libc::write(file, content.as_ptr().cast(), content.len()) as i64)?;
                 libc::close(file);
             }
             let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | AT_RECURSIVE;
             for (path, tree) in &mut self.visible {
-                *tree = check(libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags))?;
+                *tree = check(libc::syscall(
+                    libc::SYS_open_tree,
+                    libc::AT_FDCWD,
+                    path.as_ptr(),
+                    flags,
+                ))?;
             }
             for directory in &self.hidden {
                 mount_empty(directory, c"mode=0755,size=64k")?;
@@ -142,7 +184,14 @@ impl Sandbox {
                 check(libc::mkdir(directory.as_ptr(), 0o755))?;
             }
             for (path, tree) in &self.visible {
-                check(libc::syscall(libc::SYS_move_mount, *tree, c"".as_ptr(), libc::AT_FDCWD, path.as_ptr(), MOVE_MOUNT_F_EMPTY_PATH))?;
+                check(libc::syscall(
+                    libc::SYS_move_mount,
+                    *tree,
+                    c"".as_ptr(),
+                    libc::AT_FDCWD,
+                    path.as_ptr(),
+                    MOVE_MOUNT_F_EMPTY_PATH,
+                ))?;
             }
             // Some systems have no such directory.
             let _ = mount_empty(c"/dev/shm", c"mode=1777");
@@ -162,35 +211,51 @@ mod tests {
     /// H-D14, for clusters that were not started as root.
     #[test]
     fn a_sandbox_shows_its_own_directory_and_no_keys() {
-        let dir = tempfile::Builder::new().permissions(std::os::unix::fs::PermissionsExt::from_mode(0o755)).tempdir().unwrap();
+        let dir = tempfile::Builder::new()
+            .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o755))
+            .tempdir()
+            .unwrap();
         let cluster = dir.path().join("cluster");
         let visible = cluster.join("endpoint-a/local");
         let logs = cluster.join("endpoint-a/postgres-log");
         [&visible, &logs].iter().for_each(|path| fs::create_dir_all(path).unwrap());
         let files = [cluster.join("auth.key"), visible.join("own"), dir.path().join("outside")];
         files.iter().for_each(|file| fs::write(file, "x").unwrap());
-        // Nothing can be hidden from root: where the test runs as root, another user takes its part.
+        // Nothing can be hidden from root: where the test runs as root, another user takes its
+        // part.
         let (own, nobody) = (fs::metadata("/proc/self").unwrap().uid(), 65_534);
         let uid = if own == 0 { nobody } else { own };
-        let mut sandbox = Sandbox::new(&[&visible, &logs], &[cluster.clone(), cluster.join("endpoint-a")]).unwrap();
+        let mut sandbox =
+            Sandbox::new(&[&visible, &logs], &[cluster.clone(), cluster.join("endpoint-a")])
+                .unwrap();
         if own == 0 {
-            [&cluster, &cluster.join("endpoint-a"), &visible].iter().for_each(|path| chown(path, Some(nobody), Some(nobody)).unwrap());
-            (sandbox.id_maps[1].1, sandbox.id_maps[2].1) = (format!("{nobody} {nobody} 1"), format!("{nobody} {nobody} 1"));
+            [&cluster, &cluster.join("endpoint-a"), &visible]
+                .iter()
+                .for_each(|path| chown(path, Some(nobody), Some(nobody)).unwrap());
+            (sandbox.id_maps[1].1, sandbox.id_maps[2].1) =
+                (format!("{nobody} {nobody} 1"), format!("{nobody} {nobody} 1"));
         }
         let run = |script: &str| {
             let mut command = Command::new("/bin/sh");
             command.args(["-c", script]).current_dir("/");
             if own == 0 {
                 command.uid(uid).gid(uid);
-                // After a change of user, a process's files in /proc belong to root until it runs a program, and the sandbox writes some.
+                // After a change of user, a process's files in /proc belong to root until it runs a
+                // program, and the sandbox writes some.
                 // SAFETY: a plain system call.
-                unsafe { command.pre_exec(|| check(libc::prctl(libc::PR_SET_DUMPABLE, 1)).map(drop)) };
+                unsafe {
+                    command.pre_exec(|| check(libc::prctl(libc::PR_SET_DUMPABLE, 1)).map(drop))
+                };
             }
             sandbox.clone().try_run(command)
         };
         run("true").expect("this test needs a system that lets users make namespaces");
         let [key, own_file, outside] = files.map(|file| file.display().to_string());
-        run(&format!("test -e {own_file} && test -e {outside} && test $(id -u) = {uid} && touch {own_file}-new")).unwrap();
+        run(&format!(
+            "test -e {own_file} && test -e {outside} && test $(id -u) = {uid} && touch \
+             {own_file}-new"
+        ))
+        .unwrap();
         run(&format!("test -d {}", logs.display())).unwrap();
         assert!(run(&format!("test -e {key}")).is_err());
         assert!(run(&format!("ls /proc/{}/root/", std::process::id())).is_err());

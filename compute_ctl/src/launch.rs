@@ -1,13 +1,15 @@
-//! From a finished data directory to a Postgres that accepts connections, compute_ctl's own among them.
+//! From a finished data directory to a Postgres that accepts connections, compute_ctl's own among
+//! them.
 //!
-//! A cluster's owner may set, rename, lock and drop whatever stock Postgres allows, and the cluster still starts. This file runs Postgres
-//! once, with given settings. Three more build on that:
+//! A cluster's owner may set, rename, lock and drop whatever stock Postgres allows, and the cluster
+//! still starts. This file runs Postgres once, with given settings. Three more build on that:
 //! - `own_sql`: work that must be done before anybody connects, in single-user mode
 //! - `subscriptions`: the part of that work which makes subscriptions safe
-//! - `start`: starts until one works, without settings that were shown to prevent it, and with a role for compute_ctl
+//! - `start`: starts until one works, without settings that were shown to prevent it, and with a
+//!   role for compute_ctl
 //!
-//! What the user wrote stays as it is: whenever another text had to stand in `ALTER SYSTEM`'s file, the user's is put back as soon as
-//! Postgres has read the other.
+//! What the user wrote stays as it is: whenever another text had to stand in `ALTER SYSTEM`'s file,
+//! the user's is put back as soon as Postgres has read the other.
 
 mod own_sql;
 mod start;
@@ -34,12 +36,14 @@ use crate::{Config, access, command_line, cron, program};
 
 /// Between two looks at a Postgres that is starting.
 const READY_POLL: Duration = Duration::from_millis(2);
-/// For reading settings, loading libraries and getting memory. Recovery comes later and may take as long as it needs.
+/// For reading settings, loading libraries and getting memory. Recovery comes later and may take as
+/// long as it needs.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
 /// For a shutdown before anybody has used Postgres.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A Postgres that crashes within this time of being ready may do so at every start, too soon for its user to change a setting.
+/// A Postgres that crashes within this time of being ready may do so at every start, too soon for
+/// its user to change a setting.
 pub const EARLY_CRASH: Duration = Duration::from_secs(5);
 /// For runs before the proposer streams: all WAL since the boot record must stay until it does.
 const KEEP_ALL_WAL: &str = "wal_keep_size=1GB";
@@ -54,7 +58,8 @@ pub struct Launch<'a> {
     settings: Vec<UserSetting>,
     /// What the user has set and Postgres runs without.
     left_out: Vec<LeftOut>,
-    /// What counts in place of a setting that is left out and whose default would destroy stored state.
+    /// What counts in place of a setting that is left out and whose default would destroy stored
+    /// state.
     fallbacks: Settings,
     /// Makes `postgresql.conf` of the configuration's part of the settings.
     postgresql_conf: &'a (dyn Fn(&Settings) -> String + Sync),
@@ -62,11 +67,13 @@ pub struct Launch<'a> {
     auto_conf: Bytes,
     /// What Postgres must have room for.
     pub requirements: Requirements,
-    /// The subscriptions still have the slots of another branch. None may run, and transactions are read-only, so that none is dropped.
+    /// The subscriptions still have the slots of another branch. None may run, and transactions are
+    /// read-only, so that none is dropped.
     pub hold_subscriptions: bool,
     /// No job of `pg_cron` may run.
     pub hold_jobs: bool,
-    /// Postgres has crashed again and again right after it was ready. The start finds out whether a library is the cause.
+    /// Postgres has crashed again and again right after it was ready. The start finds out whether a
+    /// library is the cause.
     pub suspect_libraries: bool,
 }
 
@@ -74,7 +81,8 @@ pub struct Launch<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Audience {
     Clients,
-    /// It runs to show whether its settings work. It listens only on its socket, and no subscription runs.
+    /// It runs to show whether its settings work. It listens only on its socket, and no
+    /// subscription runs.
     Nobody,
 }
 
@@ -88,8 +96,9 @@ pub struct Launched {
 }
 
 impl<'a> Launch<'a> {
-    /// A start of the cluster with the control file `control` in `local`, with what `config` and `ALTER SYSTEM` have set; `auto_conf` is
-    /// the latter's file. Commits wait for the standby `standby_name`. `postgresql_conf` makes that file of the configuration's settings.
+    /// A start of the cluster with the control file `control` in `local`, with what `config` and
+    /// `ALTER SYSTEM` have set; `auto_conf` is the latter's file. Commits wait for the standby
+    /// `standby_name`. `postgresql_conf` makes that file of the configuration's settings.
     pub fn new(
         config: &'a Config,
         local: &'a LocalDir,
@@ -109,15 +118,21 @@ impl<'a> Launch<'a> {
             standby_name: standby_name.into(),
         };
         let altered = settings::parse_auto_conf(&String::from_utf8_lossy(&auto_conf));
-        let (settings, left_out) = settings::user_settings(&config.settings, &altered, major, config.replica);
+        let (settings, left_out) =
+            settings::user_settings(&config.settings, &altered, major, config.replica);
 
-        let asked = settings::effective(settings.iter().chain(left_out.iter().map(|left_out| &left_out.setting)));
+        let asked = settings::effective(
+            settings.iter().chain(left_out.iter().map(|left_out| &left_out.setting)),
+        );
         let mut fallbacks = parameters::last_values(&control.settings);
         fallbacks.retain(|name, _| asked.contains_key(name));
 
         // A replica does not take over everything that its primary's file says.
-        let auto_conf =
-            if config.replica { settings::auto_conf(&settings::made_in(&settings, Source::AlterSystem)).into() } else { auto_conf };
+        let auto_conf = if config.replica {
+            settings::auto_conf(&settings::made_in(&settings, Source::AlterSystem)).into()
+        } else {
+            auto_conf
+        };
         Ok(Launch {
             config,
             local,
@@ -150,15 +165,22 @@ impl<'a> Launch<'a> {
         let in_files = settings::effective(settings);
         let fallbacks = self.fallbacks.iter().filter(|(name, _)| !in_files.contains_key(*name));
 
-        let mut line: Vec<String> = fallbacks.map(|(name, value)| format!("{name}={value}")).collect();
-        line.extend(command_line::command_line(&self.effective(settings), self.requirements, &self.instance));
+        let mut line: Vec<String> =
+            fallbacks.map(|(name, value)| format!("{name}={value}")).collect();
+        line.extend(command_line::command_line(
+            &self.effective(settings),
+            self.requirements,
+            &self.instance,
+        ));
         line
     }
 
-    /// The database with the jobs of `pg_cron`, if this start may load that. The configuration's libraries count even if `ALTER SYSTEM`
-    /// names others: they are loaded when all of those are left out.
+    /// The database with the jobs of `pg_cron`, if this start may load that. The configuration's
+    /// libraries count even if `ALTER SYSTEM` names others: they are loaded when all of those are
+    /// left out.
     pub fn jobs_database(&self) -> Option<String> {
-        let libraries = self.settings.iter().filter(|setting| setting.name == settings::SHARED_LIBRARIES);
+        let libraries =
+            self.settings.iter().filter(|setting| setting.name == settings::SHARED_LIBRARIES);
         let libraries: Vec<&str> = libraries.map(|setting| setting.value.as_str()).collect();
 
         let mut all = self.settings();
@@ -173,39 +195,56 @@ impl<'a> Launch<'a> {
 
     /// Where compute_ctl itself connects to this Postgres.
     pub fn socket(&self) -> Socket {
-        Socket { address: self.local.socket(self.instance.port), port: self.instance.port, major: self.instance.major }
+        Socket {
+            address: self.local.socket(self.instance.port),
+            port: self.instance.port,
+            major: self.instance.major,
+        }
     }
 
-    /// Where the last run of Postgres wrote its shutdown checkpoint. All other WAL of the runs so far lies before that.
+    /// Where the last run of Postgres wrote its shutdown checkpoint. All other WAL of the runs so
+    /// far lies before that.
     pub async fn last_checkpoint_lsn(&self) -> anyhow::Result<Lsn> {
         Ok(ControlFile::decode(&self.read_control_file().await?)?.check_point_lsn)
     }
 
     async fn read_control_file(&self) -> anyhow::Result<Vec<u8>> {
         let (path, owner) = (self.local.data().join("global/pg_control"), self.local.owner());
-        spawn_blocking(move || owner.impersonate(|| std::fs::read(path))).await?.context("cannot read pg_control")
+        spawn_blocking(move || owner.impersonate(|| std::fs::read(path)))
+            .await?
+            .context("cannot read pg_control")
     }
 
     /// Files of the data directory that say how Postgres runs, and who may connect.
     pub fn configuration(&self) -> Vec<(String, Bytes)> {
-        let postgresql_conf = (self.postgresql_conf)(&settings::configured(&self.settings, self.instance.major));
+        let postgresql_conf =
+            (self.postgresql_conf)(&settings::configured(&self.settings, self.instance.major));
         let access = access::configuration(&self.config.superuser, access::own_login().as_deref());
-        let mut files: Vec<(String, Bytes)> = access.into_iter().map(|(name, content)| (name, content.into())).collect();
+        let mut files: Vec<(String, Bytes)> =
+            access.into_iter().map(|(name, content)| (name, content.into())).collect();
         files.push(("postgresql.conf".into(), postgresql_conf.into()));
         files.push((AUTO_CONF.into(), self.auto_conf.clone()));
         files
     }
 
-    /// The places in `self.settings` of those with which Postgres does not start even without data, each with what Postgres said.
-    /// Only settings for which `is_candidate` holds take part.
-    async fn try_without_data(&self, is_candidate: impl Fn(&UserSetting) -> bool) -> anyhow::Result<Vec<(usize, String)>> {
-        let (config, owner, requirements) = (self.config.clone(), self.local.owner(), self.requirements);
+    /// The places in `self.settings` of those with which Postgres does not start even without data,
+    /// each with what Postgres said. Only settings for which `is_candidate` holds take part.
+    async fn try_without_data(
+        &self,
+        is_candidate: impl Fn(&UserSetting) -> bool,
+    ) -> anyhow::Result<Vec<(usize, String)>> {
+        let (config, owner, requirements) =
+            (self.config.clone(), self.local.owner(), self.requirements);
         let control = self.read_control_file().await?;
         let (directory, log) = (self.local.join("trial"), self.local.join("trial.log"));
-        let candidates = self.settings.iter().cloned().enumerate().filter(|(_, setting)| is_candidate(setting));
+        let candidates =
+            self.settings.iter().cloned().enumerate().filter(|(_, setting)| is_candidate(setting));
         let (places, candidates): (Vec<usize>, Vec<UserSetting>) = candidates.unzip();
 
-        let trying = spawn_blocking(move || Trials::prepare(&config, owner, directory, log, &control, requirements)?.culprits(&candidates));
+        let trying = spawn_blocking(move || {
+            Trials::prepare(&config, owner, directory, log, &control, requirements)?
+                .culprits(&candidates)
+        });
         let culprits = trying.await??;
         Ok(culprits.into_iter().map(|(index, reason)| (places[index], reason)).collect())
     }
@@ -218,8 +257,8 @@ impl<'a> Launch<'a> {
         }
     }
 
-    /// One attempt to start Postgres with `settings`. With `rewrite` they may not be what the data directory's files say, and are written
-    /// there first.
+    /// One attempt to start Postgres with `settings`. With `rewrite` they may not be what the data
+    /// directory's files say, and are written there first.
     async fn start_with(
         &self,
         postmaster: &mut Option<Postmaster>,
@@ -230,19 +269,27 @@ impl<'a> Launch<'a> {
         let effective = self.effective(settings);
         let mut line = self.command_line(settings);
         for name in settings::SESSION_LIBRARIES {
-            // The user's file will have the whole list again once Postgres runs. That must not count when Postgres reads the file anew.
+            // The user's file will have the whole list again once Postgres runs. That must not
+            // count when Postgres reads the file anew.
             if self.left_out.iter().any(|left_out| left_out.setting.name == name) {
                 line.push(format!("{name}={}", effective.get(name).map_or("", String::as_str)));
             }
         }
-        if (self.hold_jobs || audience == Audience::Nobody) && cron::database(&effective).is_some() {
+        if (self.hold_jobs || audience == Audience::Nobody) && cron::database(&effective).is_some()
+        {
             line.push(cron::HOLD.into());
         }
         if self.hold_subscriptions {
-            line.extend(["max_logical_replication_workers=0", "default_transaction_read_only=on"].map(str::to_owned));
+            line.extend(
+                ["max_logical_replication_workers=0", "default_transaction_read_only=on"]
+                    .map(str::to_owned),
+            );
         }
         if audience == Audience::Nobody {
-            line.extend(["listen_addresses=", "max_logical_replication_workers=0", KEEP_ALL_WAL].map(str::to_owned));
+            line.extend(
+                ["listen_addresses=", "max_logical_replication_workers=0", KEEP_ALL_WAL]
+                    .map(str::to_owned),
+            );
         } else if rewrite {
             // An earlier attempt may have written WAL that nobody has streamed yet.
             line.extend(command_line::wal_keep_size(&effective));
@@ -252,27 +299,34 @@ impl<'a> Launch<'a> {
         if rewrite {
             self.write_settings(settings).await?;
             let (data, owner) = (self.local.data(), self.local.owner());
-            // A Postgres that was killed leaves this file, in which the new one's status will be looked for.
-            spawn_blocking(move || owner.impersonate(|| drop(std::fs::remove_file(data.join("postmaster.pid"))))).await?;
+            // A Postgres that was killed leaves this file, in which the new one's status will be
+            // looked for.
+            spawn_blocking(move || {
+                owner.impersonate(|| drop(std::fs::remove_file(data.join("postmaster.pid"))))
+            })
+            .await?;
         }
 
-        let command = program::postmaster(self.config, self.local.owner(), &self.local.data(), &line)?;
+        let command =
+            program::postmaster(self.config, self.local.owner(), &self.local.data(), &line)?;
         let started = Postmaster::start(command, &self.local.join("postgres.pid")).await;
         let postmaster = postmaster.insert(started.context("cannot start postgres")?);
         let deadline = Instant::now() + OPENING_TIMEOUT;
         self.wait_for_pid_file(postmaster, Some(deadline), |text| !text.is_empty()).await?;
         if rewrite {
-            // Postgres has read the settings. From here on the user changes, or resets, what the user wrote.
+            // Postgres has read the settings. From here on the user changes, or resets, what the
+            // user wrote.
             self.write_file(AUTO_CONF, self.auto_conf.clone()).await?;
         }
-        self.wait_for_pid_file(postmaster, Some(deadline), |text| status_line(text).is_some()).await?;
+        self.wait_for_pid_file(postmaster, Some(deadline), |text| status_line(text).is_some())
+            .await?;
         self.wait_for_pid_file(postmaster, None, |text| status_line(text) == Some("ready")).await?;
         postmaster.set_ready();
         Ok(())
     }
 
-    /// Reads `postmaster.pid` until `is_enough` of it is there. To connect before Postgres is ready would cost it a process and a line in
-    /// its log each time.
+    /// Reads `postmaster.pid` until `is_enough` of it is there. To connect before Postgres is ready
+    /// would cost it a process and a line in its log each time.
     async fn wait_for_pid_file(
         &self,
         postmaster: &Postmaster,
@@ -281,9 +335,11 @@ impl<'a> Launch<'a> {
     ) -> anyhow::Result<()> {
         let pid_file = self.local.data().join("postmaster.pid");
         loop {
-            // Not `tokio::fs::read`, which takes more than one blocking task: the file may be on compute_ctl's own mount.
+            // Not `tokio::fs::read`, which takes more than one blocking task: the file may be on
+            // compute_ctl's own mount.
             let path = pid_file.clone();
-            let text = spawn_blocking(move || std::fs::read_to_string(path)).await?.unwrap_or_default();
+            let text =
+                spawn_blocking(move || std::fs::read_to_string(path)).await?.unwrap_or_default();
             if is_enough(&text) {
                 return Ok(());
             }
@@ -291,7 +347,10 @@ impl<'a> Launch<'a> {
                 bail!("postgres did not start ({}): see its log", postmaster.exited().await);
             }
             if deadline.is_some_and(|deadline| Instant::now() > deadline) {
-                bail!("postgres has not opened its socket after {} seconds", OPENING_TIMEOUT.as_secs());
+                bail!(
+                    "postgres has not opened its socket after {} seconds",
+                    OPENING_TIMEOUT.as_secs()
+                );
             }
             tokio::time::sleep(READY_POLL).await;
         }
@@ -302,8 +361,8 @@ impl<'a> Launch<'a> {
         self.write_file("postgresql.conf", conf.into()).await?;
         let (path, owner) = (self.local.data().join(AUTO_CONF), self.local.owner());
         let auto_conf = settings::auto_conf(&settings::made_in(settings, Source::AlterSystem));
-        // Not by `write_file`: a new file of that name would be kept for the next compute (`fuse::kept_files`), and this is not what the
-        // user wrote.
+        // Not by `write_file`: a new file of that name would be kept for the next compute
+        // (`fuse::kept_files`), and this is not what the user wrote.
         Ok(spawn_blocking(move || owner.impersonate(|| std::fs::write(path, auto_conf))).await??)
     }
 
@@ -313,7 +372,8 @@ impl<'a> Launch<'a> {
     }
 }
 
-/// Ends a Postgres that nobody has used yet: cleanly if it runs, since the next start would otherwise empty unlogged tables.
+/// Ends a Postgres that nobody has used yet: cleanly if it runs, since the next start would
+/// otherwise empty unlogged tables.
 async fn stop(postmaster: &mut Option<Postmaster>) {
     if let Some(running) = postmaster.as_ref().filter(|running| running.ready_since().is_some()) {
         running.stop();
@@ -321,7 +381,8 @@ async fn stop(postmaster: &mut Option<Postmaster>) {
         let _ = timeout(STOP_TIMEOUT, running.exited()).await;
     }
 
-    // On a thread that may wait: a process that waits for a page dies only when the runtime has answered it.
+    // On a thread that may wait: a process that waits for a page dies only when the runtime has
+    // answered it.
     if let Some(running) = postmaster.take()
         && let Err(error) = spawn_blocking(move || drop(running)).await
     {
@@ -329,17 +390,21 @@ async fn stop(postmaster: &mut Option<Postmaster>) {
     }
 }
 
-/// What a postmaster says of itself in `postmaster.pid`, once it has opened its socket (`LOCK_FILE_LINE_PM_STATUS`, utils/pidfile.h).
+/// What a postmaster says of itself in `postmaster.pid`, once it has opened its socket
+/// (`LOCK_FILE_LINE_PM_STATUS`, utils/pidfile.h).
 fn status_line(pid_file: &str) -> Option<&str> {
     pid_file.lines().nth(7).map(str::trim).filter(|status| !status.is_empty())
 }
 
-/// Splits `host:port`, where an IPv6 address is in brackets. Postgres wants them apart, and the address without brackets.
+/// Splits `host:port`, where an IPv6 address is in brackets. Postgres wants them apart, and the
+/// address without brackets.
 fn split_address(address: &str) -> anyhow::Result<(String, u16)> {
     if let Ok(address) = address.parse::<SocketAddr>() {
         return Ok((address.ip().to_string(), address.port()));
     }
-    let split = address.rsplit_once(':').and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?)));
+    let split = address
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?)));
     split.with_context(|| format!("listen_pg = '{address}' is no 'host:port'"))
 }
 

@@ -1,4 +1,5 @@
-//! The compute's place on local disk. Nothing in it is worth keeping: each start begins by taking away whatever is there.
+//! The compute's place on local disk. Nothing in it is worth keeping: each start begins by taking
+//! away whatever is there.
 //!
 //! ```text
 //! LOCAL_DIR/varve-compute   marks this directory as a compute's, in which everything may be deleted
@@ -11,8 +12,9 @@
 //! LOCAL_DIR/cache/          pages behind the FUSE mount
 //! LOCAL_DIR/old-N/          an earlier compute's files, being deleted
 //! ```
-//! A crash at any moment leaves something that the next start takes away in the same manner. Any part may be deleted at any time (hazard
-//! H-D45), the marker too: the directory's permissions say the same. If a running compute loses a part that it needs, it ends.
+//! A crash at any moment leaves something that the next start takes away in the same manner. Any
+//! part may be deleted at any time (hazard H-D45), the marker too: the directory's permissions say
+//! the same. If a running compute loses a part that it needs, it ends.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -32,8 +34,9 @@ use crate::postgres_log::{self, Logs};
 use crate::postmaster::{self, Postmaster};
 
 const MARKER: &str = "varve-compute";
-/// Permissions of the directory if Postgres has a group of its own, and if not. The sticky bit has no effect here, since only the owner may
-/// write. It makes them a second marker, which nobody would set otherwise and which cannot be deleted.
+/// Permissions of the directory if Postgres has a group of its own, and if not. The sticky bit has
+/// no effect here, since only the owner may write. It makes them a second marker, which nobody
+/// would set otherwise and which cannot be deleted.
 const MODE_FOR_GROUP: u32 = 0o1710;
 const MODE_FOR_ALL: u32 = 0o1711;
 /// Between two checks whether anything was deleted.
@@ -44,29 +47,41 @@ pub struct LocalDir {
     root: PathBuf,
     owner: Owner,
     logs: Logs,
-    /// Keeps `run/` open: through `/proc/self/fd` the socket has a short path, however long the directory's is.
+    /// Keeps `run/` open: through `/proc/self/fd` the socket has a short path, however long the
+    /// directory's is.
     run: File,
-    /// Holds a lock on the directory. `systemd-tmpfiles` leaves a locked one alone when it cleans `/var/tmp`.
+    /// Holds a lock on the directory. `systemd-tmpfiles` leaves a locked one alone when it cleans
+    /// `/var/tmp`.
     _locked: File,
 }
 
 impl LocalDir {
-    /// Takes away what an earlier compute left in `root`, and makes an empty place in which `owner` will run Postgres.
+    /// Takes away what an earlier compute left in `root`, and makes an empty place in which `owner`
+    /// will run Postgres.
     pub fn prepare(root: &Path, owner: Owner) -> anyhow::Result<LocalDir> {
         fs::create_dir_all(root).with_context(|| format!("cannot make {}", root.display()))?;
         let root = root.canonicalize()?;
         clean_up_after(&root)?;
         clear(&root)?;
 
-        // Postgres passes through, and sees nothing but its own directories. If it has no group of its own, everybody must pass.
+        // Postgres passes through, and sees nothing but its own directories. If it has no group of
+        // its own, everybody must pass.
         let has_own_group = owner.usual_gid.is_some();
         if has_own_group {
             chown(&root, None, Some(owner.gid))?;
         }
-        fs::set_permissions(&root, fs::Permissions::from_mode(if has_own_group { MODE_FOR_GROUP } else { MODE_FOR_ALL }))?;
-        fs::write(root.join(MARKER), "Everything in this directory is deleted whenever the compute starts.\n")?;
+        fs::set_permissions(
+            &root,
+            fs::Permissions::from_mode(if has_own_group { MODE_FOR_GROUP } else { MODE_FOR_ALL }),
+        )?;
+        fs::write(
+            root.join(MARKER),
+            "Everything in this directory is deleted whenever the compute starts.\n",
+        )?;
 
-        for (name, is_postgres) in [("data", true), ("wal", true), ("tmp", true), ("run", true), ("cache", false)] {
+        for (name, is_postgres) in
+            [("data", true), ("wal", true), ("tmp", true), ("run", true), ("cache", false)]
+        {
             let path = root.join(name);
             fs::create_dir(&path)?;
             fs::set_permissions(&path, fs::Permissions::from_mode(0o700))?;
@@ -75,8 +90,8 @@ impl LocalDir {
             }
         }
         let log_dir = postgres_log::directory(&root);
-        let logs =
-            Logs::prepare(log_dir.clone(), root.join("data"), owner).with_context(|| format!("cannot make {}", log_dir.display()))?;
+        let logs = Logs::prepare(log_dir.clone(), root.join("data"), owner)
+            .with_context(|| format!("cannot make {}", log_dir.display()))?;
 
         let (run, locked) = (File::open(root.join("run"))?, File::open(&root)?);
         // Without the lock a cleaner may cost a restart, no more.
@@ -99,19 +114,30 @@ impl LocalDir {
         self.join("data")
     }
 
-    /// Links in PGDATA that lead to what is on plain disk, for a Postgres with the user's `settings`.
+    /// Links in PGDATA that lead to what is on plain disk, for a Postgres with the user's
+    /// `settings`.
     pub fn links(&self, settings: &BTreeMap<String, String>) -> Vec<(String, PathBuf)> {
-        let mut links = vec![("pg_wal".to_owned(), self.join("wal")), ("base/pgsql_tmp".to_owned(), self.join("tmp"))];
+        let mut links = vec![
+            ("pg_wal".to_owned(), self.join("wal")),
+            ("base/pgsql_tmp".to_owned(), self.join("tmp")),
+        ];
         let setting = |name: &str| settings.get(name).map(String::as_str);
-        if let Some(name) = postgres_log::link_name(setting("logging_collector"), setting("log_directory")) {
+        if let Some(name) =
+            postgres_log::link_name(setting("logging_collector"), setting("log_directory"))
+        {
             links.push((name.to_owned(), postgres_log::directory(&self.root)));
         }
         links
     }
 
-    /// Looks after the files of the running `postmaster`, which listens at `port`. Returns when one was deleted that it cannot do without,
-    /// with the reason.
-    pub async fn watch(&self, postmaster: &Postmaster, port: u16, problems: &Problems) -> anyhow::Error {
+    /// Looks after the files of the running `postmaster`, which listens at `port`. Returns when one
+    /// was deleted that it cannot do without, with the reason.
+    pub async fn watch(
+        &self,
+        postmaster: &Postmaster,
+        port: u16,
+        problems: &Problems,
+    ) -> anyhow::Error {
         let lost = tokio::select! {
             () = self.logs.watch(postmaster, problems) => postgres_log::directory(&self.root),
             lost = self.lost_part(port) => lost,
@@ -124,8 +150,13 @@ impl LocalDir {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let root = self.root.clone();
-            match tokio::task::spawn_blocking(move || missing_part(&root, port)).await.ok().flatten() {
-                // Not at the first sight: a Postgres that is stopped by hand removes its socket a moment before it ends.
+            match tokio::task::spawn_blocking(move || missing_part(&root, port))
+                .await
+                .ok()
+                .flatten()
+            {
+                // Not at the first sight: a Postgres that is stopped by hand removes its socket a
+                // moment before it ends.
                 Some(path) if was_missing => return path,
                 missing => was_missing = missing.is_some(),
             }
@@ -138,24 +169,29 @@ impl LocalDir {
     }
 }
 
-/// Something that a running Postgres needs, is gone, and would not be made again. Single files of `wal` and `cache` are missed by their
-/// readers.
+/// Something that a running Postgres needs, is gone, and would not be made again. Single files of
+/// `wal` and `cache` are missed by their readers.
 fn missing_part(root: &Path, port: u16) -> Option<PathBuf> {
     // By its name: a replica has another socket in the same directory.
     let socket = format!("run/.s.PGSQL.{port}");
     let parts = ["wal", "tmp", "run", "cache", "data/global/pg_control", &socket];
-    parts.into_iter().map(|name| root.join(name)).find(|path| matches!(path.try_exists(), Ok(false)))
+    parts
+        .into_iter()
+        .map(|name| root.join(name))
+        .find(|path| matches!(path.try_exists(), Ok(false)))
 }
 
 /// Ends what a dead compute with the local directory `root` has left: processes and mounts.
 pub fn clean_up_after(root: &Path) -> anyhow::Result<()> {
     // The directory may be gone, and its processes not.
     let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
-    postmaster::kill_left_over(&root.join("postgres.pid")).context("an earlier compute's Postgres still runs")?;
+    postmaster::kill_left_over(&root.join("postgres.pid"))
+        .context("an earlier compute's Postgres still runs")?;
     unmount_below(&root)
 }
 
-/// Moves everything out of the way, which is quick, and deletes it in the background, which may not be.
+/// Moves everything out of the way, which is quick, and deletes it in the background, which may not
+/// be.
 fn clear(root: &Path) -> anyhow::Result<()> {
     let entries = fs::read_dir(root)?.collect::<Result<Vec<_>, _>>()?;
     if entries.is_empty() {
@@ -164,7 +200,8 @@ fn clear(root: &Path) -> anyhow::Result<()> {
     let mode = fs::metadata(root)?.permissions().mode() & 0o7777;
     if !root.join(MARKER).exists() && ![MODE_FOR_GROUP, MODE_FOR_ALL].contains(&mode) {
         bail!(
-            "{} is not empty and no compute's directory: delete it or name another one as local_dir, since everything in it gets deleted",
+            "{} is not empty and no compute's directory: delete it or name another one as \
+             local_dir, since everything in it gets deleted",
             root.display()
         );
     }
@@ -177,12 +214,17 @@ fn clear(root: &Path) -> anyhow::Result<()> {
             Err(error) => return Err(error.into()),
         }
     };
-    // The marker stays: without it, the next start after a crash here would take the directory for somebody else's.
+    // The marker stays: without it, the next start after a crash here would take the directory for
+    // somebody else's.
     for entry in entries.iter().filter(|entry| entry.file_name() != MARKER) {
         match fs::rename(entry.path(), old.join(entry.file_name())) {
             // A cleaner was faster.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound && entry.path().symlink_metadata().is_err() => {}
-            moved => moved.with_context(|| format!("cannot take away {}", entry.path().display()))?,
+            Err(error)
+                if error.kind() == std::io::ErrorKind::NotFound
+                    && entry.path().symlink_metadata().is_err() => {}
+            moved => {
+                moved.with_context(|| format!("cannot take away {}", entry.path().display()))?
+            }
         }
     }
     std::thread::Builder::new().name("delete-old-files".into()).spawn(move || {
@@ -193,15 +235,27 @@ fn clear(root: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Detaches every file system that is mounted below `root`: a killed compute leaves a dead mount behind, on which every call fails.
+/// Detaches every file system that is mounted below `root`: a killed compute leaves a dead mount
+/// behind, on which every call fails.
 pub fn unmount_below(root: &Path) -> anyhow::Result<()> {
-    let mounts = fs::read_to_string("/proc/self/mounts").context("cannot read /proc/self/mounts")?;
-    let mountpoints = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(|path| PathBuf::from(unescape(path)));
-    let below: Vec<PathBuf> = mountpoints.filter(|mountpoint| mountpoint.starts_with(root)).collect();
+    let mounts =
+        fs::read_to_string("/proc/self/mounts").context("cannot read /proc/self/mounts")?;
+    let mountpoints = mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(1))
+        .map(|path| PathBuf::from(unescape(path)));
+    let below: Vec<PathBuf> =
+        mountpoints.filter(|mountpoint| mountpoint.starts_with(root)).collect();
     // Newest first: mounts may lie upon each other.
     for mountpoint in below.iter().rev() {
         // Only root may do it directly.
-        let with_helper = || Command::new("fusermount3").args(["-u", "-z"]).arg(mountpoint).status().is_ok_and(|status| status.success());
+        let with_helper = || {
+            Command::new("fusermount3")
+                .args(["-u", "-z"])
+                .arg(mountpoint)
+                .status()
+                .is_ok_and(|status| status.success())
+        };
         if unmount(mountpoint, UnmountFlags::DETACH).is_err() && !with_helper() {
             bail!("cannot unmount {}, which an earlier compute left behind", mountpoint.display());
         }
@@ -223,11 +277,19 @@ mod tests {
     /// H-D14: what a superuser's programs can do to another branch.
     #[test]
     fn a_compute_cannot_reach_into_another() {
-        let owners = ["one", "two"].map(|identity| Owner::of_compute("postgres", identity).unwrap());
+        let owners =
+            ["one", "two"].map(|identity| Owner::of_compute("postgres", identity).unwrap());
         assert!(owners[0].usual_gid.is_some(), "this test needs root, with all group ids");
-        let dir = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
+        let dir = tempfile::Builder::new()
+            .permissions(fs::Permissions::from_mode(0o755))
+            .tempdir()
+            .unwrap();
         let locals = ["one", "two"].map(|name| dir.path().join(name));
-        let _made: Vec<LocalDir> = locals.iter().zip(owners).map(|(path, owner)| LocalDir::prepare(path, owner).unwrap()).collect();
+        let _made: Vec<LocalDir> = locals
+            .iter()
+            .zip(owners)
+            .map(|(path, owner)| LocalDir::prepare(path, owner).unwrap())
+            .collect();
         let shell = |owner: Owner, script: &str| {
             let mut command = Command::new("/bin/sh");
             command.args(["-c", script]).current_dir("/");
@@ -241,10 +303,15 @@ mod tests {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
         let (file, pid) = (file.display(), victim.id());
-        let succeeds = |owner, script: String| shell(owner, &script).output().unwrap().status.success();
+        let succeeds =
+            |owner, script: String| shell(owner, &script).output().unwrap().status.success();
         let reads_own = succeeds(owners[0], format!("cat {file}"));
-        let intruded = [format!("cat {file}"), format!("cat /proc/{pid}/environ"), format!("ls /proc/{pid}/root/")]
-            .map(|script| succeeds(owners[1], script));
+        let intruded = [
+            format!("cat {file}"),
+            format!("cat /proc/{pid}/environ"),
+            format!("ls /proc/{pid}/root/"),
+        ]
+        .map(|script| succeeds(owners[1], script));
         victim.kill().unwrap();
         victim.wait().unwrap();
         assert!(reads_own);
@@ -255,9 +322,13 @@ mod tests {
     #[test]
     fn the_socket_of_a_replicas_relay_does_not_pass_for_that_of_postgres() {
         let dir = tempfile::tempdir().unwrap();
-        let local = LocalDir::prepare(&dir.path().join("local"), Owner::find("postgres").unwrap()).unwrap();
+        let local =
+            LocalDir::prepare(&dir.path().join("local"), Owner::find("postgres").unwrap()).unwrap();
         fs::create_dir_all(local.data().join("global/pg_control")).unwrap();
-        let _sockets = [1, 5432].map(|port| std::os::unix::net::UnixListener::bind(local.join(&format!("run/.s.PGSQL.{port}"))).unwrap());
+        let _sockets = [1, 5432].map(|port| {
+            std::os::unix::net::UnixListener::bind(local.join(&format!("run/.s.PGSQL.{port}")))
+                .unwrap()
+        });
         assert_eq!(missing_part(&local.root, 5432), None);
 
         let socket = local.join("run/.s.PGSQL.5432");

@@ -1,5 +1,5 @@
-//! What a compute leaves for the endpoint's next one: small files in a directory of the endpoint, since the compute's own is emptied at
-//! every start.
+//! What a compute leaves for the endpoint's next one: small files in a directory of the endpoint,
+//! since the compute's own is emptied at every start.
 
 use std::fs;
 use std::io;
@@ -7,9 +7,11 @@ use std::path::PathBuf;
 
 use crate::Config;
 
-/// Holds a number: how many computes in a row ended by an early crash, that is, one soon after Postgres was ready.
+/// Holds a number: how many computes in a row ended by an early crash, that is, one soon after
+/// Postgres was ready.
 const EARLY_CRASHES: &str = "early-crashes";
-/// Exists from before a start disables the subscriptions that came with the branch, until that is committed.
+/// Exists from before a start disables the subscriptions that came with the branch, until that is
+/// committed.
 const INHERITED_SUBSCRIPTIONS: &str = "inherited-subscriptions";
 
 /// The notes of one endpoint, in this directory. Without one there are none.
@@ -26,20 +28,26 @@ impl Notes {
         Notes(Some(endpoint_dir))
     }
 
-    /// Whether notes can be written. A compute that was configured by hand may have no place for them.
+    /// Whether notes can be written. A compute that was configured by hand may have no place for
+    /// them.
     pub fn has_directory(&self) -> bool {
         self.0.is_some()
     }
 
     /// How many computes in a row ended by an early crash.
     pub fn early_crashes(&self) -> u32 {
-        let text = self.0.as_ref().and_then(|directory| fs::read_to_string(directory.join(EARLY_CRASHES)).ok());
+        let text = self
+            .0
+            .as_ref()
+            .and_then(|directory| fs::read_to_string(directory.join(EARLY_CRASHES)).ok());
         text.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
     }
 
     /// This compute ends by an early crash.
     pub fn add_early_crash(&self) {
-        if let Err(error) = self.write(EARLY_CRASHES, &self.early_crashes().saturating_add(1).to_string()) {
+        if let Err(error) =
+            self.write(EARLY_CRASHES, &self.early_crashes().saturating_add(1).to_string())
+        {
             tracing::warn!("the next start will not know of this crash: {error}");
         }
     }
@@ -49,13 +57,14 @@ impl Notes {
         self.remove(EARLY_CRASHES);
     }
 
-    /// Whether the branch may still have enabled subscriptions that came from the branch that it left.
+    /// Whether the branch may still have enabled subscriptions that came from the branch that it
+    /// left.
     pub fn has_inherited_subscriptions(&self) -> bool {
         self.0.as_ref().is_some_and(|directory| directory.join(INHERITED_SUBSCRIPTIONS).exists())
     }
 
-    /// Notes that it has, in a way that a crash of the machine does not undo. Postgres is about to write a checkpoint from which the next
-    /// start could not tell.
+    /// Notes that it has, in a way that a crash of the machine does not undo. Postgres is about to
+    /// write a checkpoint from which the next start could not tell.
     pub fn keep_inherited_subscriptions(&self) -> io::Result<()> {
         self.write(INHERITED_SUBSCRIPTIONS, "")
     }
@@ -66,7 +75,10 @@ impl Notes {
     }
 
     fn write(&self, name: &str, content: &str) -> io::Result<()> {
-        let directory = self.0.as_ref().ok_or_else(|| io::Error::other("the configuration has no endpoint_dir"))?;
+        let directory = self
+            .0
+            .as_ref()
+            .ok_or_else(|| io::Error::other("the configuration has no endpoint_dir"))?;
         wire::durable_file::replace(directory, name, content.as_bytes())
     }
 
@@ -97,6 +109,9 @@ mod tests {
         notes().forget_early_crashes();
         notes().forget_inherited_subscriptions();
         assert_eq!((notes().early_crashes(), notes().has_inherited_subscriptions()), (0, false));
-        assert!(Notes(None).keep_inherited_subscriptions().is_err(), "nobody may rely on a note that is not there");
+        assert!(
+            Notes(None).keep_inherited_subscriptions().is_err(),
+            "nobody may rely on a note that is not there"
+        );
     }
 }

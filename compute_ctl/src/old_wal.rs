@@ -1,8 +1,9 @@
 //! Fetches WAL from before Postgres's start, for logical replication slots that are behind.
 //!
-//! The segment in which Postgres goes on writing is completed before it starts, since it reads the last page from there. The segments
-//! before that are fetched while it runs, the oldest first, and get their names when they are complete. If a slot's consumer needs one too
-//! early, Postgres tells it so, and it tries again.
+//! The segment in which Postgres goes on writing is completed before it starts, since it reads the
+//! last page from there. The segments before that are fetched while it runs, the oldest first, and
+//! get their names when they are complete. If a slot's consumer needs one too early, Postgres tells
+//! it so, and it tries again.
 
 use std::fs::OpenOptions;
 use std::ops::Range;
@@ -26,13 +27,15 @@ use crate::Config;
 use crate::local_dir::LocalDir;
 use crate::owner::Owner;
 
-/// Silence after which another safekeeper is asked. One that reads from the archive may need a while for a segment.
+/// Silence after which another safekeeper is asked. One that reads from the archive may need a
+/// while for a segment.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// How long a start waits for the segments before the last one.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a start asks again for the last segment, without which all slots are lost for good. Safekeepers may be starting as well.
+/// How long a start asks again for the last segment, without which all slots are lost for good.
+/// Safekeepers may be starting as well.
 const LOSS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before all of them are asked again.
 const DELAY: Duration = Duration::from_secs(1);
@@ -51,9 +54,16 @@ pub struct Missing {
 #[error("cannot write old WAL")]
 struct CannotWrite;
 
-/// Puts all of `wal` into the `pg_wal` of the Postgres that is about to start at its end. What takes longer than [`TIMEOUT`] goes on while
-/// Postgres runs. Fails with [`Missing`] if no slot can go on.
-pub async fn give(config: &Config, local: &LocalDir, wal: Range<Lsn>, segment_size: u32, problems: &Problems) -> anyhow::Result<()> {
+/// Puts all of `wal` into the `pg_wal` of the Postgres that is about to start at its end. What
+/// takes longer than [`TIMEOUT`] goes on while Postgres runs. Fails with [`Missing`] if no slot can
+/// go on.
+pub async fn give(
+    config: &Config,
+    local: &LocalDir,
+    wal: Range<Lsn>,
+    segment_size: u32,
+    problems: &Problems,
+) -> anyhow::Result<()> {
     let old_wal = OldWal {
         nodes: Nodes::open(&config.safekeepers_file)?,
         sockets: config.sockets(),
@@ -68,7 +78,10 @@ pub async fn give(config: &Config, local: &LocalDir, wal: Range<Lsn>, segment_si
     let problems = problems.clone();
     let fetching = tokio::spawn(async move {
         if let Err(error) = old_wal.fetch_older_segments(wal.start, wal.end).await {
-            let message = format!("replication slots that are behind cannot go on: {error:#}. Restart the endpoint to try again");
+            let message = format!(
+                "replication slots that are behind cannot go on: {error:#}. Restart the endpoint \
+                 to try again"
+            );
             tracing::error!("{message}");
             problems.set("old-wal-missing", "", message);
         }
@@ -92,7 +105,11 @@ struct OldWal {
 
 impl OldWal {
     fn path(&self, segment_number: u64) -> PathBuf {
-        self.directory.join(segment::file_name(self.pg_timeline_id, segment_number, self.segment_size))
+        self.directory.join(segment::file_name(
+            self.pg_timeline_id,
+            segment_number,
+            self.segment_size,
+        ))
     }
 
     /// Writes the WAL before `end` into the segment of `end`, which exists.
@@ -100,8 +117,13 @@ impl OldWal {
         let number = end.segment_number(self.segment_size);
         let deadline = Instant::now() + LOSS_TIMEOUT;
         loop {
-            match self.fetch(segment::start(number, self.segment_size), end, &self.path(number)).await {
-                Err(error) if error.is::<Missing>() && Instant::now() < deadline => sleep(DELAY).await,
+            match self
+                .fetch(segment::start(number, self.segment_size), end, &self.path(number))
+                .await
+            {
+                Err(error) if error.is::<Missing>() && Instant::now() < deadline => {
+                    sleep(DELAY).await
+                }
                 outcome => return outcome,
             }
         }
@@ -110,15 +132,20 @@ impl OldWal {
     /// Makes all segments from the one with `from` to the last before the one with `end`.
     async fn fetch_older_segments(&self, from: Lsn, end: Lsn) -> anyhow::Result<()> {
         let partial = self.directory.join("varve.partial");
-        for number in from.segment_number(self.segment_size)..end.segment_number(self.segment_size) {
-            let (start, end) = (segment::start(number, self.segment_size), segment::start(number + 1, self.segment_size));
+        for number in from.segment_number(self.segment_size)..end.segment_number(self.segment_size)
+        {
+            let (start, end) = (
+                segment::start(number, self.segment_size),
+                segment::start(number + 1, self.segment_size),
+            );
             self.fetch(start, end, &partial).await?;
             std::fs::rename(&partial, self.path(number))?;
         }
         Ok(())
     }
 
-    /// Writes `from..to`, which is in one segment, to its place in the file at `path`. Asks one safekeeper after the other.
+    /// Writes `from..to`, which is in one segment, to its place in the file at `path`. Asks one
+    /// safekeeper after the other.
     async fn fetch(&self, from: Lsn, to: Lsn, path: &Path) -> anyhow::Result<()> {
         let mut errors = Vec::new();
         for node in self.nodes.all() {
@@ -131,26 +158,44 @@ impl OldWal {
         Err(Missing { from, errors: errors.join("; ") }.into())
     }
 
-    async fn fetch_from(&self, address: &str, from: Lsn, to: Lsn, path: &Path) -> anyhow::Result<()> {
+    async fn fetch_from(
+        &self,
+        address: &str,
+        from: Lsn,
+        to: Lsn,
+        path: &Path,
+    ) -> anyhow::Result<()> {
         let options = format!("timeline_id={}", self.timeline_id);
-        let parameters = [("user", "compute"), ("replication", "true"), ("options", options.as_str())];
+        let parameters =
+            [("user", "compute"), ("replication", "true"), ("options", options.as_str())];
         let connect = async {
-            let client = Client::connect(&self.sockets.address(address), &parameters, &self.token).await?;
+            let client =
+                Client::connect(&self.sockets.address(address), &parameters, &self.token).await?;
             client.copy_both(&format!("START_REPLICATION PHYSICAL {from}")).await
         };
         let (mut reader, _writer) = tokio::time::timeout(SILENCE_MAX, connect).await??;
         let mut position = from;
         while position < to {
-            let message = tokio::time::timeout(SILENCE_MAX, reader.next()).await??.context("the stream ended")?;
-            let FromSender::Wal { start: at, mut wal, .. } = FromSender::decode(message)? else { continue };
+            let message = tokio::time::timeout(SILENCE_MAX, reader.next())
+                .await??
+                .context("the stream ended")?;
+            let FromSender::Wal { start: at, mut wal, .. } = FromSender::decode(message)? else {
+                continue;
+            };
             if at != position {
                 bail!("it sent WAL from {at} instead of {position}");
             }
             wal.truncate(usize::try_from(to.bytes_since(at)).unwrap_or(usize::MAX));
             position = Lsn(at.0 + wal.len() as u64);
-            let (path, offset, owner) = (path.to_owned(), u64::from(at.segment_offset(self.segment_size)), self.owner);
+            let (path, offset, owner) =
+                (path.to_owned(), u64::from(at.segment_offset(self.segment_size)), self.owner);
             let write = move || {
-                let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+                let file = OpenOptions::new()
+                    .write(true)
+                    .create(true)
+                    .truncate(false)
+                    .mode(0o600)
+                    .open(path)?;
                 file.write_all_at(&wal, offset)
             };
             // Postgres may run already, and a program that it has started can put a link here.

@@ -1,12 +1,14 @@
 //! Asks the pageserver for pages, until it answers.
 //!
-//! A question is repeated after a lost connection, a restart of the pageserver or its answer "busy", until [`DEADLINE`] has passed; one for
-//! the states of transactions for as long as it takes. Reading changes nothing, so asking twice is harmless. The answer "another compute
-//! has taken over" is final.
+//! A question is repeated after a lost connection, a restart of the pageserver or its answer
+//! "busy", until [`DEADLINE`] has passed; one for the states of transactions for as long as it
+//! takes. Reading changes nothing, so asking twice is harmless. The answer "another compute has
+//! taken over" is final.
 //!
-//! Every question carries the proposer's term and the interval `[not_modified_since, read_lsn]` (see [`wire::pages`]). `read_lsn` is this
-//! compute's own commit LSN at the moment of sending, so a compute that has lost an election without noticing never sees its successor's
-//! pages (hazards H-P11, H-D6). A replica's is the LSN that it has replayed.
+//! Every question carries the proposer's term and the interval `[not_modified_since, read_lsn]`
+//! (see [`wire::pages`]). `read_lsn` is this compute's own commit LSN at the moment of sending, so
+//! a compute that has lost an election without noticing never sees its successor's pages (hazards
+//! H-P11, H-D6). A replica's is the LSN that it has replayed.
 //!
 //! Nothing here knows files, FUSE or what a page means. [`connection`] lies below this file.
 
@@ -30,8 +32,8 @@ use self::connection::{Answer, Connection, Destination, Question};
 use crate::Config;
 use crate::standstill::sleep_awake;
 
-/// How long one question may take with all its repetitions. A backend that waits for a page cannot be cancelled, so this must end; it is
-/// long enough for a restart of the pageserver.
+/// How long one question may take with all its repetitions. A backend that waits for a page cannot
+/// be cancelled, so this must end; it is long enough for a restart of the pageserver.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// The same once the pageserver has been away for longer than that: more waiting would not help.
 const DEADLINE_AWAY: Duration = Duration::from_secs(5);
@@ -70,11 +72,17 @@ pub enum PageClientError {
 /// Where pages come from.
 #[async_trait]
 pub trait PageSource: Send + Sync {
-    /// The pages with the numbers `blocks` (at most [`BLOCKS_PER_REQUEST_MAX`]) of `file`, in that order, laid end to end.
+    /// The pages with the numbers `blocks` (at most [`BLOCKS_PER_REQUEST_MAX`]) of `file`, in that
+    /// order, laid end to end.
     ///
-    /// The caller asserts that they have not changed after `not_modified_since`. For a page that this compute has never had, that is the
-    /// LSN of the snapshot.
-    async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber], not_modified_since: Lsn) -> Result<Bytes, PageClientError>;
+    /// The caller asserts that they have not changed after `not_modified_since`. For a page that
+    /// this compute has never had, that is the LSN of the snapshot.
+    async fn get_pages(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        not_modified_since: Lsn,
+    ) -> Result<Bytes, PageClientError>;
 
     /// Has the files of all replication slots kept for the next compute; see `crate::slots`.
     async fn keep_slots(&self, files: Bytes) -> Result<(), PageClientError>;
@@ -89,10 +97,23 @@ pub struct PageClient {
 }
 
 impl PageClient {
-    /// Starts to connect and returns at once; errors show with the first question. Call it inside a tokio runtime.
-    pub fn new(config: &Config, term: watch::Receiver<Term>, commit_lsn: watch::Receiver<Lsn>, problems: Problems) -> Arc<PageClient> {
+    /// Starts to connect and returns at once; errors show with the first question. Call it inside a
+    /// tokio runtime.
+    pub fn new(
+        config: &Config,
+        term: watch::Receiver<Term>,
+        commit_lsn: watch::Receiver<Lsn>,
+        problems: Problems,
+    ) -> Arc<PageClient> {
         let address = config.sockets().address(&config.pageserver.listen_pg);
-        PageClient::start(Destination::new(address, config.token_file.clone(), config.timeline_id, term, commit_lsn, problems))
+        PageClient::start(Destination::new(
+            address,
+            config.token_file.clone(),
+            config.timeline_id,
+            term,
+            commit_lsn,
+            problems,
+        ))
     }
 
     fn start(pageserver: Arc<Destination>) -> Arc<PageClient> {
@@ -104,21 +125,25 @@ impl PageClient {
     pub async fn get_snapshot(&self, at: Lsn) -> Result<Snapshot, PageClientError> {
         match self.ask(Question::Snapshot { at }).await? {
             Answer::Snapshot(snapshot) if snapshot.lsn == at => Ok(*snapshot),
-            Answer::Snapshot(snapshot) => Err(invalid(&Question::Snapshot { at }, format!("it is as of {}", snapshot.lsn))),
+            Answer::Snapshot(snapshot) => {
+                Err(invalid(&Question::Snapshot { at }, format!("it is as of {}", snapshot.lsn)))
+            }
             Answer::Pages(_) | Answer::Kept | Answer::Refused { .. } => {
                 unreachable!("the answer was checked against the question when it came")
             }
         }
     }
 
-    /// Has the WAL from `lsn` on kept for replication slots whose files the pageserver does not get.
+    /// Has the WAL from `lsn` on kept for replication slots whose files the pageserver does not
+    /// get.
     pub fn hold_wal(&self, lsn: Option<Lsn>) {
         self.pageserver.slots_lsn.send_replace(lsn);
     }
 
     /// Returns when `question` has to be given up.
     async fn deadline(&self, question: &Question) {
-        // Postgres looks up the states of transactions where it cannot bear an error: `COMMIT PREPARED` would bring all of it down.
+        // Postgres looks up the states of transactions where it cannot bear an error:
+        // `COMMIT PREPARED` would bring all of it down.
         if matches!(question, Question::Pages { file, .. } if file.as_slru().is_some()) {
             return pending().await;
         }
@@ -132,7 +157,8 @@ impl PageClient {
         let mut is_separate = false;
         let mut was_expired = false;
         loop {
-            let connection = &self.connections[self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()];
+            let connection = &self.connections
+                [self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()];
             let term = self.pageserver.term();
             let answer = tokio::select! {
                 biased;
@@ -145,11 +171,13 @@ impl PageClient {
                 // The connection broke.
                 None => {}
                 Some(Answer::Refused { reason, message, was_merged }) => match reason {
-                    // The successor is this compute itself, after the quorum's members have changed.
+                    // The successor is this compute itself, after the quorum's members have
+                    // changed.
                     Reason::Fenced if self.pageserver.term() > term => continue,
                     Reason::Fenced => return Err(PageClientError::Fenced(message)),
                     Reason::Busy => self.pageserver.set_last_error(message),
-                    // The commit LSN moves on. If a fresh one is too old as well, history has gone on without this compute.
+                    // The commit LSN moves on. If a fresh one is too old as well, history has gone
+                    // on without this compute.
                     Reason::Expired if was_expired => return Err(PageClientError::Fenced(message)),
                     Reason::Expired => was_expired = true,
                     // Another question in the same request may be at fault.
@@ -158,7 +186,11 @@ impl PageClient {
                         continue;
                     }
                     Reason::NotFound | Reason::Unreadable | Reason::Invalid => {
-                        return Err(PageClientError::Refused { question: question.to_string(), reason, message });
+                        return Err(PageClientError::Refused {
+                            question: question.to_string(),
+                            reason,
+                            message,
+                        });
                     }
                 },
                 Some(answer) => return Ok(answer),
@@ -174,13 +206,21 @@ fn invalid(question: &Question, message: String) -> PageClientError {
 
 #[async_trait]
 impl PageSource for PageClient {
-    async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber], not_modified_since: Lsn) -> Result<Bytes, PageClientError> {
+    async fn get_pages(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        not_modified_since: Lsn,
+    ) -> Result<Bytes, PageClientError> {
         if blocks.is_empty() {
             return Ok(Bytes::new());
         }
         let question = Question::Pages { file, blocks: blocks.to_vec(), not_modified_since };
         if blocks.len() > BLOCKS_PER_REQUEST_MAX {
-            return Err(invalid(&question, format!("{} pages are too many for one request", blocks.len())));
+            return Err(invalid(
+                &question,
+                format!("{} pages are too many for one request", blocks.len()),
+            ));
         }
         match self.ask(question).await? {
             Answer::Pages(pages) => Ok(pages),

@@ -1,8 +1,10 @@
 //! The settings of Postgres that Varve has to handle, and how it handles each.
 //!
-//! A setting is listed if it changes what is stored, what a start resets, what a stop waits for, or whether Varve can supervise Postgres.
-//! Every run of Postgres is made from [`PARAMETERS`]: a primary, a replica, a trial start and single-user mode (hazard H-P40). All other
-//! settings are the user's alone. A test compares both groups with `pg_settings`, so a new major's settings have to be classified.
+//! A setting is listed if it changes what is stored, what a start resets, what a stop waits for, or
+//! whether Varve can supervise Postgres. Every run of Postgres is made from [`PARAMETERS`]: a
+//! primary, a replica, a trial start and single-user mode (hazard H-P40). All other settings are
+//! the user's alone. A test compares both groups with `pg_settings`, so a new major's settings have
+//! to be classified.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -19,8 +21,9 @@ pub type Settings = BTreeMap<String, String>;
 /// Most backends of any kind (`MAX_BACKENDS`, postmaster/postmaster.h).
 pub const BACKENDS_MAX: u32 = 0x3_ffff;
 
-/// Walsenders that are added to what the user asks for: one for the proposer, one for its successor after a lost connection while Postgres
-/// still holds on to the first, one to look around. No walsender is reserved for superusers, and without one every commit waits for ever.
+/// Walsenders that are added to what the user asks for: one for the proposer, one for its successor
+/// after a lost connection while Postgres still holds on to the first, one to look around. No
+/// walsender is reserved for superusers, and without one every commit waits for ever.
 const OWN_WAL_SENDERS: u32 = 3;
 
 /// One setting of Postgres, in the majors that have it. An unknown name would stop the others.
@@ -42,7 +45,8 @@ pub enum Handling {
     OfInstance(fn(&Instance) -> String),
     /// Stored state depends on the value, so every run has the user's.
     Stored,
-    /// The size of a table in shared memory. Every run has the user's value, or more if the cluster would not fit.
+    /// The size of a table in shared memory. Every run has the user's value, or more if the cluster
+    /// would not fit.
     Room {
         /// Postgres's default.
         default: u32,
@@ -53,11 +57,13 @@ pub enum Handling {
     },
     /// The user's value counts for the user's sessions. Varve's own sessions have this one.
     OwnSessions(&'static str),
-    /// A replica does not take it over from its primary: it would follow another server, stop half-way, or be promoted.
+    /// A replica does not take it over from its primary: it would follow another server, stop
+    /// half-way, or be promoted.
     PrimaryOnly,
 }
 
-/// What tells this Postgres from others: where it is, where it listens, and whose acknowledgement its commits wait for.
+/// What tells this Postgres from others: where it is, where it listens, and whose acknowledgement
+/// its commits wait for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
     /// Its major.
@@ -70,11 +76,13 @@ pub struct Instance {
     pub port: u16,
     /// Directory of the socket: relative to PGDATA, since a socket's path must be short.
     pub socket_directory: String,
-    /// Name of the only synchronous standby, the proposer. It is random for each start, so that nobody else can have it.
+    /// Name of the only synchronous standby, the proposer. It is random for each start, so that
+    /// nobody else can have it.
     pub standby_name: String,
 }
 
-/// What Postgres must have room for. With less it would refuse to start (hazard H-P5), and a standby's recovery would stand still.
+/// What Postgres must have room for. With less it would refuse to start (hazard H-P5), and a
+/// standby's recovery would stand still.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Requirements {
     /// Prepared transactions that the cluster has.
@@ -111,7 +119,11 @@ const fn entry(name: &'static str, majors: RangeInclusive<Major>, handling: Hand
 pub const PARAMETERS: &[Parameter] = &[
     // The quorum makes commits durable. The local disk may lose everything.
     entry("fsync", ALL, Fixed("off")),
-    entry("synchronous_standby_names", ALL, OfInstance(|instance| format!("\"{}\"", instance.standby_name))),
+    entry(
+        "synchronous_standby_names",
+        ALL,
+        OfInstance(|instance| format!("\"{}\"", instance.standby_name)),
+    ),
     entry("restart_after_crash", ALL, Fixed("off")),
     entry("wal_init_zero", ALL, Fixed("off")),
     entry("wal_recycle", ALL, Fixed("off")),
@@ -119,10 +131,12 @@ pub const PARAMETERS: &[Parameter] = &[
     // Safekeepers archive WAL. A stop would also wait for the archiver.
     entry("archive_mode", ALL, Fixed("off")),
     entry("summarize_wal", V17..=V19, Fixed("off")),
-    // If the proposer's slot were invalidated, the quorum would never get some WAL. The supervisor watches the disk instead.
+    // If the proposer's slot were invalidated, the quorum would never get some WAL. The supervisor
+    // watches the disk instead.
     entry("max_slot_wal_keep_size", ALL, Fixed("-1")),
     entry("idle_replication_slot_timeout", V18..=V19, Fixed("0")),
-    // Logical slots made with `failover` send nothing that the quorum does not have (hazard H-P17). This is the proposer's slot.
+    // Logical slots made with `failover` send nothing that the quorum does not have (hazard H-P17).
+    // This is the proposer's slot.
     entry("synchronized_standby_slots", V17..=V19, Fixed("varve")),
     // A stop waits for every walsender, also for one whose receiver is gone.
     entry("wal_sender_timeout", ALL, Fixed("60s")),
@@ -133,9 +147,21 @@ pub const PARAMETERS: &[Parameter] = &[
     entry("unix_socket_directories", ALL, OfInstance(|instance| instance.socket_directory.clone())),
     entry("unix_socket_group", ALL, Fixed("")),
     entry("unix_socket_permissions", ALL, Fixed("0700")),
-    entry("data_directory", ALL, OfInstance(|instance| instance.data_directory.display().to_string())),
-    entry("hba_file", ALL, OfInstance(|instance| instance.data_directory.join("pg_hba.conf").display().to_string())),
-    entry("ident_file", ALL, OfInstance(|instance| instance.data_directory.join("pg_ident.conf").display().to_string())),
+    entry(
+        "data_directory",
+        ALL,
+        OfInstance(|instance| instance.data_directory.display().to_string()),
+    ),
+    entry(
+        "hba_file",
+        ALL,
+        OfInstance(|instance| instance.data_directory.join("pg_hba.conf").display().to_string()),
+    ),
+    entry(
+        "ident_file",
+        ALL,
+        OfInstance(|instance| instance.data_directory.join("pg_ident.conf").display().to_string()),
+    ),
     entry("pre_auth_delay", ALL, Fixed("0")),
     entry("post_auth_delay", ALL, Fixed("0")),
     //
@@ -150,19 +176,47 @@ pub const PARAMETERS: &[Parameter] = &[
     // To build an index of an extension, Postgres must find its library.
     entry("dynamic_library_path", ALL, Stored),
     //
-    // A start restores prepared transactions, slots and origins into these. Postgres also writes the first five into the WAL, and a
-    // standby stops when it reads a larger number than its own.
-    entry("max_connections", ALL, Room { default: 100, own: 0, needed: |run| count(run.has.primary.max_connections) }),
-    entry("max_worker_processes", ALL, Room { default: 8, own: 0, needed: |run| count(run.has.primary.max_worker_processes) }),
+    // A start restores prepared transactions, slots and origins into these. Postgres also writes
+    // the first five into the WAL, and a standby stops when it reads a larger number than its own.
+    entry(
+        "max_connections",
+        ALL,
+        Room { default: 100, own: 0, needed: |run| count(run.has.primary.max_connections) },
+    ),
+    entry(
+        "max_worker_processes",
+        ALL,
+        Room { default: 8, own: 0, needed: |run| count(run.has.primary.max_worker_processes) },
+    ),
     entry("max_wal_senders", ALL, Room { default: 10, own: OWN_WAL_SENDERS, needed: wal_senders }),
-    entry("max_prepared_transactions", ALL, Room { default: 0, own: 0, needed: prepared_transactions }),
+    entry(
+        "max_prepared_transactions",
+        ALL,
+        Room { default: 0, own: 0, needed: prepared_transactions },
+    ),
     entry("max_locks_per_transaction", V15..=V18, Room { default: 64, own: 0, needed: locks }),
     entry("max_locks_per_transaction", V19..=V19, Room { default: 128, own: 0, needed: locks }),
-    entry("max_pred_locks_per_transaction", ALL, Room { default: 64, own: 0, needed: predicate_locks }),
+    entry(
+        "max_pred_locks_per_transaction",
+        ALL,
+        Room { default: 64, own: 0, needed: predicate_locks },
+    ),
     // The proposer has a slot of its own. Up to 17, this setting also limits origins.
-    entry("max_replication_slots", V15..=V17, Room { default: 10, own: 1, needed: |run| run.has.slots.max(run.has.origins) }),
-    entry("max_replication_slots", V18..=V19, Room { default: 10, own: 1, needed: |run| run.has.slots }),
-    entry("max_active_replication_origins", V18..=V19, Room { default: 10, own: 0, needed: |run| run.has.origins }),
+    entry(
+        "max_replication_slots",
+        V15..=V17,
+        Room { default: 10, own: 1, needed: |run| run.has.slots.max(run.has.origins) },
+    ),
+    entry(
+        "max_replication_slots",
+        V18..=V19,
+        Room { default: 10, own: 1, needed: |run| run.has.slots },
+    ),
+    entry(
+        "max_active_replication_origins",
+        V18..=V19,
+        Room { default: 10, own: 0, needed: |run| run.has.origins },
+    ),
     //
     // A stop must wait until the quorum has the last WAL (hazard H-P42).
     entry("wal_sender_shutdown_timeout", V19..=V19, OwnSessions("-1")),
@@ -206,7 +260,8 @@ pub fn is_for_every_run(name: &str, major: Major) -> bool {
     matches!(handling(name, major), Some(Stored | Room { .. }))
 }
 
-/// The `options` of Varve's own connections. They outrank what `ALTER SYSTEM`, `ALTER DATABASE` and `ALTER ROLE` say.
+/// The `options` of Varve's own connections. They outrank what `ALTER SYSTEM`, `ALTER DATABASE` and
+/// `ALTER ROLE` say.
 pub fn session_options(major: Major) -> String {
     let options = of(major).filter_map(|parameter| match parameter.handling {
         OwnSessions(value) => Some(format!("-c {}={value}", parameter.name)),
@@ -215,8 +270,9 @@ pub fn session_options(major: Major) -> String {
     options.collect::<Vec<_>>().join(" ")
 }
 
-/// The settings whose default would destroy stored state, each with the value that the cluster ran with last. That value counts when the
-/// user's cannot be used: a misspelt `track_commit_timestamp` must not delete commit timestamps, nor a misspelt `wal_level` the slots.
+/// The settings whose default would destroy stored state, each with the value that the cluster ran
+/// with last. That value counts when the user's cannot be used: a misspelt `track_commit_timestamp`
+/// must not delete commit timestamps, nor a misspelt `wal_level` the slots.
 pub fn last_values(last: &control::Settings) -> Settings {
     const WAL_LEVEL_LOGICAL: i32 = 2;
 
@@ -243,25 +299,31 @@ fn prepared_transactions(run: &Run<'_>) -> u32 {
 }
 
 fn locks(run: &Run<'_>) -> u32 {
-    per_transaction(run, run.has.prepared_locks).max(count(run.has.primary.max_locks_per_transaction))
+    per_transaction(run, run.has.prepared_locks)
+        .max(count(run.has.primary.max_locks_per_transaction))
 }
 
 fn predicate_locks(run: &Run<'_>) -> u32 {
     per_transaction(run, run.has.prepared_predicate_locks)
 }
 
-/// The setting with which a lock table holds `locks`. Postgres multiplies it by the number of all processes and prepared transactions.
-/// Background processes are not counted here, so their share stays free for the session that ends the prepared transactions.
+/// The setting with which a lock table holds `locks`. Postgres multiplies it by the number of all
+/// processes and prepared transactions. Background processes are not counted here, so their share
+/// stays free for the session that ends the prepared transactions.
 fn per_transaction(run: &Run<'_>, locks: u32) -> u32 {
-    let connections = run.user.get("max_connections").and_then(|value| parse_count(value)).unwrap_or(100);
+    let connections =
+        run.user.get("max_connections").and_then(|value| parse_count(value)).unwrap_or(100);
     locks.div_ceil(connections.saturating_add(run.has.prepared_transactions).max(1))
 }
 
-/// A number as Postgres reads it (`parse_int`, utils/misc/guc.c): octal, hexadecimal and fractions work, and fractions are rounded.
+/// A number as Postgres reads it (`parse_int`, utils/misc/guc.c): octal, hexadecimal and fractions
+/// work, and fractions are rounded.
 pub fn parse_count(text: &str) -> Option<u32> {
     let text = text.trim();
     let hexadecimal = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X"));
-    let octal = text.strip_prefix('0').filter(|rest| !rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_digit()));
+    let octal = text
+        .strip_prefix('0')
+        .filter(|rest| !rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_digit()));
     let number = match (hexadecimal, octal) {
         (Some(digits), _) => f64::from(u32::from_str_radix(digits, 16).ok()?),
         (_, Some(digits)) => f64::from(u32::from_str_radix(digits, 8).ok()?),

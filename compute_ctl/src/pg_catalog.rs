@@ -1,9 +1,11 @@
-//! Reads Postgres's system catalogs without Postgres, page by page, for the little that must be known before it starts.
+//! Reads Postgres's system catalogs without Postgres, page by page, for the little that must be
+//! known before it starts.
 //!
-//! Nothing here knows which transactions committed, so every version of a row counts that is still there: answers may name too much, never
-//! too little.
+//! Nothing here knows which transactions committed, so every version of a row counts that is still
+//! there: answers may name too much, never too little.
 //!
-//! Pure. Layouts are Postgres's (`FormData_pg_class`, `FormData_pg_database`, `HeapTupleHeaderData`).
+//! Pure. Layouts are Postgres's (`FormData_pg_class`, `FormData_pg_database`,
+//! `HeapTupleHeaderData`).
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,8 @@ pub const PG_CLASS: Oid = 1259;
 pub const PG_DATABASE: Oid = 1262;
 /// Oid of `pg_subscription`.
 pub const PG_SUBSCRIPTION: Oid = 6100;
-/// Hints in a tuple's `t_infomask` that its writer has ended: `HEAP_XMIN_COMMITTED` and `HEAP_XMIN_INVALID`. A frozen tuple has both.
+/// Hints in a tuple's `t_infomask` that its writer has ended: `HEAP_XMIN_COMMITTED` and
+/// `HEAP_XMIN_INVALID`. A frozen tuple has both.
 const WRITER_HAS_ENDED: u16 = 0x0300;
 /// Bytes of a name.
 const NAME_LEN: usize = 64;
@@ -33,19 +36,27 @@ struct Row<'a> {
 
 /// All rows on a page.
 ///
-/// A line pointer is `offset (15 bits) | flags (2), 1 if there is a tuple | length (15)`. A tuple begins with its writer. It has the place
-/// of its next version at byte 12, hints at byte 20, and at byte 22 the length of its header.
+/// A line pointer is `offset (15 bits) | flags (2), 1 if there is a tuple | length (15)`. A tuple
+/// begins with its writer. It has the place of its next version at byte 12, hints at byte 20, and
+/// at byte 22 the length of its header.
 fn rows(content: &Page, block: BlockNumber) -> impl Iterator<Item = Row<'_>> {
     (0..page::item_count(content)).filter_map(move |index| {
         let pointer = page::HEADER_SIZE + 4 * index;
         let item = page::u32_at(content, content.len().min(pointer + 4) - 4);
-        let (offset, flags, len) = ((item & 0x7FFF) as usize, item >> 15 & 3, (item >> 17) as usize);
-        let tuple = content.get(offset..offset + len).filter(|tuple| flags == 1 && tuple.len() > 23)?;
+        let (offset, flags, len) =
+            ((item & 0x7FFF) as usize, item >> 15 & 3, (item >> 17) as usize);
+        let tuple =
+            content.get(offset..offset + len).filter(|tuple| flags == 1 && tuple.len() > 23)?;
         let u16_at = |at: usize| u16::from_le_bytes([tuple[at], tuple[at + 1]]);
         let next_block = u32::from(u16_at(12)) << 16 | u32::from(u16_at(14));
         let next_item = usize::from(u16_at(16));
-        let undecided_writer = if u16_at(20) & WRITER_HAS_ENDED == 0 { u32_at(tuple, 0) } else { None };
-        Some(Row { fields: tuple.get(usize::from(tuple[22])..)?, is_last: (next_block, next_item) == (block, index + 1), undecided_writer })
+        let undecided_writer =
+            if u16_at(20) & WRITER_HAS_ENDED == 0 { u32_at(tuple, 0) } else { None };
+        Some(Row {
+            fields: tuple.get(usize::from(tuple[22])..)?,
+            is_last: (next_block, next_item) == (block, index + 1),
+            undecided_writer,
+        })
     })
 }
 
@@ -60,11 +71,18 @@ pub fn undecided_writers(content: &Page) -> impl Iterator<Item = Xid> {
 }
 
 /// Whether a page of `pg_class` has an index on an unlogged table that is in one of `files`.
-pub fn has_unlogged_index(major: Major, content: &Page, block: BlockNumber, files: &BTreeSet<Oid>) -> bool {
+pub fn has_unlogged_index(
+    major: Major,
+    content: &Page,
+    block: BlockNumber,
+    files: &BTreeSet<Oid>,
+) -> bool {
     // 88 relfilenode | .. | relpersistence | relkind
     let at = Layout::of(major).relpersistence_at;
-    let is_one =
-        |row: Row<'_>| row.fields.get(at..at + 2) == Some(b"ui") && u32_at(row.fields, 88).is_some_and(|file| files.contains(&file));
+    let is_one = |row: Row<'_>| {
+        row.fields.get(at..at + 2) == Some(b"ui")
+            && u32_at(row.fields, 88).is_some_and(|file| files.contains(&file))
+    };
     rows(content, block).any(is_one)
 }
 
@@ -75,7 +93,8 @@ pub struct Database {
     pub oid: Oid,
     /// The name.
     pub name: String,
-    /// The row with this name was not changed since. If that transaction committed, this is the name today.
+    /// The row with this name was not changed since. If that transaction committed, this is the
+    /// name today.
     pub is_last: bool,
 }
 
@@ -84,7 +103,11 @@ pub fn databases(content: &Page, block: BlockNumber) -> Vec<Database> {
     let database = |row: Row<'_>| {
         // 0 oid | 4 datname
         let name = row.fields.get(4..4 + NAME_LEN)?.split(|byte| *byte == 0).next()?;
-        Some(Database { oid: u32_at(row.fields, 0)?, name: String::from_utf8(name.to_vec()).ok()?, is_last: row.is_last })
+        Some(Database {
+            oid: u32_at(row.fields, 0)?,
+            name: String::from_utf8(name.to_vec()).ok()?,
+            is_last: row.is_last,
+        })
     };
     rows(content, block).filter_map(database).collect()
 }
@@ -138,8 +161,9 @@ mod tests {
     #[test]
     fn any_bytes_are_harmless() {
         for seed in 0..200_u32 {
-            let content: Box<Page> =
-                Box::new(std::array::from_fn(|at| (seed.wrapping_mul(2_654_435_761).wrapping_add(at as u32 * 40_503) >> 13) as u8));
+            let content: Box<Page> = Box::new(std::array::from_fn(|at| {
+                (seed.wrapping_mul(2_654_435_761).wrapping_add(at as u32 * 40_503) >> 13) as u8
+            }));
             databases(&content, 0);
         }
     }

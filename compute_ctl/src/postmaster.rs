@@ -1,15 +1,20 @@
-//! One postmaster and everything that it starts: started, signalled and, if need be, killed as a whole.
+//! One postmaster and everything that it starts: started, signalled and, if need be, killed as a
+//! whole.
 //!
 //! # After a crash
-//! When this process dies, however suddenly, the kernel sends the postmaster SIGQUIT, which ends all backends at once. A stopped postmaster
-//! is continued for that: it has a process group of its own, and the kernel sends SIGCONT to a stopped group that loses its parent. What
-//! still lives then, because the postmaster was killed too or a program left it, is ended by [`kill_left_over`].
+//! When this process dies, however suddenly, the kernel sends the postmaster SIGQUIT, which ends
+//! all backends at once. A stopped postmaster is continued for that: it has a process group of its
+//! own, and the kernel sends SIGCONT to a stopped group that loses its parent. What still lives
+//! then, because the postmaster was killed too or a program left it, is ended by
+//! [`kill_left_over`].
 //!
 //! # The mark
-//! Every process that comes from Postgres inherits a mark, by which it is found when its parent is gone. The mark is a number in the limit
-//! on file locks (`RLIMIT_LOCKS`), which Linux does not enforce. The environment would not do: it reads as empty while a process is in
-//! `exec`, backends overwrite theirs with their title, and programs may clear it. It serves only as a second mark, for systems that have
-//! set that limit too low to hold the number. A program that sheds both on purpose is not found: only a container would stop it.
+//! Every process that comes from Postgres inherits a mark, by which it is found when its parent is
+//! gone. The mark is a number in the limit on file locks (`RLIMIT_LOCKS`), which Linux does not
+//! enforce. The environment would not do: it reads as empty while a process is in `exec`, backends
+//! overwrite theirs with their title, and programs may clear it. It serves only as a second mark,
+//! for systems that have set that limit too low to hold the number. A program that sheds both on
+//! purpose is not found: only a container would stop it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,11 +29,13 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use rustix::process::{
-    Pid, PidfdFlags, Resource, Rlimit, Signal, getpid, getppid, pidfd_open, pidfd_send_signal, set_parent_process_death_signal, setrlimit,
+    Pid, PidfdFlags, Resource, Rlimit, Signal, getpid, getppid, pidfd_open, pidfd_send_signal,
+    set_parent_process_death_signal, setrlimit,
 };
 use tokio::sync::{oneshot, watch};
 
-/// Environment variable that is the second mark. Its value is the path of that compute's file about the postmaster.
+/// Environment variable that is the second mark. Its value is the path of that compute's file about
+/// the postmaster.
 const MARK: &str = "VARVE_POSTMASTER";
 /// How long killed processes may take to be gone. One that waits for a disk cannot die earlier.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,8 +54,9 @@ pub struct Postmaster {
 impl Postmaster {
     /// Starts `command`, and writes to `pid_file` which process it became.
     ///
-    /// This takes a thread that lives as long as the postmaster. The kernel tells a child of its parent's death when the *thread* ends that
-    /// made the child, and a runtime's threads come and go.
+    /// This takes a thread that lives as long as the postmaster. The kernel tells a child of its
+    /// parent's death when the *thread* ends that made the child, and a runtime's threads come and
+    /// go.
     pub async fn start(mut command: Command, pid_file: &Path) -> io::Result<Postmaster> {
         mark(&mut command, pid_file);
         let (started, starting) = oneshot::channel();
@@ -66,7 +74,8 @@ impl Postmaster {
                 Err(error) => drop(started.send(Err(error))),
                 Ok((mut child, pid, process)) => {
                     drop(started.send(Ok((pid, process))));
-                    // This fails only if there is no such child, which cannot be: nobody else waits for it.
+                    // This fails only if there is no such child, which cannot be: nobody else waits
+                    // for it.
                     ended.send_replace(child.wait().ok());
                 }
             }
@@ -125,8 +134,9 @@ impl Drop for Postmaster {
     }
 }
 
-/// Ties `command` to this process: it gets SIGQUIT when the thread that spawns it ends, and [`kill_left_over`] finds it with all that it
-/// starts. Call this after the change of user has been set up, which would clear the signal.
+/// Ties `command` to this process: it gets SIGQUIT when the thread that spawns it ends, and
+/// [`kill_left_over`] finds it with all that it starts. Call this after the change of user has been
+/// set up, which would clear the signal.
 pub fn mark(command: &mut Command, pid_file: &Path) {
     let (parent, number) = (getpid(), Some(mark_number(pid_file)));
     command.env(MARK, pid_file).process_group(0);
@@ -135,20 +145,26 @@ pub fn mark(command: &mut Command, pid_file: &Path) {
         let _ = setrlimit(Resource::Locks, Rlimit { current: number, maximum: number });
         set_parent_process_death_signal(Some(Signal::QUIT))?;
         // A parent that has died since the fork sends no signal any more.
-        if getppid() == Some(parent) { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ESRCH)) }
+        if getppid() == Some(parent) {
+            Ok(())
+        } else {
+            Err(io::Error::from_raw_os_error(libc::ESRCH))
+        }
     };
     // SAFETY: system calls alone, which touch nothing of the parent's.
     unsafe { command.pre_exec(tie) };
 }
 
-/// The mark of the compute with this file: far above any limit that a person would set, and below "unlimited".
+/// The mark of the compute with this file: far above any limit that a person would set, and below
+/// "unlimited".
 fn mark_number(pid_file: &Path) -> u64 {
     let mut hasher = DefaultHasher::new();
     pid_file.hash(&mut hasher);
     hasher.finish() >> 2 | 1 << 62
 }
 
-/// Kills what an earlier compute left alive, if anything: `pid_file` is the one given to [`Postmaster::start`].
+/// Kills what an earlier compute left alive, if anything: `pid_file` is the one given to
+/// [`Postmaster::start`].
 pub fn kill_left_over(pid_file: &Path) -> io::Result<()> {
     let killed = kill_postmaster(pid_file);
     kill_strays(pid_file);
@@ -168,13 +184,15 @@ fn kill_postmaster(pid_file: &Path) -> io::Result<()> {
         kill_tree(pid, &process);
     }
     match start_time(pid) {
-        Some(time) if time == started => Err(io::Error::other(format!("process {pid} of an earlier compute does not die"))),
+        Some(time) if time == started => {
+            Err(io::Error::other(format!("process {pid} of an earlier compute does not die")))
+        }
         _ => Ok(()),
     }
 }
 
-/// Ends a postmaster that was started without [`Postmaster`], with everything below it. It is asked to end first, since a killed one does
-/// not give its System V memory back.
+/// Ends a postmaster that was started without [`Postmaster`], with everything below it. It is asked
+/// to end first, since a killed one does not give its System V memory back.
 pub fn end_child(child: &mut Child) -> io::Result<()> {
     let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
     let process = open_process(pid)?;
@@ -203,11 +221,13 @@ fn send_signal(process: &OwnedFd, signal: Signal) {
 
 /// Kills a postmaster and all processes below it.
 ///
-/// Backends are in sessions of their own, so no signal reaches all of them at once. They are looked for first, while their parent still
-/// shows them. One that is forked in between is left to [`kill_strays`]: freezing the postmaster with SIGSTOP would prevent that, but
-/// could leave it stopped for ever if this process died next.
+/// Backends are in sessions of their own, so no signal reaches all of them at once. They are looked
+/// for first, while their parent still shows them. One that is forked in between is left to
+/// [`kill_strays`]: freezing the postmaster with SIGSTOP would prevent that, but could leave it
+/// stopped for ever if this process died next.
 fn kill_tree(pid: i32, postmaster: &OwnedFd) {
-    let children: Vec<OwnedFd> = descendants(pid).into_iter().filter_map(|child| open_process(child).ok()).collect();
+    let children: Vec<OwnedFd> =
+        descendants(pid).into_iter().filter_map(|child| open_process(child).ok()).collect();
     let all = || std::iter::once(postmaster).chain(&children);
     all().for_each(|process| send_signal(process, Signal::KILL));
 
@@ -228,17 +248,20 @@ fn kill_strays(pid_file: &Path) {
     let mut seen = BTreeSet::new();
     let mut killed = Vec::new();
 
-    // A marked process may fork after the list was read, and end before it is looked at. So the list is read again until all that is new
-    // in it is known to be somebody else's.
+    // A marked process may fork after the list was read, and end before it is looked at. So the
+    // list is read again until all that is new in it is known to be somebody else's.
     let mut may_have_missed = true;
     while may_have_missed && Instant::now() < deadline {
         may_have_missed = false;
         for pid in pids().filter(|pid| seen.insert(*pid)) {
-            // Opened before the mark is looked at, so that the signal cannot go to another process that has got the same number.
+            // Opened before the mark is looked at, so that the signal cannot go to another process
+            // that has got the same number.
             let process = open_process(pid);
             match (process, has_mark(pid, pid_file)) {
                 (_, Some(false)) => continue,
-                (Ok(process), Some(true)) if pidfd_send_signal(&process, Signal::KILL).is_ok() => killed.push(process),
+                (Ok(process), Some(true)) if pidfd_send_signal(&process, Signal::KILL).is_ok() => {
+                    killed.push(process)
+                }
                 _ => {}
             }
             may_have_missed = true;
@@ -257,7 +280,9 @@ fn has_mark(pid: i32, pid_file: &Path) -> Option<bool> {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Some(false),
         read => read.ok()?,
     };
-    let hard_limit = limits.lines().find_map(|line| line.strip_prefix("Max file locks")?.split_whitespace().nth(1))?;
+    let hard_limit = limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max file locks")?.split_whitespace().nth(1))?;
     if hard_limit.parse() == Ok(mark_number(pid_file)) {
         return Some(true);
     }
@@ -267,7 +292,8 @@ fn has_mark(pid: i32, pid_file: &Path) -> Option<bool> {
     Some(environment.split(|byte| *byte == 0).any(|other| other == variable))
 }
 
-/// Whether the process or thread `pid` is this process, or comes from it. If that cannot be found out, the answer is yes.
+/// Whether the process or thread `pid` is this process, or comes from it. If that cannot be found
+/// out, the answer is yes.
 pub fn is_ours(pid: u32) -> bool {
     /// No chain of parents is so long, unless numbers are reused while it is read.
     const DEPTH_MAX: usize = 1000;
@@ -277,7 +303,8 @@ pub fn is_ours(pid: u32) -> bool {
     }
     let (own, mut pid) = (getpid().as_raw_nonzero().get(), pid as i32);
     for _ in 0..DEPTH_MAX {
-        // 0 stands for the parent of the first process, and for processes outside of this container.
+        // 0 stands for the parent of the first process, and for processes outside of this
+        // container.
         if pid == 0 {
             return false;
         }
@@ -290,7 +317,11 @@ pub fn is_ours(pid: u32) -> bool {
 }
 
 fn pids() -> impl Iterator<Item = i32> {
-    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
+    fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
 }
 
 struct ProcStat {
@@ -300,25 +331,35 @@ struct ProcStat {
     start_time: String,
 }
 
-/// `/proc/PID/stat`: the name in parentheses may hold anything, so fields are counted from the last parenthesis.
+/// `/proc/PID/stat`: the name in parentheses may hold anything, so fields are counted from the last
+/// parenthesis.
 fn proc_stat(pid: i32) -> Option<ProcStat> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
     let is_dead = matches!(*fields.first()?, "Z" | "X");
-    Some(ProcStat { is_dead, parent: fields.get(1)?.parse().ok()?, start_time: (*fields.get(19)?).into() })
+    Some(ProcStat {
+        is_dead,
+        parent: fields.get(1)?.parse().ok()?,
+        start_time: (*fields.get(19)?).into(),
+    })
 }
 
-/// When a process started, in the kernel's ticks: together with its number it names one process for good.
+/// When a process started, in the kernel's ticks: together with its number it names one process for
+/// good.
 fn start_time(pid: i32) -> Option<String> {
     proc_stat(pid).filter(|stat| !stat.is_dead).map(|stat| stat.start_time)
 }
 
 /// Processes below `root` that are not dead yet.
 fn descendants(root: i32) -> Vec<i32> {
-    let alive: BTreeMap<i32, i32> =
-        pids().filter_map(|pid| proc_stat(pid).filter(|stat| !stat.is_dead).map(|stat| (pid, stat.parent))).collect();
+    let alive: BTreeMap<i32, i32> = pids()
+        .filter_map(|pid| {
+            proc_stat(pid).filter(|stat| !stat.is_dead).map(|stat| (pid, stat.parent))
+        })
+        .collect();
     let is_below = |mut pid: i32| {
-        // Bounded by the number of processes: a loop could only come from numbers reused while we read.
+        // Bounded by the number of processes: a loop could only come from numbers reused while we
+        // read.
         for _ in 0..alive.len() {
             match alive.get(&pid) {
                 Some(parent) if *parent == root => return true,
@@ -351,7 +392,8 @@ mod tests {
         let deadline = Instant::now() + KILL_TIMEOUT;
         loop {
             if let [child] = descendants(postgres.pid)[..]
-                && fs::read_to_string(format!("/proc/{child}/comm")).is_ok_and(|name| name.trim() == "sleep")
+                && fs::read_to_string(format!("/proc/{child}/comm"))
+                    .is_ok_and(|name| name.trim() == "sleep")
             {
                 return (postgres, child);
             }
@@ -423,7 +465,10 @@ mod tests {
         let other_file = dir.path().join("other");
         fs::write(&other_file, format!("{} 1", postgres.pid)).unwrap();
         kill_left_over(&other_file).unwrap();
-        assert!(!postgres.is_over() && start_time(child).is_some(), "another process with the same number is left alone");
+        assert!(
+            !postgres.is_over() && start_time(child).is_some(),
+            "another process with the same number is left alone"
+        );
         fs::copy(&pid_file, &other_file).unwrap();
         kill_left_over(&other_file).unwrap();
         wait_gone(child);

@@ -1,4 +1,5 @@
-//! How the program `postgres` is run: as which user, with which environment, and with what it can see of this machine.
+//! How the program `postgres` is run: as which user, with which environment, and with what it can
+//! see of this machine.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,13 +13,18 @@ use crate::{postgres_log, postmaster};
 /// `postgres`, run by `owner`, with nothing of this process's environment.
 pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
     let mut command = Command::new(config.postgres_dir.join("bin/postgres"));
-    command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").env("LC_ALL", "C").current_dir("/");
+    command
+        .env_clear()
+        .env("PATH", "/usr/local/bin:/usr/bin:/bin")
+        .env("LC_ALL", "C")
+        .current_dir("/");
     owner.apply_to(&mut command);
     if !owner.is_other_user {
         name_user(&mut command);
     }
     if !owner.is_other_user && !config.hidden.is_empty() {
-        // `can_hide` has tried it. If it fails now, Postgres does not start: one that sees the cluster's keys would be no way out.
+        // `can_hide` has tried it. If it fails now, Postgres does not start: one that sees the
+        // cluster's keys would be no way out.
         sandbox(config)?.confine(&mut command);
     }
     if let Ok(root) = config.local_dir.canonicalize() {
@@ -27,8 +33,14 @@ pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
     Ok(command)
 }
 
-/// The postmaster of `data`, with `settings` (`name=value`) on its command line. Its log goes where this process's log goes.
-pub fn postmaster(config: &Config, owner: Owner, data: &Path, settings: &[String]) -> io::Result<Command> {
+/// The postmaster of `data`, with `settings` (`name=value`) on its command line. Its log goes where
+/// this process's log goes.
+pub fn postmaster(
+    config: &Config,
+    owner: Owner,
+    data: &Path,
+    settings: &[String],
+) -> io::Result<Command> {
     let mut command = postgres(config, owner)?;
     command.arg("-D").arg(data).stdin(Stdio::null());
     add_settings(&mut command, settings);
@@ -36,7 +48,12 @@ pub fn postmaster(config: &Config, owner: Owner, data: &Path, settings: &[String
 }
 
 /// `postgres --single` for `data`, with `settings`. The name of a database is still to be added.
-pub fn single_user(config: &Config, owner: Owner, data: &Path, settings: &[String]) -> io::Result<Command> {
+pub fn single_user(
+    config: &Config,
+    owner: Owner,
+    data: &Path,
+    settings: &[String],
+) -> io::Result<Command> {
     let mut command = postgres(config, owner)?;
     command.args(["--single", "-D"]).arg(data);
     add_settings(&mut command, settings);
@@ -49,8 +66,9 @@ fn add_settings(command: &mut Command, settings: &[String]) {
     }
 }
 
-/// Postgres asks for the name of the user that it runs as. Containers that run as any number have none, and `nss_wrapper` is the usual way
-/// to give one: what this process's environment says of that goes on to `command`.
+/// Postgres asks for the name of the user that it runs as. Containers that run as any number have
+/// none, and `nss_wrapper` is the usual way to give one: what this process's environment says of
+/// that goes on to `command`.
 pub fn name_user(command: &mut Command) {
     for name in ["LD_PRELOAD", "NSS_WRAPPER_PASSWD", "NSS_WRAPPER_GROUP"] {
         if let Some(value) = std::env::var_os(name) {
@@ -67,25 +85,32 @@ fn sandbox(config: &Config) -> io::Result<Sandbox> {
     Sandbox::new(&[&config.local_dir, &logs], &config.hidden)
 }
 
-/// Which directories can be hidden from a Postgres that runs as this process's user: all that the configuration names, or none.
+/// Which directories can be hidden from a Postgres that runs as this process's user: all that the
+/// configuration names, or none.
 pub fn can_hide(config: &Config) -> Vec<PathBuf> {
-    match sandbox(config).map_err(|error| error.to_string()).and_then(|sandbox| sandbox.try_run(version(&config.postgres_dir))) {
+    match sandbox(config)
+        .map_err(|error| error.to_string())
+        .and_then(|sandbox| sandbox.try_run(version(&config.postgres_dir)))
+    {
         Ok(()) => config.hidden.clone(),
         Err(reason) => {
             tracing::warn!(
-                "a superuser can read the cluster's keys: all runs as one user, and this system does not let us hide them ({reason})"
+                "a superuser can read the cluster's keys: all runs as one user, and this system \
+                 does not let us hide them ({reason})"
             );
             Vec::new()
         }
     }
 }
 
-/// Whether computes of the cluster in `directory` keep its keys, and other branches, from their superusers; if not, why.
+/// Whether computes of the cluster in `directory` keep its keys, and other branches, from their
+/// superusers; if not, why.
 pub fn check_isolation(directory: &Path, postgres_dir: &Path) -> Result<(), String> {
     if rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    let sandbox = Sandbox::new(&[postgres_dir], &[directory.to_owned()]).map_err(|error| error.to_string())?;
+    let sandbox = Sandbox::new(&[postgres_dir], &[directory.to_owned()])
+        .map_err(|error| error.to_string())?;
     sandbox.try_run(version(postgres_dir))
 }
 

@@ -1,13 +1,15 @@
 //! Puts right what only the last compute's files had, before anyone can connect.
 //!
-//! - The last compute may have given out numbers of a sequence that the sequence's log does not contain
-//!   (`pageserver/keyspace/src/sequences.rs` says when). As many numbers as that may be are skipped, so that none comes twice.
-//! - An index on an unlogged table starts as a copy of its init fork. Some extensions write that fork without logging it (`bloom`, some
-//!   versions of `vector`), so after a crash it is empty and the index unusable. Its table is empty too, so building the index anew costs
-//!   nothing. A clean stop stores the fork for good (`epilogue`).
+//! - The last compute may have given out numbers of a sequence that the sequence's log does not
+//!   contain (`pageserver/keyspace/src/sequences.rs` says when). As many numbers as that may be are
+//!   skipped, so that none comes twice.
+//! - An index on an unlogged table starts as a copy of its init fork. Some extensions write that
+//!   fork without logging it (`bloom`, some versions of `vector`), so after a crash it is empty and
+//!   the index unusable. Its table is empty too, so building the index anew costs nothing. A clean
+//!   stop stores the fork for good (`epilogue`).
 //!
-//! Both are rare. They are found without Postgres, and mended in single-user mode, in the one database. A crash in between leaves the work
-//! to the next start, which finds the same.
+//! Both are rare. They are found without Postgres, and mended in single-user mode, in the one
+//! database. A crash in between leaves the work to the next start, which finds the same.
 //!
 //! Apart from reading pages this is pure: it makes SQL, and reads what Postgres printed.
 
@@ -23,13 +25,14 @@ use crate::page_client::{PageClientError, PageSource};
 use crate::pg_catalog::{self, Database, PG_CLASS, PG_DATABASE};
 use crate::single_user;
 
-/// The pageserver's list of sequences that may have given out numbers without logging them (`keyspace::SEQUENCES_PATH`): lines
-/// `TABLESPACE DATABASE RELATION NUMBERS`.
+/// The pageserver's list of sequences that may have given out numbers without logging them
+/// (`keyspace::SEQUENCES_PATH`): lines `TABLESPACE DATABASE RELATION NUMBERS`.
 const SEQUENCES_PATH: &str = "varve/sequences";
-/// Lists the indexes whose init fork is empty. Names are as SQL wants them, in hexadecimal digits, since they may contain anything.
-const UNUSABLE_INDEXES: &str = "SELECT encode(convert_to(format('%I.%I', nspname, relname), 'UTF8'), 'hex') AS unusable \
-    FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace \
-    WHERE relkind = 'i' AND relpersistence = 'u' AND pg_relation_size(pg_class.oid, 'init') = 0;\n";
+/// Lists the indexes whose init fork is empty. Names are as SQL wants them, in hexadecimal digits,
+/// since they may contain anything.
+const UNUSABLE_INDEXES: &str = "SELECT encode(convert_to(format('%I.%I', nspname, relname), 'UTF8'), 'hex') AS unusable FROM \
+     pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relkind = 'i' AND \
+     relpersistence = 'u' AND pg_relation_size(pg_class.oid, 'init') = 0;\n";
 
 /// What is to be done in one database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,17 +48,22 @@ pub struct Repairs {
 impl Repairs {
     /// The first statements, one a line.
     pub fn sql(&self) -> String {
-        // A sequence that is at its end answers with an error. Then it has given out all its numbers, and none can come twice.
+        // A sequence that is at its end answers with an error. Then it has given out all its
+        // numbers, and none can come twice.
         let skip = |(file, numbers): &(FileTag, u32)| {
             let FileTag { spc, rel, .. } = file;
-            format!("SELECT count(nextval(sequence)) FROM generate_series(1, {numbers}), pg_filenode_relation({spc}, {rel}) AS sequence;\n")
+            format!(
+                "SELECT count(nextval(sequence)) FROM generate_series(1, {numbers}), \
+                 pg_filenode_relation({spc}, {rel}) AS sequence;\n"
+            )
         };
         let list_indexes = if self.has_indexes { UNUSABLE_INDEXES } else { "" };
         self.sequences.iter().map(skip).chain([list_indexes.to_owned()]).collect()
     }
 }
 
-/// Names of the indexes that the statements of [`Repairs::sql`] or [`reindex`] found unusable. `output` is what Postgres printed.
+/// Names of the indexes that the statements of [`Repairs::sql`] or [`reindex`] found unusable.
+/// `output` is what Postgres printed.
 pub fn unusable_indexes(output: &str) -> Vec<String> {
     single_user::hex_values(output, "unusable")
 }
@@ -65,17 +73,26 @@ pub fn reindex(indexes: &[String]) -> String {
     // In a name, a line break would end the statement.
     let names = indexes.iter().filter(|name| !name.contains('\n'));
     // An index's functions may need the usual search path. They run as the table's owner.
-    names.map(|name| format!("SET LOCAL search_path TO DEFAULT; REINDEX INDEX {name};\n")).chain([UNUSABLE_INDEXES.to_owned()]).collect()
+    names
+        .map(|name| format!("SET LOCAL search_path TO DEFAULT; REINDEX INDEX {name};\n"))
+        .chain([UNUSABLE_INDEXES.to_owned()])
+        .collect()
 }
 
-/// Whether an error of [`plan`] means that nothing else of a start can work either: the pageserver is away, or another compute has taken
-/// over.
+/// Whether an error of [`plan`] means that nothing else of a start can work either: the pageserver
+/// is away, or another compute has taken over.
 pub fn prevents_start(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(PageClientError::Fenced(_) | PageClientError::Unreachable { .. }))
+    matches!(
+        error.downcast_ref(),
+        Some(PageClientError::Fenced(_) | PageClientError::Unreachable { .. })
+    )
 }
 
 /// Finds out what has to be mended. Takes out of `snapshot` what is not for Postgres.
-pub async fn plan(snapshot: &mut Snapshot, pages: &Arc<dyn PageSource>) -> anyhow::Result<Vec<Repairs>> {
+pub async fn plan(
+    snapshot: &mut Snapshot,
+    pages: &Arc<dyn PageSource>,
+) -> anyhow::Result<Vec<Repairs>> {
     let list = snapshot.small_files.iter().position(|(path, _)| path == SEQUENCES_PATH);
     let list = list.map(|index| snapshot.small_files.swap_remove(index).1).unwrap_or_default();
     let sizes: BTreeMap<FileTag, BlockNumber> = snapshot.files.iter().copied().collect();
@@ -100,18 +117,30 @@ pub async fn plan(snapshot: &mut Snapshot, pages: &Arc<dyn PageSource>) -> anyho
     Ok(databases.into_values().filter(|repairs| !repairs.names.is_empty()).collect())
 }
 
-/// Databases that may have rows in `catalog`, each with the names that it may have, the likeliest first.
-pub async fn databases_that_use(catalog: Oid, snapshot: &Snapshot, pages: &Arc<dyn PageSource>) -> anyhow::Result<Vec<Vec<String>>> {
+/// Databases that may have rows in `catalog`, each with the names that it may have, the likeliest
+/// first.
+pub async fn databases_that_use(
+    catalog: Oid,
+    snapshot: &Snapshot,
+    pages: &Arc<dyn PageSource>,
+) -> anyhow::Result<Vec<Vec<String>>> {
     let sizes: BTreeMap<FileTag, BlockNumber> = snapshot.files.iter().copied().collect();
     let is_own = |file: &&FileTag| file.db != 0 && file.as_slru().is_none();
-    let mut databases: BTreeMap<Oid, Vec<String>> = sizes.keys().filter(is_own).map(|file| (file.db, Vec::new())).collect();
+    let mut databases: BTreeMap<Oid, Vec<String>> =
+        sizes.keys().filter(is_own).map(|file| (file.db, Vec::new())).collect();
 
-    // A catalog's file has its oid for a name until it is rewritten. After that, only Postgres can tell.
-    for (file, _) in sizes.iter().filter(|(file, blocks)| file.rel == catalog && file.fork == Fork::Main && **blocks == 0) {
+    // A catalog's file has its oid for a name until it is rewritten. After that, only Postgres can
+    // tell.
+    for (file, _) in sizes
+        .iter()
+        .filter(|(file, blocks)| file.rel == catalog && file.fork == Fork::Main && **blocks == 0)
+    {
         databases.remove(&file.db);
     }
     if !databases.is_empty() {
-        for Database { oid, name, .. } in (Catalogs { snapshot, sizes: &sizes, pages }).databases().await? {
+        for Database { oid, name, .. } in
+            (Catalogs { snapshot, sizes: &sizes, pages }).databases().await?
+        {
             databases.entry(oid).and_modify(|names| names.push(name));
         }
     }
@@ -121,18 +150,25 @@ pub async fn databases_that_use(catalog: Oid, snapshot: &Snapshot, pages: &Arc<d
 /// Databases in which an index on an unlogged table has an empty init fork, or may have.
 async fn databases_with_unusable_indexes(catalogs: &Catalogs<'_>) -> anyhow::Result<Vec<Oid>> {
     let mut empty_forks: BTreeMap<Oid, BTreeSet<Oid>> = BTreeMap::new();
-    for (file, _) in catalogs.sizes.iter().filter(|(file, blocks)| file.fork == Fork::Init && **blocks == 0) {
+    for (file, _) in
+        catalogs.sizes.iter().filter(|(file, blocks)| file.fork == Fork::Init && **blocks == 0)
+    {
         empty_forks.entry(file.db).or_default().insert(file.rel);
     }
     let major = pgformat::control::ControlFile::decode(&catalogs.snapshot.control_file)?.major;
     let mut found = Vec::new();
     for (db, files) in empty_forks {
-        // Tables have empty init forks as well: only the catalog tells. If it cannot be read, Postgres will be asked.
+        // Tables have empty init forks as well: only the catalog tells. If it cannot be read,
+        // Postgres will be asked.
         let has_index = match catalogs.read(db, PG_CLASS).await {
-            Ok(pg_class) => pg_class.iter().any(|(block, page)| pg_catalog::has_unlogged_index(major, page, *block, &files)),
+            Ok(pg_class) => pg_class
+                .iter()
+                .any(|(block, page)| pg_catalog::has_unlogged_index(major, page, *block, &files)),
             Err(error) if prevents_start(&error) => return Err(error),
             Err(error) => {
-                tracing::warn!("cannot see whether database {db} has indexes on unlogged tables: {error:#}");
+                tracing::warn!(
+                    "cannot see whether database {db} has indexes on unlogged tables: {error:#}"
+                );
                 true
             }
         };
@@ -161,19 +197,29 @@ impl Catalogs<'_> {
     /// All databases by all names that they have or had, the likeliest first.
     async fn databases(&self) -> anyhow::Result<Vec<Database>> {
         let pg_database = self.read(0, PG_DATABASE).await?;
-        let mut named: Vec<Database> = pg_database.iter().flat_map(|(block, page)| pg_catalog::databases(page, *block)).collect();
+        let mut named: Vec<Database> = pg_database
+            .iter()
+            .flat_map(|(block, page)| pg_catalog::databases(page, *block))
+            .collect();
         named.sort_by_key(|database| !database.is_last);
         Ok(named)
     }
 
-    /// All pages of a catalog whose file a relation map names. Database 0 has those that all databases share.
+    /// All pages of a catalog whose file a relation map names. Database 0 has those that all
+    /// databases share.
     async fn read(&self, db: Oid, catalog: Oid) -> anyhow::Result<Vec<(BlockNumber, Box<Page>)>> {
-        let map_name = if db == 0 { "global/pg_filenode.map".to_owned() } else { format!("/{db}/pg_filenode.map") };
+        let map_name = if db == 0 {
+            "global/pg_filenode.map".to_owned()
+        } else {
+            format!("/{db}/pg_filenode.map")
+        };
         let map = self.snapshot.small_files.iter().find(|(path, _)| path.ends_with(&map_name));
-        let (path, map) = map.with_context(|| format!("the snapshot has no relation map of database {db}"))?;
+        let (path, map) =
+            map.with_context(|| format!("the snapshot has no relation map of database {db}"))?;
         let relations = relmap::decode(map).with_context(|| path.clone())?;
         let relation = relations.into_iter().find(|(oid, _)| *oid == catalog);
-        let (_, rel) = relation.with_context(|| format!("{path} does not name catalog {catalog}"))?;
+        let (_, rel) =
+            relation.with_context(|| format!("{path} does not name catalog {catalog}"))?;
         // A database's catalogs are in one tablespace: that of its map.
         let spc = match path.split('/').collect::<Vec<_>>()[..] {
             ["global", _] => FileTag::GLOBAL_TABLESPACE,
@@ -186,7 +232,9 @@ impl Catalogs<'_> {
         let mut all = Vec::with_capacity(blocks.len());
         for part in blocks.chunks(BLOCKS_PER_REQUEST_MAX) {
             let content = self.pages.get_pages(file, part, self.snapshot.lsn).await?;
-            let pages = content.chunks_exact(BLOCK_SIZE).filter_map(|page| Some(Box::new(*page.first_chunk::<BLOCK_SIZE>()?)));
+            let pages = content
+                .chunks_exact(BLOCK_SIZE)
+                .filter_map(|page| Some(Box::new(*page.first_chunk::<BLOCK_SIZE>()?)));
             all.extend(part.iter().copied().zip(pages));
         }
         Ok(all)
@@ -206,7 +254,10 @@ mod tests {
         let mut snapshot = stock_initdb().snapshot();
         let sequence = |db: Oid| FileTag::new(FileTag::DEFAULT_TABLESPACE, db, 16_390, Fork::Main);
         snapshot.files.extend([(sequence(5), 1), (sequence(99_999), 1)]);
-        snapshot.small_files.push((SEQUENCES_PATH.into(), Bytes::from_static(b"1663 5 16390 32\n1663 99999 16390 32\n")));
+        snapshot.small_files.push((
+            SEQUENCES_PATH.into(),
+            Bytes::from_static(b"1663 5 16390 32\n1663 99999 16390 32\n"),
+        ));
         let pages: Arc<dyn PageSource> = Arc::new(StockFiles(stock_initdb().0.clone()));
         let planned = plan(&mut snapshot, &pages).await.unwrap();
         assert!(planned.len() == 1 && planned[0].names[0] == "postgres", "{planned:?}");
@@ -237,22 +288,35 @@ mod tests {
         assert!(planned.len() == 1 && planned[0].has_indexes, "{planned:?}");
         snapshot.small_files.retain(|(path, _)| path != "global/pg_filenode.map");
         assert!(!prevents_start(&plan(&mut snapshot, &pages).await.unwrap_err()));
-        let away = PageClientError::Unreachable { question: "a page".into(), last_error: "refused".into() };
+        let away = PageClientError::Unreachable {
+            question: "a page".into(),
+            last_error: "refused".into(),
+        };
         assert!(prevents_start(&anyhow::Error::from(away).context("looking")));
     }
 
     #[test]
     fn names_come_out_as_they_are() {
-        let output = "backend> \t 1: unusable\t(typeid = 25, len = -1, typmod = -1, byval = f)\n\t----\n\
-            \t 1: unusable = \"7075626c69632e22c3a420626c6f6f6d22\"\t(typeid = 25, len = -1, typmod = -1, byval = f)\n\t----\nbackend> ";
+        let output = "backend> \t 1: unusable\t(typeid = 25, len = -1, typmod = -1, byval = \
+                      f)\n\t----\n\t 1: unusable = \
+                      \"7075626c69632e22c3a420626c6f6f6d22\"\t(typeid = 25, len = -1, typmod = \
+                      -1, byval = f)\n\t----\nbackend> ";
         assert_eq!(unusable_indexes(output), ["public.\"ä bloom\""]);
-        assert!(reindex(&unusable_indexes(output)).contains("; REINDEX INDEX public.\"ä bloom\";\nSELECT"));
+        assert!(
+            reindex(&unusable_indexes(output))
+                .contains("; REINDEX INDEX public.\"ä bloom\";\nSELECT")
+        );
         assert!(unusable_indexes("unusable = \"abc").is_empty());
     }
 
     #[test]
     fn numbers_that_may_be_in_use_are_skipped_one_by_one() {
-        let repairs = Repairs { sequences: parse_sequences(b"1663 5 16390 32\nnonsense\n"), ..Repairs::default() };
-        assert!(repairs.sql().contains("generate_series(1, 32), pg_filenode_relation(1663, 16390)"));
+        let repairs = Repairs {
+            sequences: parse_sequences(b"1663 5 16390 32\nnonsense\n"),
+            ..Repairs::default()
+        };
+        assert!(
+            repairs.sql().contains("generate_series(1, 32), pg_filenode_relation(1663, 16390)")
+        );
     }
 }

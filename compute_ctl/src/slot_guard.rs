@@ -1,12 +1,15 @@
-//! Sets `failover` for every logical replication slot. Without it a slot sends what the quorum does not have yet, and after a crash its
-//! consumer would be ahead of the next compute (hazard H-P17).
+//! Sets `failover` for every logical replication slot. Without it a slot sends what the quorum does
+//! not have yet, and after a crash its consumer would be ahead of the next compute (hazard H-P17).
 //!
-//! Postgres takes the flag from whoever makes the slot, and alters it only while nobody uses the slot. That would race with consumers that
-//! begin, or drop the slot, at once. So the flag is set without Postgres's own command:
-//! 1. Postgres writes a new slot's state before anyone can read from the slot. pagefs holds that write (`fuse::kept_files`), and asks here.
-//! 2. A module of a few instructions (`module/slot_failover.rs`) is loaded into a connection of compute_ctl's. It sets the flag in shared
-//!    memory.
-//! 3. The write goes on. The slot has belonged to its owner all the time, and has sent nothing without protection.
+//! Postgres takes the flag from whoever makes the slot, and alters it only while nobody uses the
+//! slot. That would race with consumers that begin, or drop the slot, at once. So the flag is set
+//! without Postgres's own command:
+//! 1. Postgres writes a new slot's state before anyone can read from the slot. pagefs holds that
+//!    write (`fuse::kept_files`), and asks here.
+//! 2. A module of a few instructions (`module/slot_failover.rs`) is loaded into a connection of
+//!    compute_ctl's. It sets the flag in shared memory.
+//! 3. The write goes on. The slot has belonged to its owner all the time, and has sent nothing
+//!    without protection.
 //!
 //! If that fails, the slot works all the same, but it outlives clean stops only (`slots`).
 
@@ -25,7 +28,8 @@ pub const MODULE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/slot_failove
 
 /// For one slot. Whoever makes it waits meanwhile.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
-/// After a failure, slots go without protection for so long, so that not everybody waits for another failure.
+/// After a failure, slots go without protection for so long, so that not everybody waits for
+/// another failure.
 const DELAY: Duration = Duration::from_secs(30);
 /// Problem: a slot that could not be protected.
 pub const UNPROTECTED: &str = "slot-unprotected";
@@ -40,7 +44,12 @@ pub struct Request {
 }
 
 /// Answers `requests` for as long as Postgres runs.
-pub async fn run(requests: &mut mpsc::Receiver<Request>, socket: &Socket, superuser: &str, problems: &Problems) {
+pub async fn run(
+    requests: &mut mpsc::Receiver<Request>,
+    socket: &Socket,
+    superuser: &str,
+    problems: &Problems,
+) {
     let mut failed_at: Option<Instant> = None;
     // The sender lives as long as the mount.
     while let Some(Request { slot, done }) = requests.recv().await {
@@ -48,7 +57,8 @@ pub async fn run(requests: &mut mpsc::Receiver<Request>, socket: &Socket, superu
             false
         } else {
             let protecting = tokio::time::timeout(TIMEOUT, protect(&slot, socket, superuser)).await;
-            let outcome = protecting.unwrap_or_else(|_| Err(WireError::Protocol("postgres does not answer".into())));
+            let outcome = protecting
+                .unwrap_or_else(|_| Err(WireError::Protocol("postgres does not answer".into())));
             failed_at = outcome.is_err().then(Instant::now);
             outcome.unwrap_or_else(|error| {
                 tracing::warn!("the replication slot '{slot}' cannot be protected: {error}");
@@ -59,7 +69,8 @@ pub async fn run(requests: &mut mpsc::Receiver<Request>, socket: &Socket, superu
             problems.clear(UNPROTECTED, &slot);
         } else {
             let message = format!(
-                "the replication slot '{slot}' may send what the quorum does not have yet, so it would be lost in a crash: drop it and make it again with failover = true"
+                "the replication slot '{slot}' may send what the quorum does not have yet, so it \
+                 would be lost in a crash: drop it and make it again with failover = true"
             );
             problems.set(UNPROTECTED, slot, message);
         }
@@ -69,8 +80,10 @@ pub async fn run(requests: &mut mpsc::Receiver<Request>, socket: &Socket, superu
 }
 
 async fn protect(slot: &str, socket: &Socket, superuser: &str) -> Result<bool, WireError> {
-    let mut client = access::connect_for_sql(socket, superuser, &format!("-c varve.slot={slot}")).await?;
+    let mut client =
+        access::connect_for_sql(socket, superuser, &format!("-c varve.slot={slot}")).await?;
     client.query(&format!("LOAD '{MODULE_PATH}'")).await?;
-    let query = "SELECT failover FROM pg_catalog.pg_replication_slots WHERE slot_name = pg_catalog.current_setting('varve.slot')";
+    let query = "SELECT failover FROM pg_catalog.pg_replication_slots WHERE slot_name = \
+                 pg_catalog.current_setting('varve.slot')";
     Ok(client.query(query).await? == [[Some("t".to_owned())]])
 }

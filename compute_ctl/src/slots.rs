@@ -1,16 +1,19 @@
 //! Logical replication slots that outlive their compute, and `ALTER SYSTEM`'s settings with them.
 //!
-//! A slot is more than its own file: decoding goes on from the snapshot that Postgres wrote for its `restart_lsn`, and needs the WAL since
-//! then (hazard H-P5).
+//! A slot is more than its own file: decoding goes on from the snapshot that Postgres wrote for its
+//! `restart_lsn`, and needs the WAL since then (hazard H-P5).
 //!
-//! While Postgres runs, every change of a slot waits until the pageserver keeps the files of all slots (`fuse::kept_files`). So a slot
-//! never promises its consumer, or VACUUM, what the next compute does not know (hazard H-D12). The next compute restores the slots that are
-//! surely right, and reports the others as lost.
+//! While Postgres runs, every change of a slot waits until the pageserver keeps the files of all
+//! slots (`fuse::kept_files`). So a slot never promises its consumer, or VACUUM, what the next
+//! compute does not know (hazard H-D12). The next compute restores the slots that are surely right,
+//! and reports the others as lost.
 //!
 //! Two things make a slot uncertain:
-//! - It has no `failover`, because `slot_guard` could not set that. Then its consumer may have got what a crash undid. After a clean stop,
-//!   when everything is committed, the slot is right all the same ([`STOPPED`]).
-//! - A compute ran without FUSE, and saw no changes. What was kept before is outdated ([`UNWATCHED`]) until that compute stops cleanly.
+//! - It has no `failover`, because `slot_guard` could not set that. Then its consumer may have got
+//!   what a crash undid. After a clean stop, when everything is committed, the slot is right all
+//!   the same ([`STOPPED`]).
+//! - A compute ran without FUSE, and saw no changes. What was kept before is outdated
+//!   ([`UNWATCHED`]) until that compute stops cleanly.
 //!
 //! Pure: the files are read and written by others.
 
@@ -26,7 +29,8 @@ use crate::settings::AUTO_CONF;
 
 /// One directory for each slot.
 pub const SLOTS_DIRECTORY: &str = "pg_replslot";
-/// When a system catalog is rewritten, Postgres notes here where its rows went, for slots that are behind.
+/// When a system catalog is rewritten, Postgres notes here where its rows went, for slots that are
+/// behind.
 pub const MAPPINGS_DIRECTORY: &str = "pg_logical/mappings";
 
 /// A mark among the files: the compute stopped cleanly, and none has run since.
@@ -53,7 +57,8 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// What the pageserver is to keep from the start of this compute on. `is_watched`: the data directory will tell of changes.
+    /// What the pageserver is to keep from the start of this compute on. `is_watched`: the data
+    /// directory will tell of changes.
     pub fn to_keep(&self, is_watched: bool) -> io::Result<Bytes> {
         let mut files = self.files.clone();
         if !is_watched && !files.is_empty() {
@@ -74,7 +79,8 @@ impl Restored {
             self.files.extend(files.iter().find(|(path, _)| *path == snapshot).cloned());
         }
         self.count += 1;
-        self.wal_from = Some(self.wal_from.map_or(slot.restart_lsn, |lsn| lsn.min(slot.restart_lsn)));
+        self.wal_from =
+            Some(self.wal_from.map_or(slot.restart_lsn, |lsn| lsn.min(slot.restart_lsn)));
     }
 
     /// Gives up all slots.
@@ -91,9 +97,13 @@ impl Restored {
     }
 }
 
-/// The files that make up the logical slots of a data directory. `list` gives the names in a directory, `read` a file's content, if there
-/// is such a file. Of mappings only the names are taken: all that counts is whether there are any.
-pub fn collect(list: impl Fn(&str) -> Vec<String>, read: impl Fn(&str) -> io::Result<Option<Bytes>>) -> io::Result<Files> {
+/// The files that make up the logical slots of a data directory. `list` gives the names in a
+/// directory, `read` a file's content, if there is such a file. Of mappings only the names are
+/// taken: all that counts is whether there are any.
+pub fn collect(
+    list: impl Fn(&str) -> Vec<String>,
+    read: impl Fn(&str) -> io::Result<Option<Bytes>>,
+) -> io::Result<Files> {
     let mut files = Files::new();
     // While a slot is being made or dropped, its directory's name ends in `.tmp`.
     for name in list(SLOTS_DIRECTORY).into_iter().filter(|name| !name.contains('.')) {
@@ -114,7 +124,11 @@ pub fn collect(list: impl Fn(&str) -> Vec<String>, read: impl Fn(&str) -> io::Re
         }
     }
     if !files.is_empty() {
-        files.extend(list(MAPPINGS_DIRECTORY).into_iter().map(|name| (format!("{MAPPINGS_DIRECTORY}/{name}"), Bytes::new())));
+        files.extend(
+            list(MAPPINGS_DIRECTORY)
+                .into_iter()
+                .map(|name| (format!("{MAPPINGS_DIRECTORY}/{name}"), Bytes::new())),
+        );
     }
     Ok(files)
 }
@@ -124,16 +138,21 @@ fn slot_name(path: &str) -> Option<&str> {
     path.strip_prefix(SLOTS_DIRECTORY)?.split('/').nth(1)
 }
 
-/// Where Postgres writes the state of decoding at a slot's `restart_lsn` (`SnapBuildSerialize`). The file does not exist until the slot has
-/// advanced.
+/// Where Postgres writes the state of decoding at a slot's `restart_lsn` (`SnapBuildSerialize`).
+/// The file does not exist until the slot has advanced.
 fn snapshot_path(slot: &Slot) -> String {
-    format!("pg_logical/snapshots/{:X}-{:X}.snap", slot.restart_lsn.0 >> 32, slot.restart_lsn.0 as u32)
+    format!(
+        "pg_logical/snapshots/{:X}-{:X}.snap",
+        slot.restart_lsn.0 >> 32,
+        slot.restart_lsn.0 as u32
+    )
 }
 
 /// What is to be kept of `files` when Postgres has stopped, and all its WAL is committed.
 pub fn stopped(mut files: Files) -> Files {
-    let is_unprotected =
-        |(path, content): &(String, Bytes)| path.starts_with(SLOTS_DIRECTORY) && slot::decode(content).is_ok_and(|slot| !slot.failover);
+    let is_unprotected = |(path, content): &(String, Bytes)| {
+        path.starts_with(SLOTS_DIRECTORY) && slot::decode(content).is_ok_and(|slot| !slot.failover)
+    };
     if files.iter().any(is_unprotected) {
         files.push((STOPPED.into(), Bytes::new()));
     }
@@ -153,7 +172,8 @@ pub fn restore_settings(snapshot: &mut Snapshot) {
     }
 }
 
-/// One piece for the pageserver to keep: a tar archive, the same for the same files; nothing if there are none.
+/// One piece for the pageserver to keep: a tar archive, the same for the same files; nothing if
+/// there are none.
 pub fn pack(files: &Files) -> io::Result<Bytes> {
     if files.is_empty() {
         return Ok(Bytes::new());
@@ -207,7 +227,10 @@ impl Conditions {
         } else if self.was_rewritten {
             Some("a system catalog was rewritten, by VACUUM FULL or CLUSTER, while it was behind")
         } else if self.was_unwatched {
-            Some("the last compute ran without FUSE and did not stop cleanly, so nobody knows how far it was")
+            Some(
+                "the last compute ran without FUSE and did not stop cleanly, so nobody knows how \
+                 far it was",
+            )
         } else if !slot.failover && !self.has_stopped {
             Some("its consumer may have got transactions that were lost with the compute")
         } else if slot.restart_lsn.max(slot.confirmed_flush_lsn) > self.end_lsn {
@@ -218,13 +241,17 @@ impl Conditions {
     }
 }
 
-/// Takes over what the pageserver has `kept`. The branch's WAL ends at `end_lsn`. `is_logical`: Postgres will run with `wal_level =
-/// logical`, without which it does not even start with such slots.
+/// Takes over what the pageserver has `kept`. The branch's WAL ends at `end_lsn`. `is_logical`:
+/// Postgres will run with `wal_level = logical`, without which it does not even start with such
+/// slots.
 pub fn restore(kept: &Bytes, end_lsn: Lsn, is_logical: bool) -> Restored {
     let files = match unpack(kept) {
         Ok(files) => files,
         Err(error) => {
-            let lost = LostSlot { name: "*".into(), reason: format!("what was kept of them cannot be read: {error}") };
+            let lost = LostSlot {
+                name: "*".into(),
+                reason: format!("what was kept of them cannot be read: {error}"),
+            };
             return Restored { lost: vec![lost], ..Restored::default() };
         }
     };
@@ -236,14 +263,18 @@ pub fn restore(kept: &Bytes, end_lsn: Lsn, is_logical: bool) -> Restored {
         was_unwatched: has(UNWATCHED),
         has_stopped: has(STOPPED),
     };
-    let settings = files.iter().find(|(path, _)| path == AUTO_CONF).map(|(_, content)| content.clone());
+    let settings =
+        files.iter().find(|(path, _)| path == AUTO_CONF).map(|(_, content)| content.clone());
     let mut restored = Restored { settings, ..Restored::default() };
     for (path, state) in &files {
         let Some(name) = slot_name(path) else { continue };
-        let outcome = slot::decode(state).map_err(|error| error.to_string()).and_then(|slot| match conditions.loss(&slot) {
-            Some(reason) => Err(reason.to_owned()),
-            None => Ok(slot),
-        });
+        let outcome =
+            slot::decode(state).map_err(|error| error.to_string()).and_then(
+                |slot| match conditions.loss(&slot) {
+                    Some(reason) => Err(reason.to_owned()),
+                    None => Ok(slot),
+                },
+            );
         match outcome {
             Ok(slot) => restored.add(path, state, &slot, &files),
             Err(reason) => restored.lost.push(LostSlot { name: name.into(), reason }),
@@ -275,13 +306,19 @@ mod tests {
 
     #[test]
     fn settings_are_as_they_were_last() {
-        let file = |content: &'static str| (AUTO_CONF.to_owned(), Bytes::from_static(content.as_bytes()));
+        let file =
+            |content: &'static str| (AUTO_CONF.to_owned(), Bytes::from_static(content.as_bytes()));
         let slots = pack(&vec![file("work_mem = '2MB'")]).unwrap();
-        let mut snapshot = Snapshot { small_files: vec![file("work_mem = '1MB'")], slots, ..Snapshot::default() };
+        let mut snapshot =
+            Snapshot { small_files: vec![file("work_mem = '1MB'")], slots, ..Snapshot::default() };
         restore_settings(&mut snapshot);
         assert_eq!(snapshot.small_files, [file("work_mem = '2MB'")]);
         let restored = restore(&snapshot.slots, Lsn::MAX, true);
-        assert!(!restored.had_slots() && restored.files.is_empty() && settings(&restored.to_keep(true).unwrap()).is_some());
+        assert!(
+            !restored.had_slots()
+                && restored.files.is_empty()
+                && settings(&restored.to_keep(true).unwrap()).is_some()
+        );
         snapshot.slots = Bytes::new();
         restore_settings(&mut snapshot);
         assert_eq!(snapshot.small_files.len(), 1);
@@ -289,7 +326,9 @@ mod tests {
 
     fn collect_from(directory: &BTreeMap<&str, Bytes>) -> Files {
         let list = |parent: &str| {
-            let names = directory.keys().filter_map(|path| path.strip_prefix(parent)?.strip_prefix('/')?.split('/').next());
+            let names = directory
+                .keys()
+                .filter_map(|path| path.strip_prefix(parent)?.strip_prefix('/')?.split('/').next());
             let mut names: Vec<String> = names.map(str::to_owned).collect();
             names.dedup();
             names
@@ -311,30 +350,47 @@ mod tests {
         let kept = pack(&files).unwrap();
         assert_eq!(kept, pack(&collect_from(&directory)).unwrap());
         let mut restored = restore(&kept, Lsn(0x1_0000_0028), true);
-        assert_eq!((restored.count, restored.wal_from, &restored.lost), (2, Some(Lsn(0x1_0000_0028)), &vec![]));
+        assert_eq!(
+            (restored.count, restored.wal_from, &restored.lost),
+            (2, Some(Lsn(0x1_0000_0028)), &vec![])
+        );
         assert_eq!(restored.files.len(), 3, "{:?}", restored.files);
         restored.lose_all("its WAL is gone");
         assert_eq!((restored.count, restored.wal_from, restored.lost.len()), (0, None, 2));
         assert!(restored.had_slots() && restored.to_keep(true).unwrap().is_empty());
 
-        let reason =
-            |kept: &Bytes, end: u64, decodes| restore(kept, Lsn(end), decodes).lost.pop().map(|lost| lost.reason).unwrap_or_default();
+        let reason = |kept: &Bytes, end: u64, decodes| {
+            restore(kept, Lsn(end), decodes).lost.pop().map(|lost| lost.reason).unwrap_or_default()
+        };
         assert!(reason(&kept, 0x28, true).contains("ahead"));
         assert!(reason(&kept, u64::MAX, false).contains("wal_level"));
         directory.insert("pg_logical/mappings/map-5-4eb-1_28", Bytes::from_static(b"x"));
-        assert!(reason(&pack(&collect_from(&directory)).unwrap(), u64::MAX, true).contains("VACUUM FULL"));
+        assert!(
+            reason(&pack(&collect_from(&directory)).unwrap(), u64::MAX, true)
+                .contains("VACUUM FULL")
+        );
     }
 
     #[test]
     fn what_is_not_surely_right_is_lost() {
-        let damaged = collect_from(&BTreeMap::from([("pg_replslot/one/state", Bytes::from_static(b"damage"))]));
+        let damaged = collect_from(&BTreeMap::from([(
+            "pg_replslot/one/state",
+            Bytes::from_static(b"damage"),
+        )]));
         assert_eq!(restore(&pack(&damaged).unwrap(), Lsn::MAX, true).lost[0].name, "one");
 
-        let files = collect_from(&BTreeMap::from([("pg_replslot/one/state", state("one", 0x28, false))]));
+        let files =
+            collect_from(&BTreeMap::from([("pg_replslot/one/state", state("one", 0x28, false))]));
         let restored = restore(&pack(&files).unwrap(), Lsn::MAX, true);
-        assert!(restored.files.is_empty() && restored.lost[0].reason.contains("lost with the compute"));
+        assert!(
+            restored.files.is_empty() && restored.lost[0].reason.contains("lost with the compute")
+        );
         let restored = restore(&pack(&stopped(files.clone())).unwrap(), Lsn::MAX, true);
-        assert_eq!(restored.files, [("pg_replslot/one/state".to_owned(), state("one", 0x28, true))], "nothing is lost by a clean stop");
+        assert_eq!(
+            restored.files,
+            [("pg_replslot/one/state".to_owned(), state("one", 0x28, true))],
+            "nothing is lost by a clean stop"
+        );
         let restored = restore(&restored.to_keep(false).unwrap(), Lsn::MAX, true);
         assert!(restored.files.is_empty() && restored.lost[0].reason.contains("FUSE"));
         assert_eq!(restore(&Bytes::from_static(b"damage"), Lsn::MAX, true).lost[0].name, "*");

@@ -9,7 +9,8 @@ const STEP: Duration = Duration::from_secs(1);
 
 /// Returns once this process has been awake for `time`.
 ///
-/// Nobody waits while the machine sleeps, whatever its clocks say afterwards: of each such time at most a second counts.
+/// Nobody waits while the machine sleeps, whatever its clocks say afterwards: of each such time at
+/// most a second counts.
 pub async fn sleep_awake(time: Duration) {
     let mut left = time;
     while !left.is_zero() {
@@ -27,7 +28,8 @@ pub struct StandstillDetector {
 }
 
 impl StandstillDetector {
-    /// For whoever asks at regular times: with more than `pause_max` in between, the process must have stood still.
+    /// For whoever asks at regular times: with more than `pause_max` in between, the process must
+    /// have stood still.
     pub fn new(pause_max: Duration) -> StandstillDetector {
         StandstillDetector { pause_max, asked_at: boot_time() }
     }

@@ -98,7 +98,8 @@ impl Board {
     pub fn start_summary(&self) -> String {
         let steps = self.status().start;
         let total: u64 = steps.iter().map(|step| step.millis).sum();
-        let parts: Vec<String> = steps.iter().map(|step| format!("{} {} ms", step.name, step.millis)).collect();
+        let parts: Vec<String> =
+            steps.iter().map(|step| format!("{} {} ms", step.name, step.millis)).collect();
         format!("{total} ms: {}", parts.join(", "))
     }
 
@@ -107,12 +108,32 @@ impl Board {
         let (status, registry) = (self.status(), Registry::new());
         let start_millis: u64 = status.start.iter().map(|step| step.millis).sum();
         for (name, help, value) in [
-            ("varve_compute_running", "1 while Postgres accepts connections", u64::from(status.state == State::Running)),
-            ("varve_compute_waiting", "1 while commits wait because there is no quorum", u64::from(self.waiting.borrow().is_some())),
+            (
+                "varve_compute_running",
+                "1 while Postgres accepts connections",
+                u64::from(status.state == State::Running),
+            ),
+            (
+                "varve_compute_waiting",
+                "1 while commits wait because there is no quorum",
+                u64::from(self.waiting.borrow().is_some()),
+            ),
             ("varve_compute_term", "Term in which WAL is written", status.term.0),
-            ("varve_compute_commit_lsn", "End of the WAL that is durable on a majority of safekeepers", status.commit_lsn.0),
-            ("varve_compute_pages_fetched", "Pages that were read and not on local disk yet", status.pages_fetched.unwrap_or(0)),
-            ("varve_compute_start_milliseconds", "How long the start took, or takes so far", start_millis),
+            (
+                "varve_compute_commit_lsn",
+                "End of the WAL that is durable on a majority of safekeepers",
+                status.commit_lsn.0,
+            ),
+            (
+                "varve_compute_pages_fetched",
+                "Pages that were read and not on local disk yet",
+                status.pages_fetched.unwrap_or(0),
+            ),
+            (
+                "varve_compute_start_milliseconds",
+                "How long the start took, or takes so far",
+                start_millis,
+            ),
         ] {
             let gauge = IntGauge::new(name, help)?;
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));

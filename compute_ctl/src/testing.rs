@@ -1,4 +1,5 @@
-//! For tests: a pageserver that holds one stock `initdb`, as plain files, and a compute's data directory made from it.
+//! For tests: a pageserver that holds one stock `initdb`, as plain files, and a compute's data
+//! directory made from it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +12,9 @@ use std::sync::{Arc, OnceLock};
 use async_trait::async_trait;
 use bytes::Bytes;
 use pgformat::control::ControlFile;
-use types::{BLOCK_SIZE, BlockNumber, FileTag, Generation, Lsn, PgTimelineId, TenantId, TimelineId};
+use types::{
+    BLOCK_SIZE, BlockNumber, FileTag, Generation, Lsn, PgTimelineId, TenantId, TimelineId,
+};
 use wire::client::Client;
 use wire::pages::Snapshot;
 
@@ -30,7 +33,11 @@ pub const SOCKET_PORT: u16 = 5432;
 /// Where the tests' Postgres is.
 pub fn postgres_dir() -> PathBuf {
     let dir = std::env::var_os("VARVE_TEST_POSTGRES");
-    dir.expect("VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build --tests' prints").into()
+    dir.expect(
+        "VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build \
+         --tests' prints",
+    )
+    .into()
 }
 
 /// A configuration that names no storage, for what needs none.
@@ -55,7 +62,9 @@ pub fn config(dir: &Path) -> Config {
         socket_dir: None,
         local_dir: dir.join("local"),
         endpoint_dir: None,
-        postgres_dir: std::env::var_os("VARVE_TEST_POSTGRES").map(PathBuf::from).unwrap_or_default(),
+        postgres_dir: std::env::var_os("VARVE_TEST_POSTGRES")
+            .map(PathBuf::from)
+            .unwrap_or_default(),
         postgres_user: "postgres".into(),
         superuser: "postgres".into(),
         hydrate: Hydrate::Eager,
@@ -81,7 +90,10 @@ pub fn stock_initdb() -> &'static StockFiles {
     let made = FILES.get_or_init(|| {
         let postgres_dir = postgres_dir();
         let owner = Owner::find("postgres").unwrap();
-        let dir = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
+        let dir = tempfile::Builder::new()
+            .permissions(fs::Permissions::from_mode(0o755))
+            .tempdir()
+            .unwrap();
         let mut command = Command::new(postgres_dir.join("bin/initdb"));
         if owner.is_other_user {
             chown(dir.path(), Some(owner.uid), Some(owner.gid)).unwrap();
@@ -114,7 +126,8 @@ impl StockFiles {
         let control = ControlFile::decode(&control_file).unwrap();
         // A shutdown checkpoint fills 120 bytes, and initdb's does not reach the end of its page.
         let prev_record_lsn = control.check_point_lsn;
-        let mut snapshot = Snapshot { lsn: Lsn(prev_record_lsn.0 + 120), prev_record_lsn, ..Snapshot::default() };
+        let mut snapshot =
+            Snapshot { lsn: Lsn(prev_record_lsn.0 + 120), prev_record_lsn, ..Snapshot::default() };
         snapshot.control_file = control_file.into();
         self.collect("", &mut snapshot);
         snapshot
@@ -129,8 +142,13 @@ impl StockFiles {
                     self.collect(&path, snapshot);
                 }
             } else if let Some((file, 0)) = pagefs::parse(&path) {
-                snapshot.files.push((file, (entry.metadata().unwrap().size() / BLOCK_SIZE as u64) as u32));
-            } else if path == "PG_VERSION" || path.ends_with("/PG_VERSION") || path.ends_with("pg_filenode.map") {
+                snapshot
+                    .files
+                    .push((file, (entry.metadata().unwrap().size() / BLOCK_SIZE as u64) as u32));
+            } else if path == "PG_VERSION"
+                || path.ends_with("/PG_VERSION")
+                || path.ends_with("pg_filenode.map")
+            {
                 snapshot.small_files.push((path, fs::read(entry.path()).unwrap().into()));
             }
         }
@@ -149,7 +167,12 @@ pub fn read_pages(path: &Path, blocks: &[BlockNumber]) -> Bytes {
 
 #[async_trait]
 impl PageSource for StockFiles {
-    async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber], _since: Lsn) -> Result<Bytes, PageClientError> {
+    async fn get_pages(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        _since: Lsn,
+    ) -> Result<Bytes, PageClientError> {
         Ok(read_pages(&self.0.join(pagefs::path(major(), file, 0).unwrap()), blocks))
     }
 
@@ -169,14 +192,24 @@ impl Stock {
     pub async fn prepare(timeline: PgTimelineId) -> Stock {
         let files = stock_initdb();
         let snapshot = files.snapshot();
-        let dir = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
+        let dir = tempfile::Builder::new()
+            .permissions(fs::Permissions::from_mode(0o755))
+            .tempdir()
+            .unwrap();
         let owner = Owner::find("postgres").unwrap();
-        let (config, local) = (config(dir.path()), LocalDir::prepare(&dir.path().join("local"), owner).unwrap());
+        let (config, local) =
+            (config(dir.path()), LocalDir::prepare(&dir.path().join("local"), owner).unwrap());
         let stock = Stock { config, local, _dir: dir };
         let boot = Boot::plan(&snapshot, timeline, 1_700_000_000, false).unwrap();
         let (data, configuration) = (stock.local.data(), stock.launch("").configuration());
-        let directory =
-            DataDirectory::from_snapshot(&snapshot, &boot.control, &data, stock.local.links(&BTreeMap::new()), configuration).unwrap();
+        let directory = DataDirectory::from_snapshot(
+            &snapshot,
+            &boot.control,
+            &data,
+            stock.local.links(&BTreeMap::new()),
+            configuration,
+        )
+        .unwrap();
         let source: Arc<dyn PageSource> = Arc::new(StockFiles(files.0.clone()));
         eager::write(&data, &directory, &source, owner).await.unwrap();
         eager::write_wal(&stock.local.join("wal"), &boot.wal_files(&[]), owner).unwrap();
@@ -186,13 +219,27 @@ impl Stock {
     /// A start with what `ALTER SYSTEM` left in its file.
     pub fn launch(&self, auto_conf: &str) -> Launch<'_> {
         let auto_conf = Bytes::copy_from_slice(auto_conf.as_bytes());
-        let control = ControlFile::decode(&fs::read(stock_initdb().0.join("global/pg_control")).unwrap()).unwrap();
-        Launch::new(&self.config, &self.local, &control, "varve_test", auto_conf, &settings::postgresql_conf).unwrap()
+        let control =
+            ControlFile::decode(&fs::read(stock_initdb().0.join("global/pg_control")).unwrap())
+                .unwrap();
+        Launch::new(
+            &self.config,
+            &self.local,
+            &control,
+            "varve_test",
+            auto_conf,
+            &settings::postgresql_conf,
+        )
+        .unwrap()
     }
 
     /// A session that does not wait for a quorum.
     pub async fn connect(&self, database: &str) -> Client {
-        let parameters = [("user", "postgres"), ("database", database), ("options", "-c synchronous_commit=local")];
+        let parameters = [
+            ("user", "postgres"),
+            ("database", database),
+            ("options", "-c synchronous_commit=local"),
+        ];
         Client::connect(&self.local.socket(SOCKET_PORT), &parameters, "").await.unwrap()
     }
 }

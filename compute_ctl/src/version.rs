@@ -5,8 +5,9 @@ use std::process::Command;
 
 use types::Major;
 
-/// The first minor that cannot let a commit return before the checkpointer has told backends that there is a synchronous standby (release
-/// notes of 17.5). With `fsync=off` that standby is all that makes a commit durable.
+/// The first minor that cannot let a commit return before the checkpointer has told backends that
+/// there is a synchronous standby (release notes of 17.5). With `fsync=off` that standby is all
+/// that makes a commit durable.
 const fn minor_min(major: Major) -> u32 {
     match major {
         Major::V15 => 13,
@@ -40,36 +41,67 @@ pub enum UnfitPostgres {
     #[error("{0} does not work here: one of PostgreSQL 15 to 19 is needed")]
     OtherMajor(String),
     /// It is too old a minor version, which can lose commits.
-    #[error("{0} may confirm a commit before it is durable, which PostgreSQL {1} mended: install {1} or later")]
+    #[error(
+        "{0} may confirm a commit before it is durable, which PostgreSQL {1} mended: install {1} \
+         or later"
+    )]
     LosesCommits(String, String),
     /// It is from before its major's formats were fixed.
-    #[error("{0} is a beta or a version in development, whose files no release can read: install a release")]
+    #[error(
+        "{0} is a beta or a version in development, whose files no release can read: install a \
+         release"
+    )]
     Unfinished(String),
 }
 
 /// The version of the Postgres that is installed in `dir`, or why no compute may use it.
 pub fn check_postgres(dir: &Path) -> Result<PostgresVersion, UnfitPostgres> {
     let program = dir.join("bin/postgres");
-    let missing = |error: String| UnfitPostgres::Missing { program: program.display().to_string(), error };
-    let output = Command::new(&program).arg("--version").output().map_err(|error| missing(error.to_string()))?;
+    let missing =
+        |error: String| UnfitPostgres::Missing { program: program.display().to_string(), error };
+    let output = Command::new(&program)
+        .arg("--version")
+        .output()
+        .map_err(|error| missing(error.to_string()))?;
     if !output.status.success() {
-        return Err(missing(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim())));
+        return Err(missing(format!(
+            "{}: {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr).trim()
+        )));
     }
     judge(&String::from_utf8_lossy(&output.stdout))
 }
 
-/// Decides by what `postgres --version` prints: `postgres (PostgreSQL) 17.5 (Debian 17.5-1)`, `17beta1`, `17.4.1-vendor`.
+/// Decides by what `postgres --version` prints: `postgres (PostgreSQL) 17.5 (Debian 17.5-1)`,
+/// `17beta1`, `17.4.1-vendor`.
 fn judge(printed: &str) -> Result<PostgresVersion, UnfitPostgres> {
     let printed = printed.trim();
-    let version = printed.split_whitespace().find(|word| word.starts_with(|first: char| first.is_ascii_digit())).unwrap_or_default();
-    let number = |text: &str| text.split(|letter: char| !letter.is_ascii_digit()).next().and_then(|digits| digits.parse::<u32>().ok());
+    let version = printed
+        .split_whitespace()
+        .find(|word| word.starts_with(|first: char| first.is_ascii_digit()))
+        .unwrap_or_default();
+    let number = |text: &str| {
+        text.split(|letter: char| !letter.is_ascii_digit())
+            .next()
+            .and_then(|digits| digits.parse::<u32>().ok())
+    };
     // Versions before the first release have no minor number.
-    let minor = version.trim_start_matches(|letter: char| letter.is_ascii_digit()).strip_prefix('.').and_then(number).unwrap_or(0);
-    let name = if version.is_empty() { format!("'{printed}'") } else { format!("PostgreSQL {version}") };
+    let minor = version
+        .trim_start_matches(|letter: char| letter.is_ascii_digit())
+        .strip_prefix('.')
+        .and_then(number)
+        .unwrap_or(0);
+    let name =
+        if version.is_empty() { format!("'{printed}'") } else { format!("PostgreSQL {version}") };
     match number(version).and_then(|major| Major::try_from(major).ok()) {
         None => Err(UnfitPostgres::OtherMajor(name)),
-        Some(major) if minor < minor_min(major) => Err(UnfitPostgres::LosesCommits(name, format!("{major}.{}", minor_min(major)))),
-        Some(_) if !version.contains('.') && !version.contains("rc") => Err(UnfitPostgres::Unfinished(name)),
+        Some(major) if minor < minor_min(major) => {
+            Err(UnfitPostgres::LosesCommits(name, format!("{major}.{}", minor_min(major))))
+        }
+        Some(_) if !version.contains('.') && !version.contains("rc") => {
+            Err(UnfitPostgres::Unfinished(name))
+        }
         Some(major) => Ok(PostgresVersion { major, printed: printed.to_owned() }),
     }
 }
@@ -80,21 +112,49 @@ mod tests {
 
     #[test]
     fn minors_that_lose_commits_are_refused() {
-        for good in ["17.5 (Debian 17.5-1.pgdg120+1)", "17.11", "17.10 (Ubuntu 17.10-1)", "17.5.1-vendor", "17.6+deb13"] {
+        for good in [
+            "17.5 (Debian 17.5-1.pgdg120+1)",
+            "17.11",
+            "17.10 (Ubuntu 17.10-1)",
+            "17.5.1-vendor",
+            "17.6+deb13",
+        ] {
             let printed = format!("postgres (PostgreSQL) {good}\n");
-            assert_eq!(judge(&printed), Ok(PostgresVersion { major: Major::V17, printed: printed.trim().to_owned() }));
+            assert_eq!(
+                judge(&printed),
+                Ok(PostgresVersion { major: Major::V17, printed: printed.trim().to_owned() })
+            );
         }
-        for bad in ["17.0", "17.4 (Debian 17.4-1.pgdg120+2)", "17.4.1-vendor", "17beta1", "17rc1", "17devel", "17", "15.12", "16.8"] {
+        for bad in [
+            "17.0",
+            "17.4 (Debian 17.4-1.pgdg120+2)",
+            "17.4.1-vendor",
+            "17beta1",
+            "17rc1",
+            "17devel",
+            "17",
+            "15.12",
+            "16.8",
+        ] {
             let error = judge(&format!("postgres (PostgreSQL) {bad}")).unwrap_err();
             assert!(matches!(error, UnfitPostgres::LosesCommits(..)), "{bad}: {error}");
             assert!(error.to_string().contains(bad.split(' ').next().unwrap()), "{error}");
         }
-        let majors =
-            ["15.13", "16.9", "17.5", "18.0", "19rc1"].map(|first| judge(&format!("postgres (PostgreSQL) {first}")).unwrap().major);
+        let majors = ["15.13", "16.9", "17.5", "18.0", "19rc1"]
+            .map(|first| judge(&format!("postgres (PostgreSQL) {first}")).unwrap().major);
         assert_eq!(majors, Major::ALL);
-        assert!(matches!(judge("postgres (PostgreSQL) 19beta1"), Err(UnfitPostgres::Unfinished(_))));
+        assert!(matches!(
+            judge("postgres (PostgreSQL) 19beta1"),
+            Err(UnfitPostgres::Unfinished(_))
+        ));
         for other in ["14.20", "20.0", "170.5", "", "devel"] {
-            assert!(matches!(judge(&format!("postgres (PostgreSQL) {other}")), Err(UnfitPostgres::OtherMajor(_))), "{other}");
+            assert!(
+                matches!(
+                    judge(&format!("postgres (PostgreSQL) {other}")),
+                    Err(UnfitPostgres::OtherMajor(_))
+                ),
+                "{other}"
+            );
         }
     }
 

@@ -1,4 +1,5 @@
-//! A compute on real storage: three safekeepers and a pageserver in this process, and a stock Postgres on top.
+//! A compute on real storage: three safekeepers and a pageserver in this process, and a stock
+//! Postgres on top.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -48,9 +49,17 @@ struct Safekeeper {
 
 impl Storage {
     async fn start(postgres_dir: PathBuf) -> Storage {
-        let dir = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
-        let safekeepers: Vec<Node> =
-            (1..=3).map(|node| Node { node_id: NodeId(node), listen_pg: free_address(), listen_http: free_address() }).collect();
+        let dir = tempfile::Builder::new()
+            .permissions(fs::Permissions::from_mode(0o755))
+            .tempdir()
+            .unwrap();
+        let safekeepers: Vec<Node> = (1..=3)
+            .map(|node| Node {
+                node_id: NodeId(node),
+                listen_pg: free_address(),
+                listen_http: free_address(),
+            })
+            .collect();
         fs::write(dir.path().join("safekeepers.toml"), Nodes::to_toml(&safekeepers)).unwrap();
         let pageserver = (free_address(), free_address());
         let issuer = Issuer::generate();
@@ -67,12 +76,15 @@ impl Storage {
         storage.running = (0..3).map(|index| storage.start_safekeeper(index)).collect();
         storage.start_pageserver();
         let path = format!("timelines/{MAIN}/import");
-        storage.imported = storage.call(reqwest::Method::PUT, &storage.pageserver.1, &path, Some(storage.initdb().into())).await;
+        storage.imported = storage
+            .call(reqwest::Method::PUT, &storage.pageserver.1, &path, Some(storage.initdb().into()))
+            .await;
         storage.create_on_safekeepers(MAIN, 1, &storage.imported).await;
         storage
     }
 
-    /// `at` says where the timeline begins: at its `lsn`, behind the record that starts at its `prev_record_lsn`.
+    /// `at` says where the timeline begins: at its `lsn`, behind the record that starts at its
+    /// `prev_record_lsn`.
     async fn create_on_safekeepers(&self, timeline: TimelineId, pg_timeline: u32, at: &Value) {
         let mut members = Vec::new();
         for node in &self.safekeepers {
@@ -84,7 +96,13 @@ impl Storage {
             "wal_segment_size": self.imported["wal_segment_size"], "pg_timeline_id": pg_timeline, "configuration": { "generation": 1, "members": members },
         });
         for node in &self.safekeepers {
-            self.call(reqwest::Method::PUT, &node.listen_http, &format!("timelines/{timeline}"), Some(body.to_string().into())).await;
+            self.call(
+                reqwest::Method::PUT,
+                &node.listen_http,
+                &format!("timelines/{timeline}"),
+                Some(body.to_string().into()),
+            )
+            .await;
         }
     }
 
@@ -110,29 +128,46 @@ impl Storage {
 
     fn start_safekeeper(&self, index: usize) -> Safekeeper {
         let Node { node_id, listen_pg, listen_http } = &self.safekeepers[index];
-        let mut config = self.role_config(&format!("safekeeper-{node_id}"), node_id.0, listen_pg, listen_http);
+        let mut config =
+            self.role_config(&format!("safekeeper-{node_id}"), node_id.0, listen_pg, listen_http);
         config["safekeepers_file"] = json!(self.safekeepers_file());
         config["disk_reserve_bytes"] = json!(0);
         let stop = CancellationToken::new();
-        Safekeeper { run: tokio::spawn(safekeeper::run(serde_json::from_value(config).unwrap(), stop.clone())), stop }
+        Safekeeper {
+            run: tokio::spawn(safekeeper::run(
+                serde_json::from_value(config).unwrap(),
+                stop.clone(),
+            )),
+            stop,
+        }
     }
 
     fn start_pageserver(&self) {
         let mut config = self.role_config("pageserver", 4, &self.pageserver.0, &self.pageserver.1);
         config["safekeepers_file"] = json!(self.safekeepers_file());
         config["object_store"] = json!(format!("file://{}", self.path("objects").display()));
-        tokio::spawn(pageserver::run(serde_json::from_value(config).unwrap(), CancellationToken::new()));
+        tokio::spawn(pageserver::run(
+            serde_json::from_value(config).unwrap(),
+            CancellationToken::new(),
+        ));
     }
 
     /// Tries until the role listens.
-    async fn call(&self, method: reqwest::Method, address: &str, path: &str, body: Option<reqwest::Body>) -> Value {
+    async fn call(
+        &self,
+        method: reqwest::Method,
+        address: &str,
+        path: &str,
+        body: Option<reqwest::Body>,
+    ) -> Value {
         let token = self.issuer.issue("test", Scope::Admin, TENANT, None, 60);
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         while tokio::net::TcpStream::connect(address).await.is_err() {
             assert!(tokio::time::Instant::now() < deadline, "{address} does not listen");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let mut request = self.http.request(method, format!("http://{address}/v1/{path}")).bearer_auth(token);
+        let mut request =
+            self.http.request(method, format!("http://{address}/v1/{path}")).bearer_auth(token);
         if let Some(body) = body {
             request = request.header("content-type", "application/json").body(body);
         }
@@ -147,11 +182,27 @@ impl Storage {
         fs::create_dir(&scratch).unwrap();
         fs::write(&password, PASSWORD).unwrap();
         let mut command = Command::new(self.postgres_dir.join("bin/initdb"));
-        command.args(["--username=postgres", "--encoding=UTF8", "--locale=C", "--no-sync", "--auth=trust"]);
-        command.arg(format!("--pwfile={}", password.display())).arg("--pgdata").arg(scratch.join("data")).current_dir("/");
+        command.args([
+            "--username=postgres",
+            "--encoding=UTF8",
+            "--locale=C",
+            "--no-sync",
+            "--auth=trust",
+        ]);
+        command
+            .arg(format!("--pwfile={}", password.display()))
+            .arg("--pgdata")
+            .arg(scratch.join("data"))
+            .current_dir("/");
         if fs::metadata("/proc/self").unwrap().uid() == 0 {
             let ids = |flag| {
-                String::from_utf8(Command::new("id").args([flag, "postgres"]).output().unwrap().stdout).unwrap().trim().parse().unwrap()
+                String::from_utf8(
+                    Command::new("id").args([flag, "postgres"]).output().unwrap().stdout,
+                )
+                .unwrap()
+                .trim()
+                .parse()
+                .unwrap()
             };
             let (uid, gid) = (ids("-u"), ids("-g"));
             chown(&scratch, Some(uid), Some(gid)).unwrap();
@@ -169,7 +220,14 @@ impl Storage {
         self.compute_on(MAIN, 1, place, generation, hydrate)
     }
 
-    fn compute_on(&self, timeline: TimelineId, pg_timeline: u32, place: &str, generation: u32, hydrate: Hydrate) -> Compute {
+    fn compute_on(
+        &self,
+        timeline: TimelineId,
+        pg_timeline: u32,
+        place: &str,
+        generation: u32,
+        hydrate: Hydrate,
+    ) -> Compute {
         let endpoint_dir = self.path(&format!("{place}-notes"));
         fs::create_dir_all(&endpoint_dir).unwrap();
         let config = json!({
@@ -185,14 +243,22 @@ impl Storage {
         fs::write(&file, config.to_string()).unwrap();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "compute_process", "--nocapture"]).env(CHILD, &file);
-        Compute { process: command.spawn().unwrap(), config: serde_json::from_value(config).unwrap() }
+        Compute {
+            process: command.spawn().unwrap(),
+            config: serde_json::from_value(config).unwrap(),
+        }
     }
 
     async fn running(&self, compute: &mut Compute) -> tokio_postgres::Client {
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
-            assert_eq!(compute.process.try_wait().unwrap(), None, "the compute ended while it was to start");
-            let status = self.call(reqwest::Method::GET, &compute.config.listen_http, "status", None).await;
+            assert_eq!(
+                compute.process.try_wait().unwrap(),
+                None,
+                "the compute ended while it was to start"
+            );
+            let status =
+                self.call(reqwest::Method::GET, &compute.config.listen_http, "status", None).await;
             let status: Status = serde_json::from_value(status).unwrap();
             if status.state == State::Running {
                 eprintln!("{}: {:?}", status.endpoint_id, status.start);
@@ -208,7 +274,8 @@ impl Storage {
 impl Drop for Storage {
     fn drop(&mut self) {
         self.running.iter().for_each(|safekeeper| safekeeper.stop.cancel());
-        let ended = futures::future::join_all(self.running.drain(..).map(|safekeeper| safekeeper.run));
+        let ended =
+            futures::future::join_all(self.running.drain(..).map(|safekeeper| safekeeper.run));
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(ended));
     }
 }
@@ -225,8 +292,12 @@ impl Compute {
 
     async fn connect_to(&self, database: &str) -> tokio_postgres::Client {
         let (host, port) = self.config.listen_pg.rsplit_once(':').unwrap();
-        let url = format!("host={host} port={port} user=postgres password={PASSWORD} dbname={database} connect_timeout=10");
-        let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+        let url = format!(
+            "host={host} port={port} user=postgres password={PASSWORD} dbname={database} \
+             connect_timeout=10"
+        );
+        let (client, connection) =
+            tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
         tokio::spawn(connection);
         client
     }
@@ -284,7 +355,11 @@ fn postgres_dir() -> PathBuf {
         .with_test_writer()
         .try_init();
     let dir = std::env::var_os("VARVE_TEST_POSTGRES");
-    dir.expect("VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build --tests' prints").into()
+    dir.expect(
+        "VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build \
+         --tests' prints",
+    )
+    .into()
 }
 
 async fn life_of_a_cluster(hydrate: Hydrate) {
@@ -295,8 +370,10 @@ async fn life_of_a_cluster(hydrate: Hydrate) {
     let client = storage.running(&mut first).await;
     client
         .batch_execute(
-            "CREATE TABLE t (a int PRIMARY KEY, b text); INSERT INTO t SELECT i, repeat('x', 100) FROM generate_series(1, 5000) i;
-             CREATE SEQUENCE s; CREATE UNLOGGED TABLE u (a int PRIMARY KEY); INSERT INTO u VALUES (1)",
+            "CREATE TABLE t (a int PRIMARY KEY, b text); INSERT INTO t SELECT i, repeat('x', 100) \
+             FROM generate_series(1, 5000) i;
+             CREATE SEQUENCE s; CREATE UNLOGGED TABLE u (a int PRIMARY KEY); INSERT INTO u VALUES \
+             (1)",
         )
         .await
         .unwrap();
@@ -344,10 +421,9 @@ async fn life_of_a_cluster(hydrate: Hydrate) {
 }
 
 fn is_mounted(below: &Path) -> bool {
-    fs::read_to_string("/proc/self/mounts")
-        .unwrap()
-        .lines()
-        .any(|mount| mount.split(' ').nth(1).is_some_and(|point| Path::new(point).starts_with(below)))
+    fs::read_to_string("/proc/self/mounts").unwrap().lines().any(|mount| {
+        mount.split(' ').nth(1).is_some_and(|point| Path::new(point).starts_with(below))
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -393,7 +469,12 @@ async fn odd_places(hydrate: Hydrate) {
     assert_eq!(number(&client, "SELECT count(*) FROM s").await, 1000);
     // H-P5: without room for it Postgres would refuse to start.
     assert_eq!(number(&client, "SELECT count(*) FROM t").await, 0);
-    for sql in ["COMMIT PREPARED 'p'", "CREATE TABLE e (a int) TABLESPACE empty", "INSERT INTO e VALUES (1)", "DROP TABLE s, e"] {
+    for sql in [
+        "COMMIT PREPARED 'p'",
+        "CREATE TABLE e (a int) TABLESPACE empty",
+        "INSERT INTO e VALUES (1)",
+        "DROP TABLE s, e",
+    ] {
         client.batch_execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
     }
     assert_eq!(number(&client, "SELECT count(*) FROM t").await, 1);
@@ -401,7 +482,12 @@ async fn odd_places(hydrate: Hydrate) {
         let other = second.connect_to(database).await;
         assert!(number(&other, "SELECT count(*) FROM pg_class").await > 400);
     }
-    for sql in ["DROP DATABASE logged", "DROP DATABASE copied", "DROP TABLESPACE space", "DROP TABLESPACE empty"] {
+    for sql in [
+        "DROP DATABASE logged",
+        "DROP DATABASE copied",
+        "DROP TABLESPACE space",
+        "DROP TABLESPACE empty",
+    ] {
         client.batch_execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
     }
     second.stop(&storage).await;
@@ -419,7 +505,8 @@ async fn odd_places_in_a_fuse_mount() {
     }
 }
 
-/// Without a quorum nothing is acknowledged, the reason is shown, and a stop does not wait for ever.
+/// Without a quorum nothing is acknowledged, the reason is shown, and a stop does not wait for
+/// ever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quorum_goes_and_comes_back() {
     let postgres_dir = postgres_dir();
@@ -431,10 +518,12 @@ async fn a_quorum_goes_and_comes_back() {
         safekeeper.stop.cancel();
         safekeeper.run.await.unwrap().unwrap();
     }
-    let waiting = tokio::spawn(async move { client.batch_execute("INSERT INTO t VALUES (2)").await });
+    let waiting =
+        tokio::spawn(async move { client.batch_execute("INSERT INTO t VALUES (2)").await });
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
-        let status = storage.call(reqwest::Method::GET, &first.config.listen_http, "status", None).await;
+        let status =
+            storage.call(reqwest::Method::GET, &first.config.listen_http, "status", None).await;
         if status["reason"].as_str().is_some_and(|reason| reason.contains("quorum")) {
             break;
         }
@@ -454,8 +543,8 @@ async fn a_quorum_goes_and_comes_back() {
     second.stop(&storage).await;
 }
 
-/// One backend that is killed (out of memory, say) ends all of Postgres. Its compute ends with it at once, whatever the connection between
-/// them looked like.
+/// One backend that is killed (out of memory, say) ends all of Postgres. Its compute ends with it
+/// at once, whatever the connection between them looked like.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_postgres_that_crashes_takes_its_compute_along() {
     let postgres_dir = postgres_dir();
@@ -484,7 +573,8 @@ async fn a_postgres_that_crashes_takes_its_compute_along() {
     second.stop(&storage).await;
 }
 
-/// H-P8: a branch has a Postgres timeline of its own. H-P6c: it leaves its parent's subscriptions alone.
+/// H-P8: a branch has a Postgres timeline of its own. H-P6c: it leaves its parent's subscriptions
+/// alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_branch_is_another_cluster() {
     let postgres_dir = postgres_dir();
@@ -493,29 +583,54 @@ async fn a_branch_is_another_cluster() {
     let client = storage.running(&mut parent).await;
     for sql in [
         "CREATE TABLE t AS SELECT 1 AS a",
-        "CREATE SUBSCRIPTION s CONNECTION 'host=127.0.0.1 port=1' PUBLICATION p WITH (connect = false, slot_name = 'precious')",
+        "CREATE SUBSCRIPTION s CONNECTION 'host=127.0.0.1 port=1' PUBLICATION p WITH (connect = \
+         false, slot_name = 'precious')",
         "ALTER SUBSCRIPTION s ENABLE",
         "CHECKPOINT",
     ] {
         client.batch_execute(sql).await.unwrap();
     }
-    let lsn: String = client.query_one("SELECT pg_current_wal_flush_lsn()::text", &[]).await.unwrap().get(0);
+    let lsn: String =
+        client.query_one("SELECT pg_current_wal_flush_lsn()::text", &[]).await.unwrap().get(0);
     client.batch_execute("INSERT INTO t VALUES (2)").await.unwrap();
 
     let branch = TimelineId([3; 16]);
     let at = storage
-        .call(reqwest::Method::GET, &storage.safekeepers[0].listen_http, &format!("timelines/{MAIN}/boundary?lsn={lsn}"), None)
+        .call(
+            reqwest::Method::GET,
+            &storage.safekeepers[0].listen_http,
+            &format!("timelines/{MAIN}/boundary?lsn={lsn}"),
+            None,
+        )
         .await;
-    let ancestor = json!({ "timeline_id": MAIN, "lsn": at["lsn"], "prev_record_lsn": at["prev_record_lsn"] });
+    let ancestor =
+        json!({ "timeline_id": MAIN, "lsn": at["lsn"], "prev_record_lsn": at["prev_record_lsn"] });
     let body = json!({ "pg_timeline_id": 2, "ancestor": ancestor }).to_string();
-    storage.call(reqwest::Method::PUT, &storage.pageserver.1, &format!("timelines/{branch}"), Some(body.into())).await;
+    storage
+        .call(
+            reqwest::Method::PUT,
+            &storage.pageserver.1,
+            &format!("timelines/{branch}"),
+            Some(body.into()),
+        )
+        .await;
     storage.create_on_safekeepers(branch, 2, &at).await;
 
     let mut child = storage.compute_on(branch, 2, "child", 1, Hydrate::Auto);
     let on_branch = storage.running(&mut child).await;
     assert_eq!(number(&on_branch, "SELECT count(*) FROM t").await, 1);
-    assert_eq!(number(&on_branch, "SELECT timeline_id::bigint FROM pg_control_checkpoint()").await, 2);
-    assert_eq!(number(&on_branch, "SELECT count(*) FROM pg_subscription WHERE subenabled OR subslotname IS NOT NULL").await, 0);
+    assert_eq!(
+        number(&on_branch, "SELECT timeline_id::bigint FROM pg_control_checkpoint()").await,
+        2
+    );
+    assert_eq!(
+        number(
+            &on_branch,
+            "SELECT count(*) FROM pg_subscription WHERE subenabled OR subslotname IS NOT NULL"
+        )
+        .await,
+        0
+    );
     on_branch.batch_execute("INSERT INTO t VALUES (3), (4)").await.unwrap();
     on_branch.batch_execute("ALTER SUBSCRIPTION s SET (slot_name = 'own')").await.unwrap();
     child.crash().await;
@@ -523,9 +638,20 @@ async fn a_branch_is_another_cluster() {
     let mut child = storage.compute_on(branch, 2, "child", 2, Hydrate::Auto);
     let on_branch = storage.running(&mut child).await;
     assert_eq!(number(&on_branch, "SELECT count(*) FROM t").await, 3);
-    assert_eq!(number(&on_branch, "SELECT count(*) FROM pg_subscription WHERE subslotname = 'own'").await, 1, "it is detached only once");
+    assert_eq!(
+        number(&on_branch, "SELECT count(*) FROM pg_subscription WHERE subslotname = 'own'").await,
+        1,
+        "it is detached only once"
+    );
     assert_eq!(number(&client, "SELECT count(*) FROM t").await, 2);
-    assert_eq!(number(&client, "SELECT count(*) FROM pg_subscription WHERE subenabled AND subslotname = 'precious'").await, 1);
+    assert_eq!(
+        number(
+            &client,
+            "SELECT count(*) FROM pg_subscription WHERE subenabled AND subslotname = 'precious'"
+        )
+        .await,
+        1
+    );
     child.stop(&storage).await;
     parent.stop(&storage).await;
 }

@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use types::{FileTag, FileTagError, Lsn, NodeId, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
-use wire::http::{Admin, ApiError, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors};
+use wire::http::{
+    Admin, ApiError, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors,
+};
 use wire::pageserver::{History, SetHistory};
 use wire::problems::Problem;
 
@@ -53,7 +55,9 @@ type Shared = State<Arc<SharedState>>;
 type Answer<T> = Result<Json<T>, ApiError>;
 
 /// Carries `work` through even if the client that asked for it goes away in the middle.
-async fn to_the_end<T: Send + 'static>(work: impl Future<Output = Result<T, ApiError>> + Send + 'static) -> Result<T, ApiError> {
+async fn to_the_end<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> Result<T, ApiError> {
     tokio::spawn(work).await.map_err(|error| ApiError::internal(error.to_string()))?
 }
 
@@ -81,12 +85,14 @@ struct At {
 /// How a branch is deleted.
 #[derive(Deserialize, IntoParams)]
 struct DeleteQuery {
-    /// Also if other branches stand on it: they stay, with what they need of its data. Without this, such a branch is refused.
+    /// Also if other branches stand on it: they stay, with what they need of its data. Without
+    /// this, such a branch is refused.
     #[serde(default)]
     keep_children: bool,
 }
 
-/// How the status is collected. Other parameters are ignored, as they were before there was this one.
+/// How the status is collected. Other parameters are ignored, as they were before there was this
+/// one.
 #[derive(Deserialize, IntoParams)]
 struct StatusQuery {
     /// Make a request to the object store first, and wait up to 10 seconds for it.
@@ -101,7 +107,8 @@ struct EndpointQuery {
     /// The read replica instead of the one that writes.
     #[serde(default)]
     replica: bool,
-    /// The same, as a standby: from its start until it is stopped so, a new primary starts where it runs, with its pages.
+    /// The same, as a standby: from its start until it is stopped so, a new primary starts where it
+    /// runs, with its pages.
     #[serde(default)]
     standby: bool,
 }
@@ -169,7 +176,9 @@ struct ApiDoc;
 
 /// The API's description, as `docs/openapi/control-plane.json` has it.
 pub fn openapi() -> String {
-    ApiDoc::openapi().to_pretty_json().unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+    ApiDoc::openapi()
+        .to_pretty_json()
+        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
 }
 
 /// The API of a running control plane.
@@ -210,7 +219,11 @@ async fn metrics(app: AppState) -> Result<String, ApiError> {
 
 /// Everything that runs, and how far each timeline has come.
 #[utoipa::path(get, path = "/v1/status", params(StatusQuery), responses((status = 200, body = ClusterStatus), (status = 401, body = ErrorBody)))]
-async fn status(_: Admin, State(state): Shared, Query(query): Query<StatusQuery>) -> Answer<ClusterStatus> {
+async fn status(
+    _: Admin,
+    State(state): Shared,
+    Query(query): Query<StatusQuery>,
+) -> Answer<ClusterStatus> {
     if query.check_store {
         return status::collect_with_store(&state).await.map(Json);
     }
@@ -240,15 +253,26 @@ async fn list_branches(_: Admin, State(state): Shared) -> Answer<Vec<Branch>> {
 /// Makes a branch; no data is copied.
 #[utoipa::path(post, path = "/v1/branches", request_body = NewBranch,
     responses((status = 200, body = Branch), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
-async fn create_branch(_: Admin, State(state): Shared, Json(new): Json<NewBranch>) -> Answer<Branch> {
+async fn create_branch(
+    _: Admin,
+    State(state): Shared,
+    Json(new): Json<NewBranch>,
+) -> Answer<Branch> {
     to_the_end(async move { branches::create(&state, &new).await }).await.map(Json)
 }
 
 /// Deletes a branch and its data.
 #[utoipa::path(delete, path = "/v1/branches/{name}", params(("name" = String, Path), DeleteQuery),
     responses((status = 200, body = Deleted), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
-async fn delete_branch(_: Admin, State(state): Shared, Path(name): Path<String>, Query(query): Query<DeleteQuery>) -> Answer<Deleted> {
-    to_the_end(async move { branches::delete(&state, &name, query.keep_children).await }).await.map(Json)
+async fn delete_branch(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+    Query(query): Query<DeleteQuery>,
+) -> Answer<Deleted> {
+    to_the_end(async move { branches::delete(&state, &name, query.keep_children).await })
+        .await
+        .map(Json)
 }
 
 /// One branch.
@@ -258,59 +282,101 @@ async fn get_branch(_: Admin, State(state): Shared, Path(name): Path<String>) ->
     Ok(Json(state.catalog.get().await?.live_branch(&name)?.clone()))
 }
 
-/// Puts a branch back to a moment. It keeps its name and ports; endpoints that ran are running again when this answers.
+/// Puts a branch back to a moment. It keeps its name and ports; endpoints that ran are running
+/// again when this answers.
 #[utoipa::path(post, path = "/v1/branches/{name}/restore", params(("name" = String, Path)), request_body = Restore,
     responses((status = 200, body = Switched), (status = 409, body = ErrorBody), (status = 410, body = ErrorBody)))]
-async fn restore_branch(_: Admin, State(state): Shared, Path(name): Path<String>, Json(body): Json<Restore>) -> Answer<Switched> {
+async fn restore_branch(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+    Json(body): Json<Restore>,
+) -> Answer<Switched> {
     to_the_end(async move { restore::restore(&state, &name, &body).await }).await.map(Json)
 }
 
 /// Makes a branch what its parent is now, in the same way.
 #[utoipa::path(post, path = "/v1/branches/{name}/reset", params(("name" = String, Path)), request_body = Reset,
     responses((status = 200, body = Switched), (status = 409, body = ErrorBody)))]
-async fn reset_branch(_: Admin, State(state): Shared, Path(name): Path<String>, Json(body): Json<Reset>) -> Answer<Switched> {
+async fn reset_branch(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+    Json(body): Json<Reset>,
+) -> Answer<Switched> {
     to_the_end(async move { restore::reset(&state, &name, &body).await }).await.map(Json)
 }
 
 /// Gives a branch another name. Endpoints that run are restarted on the same ports.
 #[utoipa::path(post, path = "/v1/branches/{name}/rename", params(("name" = String, Path)), request_body = Rename,
     responses((status = 200, body = Switched), (status = 409, body = ErrorBody)))]
-async fn rename_branch(_: Admin, State(state): Shared, Path(name): Path<String>, Json(new): Json<Rename>) -> Answer<Switched> {
+async fn rename_branch(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+    Json(new): Json<Rename>,
+) -> Answer<Switched> {
     to_the_end(async move { restore::rename(&state, &name, &new.name).await }).await.map(Json)
 }
 
 /// Says when a branch is deleted by itself.
 #[utoipa::path(put, path = "/v1/branches/{name}/expiry", params(("name" = String, Path)), request_body = Expiry,
     responses((status = 200, body = Branch), (status = 409, body = ErrorBody)))]
-async fn set_expiry(_: Admin, State(state): Shared, Path(name): Path<String>, Json(expiry): Json<Expiry>) -> Answer<Branch> {
+async fn set_expiry(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+    Json(expiry): Json<Expiry>,
+) -> Answer<Branch> {
     to_the_end(async move { branches::set_expiry(&state, &name, expiry).await }).await.map(Json)
 }
 
-/// Keeps an ephemeral branch for a while. From the first call on, it is deleted unless the next one comes in time.
+/// Keeps an ephemeral branch for a while. From the first call on, it is deleted unless the next one
+/// comes in time.
 #[utoipa::path(post, path = "/v1/branches/{name}/renew", params(("name" = String, Path)), request_body = Period,
     responses((status = 200, body = Branch), (status = 409, body = ErrorBody)))]
-async fn renew_branch(_: Admin, State(state): Shared, Path(name): Path<String>, Json(lease): Json<Period>) -> Answer<Branch> {
+async fn renew_branch(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+    Json(lease): Json<Period>,
+) -> Answer<Branch> {
     to_the_end(async move { branches::renew(&state, &name, lease.seconds).await }).await.map(Json)
 }
 
 /// A branch's window of history, and its oldest moment.
 #[utoipa::path(get, path = "/v1/branches/{name}/history", params(("name" = String, Path)),
     responses((status = 200, body = History)))]
-async fn branch_history(_: Admin, State(state): Shared, Path(name): Path<String>) -> Answer<History> {
+async fn branch_history(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+) -> Answer<History> {
     retention_settings::of_branch(&state, &name).await.map(Json)
 }
 
 /// Sets a branch's window of history; answers once it counts. A longer one brings nothing back.
 #[utoipa::path(put, path = "/v1/branches/{name}/history", params(("name" = String, Path)), request_body = SetHistory,
     responses((status = 200, body = History)))]
-async fn set_branch_history(_: Admin, State(state): Shared, Path(name): Path<String>, Json(new): Json<SetHistory>) -> Answer<History> {
-    to_the_end(async move { retention_settings::set_for_branch(&state, &name, new.seconds).await }).await.map(Json)
+async fn set_branch_history(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+    Json(new): Json<SetHistory>,
+) -> Answer<History> {
+    to_the_end(async move { retention_settings::set_for_branch(&state, &name, new.seconds).await })
+        .await
+        .map(Json)
 }
 
 /// What a branch holds in the object store, followed by its deleted ancestors.
 #[utoipa::path(get, path = "/v1/branches/{name}/space", params(("name" = String, Path)),
     responses((status = 200, body = Vec<BranchSpace>)))]
-async fn branch_space(_: Admin, State(state): Shared, Path(name): Path<String>) -> Answer<Vec<BranchSpace>> {
+async fn branch_space(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+) -> Answer<Vec<BranchSpace>> {
     space::collect(&state, Some(&name)).await.map(Json)
 }
 
@@ -331,18 +397,33 @@ async fn cluster_history(_: Admin, State(state): Shared) -> Answer<Period> {
 /// Sets the cluster's window of history, which restarts the pageserver; answers once it counts.
 #[utoipa::path(put, path = "/v1/history", request_body = Period,
     responses((status = 200, body = Period)))]
-async fn set_cluster_history(_: Admin, State(state): Shared, Json(new): Json<Period>) -> Answer<Period> {
-    to_the_end(async move { retention_settings::set_for_cluster(&state, new).await }).await.map(Json)
+async fn set_cluster_history(
+    _: Admin,
+    State(state): Shared,
+    Json(new): Json<Period>,
+) -> Answer<Period> {
+    to_the_end(async move { retention_settings::set_for_cluster(&state, new).await })
+        .await
+        .map(Json)
 }
 
 /// The end of a branch's WAL, or where it was at a moment.
 #[utoipa::path(get, path = "/v1/branches/{name}/lsn", params(("name" = String, Path), At), responses((status = 200, body = BranchLsn), (status = 404, body = ErrorBody)))]
-async fn branch_lsn(_: Admin, State(state): Shared, Path(name): Path<String>, Query(query): Query<At>) -> Answer<BranchLsn> {
+async fn branch_lsn(
+    _: Admin,
+    State(state): Shared,
+    Path(name): Path<String>,
+    Query(query): Query<At>,
+) -> Answer<BranchLsn> {
     let position = find_position(&state, &name, query.at.as_deref()).await?;
     Ok(Json(BranchLsn { branch: name, lsn: position.lsn, timeline_id: position.timeline_id }))
 }
 
-async fn find_position(state: &SharedState, branch: &str, at: Option<&str>) -> Result<Position, ApiError> {
+async fn find_position(
+    state: &SharedState,
+    branch: &str,
+    at: Option<&str>,
+) -> Result<Position, ApiError> {
     let branch = state.catalog.get().await?.live_branch(branch)?.clone();
     let moment: Option<Moment> = at.map(str::parse).transpose()?;
     history::position_at(state, &branch, moment).await
@@ -360,7 +441,10 @@ async fn branch_page(
     let file: Result<FileTag, FileTagError> = query.file.parse();
     let file = file.map_err(|error| ApiError::bad_request("file_invalid", error.to_string()))?;
     let position = find_position(&state, &name, query.at.as_deref()).await?;
-    let page = state.storage.page(position.timeline_id, &file.to_string(), query.block, Some(position.lsn)).await?;
+    let page = state
+        .storage
+        .page(position.timeline_id, &file.to_string(), query.block, Some(position.lsn))
+        .await?;
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     if let Ok(lsn) = HeaderValue::from_str(&position.lsn.to_string()) {
@@ -403,7 +487,12 @@ async fn start_endpoint(
 /// Stops a branch's compute cleanly.
 #[utoipa::path(post, path = "/v1/endpoints/{branch}/stop", params(("branch" = String, Path), EndpointQuery),
     responses((status = 200, body = Endpoint), (status = 404, body = ErrorBody)))]
-async fn stop_endpoint(_: Admin, State(state): Shared, Path(branch): Path<String>, Query(query): Query<EndpointQuery>) -> Answer<Endpoint> {
+async fn stop_endpoint(
+    _: Admin,
+    State(state): Shared,
+    Path(branch): Path<String>,
+    Query(query): Query<EndpointQuery>,
+) -> Answer<Endpoint> {
     let stop = async move {
         if query.standby {
             endpoints::set_standby(&state, &branch, false).await?;
@@ -413,7 +502,8 @@ async fn stop_endpoint(_: Admin, State(state): Shared, Path(branch): Path<String
     to_the_end(stop).await.map(Json)
 }
 
-/// Stops a branch's compute cleanly and starts it again. If something is missing that a start needs, it goes on running.
+/// Stops a branch's compute cleanly and starts it again. If something is missing that a start
+/// needs, it goes on running.
 #[utoipa::path(post, path = "/v1/endpoints/{branch}/restart", params(("branch" = String, Path), EndpointQuery),
     responses((status = 200, body = Endpoint), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn restart_endpoint(
@@ -422,7 +512,9 @@ async fn restart_endpoint(
     Path(branch): Path<String>,
     Query(query): Query<EndpointQuery>,
 ) -> Answer<Endpoint> {
-    to_the_end(async move { endpoints::restart(&state, &branch, query.kind()).await }).await.map(Json)
+    to_the_end(async move { endpoints::restart(&state, &branch, query.kind()).await })
+        .await
+        .map(Json)
 }
 
 /// What is wrong with a branch's compute, for example a setting that its start left out.
@@ -463,11 +555,16 @@ async fn add_safekeeper(_: Admin, State(state): Shared) -> Answer<Vec<Safekeeper
 /// Goes on without a safekeeper, and deletes what it has.
 #[utoipa::path(delete, path = "/v1/safekeepers/{node_id}", params(("node_id" = u32, Path)),
     responses((status = 200, body = Vec<Safekeeper>), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody), (status = 503, body = ErrorBody)))]
-async fn remove_safekeeper(_: Admin, State(state): Shared, Path(node_id): Path<NodeId>) -> Answer<Vec<Safekeeper>> {
+async fn remove_safekeeper(
+    _: Admin,
+    State(state): Shared,
+    Path(node_id): Path<NodeId>,
+) -> Answer<Vec<Safekeeper>> {
     to_the_end(async move { membership::remove(&state, node_id).await }).await.map(Json)
 }
 
-/// Goes on after a majority of the safekeepers' disks was lost, with what is left. Commits that only they had are gone.
+/// Goes on after a majority of the safekeepers' disks was lost, with what is left. Commits that
+/// only they had are gone.
 #[utoipa::path(post, path = "/v1/safekeepers/recover",
     responses((status = 200, body = Vec<Recovered>), (status = 409, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn recover_safekeepers(_: Admin, State(state): Shared) -> Answer<Vec<Recovered>> {
@@ -477,7 +574,11 @@ async fn recover_safekeepers(_: Admin, State(state): Shared) -> Answer<Vec<Recov
 /// Admits the disk that a safekeeper has now in place of the one that it lost.
 #[utoipa::path(post, path = "/v1/safekeepers/{node_id}/replace", params(("node_id" = u32, Path)),
     responses((status = 200, body = Vec<Safekeeper>), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody), (status = 503, body = ErrorBody)))]
-async fn replace_safekeeper(_: Admin, State(state): Shared, Path(node_id): Path<NodeId>) -> Answer<Vec<Safekeeper>> {
+async fn replace_safekeeper(
+    _: Admin,
+    State(state): Shared,
+    Path(node_id): Path<NodeId>,
+) -> Answer<Vec<Safekeeper>> {
     to_the_end(async move {
         lost_quorum::check(&state, &state.catalog.get().await?.quorum).await?;
         membership::replace(&state, node_id).await

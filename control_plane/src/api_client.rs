@@ -52,7 +52,9 @@ fn root_cause(error: &reqwest::Error) -> String {
         cause = source;
     }
     match cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
-        Some(std::io::ErrorKind::NotFound | std::io::ErrorKind::ConnectionRefused) => "it is not running".into(),
+        Some(std::io::ErrorKind::NotFound | std::io::ErrorKind::ConnectionRefused) => {
+            "it is not running".into()
+        }
         _ => cause.to_string(),
     }
 }
@@ -68,23 +70,32 @@ pub struct ApiClient {
 }
 
 impl ApiClient {
-    /// The API at `address` (`host:port`), for an administrator of `cluster`. A call may take `timeout`, unless its method says otherwise.
+    /// The API at `address` (`host:port`), for an administrator of `cluster`. A call may take
+    /// `timeout`, unless its method says otherwise.
     pub fn new(address: &str, cluster: &Cluster, timeout: Duration) -> ApiClient {
         let sockets = cluster.sockets();
         let cluster = cluster.clone();
-        // A new one each time, since the key may have been exchanged. Without one the server refuses the call.
-        let token =
-            std::sync::Arc::new(move || cluster.admin_token().inspect_err(|error| tracing::error!("{error:#}")).unwrap_or_default());
+        // A new one each time, since the key may have been exchanged. Without one the server
+        // refuses the call.
+        let token = std::sync::Arc::new(move || {
+            cluster
+                .admin_token()
+                .inspect_err(|error| tracing::error!("{error:#}"))
+                .unwrap_or_default()
+        });
         ApiClient { sockets, address: address.into(), timeout: timeout, token }
     }
 
     /// The API of the control plane of `cluster`.
     ///
-    /// The program may have been upgraded while the cluster runs. A control plane from before there were sockets is called at its port,
-    /// which no other program can have while it lives.
+    /// The program may have been upgraded while the cluster runs. A control plane from before there
+    /// were sockets is called at its port, which no other program can have while it lives.
     pub fn of_control_plane(cluster: &Cluster, timeout: Duration) -> ApiClient {
         let api = ApiClient::new(&cluster.settings.api, cluster, timeout);
-        if Processes::new(&cluster.dir).find(CONTROL_PLANE).is_some_and(|process| process.runs_without_sockets()) {
+        if Processes::new(&cluster.dir)
+            .find(CONTROL_PLANE)
+            .is_some_and(|process| process.runs_without_sockets())
+        {
             return ApiClient { sockets: Sockets::default(), ..api };
         }
         api
@@ -96,7 +107,9 @@ impl ApiClient {
     }
 
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        sockets::request(method, &self.address, path).timeout(self.timeout).bearer_auth((self.token)())
+        sockets::request(method, &self.address, path)
+            .timeout(self.timeout)
+            .bearer_auth((self.token)())
     }
 
     async fn send(&self, request: RequestBuilder) -> Result<reqwest::Response, CallError> {
@@ -107,45 +120,74 @@ impl ApiClient {
             return Ok(response);
         }
         let text = response.text().await.map_err(unreachable)?;
-        let body = serde_json::from_str(&text)
-            .unwrap_or_else(|_| ErrorBody { code: "http".into(), message: format!("{} answers {status}: {text}", self.address) });
+        let body = serde_json::from_str(&text).unwrap_or_else(|_| ErrorBody {
+            code: "http".into(),
+            message: format!("{} answers {status}: {text}", self.address),
+        });
         Err(CallError::Refused { status, body })
     }
 
     async fn json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, CallError> {
         let response = self.send(request).await?;
-        response.json().await.map_err(|source| CallError::Unreachable { address: self.address.clone(), source })
+        response
+            .json()
+            .await
+            .map_err(|source| CallError::Unreachable { address: self.address.clone(), source })
     }
 
     /// `GET`, with query parameters.
-    pub async fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, String)]) -> Result<T, CallError> {
+    pub async fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        query: &[(&str, String)],
+    ) -> Result<T, CallError> {
         self.json(self.request(Method::GET, path).query(query)).await
     }
 
-    /// `GET` of something that a healthy server has at hand: after two seconds without an answer this is an error.
+    /// `GET` of something that a healthy server has at hand: after two seconds without an answer
+    /// this is an error.
     pub async fn get_quickly<T: DeserializeOwned>(&self, path: &str) -> Result<T, CallError> {
         self.json(self.request(Method::GET, path).timeout(QUICK_TIMEOUT)).await
     }
 
     /// `GET` of something that is not JSON.
-    pub async fn get_bytes(&self, path: &str, query: &[(&str, String)]) -> Result<Vec<u8>, CallError> {
+    pub async fn get_bytes(
+        &self,
+        path: &str,
+        query: &[(&str, String)],
+    ) -> Result<Vec<u8>, CallError> {
         let response = self.send(self.request(Method::GET, path).query(query)).await?;
-        let body = response.bytes().await.map_err(|source| CallError::Unreachable { address: self.address.clone(), source })?;
+        let body = response
+            .bytes()
+            .await
+            .map_err(|source| CallError::Unreachable { address: self.address.clone(), source })?;
         Ok(body.into())
     }
 
     /// `PUT` of a JSON body.
-    pub async fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, CallError> {
+    pub async fn put<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, CallError> {
         self.json(self.request(Method::PUT, path).json(body)).await
     }
 
     /// `PUT` of bytes.
-    pub async fn put_bytes<T: DeserializeOwned>(&self, path: &str, body: reqwest::Body) -> Result<T, CallError> {
+    pub async fn put_bytes<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: reqwest::Body,
+    ) -> Result<T, CallError> {
         self.json(self.request(Method::PUT, path).body(body)).await
     }
 
     /// `POST` of a JSON body.
-    pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, CallError> {
+    pub async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, CallError> {
         self.json(self.request(Method::POST, path).json(body)).await
     }
 
@@ -154,7 +196,8 @@ impl ApiClient {
         self.json(self.request(Method::DELETE, path)).await
     }
 
-    /// `DELETE` of data, which takes the longer the more there is of it. The server goes on even after this has given up.
+    /// `DELETE` of data, which takes the longer the more there is of it. The server goes on even
+    /// after this has given up.
     pub async fn delete_data(&self, path: &str) -> Result<(), CallError> {
         self.send(self.request(Method::DELETE, path).timeout(DELETION_TIMEOUT)).await.map(drop)
     }

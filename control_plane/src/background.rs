@@ -16,39 +16,56 @@ use crate::roles::Role;
 const TAIL_BYTES: u64 = 8 << 10;
 const TAIL_LINES: usize = 8;
 
-/// `varve role ROLE ARGUMENTS...` in the background: with its own session, without a terminal, its output appended to `log`. It goes on
-/// when this process ends.
+/// `varve role ROLE ARGUMENTS...` in the background: with its own session, without a terminal, its
+/// output appended to `log`. It goes on when this process ends.
 pub fn role_command(role: Role, arguments: &[&str], log: &Path) -> anyhow::Result<Command> {
-    // Not by its path: the file there may have been replaced since, and a cluster's roles should be of one version.
+    // Not by its path: the file there may have been replaced since, and a cluster's roles should be
+    // of one version.
     let mut command = Command::new("/proc/self/exe");
     let log_file = open_log(log)?;
     command.arg0("varve").args(["role", role.name()]).args(arguments).current_dir("/");
     command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file);
     if role == Role::Compute {
-        // SQL can start programs that look for the object store's keys there, and a compute needs none of them.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_")) {
+        // SQL can start programs that look for the object store's keys there, and a compute needs
+        // none of them.
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_"))
+        {
             command.env_remove(name);
         }
     }
     // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
     unsafe {
-        command.pre_exec(|| if libc::setsid() == -1 { Err(std::io::Error::last_os_error()) } else { Ok(()) });
+        command.pre_exec(|| {
+            if libc::setsid() == -1 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
+        });
     }
     Ok(command)
 }
 
 /// Starts [`role_command`]. While this process lives, its runtime collects the child's exit status.
-pub fn spawn_role(role: Role, arguments: &[&str], log: &Path) -> anyhow::Result<tokio::process::Child> {
-    tokio::process::Command::from(role_command(role, arguments, log)?).spawn().context("cannot start a process")
+pub fn spawn_role(
+    role: Role,
+    arguments: &[&str],
+    log: &Path,
+) -> anyhow::Result<tokio::process::Child> {
+    tokio::process::Command::from(role_command(role, arguments, log)?)
+        .spawn()
+        .context("cannot start a process")
 }
 
 fn open_log(log: &Path) -> anyhow::Result<File> {
     if std::fs::metadata(log).is_ok_and(|metadata| metadata.len() > role_log::BYTES_MAX) {
-        std::fs::rename(log, log.with_extension("old")).with_context(|| format!("cannot move {} away", log.display()))?;
+        std::fs::rename(log, log.with_extension("old"))
+            .with_context(|| format!("cannot move {} away", log.display()))?;
     }
-    let file = OpenOptions::new().create(true).append(true).open(log).with_context(|| format!("cannot write {}", log.display()))?;
-    // It may quote statements with passwords, and other users can pass through an endpoint's directory. A link to /dev/null is left as it
-    // is.
+    let file = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(log)
+        .with_context(|| format!("cannot write {}", log.display()))?;
+    // It may quote statements with passwords, and other users can pass through an endpoint's
+    // directory. A link to /dev/null is left as it is.
     if file.metadata()?.is_file() {
         file.set_permissions(std::fs::Permissions::from_mode(0o600))?;
     }
@@ -64,13 +81,15 @@ pub fn start_failure(log: &Path) -> String {
     }
     if tail.lines().next_back().is_some_and(|line| line.contains("Address already in use")) {
         return format!(
-            "{tail}\nAnother program has that port: end it, or change the port in cluster.toml (of a safekeeper in safekeepers.toml)"
+            "{tail}\nAnother program has that port: end it, or change the port in cluster.toml \
+             (of a safekeeper in safekeepers.toml)"
         );
     }
     tail
 }
 
-/// The last lines of a log, for an error message. What cannot be read is left out: the message has more to say.
+/// The last lines of a log, for an error message. What cannot be read is left out: the message has
+/// more to say.
 pub fn log_tail(log: &Path) -> String {
     let mut end = Vec::new();
     if let Ok(mut file) = File::open(log) {
@@ -94,7 +113,8 @@ mod tests {
         std::fs::write(&log, format!("WARN waiting error={sentence}\n").repeat(3)).unwrap();
         assert_eq!(start_failure(log.path()), sentence);
 
-        std::fs::write(&log, format!("WARN waiting error={sentence}\nERROR another reason")).unwrap();
+        std::fs::write(&log, format!("WARN waiting error={sentence}\nERROR another reason"))
+            .unwrap();
         assert!(start_failure(log.path()).ends_with("another reason"));
     }
 

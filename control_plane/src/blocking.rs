@@ -1,4 +1,5 @@
-//! Work that waits for disks and processes runs on threads of its own, so that requests do not wait for it.
+//! Work that waits for disks and processes runs on threads of its own, so that requests do not wait
+//! for it.
 
 use wire::http::ApiError;
 
@@ -8,7 +9,9 @@ pub fn internal(error: anyhow::Error) -> ApiError {
 }
 
 /// Runs `work`, to its end even if the caller is cancelled.
-pub async fn run<T: Send + 'static>(work: impl FnOnce() -> anyhow::Result<T> + Send + 'static) -> Result<T, ApiError> {
+pub async fn run<T: Send + 'static>(
+    work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+) -> Result<T, ApiError> {
     let outcome = tokio::task::spawn_blocking(work).await;
     outcome.map_err(|error| internal(error.into()))?.map_err(internal)
 }

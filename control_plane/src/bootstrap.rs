@@ -1,6 +1,8 @@
-//! The first data of a cluster: a stock `initdb`, given to the pageserver as it is, and the first catalog.
+//! The first data of a cluster: a stock `initdb`, given to the pageserver as it is, and the first
+//! catalog.
 //!
-//! The catalog comes last: dying before that leaves a timeline that nobody uses, and the next attempt makes another one.
+//! The catalog comes last: dying before that leaves a timeline that nobody uses, and the next
+//! attempt makes another one.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -22,7 +24,8 @@ use crate::local_dirs;
 use crate::private_files::{make_private_dir, write_private};
 use crate::state::SharedState;
 
-/// Letters and digits that cannot be taken for each other; every one may stand in a connection string as it is.
+/// Letters and digits that cannot be taken for each other; every one may stand in a connection
+/// string as it is.
 const PASSWORD_LETTERS: &[u8] = b"abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
 const PASSWORD_LEN: usize = 24;
 
@@ -35,7 +38,8 @@ pub async fn create(state: &SharedState, members: Vec<Member>) -> Result<(), Api
     let timeline_id = TimelineId(rand::random());
     let imported = state.storage.import(timeline_id, tar.into()).await?;
     let start = Boundary { lsn: imported.lsn, prev_record_lsn: imported.prev_record_lsn };
-    let mut main = Branch::new("main".into(), timeline_id, PgTimelineId(1), start, Timestamp::now());
+    let mut main =
+        Branch::new("main".into(), timeline_id, PgTimelineId(1), start, Timestamp::now());
     main.placement.should_run = state.node.is_some();
     let quorum = Configuration::new(Generation(1), members);
     let mut branches = BranchTree::default();
@@ -61,7 +65,9 @@ pub async fn create(state: &SharedState, members: Vec<Member>) -> Result<(), Api
 
 /// A password for the first superuser.
 pub fn new_password() -> String {
-    (0..PASSWORD_LEN).map(|_| char::from(PASSWORD_LETTERS[rand::random_range(0..PASSWORD_LETTERS.len())])).collect()
+    (0..PASSWORD_LEN)
+        .map(|_| char::from(PASSWORD_LETTERS[rand::random_range(0..PASSWORD_LETTERS.len())]))
+        .collect()
 }
 
 /// A new data directory as a tar file of some 23 MB. Leaves nothing behind on disk.
@@ -80,7 +86,8 @@ async fn initdb(cluster: &Cluster, password: &str) -> Result<Vec<u8>, ApiError> 
 
 fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Result<Vec<u8>> {
     if scratch.exists() {
-        std::fs::remove_dir_all(scratch).with_context(|| format!("cannot clear {}", scratch.display()))?;
+        std::fs::remove_dir_all(scratch)
+            .with_context(|| format!("cannot clear {}", scratch.display()))?;
     }
     let ids = cluster.postgres_ids()?;
     make_private_dir(scratch, ids)?;
@@ -89,13 +96,20 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
     let data = scratch.join("data");
     let mut command = Command::new(cluster.settings.postgres_dir.join("bin/initdb"));
     let major = cluster.settings.postgres_version;
-    command.arg("--username=postgres").args(compute_ctl::initdb_locale_options(&cluster.settings.postgres_dir, major));
+    command
+        .arg("--username=postgres")
+        .args(compute_ctl::initdb_locale_options(&cluster.settings.postgres_dir, major));
     if cluster.settings.data_checksums {
         command.arg("--data-checksums");
     } else if major >= Major::V18 {
         command.arg("--no-data-checksums");
     }
-    command.args(["--auth-local=trust", "--auth-host=scram-sha-256", "--no-sync", "--no-instructions"]);
+    command.args([
+        "--auth-local=trust",
+        "--auth-host=scram-sha-256",
+        "--no-sync",
+        "--no-instructions",
+    ]);
     command.arg(format!("--pwfile={}", password_file.display())).arg("--pgdata").arg(&data);
     command.env_clear().env("PATH", "/usr/bin:/bin").env("LC_ALL", "C").current_dir("/");
     if let Some((uid, gid)) = ids {
@@ -104,12 +118,14 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
     } else {
         compute_ctl::name_user(&mut command);
     }
-    let output = command.output().with_context(|| format!("cannot run {:?}", command.get_program()))?;
+    let output =
+        command.output().with_context(|| format!("cannot run {:?}", command.get_program()))?;
     if !output.status.success() {
         let reason = String::from_utf8_lossy(&output.stderr);
         // Containers often run under a user id that has no name.
         let advice = if reason.contains("could not look up effective user ID") {
-            ". Postgres needs a name for its user: add a line for this id to /etc/passwd, or run varve with nss_wrapper"
+            ". Postgres needs a name for its user: add a line for this id to /etc/passwd, or run \
+             varve with nss_wrapper"
         } else {
             ""
         };

@@ -1,7 +1,7 @@
 //! What the catalog knows of one branch. No IO.
 //!
-//! A branch is the user's name for a timeline; restoring it gives the name to another one. Its endpoint is the compute that serves it; it may
-//! have a read replica besides.
+//! A branch is the user's name for a timeline; restoring it gives the name to another one. Its
+//! endpoint is the compute that serves it; it may have a read replica besides.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -13,11 +13,13 @@ use crate::roles::EndpointKind;
 /// Stands in the names of branches that users do not see, and in no name that they can give.
 const HIDDEN: char = '~';
 
-/// A branch's number, which stays when it is renamed or restored. Numbers are taken from those of Postgres's timelines, so none comes twice.
+/// A branch's number, which stays when it is renamed or restored. Numbers are taken from those of
+/// Postgres's timelines, so none comes twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BranchId(pub u32);
 
-/// What storage is known to have of a branch. Each step is noted after it was done, so after a crash it is done again.
+/// What storage is known to have of a branch. Each step is noted after it was done, so after a
+/// crash it is done again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
@@ -30,7 +32,8 @@ pub enum Stage {
     Complete,
     /// It is deleted, and the pageserver keeps only what its descendants need.
     Reduced,
-    /// It is deleted, and storage has nothing of it. Postgres's history files of its descendants still name it.
+    /// It is deleted, and storage has nothing of it. Postgres's history files of its descendants
+    /// still name it.
     Gone,
 }
 
@@ -87,7 +90,8 @@ pub struct Branch {
     /// Postgres's own number of that timeline, unique in the cluster.
     #[schema(value_type = u32)]
     pub pg_timeline_id: PgTimelineId,
-    /// Where its timeline leaves another one: its parent's, or after a restore its own earlier one. Absent for the first timeline.
+    /// Where its timeline leaves another one: its parent's, or after a restore its own earlier one.
+    /// Absent for the first timeline.
     pub ancestor: Option<Position>,
     /// Where its own WAL begins.
     #[schema(value_type = String)]
@@ -103,7 +107,8 @@ pub struct Branch {
     /// How often its compute was started: each start is a new generation (hazard H-D26).
     #[schema(value_type = u32)]
     pub generation: Generation,
-    /// Every term up to this one may have had a leader before the quorum last changed. Members learn that with the quorum (hazard H-D16).
+    /// Every term up to this one may have had a leader before the quorum last changed. Members
+    /// learn that with the quorum (hazard H-D16).
     #[serde(default)]
     #[schema(value_type = u64)]
     pub quorum_term: Term,
@@ -122,7 +127,8 @@ pub struct Branch {
     #[serde(default)]
     #[schema(value_type = Option<u32>)]
     pub parent_id: Option<BranchId>,
-    /// The numbers of branches that had its timeline until they were restored or reset: their past may lie in it.
+    /// The numbers of branches that had its timeline until they were restored or reset: their past
+    /// may lie in it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<u32>)]
     pub former_ids: Vec<BranchId>,
@@ -135,7 +141,8 @@ pub struct Branch {
     /// The pageserver may not know `history_seconds` yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub history_pending: bool,
-    /// What the pageserver keeps of its timeline, where `history_seconds` does not tell: see [`Branch::known_retention`].
+    /// What the pageserver keeps of its timeline, where `history_seconds` does not tell: see
+    /// [`Branch::known_retention`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore, value_type = Object)]
     pub retention: Option<Retention>,
@@ -143,7 +150,8 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub expires_at: Option<Timestamp>,
-    /// An ephemeral branch is deleted when its client has not renewed it for so many seconds; absent if that never renewed it.
+    /// An ephemeral branch is deleted when its client has not renewed it for so many seconds;
+    /// absent if that never renewed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_seconds: Option<u64>,
     /// Where its Postgres runs.
@@ -154,11 +162,12 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Placement::is_unset")]
     #[schema(ignore, value_type = Object)]
     pub replica_placement: Placement,
-    /// Its read replica is a standby: a primary that starts on that one's machine takes over its pages.
+    /// Its read replica is a standby: a primary that starts on that one's machine takes over its
+    /// pages.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_standby: bool,
-    /// No start has confirmed yet that subscriptions which came with it are disabled. Only nodes note that here: the next start may be on
-    /// another host (hazard H-P6c).
+    /// No start has confirmed yet that subscriptions which came with it are disabled. Only nodes
+    /// note that here: the next start may be on another host (hazard H-P6c).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(ignore)]
     pub may_inherit_subscriptions: bool,
@@ -169,8 +178,15 @@ pub struct Branch {
 }
 
 impl Branch {
-    /// A branch without a parent, whose endpoints were never started. Its own WAL begins at `start`.
-    pub fn new(name: String, timeline_id: TimelineId, pg_timeline_id: PgTimelineId, start: Boundary, created_at: Timestamp) -> Branch {
+    /// A branch without a parent, whose endpoints were never started. Its own WAL begins at
+    /// `start`.
+    pub fn new(
+        name: String,
+        timeline_id: TimelineId,
+        pg_timeline_id: PgTimelineId,
+        start: Boundary,
+        created_at: Timestamp,
+    ) -> Branch {
         Branch {
             name,
             timeline_id,
@@ -239,10 +255,11 @@ impl Branch {
         self.branch_id.0 != self.pg_timeline_id.0
     }
 
-    /// Whether a restore made this timeline out of `ancestor`'s own past, so that both are the past of one branch.
+    /// Whether a restore made this timeline out of `ancestor`'s own past, so that both are the past
+    /// of one branch.
     ///
-    /// Restores and `--keep-as` hand `parent_id` on unchanged. All other timelines in a lineage belong to the parent or to its ancestors,
-    /// which have other parents.
+    /// Restores and `--keep-as` hand `parent_id` on unchanged. All other timelines in a lineage
+    /// belong to the parent or to its ancestors, which have other parents.
     pub fn continues(&self, ancestor: &Branch) -> bool {
         self.parent_id == ancestor.parent_id
     }
@@ -258,9 +275,14 @@ impl Branch {
         self.retention = if known == self.implied_retention() { None } else { known };
     }
 
-    /// The retention of a timeline of which nothing is noted. Earlier versions noted nothing, and gave kept timelines other values.
+    /// The retention of a timeline of which nothing is noted. Earlier versions noted nothing, and
+    /// gave kept timelines other values.
     fn implied_retention(&self) -> Option<Retention> {
-        if self.former_ids.is_empty() { Some(Retention { seconds: self.history_seconds }) } else { None }
+        if self.former_ids.is_empty() {
+            Some(Retention { seconds: self.history_seconds })
+        } else {
+            None
+        }
     }
 
     /// Sets its window. The pageserver does not hear of that here.
@@ -270,7 +292,8 @@ impl Branch {
         self.note_retention(known);
     }
 
-    /// A replica begins at a checkpoint of its own timeline, which a restored branch lacks until its primary has run.
+    /// A replica begins at a checkpoint of its own timeline, which a restored branch lacks until
+    /// its primary has run.
     pub fn lacks_checkpoint(&self) -> bool {
         self.was_switched() && self.generation == Generation(0)
     }
@@ -286,7 +309,8 @@ impl Branch {
         self.name.contains(HIDDEN)
     }
 
-    /// The name that it had for users. It differs from [`Branch::name`] if the branch [is hidden](Branch::is_hidden).
+    /// The name that it had for users. It differs from [`Branch::name`] if the branch [is
+    /// hidden](Branch::is_hidden).
     pub fn name_for_users(&self) -> &str {
         self.name.split(HIDDEN).next().unwrap_or_default()
     }

@@ -1,8 +1,10 @@
-//! Which names a branch may have, and how a name is written in URLs, file names and process ids (hazard H-N68). No IO.
+//! Which names a branch may have, and how a name is written in URLs, file names and process ids
+//! (hazard H-N68). No IO.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-/// Longest [encoded](encode) name. With what stands before and after it, it fits into a file's name and into a relay's service name.
+/// Longest [encoded](encode) name. With what stands before and after it, it fits into a file's name
+/// and into a relay's service name.
 const ENCODED_LEN_MAX: usize = 200;
 /// Longest [plain](is_plain) name.
 const PLAIN_LEN_MAX: usize = 63;
@@ -10,16 +12,21 @@ const PLAIN_LEN_MAX: usize = 63;
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// The rule, for people.
-pub const RULE: &str = "use letters, digits and the signs -_./+@#=, as in feature/x-123, and begin with a letter or digit. A name may take \
-                        200 characters in a URL";
+pub const RULE: &str = "use letters, digits and the signs -_./+@#=, as in feature/x-123, and \
+                        begin with a letter or digit. A name may take 200 characters in a URL";
 
-/// Whether a new branch may be called so. Most names of git's branches are allowed, but none that needs quotes in a shell.
+/// Whether a new branch may be called so. Most names of git's branches are allowed, but none that
+/// needs quotes in a shell.
 pub fn is_valid(name: &str) -> bool {
     let is_allowed = |letter: char| letter.is_alphanumeric() || "-_./+@#=,".contains(letter);
-    // As in git. So a name cannot lead to another directory, even where a program forgets to encode it.
+    // As in git. So a name cannot lead to another directory, even where a program forgets to encode
+    // it.
     let has_good_parts = name.split('/').all(|part| !part.is_empty() && !part.starts_with('.'));
 
-    name.starts_with(char::is_alphanumeric) && name.chars().all(is_allowed) && has_good_parts && encode(name).len() <= ENCODED_LEN_MAX
+    name.starts_with(char::is_alphanumeric)
+        && name.chars().all(is_allowed)
+        && has_good_parts
+        && encode(name).len() <= ENCODED_LEN_MAX
 }
 
 /// Whether every released version can serve a branch with this name.
@@ -32,9 +39,13 @@ pub fn encode(name: &str) -> String {
     utf8_percent_encode(name, ENCODED).to_string()
 }
 
-/// A name that somebody typed, as a segment of a URL. No encoding keeps `.` and `..` from leading to another route.
+/// A name that somebody typed, as a segment of a URL. No encoding keeps `.` and `..` from leading
+/// to another route.
 pub fn in_url(name: &str) -> anyhow::Result<String> {
-    anyhow::ensure!(![".", ".."].contains(&name), "'{name}' is no name of a branch: 'varve branch list' shows all");
+    anyhow::ensure!(
+        ![".", ".."].contains(&name),
+        "'{name}' is no name of a branch: 'varve branch list' shows all"
+    );
     Ok(encode(name))
 }
 
@@ -52,11 +63,27 @@ mod tests {
 
     #[test]
     fn names_from_git_are_valid() {
-        let long = "dependabot/npm_and_yarn/packages/frontend/@typescript-eslint/eslint-plugin-8.1.0";
+        let long =
+            "dependabot/npm_and_yarn/packages/frontend/@typescript-eslint/eslint-plugin-8.1.0";
         for name in ["feature/x-123", "fix/#42", "v1.2+build", "größe", long] {
             assert!(is_valid(name) && !is_plain(name), "{name}");
         }
-        for name in ["", "/a", "a/", "a//b", "a/../b", "..", "-a", "a b", "a~1", "a%2Fb", "a?b", "a\"b", "a\nb", &"a/".repeat(60)[..119]] {
+        for name in [
+            "",
+            "/a",
+            "a/",
+            "a//b",
+            "a/../b",
+            "..",
+            "-a",
+            "a b",
+            "a~1",
+            "a%2Fb",
+            "a?b",
+            "a\"b",
+            "a\nb",
+            &"a/".repeat(60)[..119],
+        ] {
             assert!(!is_valid(name), "{name}");
         }
     }
@@ -64,7 +91,11 @@ mod tests {
     #[test]
     fn a_typed_name_stays_in_its_route() {
         for name in ["a#1", "a?x", "a/../../history", "%2e%2e"] {
-            let url = reqwest::Url::parse(&format!("http://localhost/v1/branches/{}/history", in_url(name).unwrap())).unwrap();
+            let url = reqwest::Url::parse(&format!(
+                "http://localhost/v1/branches/{}/history",
+                in_url(name).unwrap()
+            ))
+            .unwrap();
             assert_eq!(url.path_segments().unwrap().nth(2).and_then(decode).as_deref(), Some(name));
         }
         assert!(in_url("..").is_err());

@@ -1,11 +1,13 @@
 //! Brings storage in line with what the catalog says of branches, as often as it takes.
 //!
-//! The catalog alone says what is left to do, so a branch at rest costs no request. Each chore can be repeated, and is noted in the catalog
-//! after it was done: whoever runs next after a crash does it again.
+//! The catalog alone says what is left to do, so a branch at rest costs no request. Each chore can
+//! be repeated, and is noted in the catalog after it was done: whoever runs next after a crash does
+//! it again.
 //!
 //! # Deleted parents (hazard H-S8)
-//! A deleted branch with children is reduced on the pageserver to what they need, once all of them exist there. Its WAL goes with its last
-//! child, or earlier if the pageserver has handed all its pages down and deleted it: `garbage` notices that.
+//! A deleted branch with children is reduced on the pageserver to what they need, once all of them
+//! exist there. Its WAL goes with its last child, or earlier if the pageserver has handed all its
+//! pages down and deleted it: `garbage` notices that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,14 +50,19 @@ enum Step {
 impl Step {
     fn of(catalog: &Catalog, branch: &Branch) -> Option<Step> {
         let children = || catalog.branches.children(branch.timeline_id);
-        let may_lack_storage = |child: &Branch| matches!(child.stage, Stage::Draft | Stage::Incomplete);
+        let may_lack_storage =
+            |child: &Branch| matches!(child.stage, Stage::Draft | Stage::Incomplete);
         match branch.stage {
             Stage::Draft => Some(Step::GiveUp),
             _ if branch.deleting && !branch.is_hidden() => Some(Step::FreeName),
             _ if branch.deleting && children().next().is_none() => Some(Step::Delete),
             Stage::Incomplete => Some(Step::Complete),
-            Stage::Complete if branch.deleting && !children().any(may_lack_storage) => Some(Step::Reduce),
-            Stage::Gone if catalog.branches.gone_ancestor(branch).is_some() => Some(Step::MergeGone),
+            Stage::Complete if branch.deleting && !children().any(may_lack_storage) => {
+                Some(Step::Reduce)
+            }
+            Stage::Gone if catalog.branches.gone_ancestor(branch).is_some() => {
+                Some(Step::MergeGone)
+            }
             _ => None,
         }
     }
@@ -63,32 +70,46 @@ impl Step {
     /// The code of the problem while it fails, and what that means for the branch `name`.
     fn problem(self, name: &str) -> (&'static str, String) {
         match self {
-            Step::Complete => ("branch-incomplete", format!("the storage of '{name}' is not complete ('varve branch delete' gives it up)")),
-            Step::GiveUp | Step::FreeName | Step::Delete | Step::Reduce | Step::MergeGone => {
-                ("deletion", format!("data of the deleted branch '{name}', or from before it was restored, is still there"))
-            }
+            Step::Complete => (
+                "branch-incomplete",
+                format!(
+                    "the storage of '{name}' is not complete ('varve branch delete' gives it up)"
+                ),
+            ),
+            Step::GiveUp | Step::FreeName | Step::Delete | Step::Reduce | Step::MergeGone => (
+                "deletion",
+                format!(
+                    "data of the deleted branch '{name}', or from before it was restored, is \
+                     still there"
+                ),
+            ),
         }
     }
 }
 
 /// What is to be done now, ancestors first.
 fn due(catalog: &Catalog) -> Vec<(TimelineId, Step)> {
-    let mut due: Vec<(&Branch, Step)> =
-        catalog.branches.watched().filter_map(|branch| Some((branch, Step::of(catalog, branch)?))).collect();
+    let mut due: Vec<(&Branch, Step)> = catalog
+        .branches
+        .watched()
+        .filter_map(|branch| Some((branch, Step::of(catalog, branch)?)))
+        .collect();
     due.sort_by_key(|(branch, _)| branch.pg_timeline_id);
     due.into_iter().map(|(branch, step)| (branch.timeline_id, step)).collect()
 }
 
 /// Does all chores until the control plane ends.
 ///
-/// It also looks without being woken: a change whose put seemed to have failed may be in the catalog later.
+/// It also looks without being woken: a change whose put seemed to have failed may be in the
+/// catalog later.
 pub async fn keep_reconciling(state: Arc<SharedState>) {
     loop {
         if let Err(error) = state.catalog.settle().await {
             tracing::warn!("a change of the catalog is still open: {error}");
         }
         let due = state.catalog.get().await.map(|catalog| due(&catalog)).unwrap_or_default();
-        let attempts = futures::stream::iter(due).map(|(id, step)| attempt_in_background(&state, id, step));
+        let attempts =
+            futures::stream::iter(due).map(|(id, step)| attempt_in_background(&state, id, step));
         let succeeded: Vec<bool> = attempts.buffer_unordered(PARALLEL).collect().await;
         if let Err(error) = reconciler::reconcile_in_background(&state).await {
             // It is a problem of the cluster already: the branch's, or the object store's.
@@ -105,7 +126,11 @@ pub async fn keep_reconciling(state: Arc<SharedState>) {
 
 async fn attempt_in_background(state: &SharedState, id: TimelineId, step: Step) -> bool {
     // These two may take long, and concern nothing that users can still change.
-    let _changing = if matches!(step, Step::Delete | Step::Reduce) { None } else { Some(state.change_lock.lock().await) };
+    let _changing = if matches!(step, Step::Delete | Step::Reduce) {
+        None
+    } else {
+        Some(state.change_lock.lock().await)
+    };
     attempt(state, id, step).await.is_ok()
 }
 
@@ -114,7 +139,8 @@ pub async fn complete(state: &SharedState, id: TimelineId) -> Result<(), ApiErro
     attempt(state, id, Step::Complete).await
 }
 
-/// As [`complete`], for all branches that need it, and gives all timelines their retention. What fails stays a problem of the cluster.
+/// As [`complete`], for all branches that need it, and gives all timelines their retention. What
+/// fails stays a problem of the cluster.
 pub async fn complete_all(state: &SharedState, catalog: &Catalog) {
     for (id, _) in due(catalog) {
         let _ = complete(state, id).await;
@@ -122,11 +148,13 @@ pub async fn complete_all(state: &SharedState, catalog: &Catalog) {
     let _ = reconciler::reconcile_and_report(state).await;
 }
 
-/// Deletes a branch for its users, and leaves its data to [`keep_reconciling`]. Needs the change lock.
+/// Deletes a branch for its users, and leaves its data to [`keep_reconciling`]. Needs the change
+/// lock.
 ///
 /// The branch is marked first, and loses its name when no process of it is left.
 pub async fn begin_deletion(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
-    let mark = |catalog: &mut Catalog| Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?);
+    let mark =
+        |catalog: &mut Catalog| Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?);
     state.catalog.update(mark).await?;
     state.problems.clear_subject(&branch.name);
     let freed = attempt(state, branch.timeline_id, Step::FreeName).await;
@@ -134,13 +162,24 @@ pub async fn begin_deletion(state: &SharedState, branch: &Branch) -> Result<(), 
     freed
 }
 
-/// Waits a little until nothing is left to do about a branch and its ancestors, and says whether it is so.
+/// Waits a little until nothing is left to do about a branch and its ancestors, and says whether it
+/// is so.
 pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, ApiError> {
-    let ids: Vec<TimelineId> = state.catalog.get().await?.branches.lineage(branch).map(|branch| branch.timeline_id).collect();
+    let ids: Vec<TimelineId> = state
+        .catalog
+        .get()
+        .await?
+        .branches
+        .lineage(branch)
+        .map(|branch| branch.timeline_id)
+        .collect();
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let catalog = state.catalog.get().await?;
-        let is_done = ids.iter().filter_map(|id| catalog.branches.get(*id)).all(|branch| Step::of(&catalog, branch).is_none());
+        let is_done = ids
+            .iter()
+            .filter_map(|id| catalog.branches.get(*id))
+            .all(|branch| Step::of(&catalog, branch).is_none());
         if is_done || Instant::now() > deadline {
             return Ok(is_done);
         }
@@ -148,10 +187,15 @@ pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, Ap
     }
 }
 
-/// Does a chore if it is still the branch's next one. A failure is a problem of the cluster until it is over.
+/// Does a chore if it is still the branch's next one. A failure is a problem of the cluster until
+/// it is over.
 async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
-    let Some(branch) = catalog.branches.get(id).filter(|branch| Step::of(&catalog, branch) == Some(step)) else { return Ok(()) };
+    let Some(branch) =
+        catalog.branches.get(id).filter(|branch| Step::of(&catalog, branch) == Some(step))
+    else {
+        return Ok(());
+    };
     let name = branch.name_for_users();
     let (code, meaning) = step.problem(name);
     if matches!(step, Step::Delete | Step::Reduce) {
@@ -168,7 +212,12 @@ async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), 
     outcome
 }
 
-async fn perform(state: &SharedState, catalog: &Catalog, branch: &Branch, step: Step) -> Result<(), ApiError> {
+async fn perform(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+    step: Step,
+) -> Result<(), ApiError> {
     let id = branch.timeline_id;
     match step {
         Step::GiveUp => advance(state, id, Stage::Draft, Stage::Incomplete).await,
@@ -206,8 +255,18 @@ async fn perform(state: &SharedState, catalog: &Catalog, branch: &Branch, step: 
 }
 
 /// Notes a branch's next stage, unless another control plane has moved it on.
-pub async fn advance(state: &SharedState, id: TimelineId, from: Stage, to: Stage) -> Result<(), ApiError> {
-    state.catalog.update_branch(id, |branch| branch.stage = if branch.stage == from { to } else { branch.stage }).await
+pub async fn advance(
+    state: &SharedState,
+    id: TimelineId,
+    from: Stage,
+    to: Stage,
+) -> Result<(), ApiError> {
+    state
+        .catalog
+        .update_branch(id, |branch| {
+            branch.stage = if branch.stage == from { to } else { branch.stage }
+        })
+        .await
 }
 
 #[cfg(test)]
@@ -228,8 +287,15 @@ mod tests {
             due(&catalog)
         };
         after(test, |test| test.stage = Stage::Incomplete);
-        assert_eq!(after(dev, |dev| dev.deleting = true), [(dev, Step::FreeName), (test, Step::Complete)]);
-        assert_eq!(after(dev, Branch::hide), [(test, Step::Complete)], "the pageserver does not know yet what the child needs");
+        assert_eq!(
+            after(dev, |dev| dev.deleting = true),
+            [(dev, Step::FreeName), (test, Step::Complete)]
+        );
+        assert_eq!(
+            after(dev, Branch::hide),
+            [(test, Step::Complete)],
+            "the pageserver does not know yet what the child needs"
+        );
         assert_eq!(after(test, |test| test.stage = Stage::Complete), [(dev, Step::Reduce)]);
         assert_eq!(after(dev, |dev| dev.stage = Stage::Reduced), []);
         assert_eq!(after(test, Branch::hide), [(test, Step::Delete)]);
@@ -245,7 +311,13 @@ mod tests {
             // `test` is restored to its present, and the pageserver drops what it was before.
             let test = catalog.branch("test").unwrap().clone();
             let start = Boundary { lsn: Lsn(100 * u64::from(round)), prev_record_lsn: Lsn(0) };
-            let mut draft = catalog.next_branch("test", TimelineId([round; 16]), test.timeline_id, start, test.created_at);
+            let mut draft = catalog.next_branch(
+                "test",
+                TimelineId([round; 16]),
+                test.timeline_id,
+                start,
+                test.created_at,
+            );
             draft.hide();
             catalog.branches.put(Branch { stage: Stage::Draft, ..draft });
             catalog.switch_timeline(&test, TimelineId([round; 16]), None).unwrap();
@@ -261,8 +333,13 @@ mod tests {
 
         assert_eq!(catalog.branches.len(), 4);
         let history = catalog.branches.history(catalog.branch("test").unwrap());
-        let ends: Vec<(u32, u64)> = history.iter().map(|entry| (entry.pg_timeline_id.0, entry.lsn.0)).collect();
-        assert_eq!(ends, [(1, 200), (2, 300), (39, 4000)], "the WAL of 'dev' counts only up to where 'test' left it");
+        let ends: Vec<(u32, u64)> =
+            history.iter().map(|entry| (entry.pg_timeline_id.0, entry.lsn.0)).collect();
+        assert_eq!(
+            ends,
+            [(1, 200), (2, 300), (39, 4000)],
+            "the WAL of 'dev' counts only up to where 'test' left it"
+        );
     }
 
     #[test]

@@ -30,7 +30,8 @@ pub struct BranchTree {
 }
 
 impl BranchTree {
-    /// Adds a branch, or replaces the one with its timeline. No other one may have its name, nor its id unless one of the two is deleted.
+    /// Adds a branch, or replaces the one with its timeline. No other one may have its name, nor
+    /// its id unless one of the two is deleted.
     pub fn put(&mut self, branch: Branch) {
         let id = branch.timeline_id;
         self.remove(id);
@@ -42,10 +43,16 @@ impl BranchTree {
         if !branch.deleting {
             self.live.insert(branch.branch_id, branch.clone());
         }
-        let is_unfinished = branch.deleting || branch.stage != Stage::Complete || branch.history_pending;
+        let is_unfinished =
+            branch.deleting || branch.stage != Stage::Complete || branch.history_pending;
         let is_placed = branch.placement.should_run || branch.replica_placement.should_run;
         let is_shared = branch.retention.is_some() || !branch.former_ids.is_empty();
-        if is_unfinished || is_placed || is_shared || branch.ephemeral || branch.expires_at.is_some() {
+        if is_unfinished
+            || is_placed
+            || is_shared
+            || branch.ephemeral
+            || branch.expires_at.is_some()
+        {
             self.watched.insert(id, branch.clone());
         }
         self.by_timeline.insert(id, branch);
@@ -88,7 +95,8 @@ impl BranchTree {
         self.by_name.get(name).map(Arc::as_ref)
     }
 
-    /// The branch that `branch` was made from, as it is after any renaming and restoring, unless it was deleted.
+    /// The branch that `branch` was made from, as it is after any renaming and restoring, unless it
+    /// was deleted.
     pub fn parent(&self, branch: &Branch) -> Option<&Branch> {
         self.live(branch.parent_id?)
     }
@@ -108,8 +116,8 @@ impl BranchTree {
         self.by_name.values().map(Arc::as_ref)
     }
 
-    /// Those that need looking after: they are deleted, will expire, run on a node, may hold the past of other branches, or storage has yet
-    /// to learn something about them.
+    /// Those that need looking after: they are deleted, will expire, run on a node, may hold the
+    /// past of other branches, or storage has yet to learn something about them.
     pub fn watched(&self) -> impl Iterator<Item = &Branch> {
         self.watched.values().map(Arc::as_ref)
     }
@@ -117,7 +125,9 @@ impl BranchTree {
     /// The branches whose timelines leave the timeline `id`.
     pub fn children(&self, id: TimelineId) -> impl Iterator<Item = &Branch> {
         let following = self.by_ancestor.range((id, TimelineId([0; 16]))..);
-        following.take_while(move |((ancestor, _), _)| *ancestor == id).map(|(_, child)| child.as_ref())
+        following
+            .take_while(move |((ancestor, _), _)| *ancestor == id)
+            .map(|(_, child)| child.as_ref())
     }
 
     /// Names of the nearest descendants that are not deleted: of ten, if there are more.
@@ -129,7 +139,11 @@ impl BranchTree {
                 if names.len() == DESCENDANT_NAMES_MAX {
                     break;
                 }
-                if child.deleting { ancestors.push(child.timeline_id) } else { names.push(child.name.clone()) }
+                if child.deleting {
+                    ancestors.push(child.timeline_id)
+                } else {
+                    names.push(child.name.clone())
+                }
             }
         }
         names.sort();
@@ -144,22 +158,32 @@ impl BranchTree {
     /// The branch's ancestors as Postgres's timeline history files list them, oldest first.
     pub fn history(&self, branch: &Branch) -> Vec<Ancestor> {
         let pairs = self.lineage(branch).zip(self.lineage(branch).skip(1));
-        let mut history: Vec<Ancestor> =
-            pairs.map(|(child, ancestor)| Ancestor { pg_timeline_id: ancestor.pg_timeline_id, lsn: child.start_lsn }).collect();
+        let mut history: Vec<Ancestor> = pairs
+            .map(|(child, ancestor)| Ancestor {
+                pg_timeline_id: ancestor.pg_timeline_id,
+                lsn: child.start_lsn,
+            })
+            .collect();
         history.reverse();
         history
     }
 
-    /// The timeline that holds `lsn` of the branch's history: its own, or the ancestor whose part that is. A branch point belongs to the
-    /// child, since the ancestor's window may have passed it.
+    /// The timeline that holds `lsn` of the branch's history: its own, or the ancestor whose part
+    /// that is. A branch point belongs to the child, since the ancestor's window may have passed
+    /// it.
     pub fn owner_of(&self, branch: &Branch, lsn: Lsn) -> TimelineId {
-        self.lineage(branch).find(|owner| lsn >= owner.start_lsn || owner.ancestor.is_none()).unwrap_or(branch).timeline_id
+        self.lineage(branch)
+            .find(|owner| lsn >= owner.start_lsn || owner.ancestor.is_none())
+            .unwrap_or(branch)
+            .timeline_id
     }
 
-    /// The timelines on which a restore or reset of `branch` to `at` can stand, the best one first and `at.timeline_id` last.
+    /// The timelines on which a restore or reset of `branch` to `at` can stand, the best one first
+    /// and `at.timeline_id` last.
     ///
-    /// Where a timeline begins, it has nothing but its ancestor's data. Standing on that ancestor lets the timeline in between be deleted,
-    /// so repeated restores to one moment do not pile up (hazard H-S57). Another user-visible branch is never skipped: it is the parent.
+    /// Where a timeline begins, it has nothing but its ancestor's data. Standing on that ancestor
+    /// lets the timeline in between be deleted, so repeated restores to one moment do not pile up
+    /// (hazard H-S57). Another user-visible branch is never skipped: it is the parent.
     pub fn ancestors_for_switch(&self, branch: &Branch, at: Position) -> Vec<TimelineId> {
         let mut candidates = vec![at.timeline_id];
         let Some(owner) = self.get(at.timeline_id) else { return candidates };
@@ -177,14 +201,20 @@ impl BranchTree {
     /// The ancestor of a timeline that is [gone](Stage::Gone), if that ancestor is gone too.
     pub fn gone_ancestor(&self, timeline: &Branch) -> Option<&Branch> {
         let ancestor = self.get(timeline.ancestor?.timeline_id)?;
-        if timeline.stage == Stage::Gone && ancestor.stage == Stage::Gone { Some(ancestor) } else { None }
+        if timeline.stage == Stage::Gone && ancestor.stage == Stage::Gone {
+            Some(ancestor)
+        } else {
+            None
+        }
     }
 
-    /// Lets a timeline that is gone stand for the gone ones right before it, which can then be forgotten (hazard H-S58).
+    /// Lets a timeline that is gone stand for the gone ones right before it, which can then be
+    /// forgotten (hazard H-S58).
     ///
-    /// One entry must stay between a branch and an ancestor that is still stored. Without it, Postgres's history file would lead a
-    /// recovery along that ancestor's WAL beyond the point where the branch's history left it. The entry that stays has no WAL, so such a
-    /// recovery stops with an error.
+    /// One entry must stay between a branch and an ancestor that is still stored. Without it,
+    /// Postgres's history file would lead a recovery along that ancestor's WAL beyond the point
+    /// where the branch's history left it. The entry that stays has no WAL, so such a recovery
+    /// stops with an error.
     pub fn merge_gone_ancestors(&mut self, id: TimelineId) {
         let Some(mut timeline) = self.get(id).cloned() else { return };
         while let Some(older) = self.gone_ancestor(&timeline) {

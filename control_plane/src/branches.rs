@@ -1,7 +1,7 @@
 //! Making and deleting branches, and saying when they expire.
 //!
-//! The catalog is written before storage is made, and forgets a branch after its data is gone: so nothing is left in storage that the
-//! catalog does not know.
+//! The catalog is written before storage is made, and forgets a branch after its data is gone: so
+//! nothing is left in storage that the catalog does not know.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ use crate::{branch_reconciler, endpoint_files, expiry, history};
 pub struct Deleted {
     /// The branch that is gone.
     pub deleted: String,
-    /// Whether its data is gone too, as far as no other branch needs it. If not, that goes on in the background, and the cluster's problems
-    /// name it.
+    /// Whether its data is gone too, as far as no other branch needs it. If not, that goes on in
+    /// the background, and the cluster's problems name it.
     pub finished: bool,
     /// Up to ten of the branches for which some of its data stays.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -43,8 +43,9 @@ pub struct NewBranch {
     /// Where it leaves: an LSN or an RFC 3339 time; the present if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// For one look at the past. It is deleted when its client stops renewing it. If that never renews it, it is deleted once its endpoint
-    /// does not run: by `varve up`, or after an hour without use.
+    /// For one look at the past. It is deleted when its client stops renewing it. If that never
+    /// renews it, it is deleted once its endpoint does not run: by `varve up`, or after an hour
+    /// without use.
     #[serde(default)]
     pub ephemeral: bool,
     /// How far back its history reaches, in seconds; as far as the cluster's if absent.
@@ -66,8 +67,9 @@ pub struct Expiry {
 
 /// Makes a branch.
 ///
-/// After a failure it is deleted again. If the control plane dies before its storage is there, or if the object store is away, the catalog may
-/// have an incomplete branch, now or once the store is back: [`branch_reconciler`] completes it.
+/// After a failure it is deleted again. If the control plane dies before its storage is there, or
+/// if the object store is away, the catalog may have an incomplete branch, now or once the store is
+/// back: [`branch_reconciler`] completes it.
 pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiError> {
     check_seconds(new.history_seconds)?;
     check_seconds(new.expires_seconds)?;
@@ -88,19 +90,37 @@ pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiE
             ephemeral: new.ephemeral,
             history_seconds: new.history_seconds,
             expires_at: new.expires_seconds.map(from_now),
-            ..catalog.next_branch(&new.name, TimelineId(rand::random()), ancestor, start, Timestamp::now())
+            ..catalog.next_branch(
+                &new.name,
+                TimelineId(rand::random()),
+                ancestor,
+                start,
+                Timestamp::now(),
+            )
         };
         catalog.branches.put(branch.clone());
         Ok(branch)
     };
-    let not_stored = |error: ApiError| if error.status == StatusCode::SERVICE_UNAVAILABLE { may_remain(error, &new.name) } else { error };
+    let not_stored = |error: ApiError| {
+        if error.status == StatusCode::SERVICE_UNAVAILABLE {
+            may_remain(error, &new.name)
+        } else {
+            error
+        }
+    };
     let branch = state.catalog.update(add).await?;
     // The quorum may have changed until the branch was in the catalog.
     if let Err(error) = state.storage.create_timeline(&*state.catalog.get().await?, &branch).await {
         // The first failure is what the user should see.
-        return Err(if branch_reconciler::begin_deletion(state, &branch).await.is_ok() { error } else { may_remain(error, &branch.name) });
+        return Err(if branch_reconciler::begin_deletion(state, &branch).await.is_ok() {
+            error
+        } else {
+            may_remain(error, &branch.name)
+        });
     }
-    branch_reconciler::advance(state, branch.timeline_id, Stage::Incomplete, Stage::Complete).await.map_err(not_stored)?;
+    branch_reconciler::advance(state, branch.timeline_id, Stage::Incomplete, Stage::Complete)
+        .await
+        .map_err(not_stored)?;
     state.deadlines().set(&branch, expiry::now());
     Ok(Branch { stage: Stage::Complete, ..branch })
 }
@@ -112,7 +132,8 @@ fn from_now(seconds: u64) -> Timestamp {
 /// Adds to an error that nobody can tell yet whether the branch is in the catalog.
 fn may_remain(error: ApiError, name: &str) -> ApiError {
     let message = format!(
-        "{}. If '{name}' is in 'varve branch list' later, it is completed by itself, or 'varve status' says why not",
+        "{}. If '{name}' is in 'varve branch list' later, it is completed by itself, or 'varve \
+         status' says why not",
         error.message
     );
     ApiError { message, ..error }
@@ -121,13 +142,19 @@ fn may_remain(error: ApiError, name: &str) -> ApiError {
 /// Stops a branch's endpoints and deletes its data, the latter in the background if it takes long.
 ///
 /// One with children is refused without `keep_children`: callers of earlier versions count on that.
-pub async fn delete(state: &SharedState, name: &str, keep_children: bool) -> Result<Deleted, ApiError> {
+pub async fn delete(
+    state: &SharedState,
+    name: &str,
+    keep_children: bool,
+) -> Result<Deleted, ApiError> {
     if name == MAIN {
         return Err(CatalogError::MainStays.into());
     }
     let changing = state.change_lock.lock().await;
     let catalog = state.catalog.get().await?;
-    let branch = catalog.branch(name).and_then(|branch| if branch.is_hidden() { catalog.live_branch(name) } else { Ok(branch) })?;
+    let branch = catalog.branch(name).and_then(|branch| {
+        if branch.is_hidden() { catalog.live_branch(name) } else { Ok(branch) }
+    })?;
     if !keep_children {
         catalog.check_childless(branch)?;
     }
@@ -139,16 +166,27 @@ pub async fn delete(state: &SharedState, name: &str, keep_children: bool) -> Res
         if state.catalog.get().await?.same_branch(branch).is_ok() {
             return Err(error);
         }
-        let message = format!("'{name}' is deleted, and 'varve status' names what is left of it until that is removed too: {error}");
+        let message = format!(
+            "'{name}' is deleted, and 'varve status' names what is left of it until that is \
+             removed too: {error}"
+        );
         return Err(ApiError { message, ..error });
     }
     drop(changing);
     state.reconciler_wakeup.notify_one();
-    Ok(Deleted { deleted: name.to_owned(), finished: branch_reconciler::await_done(state, branch).await?, kept_for })
+    Ok(Deleted {
+        deleted: name.to_owned(),
+        finished: branch_reconciler::await_done(state, branch).await?,
+        kept_for,
+    })
 }
 
 /// Says when a branch is deleted by itself, or that it never is.
-pub async fn set_expiry(state: &SharedState, name: &str, expiry: Expiry) -> Result<Branch, ApiError> {
+pub async fn set_expiry(
+    state: &SharedState,
+    name: &str,
+    expiry: Expiry,
+) -> Result<Branch, ApiError> {
     check_seconds(expiry.seconds)?;
     if name == MAIN && expiry.seconds.is_some() {
         return Err(CatalogError::MainStays.into());
@@ -161,17 +199,26 @@ pub async fn set_expiry(state: &SharedState, name: &str, expiry: Expiry) -> Resu
     Ok(branch)
 }
 
-/// Keeps an ephemeral branch for so many seconds, and no longer unless it is renewed again. Only a new length is stored.
+/// Keeps an ephemeral branch for so many seconds, and no longer unless it is renewed again. Only a
+/// new length is stored.
 pub async fn renew(state: &SharedState, name: &str, seconds: u64) -> Result<Branch, ApiError> {
     check_seconds(Some(seconds))?;
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
     if !branch.ephemeral {
-        let message = format!("'{name}' is not ephemeral, and needs no renewing: 'varve branch set {name} --expires' says when it ends");
+        let message = format!(
+            "'{name}' is not ephemeral, and needs no renewing: 'varve branch set {name} \
+             --expires' says when it ends"
+        );
         return Err(ApiError::conflict("branch_not_ephemeral", message));
     }
     state.deadlines().renew(&branch);
     if branch.lease_seconds == Some(seconds) {
         return Ok(branch);
     }
-    state.catalog.update(|catalog| Ok(catalog.change_branch(&branch, |branch| branch.lease_seconds = Some(seconds))?)).await
+    state
+        .catalog
+        .update(|catalog| {
+            Ok(catalog.change_branch(&branch, |branch| branch.lease_seconds = Some(seconds))?)
+        })
+        .await
 }

@@ -1,5 +1,5 @@
-//! What the cluster consists of, as a value: branches, their endpoints, the quorum's members. No IO: `catalog_store` keeps it in the object
-//! store.
+//! What the cluster consists of, as a value: branches, their endpoints, the quorum's members. No
+//! IO: `catalog_store` keeps it in the object store.
 
 use axum::http::StatusCode;
 use consensus::Configuration;
@@ -14,7 +14,8 @@ use crate::branch_name;
 use crate::branch_tree::BranchTree;
 use crate::roles::EndpointKind;
 
-/// The first branch, which `varve up` starts, and which commands take when no other is named. It is there for as long as the cluster.
+/// The first branch, which `varve up` starts, and which commands take when no other is named. It is
+/// there for as long as the cluster.
 pub const MAIN: &str = "main";
 
 /// What the cluster consists of. Cheap to copy.
@@ -26,7 +27,8 @@ pub struct Catalog {
     pub epoch: u64,
     /// The first version with this `epoch`.
     pub epoch_start: u64,
-    /// Random, so that a writer can tell its own object from another one's with the same version (hazard H-D10).
+    /// Random, so that a writer can tell its own object from another one's with the same version
+    /// (hazard H-D10).
     pub nonce: u64,
     /// The tenant whose data the cluster holds.
     pub tenant_id: TenantId,
@@ -37,11 +39,13 @@ pub struct Catalog {
     /// The major of Postgres that made the first data, and so that of every branch.
     #[serde(default, skip_serializing_if = "Major::is_implied")]
     pub postgres_version: Major,
-    /// The first superuser's password as generated; a user may have changed it since. Empty in a cluster of nodes.
+    /// The first superuser's password as generated; a user may have changed it since. Empty in a
+    /// cluster of nodes.
     pub password: String,
     /// The WAL quorum of every timeline. Deciding a change of it is putting the next catalog.
     pub quorum: Configuration,
-    /// Generation of the last quorum that a recovery began to make. Safekeepers may have heard of it even if that never came to its end.
+    /// Generation of the last quorum that a recovery began to make. Safekeepers may have heard of
+    /// it even if that never came to its end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_generation: Option<Generation>,
     /// The highest number that a branch ever got, so that none comes twice.
@@ -65,13 +69,15 @@ pub enum CatalogError {
     BadName(String),
     /// Without it, `varve up` could never start the cluster again.
     #[error(
-        "the branch 'main' stays for as long as the cluster. For a fresh start beside it, make another branch with 'varve branch create'. \
-         On one machine, 'varve down --delete' deletes the whole cluster"
+        "the branch 'main' stays for as long as the cluster. For a fresh start beside it, make \
+         another branch with 'varve branch create'. On one machine, 'varve down --delete' deletes \
+         the whole cluster"
     )]
     MainStays,
     /// Somebody else was faster.
     #[error(
-        "somebody else has restored, replaced or started the branch '{0}' meanwhile: look at it, and repeat the command if it is still right"
+        "somebody else has restored, replaced or started the branch '{0}' meanwhile: look at it, \
+         and repeat the command if it is still right"
     )]
     Changed(String),
     /// Other branches were made from it.
@@ -102,9 +108,10 @@ impl From<CatalogError> for ApiError {
     fn from(error: CatalogError) -> ApiError {
         let status = match error {
             CatalogError::NoBranch(_) => StatusCode::NOT_FOUND,
-            CatalogError::BranchExists(_) | CatalogError::Changed(_) | CatalogError::MainStays | CatalogError::HasChildren { .. } => {
-                StatusCode::CONFLICT
-            }
+            CatalogError::BranchExists(_)
+            | CatalogError::Changed(_)
+            | CatalogError::MainStays
+            | CatalogError::HasChildren { .. } => StatusCode::CONFLICT,
             CatalogError::BadName(_) => StatusCode::BAD_REQUEST,
         };
         ApiError::new(status, error.code(), error.to_string())
@@ -112,9 +119,12 @@ impl From<CatalogError> for ApiError {
 }
 
 impl Catalog {
-    /// A number for the next quorum, of which no safekeeper can have heard: two quorums with one number would decide against each other.
+    /// A number for the next quorum, of which no safekeeper can have heard: two quorums with one
+    /// number would decide against each other.
     pub fn next_generation(&self) -> Generation {
-        let highest = self.recovery_generation.map_or(self.quorum.generation, |begun| begun.max(self.quorum.generation));
+        let highest = self
+            .recovery_generation
+            .map_or(self.quorum.generation, |begun| begun.max(self.quorum.generation));
         Generation(highest.0 + 1)
     }
 
@@ -130,26 +140,41 @@ impl Catalog {
 
     /// The branch `name`, unless it is being deleted.
     pub fn live_branch(&self, name: &str) -> Result<&Branch, CatalogError> {
-        self.branch(name).ok().filter(|branch| !branch.deleting).ok_or_else(|| CatalogError::NoBranch(name.into()))
+        self.branch(name)
+            .ok()
+            .filter(|branch| !branch.deleting)
+            .ok_or_else(|| CatalogError::NoBranch(name.into()))
     }
 
-    /// A branch that was `seen` in an earlier catalog, as it is now, if its name still means the same timeline.
+    /// A branch that was `seen` in an earlier catalog, as it is now, if its name still means the
+    /// same timeline.
     pub fn same_branch(&self, seen: &Branch) -> Result<&Branch, CatalogError> {
         let branch = self.live_branch(&seen.name)?;
-        if branch.timeline_id == seen.timeline_id { Ok(branch) } else { Err(CatalogError::Changed(seen.name.clone())) }
+        if branch.timeline_id == seen.timeline_id {
+            Ok(branch)
+        } else {
+            Err(CatalogError::Changed(seen.name.clone()))
+        }
     }
 
     /// Changes [that branch](Catalog::same_branch), and returns it.
-    pub fn change_branch(&mut self, seen: &Branch, change: impl FnOnce(&mut Branch)) -> Result<Branch, CatalogError> {
+    pub fn change_branch(
+        &mut self,
+        seen: &Branch,
+        change: impl FnOnce(&mut Branch),
+    ) -> Result<Branch, CatalogError> {
         let mut branch = self.same_branch(seen)?.clone();
         change(&mut branch);
         self.branches.put(branch.clone());
         Ok(branch)
     }
 
-    /// Whether storage has to keep a branch's timeline: for its users, or for its descendants (hazard H-S8).
+    /// Whether storage has to keep a branch's timeline: for its users, or for its descendants
+    /// (hazard H-S8).
     pub fn is_needed(&self, branch: &Branch) -> bool {
-        !branch.deleting || (branch.stage != Stage::Gone && self.branches.children(branch.timeline_id).next().is_some())
+        !branch.deleting
+            || (branch.stage != Stage::Gone
+                && self.branches.children(branch.timeline_id).next().is_some())
     }
 
     /// All branches that [are needed](Catalog::is_needed).
@@ -162,9 +187,17 @@ impl Catalog {
         let mut children = self.branches.descendant_names(branch.timeline_id);
         if children.is_empty() && branch.was_switched() {
             // They stand on an earlier timeline of it.
-            children.extend(self.live_branches().find(|child| child.parent_id == Some(branch.branch_id)).map(|child| child.name.clone()));
+            children.extend(
+                self.live_branches()
+                    .find(|child| child.parent_id == Some(branch.branch_id))
+                    .map(|child| child.name.clone()),
+            );
         }
-        if children.is_empty() { Ok(()) } else { Err(CatalogError::HasChildren { name: branch.name.clone(), children }) }
+        if children.is_empty() {
+            Ok(())
+        } else {
+            Err(CatalogError::HasChildren { name: branch.name.clone(), children })
+        }
     }
 
     /// Whether a new branch may have this name.
@@ -172,11 +205,23 @@ impl Catalog {
         if !branch_name::is_valid(name) {
             return Err(CatalogError::BadName(name.into()));
         }
-        if self.branches.named(name).is_some() { Err(CatalogError::BranchExists(name.into())) } else { Ok(()) }
+        if self.branches.named(name).is_some() {
+            Err(CatalogError::BranchExists(name.into()))
+        } else {
+            Ok(())
+        }
     }
 
-    /// A branch with the next number, whose timeline `id` leaves `ancestor` at `start`. It is not in the catalog yet.
-    pub fn next_branch(&mut self, name: &str, id: TimelineId, ancestor: TimelineId, start: Boundary, now: Timestamp) -> Branch {
+    /// A branch with the next number, whose timeline `id` leaves `ancestor` at `start`. It is not
+    /// in the catalog yet.
+    pub fn next_branch(
+        &mut self,
+        name: &str,
+        id: TimelineId,
+        ancestor: TimelineId,
+        start: Boundary,
+        now: Timestamp,
+    ) -> Branch {
         self.pg_timeline_id_last = PgTimelineId(self.pg_timeline_id_last.0 + 1);
         Branch {
             ancestor: Some(Position { timeline_id: ancestor, lsn: start.lsn }),
@@ -185,11 +230,20 @@ impl Catalog {
         }
     }
 
-    /// Gives the branch `seen` the timeline of a draft, whose storage is complete, and returns it. Its old timeline becomes the branch
-    /// `keep_as`, or is deleted. Refused if its endpoint was started since it was seen: that may be writing.
-    pub fn switch_timeline(&mut self, seen: &Branch, draft: TimelineId, keep_as: Option<&str>) -> Result<Branch, CatalogError> {
+    /// Gives the branch `seen` the timeline of a draft, whose storage is complete, and returns it.
+    /// Its old timeline becomes the branch `keep_as`, or is deleted. Refused if its endpoint was
+    /// started since it was seen: that may be writing.
+    pub fn switch_timeline(
+        &mut self,
+        seen: &Branch,
+        draft: TimelineId,
+        keep_as: Option<&str>,
+    ) -> Result<Branch, CatalogError> {
         let mut old = self.same_branch(seen)?.clone();
-        let draft = self.branches.get(draft).filter(|draft| draft.stage == Stage::Draft && old.generation == seen.generation);
+        let draft = self
+            .branches
+            .get(draft)
+            .filter(|draft| draft.stage == Stage::Draft && old.generation == seen.generation);
         let draft = draft.ok_or_else(|| CatalogError::Changed(seen.name.clone()))?;
         let mut new = Branch {
             timeline_id: draft.timeline_id,
@@ -204,7 +258,9 @@ impl Catalog {
             ..old.clone()
         };
         new.note_retention(draft.known_retention());
-        EndpointKind::ALL.into_iter().for_each(|kind| old.set_placement(kind, Placement::default()));
+        EndpointKind::ALL
+            .into_iter()
+            .for_each(|kind| old.set_placement(kind, Placement::default()));
         match keep_as {
             Some(name) => {
                 self.check_new_name(name)?;
@@ -238,12 +294,20 @@ pub mod tests {
     fn branch(name: &str, id: u8, start_lsn: u64, ancestor: Option<(u8, u64)>) -> Branch {
         let start = Boundary { lsn: Lsn(start_lsn), prev_record_lsn: Lsn(start_lsn - 8) };
         let parent_id = ancestor.map(|(id, _)| BranchId(id.into()));
-        let ancestor = ancestor.map(|(id, lsn)| Position { timeline_id: TimelineId([id; 16]), lsn: Lsn(lsn) });
-        let branch = Branch::new(name.into(), TimelineId([id; 16]), PgTimelineId(id.into()), start, Timestamp::UNIX_EPOCH);
+        let ancestor =
+            ancestor.map(|(id, lsn)| Position { timeline_id: TimelineId([id; 16]), lsn: Lsn(lsn) });
+        let branch = Branch::new(
+            name.into(),
+            TimelineId([id; 16]),
+            PgTimelineId(id.into()),
+            start,
+            Timestamp::UNIX_EPOCH,
+        );
         Branch { ancestor, parent_id, ..branch }
     }
 
-    /// `main` with its child `dev`, and that one's child `test`. Their timelines are 0101…, 0202… and 0303….
+    /// `main` with its child `dev`, and that one's child `test`. Their timelines are 0101…, 0202…
+    /// and 0303….
     pub fn catalog() -> Catalog {
         let mut branches = BranchTree::default();
         branches.put(branch("main", 1, 100, None));
@@ -259,7 +323,11 @@ pub mod tests {
             wal_segment_size: 16 << 20,
             postgres_version: Major::V17,
             password: String::new(),
-            quorum: Configuration { generation: Generation(1), members: vec![], successors: vec![] },
+            quorum: Configuration {
+                generation: Generation(1),
+                members: vec![],
+                successors: vec![],
+            },
             recovery_generation: None,
             pg_timeline_id_last: PgTimelineId(3),
             branches,
@@ -281,7 +349,11 @@ pub mod tests {
         let catalog = catalog();
         let test = catalog.branch("test").unwrap();
         for (lsn, owner) in [(301, 3), (300, 3), (299, 2), (200, 2), (150, 1), (50, 1)] {
-            assert_eq!(catalog.branches.owner_of(test, Lsn(lsn)), TimelineId([owner; 16]), "at {lsn}");
+            assert_eq!(
+                catalog.branches.owner_of(test, Lsn(lsn)),
+                TimelineId([owner; 16]),
+                "at {lsn}"
+            );
         }
     }
 
@@ -289,7 +361,10 @@ pub mod tests {
     fn history_files_name_every_ancestor() {
         let catalog = catalog();
         let entry = |id, lsn| Ancestor { pg_timeline_id: PgTimelineId(id), lsn: Lsn(lsn) };
-        assert_eq!(catalog.branches.history(catalog.branch("test").unwrap()), [entry(1, 200), entry(2, 300)]);
+        assert_eq!(
+            catalog.branches.history(catalog.branch("test").unwrap()),
+            [entry(1, 200), entry(2, 300)]
+        );
         assert_eq!(catalog.branches.history(catalog.branch("main").unwrap()), []);
     }
 
@@ -299,7 +374,10 @@ pub mod tests {
         catalog.branches.change(TimelineId([2; 16]), Branch::hide);
         assert_eq!(catalog.check_new_name("dev"), Ok(()));
         let test = catalog.branch("test").unwrap();
-        assert_eq!((catalog.branches.history(test).len(), catalog.branches.parent(test)), (2, None));
+        assert_eq!(
+            (catalog.branches.history(test).len(), catalog.branches.parent(test)),
+            (2, None)
+        );
         assert_eq!(catalog.branches.descendant_names(TimelineId([1; 16])), ["test"]);
         assert_eq!((catalog.live_branches().count(), catalog.needed_branches().count()), (2, 3));
         catalog.branches.remove(TimelineId([3; 16]));
@@ -309,7 +387,13 @@ pub mod tests {
     /// Adds the draft `id` of a restore of `main`.
     pub fn add_draft(catalog: &mut Catalog, id: u8) -> TimelineId {
         let start = Boundary { lsn: Lsn(150), prev_record_lsn: Lsn(142) };
-        let mut draft = catalog.next_branch(MAIN, TimelineId([id; 16]), TimelineId([1; 16]), start, Timestamp::UNIX_EPOCH);
+        let mut draft = catalog.next_branch(
+            MAIN,
+            TimelineId([id; 16]),
+            TimelineId([1; 16]),
+            start,
+            Timestamp::UNIX_EPOCH,
+        );
         draft.hide();
         catalog.branches.put(Branch { stage: Stage::Draft, ..draft });
         TimelineId([id; 16])
@@ -319,17 +403,27 @@ pub mod tests {
     fn of_two_restores_one_wins_and_none_passes_a_start() {
         let mut catalog = catalog();
         let before_start = catalog.branch(MAIN).unwrap().clone();
-        let seen = catalog.change_branch(&before_start, |main| (main.generation, main.port) = (Generation(1), 5432)).unwrap();
+        let seen = catalog
+            .change_branch(&before_start, |main| {
+                (main.generation, main.port) = (Generation(1), 5432)
+            })
+            .unwrap();
         let [first, second, given_up] = [4, 5, 6].map(|id| add_draft(&mut catalog, id));
         catalog.branches.change(given_up, |draft| draft.stage = Stage::Incomplete);
         let changed = Err(CatalogError::Changed(MAIN.into()));
         assert_eq!(catalog.switch_timeline(&before_start, first, None), changed);
         assert_eq!(catalog.switch_timeline(&seen, given_up, None), changed);
-        assert_eq!(catalog.switch_timeline(&seen, first, Some("dev")), Err(CatalogError::BranchExists("dev".into())));
+        assert_eq!(
+            catalog.switch_timeline(&seen, first, Some("dev")),
+            Err(CatalogError::BranchExists("dev".into()))
+        );
         let main = catalog.switch_timeline(&seen, first, Some("old")).unwrap();
         assert_eq!(catalog.switch_timeline(&seen, second, None), changed);
         let old = catalog.live_branch("old").unwrap();
-        assert_eq!((main.timeline_id, main.port, old.timeline_id, old.port), (first, 5432, seen.timeline_id, 0));
+        assert_eq!(
+            (main.timeline_id, main.port, old.timeline_id, old.port),
+            (first, 5432, seen.timeline_id, 0)
+        );
         assert_eq!(catalog.branches.parent(catalog.branch("dev").unwrap()), Some(&main));
     }
 
@@ -339,14 +433,20 @@ pub mod tests {
         let seen = catalog.branch(MAIN).unwrap().clone();
         let draft = add_draft(&mut catalog, 4);
         let main = catalog.switch_timeline(&seen, draft, Some("old")).unwrap();
-        assert!(matches!(catalog.check_childless(&main), Err(CatalogError::HasChildren { children, .. }) if children == ["dev"]));
+        assert!(
+            matches!(catalog.check_childless(&main), Err(CatalogError::HasChildren { children, .. }) if children == ["dev"])
+        );
     }
 
     #[test]
     fn names_are_safe_in_paths() {
         let catalog = catalog();
         for name in ["", "../x", "a/../b", "-x", ".x", "a b", &"x".repeat(201)] {
-            assert_eq!(catalog.check_new_name(name), Err(CatalogError::BadName(name.into())), "{name:?}");
+            assert_eq!(
+                catalog.check_new_name(name),
+                Err(CatalogError::BadName(name.into())),
+                "{name:?}"
+            );
         }
         assert_eq!(catalog.check_new_name("main"), Err(CatalogError::BranchExists("main".into())));
         assert_eq!(catalog.check_new_name("feature-1.2_x"), Ok(()));

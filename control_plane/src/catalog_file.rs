@@ -1,17 +1,18 @@
-//! One version of the catalog as an object in the bucket: JSON that later versions of Varve may add to.
+//! One version of the catalog as an object in the bucket: JSON that later versions of Varve may add
+//! to.
 //!
-//! A *snapshot* has all branches. An *edit* has those that changed since the version before, and names that one's checksum: so an edit that
-//! is lost or exchanged is noticed (hazard H-S12).
+//! A *snapshot* has all branches. An *edit* has those that changed since the version before, and
+//! names that one's checksum: so an edit that is lost or exchanged is noticed (hazard H-S12).
 //!
 //! ```text
 //! {"checksum":"1a2b3c4d",        CRC-32C of everything after this comma, in hexadecimal
 //!  "format":2, ...               raised when older programs would misunderstand what follows; the rest: see `Content`
 //! ```
-//! Fields that this program does not know are kept, and written again as they were (hazard H-N18): so an older control plane takes nothing
-//! away that a newer one needs.
+//! Fields that this program does not know are kept, and written again as they were (hazard H-N18):
+//! so an older control plane takes nothing away that a newer one needs.
 //!
-//! In format 1 each version is a snapshot, with the fields of `Catalog` at the top and the branches by name. The first release wrote that
-//! without checksum and format.
+//! In format 1 each version is a snapshot, with the fields of `Catalog` at the top and the branches
+//! by name. The first release wrote that without checksum and format.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,13 +29,17 @@ use crate::catalog::Catalog;
 
 /// The newest format that this program understands: [`FORMAT_FOR_17`] with a `postgres_version`.
 const FORMAT: u64 = 3;
-/// What it writes for a cluster of PostgreSQL 17, which programs that know no other major can go on with.
+/// What it writes for a cluster of PostgreSQL 17, which programs that know no other major can go on
+/// with.
 const FORMAT_FOR_17: u64 = 2;
-/// A snapshot follows after so many edits, or after one edit for every [`BRANCHES_PER_EDIT`] branches if that is more.
+/// A snapshot follows after so many edits, or after one edit for every [`BRANCHES_PER_EDIT`]
+/// branches if that is more.
 pub const EDITS_MIN: u64 = 64;
-/// Snapshots add so many branches to the average change, however many there are. With a smaller number, a start has more edits to read.
+/// Snapshots add so many branches to the average change, however many there are. With a smaller
+/// number, a start has more edits to read.
 const BRANCHES_PER_EDIT: u64 = 8;
-/// How each catalog with a checksum begins. The checksum itself follows, then `",` and the content that it covers.
+/// How each catalog with a checksum begins. The checksum itself follows, then `",` and the content
+/// that it covers.
 const BEGINNING: &str = "{\"checksum\":\"";
 const CHECKSUM_LEN: usize = 8;
 
@@ -42,10 +47,16 @@ const CHECKSUM_LEN: usize = 8;
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogFileError {
     /// It is not what was written.
-    #[error("the catalog is damaged: {0}. Put a copy of what is damaged or missing back into the object store")]
+    #[error(
+        "the catalog is damaged: {0}. Put a copy of what is damaged or missing back into the \
+         object store"
+    )]
     Damaged(String),
     /// A newer program has written it, in a way that this one would misunderstand.
-    #[error("a newer Varve has written the catalog: its format is {0}, and this program knows up to {FORMAT}. Use the newer one")]
+    #[error(
+        "a newer Varve has written the catalog: its format is {0}, and this program knows up to \
+         {FORMAT}. Use the newer one"
+    )]
     Newer(u64),
 }
 
@@ -57,7 +68,8 @@ fn damaged(reason: impl std::fmt::Display) -> CatalogFileError {
 #[derive(Default, Serialize, Deserialize)]
 struct Content {
     format: u64,
-    /// The first release does not look at `format`. It needs a number here, and quotes this text when it refuses to start (hazard H-S6).
+    /// The first release does not look at `format`. It needs a number here, and quotes this text
+    /// when it refuses to start (hazard H-S6).
     version: String,
     /// The checksum of the version before.
     previous: Option<String>,
@@ -71,7 +83,8 @@ struct Content {
     removed: Vec<TimelineId>,
     /// In a snapshot, the versions that can be deleted once it counts.
     replaces: Vec<u64>,
-    /// Its writer keeps `Branch::retention` up to date. Earlier versions copy that field, and change the pageserver's retention regardless.
+    /// Its writer keeps `Branch::retention` up to date. Earlier versions copy that field, and
+    /// change the pageserver's retention regardless.
     #[serde(default)]
     notes_retention: bool,
 }
@@ -118,7 +131,8 @@ impl Object {
             format: Option<u64>,
         }
         let after_beginning = bytes.strip_prefix(BEGINNING.as_bytes());
-        let checked = after_beginning.and_then(|text| Some((text.get(..CHECKSUM_LEN)?, text.get(CHECKSUM_LEN + 2..)?)));
+        let checked = after_beginning
+            .and_then(|text| Some((text.get(..CHECKSUM_LEN)?, text.get(CHECKSUM_LEN + 2..)?)));
         let checksum = checksum(checked.map_or(bytes, |(_, content)| content));
         if checked.is_some_and(|(stored, _)| stored != checksum.as_bytes()) {
             return Err(damaged("its checksum does not match"));
@@ -145,7 +159,8 @@ impl Object {
 
     /// Whether whoever wrote this went on from `file`.
     pub fn follows(&self, file: &CatalogFile) -> bool {
-        self.content.previous.as_ref() == Some(&file.checksum) && self.cluster.version == file.catalog.version + 1
+        self.content.previous.as_ref() == Some(&file.checksum)
+            && self.cluster.version == file.catalog.version + 1
     }
 }
 
@@ -156,45 +171,81 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CatalogFileError> {
 fn from_format_1(mut fields: serde_json::Map<String, Value>) -> Result<Content, CatalogFileError> {
     fields.remove("checksum");
     fields.remove("format");
-    let by_name: BTreeMap<String, Branch> = serde_json::from_value(fields.remove("branches").unwrap_or_default()).map_err(damaged)?;
-    let ids: BTreeMap<TimelineId, BranchId> =
-        by_name.values().map(|branch| (branch.timeline_id, BranchId(branch.pg_timeline_id.0))).collect();
+    let by_name: BTreeMap<String, Branch> =
+        serde_json::from_value(fields.remove("branches").unwrap_or_default()).map_err(damaged)?;
+    let ids: BTreeMap<TimelineId, BranchId> = by_name
+        .values()
+        .map(|branch| (branch.timeline_id, BranchId(branch.pg_timeline_id.0)))
+        .collect();
     let branches = by_name.into_values().map(|branch| Branch {
         branch_id: ids[&branch.timeline_id],
         parent_id: branch.ancestor.and_then(|ancestor| ids.get(&ancestor.timeline_id).copied()),
-        // Nobody noted whether making it came to an end. Only the first branch had its storage before it was in the catalog.
+        // Nobody noted whether making it came to an end. Only the first branch had its storage
+        // before it was in the catalog.
         stage: if branch.ancestor.is_some() { Stage::Incomplete } else { Stage::Complete },
         ..branch
     });
     let snapshot = fields.get("version").and_then(Value::as_u64).unwrap_or_default();
-    Ok(Content { format: 1, snapshot, cluster: fields.into(), branches: branches.collect(), ..Content::default() })
+    Ok(Content {
+        format: 1,
+        snapshot,
+        cluster: fields.into(),
+        branches: branches.collect(),
+        ..Content::default()
+    })
 }
 
 impl CatalogFile {
-    /// The catalog as of `object`, which is a snapshot if there is nothing `before` it, and otherwise the next edit.
-    pub fn read(before: Option<CatalogFile>, object: Object) -> Result<CatalogFile, CatalogFileError> {
+    /// The catalog as of `object`, which is a snapshot if there is nothing `before` it, and
+    /// otherwise the next edit.
+    pub fn read(
+        before: Option<CatalogFile>,
+        object: Object,
+    ) -> Result<CatalogFile, CatalogFileError> {
         let is_snapshot = object.content.snapshot == object.cluster.version;
         if !before.as_ref().map_or(is_snapshot, |before| !is_snapshot && object.follows(before)) {
-            return Err(damaged(format_args!("version {} does not follow the one before it", object.cluster.version)));
+            return Err(damaged(format_args!(
+                "version {} does not follow the one before it",
+                object.cluster.version
+            )));
         }
         let Object { content, cluster, checksum } = object;
-        let replaceable = before.as_ref().map(|before| before.replaceable_with(&cluster)).unwrap_or_default();
+        let replaceable =
+            before.as_ref().map(|before| before.replaceable_with(&cluster)).unwrap_or_default();
         let (mut branches, replaced) = match before {
             Some(before) => (Arc::unwrap_or_clone(before.catalog).branches, before.replaced),
             None => (BranchTree::default(), content.replaces),
         };
         // All go first, since a name may pass from one to another.
-        content.branches.iter().map(|branch| branch.timeline_id).chain(content.removed).for_each(|id| branches.remove(id));
+        content
+            .branches
+            .iter()
+            .map(|branch| branch.timeline_id)
+            .chain(content.removed)
+            .for_each(|id| branches.remove(id));
         content.branches.into_iter().for_each(|branch| branches.put(branch));
         if !content.notes_retention {
-            let noted: Vec<TimelineId> =
-                branches.watched().filter(|branch| branch.retention.is_some()).map(|branch| branch.timeline_id).collect();
-            noted.into_iter().for_each(|id| branches.change(id, |branch| branch.note_retention(None)));
+            let noted: Vec<TimelineId> = branches
+                .watched()
+                .filter(|branch| branch.retention.is_some())
+                .map(|branch| branch.timeline_id)
+                .collect();
+            noted
+                .into_iter()
+                .for_each(|id| branches.change(id, |branch| branch.note_retention(None)));
         }
         branches.take_changed();
         let unknown = Unknown::of(content.cluster, &value_of(&cluster)).unwrap_or_default();
         let catalog = Arc::new(Catalog { branches, ..cluster });
-        Ok(CatalogFile { catalog, replaced, replaceable, snapshot: content.snapshot, format: content.format, checksum, unknown })
+        Ok(CatalogFile {
+            catalog,
+            replaced,
+            replaceable,
+            snapshot: content.snapshot,
+            format: content.format,
+            checksum,
+            unknown,
+        })
     }
 
     /// The object that makes `catalog` the version after `before`, and what reading it will give.
@@ -212,13 +263,18 @@ impl CatalogFile {
         };
         unknown.restore(&mut content.cluster);
         let changed = catalog.branches.take_changed();
-        let mut replaceable = before.map(|before| before.replaceable_with(&catalog)).unwrap_or_default();
+        let mut replaceable =
+            before.map(|before| before.replaceable_with(&catalog)).unwrap_or_default();
         let edits_max = EDITS_MIN.max(catalog.branches.len() as u64 / BRANCHES_PER_EDIT);
-        let replaced = match before.filter(|before| !before.has_old_format() && catalog.version - before.snapshot <= edits_max) {
+        let replaced = match before.filter(|before| {
+            !before.has_old_format() && catalog.version - before.snapshot <= edits_max
+        }) {
             Some(before) => {
                 content.snapshot = before.snapshot;
-                content.branches = changed.iter().filter_map(|id| catalog.branches.get(*id)).cloned().collect();
-                content.removed = changed.into_iter().filter(|id| catalog.branches.get(*id).is_none()).collect();
+                content.branches =
+                    changed.iter().filter_map(|id| catalog.branches.get(*id)).cloned().collect();
+                content.removed =
+                    changed.into_iter().filter(|id| catalog.branches.get(*id).is_none()).collect();
                 before.replaced.clone()
             }
             None => {
@@ -227,16 +283,29 @@ impl CatalogFile {
                 content.replaces.clone()
             }
         };
-        let text = serde_json::to_string(&content).unwrap_or_else(|error| unreachable!("a catalog is plain data: {error}"));
-        let fields = text.strip_prefix('{').unwrap_or_else(|| unreachable!("a catalog is an object"));
+        let text = serde_json::to_string(&content)
+            .unwrap_or_else(|error| unreachable!("a catalog is plain data: {error}"));
+        let fields =
+            text.strip_prefix('{').unwrap_or_else(|| unreachable!("a catalog is an object"));
         let checksum = checksum(fields.as_bytes());
         let bytes = format!("{BEGINNING}{checksum}\",{fields}").into();
         let catalog = Arc::new(catalog);
-        (CatalogFile { catalog, replaced, replaceable, snapshot: content.snapshot, format, checksum, unknown }, bytes)
+        (
+            CatalogFile {
+                catalog,
+                replaced,
+                replaceable,
+                snapshot: content.snapshot,
+                format,
+                checksum,
+                unknown,
+            },
+            bytes,
+        )
     }
 
-    /// What a snapshot can replace once `next` follows this version. The first and the last version of an epoch stay for ever: see
-    /// `catalog_store`.
+    /// What a snapshot can replace once `next` follows this version. The first and the last version
+    /// of an epoch stay for ever: see `catalog_store`.
     fn replaceable_with(&self, next: &Catalog) -> Vec<u64> {
         let mut versions = self.replaceable.clone();
         if self.catalog.version > next.epoch_start {
@@ -261,7 +330,8 @@ fn checksum(content: &[u8]) -> String {
 }
 
 fn value_of(catalog: &Catalog) -> Value {
-    serde_json::to_value(catalog).unwrap_or_else(|error| unreachable!("a catalog is plain data: {error}"))
+    serde_json::to_value(catalog)
+        .unwrap_or_else(|error| unreachable!("a catalog is plain data: {error}"))
 }
 
 impl Default for Unknown {
@@ -271,7 +341,8 @@ impl Default for Unknown {
 }
 
 impl Unknown {
-    /// The fields that `stored` has and `known` lacks: that is the same value as this program writes it. Lists are not looked into.
+    /// The fields that `stored` has and `known` lacks: that is the same value as this program
+    /// writes it. Lists are not looked into.
     fn of(stored: Value, known: &Value) -> Option<Unknown> {
         let (Value::Object(stored), Value::Object(known)) = (stored, known) else { return None };
         let fields = stored.into_iter().filter_map(|(name, value)| match known.get(&name) {
@@ -282,7 +353,8 @@ impl Unknown {
         (!fields.is_empty()).then_some(Unknown::Within(fields))
     }
 
-    /// Puts the unknown fields back into `value`. Those of an object that is no longer there are dropped.
+    /// Puts the unknown fields back into `value`. Those of an object that is no longer there are
+    /// dropped.
     fn restore(&self, value: &mut Value) {
         let (Unknown::Within(unknown), Value::Object(fields)) = (self, value) else { return };
         for (name, unknown) in unknown {
@@ -332,10 +404,22 @@ pub mod tests {
     #[test]
     fn format_1_is_read_with_and_without_checksum() {
         let fields = FIRST.replacen('{', "\"format\": 1,", 1);
-        for text in [FIRST.to_owned(), format!("{BEGINNING}{}\",{fields}", checksum(fields.as_bytes()))] {
+        for text in
+            [FIRST.to_owned(), format!("{BEGINNING}{}\",{fields}", checksum(fields.as_bytes()))]
+        {
             let file = read(None, text.as_bytes()).unwrap();
-            assert_eq!((file.catalog.version, file.catalog.nonce, file.catalog.branches.len()), (16, 10_240_166_332_769_882_101, 1));
-            assert!(read(None, &change(&file, |_| {}).1).unwrap().catalog.branches.all().eq(file.catalog.branches.all()));
+            assert_eq!(
+                (file.catalog.version, file.catalog.nonce, file.catalog.branches.len()),
+                (16, 10_240_166_332_769_882_101, 1)
+            );
+            assert!(
+                read(None, &change(&file, |_| {}).1)
+                    .unwrap()
+                    .catalog
+                    .branches
+                    .all()
+                    .eq(file.catalog.branches.all())
+            );
         }
     }
 
@@ -345,7 +429,9 @@ pub mod tests {
         let (second, edit) = change(&first, |catalog| {
             // The new timeline sorts before the old one, whose name it takes.
             let draft = add_draft(catalog, 0);
-            catalog.switch_timeline(first.catalog.branch("main").unwrap(), draft, Some("old")).unwrap();
+            catalog
+                .switch_timeline(first.catalog.branch("main").unwrap(), draft, Some("old"))
+                .unwrap();
             catalog.branches.remove(TimelineId([3; 16]));
         });
         let found = read(read(None, &snapshot).ok(), &edit).unwrap();
@@ -369,8 +455,12 @@ pub mod tests {
         };
         assert_eq!(known_after(&edit), retention);
 
-        let fields = edit[BEGINNING.len() + CHECKSUM_LEN + 2..].replace(",\"notes_retention\":true", "");
-        assert_eq!(known_after(&format!("{BEGINNING}{}\",{fields}", checksum(fields.as_bytes()))), None);
+        let fields =
+            edit[BEGINNING.len() + CHECKSUM_LEN + 2..].replace(",\"notes_retention\":true", "");
+        assert_eq!(
+            known_after(&format!("{BEGINNING}{}\",{fields}", checksum(fields.as_bytes()))),
+            None
+        );
     }
 
     #[test]
@@ -380,7 +470,12 @@ pub mod tests {
         let mut written = 0;
         for number in 10..3010_u32 {
             let timeline_id = TimelineId(u128::from(number).to_le_bytes());
-            let branch = Branch { name: number.to_string(), timeline_id, branch_id: BranchId(number), ..model.clone() };
+            let branch = Branch {
+                name: number.to_string(),
+                timeline_id,
+                branch_id: BranchId(number),
+                ..model.clone()
+            };
             let (next, bytes) = change(&file, |catalog| catalog.branches.put(branch));
             assert!(next.is_snapshot() || bytes.len() < 1200, "{}", bytes.len());
             written += bytes.len();
@@ -397,9 +492,13 @@ pub mod tests {
         let (_, snapshot) = change(&read(None, newer.as_bytes()).unwrap(), |_| {});
         let file = read(None, &snapshot).unwrap();
         let main = file.catalog.branch("main").unwrap().timeline_id;
-        let (_, edit) = change(&file, |catalog| catalog.branches.change(main, |main| main.port = 1));
+        let (_, edit) =
+            change(&file, |catalog| catalog.branches.change(main, |main| main.port = 1));
         let written: Value = serde_json::from_slice(&edit).unwrap();
-        assert_eq!((&written["cluster"]["regions"], &written["branches"][0]["owner"]), (&json!([1, 2]), &json!({ "node": 3 })));
+        assert_eq!(
+            (&written["cluster"]["regions"], &written["branches"][0]["owner"]),
+            (&json!([1, 2]), &json!({ "node": 3 }))
+        );
     }
 
     #[test]

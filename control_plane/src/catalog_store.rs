@@ -1,35 +1,44 @@
-//! Keeps the catalog in the object store: one new object for each change, created only if nobody else took its number.
+//! Keeps the catalog in the object store: one new object for each change, created only if nobody
+//! else took its number.
 //!
-//! Keys are `TENANT/catalog/` + the version counted down from the largest number, in 16 hexadecimal digits, so the newest sorts first.
+//! Keys are `TENANT/catalog/` + the version counted down from the largest number, in 16 hexadecimal
+//! digits, so the newest sorts first.
 //!
 //! # Two control planes
-//! Each begins a new *epoch* with its first change, and again after another one wrote in between: it finds the number of its next change
-//! taken, reads the newest catalog, and makes the change again on that.
+//! Each begins a new *epoch* with its first change, and again after another one wrote in between:
+//! it finds the number of its next change taken, reads the newest catalog, and makes the change
+//! again on that.
 //!
-//! A control plane that slept for long may try to put its next version once more, and must find that number taken (hazard H-D1). So the
-//! first version of each epoch is never deleted, nor is the last one before it. All others are deleted when a later snapshot is there.
+//! A control plane that slept for long may try to put its next version once more, and must find
+//! that number taken (hazard H-D1). So the first version of each epoch is never deleted, nor is the
+//! last one before it. All others are deleted when a later snapshot is there.
 //!
-//! Whoever begins an epoch may have read a version that was overtaken, and find the next number free because it was written and deleted
-//! meanwhile. So the first put of an epoch counts only if nothing newer is there after it, or if the next version begins another epoch on
-//! top of it.
+//! Whoever begins an epoch may have read a version that was overtaken, and find the next number
+//! free because it was written and deleted meanwhile. So the first put of an epoch counts only if
+//! nothing newer is there after it, or if the next version begins another epoch on top of it.
 //!
 //! # An older format
-//! The first thing that a control plane does with such a catalog is to put the next version, a snapshot in today's format. That begins an
-//! epoch, so it stays: older programs find their next number taken, or a newest object that they refuse (hazard H-S6).
+//! The first thing that a control plane does with such a catalog is to put the next version, a
+//! snapshot in today's format. That begins an epoch, so it stays: older programs find their next
+//! number taken, or a newest object that they refuse (hazard H-S6).
 //!
 //! # A bucket that is away, or another one
-//! The control plane runs without a catalog too: it still looks after the storage roles. A bucket whose newest catalog is older than one
-//! that this machine has seen is not mounted, or was restored from a copy (hazard H-N4). Nothing is written there, least of all a new
-//! cluster's first data, until people have decided.
+//! The control plane runs without a catalog too: it still looks after the storage roles. A bucket
+//! whose newest catalog is older than one that this machine has seen is not mounted, or was
+//! restored from a copy (hazard H-N4). Nothing is written there, least of all a new cluster's first
+//! data, until people have decided.
 //!
 //! # Crash story
-//! Dying before the put: nothing happened. After it, before the answer: the change is there, and whoever repeats it finds it made. If this
-//! process lives and the answer got lost, the outcome is open: the same object is put again before anything else, which settles whether the
-//! change counts (hazard H-D10). What a crash leaves of the versions before a snapshot is deleted when the next epoch begins.
+//! Dying before the put: nothing happened. After it, before the answer: the change is there, and
+//! whoever repeats it finds it made. If this process lives and the answer got lost, the outcome is
+//! open: the same object is put again before anything else, which settles whether the change counts
+//! (hazard H-D10). What a crash leaves of the versions before a snapshot is deleted when the next
+//! epoch begins.
 //!
-//! So a put that failed may still count, long after its command has ended. To make that rare, each change first reads from the store: if
-//! that fails, nothing is put, and nothing happens later. If the put itself fails, the error says that the change may still be carried
-//! out, and [`CatalogStore::unsettled_change`] names it until that is decided (hazard H-S70).
+//! So a put that failed may still count, long after its command has ended. To make that rare, each
+//! change first reads from the store: if that fails, nothing is put, and nothing happens later. If
+//! the put itself fails, the error says that the change may still be carried out, and
+//! [`CatalogStore::unsettled_change`] names it until that is decided (hazard H-S70).
 
 mod difference;
 
@@ -64,14 +73,17 @@ const SLOW_PUT: Duration = Duration::from_secs(5);
 pub struct CatalogStore {
     bucket: Arc<dyn Bucket>,
     tenant_id: TenantId,
-    /// A file on this machine with the number of the newest version that was seen. It may be behind.
+    /// A file on this machine with the number of the newest version that was seen. It may be
+    /// behind.
     version_file: PathBuf,
-    /// The newest catalog that was read or written, `None` before the cluster has data, or why it cannot be read.
+    /// The newest catalog that was read or written, `None` before the cluster has data, or why it
+    /// cannot be read.
     current: RwLock<Result<Option<Arc<CatalogFile>>, String>>,
     /// Tells of each change of `current`.
     changed: watch::Sender<()>,
     writer: Mutex<Writer>,
-    /// What [`Writer::pending`] would change. Apart from it, because the writer stays locked while a put hangs.
+    /// What [`Writer::pending`] would change. Apart from it, because the writer stays locked while
+    /// a put hangs.
     unsettled: parking_lot::Mutex<Option<Unsettled>>,
 }
 
@@ -85,7 +97,8 @@ struct Unsettled {
 
 #[derive(Default)]
 struct Writer {
-    /// The nonce of the last version that this process wrote. Its epoch goes on for as long as that one is the newest.
+    /// The nonce of the last version that this process wrote. Its epoch goes on for as long as that
+    /// one is the newest.
     last_nonce: Option<u64>,
     /// A put whose outcome is unknown.
     pending: Option<(Arc<CatalogFile>, Bytes)>,
@@ -100,8 +113,13 @@ fn not_written(error: &BucketError) -> ApiError {
 }
 
 impl CatalogStore {
-    /// Reads the newest catalog, if there is any yet, and writes nothing there. If it cannot be read, [`CatalogStore::get`] says so.
-    pub async fn open(bucket: Arc<dyn Bucket>, tenant_id: TenantId, version_file: PathBuf) -> CatalogStore {
+    /// Reads the newest catalog, if there is any yet, and writes nothing there. If it cannot be
+    /// read, [`CatalogStore::get`] says so.
+    pub async fn open(
+        bucket: Arc<dyn Bucket>,
+        tenant_id: TenantId,
+        version_file: PathBuf,
+    ) -> CatalogStore {
         let store = CatalogStore::unread(bucket, tenant_id, version_file);
         if let Err(error) = store.reload().await {
             tracing::error!("{}", error.message);
@@ -110,8 +128,13 @@ impl CatalogStore {
         store
     }
 
-    /// As [`CatalogStore::open`], without waiting for the object store: there is no catalog until [`CatalogStore::refresh`].
-    pub fn unread(bucket: Arc<dyn Bucket>, tenant_id: TenantId, version_file: PathBuf) -> CatalogStore {
+    /// As [`CatalogStore::open`], without waiting for the object store: there is no catalog until
+    /// [`CatalogStore::refresh`].
+    pub fn unread(
+        bucket: Arc<dyn Bucket>,
+        tenant_id: TenantId,
+        version_file: PathBuf,
+    ) -> CatalogStore {
         let current = RwLock::new(Err("the catalog has not been read yet".into()));
         CatalogStore {
             bucket,
@@ -143,7 +166,8 @@ impl CatalogStore {
         self.reload().await
     }
 
-    /// Fails if the store has gone back to before the known catalog. That takes one request while all is well.
+    /// Fails if the store has gone back to before the known catalog. That takes one request while
+    /// all is well.
     pub async fn confirm(&self) -> Result<(), ApiError> {
         let _writer = self.writer.lock().await;
         self.check_store().await
@@ -154,7 +178,8 @@ impl CatalogStore {
         self.changed.subscribe()
     }
 
-    /// Decides a change whose outcome is open, if there is one: it must not lie in wait for the next change, which may be days away.
+    /// Decides a change whose outcome is open, if there is one: it must not lie in wait for the
+    /// next change, which may be days away.
     pub async fn settle(&self) -> Result<(), ApiError> {
         let is_open = self.writer.lock().await.pending.is_some();
         if is_open { self.refresh().await } else { Ok(()) }
@@ -171,14 +196,16 @@ impl CatalogStore {
 
     /// What such a put does if it counts, unless users would notice nothing.
     pub fn unsettled_change(&self) -> Option<String> {
-        let change = self.unsettled().clone().filter(|change| Instant::now() >= change.named_from)?;
+        let change =
+            self.unsettled().clone().filter(|change| Instant::now() >= change.named_from)?;
         difference::describe(&change.before, &change.after)
     }
 
     /// The timelines that have a folder beside the catalog, from one listing.
     pub async fn stored_timelines(&self) -> Result<BTreeSet<TimelineId>, ApiError> {
         let folders = self.bucket.folders(&format!("{}/timelines/", self.tenant_id)).await;
-        let folders = folders.map_err(|error| ApiError::unavailable("object_store", error.to_string()))?;
+        let folders =
+            folders.map_err(|error| ApiError::unavailable("object_store", error.to_string()))?;
         Ok(folders.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
@@ -188,7 +215,9 @@ impl CatalogStore {
         if file.has_old_format() {
             self.update(|_| Ok(())).await?;
         }
-        bucket::format::mark(&*self.bucket, &self.tenant_id.to_string()).await.map_err(|error| not_written(&error))
+        bucket::format::mark(&*self.bucket, &self.tenant_id.to_string())
+            .await
+            .map_err(|error| not_written(&error))
     }
 
     async fn newest_key(&self) -> Result<Option<String>, BucketError> {
@@ -200,7 +229,8 @@ impl CatalogStore {
         for _ in 0..ATTEMPTS {
             let Some(key) = self.newest_key().await? else { return Ok(None) };
             let read = self.read_up_to(key.clone()).await;
-            // Since the listing, another control plane may have written a snapshot, and deleted what that replaces.
+            // Since the listing, another control plane may have written a snapshot, and deleted
+            // what that replaces.
             if read.is_ok() || self.newest_key().await? == Some(key) {
                 return read.map(Some);
             }
@@ -215,16 +245,22 @@ impl CatalogStore {
         if let Some(known) = known.clone().filter(|known| last.is_last_of(known)) {
             return Ok(known);
         }
-        // Nodes follow each change: they read the edits since their last look, not all since the snapshot.
+        // Nodes follow each change: they read the edits since their last look, not all since the
+        // snapshot.
         let mut versions = last.builds_on();
         let mut file = None;
         if let Some(known) = known.filter(|known| versions.contains(&known.catalog.version))
-            && self.read_object(key(self.tenant_id, known.catalog.version)).await?.is_last_of(&known)
+            && self
+                .read_object(key(self.tenant_id, known.catalog.version))
+                .await?
+                .is_last_of(&known)
         {
             versions.start = known.catalog.version + 1;
             file = Some(CatalogFile::clone(&known));
         }
-        let mut earlier = futures::stream::iter(versions).map(|version| self.read_object(key(self.tenant_id, version))).buffered(PARALLEL);
+        let mut earlier = futures::stream::iter(versions)
+            .map(|version| self.read_object(key(self.tenant_id, version)))
+            .buffered(PARALLEL);
         while let Some(object) = earlier.next().await {
             file = Some(CatalogFile::read(file, object?)?);
         }
@@ -233,7 +269,9 @@ impl CatalogStore {
 
     async fn read_object(&self, key: String) -> anyhow::Result<Object> {
         match self.bucket.get(&key).await {
-            Err(BucketError::NotFound(_)) => Err(CatalogFileError::Damaged(format!("{key} is missing")).into()),
+            Err(BucketError::NotFound(_)) => {
+                Err(CatalogFileError::Damaged(format!("{key} is missing")).into())
+            }
             found => Object::decode(&found?).context(key),
         }
     }
@@ -241,12 +279,16 @@ impl CatalogStore {
     /// Reads the newest catalog. If that fails, the one that was read before stays.
     async fn reload(&self) -> Result<(), ApiError> {
         let newest = self.read_newest().await;
-        let newest = newest.map_err(|error| ApiError::unavailable("object_store", format!("the catalog cannot be read: {error:#}")))?;
+        let newest = newest.map_err(|error| {
+            ApiError::unavailable("object_store", format!("the catalog cannot be read: {error:#}"))
+        })?;
         let found = newest.as_ref().map_or(0, |file| file.catalog.version);
         let seen = self.version_seen();
         if found < seen {
             let message = format!(
-                "the object store has version {found} of the cluster's catalog, and {seen} was there before: it is not mounted, or was restored from a copy. Bring the right one back; to go on with this one and without what is missing, delete {}",
+                "the object store has version {found} of the cluster's catalog, and {seen} was \
+                 there before: it is not mounted, or was restored from a copy. Bring the right \
+                 one back; to go on with this one and without what is missing, delete {}",
                 self.version_file.display()
             );
             return Err(ApiError::unavailable("object_store_older", message));
@@ -266,15 +308,24 @@ impl CatalogStore {
     }
 
     fn version_seen(&self) -> u64 {
-        std::fs::read_to_string(&self.version_file).ok().and_then(|text| text.trim().parse().ok()).unwrap_or_default()
+        std::fs::read_to_string(&self.version_file)
+            .ok()
+            .and_then(|text| text.trim().parse().ok())
+            .unwrap_or_default()
     }
 
     async fn file(&self) -> Result<Arc<CatalogFile>, ApiError> {
-        let current = self.current.read().await.clone().map_err(|reason| ApiError::unavailable("object_store", reason))?;
+        let current = self
+            .current
+            .read()
+            .await
+            .clone()
+            .map_err(|reason| ApiError::unavailable("object_store", reason))?;
         current.ok_or_else(|| {
             ApiError::unavailable(
                 "not_initialised",
-                "the cluster has no data yet, since its first start has not finished: 'varve status' shows what it waits for",
+                "the cluster has no data yet, since its first start has not finished: 'varve \
+                 status' shows what it waits for",
             )
         })
     }
@@ -301,25 +352,38 @@ impl CatalogStore {
             drop(writer);
             return self.migrate().await;
         }
-        Err(ApiError::conflict("catalog_exists", "another control plane has just made this cluster's first data: try again"))
+        Err(ApiError::conflict(
+            "catalog_exists",
+            "another control plane has just made this cluster's first data: try again",
+        ))
     }
 
-    /// Changes the catalog: `change` works on a copy, which counts once it is stored. `change` is called again if another control plane was
-    /// faster.
-    pub async fn update<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError> {
+    /// Changes the catalog: `change` works on a copy, which counts once it is stored. `change` is
+    /// called again if another control plane was faster.
+    pub async fn update<T>(
+        &self,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
         let mut writer = self.writer.lock().await;
         let ready = async {
             self.check_store().await?;
             self.settle_pending(&mut writer).await
         };
-        ready.await.map_err(|error| ApiError { message: format!("the change was not made: {error}"), ..error })?;
+        ready.await.map_err(|error| ApiError {
+            message: format!("the change was not made: {error}"),
+            ..error
+        })?;
         self.apply(&mut writer, change).await
     }
 
-    /// Makes sure that the store answers, and still has the version that the next one would build on (hazard H-N4).
+    /// Makes sure that the store answers, and still has the version that the next one would build
+    /// on (hazard H-N4).
     async fn check_store(&self) -> Result<(), ApiError> {
         let key = key(self.tenant_id, self.file().await?.catalog.version);
-        match bucket::within(&*self.bucket, CHECK_TIMEOUT, self.bucket.get_range(&key, 0..1)).await.flatten() {
+        match bucket::within(&*self.bucket, CHECK_TIMEOUT, self.bucket.get_range(&key, 0..1))
+            .await
+            .flatten()
+        {
             Ok(_) => Ok(()),
             // Another control plane's snapshot has replaced it, or the store went back in time.
             Err(BucketError::NotFound(_)) => self.reload().await,
@@ -327,7 +391,11 @@ impl CatalogStore {
         }
     }
 
-    async fn apply<T>(&self, writer: &mut Writer, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError> {
+    async fn apply<T>(
+        &self,
+        writer: &mut Writer,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
         for _ in 0..ATTEMPTS {
             let current = self.file().await?;
             let mut next = Catalog::clone(&current.catalog);
@@ -339,12 +407,17 @@ impl CatalogStore {
         }
         Err(ApiError::unavailable(
             "catalog_contended",
-            "other control planes change this cluster's catalog all the time: try again, or stop them",
+            "other control planes change this cluster's catalog all the time: try again, or stop \
+             them",
         ))
     }
 
     /// Changes the branch with this timeline, if it is still there.
-    pub async fn update_branch(&self, id: TimelineId, change: impl Fn(&mut Branch)) -> Result<(), ApiError> {
+    pub async fn update_branch(
+        &self,
+        id: TimelineId,
+        change: impl Fn(&mut Branch),
+    ) -> Result<(), ApiError> {
         self.update(|catalog| {
             catalog.branches.change(id, &change);
             Ok(())
@@ -352,9 +425,14 @@ impl CatalogStore {
         .await
     }
 
-    /// Stores `catalog`, and returns whether it has become part of the catalog's history. If not, another control plane was faster, and its
-    /// catalog was read.
-    async fn put(&self, writer: &mut Writer, before: Option<&CatalogFile>, mut catalog: Catalog) -> Result<bool, ApiError> {
+    /// Stores `catalog`, and returns whether it has become part of the catalog's history. If not,
+    /// another control plane was faster, and its catalog was read.
+    async fn put(
+        &self,
+        writer: &mut Writer,
+        before: Option<&CatalogFile>,
+        mut catalog: Catalog,
+    ) -> Result<bool, ApiError> {
         if writer.last_nonce != Some(catalog.nonce) {
             catalog.epoch += 1;
             catalog.epoch_start = catalog.version;
@@ -362,7 +440,11 @@ impl CatalogStore {
         catalog.nonce = rand::random();
         let (file, bytes) = CatalogFile::write(before, catalog);
         let named_from = Instant::now() + SLOW_PUT;
-        *self.unsettled() = before.map(|before| Unsettled { before: before.catalog.clone(), after: file.catalog.clone(), named_from });
+        *self.unsettled() = before.map(|before| Unsettled {
+            before: before.catalog.clone(),
+            after: file.catalog.clone(),
+            named_from,
+        });
         writer.pending = Some((Arc::new(file), bytes));
         let error = match self.settle_pending(writer).await {
             Ok(counts) => return Ok(counts),
@@ -373,16 +455,22 @@ impl CatalogStore {
             change.named_from = Instant::now();
         }
         let Some(change) = self.unsettled_change() else { return Err(error) };
-        let message = format!("{change} may still be carried out, and 'varve status' names it until that is decided: {error}");
+        let message = format!(
+            "{change} may still be carried out, and 'varve status' names it until that is \
+             decided: {error}"
+        );
         Err(ApiError { message, ..error })
     }
 
-    /// Repeats the last put if its outcome is unknown. Returns whether that change counts; without an open put, `true`.
+    /// Repeats the last put if its outcome is unknown. Returns whether that change counts; without
+    /// an open put, `true`.
     async fn settle_pending(&self, writer: &mut Writer) -> Result<bool, ApiError> {
         let Some((file, bytes)) = writer.pending.clone() else { return Ok(true) };
         let version = file.catalog.version;
         let key = key(self.tenant_id, version);
-        let mut counts = bucket::put_once(&*self.bucket, &key, bytes).await.map_err(|error| not_written(&error))?;
+        let mut counts = bucket::put_once(&*self.bucket, &key, bytes)
+            .await
+            .map_err(|error| not_written(&error))?;
         let mut is_newest = counts;
         let begins_epoch = file.catalog.epoch_start == version;
         if counts && begins_epoch {
@@ -409,7 +497,8 @@ impl CatalogStore {
             }
             self.remember_version(version);
         } else if let Err(error) = self.reload().await {
-            // The change is made, whatever can be read now. The next one finds its number taken, and reads again.
+            // The change is made, whatever can be read now. The next one finds its number taken,
+            // and reads again.
             tracing::warn!("{}", error.message);
         }
         Ok(true)
@@ -417,7 +506,8 @@ impl CatalogStore {
 
     /// Deletes versions that a snapshot has replaced. What stays after an error is read by nobody.
     async fn delete(&self, versions: &[u64]) {
-        let keys: Vec<String> = versions.iter().map(|version| key(self.tenant_id, *version)).collect();
+        let keys: Vec<String> =
+            versions.iter().map(|version| key(self.tenant_id, *version)).collect();
         if let Err(error) = self.bucket.delete_all(&keys).await {
             tracing::warn!(%error, "cannot delete old versions of the catalog");
         }
@@ -425,11 +515,14 @@ impl CatalogStore {
 
     /// Whether another control plane went on from `first`, the first version of an epoch.
     ///
-    /// If so, the next version begins the next epoch, and is never deleted. If `first` took a number that was free only because its object
-    /// had been deleted, the next version names that object's checksum, or was deleted too.
+    /// If so, the next version begins the next epoch, and is never deleted. If `first` took a
+    /// number that was free only because its object had been deleted, the next version names that
+    /// object's checksum, or was deleted too.
     async fn has_successor(&self, first: &CatalogFile) -> Result<bool, ApiError> {
         let next = match self.bucket.get(&key(self.tenant_id, first.catalog.version + 1)).await {
-            Ok(bytes) => Object::decode(&bytes).map_err(|error| ApiError::internal(format!("{error:#}")))?,
+            Ok(bytes) => {
+                Object::decode(&bytes).map_err(|error| ApiError::internal(format!("{error:#}")))?
+            }
             Err(BucketError::NotFound(_)) => return Ok(false),
             Err(error) => return Err(not_written(&error)),
         };
@@ -455,7 +548,8 @@ mod tests {
         store.update(|catalog| Ok(catalog.version + 1)).await
     }
 
-    /// H-D1: old versions are deleted, and still a control plane that slept overwrites nothing: its change is made again on the newest one.
+    /// H-D1: old versions are deleted, and still a control plane that slept overwrites nothing: its
+    /// change is made again on the newest one.
     #[tokio::test]
     async fn a_control_plane_that_slept_goes_on_from_the_newest_catalog() {
         let dir = tempfile::tempdir().unwrap();
@@ -472,12 +566,16 @@ mod tests {
         let kept = bucket.list(&format!("{TENANT}/catalog/"), usize::MAX).await.unwrap();
         assert_eq!(kept, [67, 66, 10, 9, 1].map(|version| key(TENANT, version)));
         for version in [68, 70, 72] {
-            assert_eq!((change(&first).await.unwrap(), change(&second).await.unwrap()), (version, version + 1));
+            assert_eq!(
+                (change(&first).await.unwrap(), change(&second).await.unwrap()),
+                (version, version + 1)
+            );
         }
         assert_eq!(open(&bucket).await.get().await.unwrap().version, 73);
     }
 
-    /// The number after the one that a control plane read was written and deleted before its first change: the free place is a trap.
+    /// The number after the one that a control plane read was written and deleted before its first
+    /// change: the free place is a trap.
     #[tokio::test]
     async fn a_change_in_a_place_that_was_deleted_does_not_count() {
         let dir = tempfile::tempdir().unwrap();
@@ -491,7 +589,8 @@ mod tests {
         }
         assert!(bucket.get(&key(TENANT, 3)).await.is_err(), "version 3 came and went");
         // As if that had happened right after the read with which a change begins.
-        let made = second.apply(&mut *second.writer.lock().await, |catalog| Ok(catalog.version + 1)).await;
+        let made =
+            second.apply(&mut *second.writer.lock().await, |catalog| Ok(catalog.version + 1)).await;
         assert_eq!(made.unwrap(), EDITS_MIN + 3);
         assert_eq!(change(&first).await.unwrap(), EDITS_MIN + 4);
     }
@@ -504,7 +603,13 @@ mod tests {
         open(&bucket).await.create(catalog()).await.unwrap();
         let store = open(&bucket).await;
         let before = store.get().await.unwrap();
-        let first = Catalog { version: 2, epoch: before.epoch + 1, epoch_start: 2, nonce: 99, ..Catalog::clone(&before) };
+        let first = Catalog {
+            version: 2,
+            epoch: before.epoch + 1,
+            epoch_start: 2,
+            nonce: 99,
+            ..Catalog::clone(&before)
+        };
         let (first, bytes) = CatalogFile::write(Some(&store.file().await.unwrap()), first);
         assert!(bucket::put_once(&*bucket, &key(TENANT, 2), bytes.clone()).await.unwrap());
         assert_eq!(change(&open(&bucket).await).await.unwrap(), 3);
@@ -524,8 +629,10 @@ mod tests {
         let store = open(&bucket).await;
         store.create(catalog()).await.unwrap();
         let newest = store.get().await.unwrap();
-        let (next, bytes) =
-            CatalogFile::write(Some(&store.file().await.unwrap()), Catalog { version: 2, nonce: 99, ..Catalog::clone(&newest) });
+        let (next, bytes) = CatalogFile::write(
+            Some(&store.file().await.unwrap()),
+            Catalog { version: 2, nonce: 99, ..Catalog::clone(&newest) },
+        );
         assert!(bucket::put_once(&*bucket, &key(TENANT, 2), bytes.clone()).await.unwrap());
         store.writer.lock().await.pending = Some((Arc::new(next), bytes));
         assert_eq!(change(&store).await.unwrap(), 3);
@@ -572,7 +679,13 @@ mod tests {
         // Reads work, and the put of the next version fails.
         let obstacle = dir.path().join(key(TENANT, 2));
         std::fs::create_dir(&obstacle).unwrap();
-        assert!(delete_dev(&store).await.unwrap_err().message.starts_with("deleting the branch 'dev' may still"));
+        assert!(
+            delete_dev(&store)
+                .await
+                .unwrap_err()
+                .message
+                .starts_with("deleting the branch 'dev' may still")
+        );
         assert!(change(&store).await.unwrap_err().message.starts_with("the change was not made"));
         assert_eq!(store.unsettled_change().unwrap(), "deleting the branch 'dev'");
 
@@ -605,7 +718,14 @@ mod tests {
         for lost in (1..5).map(|version| key(TENANT, version)) {
             let bytes = bucket.get(&lost).await.unwrap();
             bucket.delete(&lost).await.unwrap();
-            assert!(open(&bucket).await.trouble().await.unwrap().contains(&format!("{lost} is missing")));
+            assert!(
+                open(&bucket)
+                    .await
+                    .trouble()
+                    .await
+                    .unwrap()
+                    .contains(&format!("{lost} is missing"))
+            );
             bucket.put_if_absent(&lost, bytes).await.unwrap();
         }
         assert_eq!(open(&bucket).await.get().await.unwrap().version, 5);
@@ -624,8 +744,12 @@ mod tests {
         assert!(bucket.get(&format!("{TENANT}/format/2")).await.is_ok());
         while change(&store).await.unwrap() < 100 {}
         for version in [17, 100] {
-            // That release parses the whole object as a catalog, and passes over what it does not know.
-            let error = serde_json::from_slice::<Catalog>(&bucket.get(&key(TENANT, version)).await.unwrap()).unwrap_err();
+            // That release parses the whole object as a catalog, and passes over what it does not
+            // know.
+            let error = serde_json::from_slice::<Catalog>(
+                &bucket.get(&key(TENANT, version)).await.unwrap(),
+            )
+            .unwrap_err();
             assert!(error.to_string().contains("needs a newer Varve"), "{error}");
         }
     }
@@ -639,13 +763,25 @@ mod tests {
         let store = CatalogStore::open(bucket.clone(), TENANT, memory.clone()).await;
         store.create(catalog()).await.unwrap();
         change(&store).await.unwrap();
-        assert_eq!(CatalogStore::open(bucket, TENANT, memory.clone()).await.get().await.unwrap().version, 2);
+        assert_eq!(
+            CatalogStore::open(bucket, TENANT, memory.clone()).await.get().await.unwrap().version,
+            2
+        );
 
         std::fs::rename(&path, dir.path().join("away")).unwrap();
         let empty = bucket::open(&path.display().to_string()).await.unwrap();
         let store = CatalogStore::open(empty, TENANT, memory.clone()).await;
-        assert!(!store.exists().await && store.trouble().await.is_some_and(|reason| reason.contains("2 was there before")));
-        assert_eq!((store.refresh().await.unwrap_err().code, store.get().await.unwrap_err().code), ("object_store_older", "object_store"));
+        assert!(
+            !store.exists().await
+                && store
+                    .trouble()
+                    .await
+                    .is_some_and(|reason| reason.contains("2 was there before"))
+        );
+        assert_eq!(
+            (store.refresh().await.unwrap_err().code, store.get().await.unwrap_err().code),
+            ("object_store_older", "object_store")
+        );
         std::fs::remove_file(memory).unwrap();
         store.refresh().await.unwrap();
         assert!(store.trouble().await.is_none());

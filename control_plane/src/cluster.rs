@@ -1,4 +1,5 @@
-//! A cluster on this machine: where its directory is, what stands in it, and the settings that stay the same between starts.
+//! A cluster on this machine: where its directory is, what stands in it, and the settings that stay
+//! the same between starts.
 //!
 //! ```text
 //! DIR/cluster.toml       settings; written once, atomically, as the last step of making a cluster
@@ -13,7 +14,8 @@
 //! DIR/ID/                configuration, token, log and data of one process: safekeeper-1, pageserver, endpoint-main...
 //! DIR/objects/           the object store, unless another one was given
 //! ```
-//! A directory without `cluster.toml` or its copy is no cluster yet: whatever an interrupted start left there is made anew.
+//! A directory without `cluster.toml` or its copy is no cluster yet: whatever an interrupted start
+//! left there is made anew.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -111,7 +113,8 @@ impl Cluster {
         Ok(Cluster { safekeepers: Nodes::open(&dir.join(SAFEKEEPERS_FILE))?, dir, settings })
     }
 
-    /// `cluster.toml` as it is now: people change it while the cluster runs, and each process begins with what it then says.
+    /// `cluster.toml` as it is now: people change it while the cluster runs, and each process
+    /// begins with what it then says.
     pub fn current_settings(&self) -> anyhow::Result<Settings> {
         settings::read_and_keep(&self.dir)
     }
@@ -141,9 +144,10 @@ impl Cluster {
         };
         let postgres_user = POSTGRES_USER.to_owned();
         let postgres_ids = user_ids(&postgres_user)?;
-        let postgres = postgres::choose(new.postgres_dir.as_deref(), postgres_ids, new.postgres_version)?;
-        // The control plane (which is no node, and only needs an address), the pageserver and the safekeepers: all at once, so that no two
-        // of them get the same port.
+        let postgres =
+            postgres::choose(new.postgres_dir.as_deref(), postgres_ids, new.postgres_version)?;
+        // The control plane (which is no node, and only needs an address), the pageserver and the
+        // safekeepers: all at once, so that no two of them get the same port.
         let mut nodes = new_nodes([0, 1].into_iter().chain(1..=SAFEKEEPERS))?;
         let api = nodes.remove(0).listen_http;
         let pageserver = nodes.remove(0);
@@ -173,7 +177,8 @@ impl Cluster {
     pub fn change_setting(&self, name: &str, value: &str) -> anyhow::Result<()> {
         let file = self.dir.join(SETTINGS_FILE);
         let text = Toml::read(&file)?.text;
-        let text = with_setting(&text, name, value).with_context(|| format!("{} has no line for {name}", file.display()))?;
+        let text = with_setting(&text, name, value)
+            .with_context(|| format!("{} has no line for {name}", file.display()))?;
         write_private(&file, &text)
     }
 
@@ -182,19 +187,32 @@ impl Cluster {
         self.check_edits()?;
         let file = self.dir.join(SETTINGS_FILE);
         let text = with_history(&Toml::read(&file)?.text, seconds);
-        toml::from_str::<Settings>(&text)
-            .ok()
-            .with_context(|| format!("set {HISTORY_KEY} under [configuration.pageserver] in {} by hand", file.display()))?;
+        toml::from_str::<Settings>(&text).ok().with_context(|| {
+            format!(
+                "set {HISTORY_KEY} under [configuration.pageserver] in {} by hand",
+                file.display()
+            )
+        })?;
         // Neither a power failure nor a later typo may bring a shorter window back.
         config_file::update(&file, &text)?;
         config_file::update(&good_copy(&file), &text)
     }
 
-    /// Deletes the files that are made from the settings, as the first step of deleting the cluster.
+    /// Deletes the files that are made from the settings, as the first step of deleting the
+    /// cluster.
     pub fn delete_copies(&self) -> anyhow::Result<()> {
-        let files = [good_copy(&self.dir.join(SETTINGS_FILE)), good_copy(&self.safekeepers_file()), self.dir.join(settings::STORE_FILE)];
-        for file in files.into_iter().flat_map(|file| [file.with_added_extension("new"), file]).filter(|file| file.exists()) {
-            std::fs::remove_file(&file).with_context(|| format!("cannot delete {}", file.display()))?;
+        let files = [
+            good_copy(&self.dir.join(SETTINGS_FILE)),
+            good_copy(&self.safekeepers_file()),
+            self.dir.join(settings::STORE_FILE),
+        ];
+        for file in files
+            .into_iter()
+            .flat_map(|file| [file.with_added_extension("new"), file])
+            .filter(|file| file.exists())
+        {
+            std::fs::remove_file(&file)
+                .with_context(|| format!("cannot delete {}", file.display()))?;
         }
         Ok(())
     }
@@ -251,32 +269,58 @@ impl Cluster {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
-    /// Refuses the directory of a node, for commands that start and stop a whole cluster on one machine.
+    /// Refuses the directory of a node, for commands that start and stop a whole cluster on one
+    /// machine.
     pub fn check_local(&self) -> anyhow::Result<()> {
         let Some(name) = &self.settings.node else { return Ok(()) };
-        bail!("{} belongs to the node '{name}': 'varve node --config FILE' starts it, and SIGTERM stops it", self.dir.display())
+        bail!(
+            "{} belongs to the node '{name}': 'varve node --config FILE' starts it, and SIGTERM \
+             stops it",
+            self.dir.display()
+        )
     }
 
     /// The key that signs tokens now.
     pub fn issuer(&self) -> anyhow::Result<Issuer> {
         let file = self.dir.join(KEY_FILE);
-        let text = text_file::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
+        let text =
+            text_file::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
         Issuer::from_hex(&text).ok().with_context(|| format!("{} is damaged", file.display()))
     }
 
     /// Checks this cluster's tokens.
     pub fn verifier(&self) -> anyhow::Result<Verifier> {
-        Ok(self.issuer()?.verifier(self.settings.tenant_id).with_keys_file(Some(self.public_keys_file())))
+        Ok(self
+            .issuer()?
+            .verifier(self.settings.tenant_id)
+            .with_keys_file(Some(self.public_keys_file())))
     }
 
     /// A token for the process `id`. `tokens` renews it.
-    pub fn role_token(&self, id: &str, scope: Scope, timeline: Option<TimelineId>) -> anyhow::Result<String> {
-        Ok(self.issuer()?.issue(id, scope, self.settings.tenant_id, timeline, role_token_ttl_secs(scope)))
+    pub fn role_token(
+        &self,
+        id: &str,
+        scope: Scope,
+        timeline: Option<TimelineId>,
+    ) -> anyhow::Result<String> {
+        Ok(self.issuer()?.issue(
+            id,
+            scope,
+            self.settings.tenant_id,
+            timeline,
+            role_token_ttl_secs(scope),
+        ))
     }
 
     /// An administrator's token for one call.
     pub fn admin_token(&self) -> anyhow::Result<String> {
-        Ok(self.issuer()?.issue("varve", Scope::Admin, self.settings.tenant_id, None, CALL_TOKEN_TTL_SECS))
+        Ok(self.issuer()?.issue(
+            "varve",
+            Scope::Admin,
+            self.settings.tenant_id,
+            None,
+            CALL_TOKEN_TTL_SECS,
+        ))
     }
 
     /// User and group under which Postgres runs, if not our own.
@@ -284,28 +328,37 @@ impl Cluster {
         user_ids(&self.settings.postgres_user)
     }
 
-    /// Shuts out the machine's other users, and the superusers of its branches, from an object store that is a folder: all data is there,
-    /// and the catalog has the first superuser's password. What its owner grants to single users stays granted. Safe to repeat.
+    /// Shuts out the machine's other users, and the superusers of its branches, from an object
+    /// store that is a folder: all data is there, and the catalog has the first superuser's
+    /// password. What its owner grants to single users stays granted. Safe to repeat.
     pub fn protect_objects(&self) -> anyhow::Result<()> {
         let Some(folder) = self.settings.object_folder() else { return Ok(()) };
         let objects = folder.join(self.settings.tenant_id.to_string());
         let Ok(metadata) = std::fs::metadata(&objects) else { return Ok(()) };
         if metadata.mode() & 0o007 != 0 {
-            std::fs::set_permissions(&objects, std::fs::Permissions::from_mode(metadata.mode() & 0o770))?;
+            std::fs::set_permissions(
+                &objects,
+                std::fs::Permissions::from_mode(metadata.mode() & 0o770),
+            )?;
         }
         Ok(())
     }
 }
 
-/// How long a process's token is valid. It is renewed at half of that, so the control plane may be away for a weekend. People copy that of a
-/// read replica for their stock standbys, where nobody renews it.
+/// How long a process's token is valid. It is renewed at half of that, so the control plane may be
+/// away for a weekend. People copy that of a read replica for their stock standbys, where nobody
+/// renews it.
 pub fn role_token_ttl_secs(scope: Scope) -> u64 {
     24 * 3600 * if scope == Scope::Replica { 365 } else { 7 }
 }
 
 /// The URL of an object store that somebody has named; a plain path is a folder.
 pub fn object_store_url(given: &str) -> anyhow::Result<String> {
-    Ok(if given.contains("://") { given.to_owned() } else { format!("file://{}", std::path::absolute(given)?.display()) })
+    Ok(if given.contains("://") {
+        given.to_owned()
+    } else {
+        format!("file://{}", std::path::absolute(given)?.display())
+    })
 }
 
 /// Addresses on this machine for new safekeepers or pageservers with these numbers.
@@ -321,9 +374,14 @@ pub fn new_nodes(node_ids: impl Iterator<Item = u32>) -> anyhow::Result<Vec<Node
     Ok(nodes.collect())
 }
 
-/// `text` (TOML) with another value for the top-level key `name`, and everything else, comments too, as it was.
+/// `text` (TOML) with another value for the top-level key `name`, and everything else, comments
+/// too, as it was.
 fn with_setting(text: &str, name: &str, value: &str) -> Option<String> {
-    let sets_it = |line: &str| line.trim_start().strip_prefix(name).is_some_and(|after| after.trim_start().starts_with('='));
+    let sets_it = |line: &str| {
+        line.trim_start()
+            .strip_prefix(name)
+            .is_some_and(|after| after.trim_start().starts_with('='))
+    };
     let mut top_level = text.lines().take_while(|line| !line.trim_start().starts_with('['));
     let line_number = top_level.position(sets_it)?;
     let new_line = format!("{name} = {}", toml::Value::from(value));
@@ -334,14 +392,20 @@ fn with_setting(text: &str, name: &str, value: &str) -> Option<String> {
 
 /// The cluster's window of history, in seconds, in a pageserver's configuration.
 pub fn history_in(configuration: &toml::Table) -> u64 {
-    configuration.get(HISTORY_KEY).and_then(|seconds| seconds.clone().try_into().ok()).unwrap_or(HISTORY_SECONDS_DEFAULT)
+    configuration
+        .get(HISTORY_KEY)
+        .and_then(|seconds| seconds.clone().try_into().ok())
+        .unwrap_or(HISTORY_SECONDS_DEFAULT)
 }
 
 /// `text` (TOML) with this window of history, and everything else as it was.
 fn with_history(text: &str, seconds: u64) -> String {
     const SECTION: &str = "[configuration.pageserver]";
     let new_line = format!("{HISTORY_KEY} = {seconds}");
-    let mut lines: Vec<&str> = text.lines().filter(|line| line.split('=').next().map(str::trim) != Some(HISTORY_KEY)).collect();
+    let mut lines: Vec<&str> = text
+        .lines()
+        .filter(|line| line.split('=').next().map(str::trim) != Some(HISTORY_KEY))
+        .collect();
     match lines.iter().position(|line| line.trim_start().starts_with(SECTION)) {
         Some(header) => lines.insert(header + 1, &new_line),
         None => lines.extend(["", SECTION, &new_line]),
@@ -356,19 +420,25 @@ pub mod tests {
     fn settings(object_store: &str) -> String {
         let node = "node_id = 1\nlisten_pg = 'a'\nlisten_http = 'b'";
         format!(
-            "tenant_id = '{}'\nobject_store = '{object_store}'\npostgres_dir = '/p'\npostgres_user = 'postgres'\nhydrate = 'auto'\napi = 'c'\n[pageserver]\n{node}",
+            "tenant_id = '{}'\nobject_store = '{object_store}'\npostgres_dir = \
+             '/p'\npostgres_user = 'postgres'\nhydrate = 'auto'\napi = 'c'\n[pageserver]\n{node}",
             TenantId([1; 16])
         )
     }
 
-    /// A cluster of the tenant `0101...` in `dir`, with these files besides those that each cluster has.
+    /// A cluster of the tenant `0101...` in `dir`, with these files besides those that each cluster
+    /// has.
     pub fn cluster_with(dir: &Path, files: &[&str]) -> Cluster {
         for file in files {
             let file = dir.join(file);
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
             std::fs::write(file, "x").unwrap();
         }
-        std::fs::write(dir.join(SETTINGS_FILE), settings(&format!("file://{}/objects", dir.display()))).unwrap();
+        std::fs::write(
+            dir.join(SETTINGS_FILE),
+            settings(&format!("file://{}/objects", dir.display())),
+        )
+        .unwrap();
         std::fs::write(dir.join(KEY_FILE), "x").unwrap();
         std::fs::write(dir.join(SAFEKEEPERS_FILE), Nodes::to_toml(&[])).unwrap();
         Cluster::open(dir).unwrap()
@@ -377,7 +447,8 @@ pub mod tests {
     #[test]
     fn new_nodes_listen_on_different_ports() {
         let nodes = new_nodes([0, 1].into_iter().chain(1..=SAFEKEEPERS)).unwrap();
-        let mut addresses: Vec<String> = nodes.into_iter().flat_map(|node| [node.listen_pg, node.listen_http]).collect();
+        let mut addresses: Vec<String> =
+            nodes.into_iter().flat_map(|node| [node.listen_pg, node.listen_http]).collect();
         addresses.sort();
         addresses.dedup();
         assert_eq!(addresses.len(), 10);
@@ -387,7 +458,8 @@ pub mod tests {
     fn unknown_keys_in_the_settings_are_refused() {
         let good = settings("file:///x");
         assert!(toml::from_str::<Settings>(&good).is_ok());
-        let error = toml::from_str::<Settings>(&format!("port = 5\n{good}")).unwrap_err().to_string();
+        let error =
+            toml::from_str::<Settings>(&format!("port = 5\n{good}")).unwrap_err().to_string();
         assert!(error.contains("port"), "{error}");
     }
 
@@ -399,10 +471,18 @@ pub mod tests {
 
     #[test]
     fn one_setting_changes_and_the_rest_stays() {
-        let text = "a = 1 # one\n  postgres_dir='/old'\nhydrate = \"auto\"\n[pageserver]\nhydrate = \"x\"\n";
+        let text = "a = 1 # one\n  postgres_dir='/old'\nhydrate = \"auto\"\n[pageserver]\nhydrate \
+                    = \"x\"\n";
         let changed = with_setting(text, "postgres_dir", "/with \"quotes\"").unwrap();
-        assert_eq!(changed, "a = 1 # one\npostgres_dir = '/with \"quotes\"'\nhydrate = \"auto\"\n[pageserver]\nhydrate = \"x\"\n");
-        assert_eq!(changed.parse::<toml::Table>().unwrap()["postgres_dir"].as_str(), Some("/with \"quotes\""));
+        assert_eq!(
+            changed,
+            "a = 1 # one\npostgres_dir = '/with \"quotes\"'\nhydrate = \
+             \"auto\"\n[pageserver]\nhydrate = \"x\"\n"
+        );
+        assert_eq!(
+            changed.parse::<toml::Table>().unwrap()["postgres_dir"].as_str(),
+            Some("/with \"quotes\"")
+        );
         assert_eq!(with_setting(text, "postgres", "x"), None);
         assert_eq!(with_setting("[t]\nhydrate = 1", "hydrate", "x"), None);
     }

@@ -1,13 +1,15 @@
 //! Deletes a cluster for good, and nothing that is somebody else's.
 //!
-//! `run/` says until all data is gone that nobody may start anything, and `cluster.toml` goes after it, so that an interrupted deletion can
-//! be repeated.
+//! `run/` says until all data is gone that nobody may start anything, and `cluster.toml` goes after
+//! it, so that an interrupted deletion can be repeated.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::cluster::{Cluster, KEY_FILE, OBJECTS_DIR, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR};
+use crate::cluster::{
+    Cluster, KEY_FILE, OBJECTS_DIR, PUBLIC_KEYS_FILE, SAFEKEEPERS_FILE, SETTINGS_FILE, SOCKETS_DIR,
+};
 use crate::local_dirs;
 use crate::roles::{self, EndpointKind};
 use crate::tokens::OLD_KEY_FILE;
@@ -15,8 +17,8 @@ use crate::tokens::OLD_KEY_FILE;
 /// What is deleted last, in this order.
 const LAST: [&str; 4] = ["run", SETTINGS_FILE, SAFEKEEPERS_FILE, KEY_FILE];
 
-/// Deletes a cluster, which must be down. What Varve did not make in its directory stays, and so does what links there lead to: the places
-/// that they lead to are returned.
+/// Deletes a cluster, which must be down. What Varve did not make in its directory stays, and so
+/// does what links there lead to: the places that they lead to are returned.
 pub fn delete(cluster: &Cluster) -> anyhow::Result<Vec<PathBuf>> {
     local_dirs::delete_outside_logs(cluster)?;
     let mut linked_places = Vec::new();
@@ -46,7 +48,8 @@ pub fn delete(cluster: &Cluster) -> anyhow::Result<Vec<PathBuf>> {
     Ok(linked_places)
 }
 
-/// Whether the object store may still have something of this cluster. One that is no folder is not asked.
+/// Whether the object store may still have something of this cluster. One that is no folder is not
+/// asked.
 pub fn may_have_objects(cluster: &Cluster) -> bool {
     let folder = cluster.settings.object_folder();
     folder.is_none_or(|folder| folder.join(cluster.settings.tenant_id.to_string()).exists())
@@ -56,15 +59,20 @@ pub fn may_have_objects(cluster: &Cluster) -> bool {
 fn delete_objects(cluster: &Cluster, folder: &Path) -> anyhow::Result<()> {
     remove(&folder.join(cluster.settings.tenant_id.to_string()))?;
     // Besides clusters there are only the object store's own attempts to write.
-    let is_shared = std::fs::read_dir(folder)?.flatten().any(|entry| entry.file_name() != ".tmp" && entry.file_name() != "probe");
+    let is_shared = std::fs::read_dir(folder)?
+        .flatten()
+        .any(|entry| entry.file_name() != ".tmp" && entry.file_name() != "probe");
     if is_shared { Ok(()) } else { remove(folder) }
 }
 
 /// Whether Varve made `path`, which is called `name` in a cluster's directory.
 fn is_made_by_varve(path: &Path, name: &str) -> bool {
     if roles::has_directory(name) {
-        // People may call something of theirs so too. A process's directory has one of these, even half deleted.
-        return ["config.toml", "token", "log", "data", "local", compute_ctl::LOG_DIRECTORY].iter().any(|part| path.join(part).exists());
+        // People may call something of theirs so too. A process's directory has one of these, even
+        // half deleted.
+        return ["config.toml", "token", "log", "data", "local", compute_ctl::LOG_DIRECTORY]
+            .iter()
+            .any(|part| path.join(part).exists());
     }
     let files = [
         SETTINGS_FILE,
@@ -77,12 +85,16 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
         "control-plane.old",
     ];
     // Left by a crash in `write_private`.
-    let is_unfinished =
-        name.strip_suffix(".new").is_some_and(|name| files.contains(&name) || ["cluster", "safekeepers", "auth"].contains(&name));
-    files.contains(&name) || is_unfinished || ["run", SOCKETS_DIR, OBJECTS_DIR, "initdb"].contains(&name)
+    let is_unfinished = name.strip_suffix(".new").is_some_and(|name| {
+        files.contains(&name) || ["cluster", "safekeepers", "auth"].contains(&name)
+    });
+    files.contains(&name)
+        || is_unfinished
+        || ["run", SOCKETS_DIR, OBJECTS_DIR, "initdb"].contains(&name)
 }
 
-/// Deletes a file, a directory with everything in it, or a link without what it leads to. It may be gone already.
+/// Deletes a file, a directory with everything in it, or a link without what it leads to. It may be
+/// gone already.
 fn remove(path: &Path) -> anyhow::Result<()> {
     let is_dir = path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
     let removed = if is_dir { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
@@ -105,8 +117,18 @@ mod tests {
     fn a_deletion_leaves_nothing_of_the_cluster_and_everything_else() {
         let scratch = tempfile::tempdir().unwrap();
         let (dir, disk) = (scratch.path().join("cluster"), scratch.path().join("disk"));
-        let (ours, theirs) = (format!("objects/{}/catalog/1", TenantId([1; 16])), format!("objects/{}/catalog/1", TenantId([2; 16])));
-        let own = ["run/cluster.stopped", "pageserver/data/x", "endpoint-main/local/x", "control-plane.log", "objects/.tmp/x", &ours];
+        let (ours, theirs) = (
+            format!("objects/{}/catalog/1", TenantId([1; 16])),
+            format!("objects/{}/catalog/1", TenantId([2; 16])),
+        );
+        let own = [
+            "run/cluster.stopped",
+            "pageserver/data/x",
+            "endpoint-main/local/x",
+            "control-plane.log",
+            "objects/.tmp/x",
+            &ours,
+        ];
         let cluster = cluster_with(&dir, &own);
         assert!(may_have_objects(&cluster));
         assert_eq!(delete(&cluster).unwrap(), Vec::<PathBuf>::new());
@@ -119,7 +141,11 @@ mod tests {
         std::os::unix::fs::symlink(&disk, dir.join("safekeeper-1")).unwrap();
         assert_eq!(delete(&cluster).unwrap(), [disk.canonicalize().unwrap()]);
         assert!(disk.join("log").exists() && foreign.iter().all(|file| dir.join(file).exists()));
-        assert!(!Cluster::exists(&dir) && !dir.join("safekeeper-1").is_symlink() && own[..4].iter().all(|file| !dir.join(file).exists()));
+        assert!(
+            !Cluster::exists(&dir)
+                && !dir.join("safekeeper-1").is_symlink()
+                && own[..4].iter().all(|file| !dir.join(file).exists())
+        );
         assert!(!dir.join(&ours).exists());
     }
 }

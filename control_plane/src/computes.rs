@@ -1,4 +1,5 @@
-//! Starts and stops computes on this machine. Which machine an endpoint runs on is not decided here: see `endpoints`.
+//! Starts and stops computes on this machine. Which machine an endpoint runs on is not decided
+//! here: see `endpoints`.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -26,17 +27,19 @@ use crate::roles::{EndpointKind, Role};
 use crate::state::SharedState;
 use crate::{local_dirs, postgres, process_start};
 
-/// Longest that a compute may take to accept connections: it waits for a quorum and for the pageserver to catch up.
+/// Longest that a compute may take to accept connections: it waits for a quorum and for the
+/// pageserver to catch up.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest that a compute may take to stop cleanly before it is killed; nothing committed is lost by that.
+/// Longest that a compute may take to stop cleanly before it is killed; nothing committed is lost
+/// by that.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest that a port may stay taken before the endpoint goes to another one.
 const PORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two looks at whether a compute is ready, or a port is free.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Starts a branch's compute if it is not running, and returns once it accepts connections. From now on it is started again whenever it
-/// dies.
+/// Starts a branch's compute if it is not running, and returns once it accepts connections. From
+/// now on it is started again whenever it dies.
 pub async fn start(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<(), ApiError> {
     state.catalog.get().await?.live_branch(branch)?;
     prepare_replica(state, branch, kind).await?;
@@ -47,7 +50,8 @@ pub async fn start(state: &SharedState, branch: &str, kind: EndpointKind) -> Res
     start_locked(state, branch, kind).await
 }
 
-/// Whether the compute `id` could start with the Postgres and the settings that this machine has now.
+/// Whether the compute `id` could start with the Postgres and the settings that this machine has
+/// now.
 pub fn check_settings(state: &SharedState, id: &str) -> anyhow::Result<()> {
     let settings = state.cluster.current_settings()?;
     postgres::check(&settings.postgres_dir, Some(settings.postgres_version))?;
@@ -55,28 +59,41 @@ pub fn check_settings(state: &SharedState, id: &str) -> anyhow::Result<()> {
 }
 
 /// Starts a branch's compute that has died, unless somebody stopped or started it meanwhile.
-pub async fn start_again(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<(), ApiError> {
+pub async fn start_again(
+    state: &SharedState,
+    branch: &str,
+    kind: EndpointKind,
+) -> Result<(), ApiError> {
     prepare_replica(state, branch, kind).await?;
     let id = kind.process_id(branch);
     let lock = state.process_lock(&id);
     let _starting = lock.lock().await;
     // Without a record its branch was renamed or deleted.
-    if state.processes.is_stopped(&id) || state.processes.find(&id).is_none_or(|process| process.running) {
+    if state.processes.is_stopped(&id)
+        || state.processes.find(&id).is_none_or(|process| process.running)
+    {
         return Ok(());
     }
     start_locked(state, branch, kind).await
 }
 
-/// Starts the primary before a replica that [lacks a checkpoint](Branch::lacks_checkpoint), and stops it again unless it should run. Dying
-/// in between leaves it running.
-async fn prepare_replica(state: &SharedState, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
+/// Starts the primary before a replica that [lacks a checkpoint](Branch::lacks_checkpoint), and
+/// stops it again unless it should run. Dying in between leaves it running.
+async fn prepare_replica(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+) -> Result<(), ApiError> {
     if kind != EndpointKind::Replica {
         return Ok(());
     }
     let id = EndpointKind::Primary.process_id(name);
     let _starting = state.process_lock(&id).lock_owned().await;
     let catalog = state.catalog.get().await?;
-    let Some(branch) = catalog.live_branch(name).ok().filter(|branch| branch.lacks_checkpoint()) else { return Ok(()) };
+    let Some(branch) = catalog.live_branch(name).ok().filter(|branch| branch.lacks_checkpoint())
+    else {
+        return Ok(());
+    };
     let should_run = should_run(state, branch, EndpointKind::Primary);
     state.processes.allow_start(&id).map_err(internal)?;
     start_locked(state, name, EndpointKind::Primary).await?;
@@ -87,7 +104,8 @@ async fn prepare_replica(state: &SharedState, name: &str, kind: EndpointKind) ->
 async fn start_locked(state: &SharedState, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
     let branch = state.catalog.get().await?.branch(name)?.clone();
     let id = kind.process_id(name);
-    // One that has been killed keeps its lock until its last thread is gone: only an answer is a sign of life.
+    // One that has been killed keeps its lock until its last thread is gone: only an answer is a
+    // sign of life.
     if state.processes.is_running(&id) && await_ready(state, &branch, kind).await? {
         return Ok(());
     }
@@ -101,7 +119,8 @@ async fn start_locked(state: &SharedState, name: &str, kind: EndpointKind) -> Re
             if kind == EndpointKind::Primary {
                 branch.generation = Generation(branch.generation.0 + 1);
             }
-            // If another program has the port now, the endpoint keeps it all the same, and uses it again from its next start on.
+            // If another program has the port now, the endpoint keeps it all the same, and uses it
+            // again from its next start on.
             if assigned_port == 0 {
                 branch.set_port_of(kind, port);
             }
@@ -112,8 +131,14 @@ async fn start_locked(state: &SharedState, name: &str, kind: EndpointKind) -> Re
     launch(state, &branch, kind, port).await
 }
 
-/// Starts the compute that the catalog has placed on this node at its version `placed_at`, unless it has been moved since.
-pub async fn start_placed(state: &SharedState, name: &str, kind: EndpointKind, placed_at: u64) -> Result<(), ApiError> {
+/// Starts the compute that the catalog has placed on this node at its version `placed_at`, unless
+/// it has been moved since.
+pub async fn start_placed(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+    placed_at: u64,
+) -> Result<(), ApiError> {
     let id = kind.process_id(name);
     let _starting = state.process_lock(&id).lock_owned().await;
     state.processes.allow_start(&id).map_err(internal)?;
@@ -126,7 +151,8 @@ pub async fn start_placed(state: &SharedState, name: &str, kind: EndpointKind, p
                 return Err(CatalogError::Changed(name.into()).into());
             }
             if kind == EndpointKind::Primary {
-                branch.may_inherit_subscriptions |= branch.generation == Generation(0) && branch.ancestor.is_some();
+                branch.may_inherit_subscriptions |=
+                    branch.generation == Generation(0) && branch.ancestor.is_some();
                 branch.generation = Generation(branch.generation.0 + 1);
             }
             catalog.branches.put(branch.clone());
@@ -141,22 +167,48 @@ pub async fn start_placed(state: &SharedState, name: &str, kind: EndpointKind, p
         launch(state, &branch, kind, usable_port(0).await?).await?;
     }
     // Before any client gets there, and makes a subscription of its own.
-    if branch.may_inherit_subscriptions && kind == EndpointKind::Primary && !notes.has_inherited_subscriptions() {
-        state.catalog.update_branch(branch.timeline_id, |branch| branch.may_inherit_subscriptions = false).await?;
+    if branch.may_inherit_subscriptions
+        && kind == EndpointKind::Primary
+        && !notes.has_inherited_subscriptions()
+    {
+        state
+            .catalog
+            .update_branch(branch.timeline_id, |branch| branch.may_inherit_subscriptions = false)
+            .await?;
     }
     Ok(())
 }
 
 /// Starts a compute with the branch's generation, and returns once it accepts connections.
-async fn launch(state: &SharedState, branch: &Branch, kind: EndpointKind, port: u16) -> Result<(), ApiError> {
+async fn launch(
+    state: &SharedState,
+    branch: &Branch,
+    kind: EndpointKind,
+    port: u16,
+) -> Result<(), ApiError> {
     let (name, id) = (&branch.name, kind.process_id(&branch.name));
     let catalog = state.catalog.get().await?;
-    spawn_compute(state, branch, kind, port, catalog.branches.history(branch), catalog.postgres_version)
-        .await
-        .map_err(|error| ApiError::unavailable("endpoint_start_failed", format!("the endpoint of '{name}' does not start: {error:#}")))?;
+    spawn_compute(
+        state,
+        branch,
+        kind,
+        port,
+        catalog.branches.history(branch),
+        catalog.postgres_version,
+    )
+    .await
+    .map_err(|error| {
+        ApiError::unavailable(
+            "endpoint_start_failed",
+            format!("the endpoint of '{name}' does not start: {error:#}"),
+        )
+    })?;
     if !await_ready(state, branch, kind).await? {
         let log = log_tail(&state.cluster.process_log(&id));
-        return Err(ApiError::unavailable("endpoint_start_failed", format!("the endpoint of '{name}' ended while it started:\n{log}")));
+        return Err(ApiError::unavailable(
+            "endpoint_start_failed",
+            format!("the endpoint of '{name}' ended while it started:\n{log}"),
+        ));
     }
     Ok(())
 }
@@ -180,11 +232,14 @@ async fn spawn_compute(
     let scope = if kind == EndpointKind::Replica { Scope::Replica } else { Scope::Compute };
     let token_file = process_start::write_token(cluster, &id, scope, Some(branch.timeline_id))?;
     let dir = cluster.process_dir(&id);
-    // Postgres's own user passes through here to its data, and cannot list or read anything: the files are for their owner only.
+    // Postgres's own user passes through here to its data, and cannot list or read anything: the
+    // files are for their owner only.
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o711))?;
-    let object_folder = settings.object_folder().filter(|folder| folder.exists()).map(PathBuf::from);
+    let object_folder =
+        settings.object_folder().filter(|folder| folder.exists()).map(PathBuf::from);
     let replica = state.processes.find(&EndpointKind::Replica.process_id(&branch.name));
-    let standby = replica.filter(|replica| replica.running && branch.has_standby && kind == EndpointKind::Primary);
+    let standby = replica
+        .filter(|replica| replica.running && branch.has_standby && kind == EndpointKind::Primary);
     let config = compute_ctl::Config {
         endpoint_id: id.clone(),
         generation: branch.generation,
@@ -205,26 +260,43 @@ async fn spawn_compute(
         superuser: compute_ctl::Config::default_superuser(),
         replica: kind == EndpointKind::Replica,
         ephemeral: branch.ephemeral,
-        hydrate: toml::Value::from(settings.hydrate).try_into().context("hydrate in cluster.toml")?,
+        hydrate: toml::Value::from(settings.hydrate)
+            .try_into()
+            .context("hydrate in cluster.toml")?,
         hidden: [cluster.dir.clone()].into_iter().chain(object_folder).collect(),
         safekeepers_file: cluster.safekeepers_file(),
-        pageserver: compute_ctl::Pageserver { listen_pg: settings.pageserver.listen_pg, listen_http: settings.pageserver.listen_http },
-        standby: standby
-            .map(|replica| compute_ctl::Standby { listen_http: replica.record.listen_http, local_dir: replica.record.local_dir }),
+        pageserver: compute_ctl::Pageserver {
+            listen_pg: settings.pageserver.listen_pg,
+            listen_http: settings.pageserver.listen_http,
+        },
+        standby: standby.map(|replica| compute_ctl::Standby {
+            listen_http: replica.record.listen_http,
+            local_dir: replica.record.local_dir,
+        }),
         settings: BTreeMap::new(),
     };
     process_start::start(state, Role::Compute, &id, &config).await
 }
 
 /// Waits until a compute accepts connections; `false` if its process is gone.
-async fn await_ready(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Result<bool, ApiError> {
+async fn await_ready(
+    state: &SharedState,
+    branch: &Branch,
+    kind: EndpointKind,
+) -> Result<bool, ApiError> {
     let id = kind.process_id(&branch.name);
     let deadline = Instant::now() + START_TIMEOUT;
     let mut reason = String::from("it does not answer");
     let api = ApiClient::new("", &state.cluster, Duration::from_secs(5));
     loop {
-        let Some(process) = state.processes.find(&id).filter(|process| process.running) else { return Ok(false) };
-        if let Ok(status) = api.at(&process.record.listen_http).get::<compute::Status>("/v1/status", &[("wait", "true".into())]).await {
+        let Some(process) = state.processes.find(&id).filter(|process| process.running) else {
+            return Ok(false);
+        };
+        if let Ok(status) = api
+            .at(&process.record.listen_http)
+            .get::<compute::Status>("/v1/status", &[("wait", "true".into())])
+            .await
+        {
             if status.state == compute::State::Running {
                 return Ok(true);
             }
@@ -232,7 +304,8 @@ async fn await_ready(state: &SharedState, branch: &Branch, kind: EndpointKind) -
         }
         if Instant::now() > deadline {
             let log = log_tail(&state.cluster.process_log(&id));
-            let message = format!("the endpoint of '{}' does not start: {reason}\n{log}", branch.name);
+            let message =
+                format!("the endpoint of '{}' does not start: {reason}\n{log}", branch.name);
             return Err(ApiError::unavailable("endpoint_start_failed", message));
         }
         sleep(POLL_INTERVAL).await;
@@ -273,7 +346,11 @@ pub async fn answers(state: &SharedState, id: &str) -> bool {
 
 /// Whether a compute ran here before, and nobody stopped it.
 pub fn should_run(state: &SharedState, branch: &Branch, kind: EndpointKind) -> bool {
-    !branch.ephemeral && state.processes.find(&kind.process_id(&branch.name)).is_some_and(|process| state.processes.should_run(&process))
+    !branch.ephemeral
+        && state
+            .processes
+            .find(&kind.process_id(&branch.name))
+            .is_some_and(|process| state.processes.should_run(&process))
 }
 
 /// Needs the lock of the process `id`.
@@ -286,8 +363,9 @@ async fn stop_locked(state: &SharedState, id: String) -> Result<(), ApiError> {
     blocking::run(stop).await
 }
 
-/// The port that an endpoint had before, so that connection strings stay right; another one for the time being if somebody took it. The
-/// Postgres of a compute that was killed needs a moment to let go.
+/// The port that an endpoint had before, so that connection strings stay right; another one for the
+/// time being if somebody took it. The Postgres of a compute that was killed needs a moment to let
+/// go.
 async fn usable_port(assigned: u16) -> Result<u16, ApiError> {
     let deadline = Instant::now() + PORT_TIMEOUT;
     while assigned != 0 && Instant::now() < deadline {
@@ -296,5 +374,7 @@ async fn usable_port(assigned: u16) -> Result<u16, ApiError> {
         }
         sleep(POLL_INTERVAL).await;
     }
-    free_ports(1).map(|ports| ports[0]).map_err(|error| ApiError::internal(format!("no free port: {error}")))
+    free_ports(1)
+        .map(|ports| ports[0])
+        .map_err(|error| ApiError::internal(format!("no free port: {error}")))
 }

@@ -1,8 +1,9 @@
-//! What `cluster.toml` and `node.toml` have in common: keys for the roles, and a *good copy* that counts while the file has a mistake
-//! (hazard H-N66).
+//! What `cluster.toml` and `node.toml` have in common: keys for the roles, and a *good copy* that
+//! counts while the file has a mistake (hazard H-N66).
 //!
 //! # Crash story
-//! A good copy is replaced by a rename, so it always has the whole of some version that was checked.
+//! A good copy is replaced by a rename, so it always has the whole of some version that was
+//! checked.
 
 use std::path::Path;
 
@@ -31,8 +32,13 @@ fn check<T: DeserializeOwned>(toml: &Toml, path: &[&str]) -> anyhow::Result<()> 
 
     match T::deserialize(ValueDeserializer::from(part)) {
         Ok(_) => Ok(()),
-        // Varve adds the other keys. Serde misses them only after it has accepted all that are there.
-        Err(error) if error.message().starts_with("missing field") && error.span() == Some(whole) => Ok(()),
+        // Varve adds the other keys. Serde misses them only after it has accepted all that are
+        // there.
+        Err(error)
+            if error.message().starts_with("missing field") && error.span() == Some(whole) =>
+        {
+            Ok(())
+        }
         Err(error) => Err(toml.explain(&error).into()),
     }
 }

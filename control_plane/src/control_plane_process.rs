@@ -1,8 +1,9 @@
 //! Starts the control plane, and starts it again when it has died.
 //!
-//! `varve up` starts it. After that the storage roles watch it, since they run wherever there is something to lose: the first of them that
-//! lives starts it again. So anything may die, also the control plane in the middle of starting others. Only when all of them die at once,
-//! as when the machine does, somebody has to say `varve up`.
+//! `varve up` starts it. After that the storage roles watch it, since they run wherever there is
+//! something to lose: the first of them that lives starts it again. So anything may die, also the
+//! control plane in the middle of starting others. Only when all of them die at once, as when the
+//! machine does, somebody has to say `varve up`.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -31,12 +32,13 @@ pub fn log_file(cluster_dir: &Path) -> PathBuf {
     cluster_dir.join("control-plane.log")
 }
 
-/// Starts the control plane if it is not running, and waits until its management API answers. All processes may run again from now on,
-/// except those that were stopped one by one.
+/// Starts the control plane if it is not running, and waits until its management API answers. All
+/// processes may run again from now on, except those that were stopped one by one.
 pub async fn start(cluster: &Cluster) -> anyhow::Result<()> {
     let processes = Processes::new(&cluster.dir);
     let log = log_file(&cluster.dir);
-    let dir = cluster.dir.to_str().context("the cluster's directory has a name that is not UTF-8")?;
+    let dir =
+        cluster.dir.to_str().context("the cluster's directory has a name that is not UTF-8")?;
     processes.await_deleted_records();
     for id in [CLUSTER, CONTROL_PLANE] {
         processes.allow_start(id)?;
@@ -51,13 +53,18 @@ pub async fn start(cluster: &Cluster) -> anyhow::Result<()> {
             return Ok(());
         }
         if child.is_none() && !is_running {
-            if let Some(earlier) = processes.list().into_iter().find(Process::runs_without_sockets) {
-                bail!("{} still runs an earlier version of Varve: run 'varve down', then 'varve up'", earlier.record.id);
+            if let Some(earlier) = processes.list().into_iter().find(Process::runs_without_sockets)
+            {
+                bail!(
+                    "{} still runs an earlier version of Varve: run 'varve down', then 'varve up'",
+                    earlier.record.id
+                );
             }
             child = Some(spawn_role(Role::ControlPlane, &["--dir", dir], &log)?);
         }
         // If it ended because somebody else started one at the same moment, that one will do.
-        let has_ended = !is_running && child.as_mut().is_some_and(|child| !matches!(child.try_wait(), Ok(None)));
+        let has_ended = !is_running
+            && child.as_mut().is_some_and(|child| !matches!(child.try_wait(), Ok(None)));
         if has_ended || Instant::now() > deadline {
             bail!("the control plane does not start:\n{}", start_failure(&log));
         }
@@ -65,7 +72,8 @@ pub async fn start(cluster: &Cluster) -> anyhow::Result<()> {
     }
 }
 
-/// Runs beside the storage role `own_id` for as long as that lives, and starts the control plane again when it has died.
+/// Runs beside the storage role `own_id` for as long as that lives, and starts the control plane
+/// again when it has died.
 pub fn watch(cluster_dir: PathBuf, own_id: String) {
     let watch = move || {
         let processes = Processes::new(&cluster_dir);
@@ -82,23 +90,37 @@ pub fn watch(cluster_dir: PathBuf, own_id: String) {
     }
 }
 
-/// Runs beside a role of a node, and kills this process once that node has ended. Whoever starts the node starts all of it again.
+/// Runs beside a role of a node, and kills this process once that node has ended. Whoever starts
+/// the node starts all of it again.
 ///
-/// A compute first ends the programs that its Postgres has started: with the node gone, nobody else would.
+/// A compute first ends the programs that its Postgres has started: with the node gone, nobody else
+/// would.
 pub fn end_with_node(cluster_dir: &Path) -> anyhow::Result<()> {
-    let node = Processes::new(cluster_dir).find(CONTROL_PLANE).context("its node does not run")?.record.pid;
-    let is_own = |process: &Process| process.running && process.record.role == Role::Compute && process.record.pid == std::process::id();
-    let local_dir = Processes::new(cluster_dir).list().into_iter().find(is_own).map(|own| own.record.local_dir);
+    let node = Processes::new(cluster_dir)
+        .find(CONTROL_PLANE)
+        .context("its node does not run")?
+        .record
+        .pid;
+    let is_own = |process: &Process| {
+        process.running
+            && process.record.role == Role::Compute
+            && process.record.pid == std::process::id()
+    };
+    let local_dir =
+        Processes::new(cluster_dir).list().into_iter().find(is_own).map(|own| own.record.local_dir);
 
     let watch = move || {
-        // A role that was stopped with SIGSTOP would never notice. The kernel wakes it when its parent ends.
-        let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::CONT));
+        // A role that was stopped with SIGSTOP would never notice. The kernel wakes it when its
+        // parent ends.
+        let _ =
+            rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::CONT));
         while std::os::unix::process::parent_id() == node {
             std::thread::sleep(NODE_CHECK_INTERVAL);
         }
         if let Some(local_dir) = local_dir {
             let (done, is_done) = std::sync::mpsc::channel();
-            let _ = std::thread::Builder::new().spawn(move || done.send(compute_ctl::clean_up_after(&local_dir)));
+            let _ = std::thread::Builder::new()
+                .spawn(move || done.send(compute_ctl::clean_up_after(&local_dir)));
             let _ = is_done.recv_timeout(CLEAN_UP_TIMEOUT);
         }
         // SAFETY: a plain system call. It is the end that every role is made for.
@@ -107,11 +129,20 @@ pub fn end_with_node(cluster_dir: &Path) -> anyhow::Result<()> {
     Ok(std::thread::Builder::new().name("watch".into()).spawn(watch).map(drop)?)
 }
 
-/// Does nothing if the control plane lives, was stopped on purpose, has to wait, or is another storage role's business.
+/// Does nothing if the control plane lives, was stopped on purpose, has to wait, or is another
+/// storage role's business.
 fn start_again(cluster_dir: &Path, processes: &Processes, own_id: &str) -> anyhow::Result<()> {
-    let Some(dead) = processes.find(CONTROL_PLANE).filter(|process| !process.running) else { return Ok(()) };
-    let is_living_storage = |process: &Process| process.running && matches!(process.record.role, Role::Safekeeper | Role::Pageserver);
-    let is_ours = processes.list().into_iter().find(is_living_storage).is_some_and(|first| first.record.id == own_id);
+    let Some(dead) = processes.find(CONTROL_PLANE).filter(|process| !process.running) else {
+        return Ok(());
+    };
+    let is_living_storage = |process: &Process| {
+        process.running && matches!(process.record.role, Role::Safekeeper | Role::Pageserver)
+    };
+    let is_ours = processes
+        .list()
+        .into_iter()
+        .find(is_living_storage)
+        .is_some_and(|first| first.record.id == own_id);
     if processes.is_stopped(CONTROL_PLANE) || !is_ours {
         return Ok(());
     }
@@ -121,12 +152,18 @@ fn start_again(cluster_dir: &Path, processes: &Processes, own_id: &str) -> anyho
         return Ok(());
     }
     tracing::warn!("the control plane has died: starting it again");
-    let mut child = role_command(Role::ControlPlane, &["--dir", &cluster_dir.display().to_string()], &log)?.spawn()?;
+    let mut child =
+        role_command(Role::ControlPlane, &["--dir", &cluster_dir.display().to_string()], &log)?
+            .spawn()?;
     // Once it has registered, the next look tells how things are.
     let deadline = Instant::now() + ERROR_DELAY;
     while !processes.is_running(CONTROL_PLANE) && Instant::now() < deadline {
         if let Some(status) = child.try_wait()? {
-            ensure!(processes.is_running(CONTROL_PLANE), "it ends at once ({status}):\n{}", log_tail(&log));
+            ensure!(
+                processes.is_running(CONTROL_PLANE),
+                "it ends at once ({status}):\n{}",
+                log_tail(&log)
+            );
         }
         std::thread::sleep(POLL_INTERVAL);
     }

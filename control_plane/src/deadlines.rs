@@ -1,10 +1,12 @@
 //! When branches expire, whatever the machine's clock does (hazard H-S46). No IO.
 //!
-//! A branch expires when the clock has passed its `expires_at` *and* the time that it had left when this process first saw it has really
-//! gone by. So a clock that jumps ahead deletes nothing early, and one that jumps back keeps the branch longer. A branch that is overdue at
-//! first sight may owe that to a wrong clock: it gets some more time, in which it is named as a problem.
+//! A branch expires when the clock has passed its `expires_at` *and* the time that it had left when
+//! this process first saw it has really gone by. So a clock that jumps ahead deletes nothing early,
+//! and one that jumps back keeps the branch longer. A branch that is overdue at first sight may owe
+//! that to a wrong clock: it gets some more time, in which it is named as a problem.
 //!
-//! An ephemeral branch expires by silence (hazard H-S21). That is counted in looks, so it stands still while the machine sleeps.
+//! An ephemeral branch expires by silence (hazard H-S21). That is counted in looks, so it stands
+//! still while the machine sleeps.
 //!
 //! Nothing here is durable: after a crash all waiting begins anew.
 
@@ -55,7 +57,10 @@ impl Deadlines {
     /// A user has just said when the branch expires: it gets no more time than that.
     pub fn set(&mut self, branch: &Branch, now: Now) {
         if let Some(at) = branch.expires_at {
-            self.earliest.insert(branch.branch_id, (at, now.uptime + time_until(at, now.clock).unwrap_or_default()));
+            self.earliest.insert(
+                branch.branch_id,
+                (at, now.uptime + time_until(at, now.clock).unwrap_or_default()),
+            );
         }
     }
 
@@ -119,27 +124,48 @@ mod tests {
 
     #[test]
     fn a_clock_that_jumps_deletes_nothing_early() {
-        let branch = Branch { expires_at: Some(now(5000, 0).clock), ..catalog().branch("dev").unwrap().clone() };
+        let branch = Branch {
+            expires_at: Some(now(5000, 0).clock),
+            ..catalog().branch("dev").unwrap().clone()
+        };
         let mut deadlines = Deadlines::default();
         assert_eq!(deadlines.look(&branch, now(0, 0)), Verdict::Keep);
-        assert_eq!(deadlines.look(&branch, now(YEAR, 1)), Verdict::Overdue(Duration::from_secs(4999)));
+        assert_eq!(
+            deadlines.look(&branch, now(YEAR, 1)),
+            Verdict::Overdue(Duration::from_secs(4999))
+        );
         assert_eq!(deadlines.look(&branch, now(5000, 5000)), Verdict::Expired);
 
         let mut started_wrong = Deadlines::default();
         assert_eq!(started_wrong.look(&branch, now(YEAR, 0)), Verdict::Overdue(GRACE));
-        assert_eq!(started_wrong.look(&branch, now(1000, 1000)), Verdict::Keep, "the clock was set meanwhile");
+        assert_eq!(
+            started_wrong.look(&branch, now(1000, 1000)),
+            Verdict::Keep,
+            "the clock was set meanwhile"
+        );
         assert_eq!(started_wrong.look(&branch, now(5000, 5000)), Verdict::Expired);
     }
 
     #[test]
     fn an_ephemeral_branch_lives_while_it_is_renewed() {
-        let branch = Branch { ephemeral: true, lease_seconds: Some(2), ..catalog().branch("dev").unwrap().clone() };
+        let branch = Branch {
+            ephemeral: true,
+            lease_seconds: Some(2),
+            ..catalog().branch("dev").unwrap().clone()
+        };
         let mut deadlines = Deadlines::default();
         for _ in 0..3 {
             deadlines.renew(&branch);
-            assert_eq!([deadlines.look(&branch, now(0, 0)), deadlines.look(&branch, now(YEAR, 9999))], [Verdict::Keep; 2]);
+            assert_eq!(
+                [deadlines.look(&branch, now(0, 0)), deadlines.look(&branch, now(YEAR, 9999))],
+                [Verdict::Keep; 2]
+            );
         }
         assert_eq!(deadlines.look(&branch, now(0, 0)), Verdict::Expired);
-        assert_eq!(deadlines.look(&Branch { lease_seconds: None, ..branch }, now(0, 0)), Verdict::Keep, "its client promised nothing");
+        assert_eq!(
+            deadlines.look(&Branch { lease_seconds: None, ..branch }, now(0, 0)),
+            Verdict::Keep,
+            "its client promised nothing"
+        );
     }
 }

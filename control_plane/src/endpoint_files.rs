@@ -1,5 +1,5 @@
-//! The files that a branch's endpoints have on this machine, under the branch's name: whether they should run, their logs, and the notes that
-//! each compute leaves for the next.
+//! The files that a branch's endpoints have on this machine, under the branch's name: whether they
+//! should run, their logs, and the notes that each compute leaves for the next.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -17,9 +17,11 @@ pub async fn delete(state: &SharedState, name: &str) -> Result<(), ApiError> {
     let ids = EndpointKind::ALL.map(|kind| kind.process_id(name));
     blocking::run(move || {
         for id in ids.iter().filter(|id| !processes.is_running(id)) {
-            // Once its record is forgotten, nobody else would look for what a killed compute has left.
+            // Once its record is forgotten, nobody else would look for what a killed compute has
+            // left.
             if processes.find(id).is_some()
-                && let Err(error) = compute_ctl::clean_up_after(&local_dirs::of_compute(&cluster, id)?)
+                && let Err(error) =
+                    compute_ctl::clean_up_after(&local_dirs::of_compute(&cluster, id)?)
             {
                 tracing::warn!("{error:#}");
             }
@@ -34,16 +36,19 @@ pub async fn delete(state: &SharedState, name: &str) -> Result<(), ApiError> {
     .await
 }
 
-/// Deletes what an interrupted renaming has left under a name that no branch has. Needs the change lock.
+/// Deletes what an interrupted renaming has left under a name that no branch has. Needs the change
+/// lock.
 pub async fn delete_leftovers(state: &SharedState, name: &str) -> Result<(), ApiError> {
-    let has_record = EndpointKind::ALL.iter().any(|kind| state.processes.find(&kind.process_id(name)).is_some());
+    let has_record =
+        EndpointKind::ALL.iter().any(|kind| state.processes.find(&kind.process_id(name)).is_some());
     if has_record { delete(state, name).await } else { Ok(()) }
 }
 
 /// Gives the notes of the stopped endpoints of `from` to the name `to`, which no branch has yet.
 pub async fn copy_notes(state: &SharedState, from: &str, to: &str) -> Result<(), ApiError> {
     delete_leftovers(state, to).await?;
-    let [from, to] = [from, to].map(|name| state.cluster.process_dir(&EndpointKind::Primary.process_id(name)));
+    let [from, to] =
+        [from, to].map(|name| state.cluster.process_dir(&EndpointKind::Primary.process_id(name)));
     blocking::run(move || copy_files(&from, &to, |name| !name.starts_with("log"))).await
 }
 
@@ -56,14 +61,18 @@ pub async fn copy_all(state: &SharedState, from: &str, to: &str) -> Result<(), A
         for (from, to) in &ids {
             processes.copy_record(from, to, &local_dirs::of_compute(&cluster, to)?)?;
             copy_files(&cluster.process_dir(from), &cluster.process_dir(to), |_| true)?;
-            link_files(&local_dirs::logs_of_compute(&cluster, from)?, &local_dirs::logs_of_compute(&cluster, to)?)?;
+            link_files(
+                &local_dirs::logs_of_compute(&cluster, from)?,
+                &local_dirs::logs_of_compute(&cluster, to)?,
+            )?;
         }
         Ok(())
     })
     .await
 }
 
-/// Gives the plain files in `from`, if that exists, a second name in `to`. They keep their owner, and may be large.
+/// Gives the plain files in `from`, if that exists, a second name in `to`. They keep their owner,
+/// and may be large.
 fn link_files(from: &Path, to: &Path) -> anyhow::Result<()> {
     if !from.exists() {
         return Ok(());
@@ -79,7 +88,8 @@ fn link_files(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(to.ancestors().take(2).try_for_each(|dir| File::open(dir)?.sync_all())?)
 }
 
-/// Copies plain files that lie directly in `from`, if that exists, so that they outlast a loss of power.
+/// Copies plain files that lie directly in `from`, if that exists, so that they outlast a loss of
+/// power.
 fn copy_files(from: &Path, to: &Path, is_wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     if !from.exists() {
         return Ok(());

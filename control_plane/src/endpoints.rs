@@ -1,4 +1,5 @@
-//! The endpoints of branches, wherever they run: on this machine (`computes`), or on the node that they are given (`hosts::placement`).
+//! The endpoints of branches, wherever they run: on this machine (`computes`), or on the node that
+//! they are given (`hosts::placement`).
 
 use anyhow::Context as _;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -27,12 +28,14 @@ pub struct Endpoint {
     pub standby: bool,
     /// `running` or `stopped`.
     pub state: String,
-    /// How to connect, with the generated password if the cluster keeps it; only while it is running.
+    /// How to connect, with the generated password if the cluster keeps it; only while it is
+    /// running.
     pub connection_string: Option<String>,
     /// How often it was started.
     #[schema(value_type = u32)]
     pub generation: Generation,
-    /// Whether it is started again when it ends, and by `varve up` after `varve down`: it ran before, and nobody stopped it.
+    /// Whether it is started again when it ends, and by `varve up` after `varve down`: it ran
+    /// before, and nobody stopped it.
     #[serde(default)]
     pub should_run: bool,
     /// The node that has it, if the cluster has several hosts.
@@ -49,15 +52,24 @@ pub fn is_running(state: &SharedState, branch: &Branch, kind: EndpointKind) -> b
 }
 
 /// An endpoint of `branch` as it is now.
-pub async fn describe(state: &SharedState, branch: &Branch, kind: EndpointKind) -> Result<Endpoint, ApiError> {
+pub async fn describe(
+    state: &SharedState,
+    branch: &Branch,
+    kind: EndpointKind,
+) -> Result<Endpoint, ApiError> {
     let (connection_string, should_run, node) = if let Some(node) = &state.node {
         let (view, placement) = (node.view(), branch.placement(kind));
-        let url = view.is_serving(branch, kind).then(|| placement::connection_string(&view.roster, branch.port_of(kind)));
+        let url = view
+            .is_serving(branch, kind)
+            .then(|| placement::connection_string(&view.roster, branch.port_of(kind)));
         (url, placement.should_run, placement.node_id.map(|id| view.roster.name_of(id)))
     } else {
-        let running = state.processes.find(&kind.process_id(&branch.name)).filter(|process| process.running);
+        let running =
+            state.processes.find(&kind.process_id(&branch.name)).filter(|process| process.running);
         let password = urlencode(&state.catalog.get().await?.password);
-        let url = running.map(|process| format!("postgresql://postgres:{password}@{}/postgres", process.record.listen_pg));
+        let url = running.map(|process| {
+            format!("postgresql://postgres:{password}@{}/postgres", process.record.listen_pg)
+        });
         (url, computes::should_run(state, branch, kind), None)
     };
     Ok(Endpoint {
@@ -72,13 +84,21 @@ pub async fn describe(state: &SharedState, branch: &Branch, kind: EndpointKind) 
     })
 }
 
-async fn describe_named(state: &SharedState, name: &str, kind: EndpointKind) -> Result<Endpoint, ApiError> {
+async fn describe_named(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+) -> Result<Endpoint, ApiError> {
     describe(state, state.catalog.get().await?.branch(name)?, kind).await
 }
 
-/// Starts a branch's compute if it is not running, and returns once it accepts connections. From now on it is started again whenever it
-/// dies.
-pub async fn start(state: &SharedState, name: &str, kind: EndpointKind) -> Result<Endpoint, ApiError> {
+/// Starts a branch's compute if it is not running, and returns once it accepts connections. From
+/// now on it is started again whenever it dies.
+pub async fn start(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+) -> Result<Endpoint, ApiError> {
     match &state.node {
         Some(node) => start_on_node(state, node, name, kind).await?,
         None => computes::start(state, name, kind).await?,
@@ -87,7 +107,11 @@ pub async fn start(state: &SharedState, name: &str, kind: EndpointKind) -> Resul
 }
 
 /// Says whether a branch's read replica is its standby.
-pub async fn set_standby(state: &SharedState, name: &str, has_standby: bool) -> Result<(), ApiError> {
+pub async fn set_standby(
+    state: &SharedState,
+    name: &str,
+    has_standby: bool,
+) -> Result<(), ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
     if branch.has_standby == has_standby {
         return Ok(());
@@ -95,7 +119,12 @@ pub async fn set_standby(state: &SharedState, name: &str, has_standby: bool) -> 
     state.catalog.update_branch(branch.timeline_id, |branch| branch.has_standby = has_standby).await
 }
 
-async fn start_on_node(state: &SharedState, node: &Node, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
+async fn start_on_node(
+    state: &SharedState,
+    node: &Node,
+    name: &str,
+    kind: EndpointKind,
+) -> Result<(), ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
     if kind == EndpointKind::Replica && branch.lacks_checkpoint() {
         placement::start(state, node, name, EndpointKind::Primary).await?;
@@ -107,7 +136,11 @@ async fn start_on_node(state: &SharedState, node: &Node, name: &str, kind: Endpo
 }
 
 /// Stops a branch's compute until somebody starts it; committed data stays.
-pub async fn stop(state: &SharedState, name: &str, kind: EndpointKind) -> Result<Endpoint, ApiError> {
+pub async fn stop(
+    state: &SharedState,
+    name: &str,
+    kind: EndpointKind,
+) -> Result<Endpoint, ApiError> {
     state.catalog.get().await?.branch(name)?;
     if let Some(node) = &state.node {
         let _placing = placement::lock(state, name, kind).await;
@@ -118,17 +151,27 @@ pub async fn stop(state: &SharedState, name: &str, kind: EndpointKind) -> Result
     describe_named(state, name, kind).await
 }
 
-/// Stops a branch's compute and starts it again. If something is missing that a start needs, it goes on running instead.
+/// Stops a branch's compute and starts it again. If something is missing that a start needs, it
+/// goes on running instead.
 ///
-/// Dying in between leaves it stopped on purpose on one machine, as `varve endpoint stop` does. Among nodes, the next in control starts it.
-pub async fn restart(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<Endpoint, ApiError> {
+/// Dying in between leaves it stopped on purpose on one machine, as `varve endpoint stop` does.
+/// Among nodes, the next in control starts it.
+pub async fn restart(
+    state: &SharedState,
+    branch: &str,
+    kind: EndpointKind,
+) -> Result<Endpoint, ApiError> {
     check_start(state, branch, kind).await.map_err(|error| {
-        let message = format!("the endpoint of '{branch}' was not stopped, because it could not start again: {}", error.message);
+        let message = format!(
+            "the endpoint of '{branch}' was not stopped, because it could not start again: {}",
+            error.message
+        );
         ApiError { message, ..error }
     })?;
     if let Some(node) = &state.node {
         let _placing = placement::lock(state, branch, kind).await;
-        placement::stop(state, node, state.catalog.get().await?.live_branch(branch)?, kind, true).await?;
+        placement::stop(state, node, state.catalog.get().await?.live_branch(branch)?, kind, true)
+            .await?;
     } else {
         computes::stop(state, branch, kind).await?;
     }
@@ -136,7 +179,11 @@ pub async fn restart(state: &SharedState, branch: &str, kind: EndpointKind) -> R
 }
 
 /// Looks for what a start needs: settings, Postgres, the object store, a quorum and the pageserver.
-async fn check_start(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<(), ApiError> {
+async fn check_start(
+    state: &SharedState,
+    branch: &str,
+    kind: EndpointKind,
+) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     let timeline_id = catalog.live_branch(branch)?.timeline_id;
     computes::check_settings(state, &kind.process_id(branch)).map_err(internal)?;
@@ -154,7 +201,8 @@ pub async fn remove(state: &SharedState, branch: &str) -> Result<(), ApiError> {
     endpoint_files::delete(state, branch).await
 }
 
-/// Both endpoints of a branch, stopped for a moment. Nobody starts them until this is dropped; then those that ran start by themselves.
+/// Both endpoints of a branch, stopped for a moment. Nobody starts them until this is dropped; then
+/// those that ran start by themselves.
 pub struct Paused {
     were_running: Vec<EndpointKind>,
     locks: Vec<OwnedMutexGuard<()>>,
@@ -180,7 +228,9 @@ impl Paused {
             paused.locks.push(state.process_lock(&id).lock_owned().await);
             if state.processes.is_running(&id) {
                 computes::check_settings(state, &id)
-                    .with_context(|| format!("nothing was changed, because {id} could not start again"))
+                    .with_context(|| {
+                        format!("nothing was changed, because {id} could not start again")
+                    })
                     .map_err(internal)?;
                 paused.were_running.push(kind);
             }
@@ -191,7 +241,8 @@ impl Paused {
         Ok(paused)
     }
 
-    /// Starts those that ran, under the name that their branch has now, and waits for them. Returns why some do not start.
+    /// Starts those that ran, under the name that their branch has now, and waits for them. Returns
+    /// why some do not start.
     pub async fn start_as(self, state: &SharedState, name: &str) -> Vec<String> {
         let mut reasons = Vec::new();
         let mut locks = self.locks.into_iter();
@@ -211,7 +262,8 @@ impl Paused {
 
 /// `text` as it may stand anywhere in a URL.
 fn urlencode(text: &str) -> String {
-    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    const ENCODED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, ENCODED).to_string()
 }
 
@@ -222,7 +274,8 @@ mod tests {
     #[test]
     fn any_password_fits_into_a_connection_string() {
         for password in ["plain", "a b", "p@ss:w/ord?#%", "grün", "&='\"\\"] {
-            let url = format!("postgresql://postgres:{}@127.0.0.1:5432/postgres", urlencode(password));
+            let url =
+                format!("postgresql://postgres:{}@127.0.0.1:5432/postgres", urlencode(password));
             let config: tokio_postgres::Config = url.parse().unwrap();
             assert_eq!(config.get_password(), Some(password.as_bytes()), "{url}");
         }

@@ -58,14 +58,16 @@ async fn look(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
         let verdict = state.deadlines().look(branch, now);
         let message = match verdict {
             Verdict::Overdue(left) if left > SOON => format!(
-                "'{name}' expired while the cluster was down, or the clock has jumped. It is deleted in {} min: 'varve branch set {name} \
-                 --expires never' keeps it",
+                "'{name}' expired while the cluster was down, or the clock has jumped. It is \
+                 deleted in {} min: 'varve branch set {name} --expires never' keeps it",
                 left.as_secs().div_ceil(60)
             ),
             Verdict::Keep | Verdict::Overdue(_) => continue,
             Verdict::Expired => match delete(state, branch).await {
                 Ok(()) => continue,
-                Err(error) => format!("'{name}' has expired, and its deletion is tried again: {error}"),
+                Err(error) => {
+                    format!("'{name}' has expired, and its deletion is tried again: {error}")
+                }
             },
         };
         state.problems.set(PROBLEM, name, message);
@@ -76,10 +78,15 @@ async fn look(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
 
 async fn delete(state: &SharedState, seen: &Branch) -> Result<(), ApiError> {
     let _changing = state.change_lock.lock().await;
-    // Somebody may have given it more time: while this waited, through another control plane, or by a put whose answer was lost. Storing
-    // a version finds all of that out.
-    let branch = state.catalog.update(|catalog| Ok(catalog.branches.live(seen.branch_id).cloned())).await?;
-    let Some(branch) = branch.filter(|branch| state.deadlines().judge(branch, now()) == Verdict::Expired) else { return Ok(()) };
+    // Somebody may have given it more time: while this waited, through another control plane, or by
+    // a put whose answer was lost. Storing a version finds all of that out.
+    let branch =
+        state.catalog.update(|catalog| Ok(catalog.branches.live(seen.branch_id).cloned())).await?;
+    let Some(branch) =
+        branch.filter(|branch| state.deadlines().judge(branch, now()) == Verdict::Expired)
+    else {
+        return Ok(());
+    };
     tracing::info!(branch = branch.name, "it has expired");
     branch_reconciler::begin_deletion(state, &branch).await
 }

@@ -1,7 +1,9 @@
-//! Makes sure that no compute of a branch gets another commit acknowledged, wherever it runs (hazard H-S45).
+//! Makes sure that no compute of a branch gets another commit acknowledged, wherever it runs
+//! (hazard H-S45).
 //!
-//! To the safekeepers this is a start of the endpoint that wins its election and dies: they have promised a higher term than any earlier
-//! start can have. The next start has a higher one again, so a fence needs no undoing, be it whole or interrupted.
+//! To the safekeepers this is a start of the endpoint that wins its election and dies: they have
+//! promised a higher term than any earlier start can have. The next start has a higher one again,
+//! so a fence needs no undoing, be it whole or interrupted.
 
 use std::time::Duration;
 
@@ -23,10 +25,12 @@ use crate::state::SharedState;
 /// Longest that a safekeeper may take to vote.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Deposes every compute of a branch that was started so far. Returns the branch with the generation that this took.
+/// Deposes every compute of a branch that was started so far. Returns the branch with the
+/// generation that this took.
 pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Branch, ApiError> {
     let next_start = |branch: &mut Branch| branch.generation = Generation(branch.generation.0 + 1);
-    let branch = state.catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await?;
+    let branch =
+        state.catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await?;
     let quorum = state.catalog.get().await?.quorum.clone();
     let token = state.cluster.admin_token().map_err(internal)?;
     let term = Term(Term::before(branch.generation).0 + 1);
@@ -35,7 +39,12 @@ pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Bra
         let request = Request::Vote { generation: quorum.generation, term };
         votes.push(tokio::time::timeout(
             TIMEOUT,
-            ask_for_vote(state.cluster.sockets().address(&node.listen_pg), &token, branch.timeline_id, request),
+            ask_for_vote(
+                state.cluster.sockets().address(&node.listen_pg),
+                &token,
+                branch.timeline_id,
+                request,
+            ),
         ));
     }
     let mut voters = Vec::new();
@@ -51,14 +60,25 @@ pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Bra
         }
     }
     let advice = state.cluster.deployment().start_storage();
-    let message = format!("too few safekeepers stop taking commits of '{}': {reason}. {advice}", branch.name);
+    let message =
+        format!("too few safekeepers stop taking commits of '{}': {reason}. {advice}", branch.name);
     Err(ApiError::unavailable("no_quorum", message))
 }
 
 /// Returns the member that has voted.
-async fn ask_for_vote(address: Address, token: &str, id: TimelineId, request: Request) -> anyhow::Result<Member> {
+async fn ask_for_vote(
+    address: Address,
+    token: &str,
+    id: TimelineId,
+    request: Request,
+) -> anyhow::Result<Member> {
     let options = format!("timeline_id={id}");
-    let parameters = [("user", CONTROL_PLANE), ("replication", "true"), ("options", options.as_str()), (STANDING_PARAMETER, "on")];
+    let parameters = [
+        ("user", CONTROL_PLANE),
+        ("replication", "true"),
+        ("options", options.as_str()),
+        (STANDING_PARAMETER, "on"),
+    ];
     let client = Client::connect(&address, &parameters, token).await?;
     let (mut reader, mut writer) = client.copy_both("START_PROPOSER").await?;
     let mut message = BytesMut::new();
@@ -67,9 +87,13 @@ async fn ask_for_vote(address: Address, token: &str, id: TimelineId, request: Re
     writer.flush().await?;
     let mut speaker = None;
     loop {
-        match FromSafekeeper::decode(reader.next().await?.context("a safekeeper has closed the connection")?)? {
+        match FromSafekeeper::decode(
+            reader.next().await?.context("a safekeeper has closed the connection")?,
+        )? {
             FromSafekeeper::Hello { member, .. } => speaker = Some(member),
-            FromSafekeeper::Reply(Reply::Vote { .. }) => return speaker.context("a safekeeper has not said who it is"),
+            FromSafekeeper::Reply(Reply::Vote { .. }) => {
+                return speaker.context("a safekeeper has not said who it is");
+            }
             FromSafekeeper::Reply(Reply::Refused(refusal)) => bail!(refusal),
             _ => {}
         }

@@ -1,4 +1,5 @@
-//! What is wrong in a cluster: problems with the process that each was noticed in, for programs and for people.
+//! What is wrong in a cluster: problems with the process that each was noticed in, for programs and
+//! for people.
 
 pub mod store_outage;
 
@@ -26,32 +27,45 @@ pub struct Findings(pub Vec<ClusterProblem>);
 impl Findings {
     /// Adds one problem. `subject` is empty if the whole process is concerned.
     pub fn add(&mut self, process: &str, code: &str, subject: &str, message: impl Into<String>) {
-        let problem = Problem { code: code.into(), subject: subject.into(), message: message.into() };
+        let problem =
+            Problem { code: code.into(), subject: subject.into(), message: message.into() };
         self.0.push(ClusterProblem { process: process.into(), problem });
     }
 
     /// Adds what a process reports itself.
     pub fn add_all(&mut self, process: &str, problems: Vec<Problem>) {
-        self.0.extend(problems.into_iter().map(|problem| ClusterProblem { process: process.into(), problem }));
+        self.0.extend(
+            problems.into_iter().map(|problem| ClusterProblem { process: process.into(), problem }),
+        );
     }
 
     /// Adds that a running process did not answer in time.
     pub fn add_no_answer(&mut self, process: &str, error: &CallError) {
-        self.add(process, "no-answer", "", format!("it runs and does not answer: {error}. Its log may tell why"));
+        self.add(
+            process,
+            "no-answer",
+            "",
+            format!("it runs and does not answer: {error}. Its log may tell why"),
+        );
     }
 
-    /// The problems for people: with names of branches instead of timeline ids, and once for all processes that say the same. `branches`
-    /// has the names by timeline id.
+    /// The problems for people: with names of branches instead of timeline ids, and once for all
+    /// processes that say the same. `branches` has the names by timeline id.
     ///
-    /// A message that begins with "it" means the process: that one's name takes the place of the word.
+    /// A message that begins with "it" means the process: that one's name takes the place of the
+    /// word.
     pub fn in_words(&self, branches: &BTreeMap<String, &str>) -> Vec<String> {
         let mut texts: Vec<(String, Vec<&str>)> = Vec::new();
         let mut places = BTreeMap::new();
         for ClusterProblem { process, problem } in &self.0 {
             let message = &problem.message;
             let text = match branches.get(&problem.subject) {
-                Some(branch) if !message.contains(&format!("'{branch}'")) => format!(" ('{branch}'): {message}"),
-                _ => message.strip_prefix("it ").map_or_else(|| format!(": {message}"), |predicate| format!(" {predicate}")),
+                Some(branch) if !message.contains(&format!("'{branch}'")) => {
+                    format!(" ('{branch}'): {message}")
+                }
+                _ => message
+                    .strip_prefix("it ")
+                    .map_or_else(|| format!(": {message}"), |predicate| format!(" {predicate}")),
             };
             let place = *places.entry(text.clone()).or_insert(texts.len());
             match texts.get_mut(place) {
@@ -61,8 +75,13 @@ impl Findings {
         }
 
         let sentence = |(text, processes): (String, Vec<&str>)| {
-            let needs_singular = processes.len() > 1 && text.starts_with(' ') && !text.starts_with(" (");
-            format!("{}{}{text}", if needs_singular { "each of " } else { "" }, processes.join(", "))
+            let needs_singular =
+                processes.len() > 1 && text.starts_with(' ') && !text.starts_with(" (");
+            format!(
+                "{}{}{text}",
+                if needs_singular { "each of " } else { "" },
+                processes.join(", ")
+            )
         };
         texts.into_iter().map(sentence).collect()
     }
@@ -84,7 +103,11 @@ mod tests {
         let words = findings.in_words(&[("abc".to_owned(), "main")].into());
         assert_eq!(
             words,
-            ["safekeeper-1, safekeeper-2 ('main'): no room", "each of pageserver, safekeeper-1 lags", "pageserver: 'main' is stuck"]
+            [
+                "safekeeper-1, safekeeper-2 ('main'): no room",
+                "each of pageserver, safekeeper-1 lags",
+                "pageserver: 'main' is stuck"
+            ]
         );
     }
 }

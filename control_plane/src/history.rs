@@ -29,27 +29,41 @@ impl FromStr for Moment {
         lsn.or_else(|| text.parse().map(Moment::Time).ok()).ok_or_else(|| {
             ApiError::bad_request(
                 "moment_invalid",
-                format!("'{text}' is neither an LSN like 0/16B3748 nor a time like 2026-11-22T10:00:00Z"),
+                format!(
+                    "'{text}' is neither an LSN like 0/16B3748 nor a time like \
+                     2026-11-22T10:00:00Z"
+                ),
             )
         })
     }
 }
 
-/// The end of a branch's history as it was at `at`, or as it is now: a position in the timeline that holds it.
-pub async fn position_at(state: &SharedState, branch: &Branch, at: Option<Moment>) -> Result<Position, ApiError> {
+/// The end of a branch's history as it was at `at`, or as it is now: a position in the timeline
+/// that holds it.
+pub async fn position_at(
+    state: &SharedState,
+    branch: &Branch,
+    at: Option<Moment>,
+) -> Result<Position, ApiError> {
     let catalog = state.catalog.get().await?;
     state.deadlines().renew(branch);
-    let end = state.storage.commit_lsn(branch.timeline_id, &catalog.quorum).await?.max(branch.start_lsn);
+    let end =
+        state.storage.commit_lsn(branch.timeline_id, &catalog.quorum).await?.max(branch.start_lsn);
     let lsn = match at {
         None => end,
         Some(Moment::Lsn(lsn)) if lsn > end => {
-            let message = format!("{lsn} has not been written yet: '{}' ends at {end}", branch.name);
+            let message =
+                format!("{lsn} has not been written yet: '{}' ends at {end}", branch.name);
             return Err(ApiError::bad_request("lsn_in_future", message));
         }
         Some(Moment::Lsn(lsn)) => {
             let history = state.storage.history(branch.timeline_id).await?;
             if lsn < history.oldest_lsn {
-                return Err(ApiError::new(StatusCode::GONE, "lsn_expired", too_old(lsn, branch, &history)));
+                return Err(ApiError::new(
+                    StatusCode::GONE,
+                    "lsn_expired",
+                    too_old(lsn, branch, &history),
+                ));
             }
             lsn
         }
@@ -61,15 +75,28 @@ pub async fn position_at(state: &SharedState, branch: &Branch, at: Option<Moment
     Ok(Position { timeline_id: catalog.branches.owner_of(branch, lsn), lsn })
 }
 
-/// Where a new timeline begins that is to be what `source` was `at` a moment: the timeline that it leaves, and the place.
-pub async fn branch_point(state: &SharedState, source: &Branch, at: Option<Moment>) -> Result<(TimelineId, Boundary), ApiError> {
+/// Where a new timeline begins that is to be what `source` was `at` a moment: the timeline that it
+/// leaves, and the place.
+pub async fn branch_point(
+    state: &SharedState,
+    source: &Branch,
+    at: Option<Moment>,
+) -> Result<(TimelineId, Boundary), ApiError> {
     let Position { timeline_id, lsn } = position_at(state, source, at).await?;
     Ok((timeline_id, state.storage.boundary(timeline_id, lsn).await?))
 }
 
-/// `beginning` is when the cluster was made. If the time is too early, the pageserver's answer names the oldest moment.
-async fn lsn_at(state: &SharedState, branch: &Branch, time: Timestamp, beginning: Timestamp) -> Result<Lsn, ApiError> {
-    let Err(mut error) = check_time(time, beginning, Timestamp::now()) else { return state.storage.lsn_at(branch.timeline_id, time).await };
+/// `beginning` is when the cluster was made. If the time is too early, the pageserver's answer
+/// names the oldest moment.
+async fn lsn_at(
+    state: &SharedState,
+    branch: &Branch,
+    time: Timestamp,
+    beginning: Timestamp,
+) -> Result<Lsn, ApiError> {
+    let Err(mut error) = check_time(time, beginning, Timestamp::now()) else {
+        return state.storage.lsn_at(branch.timeline_id, time).await;
+    };
     if time < beginning
         && let Ok(history) = state.storage.history(branch.timeline_id).await
     {
@@ -94,7 +121,10 @@ fn oldest_moment(branch: &Branch, history: &History) -> String {
 /// Refuses a time before the first data or in the future, which must be a mistake.
 fn check_time(time: Timestamp, beginning: Timestamp, now: Timestamp) -> Result<(), ApiError> {
     if time > now {
-        return Err(ApiError::bad_request("moment_in_future", format!("{time} is still to come: it is {now:.0} now")));
+        return Err(ApiError::bad_request(
+            "moment_in_future",
+            format!("{time} is still to come: it is {now:.0} now"),
+        ));
     }
     // People type whole seconds.
     if time.as_second() < beginning.as_second() {
@@ -124,9 +154,18 @@ mod tests {
     fn times_without_history_are_refused() {
         let time = |text: &str| text.parse::<Timestamp>().unwrap();
         let (beginning, now) = (time("2026-11-22T10:00:00Z"), time("2026-11-23T10:00:00Z"));
-        assert!(check_time(beginning, beginning, now).is_ok() && check_time(now, beginning, now).is_ok());
+        assert!(
+            check_time(beginning, beginning, now).is_ok()
+                && check_time(now, beginning, now).is_ok()
+        );
         assert!(check_time(beginning, time("2026-11-22T10:00:00.7Z"), now).is_ok());
-        assert_eq!(check_time(time("2026-11-22T09:59:59Z"), beginning, now).unwrap_err().code, "moment_too_early");
-        assert_eq!(check_time(time("2090-01-01T00:00:00Z"), beginning, now).unwrap_err().code, "moment_in_future");
+        assert_eq!(
+            check_time(time("2026-11-22T09:59:59Z"), beginning, now).unwrap_err().code,
+            "moment_too_early"
+        );
+        assert_eq!(
+            check_time(time("2090-01-01T00:00:00Z"), beginning, now).unwrap_err().code,
+            "moment_in_future"
+        );
     }
 }

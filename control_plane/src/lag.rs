@@ -1,6 +1,7 @@
 //! Positions in WAL that should follow others, and stand still. No IO.
 //!
-//! The process that stands still may not notice it itself: then this is the only report of the trouble.
+//! The process that stands still may not notice it itself: then this is the only report of the
+//! trouble.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -33,13 +34,14 @@ impl Follower {
         match self {
             Follower::Ingest => 0,
             Follower::Archive => u64::from(wal_segment_size),
-            // Several layers may be under way, and a branch that is not written keeps its last one in memory: its WAL is in the archive.
+            // Several layers may be under way, and a branch that is not written keeps its last one
+            // in memory: its WAL is in the archive.
             Follower::Upload => 1 << 30,
         }
     }
 
-    /// How long it may stand still while it is behind. Ingest takes milliseconds; the archive may have to wait until another safekeeper
-    /// takes over from a dead one.
+    /// How long it may stand still while it is behind. Ingest takes milliseconds; the archive may
+    /// have to wait until another safekeeper takes over from a dead one.
     fn timeout(self) -> Duration {
         match self {
             Follower::Ingest => Duration::from_secs(20),
@@ -54,8 +56,8 @@ impl Follower {
 pub struct Lags(BTreeMap<(Follower, String), (Lsn, Instant)>);
 
 impl Lags {
-    /// Notes that `follower` is at `position` now, and should come close to `target`. Returns for how long it has stood still, if that is
-    /// too long.
+    /// Notes that `follower` is at `position` now, and should come close to `target`. Returns for
+    /// how long it has stood still, if that is too long.
     pub fn observe(
         &mut self,
         follower: Follower,
@@ -89,7 +91,15 @@ mod tests {
     fn only_who_is_behind_and_stands_still_is_named() {
         let (mut lags, begin) = (Lags::default(), Instant::now());
         let mut see = |who, at: u64, target: u64, seconds: u64| {
-            lags.observe(who, "main", Lsn(at), Lsn(target), 1 << 24, begin + Duration::from_secs(seconds)).map(|still| still.as_secs())
+            lags.observe(
+                who,
+                "main",
+                Lsn(at),
+                Lsn(target),
+                1 << 24,
+                begin + Duration::from_secs(seconds),
+            )
+            .map(|still| still.as_secs())
         };
         assert_eq!(see(Follower::Ingest, 100, 200, 0), None);
         assert_eq!(see(Follower::Ingest, 150, 900, 19), None, "it moves");
@@ -99,7 +109,11 @@ mod tests {
         assert_eq!(see(Follower::Ingest, 950, 950, 9000), None, "there is nothing to do");
         assert_eq!(see(Follower::Ingest, 950, 951, 9001), None, "the pause was none of its fault");
         for seconds in [0, 1000] {
-            assert_eq!(see(Follower::Archive, 0, 1 << 24, seconds), None, "an unfinished segment is not missing");
+            assert_eq!(
+                see(Follower::Archive, 0, 1 << 24, seconds),
+                None,
+                "an unfinished segment is not missing"
+            );
         }
         assert_eq!(see(Follower::Archive, 0, (1 << 24) + 1, 1001), None);
         assert_eq!(see(Follower::Archive, 0, (1 << 24) + 1, 1121), Some(121));

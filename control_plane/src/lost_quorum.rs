@@ -1,12 +1,15 @@
-//! A majority of the safekeepers' disks is gone, or was restored from old copies: nobody is left who knows all that was committed.
+//! A majority of the safekeepers' disks is gone, or was restored from old copies: nobody is left
+//! who knows all that was committed.
 //!
-//! Then nothing starts by itself, because it would start without acknowledged commits. People bring the real disks back, or decide to go on
-//! with what is left (`varve safekeeper recover`). For each branch that is the newest log that can be found: on members that are left, in
-//! the archive, in old copies, or as far as the pageserver has applied it.
+//! Then nothing starts by itself, because it would start without acknowledged commits. People bring
+//! the real disks back, or decide to go on with what is left (`varve safekeeper recover`). For each
+//! branch that is the newest log that can be found: on members that are left, in the archive, in
+//! old copies, or as far as the pageserver has applied it.
 //!
-//! Dying anywhere is harmless: safekeepers get the timelines first, in a quorum that no catalog names yet, and the catalog comes last.
-//! Repeated, it finds them. Disks may have changed by then, so each attempt's quorum has its own number, which the catalog notes before any
-//! safekeeper hears of it.
+//! Dying anywhere is harmless: safekeepers get the timelines first, in a quorum that no catalog
+//! names yet, and the catalog comes last. Repeated, it finds them. Disks may have changed by then,
+//! so each attempt's quorum has its own number, which the catalog notes before any safekeeper hears
+//! of it.
 
 use std::cmp::Reverse;
 
@@ -33,21 +36,30 @@ pub struct Recovered {
     pub lsn: Lsn,
 }
 
-/// What people should know if too few members of the quorum are left. `disks` are those that the safekeepers have now; members that do not
-/// answer are not in it, and may come back.
+/// What people should know if too few members of the quorum are left. `disks` are those that the
+/// safekeepers have now; members that do not answer are not in it, and may come back.
 pub fn describe_loss(quorum: &Configuration, disks: &[Member]) -> Option<String> {
-    let is_lost = |member: Member| !disks.contains(&member) && disks.iter().any(|disk| disk.node_id == member.node_id);
+    let is_lost = |member: Member| {
+        !disks.contains(&member) && disks.iter().any(|disk| disk.node_id == member.node_id)
+    };
     if quorum.has_majority(|member| !is_lost(member)) {
         return None;
     }
-    let lost = quorum.voters().into_iter().filter(|member| is_lost(*member)).map(|member| safekeeper_id(member.node_id));
+    let lost = quorum
+        .voters()
+        .into_iter()
+        .filter(|member| is_lost(*member))
+        .map(|member| safekeeper_id(member.node_id));
     Some(format!(
-        "{} lost their disks, or have old copies of them: too few are left to know what was committed. Bring the real disks back, or go on without what only they had: 'varve safekeeper recover'",
+        "{} lost their disks, or have old copies of them: too few are left to know what was \
+         committed. Bring the real disks back, or go on without what only they had: 'varve \
+         safekeeper recover'",
         lost.collect::<Vec<_>>().join(", ")
     ))
 }
 
-/// Refuses to go on if so many members are gone for good that the others cannot know what was committed.
+/// Refuses to go on if so many members are gone for good that the others cannot know what was
+/// committed.
 pub async fn check(state: &SharedState, quorum: &Configuration) -> Result<(), ApiError> {
     describe_loss(quorum, &state.storage.answering_members().await)
         .map_or(Ok(()), |message| Err(ApiError::conflict("quorum_lost", message)))
@@ -59,7 +71,10 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
     let catalog = state.catalog.get().await?;
     if check(state, &catalog.quorum).await.is_ok() {
         let advice = state.cluster.deployment().start_storage();
-        let message = format!("the safekeepers have not lost anything for good. 'varve safekeeper replace' admits a new disk; {advice}");
+        let message = format!(
+            "the safekeepers have not lost anything for good. 'varve safekeeper replace' admits a \
+             new disk; {advice}"
+        );
         return Err(ApiError::conflict("quorum_not_lost", message));
     }
     let planned = plan_quorum(state).await?;
@@ -70,11 +85,18 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
             Ok((lsn, term)) => {
                 tracing::warn!(branch = branch.name, %lsn, "recovered from what was left of its quorum");
                 terms.push((branch.timeline_id, term));
-                recovered.extend((!branch.deleting).then(|| Recovered { branch: branch.name.clone(), lsn }));
+                recovered.extend(
+                    (!branch.deleting).then(|| Recovered { branch: branch.name.clone(), lsn }),
+                );
             }
-            // Its children's pages are in the object store, and they must not stay down for its WAL.
+            // Its children's pages are in the object store, and they must not stay down for its
+            // WAL.
             Err(error) if branch.stage == Stage::Reduced => {
-                tracing::error!(branch = branch.name, "no branch can begin in this deleted parent's part of history any more: {error}");
+                tracing::error!(
+                    branch = branch.name,
+                    "no branch can begin in this deleted parent's part of history any more: \
+                     {error}"
+                );
             }
             Err(error) => return Err(error),
         }
@@ -83,7 +105,8 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
         .catalog
         .update(|catalog| {
             if catalog.next_generation().0 != planned.quorum.generation.0 + 1 {
-                let message = "the safekeepers were changed from another control plane meanwhile: 'varve safekeeper list' shows them";
+                let message = "the safekeepers were changed from another control plane meanwhile: \
+                               'varve safekeeper list' shows them";
                 return Err(ApiError::conflict("quorum_changed", message));
             }
             catalog.quorum = planned.quorum.clone();
@@ -96,7 +119,8 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
     Ok(recovered)
 }
 
-/// The catalog as it will be with a quorum of all safekeepers. Only the number of that quorum is stored yet.
+/// The catalog as it will be with a quorum of all safekeepers. Only the number of that quorum is
+/// stored yet.
 async fn plan_quorum(state: &SharedState) -> Result<Catalog, ApiError> {
     let members = state.storage.members().await?;
     state
@@ -104,21 +128,28 @@ async fn plan_quorum(state: &SharedState) -> Result<Catalog, ApiError> {
         .update(|catalog| {
             let generation = catalog.next_generation();
             catalog.recovery_generation = Some(generation);
-            let quorum = Configuration::new(generation, members.clone()).map_err(|error| ApiError::internal(error.to_string()))?;
+            let quorum = Configuration::new(generation, members.clone())
+                .map_err(|error| ApiError::internal(error.to_string()))?;
             Ok(Catalog { quorum, ..catalog.clone() })
         })
         .await
 }
 
-/// Lets the member with the newest remains make the timeline, and the others copy it. Returns where the timeline ends, and the highest term
-/// that a member knows.
-async fn recover_branch(state: &SharedState, planned: &Catalog, branch: &Branch) -> Result<(Lsn, Term), ApiError> {
+/// Lets the member with the newest remains make the timeline, and the others copy it. Returns where
+/// the timeline ends, and the highest term that a member knows.
+async fn recover_branch(
+    state: &SharedState,
+    planned: &Catalog,
+    branch: &Branch,
+) -> Result<(Lsn, Term), ApiError> {
     let quorum = &planned.quorum;
     let applied = match state.storage.applied_wal(branch.timeline_id).await {
         // The pageserver applies no more WAL of a deleted parent: whatever is left will do.
-        Err(error) if branch.deleting && error.status == StatusCode::GONE => {
-            Applied { lsn: branch.start_lsn, prev_record_lsn: branch.prev_record_lsn, term: Term(0) }
-        }
+        Err(error) if branch.deleting && error.status == StatusCode::GONE => Applied {
+            lsn: branch.start_lsn,
+            prev_record_lsn: branch.prev_record_lsn,
+            term: Term(0),
+        },
         applied => applied?,
     };
     let mut candidates = Vec::new();
@@ -130,7 +161,8 @@ async fn recover_branch(state: &SharedState, planned: &Catalog, branch: &Branch)
     let mut made = Err(ApiError::internal("there is no safekeeper"));
     for (_, node_id) in candidates {
         made = state.storage.recover_timeline(node_id, planned, branch, applied).await;
-        // A disk that was not lost may have less than the page store: then the next one makes a newer log.
+        // A disk that was not lost may have less than the page store: then the next one makes a
+        // newer log.
         if !made.as_ref().is_err_and(|error| error.status == StatusCode::CONFLICT) {
             break;
         }
@@ -141,10 +173,16 @@ async fn recover_branch(state: &SharedState, planned: &Catalog, branch: &Branch)
     let mut is_recovered = quorum.has_majority(knows);
     for member in quorum.voters().into_iter().filter(|member| !knows(*member)) {
         // Whoever has an old log must not go on with it. One that cannot read its copy has none.
-        is_recovered &= matches!(state.storage.newest_remains(member.node_id, branch.timeline_id).await, Ok(None));
+        is_recovered &= matches!(
+            state.storage.newest_remains(member.node_id, branch.timeline_id).await,
+            Ok(None)
+        );
     }
     if !is_recovered {
-        let message = format!("not all safekeepers have got '{}': repeat the command once they answer", branch.name);
+        let message = format!(
+            "not all safekeepers have got '{}': repeat the command once they answer",
+            branch.name
+        );
         return Err(ApiError::unavailable("no_quorum", message));
     }
     Ok((made.commit_lsn, reports.iter().map(|report| report.term).max().unwrap_or_default()))
@@ -158,8 +196,11 @@ mod tests {
 
     #[test]
     fn those_who_are_away_are_not_lost() {
-        let member = |node, disk| Member { node_id: NodeId(node), incarnation: Incarnation([disk; 16]) };
-        let quorum = Configuration::new(Generation(1), (1..=3).map(|node| member(node, 0)).collect()).unwrap();
+        let member =
+            |node, disk| Member { node_id: NodeId(node), incarnation: Incarnation([disk; 16]) };
+        let quorum =
+            Configuration::new(Generation(1), (1..=3).map(|node| member(node, 0)).collect())
+                .unwrap();
         assert_eq!(describe_loss(&quorum, &[]), None);
         assert_eq!(describe_loss(&quorum, &[member(1, 9), member(2, 0)]), None);
         let message = describe_loss(&quorum, &[member(1, 9), member(3, 9)]).unwrap();

@@ -1,4 +1,5 @@
-//! What a control plane knows of its own machine: its processes, its disk and its computes, and what is wrong with them.
+//! What a control plane knows of its own machine: its processes, its disk and its computes, and
+//! what is wrong with them.
 
 use std::time::Duration;
 
@@ -41,14 +42,21 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
         findings.add(CONTROL_PLANE, "catalog-unreadable", "", message);
     }
     if let Some(change) = state.catalog.unsettled_change() {
-        let message = format!("{change} is not confirmed by the object store, and may still be carried out when that can be used again");
+        let message = format!(
+            "{change} is not confirmed by the object store, and may still be carried out when \
+             that can be used again"
+        );
         findings.add(CONTROL_PLANE, "change-pending", "", message);
     }
     findings.add_all(CONTROL_PLANE, state.problems.list());
     if let Some(node) = &state.node {
         let name = &node.entry.name;
         for found in &mut findings.0 {
-            found.process = if found.process == CONTROL_PLANE { name.clone() } else { format!("{} on {name}", found.process) };
+            found.process = if found.process == CONTROL_PLANE {
+                name.clone()
+            } else {
+                format!("{} on {name}", found.process)
+            };
         }
         findings.add_all(name, node.problems.list());
         for process in &mut processes {
@@ -69,12 +77,17 @@ pub async fn collect_all(state: &SharedState) -> MachineStatus {
     let Some(node) = &state.node else { return collect(state).await };
     let (view, ways) = (node.view(), node.ways_to_apis().clone());
     let asked = view.reports.keys().map(async |id| {
-        let Some(address) = ways.get(id) else { return if *id == node.id() { collect(state).await } else { MachineStatus::default() } };
-        ApiClient::new(address, &state.cluster, NODE_TIMEOUT).get("/v1/machine", &[]).await.unwrap_or_else(|error| {
-            let mut findings = Findings::default();
-            findings.add_no_answer(&view.roster.name_of(*id), &error);
-            MachineStatus { processes: vec![], problems: findings.0 }
-        })
+        let Some(address) = ways.get(id) else {
+            return if *id == node.id() { collect(state).await } else { MachineStatus::default() };
+        };
+        ApiClient::new(address, &state.cluster, NODE_TIMEOUT)
+            .get("/v1/machine", &[])
+            .await
+            .unwrap_or_else(|error| {
+                let mut findings = Findings::default();
+                findings.add_no_answer(&view.roster.name_of(*id), &error);
+                MachineStatus { processes: vec![], problems: findings.0 }
+            })
     });
     let mut all = MachineStatus::default();
     for machine in join_all(asked).await {
@@ -85,10 +98,15 @@ pub async fn collect_all(state: &SharedState) -> MachineStatus {
 }
 
 /// What running computes report, by the ids of their processes.
-async fn ask_computes(state: &SharedState, processes: &[Process]) -> Vec<(String, Result<compute::Status, CallError>)> {
-    let running = processes.iter().filter(|process| process.running && process.record.role == Role::Compute);
+async fn ask_computes(
+    state: &SharedState,
+    processes: &[Process],
+) -> Vec<(String, Result<compute::Status, CallError>)> {
+    let running =
+        processes.iter().filter(|process| process.running && process.record.role == Role::Compute);
     let reports = running.map(async |process| {
-        let api = ApiClient::new(&process.record.listen_http, &state.cluster, Duration::from_secs(5));
+        let api =
+            ApiClient::new(&process.record.listen_http, &state.cluster, Duration::from_secs(5));
         (process.record.id.clone(), api.get_quickly("/v1/status").await)
     });
     join_all(reports).await
@@ -104,7 +122,10 @@ fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
                     id,
                     "process-stopped",
                     "",
-                    format!("it was stopped on purpose: {}", state.cluster.deployment().start_process()),
+                    format!(
+                        "it was stopped on purpose: {}",
+                        state.cluster.deployment().start_process()
+                    ),
                 );
             }
             continue;
@@ -112,7 +133,12 @@ fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
         match restarts::problem(process.running, &state.processes.failures(id), Timestamp::now()) {
             Some(message) => findings.add(id, "process-ended", "", message),
             None if !process.running && !is_compute => {
-                findings.add(id, "process-ended", "", "it is not running, and is being started again");
+                findings.add(
+                    id,
+                    "process-ended",
+                    "",
+                    "it is not running, and is being started again",
+                );
             }
             None => {}
         }
@@ -123,15 +149,27 @@ fn check_disk(state: &SharedState, findings: &mut Findings) {
     let dir = state.cluster.dir.display();
     match state.cluster.free_bytes() {
         Ok(free) if free < FREE_BYTES_MIN => {
-            let message = format!("only {} MiB are free on the disk of {dir}: writes stop when it is nearly full. Make room", free >> 20);
+            let message = format!(
+                "only {} MiB are free on the disk of {dir}: writes stop when it is nearly full. \
+                 Make room",
+                free >> 20
+            );
             findings.add(CONTROL_PLANE, "disk-nearly-full", "", message);
         }
         Ok(_) => {}
-        Err(error) => findings.add(CONTROL_PLANE, "disk-unknown", "", format!("the free space of {dir} cannot be told: {error}")),
+        Err(error) => findings.add(
+            CONTROL_PLANE,
+            "disk-unknown",
+            "",
+            format!("the free space of {dir} cannot be told: {error}"),
+        ),
     }
 }
 
-fn check_computes(reports: Vec<(String, Result<compute::Status, CallError>)>, findings: &mut Findings) {
+fn check_computes(
+    reports: Vec<(String, Result<compute::Status, CallError>)>,
+    findings: &mut Findings,
+) {
     for (id, status) in reports {
         let status = match status {
             Ok(status) => status,
@@ -143,10 +181,16 @@ fn check_computes(reports: Vec<(String, Result<compute::Status, CallError>)>, fi
         if let Some(reason) = status.reason {
             findings.add(&id, "waiting", "", reason);
         }
-        // Computes have lost slots among their problems. Earlier versions had them only in a list of their own.
+        // Computes have lost slots among their problems. Earlier versions had them only in a list
+        // of their own.
         if !status.problems.iter().any(|problem| problem.code == "slot-lost") {
             for slot in status.lost_slots {
-                findings.add(&id, "slot-lost", &slot.name, format!("the replication slot '{}' is lost: {}", slot.name, slot.reason));
+                findings.add(
+                    &id,
+                    "slot-lost",
+                    &slot.name,
+                    format!("the replication slot '{}' is lost: {}", slot.name, slot.reason),
+                );
             }
         }
         findings.add_all(&id, status.problems);
@@ -161,7 +205,8 @@ fn check_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings
         let port = record.listen_pg.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
         if let Some(port) = port.filter(|port| assigned != 0 && *port != assigned) {
             let message = format!(
-                "another program has its port {assigned}, so it listens on {port} for now: free {assigned} and start the endpoint again"
+                "another program has its port {assigned}, so it listens on {port} for now: free \
+                 {assigned} and start the endpoint again"
             );
             findings.add(&record.id, "port-taken", "", message);
         }

@@ -1,6 +1,7 @@
 //! The `varve` binary: the command line, and every role of a cluster.
 //!
-//! Exit codes: 0 done; 1 failed; 2 wrong usage; 3 no such branch or page; 4 the cluster, or a part that was needed, is not running.
+//! Exit codes: 0 done; 1 failed; 2 wrong usage; 3 no such branch or page; 4 the cluster, or a part
+//! that was needed, is not running.
 //!
 //! # Layers
 //! From the bottom up: each file uses only files that stand before it here.
@@ -129,7 +130,12 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 
 /// Postgres with branches, time travel and storage without end, on your own machines.
 #[derive(Parser)]
-#[command(name = "varve", version, max_term_width = 120, after_help = "Wherever a command takes a BRANCH, --branch BRANCH says the same.")]
+#[command(
+    name = "varve",
+    version,
+    max_term_width = 120,
+    after_help = "Wherever a command takes a BRANCH, --branch BRANCH says the same."
+)]
 struct Arguments {
     #[command(flatten)]
     options: cli::Options,
@@ -139,7 +145,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Start a cluster on this machine, making it first if there is none; also restarts whatever of it has died.
+    /// Start a cluster on this machine, making it first if there is none; also restarts whatever of
+    /// it has died.
     Up(cli::up::Up),
     /// Stop everything, or some processes; all data stays, unless told otherwise.
     Down(cli::down::Down),
@@ -178,7 +185,8 @@ enum Command {
     /// Check and read the WAL archive in the object store, and list its replication slots.
     #[command(subcommand)]
     Archive(cli::archive::Archive),
-    /// Print a script that completes commands and options in a shell, for example: source <(varve completion bash)
+    /// Print a script that completes commands and options in a shell, for example: source <(varve
+    /// completion bash)
     Completion {
         /// The shell.
         shell: clap_complete::Shell,
@@ -195,11 +203,12 @@ enum Command {
 }
 
 /// Earlier versions offered this with the commands about the quorum.
-const SAFEKEEPER_ROLE_HELP: &str =
-    "A safekeeper itself is run with 'varve role safekeeper --config FILE [--cluster DIR --id ID]', or the same without 'role'.";
+const SAFEKEEPER_ROLE_HELP: &str = "A safekeeper itself is run with 'varve role safekeeper \
+                                    --config FILE [--cluster DIR --id ID]', or the same without \
+                                    'role'.";
 
-/// Pages are allocated on some threads and freed on others. With an arena for each thread, which is glibc's default, a pageserver keeps
-/// hundreds of megabytes that nobody uses.
+/// Pages are allocated on some threads and freed on others. With an arena for each thread, which is
+/// glibc's default, a pageserver keeps hundreds of megabytes that nobody uses.
 fn share_arenas() {
     #[cfg(target_env = "gnu")]
     // SAFETY: no other thread runs yet.
@@ -210,7 +219,10 @@ fn share_arenas() {
 
 fn main() -> ExitCode {
     share_arenas();
-    let arguments = cli::spelling::normalize(Arguments::command(), cli::role::with_current_spelling(std::env::args_os()));
+    let arguments = cli::spelling::normalize(
+        Arguments::command(),
+        cli::role::with_current_spelling(std::env::args_os()),
+    );
     let Arguments { options, command } = Arguments::parse_from(arguments);
     let outcome = match command {
         Command::Safekeeper(safekeeper) => safekeeper.run(&options),
@@ -260,12 +272,20 @@ mod tests {
             ("branch rename --branch old new", "branch rename old new"),
             ("token --for replica --branch dev", "token --for replica dev"),
             ("psql dev -c x", "psql dev -- -c x"),
-            ("psql -Atc x -dshop dev --at now --file f --csv --dir d", "psql dev --at now --dir d -- -Atc x -dshop --file f --csv"),
+            (
+                "psql -Atc x -dshop dev --at now --file f --csv --dir d",
+                "psql dev --at now --dir d -- -Atc x -dshop --file f --csv",
+            ),
             ("psql -c --branch --branch dev -- --at", "psql dev -- -c --branch --at"),
             ("psql -- -c x shop", "psql -- -c x shop"),
         ] {
-            let words = |line: &str| format!("varve {line}").split(' ').map(Into::into).collect::<Vec<_>>();
-            assert_eq!(cli::spelling::normalize(Arguments::command(), words(typed)), words(meant), "{typed}");
+            let words =
+                |line: &str| format!("varve {line}").split(' ').map(Into::into).collect::<Vec<_>>();
+            assert_eq!(
+                cli::spelling::normalize(Arguments::command(), words(typed)),
+                words(meant),
+                "{typed}"
+            );
             assert!(Arguments::try_parse_from(words(meant)).is_ok(), "{meant}");
         }
     }
@@ -273,11 +293,19 @@ mod tests {
     /// No command may fall back to `main`, or pick one of two branches.
     #[test]
     fn an_unclear_branch_is_wrong_usage() {
-        for typed in
-            ["endpoint stop --branch", "endpoint stop --branch --json", "endpoint stop a --branch b", "psql a -c x b", "down --branch a"]
-        {
+        for typed in [
+            "endpoint stop --branch",
+            "endpoint stop --branch --json",
+            "endpoint stop a --branch b",
+            "psql a -c x b",
+            "down --branch a",
+        ] {
             let words = format!("varve {typed}").split(' ').map(Into::into).collect();
-            assert!(Arguments::try_parse_from(cli::spelling::normalize(Arguments::command(), words)).is_err(), "{typed}");
+            assert!(
+                Arguments::try_parse_from(cli::spelling::normalize(Arguments::command(), words))
+                    .is_err(),
+                "{typed}"
+            );
         }
     }
 
@@ -286,9 +314,18 @@ mod tests {
     fn every_role_has_a_command() {
         Arguments::command().debug_assert();
         for role in roles::Role::value_variants() {
-            let config: &[&str] = if *role == roles::Role::ControlPlane { &[] } else { &["--config", "x", "--cluster", "y", "--id", "z"] };
-            let arguments = Arguments::try_parse_from([&["varve", "role", role.name()], config].concat());
-            assert!(matches!(arguments, Ok(Arguments { command: Command::Role(_), .. })), "{}", role.name());
+            let config: &[&str] = if *role == roles::Role::ControlPlane {
+                &[]
+            } else {
+                &["--config", "x", "--cluster", "y", "--id", "z"]
+            };
+            let arguments =
+                Arguments::try_parse_from([&["varve", "role", role.name()], config].concat());
+            assert!(
+                matches!(arguments, Ok(Arguments { command: Command::Role(_), .. })),
+                "{}",
+                role.name()
+            );
         }
     }
 }

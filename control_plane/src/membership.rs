@@ -1,11 +1,12 @@
 //! Changes of the WAL quorum's members (`docs/rfcs/0002-membership.md`).
 //!
-//! The catalog decides: first a joint quorum, then, once every branch can do without the old members, the settled one. Dying anywhere is
-//! harmless: the next `varve up` asks all safekeepers again and goes on from the catalog.
+//! The catalog decides: first a joint quorum, then, once every branch can do without the old
+//! members, the settled one. Dying anywhere is harmless: the next `varve up` asks all safekeepers
+//! again and goes on from the catalog.
 //!
-//! A safekeeper that was removed, or not admitted yet, is noted as disposable on this machine, and is deleted. Any other that the catalog
-//! does not know stays, and is a problem: the catalog may be an old one, from a restored object store, and the newest WAL be on that
-//! safekeeper.
+//! A safekeeper that was removed, or not admitted yet, is noted as disposable on this machine, and
+//! is deleted. Any other that the catalog does not know stays, and is a problem: the catalog may be
+//! an old one, from a restored object store, and the newest WAL be on that safekeeper.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,9 +35,11 @@ use crate::storage_roles::{self, StorageRole};
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Between two looks at how far the new members are.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Only a leader can settle where some logs end. If there is none after this time, the branch's compute is started for that.
+/// Only a leader can settle where some logs end. If there is none after this time, the branch's
+/// compute is started for that.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-/// A removed safekeeper holds nothing that is needed: if it does not end by itself in this time, it is killed.
+/// A removed safekeeper holds nothing that is needed: if it does not end by itself in this time, it
+/// is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fewer members do not survive the loss of one.
 pub const MEMBERS_MIN: usize = 3;
@@ -64,7 +67,9 @@ pub async fn list(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
         let incarnation = safekeeper.status().await.ok().map(|status| status.incarnation);
         let standing = match incarnation {
             None => "unreachable",
-            Some(incarnation) if catalog.quorum.contains(Member { node_id, incarnation }) => "member",
+            Some(incarnation) if catalog.quorum.contains(Member { node_id, incarnation }) => {
+                "member"
+            }
             Some(_) => "stranger",
         };
         Safekeeper { node_id, incarnation, state: standing.into() }
@@ -72,14 +77,18 @@ pub async fn list(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
     Ok(join_all(all).await)
 }
 
-/// Admits the disk that a safekeeper has now in place of the one that it lost. Branches can be written all the time.
+/// Admits the disk that a safekeeper has now in place of the one that it lost. Branches can be
+/// written all the time.
 pub async fn replace(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
     let _changing = state.change_lock.lock().await;
     complete_change(state).await?;
     let new = state.storage.safekeeper(node_id)?.member().await?;
     change_members(state, |members| {
         if members.contains(&new) {
-            let message = format!("safekeeper {node_id} still has the disk that the quorum knows: there is nothing to replace");
+            let message = format!(
+                "safekeeper {node_id} still has the disk that the quorum knows: there is nothing \
+                 to replace"
+            );
             return Err(ApiError::conflict("safekeeper_is_member", message));
         }
         members.retain(|member| member.node_id != node_id);
@@ -113,7 +122,8 @@ pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
     .await
 }
 
-/// Goes on without a safekeeper, dead or alive, and deletes what it has. Branches can be written all the time.
+/// Goes on without a safekeeper, dead or alive, and deletes what it has. Branches can be written
+/// all the time.
 pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
     check_one_machine(state)?;
     let _changing = state.change_lock.lock().await;
@@ -121,7 +131,8 @@ pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeep
     state.storage.safekeeper(node_id)?;
     let quorum = state.catalog.get().await?.quorum.clone();
     if !has_node(&quorum, node_id) {
-        // The catalog does not know it: whoever asks for this has decided that nothing there is needed.
+        // The catalog does not know it: whoever asks for this has decided that nothing there is
+        // needed.
         state.processes.set_disposable(&safekeeper_id(node_id), true).map_err(internal)?;
         delete_disposable(state, &quorum).await?;
         return list(state).await;
@@ -130,7 +141,8 @@ pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeep
         members.retain(|member| member.node_id != node_id);
         if members.len() < MEMBERS_MIN {
             let message = format!(
-                "without safekeeper {node_id} the quorum would have {} members and stop with the next that fails: add one first, with 'varve safekeeper add'",
+                "without safekeeper {node_id} the quorum would have {} members and stop with the \
+                 next that fails: add one first, with 'varve safekeeper add'",
                 members.len()
             );
             return Err(ApiError::conflict("too_few_safekeepers", message));
@@ -141,12 +153,22 @@ pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeep
 }
 
 fn check_one_machine(state: &SharedState) -> Result<(), ApiError> {
-    let message = "in this cluster each node has one safekeeper: 'varve node add' and 'varve node remove' change the quorum";
-    if state.node.is_none() { Ok(()) } else { Err(ApiError::conflict("cluster_has_nodes", message)) }
+    let message = "in this cluster each node has one safekeeper: 'varve node add' and 'varve node \
+                   remove' change the quorum";
+    if state.node.is_none() {
+        Ok(())
+    } else {
+        Err(ApiError::conflict("cluster_has_nodes", message))
+    }
 }
 
-/// Changes the quorum to these members, unless it is another one by now than was `seen`. Needs the change lock.
-pub async fn change_to(state: &SharedState, seen: &Configuration, wanted: &[Member]) -> Result<(), ApiError> {
+/// Changes the quorum to these members, unless it is another one by now than was `seen`. Needs the
+/// change lock.
+pub async fn change_to(
+    state: &SharedState,
+    seen: &Configuration,
+    wanted: &[Member],
+) -> Result<(), ApiError> {
     let change = |members: &mut Vec<Member>| {
         if *members != seen.members {
             return Err(changed_elsewhere());
@@ -158,7 +180,10 @@ pub async fn change_to(state: &SharedState, seen: &Configuration, wanted: &[Memb
 }
 
 fn changed_elsewhere() -> ApiError {
-    ApiError::unavailable("safekeepers_changing", "another control plane has changed the quorum or its branches meanwhile: try again")
+    ApiError::unavailable(
+        "safekeepers_changing",
+        "another control plane has changed the quorum or its branches meanwhile: try again",
+    )
 }
 
 /// Whether a safekeeper is a member of the quorum, be it with another disk than it has now.
@@ -166,7 +191,8 @@ fn has_node(quorum: &Configuration, node_id: NodeId) -> bool {
     quorum.members.iter().any(|member| member.node_id == node_id)
 }
 
-/// Decides on a joint quorum, whose successors are what `change` makes of the present members, and brings that change to its end.
+/// Decides on a joint quorum, whose successors are what `change` makes of the present members, and
+/// brings that change to its end.
 async fn change_members(
     state: &SharedState,
     change: impl Fn(&mut Vec<Member>) -> Result<(), ApiError>,
@@ -180,7 +206,8 @@ async fn change_members(
             let mut successors = catalog.quorum.members.clone();
             change(&mut successors)?;
             let joint = catalog.quorum.joint(successors);
-            let joint = joint.map_err(|error| ApiError::conflict("quorum_invalid", error.to_string()))?;
+            let joint =
+                joint.map_err(|error| ApiError::conflict("quorum_invalid", error.to_string()))?;
             catalog.quorum = Configuration { generation: catalog.next_generation(), ..joint };
             Ok(())
         })
@@ -189,7 +216,8 @@ async fn change_members(
     list(state).await
 }
 
-/// Brings a decided change to its end if there is one, and tells members about the quorum that missed it. Needs the change lock.
+/// Brings a decided change to its end if there is one, and tells members about the quorum that
+/// missed it. Needs the change lock.
 pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     if !catalog.quorum.successors.is_empty() {
@@ -200,12 +228,21 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     // Every timeline was made with the first generation.
     if quorum.generation.0 > 1 {
         let safekeepers = state.storage.safekeeper_reports().await;
-        let branches: Vec<&Branch> = catalog.needed_branches().filter(|branch| !is_known(&safekeepers, quorum, branch)).collect();
+        let branches: Vec<&Branch> = catalog
+            .needed_branches()
+            .filter(|branch| !is_known(&safekeepers, quorum, branch))
+            .collect();
         for some in branches.chunks(PARALLEL) {
-            let answers = join_all(some.iter().map(|branch| announce(state, quorum, branch, None))).await;
+            let answers =
+                join_all(some.iter().map(|branch| announce(state, quorum, branch, None))).await;
             for (branch, reports) in some.iter().zip(answers) {
-                if !branch.deleting && !quorum.has_majority(|member| knows_quorum(&reports, member, quorum)) {
-                    let message = format!("too few safekeepers know of the new quorum: {}", state.cluster.deployment().retry_repair());
+                if !branch.deleting
+                    && !quorum.has_majority(|member| knows_quorum(&reports, member, quorum))
+                {
+                    let message = format!(
+                        "too few safekeepers know of the new quorum: {}",
+                        state.cluster.deployment().retry_repair()
+                    );
                     return Err(ApiError::unavailable("no_quorum", message));
                 }
             }
@@ -215,13 +252,20 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     if state.node.is_none() { delete_disposable(state, quorum).await } else { Ok(()) }
 }
 
-/// Whether a majority of the members has a branch's timeline with this quorum, and so have all others that answer.
+/// Whether a majority of the members has a branch's timeline with this quorum, and so have all
+/// others that answer.
 pub fn is_known(safekeepers: &[SafekeeperReport], quorum: &Configuration, branch: &Branch) -> bool {
     let knows = |member: Member| {
         let report = safekeepers.iter().find(|report| report.member() == Some(member))?;
-        Some(report.timelines.get(&branch.timeline_id).is_some_and(|timeline| timeline.generation == quorum.generation))
+        Some(
+            report
+                .timelines
+                .get(&branch.timeline_id)
+                .is_some_and(|timeline| timeline.generation == quorum.generation),
+        )
     };
-    quorum.has_majority(|member| knows(member) == Some(true)) && quorum.members.iter().all(|member| knows(*member) != Some(false))
+    quorum.has_majority(|member| knows(member) == Some(true))
+        && quorum.members.iter().all(|member| knows(*member) != Some(false))
 }
 
 /// Whether a member has reported that it has this quorum on disk.
@@ -229,13 +273,15 @@ pub fn knows_quorum(reports: &[Report], member: Member, quorum: &Configuration) 
     reports.iter().any(|report| report.member == member && report.generation == quorum.generation)
 }
 
-/// Waits until every branch can do without the old members of the joint quorum, and decides that the successors go on alone.
+/// Waits until every branch can do without the old members of the joint quorum, and decides that
+/// the successors go on alone.
 async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
     let joint = &catalog.quorum;
     let branches: Vec<&Branch> = catalog.needed_branches().collect();
     let mut terms = BTreeMap::new();
     for some in branches.chunks(PARALLEL) {
-        let outcomes = join_all(some.iter().map(|branch| await_handover(state, catalog, branch))).await;
+        let outcomes =
+            join_all(some.iter().map(|branch| await_handover(state, catalog, branch))).await;
         for (branch, term) in some.iter().zip(outcomes) {
             terms.insert(branch.timeline_id, term?);
         }
@@ -247,8 +293,11 @@ async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> 
     state
         .catalog
         .update(|catalog| {
-            // What was checked holds for this joint quorum and these branches, and for no others (hazard H-N17).
-            if catalog.quorum != *joint || catalog.needed_branches().any(|branch| !terms.contains_key(&branch.timeline_id)) {
+            // What was checked holds for this joint quorum and these branches, and for no others
+            // (hazard H-N17).
+            if catalog.quorum != *joint
+                || catalog.needed_branches().any(|branch| !terms.contains_key(&branch.timeline_id))
+            {
                 return Err(changed_elsewhere());
             }
             catalog.quorum = catalog.quorum.settled();
@@ -260,8 +309,13 @@ async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> 
         .await
 }
 
-/// Waits until a branch can do without its old members, and returns the term that the settled quorum must come with.
-async fn await_handover(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Result<Term, ApiError> {
+/// Waits until a branch can do without its old members, and returns the term that the settled
+/// quorum must come with.
+async fn await_handover(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+) -> Result<Term, ApiError> {
     let joint = &catalog.quorum;
     let begun = Instant::now();
     let mut has_started_compute = false;
@@ -271,21 +325,32 @@ async fn await_handover(state: &SharedState, catalog: &Catalog, branch: &Branch)
             Ok(term) => break Ok(term),
             Err(missing) => missing,
         };
-        // A deleted parent never has a leader again. Once it is reduced, its children's pages are safe without its WAL.
+        // A deleted parent never has a leader again. Once it is reduced, its children's pages are
+        // safe without its WAL.
         if branch.deleting
-            && (has_wal_for_children(catalog, branch, &reports) || (branch.stage == Stage::Reduced && begun.elapsed() > LEADER_TIMEOUT))
+            && (has_wal_for_children(catalog, branch, &reports)
+                || (branch.stage == Stage::Reduced && begun.elapsed() > LEADER_TIMEOUT))
         {
             break Ok(reports.iter().map(|report| report.term).fold(branch.quorum_term, Term::max));
         }
         if begun.elapsed() > HANDOVER_TIMEOUT {
-            let message =
-                format!("the safekeepers of '{}' cannot change yet: {missing}; {}", branch.name, state.cluster.deployment().retry_repair());
+            let message = format!(
+                "the safekeepers of '{}' cannot change yet: {missing}; {}",
+                branch.name,
+                state.cluster.deployment().retry_repair()
+            );
             break Err(ApiError::unavailable("safekeepers_changing", message));
         }
         let has_leader = endpoints::is_running(state, branch, EndpointKind::Primary);
-        if matches!(missing, NotYet::Successors { .. }) && !has_leader && !branch.deleting && begun.elapsed() > LEADER_TIMEOUT {
-            // Its compute died before a majority had the last WAL. Whether that counts is the next leader's decision.
-            let should_run = endpoints::describe(state, branch, EndpointKind::Primary).await?.should_run;
+        if matches!(missing, NotYet::Successors { .. })
+            && !has_leader
+            && !branch.deleting
+            && begun.elapsed() > LEADER_TIMEOUT
+        {
+            // Its compute died before a majority had the last WAL. Whether that counts is the next
+            // leader's decision.
+            let should_run =
+                endpoints::describe(state, branch, EndpointKind::Primary).await?.should_run;
             endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
             has_started_compute = !should_run;
         }
@@ -297,19 +362,35 @@ async fn await_handover(state: &SharedState, catalog: &Catalog, branch: &Branch)
     outcome
 }
 
-/// Whether a majority of the quorum's successors has a branch's WAL up to where its last child leaves.
+/// Whether a majority of the quorum's successors has a branch's WAL up to where its last child
+/// leaves.
 fn has_wal_for_children(catalog: &Catalog, branch: &Branch, reports: &[Report]) -> bool {
-    let needed = catalog.branches.children(branch.timeline_id).map(|child| child.start_lsn).max().unwrap_or_default();
+    let needed = catalog
+        .branches
+        .children(branch.timeline_id)
+        .map(|child| child.start_lsn)
+        .max()
+        .unwrap_or_default();
     let newest_term = reports.iter().map(|report| report.log_position.0).max().unwrap_or_default();
-    let has_it = |member| reports.iter().any(|report| report.member == member && report.log_position >= (newest_term, needed));
+    let has_it = |member| {
+        reports
+            .iter()
+            .any(|report| report.member == member && report.log_position >= (newest_term, needed))
+    };
     catalog.quorum.settled().has_majority(has_it)
 }
 
-/// Tells everybody in `quorum` about it, for one branch. Who lacks the branch's timeline copies it from the member with the newest commits.
-/// Returns the answers of those who could be reached.
+/// Tells everybody in `quorum` about it, for one branch. Who lacks the branch's timeline copies it
+/// from the member with the newest commits. Returns the answers of those who could be reached.
 ///
-/// `applied` is for the time after the loss of a quorum: then a member whose WAL ends before that copies the timeline, too.
-pub async fn announce(state: &SharedState, quorum: &Configuration, branch: &Branch, applied: Option<Applied>) -> Vec<Report> {
+/// `applied` is for the time after the loss of a quorum: then a member whose WAL ends before that
+/// copies the timeline, too.
+pub async fn announce(
+    state: &SharedState,
+    quorum: &Configuration,
+    branch: &Branch,
+    applied: Option<Applied>,
+) -> Vec<Report> {
     let tell = |members: Vec<Member>, donor: Option<NodeId>| async move {
         let answers = members.into_iter().map(|member| async move {
             let answer = state.storage.set_membership(member.node_id, branch, quorum, donor, applied).await;
@@ -321,24 +402,47 @@ pub async fn announce(state: &SharedState, quorum: &Configuration, branch: &Bran
         join_all(answers).await
     };
     let answers = tell(quorum.voters(), None).await;
-    let donor = answers.iter().filter_map(|(member, answer)| Some((answer.as_ref().ok()?.commit_lsn, member.node_id))).max();
-    let lacks_timeline = |answer: &Result<TimelineState, ApiError>| answer.as_ref().is_err_and(|error| error.status.as_u16() == 404);
-    let lacking: Vec<Member> = answers.iter().filter(|(_, answer)| lacks_timeline(answer)).map(|(member, _)| *member).collect();
+    let donor = answers
+        .iter()
+        .filter_map(|(member, answer)| Some((answer.as_ref().ok()?.commit_lsn, member.node_id)))
+        .max();
+    let lacks_timeline = |answer: &Result<TimelineState, ApiError>| {
+        answer.as_ref().is_err_and(|error| error.status.as_u16() == 404)
+    };
+    let lacking: Vec<Member> = answers
+        .iter()
+        .filter(|(_, answer)| lacks_timeline(answer))
+        .map(|(member, _)| *member)
+        .collect();
     let later_answers = match donor {
         Some((_, donor)) if !lacking.is_empty() => tell(lacking, Some(donor)).await,
         _ => vec![],
     };
-    answers.into_iter().chain(later_answers).filter_map(|(_, answer)| Some(answer.ok()?.report())).collect()
+    answers
+        .into_iter()
+        .chain(later_answers)
+        .filter_map(|(_, answer)| Some(answer.ok()?.report()))
+        .collect()
 }
 
 /// Makes a branch's timeline on members that were down when it was made.
 ///
-/// Members that came to the quorum later copy it instead, even if it seems to be missing on all members but one: an empty log with a vote
-/// would forget commits. So an empty one is made only among the first members, or if a majority answers that it never had the timeline.
-pub async fn create_missing_timelines(state: &SharedState, catalog: &Catalog, branch: &Branch) -> Result<(), ApiError> {
+/// Members that came to the quorum later copy it instead, even if it seems to be missing on all
+/// members but one: an empty log with a vote would forget commits. So an empty one is made only
+/// among the first members, or if a majority answers that it never had the timeline.
+pub async fn create_missing_timelines(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+) -> Result<(), ApiError> {
     let members = &catalog.quorum.members;
     if catalog.quorum.generation.0 > 1 {
-        let answers = join_all(members.iter().map(|member| state.storage.lacks_timeline(member.node_id, branch.timeline_id))).await;
+        let answers = join_all(
+            members
+                .iter()
+                .map(|member| state.storage.lacks_timeline(member.node_id, branch.timeline_id)),
+        )
+        .await;
         let lacking = answers.into_iter().filter(|lacks_it| *lacks_it).count();
         if lacking <= members.len() / 2 {
             return Ok(());
@@ -354,8 +458,15 @@ pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
     let quorum = &catalog.quorum;
     let report = |member| safekeepers.iter().find(|report| report.member() == Some(member));
     let has_gap = |branch: &&Branch| {
-        quorum.members.iter().filter_map(|member| report(*member)).any(|report| report.lacks(branch.timeline_id))
-            && quorum.has_majority(|member| report(member).is_some_and(|report| report.timelines.contains_key(&branch.timeline_id)))
+        quorum
+            .members
+            .iter()
+            .filter_map(|member| report(*member))
+            .any(|report| report.lacks(branch.timeline_id))
+            && quorum.has_majority(|member| {
+                report(member)
+                    .is_some_and(|report| report.timelines.contains_key(&branch.timeline_id))
+            })
     };
     let branches: Vec<&Branch> = catalog.live_branches().filter(has_gap).collect();
     for branch in branches {
@@ -363,7 +474,8 @@ pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
         // Hazard H-N17.
         state.catalog.refresh().await?;
         let now = state.catalog.get().await?;
-        if now.quorum == *quorum && quorum.successors.is_empty() && now.same_branch(branch).is_ok() {
+        if now.quorum == *quorum && quorum.successors.is_empty() && now.same_branch(branch).is_ok()
+        {
             create_missing_timelines(state, &now, branch).await?;
             announce(state, quorum, branch, None).await;
         }
@@ -371,8 +483,8 @@ pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Ends disposable safekeepers that are in no quorum, not even with another disk, and deletes what they have. Others that are in no quorum
-/// are named as problems.
+/// Ends disposable safekeepers that are in no quorum, not even with another disk, and deletes what
+/// they have. Others that are in no quorum are named as problems.
 async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Result<(), ApiError> {
     let mut kept = Vec::new();
     let mut disposable = Vec::new();
@@ -384,8 +496,9 @@ async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Resul
             state.problems.clear("safekeeper-unknown", &id);
         } else {
             let message = format!(
-                "the catalog does not know {id}, which may have the newest WAL: if the object store was restored from a copy, bring the right one \
-                 back. If nothing there is needed, 'varve safekeeper remove {}' deletes it",
+                "the catalog does not know {id}, which may have the newest WAL: if the object \
+                 store was restored from a copy, bring the right one back. If nothing there is \
+                 needed, 'varve safekeeper remove {}' deletes it",
                 node.node_id
             );
             state.problems.set("safekeeper-unknown", &id, message);
@@ -398,9 +511,13 @@ async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Resul
     if disposable.is_empty() { Ok(()) } else { delete_safekeepers(state, disposable, kept).await }
 }
 
-/// Ends the safekeepers `ids` and deletes what they have. Dying in between leaves safekeepers that are found again: they are taken off the
-/// list last, when only `kept` stay there.
-async fn delete_safekeepers(state: &SharedState, ids: Vec<String>, kept: Vec<Node>) -> Result<(), ApiError> {
+/// Ends the safekeepers `ids` and deletes what they have. Dying in between leaves safekeepers that
+/// are found again: they are taken off the list last, when only `kept` stay there.
+async fn delete_safekeepers(
+    state: &SharedState,
+    ids: Vec<String>,
+    kept: Vec<Node>,
+) -> Result<(), ApiError> {
     // A start that has begun ends first: forgotten in the middle of it, the process would live on.
     let mut stopping = Vec::new();
     for id in &ids {
@@ -414,7 +531,9 @@ async fn delete_safekeepers(state: &SharedState, ids: Vec<String>, kept: Vec<Nod
             processes.keep_stopped(id)?;
             processes.stop(id, STOP_TIMEOUT)?;
             match std::fs::remove_dir_all(cluster.process_dir(id)) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(error.into());
+                }
                 _ => tracing::info!("{id} is gone"),
             }
         }

@@ -1,4 +1,5 @@
-//! Finds mistakes in the files that people edit, for `varve status`, `varve doctor` and warnings of other commands.
+//! Finds mistakes in the files that people edit, for `varve status`, `varve doctor` and warnings of
+//! other commands.
 
 use std::path::Path;
 
@@ -17,7 +18,10 @@ pub fn find(cluster: &Cluster) -> Vec<Problem> {
         let Err(mistake) = checked else { return };
         let mut message = format!("{mistake:#}");
         if copy.exists() {
-            message += &format!(". Until it is corrected, Varve uses the last good version: {}", copy.display());
+            message += &format!(
+                ". Until it is corrected, Varve uses the last good version: {}",
+                copy.display()
+            );
         }
         let subject = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
         found.push(Problem { code: "configuration-invalid".into(), subject, message });

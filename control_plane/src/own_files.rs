@@ -1,10 +1,12 @@
-//! A role writes its token and its configuration again if they are deleted while it runs (hazard H-D45).
+//! A role writes its token and its configuration again if they are deleted while it runs (hazard
+//! H-D45).
 //!
-//! The role reads its token for each connection, and the control plane renews only a token that is there. The configuration tells the
-//! control plane with which settings the role runs.
+//! The role reads its token for each connection, and the control plane renews only a token that is
+//! there. The configuration tells the control plane with which settings the role runs.
 //!
-//! A file is put back whole, and only where there is none: what the control plane writes at the same moment wins. A crash in between leaves
-//! a file that ends in `.lost`, which the next attempt replaces.
+//! A file is put back whole, and only where there is none: what the control plane writes at the
+//! same moment wins. A crash in between leaves a file that ends in `.lost`, which the next attempt
+//! replaces.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -30,7 +32,11 @@ struct OwnFile {
 impl OwnFile {
     fn read(path: &Path) -> io::Result<OwnFile> {
         let directory_permissions = fs::metadata(directory_of(path))?.permissions();
-        Ok(OwnFile { path: path.to_owned(), content: fs::read_to_string(path)?, directory_permissions })
+        Ok(OwnFile {
+            path: path.to_owned(),
+            content: fs::read_to_string(path)?,
+            directory_permissions,
+        })
     }
 
     /// Remembers the file's content, or puts it back.
@@ -64,9 +70,12 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Keeps `paths` in existence for as long as this process lives. Fails if one is missing already: the next start writes it.
+/// Keeps `paths` in existence for as long as this process lives. Fails if one is missing already:
+/// the next start writes it.
 pub fn keep(cluster_dir: &Path, paths: &[&Path]) -> anyhow::Result<()> {
-    let read = |path: &&Path| OwnFile::read(path).with_context(|| format!("cannot read {}", path.display()));
+    let read = |path: &&Path| {
+        OwnFile::read(path).with_context(|| format!("cannot read {}", path.display()))
+    };
     let mut files = paths.iter().map(read).collect::<anyhow::Result<Vec<_>>>()?;
     let cluster_dir = cluster_dir.to_owned();
 
@@ -99,7 +108,8 @@ mod tests {
     #[test]
     fn a_deleted_file_comes_back_as_it_was_last() {
         let scratch = tempfile::tempdir().unwrap();
-        let (directory, path) = (scratch.path().join("pageserver"), scratch.path().join("pageserver/token"));
+        let (directory, path) =
+            (scratch.path().join("pageserver"), scratch.path().join("pageserver/token"));
         make_private_dir(&directory, None).unwrap();
         write_private(&path, "first").unwrap();
         let mut file = OwnFile::read(&path).unwrap();
@@ -109,7 +119,11 @@ mod tests {
         fs::remove_dir_all(&directory).unwrap();
         file.check().unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "renewed");
-        assert_eq!([&directory, &path].map(|path| fs::metadata(path).unwrap().permissions().mode() & 0o777), [0o700, 0o600]);
+        assert_eq!(
+            [&directory, &path]
+                .map(|path| fs::metadata(path).unwrap().permissions().mode() & 0o777),
+            [0o700, 0o600]
+        );
 
         write_private(&path, "newer").unwrap();
         file.put_back().unwrap();

@@ -18,10 +18,12 @@ pub struct Installation {
 
 /// The installation in `dir`, if it can be used, and is of the major that is `wanted`.
 pub fn check(dir: &Path, wanted: Option<Major>) -> anyhow::Result<Installation> {
-    let version = check_postgres(dir).with_context(|| format!("the PostgreSQL in {} cannot be used", dir.display()))?;
+    let version = check_postgres(dir)
+        .with_context(|| format!("the PostgreSQL in {} cannot be used", dir.display()))?;
     if let Some(wanted) = wanted.filter(|wanted| *wanted != version.major) {
         bail!(
-            "the PostgreSQL in {} is {}, and the cluster needs {wanted}: no major reads the data of another",
+            "the PostgreSQL in {} is {}, and the cluster needs {wanted}: no major reads the data \
+             of another",
             dir.display(),
             version.major
         );
@@ -29,8 +31,8 @@ pub fn check(dir: &Path, wanted: Option<Major>) -> anyhow::Result<Installation> 
     Ok(Installation { dir: std::path::absolute(dir)?, version })
 }
 
-/// Whether a user may pass through `dir` and all directories above it. `user` is a user's and a group's id; without it, it is whoever runs
-/// Varve.
+/// Whether a user may pass through `dir` and all directories above it. `user` is a user's and a
+/// group's id; without it, it is whoever runs Varve.
 pub fn is_reachable(dir: &Path, user: Option<(u32, u32)>) -> bool {
     let Some((uid, gid)) = user else { return true };
     dir.ancestors().all(|dir| {
@@ -47,34 +49,49 @@ pub fn is_reachable(dir: &Path, user: Option<(u32, u32)>) -> bool {
     })
 }
 
-/// Where a Postgres may be, among equal majors best first: what distributions install, the one on PATH, what `vendor/postgres/build` made.
+/// Where a Postgres may be, among equal majors best first: what distributions install, the one on
+/// PATH, what `vendor/postgres/build` made.
 fn candidates() -> Vec<PathBuf> {
-    let packaged = Major::ALL.into_iter().flat_map(|major| [format!("/usr/lib/postgresql/{major}"), format!("/usr/pgsql-{major}")]);
-    let mut found: Vec<PathBuf> = packaged.chain(["/usr/local/pgsql".into()]).map(PathBuf::from).collect();
+    let packaged = Major::ALL
+        .into_iter()
+        .flat_map(|major| [format!("/usr/lib/postgresql/{major}"), format!("/usr/pgsql-{major}")]);
+    let mut found: Vec<PathBuf> =
+        packaged.chain(["/usr/local/pgsql".into()]).map(PathBuf::from).collect();
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let on_path = std::env::split_paths(&path).filter_map(|dir| dir.join("postgres").canonicalize().ok());
+    let on_path =
+        std::env::split_paths(&path).filter_map(|dir| dir.join("postgres").canonicalize().ok());
     found.extend(on_path.filter_map(|program| Some(program.parent()?.parent()?.to_owned())));
     let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
-    let caches = [Some(PathBuf::from("/var/cache")), std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from), home];
+    let caches = [
+        Some(PathBuf::from("/var/cache")),
+        std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from),
+        home,
+    ];
     for cache in caches.into_iter().flatten() {
         let entries = std::fs::read_dir(cache.join("varve")).into_iter().flatten().flatten();
-        let builds = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("postgres-"));
+        let builds =
+            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("postgres-"));
         let mut builds: Vec<PathBuf> = builds.map(|entry| entry.path()).collect();
         // Newest first.
-        builds.sort_by_key(|dir| std::cmp::Reverse(std::fs::metadata(dir).and_then(|metadata| metadata.modified()).ok()));
+        builds.sort_by_key(|dir| {
+            std::cmp::Reverse(std::fs::metadata(dir).and_then(|metadata| metadata.modified()).ok())
+        });
         found.extend(builds);
     }
     found
 }
 
-/// Every Postgres on this machine, newest major first, and why `user` (see [`is_reachable`]) cannot use the others.
+/// Every Postgres on this machine, newest major first, and why `user` (see [`is_reachable`]) cannot
+/// use the others.
 pub fn installed(user: Option<(u32, u32)>) -> (Vec<Installation>, Vec<String>) {
     let (mut usable, mut unfit): (Vec<Installation>, _) = (Vec::new(), Vec::new());
     for dir in candidates().into_iter().filter(|dir| dir.join("bin/postgres").exists()) {
         match check(&dir, None) {
             Ok(found) if usable.iter().any(|other| other.dir == found.dir) => {}
             Ok(found) if is_reachable(&dir, user) => usable.push(found),
-            Ok(_) => unfit.push(format!("the user that runs Postgres cannot reach {}", dir.display())),
+            Ok(_) => {
+                unfit.push(format!("the user that runs Postgres cannot reach {}", dir.display()))
+            }
             Err(error) => unfit.push(format!("{error:#}")),
         }
     }
@@ -82,26 +99,38 @@ pub fn installed(user: Option<(u32, u32)>) -> (Vec<Installation>, Vec<String>) {
     (usable, unfit)
 }
 
-/// The installation that `VARVE_POSTGRES` names, or else the best one on this machine: of the major that is `wanted`, or the newest.
+/// The installation that `VARVE_POSTGRES` names, or else the best one on this machine: of the major
+/// that is `wanted`, or the newest.
 pub fn find(user: Option<(u32, u32)>, wanted: Option<Major>) -> anyhow::Result<Installation> {
     let fits = |found: &Installation| wanted.is_none_or(|wanted| wanted == found.version.major);
     let named = std::env::var_os("VARVE_POSTGRES").filter(|named| !named.is_empty());
-    let named = named.map(|named| check(Path::new(&named), None).context("VARVE_POSTGRES")).transpose()?;
+    let named =
+        named.map(|named| check(Path::new(&named), None).context("VARVE_POSTGRES")).transpose()?;
     if let Some(named) = named.filter(fits) {
         return Ok(named);
     }
     let (usable, mut others) = installed(user);
-    others.extend(usable.iter().map(|found| format!("{} has {}", found.dir.display(), found.version.major)));
+    others.extend(
+        usable.iter().map(|found| format!("{} has {}", found.dir.display(), found.version.major)),
+    );
     usable.into_iter().find(fits).with_context(|| {
-        let others = if others.is_empty() { String::new() } else { format!(" ({})", others.join("; ")) };
-        let (name, package) = wanted.map_or(("15 to 19".into(), String::new()), |major| (major.to_string(), format!("-{major}")));
+        let others =
+            if others.is_empty() { String::new() } else { format!(" ({})", others.join("; ")) };
+        let (name, package) = wanted.map_or(("15 to 19".into(), String::new()), |major| {
+            (major.to_string(), format!("-{major}"))
+        });
         format!(
-            "no PostgreSQL {name} found{others}: install your distribution's postgresql{package}, or name the directory of one with --postgres-dir or VARVE_POSTGRES"
+            "no PostgreSQL {name} found{others}: install your distribution's postgresql{package}, \
+             or name the directory of one with --postgres-dir or VARVE_POSTGRES"
         )
     })
 }
 
 /// The installation in `given` if there is one, else what [`find`] finds.
-pub fn choose(given: Option<&Path>, user: Option<(u32, u32)>, wanted: Option<Major>) -> anyhow::Result<Installation> {
+pub fn choose(
+    given: Option<&Path>,
+    user: Option<(u32, u32)>,
+    wanted: Option<Major>,
+) -> anyhow::Result<Installation> {
     given.map_or_else(|| find(user, wanted), |dir| check(dir, wanted))
 }

@@ -8,7 +8,8 @@ use wire::durable_file;
 
 /// Writes a file that only its owner can read, whole or not at all.
 pub fn write_private(path: &Path, content: &str) -> anyhow::Result<()> {
-    durable_file::write(path, content.as_bytes()).with_context(|| format!("cannot write {}", path.display()))
+    durable_file::write(path, content.as_bytes())
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Makes the names in a directory outlast a loss of power.
@@ -16,7 +17,8 @@ pub fn sync_dir(dir: &Path) -> anyhow::Result<()> {
     durable_file::sync_dir(dir).with_context(|| format!("cannot sync {}", dir.display()))
 }
 
-/// Makes a directory that nobody but its owner enters. `owner` is a user and a group; without it, it is whoever runs Varve.
+/// Makes a directory that nobody but its owner enters. `owner` is a user and a group; without it,
+/// it is whoever runs Varve.
 pub fn make_private_dir(path: &Path, owner: Option<(u32, u32)>) -> anyhow::Result<()> {
     std::fs::create_dir_all(path).with_context(|| format!("cannot make {}", path.display()))?;
     if let Some((uid, gid)) = owner {

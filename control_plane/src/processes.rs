@@ -1,8 +1,9 @@
 //! The processes of a local cluster, found by locks instead of by memory.
 //!
-//! A role writes `run/ID.json` and holds an exclusive lock on it for as long as it lives. The kernel drops the lock with the process,
-//! however that ends. So any process can find out whether it lives, without being its parent and without trusting an old process id. A
-//! process id is signalled only while its lock is held.
+//! A role writes `run/ID.json` and holds an exclusive lock on it for as long as it lives. The
+//! kernel drops the lock with the process, however that ends. So any process can find out whether
+//! it lives, without being its parent and without trusting an old process id. A process id is
+//! signalled only while its lock is held.
 //!
 //! ```text
 //! run/ID.json       the process, locked by it while it lives
@@ -11,11 +12,13 @@
 //! run/ID.failures   its last ends that nobody had asked for, written by whoever starts it again
 //! ```
 //!
-//! Dying between two steps: a role that has the lock but not written its record looks like one without a record, and is waited for; a
-//! record without a lock is a dead role's, and the next start overwrites it.
+//! Dying between two steps: a role that has the lock but not written its record looks like one
+//! without a record, and is waited for; a record without a lock is a dead role's, and the next
+//! start overwrites it.
 //!
-//! Stopping while somebody starts: whoever stops writes `ID.stopped` first and looks for the process then; a role writes its record first
-//! and looks for `ID.stopped` then. So at least one of them sees the other, and nothing is left running.
+//! Stopping while somebody starts: whoever stops writes `ID.stopped` first and looks for the
+//! process then; a role writes its record first and looks for `ID.stopped` then. So at least one of
+//! them sees the other, and nothing is left running.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -38,7 +41,8 @@ use crate::roles::{CONTROL_PLANE, Role};
 
 /// Stands for all processes when they are stopped on purpose.
 pub const CLUSTER: &str = "cluster";
-/// Longest that a starting process tries to lock its record: other processes lock it for a moment to look whether it is locked.
+/// Longest that a starting process tries to lock its record: other processes lock it for a moment
+/// to look whether it is locked.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A killed process is gone within this time.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +64,8 @@ pub struct ProcessRecord {
     pub listen_pg: String,
     /// The management API, `host:port`.
     pub listen_http: String,
-    /// The folder with a Unix socket for each of its own listeners, named after the address. Earlier versions have none.
+    /// The folder with a Unix socket for each of its own listeners, named after the address.
+    /// Earlier versions have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub socket_dir: Option<PathBuf>,
@@ -78,7 +83,13 @@ pub struct ProcessRecord {
 
 impl ProcessRecord {
     /// This process, which starts now.
-    pub fn own(id: &str, role: Role, listen_pg: &str, listen_http: &str, local_dir: &Path) -> ProcessRecord {
+    pub fn own(
+        id: &str,
+        role: Role,
+        listen_pg: &str,
+        listen_http: &str,
+        local_dir: &Path,
+    ) -> ProcessRecord {
         ProcessRecord {
             id: id.into(),
             role,
@@ -94,7 +105,8 @@ impl ProcessRecord {
 
     /// The socket of a compute's Postgres.
     pub fn socket(&self) -> PathBuf {
-        self.local_dir.join(format!("run/.s.PGSQL.{}", self.listen_pg.rsplit(':').next().unwrap_or_default()))
+        self.local_dir
+            .join(format!("run/.s.PGSQL.{}", self.listen_pg.rsplit(':').next().unwrap_or_default()))
     }
 }
 
@@ -126,7 +138,8 @@ pub struct Processes {
 
 /// Keeps a process's record locked; dropping it says that the process is over.
 pub struct Registration {
-    /// `None` once this is dropped. A thread shares it, and writes the record again if its file is deleted.
+    /// `None` once this is dropped. A thread shares it, and writes the record again if its file is
+    /// deleted.
     file: Arc<Mutex<Option<File>>>,
     record: ProcessRecord,
 }
@@ -136,7 +149,8 @@ impl Registration {
     pub fn end(mut self, exit_code: u8) {
         self.record.exit_code = Some(exit_code);
         let mut file = self.file.lock();
-        if let Some(Err(error)) = file.take().map(|mut file| write_record(&mut file, &self.record)) {
+        if let Some(Err(error)) = file.take().map(|mut file| write_record(&mut file, &self.record))
+        {
             tracing::warn!(%error, "cannot write down how this process ends");
         }
     }
@@ -148,8 +162,8 @@ impl Drop for Registration {
     }
 }
 
-/// Overwrites the record before it with one write, since somebody may be reading. If that was longer, blanks fill the rest: they are good
-/// JSON.
+/// Overwrites the record before it with one write, since somebody may be reading. If that was
+/// longer, blanks fill the rest: they are good JSON.
 fn write_record(file: &mut File, record: &ProcessRecord) -> anyhow::Result<()> {
     let mut text = serde_json::to_vec_pretty(record)?;
     let old_len = usize::try_from(file.metadata()?.len())?;
@@ -164,7 +178,8 @@ fn try_lock(file: &File, kind: i32) -> bool {
 }
 
 fn remove_if_there(file: &Path) -> io::Result<()> {
-    std::fs::remove_file(file).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    std::fs::remove_file(file)
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 impl Processes {
@@ -195,22 +210,30 @@ impl Processes {
         let file = Arc::new(Mutex::new(Some(self.lock_record(&record)?)));
         let registration = Registration { file: file.clone(), record: record.clone() };
         if self.is_stopped(&record.id) {
-            bail!("{} was stopped on purpose, and stays so until the next start of its cluster or node", record.id);
+            bail!(
+                "{} was stopped on purpose, and stays so until the next start of its cluster or \
+                 node",
+                record.id
+            );
         }
 
         let processes = self.clone();
-        std::thread::Builder::new().name("record".into()).spawn(move || processes.keep_record(&record, &file))?;
+        std::thread::Builder::new()
+            .name("record".into())
+            .spawn(move || processes.keep_record(&record, &file))?;
         Ok(registration)
     }
 
-    /// Writes `record` again whenever its file is deleted, until its [`Registration`] is dropped. Without it nothing could stop the process.
+    /// Writes `record` again whenever its file is deleted, until its [`Registration`] is dropped.
+    /// Without it nothing could stop the process.
     fn keep_record(&self, record: &ProcessRecord, file: &Mutex<Option<File>>) {
         loop {
             std::thread::sleep(RECORD_CHECK_INTERVAL);
             let mut file = file.lock();
             let Some(locked) = file.as_mut() else { return };
             if locked.metadata().is_ok_and(|metadata| metadata.nlink() == 0) {
-                // Only `run/`: a cluster's directory that was deleted stays so, and then the record cannot be written either.
+                // Only `run/`: a cluster's directory that was deleted stays so, and then the record
+                // cannot be written either.
                 let _ = std::fs::create_dir(&self.dir);
                 if let Ok(new) = self.lock_record(record) {
                     *locked = new;
@@ -219,9 +242,11 @@ impl Processes {
         }
     }
 
-    /// If the records were deleted under a running cluster, gives its processes the time to write them again.
+    /// If the records were deleted under a running cluster, gives its processes the time to write
+    /// them again.
     pub fn await_deleted_records(&self) {
-        let has_sockets = std::fs::read_dir(self.dir.with_file_name(SOCKETS_DIR)).is_ok_and(|mut entries| entries.next().is_some());
+        let has_sockets = std::fs::read_dir(self.dir.with_file_name(SOCKETS_DIR))
+            .is_ok_and(|mut entries| entries.next().is_some());
         if has_sockets && self.find(CONTROL_PLANE).is_none() {
             std::thread::sleep(4 * RECORD_CHECK_INTERVAL);
         }
@@ -229,7 +254,12 @@ impl Processes {
 
     /// Writes `record`, and returns its locked file.
     fn lock_record(&self, record: &ProcessRecord) -> anyhow::Result<File> {
-        let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(self.record_file(&record.id))?;
+        let mut file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(self.record_file(&record.id))?;
         let deadline = Instant::now() + LOCK_TIMEOUT;
         while !try_lock(&file, libc::LOCK_EX) {
             if Instant::now() > deadline {
@@ -244,7 +274,8 @@ impl Processes {
         Ok(file)
     }
 
-    /// From now on nobody starts `id`, which may be [`CLUSTER`]. Call it before [`Processes::stop`].
+    /// From now on nobody starts `id`, which may be [`CLUSTER`]. Call it before
+    /// [`Processes::stop`].
     pub fn keep_stopped(&self, id: &str) -> anyhow::Result<()> {
         std::fs::create_dir_all(&self.dir)?;
         let file = self.stopped_file(id);
@@ -270,7 +301,8 @@ impl Processes {
     /// Writes down whether `id` may be deleted, with all that it has, once it is in no quorum.
     pub fn set_disposable(&self, id: &str, disposable: bool) -> anyhow::Result<()> {
         let file = self.disposable_file(id);
-        let changed = if disposable { File::create(&file).map(drop) } else { remove_if_there(&file) };
+        let changed =
+            if disposable { File::create(&file).map(drop) } else { remove_if_there(&file) };
         changed.with_context(|| format!("cannot change {}", file.display()))
     }
 
@@ -282,18 +314,29 @@ impl Processes {
     /// The last ends of `id` that nobody had asked for, oldest first.
     pub fn failures(&self, id: &str) -> Vec<Failure> {
         // They only decide how long to wait before a start: damage costs one quick start.
-        std::fs::read(self.failures_file(id)).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+        std::fs::read(self.failures_file(id))
+            .ok()
+            .and_then(|text| serde_json::from_slice(&text).ok())
+            .unwrap_or_default()
     }
 
-    /// Adds the end of a process to its failures, once and unless it had been asked to end, and returns them.
+    /// Adds the end of a process to its failures, once and unless it had been asked to end, and
+    /// returns them.
     pub fn note_failure(&self, record: &ProcessRecord, log: &Path) -> Vec<Failure> {
-        let Some(started_at) = record.started_at.filter(|_| record.exit_code != Some(0)) else { return vec![] };
+        let Some(started_at) = record.started_at.filter(|_| record.exit_code != Some(0)) else {
+            return vec![];
+        };
         let mut failures = self.failures(&record.id);
         if failures.last().is_some_and(|last| last.started_at == started_at) {
             return failures;
         }
         let now = Timestamp::now();
-        failures.push(Failure { started_at, ended_at: now, exit_code: record.exit_code, last_words: log_tail(log) });
+        failures.push(Failure {
+            started_at,
+            ended_at: now,
+            exit_code: record.exit_code,
+            last_words: log_tail(log),
+        });
         forget_old(&mut failures, now);
         let text = serde_json::to_string_pretty(&failures).unwrap_or_default();
         if let Err(error) = write_private(&self.failures_file(&record.id), &text) {
@@ -324,13 +367,16 @@ impl Processes {
     /// All that ever ran and were not forgotten, by role and id.
     pub fn list(&self) -> Vec<Process> {
         let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json").map(str::to_owned));
+        let ids = entries.filter_map(|entry| {
+            entry.file_name().to_str()?.strip_suffix(".json").map(str::to_owned)
+        });
         let mut all: Vec<Process> = ids.filter_map(|id| self.find(&id)).collect();
         all.sort_by(|a, b| (a.record.role, &a.record.id).cmp(&(b.record.role, &b.record.id)));
         all
     }
 
-    /// Lets `to`, with its files in `local_dir`, look like the ended process `from`: it should run if that should.
+    /// Lets `to`, with its files in `local_dir`, look like the ended process `from`: it should run
+    /// if that should.
     pub fn copy_record(&self, from: &str, to: &str, local_dir: &Path) -> anyhow::Result<()> {
         let Some(Process { record, .. }) = self.find(from) else { return Ok(()) };
         if self.stopped_file(from).exists() {
@@ -347,16 +393,24 @@ impl Processes {
     pub fn forget(&self, id: &str) {
         if !self.is_running(id) {
             // A record that stays is only one line too many in a listing.
-            for file in [self.record_file(id), self.stopped_file(id), self.disposable_file(id), self.failures_file(id)] {
+            for file in [
+                self.record_file(id),
+                self.stopped_file(id),
+                self.disposable_file(id),
+                self.failures_file(id),
+            ] {
                 let _ = std::fs::remove_file(file);
             }
         }
     }
 
-    /// Asks a process to end and waits; kills it when `timeout` is over. Nothing happens if it is not running.
+    /// Asks a process to end and waits; kills it when `timeout` is over. Nothing happens if it is
+    /// not running.
     pub fn stop(&self, id: &str, timeout: Duration) -> anyhow::Result<()> {
         for (signal, timeout) in [(libc::SIGTERM, timeout), (libc::SIGKILL, KILL_TIMEOUT)] {
-            let Some(process) = self.find(id).filter(|process| process.running) else { return Ok(()) };
+            let Some(process) = self.find(id).filter(|process| process.running) else {
+                return Ok(());
+            };
             let pid = i32::try_from(process.record.pid).context("a process id that is none")?;
             // SAFETY: plain system call; the pid is the lock holder's.
             unsafe { libc::kill(pid, signal) };
@@ -419,7 +473,11 @@ mod tests {
         let processes = Processes::new(dir.path());
         for stopped in ["safekeeper-1", CLUSTER] {
             processes.keep_stopped(stopped).unwrap();
-            assert!(processes.register(record("safekeeper-1")).is_err_and(|error| error.to_string().contains("stopped on purpose")));
+            assert!(
+                processes
+                    .register(record("safekeeper-1"))
+                    .is_err_and(|error| error.to_string().contains("stopped on purpose"))
+            );
             assert!(!processes.is_running("safekeeper-1"));
             processes.allow_start(stopped).unwrap();
             processes.allow_start(stopped).unwrap();
@@ -439,7 +497,10 @@ mod tests {
         }
         processes.set_disposable("safekeeper-1", true).unwrap();
         processes.forget("safekeeper-1");
-        assert!(!processes.is_disposable("safekeeper-1"), "the next one of that name is another one");
+        assert!(
+            !processes.is_disposable("safekeeper-1"),
+            "the next one of that name is another one"
+        );
     }
 
     #[test]
@@ -455,12 +516,19 @@ mod tests {
         for _ in 0..2 {
             let failures = processes.note_failure(&dead.record, &log);
             assert_eq!(failures.len(), 1);
-            assert_eq!((failures[0].exit_code, failures[0].last_words.as_str()), (Some(1), "one\nlast words"));
+            assert_eq!(
+                (failures[0].exit_code, failures[0].last_words.as_str()),
+                (Some(1), "one\nlast words")
+            );
         }
         drop(processes.register(record("pageserver")).unwrap());
         let again = processes.find("pageserver").unwrap();
         assert_eq!(
-            processes.note_failure(&again.record, &log).iter().map(|failure| failure.exit_code).collect::<Vec<_>>(),
+            processes
+                .note_failure(&again.record, &log)
+                .iter()
+                .map(|failure| failure.exit_code)
+                .collect::<Vec<_>>(),
             [Some(1), None]
         );
     }

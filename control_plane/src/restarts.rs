@@ -1,7 +1,8 @@
 //! Decides when a process that died is started again, and what `varve status` says about it. No IO.
 //!
-//! After its first failure a process is started again at once. One that fails again and again soon after its start waits longer each time,
-//! so that it neither takes all processor time nor fills the disk with logs. After a longer life this begins anew.
+//! After its first failure a process is started again at once. One that fails again and again soon
+//! after its start waits longer each time, so that it neither takes all processor time nor fills
+//! the disk with logs. After a longer life this begins anew.
 
 use std::time::Duration;
 
@@ -44,8 +45,9 @@ pub enum Decision {
     Start,
     /// Start it after this time.
     Wait(Duration),
-    /// Start it only when a user asks for that: it is a compute, and another one has taken over its branch. Started again by themselves,
-    /// the two would depose each other for ever (hazard H-D26).
+    /// Start it only when a user asks for that: it is a compute, and another one has taken over its
+    /// branch. Started again by themselves, the two would depose each other for ever (hazard
+    /// H-D26).
     Leave,
 }
 
@@ -55,7 +57,8 @@ pub fn decide(failures: &[Failure], now: Timestamp) -> Decision {
     if last.exit_code == Some(compute_ctl::EXIT_FENCED) {
         return Decision::Leave;
     }
-    let ended_early = |failure: &&Failure| failure.ended_at.duration_since(failure.started_at) < HEALTHY_UPTIME;
+    let ended_early =
+        |failure: &&Failure| failure.ended_at.duration_since(failure.started_at) < HEALTHY_UPTIME;
     let early_ends = failures.iter().rev().take_while(ended_early).count();
     let pause = match u32::try_from(early_ends).unwrap_or(u32::MAX) {
         0 | 1 => Duration::ZERO,
@@ -77,8 +80,11 @@ pub fn forget_old(failures: &mut Vec<Failure>, now: Timestamp) {
 /// What people should know about a process's failures, if anything.
 pub fn problem(is_running: bool, failures: &[Failure], now: Timestamp) -> Option<String> {
     // Nobody starts a fenced one again, so that it is reported until somebody decides.
-    let awaits_decision = |failure: &Failure| !is_running && failure.exit_code == Some(compute_ctl::EXIT_FENCED);
-    let is_reported = |failure: &&Failure| awaits_decision(failure) || now.duration_since(failure.ended_at) < MEMORY;
+    let awaits_decision =
+        |failure: &Failure| !is_running && failure.exit_code == Some(compute_ctl::EXIT_FENCED);
+    let is_reported = |failure: &&Failure| {
+        awaits_decision(failure) || now.duration_since(failure.ended_at) < MEMORY
+    };
     let recent: Vec<&Failure> = failures.iter().filter(is_reported).collect();
     let (first, last) = (recent.first()?, recent.last()?);
     let reason = match last.exit_code {
@@ -87,20 +93,25 @@ pub fn problem(is_running: bool, failures: &[Failure], now: Timestamp) -> Option
     };
     let times = match recent.len() {
         1 => format!("ended at {:.0}", last.ended_at),
-        count => format!("ended {count} times since {:.0}, last at {:.0}", first.ended_at, last.ended_at),
+        count => {
+            format!("ended {count} times since {:.0}, last at {:.0}", first.ended_at, last.ended_at)
+        }
     };
     let consequence = match decide(failures, now) {
         _ if is_running && recent.len() < FREQUENT => return None,
         _ if is_running => "it runs again now".to_owned(),
         Decision::Start => "it is being started again".to_owned(),
         Decision::Wait(pause) => format!("it is started again in {} s", pause.as_secs() + 1),
-        Decision::Leave => {
-            "another compute has taken over its branch. If nobody else should serve it, start it with 'varve endpoint start'; if that is right, \
-             say 'varve endpoint stop'"
-                .to_owned()
-        }
+        Decision::Leave => "another compute has taken over its branch. If nobody else should \
+                            serve it, start it with 'varve endpoint start'; if that is right, say \
+                            'varve endpoint stop'"
+            .to_owned(),
     };
-    let log = if last.last_words.is_empty() { String::new() } else { format!(". Its log ended with:\n{}", last.last_words) };
+    let log = if last.last_words.is_empty() {
+        String::new()
+    } else {
+        format!(". Its log ended with:\n{}", last.last_words)
+    };
     Some(format!("it {times} ({reason}): {consequence}{log}"))
 }
 
@@ -113,7 +124,12 @@ mod tests {
     }
 
     fn failure(started: i64, ended: i64, exit_code: Option<u8>) -> Failure {
-        Failure { started_at: at(started), ended_at: at(ended), exit_code, last_words: "why".into() }
+        Failure {
+            started_at: at(started),
+            ended_at: at(ended),
+            exit_code,
+            last_words: "why".into(),
+        }
     }
 
     #[test]
@@ -158,9 +174,18 @@ mod tests {
     #[test]
     fn a_problem_says_how_often_since_when_and_why() {
         let mut failures = vec![failure(0, 1, Some(1)), failure(1, 2, None)];
-        assert_eq!(problem(true, &failures, at(3)), None, "it came back, which is what it should do");
+        assert_eq!(
+            problem(true, &failures, at(3)),
+            None,
+            "it came back, which is what it should do"
+        );
         let text = problem(false, &failures, at(2)).unwrap();
-        assert!(text.contains("2 times since 1970-01-12T13:46:41Z") && text.contains("killed") && text.ends_with("why"), "{text}");
+        assert!(
+            text.contains("2 times since 1970-01-12T13:46:41Z")
+                && text.contains("killed")
+                && text.ends_with("why"),
+            "{text}"
+        );
         failures.push(failure(2, 3, Some(1)));
         assert!(problem(true, &failures, at(4)).unwrap().contains("runs again"));
         assert_eq!(problem(true, &failures, at(5000)), None);

@@ -1,15 +1,20 @@
-//! Changes what a branch's name stands for: restores it to a moment, resets it to its parent, or renames it.
+//! Changes what a branch's name stands for: restores it to a moment, resets it to its parent, or
+//! renames it.
 //!
 //! # Crash story
-//! One change of the catalog decides each of them. A restore first makes its new timeline, as a draft that nobody sees; then it stops the
-//! endpoints, deposes whatever other compute there may be, and switches. Dying before the switch leaves the branch as it was and a draft,
-//! which `branch_reconciler` deletes. After it, `branch_reconciler` deletes what nobody needs of the old timeline.
+//! One change of the catalog decides each of them. A restore first makes its new timeline, as a
+//! draft that nobody sees; then it stops the endpoints, deposes whatever other compute there may
+//! be, and switches. Dying before the switch leaves the branch as it was and a draft, which
+//! `branch_reconciler` deletes. After it, `branch_reconciler` deletes what nobody needs of the old
+//! timeline.
 //!
-//! Endpoints are stopped without a note that they shall stay so: after a crash supervision starts them again. Each start is a change of the
-//! catalog, so a switch whose put is still under way either counts before it, or never.
+//! Endpoints are stopped without a note that they shall stay so: after a crash supervision starts
+//! them again. Each start is a change of the catalog, so a switch whose put is still under way
+//! either counts before it, or never.
 //!
-//! Files of endpoints carry their branch's name. They are copied to a new name before the catalog has it, and deleted under the old one
-//! afterwards; what a crash leaves belongs to no branch, and `varve up` deletes it.
+//! Files of endpoints carry their branch's name. They are copied to a new name before the catalog
+//! has it, and deleted under the old one afterwards; what a crash leaves belongs to no branch, and
+//! `varve up` deletes it.
 
 use axum::http::StatusCode;
 use jiff::Timestamp;
@@ -31,7 +36,8 @@ use crate::{branch_reconciler, endpoint_files, fence, history};
 pub struct Restore {
     /// An LSN or an RFC 3339 time of its history.
     pub at: String,
-    /// The name of a new branch that keeps what it has now; without it, all that came after `at` is deleted.
+    /// The name of a new branch that keeps what it has now; without it, all that came after `at` is
+    /// deleted.
     #[serde(default)]
     pub keep_as: Option<String>,
 }
@@ -40,7 +46,8 @@ pub struct Restore {
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Reset {
-    /// The name of a new branch that keeps what it has now; without it, its own changes are deleted.
+    /// The name of a new branch that keeps what it has now; without it, its own changes are
+    /// deleted.
     #[serde(default)]
     pub keep_as: Option<String>,
 }
@@ -59,32 +66,46 @@ pub struct Switched {
     /// The branch as it is now.
     #[serde(flatten)]
     pub branch: Branch,
-    /// Why endpoints that ran before do not run yet; they are tried again. The change counts all the same.
+    /// Why endpoints that ran before do not run yet; they are tried again. The change counts all
+    /// the same.
     pub warnings: Vec<String>,
 }
 
 /// Puts a branch back to a moment of its history.
-pub async fn restore(state: &SharedState, name: &str, restore: &Restore) -> Result<Switched, ApiError> {
+pub async fn restore(
+    state: &SharedState,
+    name: &str,
+    restore: &Restore,
+) -> Result<Switched, ApiError> {
     let branch = find(state, name).await?;
-    replace_timeline(state, &branch, &branch, Some(restore.at.parse()?), restore.keep_as.as_deref()).await
+    replace_timeline(state, &branch, &branch, Some(restore.at.parse()?), restore.keep_as.as_deref())
+        .await
 }
 
 /// Makes a branch what its parent is now.
 pub async fn reset(state: &SharedState, name: &str, reset: &Reset) -> Result<Switched, ApiError> {
     let branch = find(state, name).await?;
     let parent = state.catalog.get().await?.branches.parent(&branch).cloned().ok_or_else(|| {
-        let reason = if branch.parent_id.is_some() { "its parent was deleted" } else { "it has no parent" };
-        let message = format!("'{name}' cannot be reset, since {reason}: 'varve branch restore' puts it back to a moment of its own");
+        let reason =
+            if branch.parent_id.is_some() { "its parent was deleted" } else { "it has no parent" };
+        let message = format!(
+            "'{name}' cannot be reset, since {reason}: 'varve branch restore' puts it back to a \
+             moment of its own"
+        );
         ApiError::conflict("branch_has_no_parent", message)
     })?;
     replace_timeline(state, &branch, &parent, None, reset.keep_as.as_deref()).await
 }
 
-/// The branch as its user sees it now. This comes before any waiting: after somebody else's restore, the same moment means other data.
+/// The branch as its user sees it now. This comes before any waiting: after somebody else's
+/// restore, the same moment means other data.
 async fn find(state: &SharedState, name: &str) -> Result<Branch, ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
     if branch.ephemeral {
-        let message = format!("'{name}' is only a look at the past: 'varve branch create NAME --from {name}' makes a branch that stays");
+        let message = format!(
+            "'{name}' is only a look at the past: 'varve branch create NAME --from {name}' makes \
+             a branch that stays"
+        );
         return Err(ApiError::conflict("branch_is_ephemeral", message));
     }
     Ok(branch)
@@ -121,13 +142,24 @@ async fn replace_timeline(
     Ok(Switched { branch: switched, warnings })
 }
 
-async fn make_draft(state: &SharedState, branch: &Branch, source: &Branch, at: Option<Moment>) -> Result<TimelineId, ApiError> {
+async fn make_draft(
+    state: &SharedState,
+    branch: &Branch,
+    source: &Branch,
+    at: Option<Moment>,
+) -> Result<TimelineId, ApiError> {
     branch_reconciler::complete(state, source.timeline_id).await?;
     let (owner, start) = history::branch_point(state, source, at).await?;
-    let ancestors = state.catalog.get().await?.branches.ancestors_for_switch(branch, Position { timeline_id: owner, lsn: start.lsn });
+    let ancestors = state
+        .catalog
+        .get()
+        .await?
+        .branches
+        .ancestors_for_switch(branch, Position { timeline_id: owner, lsn: start.lsn });
     for ancestor in ancestors.into_iter().filter(|ancestor| *ancestor != owner) {
         match make_draft_on(state, branch, source, ancestor, start).await {
-            // The pageserver has moved this ancestor's pages into the next timeline. The draft that failed is deleted later.
+            // The pageserver has moved this ancestor's pages into the next timeline. The draft that
+            // failed is deleted later.
             Err(error) if matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE) => {}
             outcome => return outcome,
         }
@@ -144,7 +176,13 @@ async fn make_draft_on(
 ) -> Result<TimelineId, ApiError> {
     let add = |catalog: &mut Catalog| {
         catalog.same_branch(source)?;
-        let mut draft = catalog.next_branch(&branch.name, TimelineId(rand::random()), ancestor, start, Timestamp::now());
+        let mut draft = catalog.next_branch(
+            &branch.name,
+            TimelineId(rand::random()),
+            ancestor,
+            start,
+            Timestamp::now(),
+        );
         draft.hide();
         draft.stage = Stage::Draft;
         draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
@@ -156,7 +194,12 @@ async fn make_draft_on(
     Ok(draft.timeline_id)
 }
 
-async fn switch(state: &SharedState, branch: &Branch, draft: TimelineId, keep_as: Option<&str>) -> Result<Branch, ApiError> {
+async fn switch(
+    state: &SharedState,
+    branch: &Branch,
+    draft: TimelineId,
+    keep_as: Option<&str>,
+) -> Result<Branch, ApiError> {
     if let Some(kept) = keep_as {
         endpoint_files::copy_notes(state, &branch.name, kept).await?;
     }
@@ -172,7 +215,9 @@ pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<S
     let branch = find(state, name).await?;
     let _changing = state.change_lock.lock().await;
     state.check_nodes_take(new_name)?;
-    let check = |catalog: &mut Catalog| Ok(catalog.same_branch(&branch).and_then(|_| catalog.check_new_name(new_name))?);
+    let check = |catalog: &mut Catalog| {
+        Ok(catalog.same_branch(&branch).and_then(|_| catalog.check_new_name(new_name))?)
+    };
     // Stored although it changes nothing: without the object store, nothing is stopped.
     state.catalog.update(check).await?;
     let paused = Paused::stop(state, name).await?;

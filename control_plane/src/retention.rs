@@ -1,11 +1,15 @@
-//! How much history each timeline keeps, computed from the branches that read it. No IO: [`reconciler`] makes the pageserver agree.
+//! How much history each timeline keeps, computed from the branches that read it. No IO:
+//! [`reconciler`] makes the pageserver agree.
 //!
-//! A branch's *own past* is its timeline and the timelines that it left by restores. A `--keep-as` branch shares that past. Then:
+//! A branch's *own past* is its timeline and the timelines that it left by restores. A `--keep-as`
+//! branch shares that past. Then:
 //!
 //! - A timeline in the own past of some branches keeps the longest of their windows.
-//! - Any other timeline is what a deleted branch has left. It keeps the longest retention of the timelines that stand on it.
+//! - Any other timeline is what a deleted branch has left. It keeps the longest retention of the
+//!   timelines that stand on it.
 //!
-//! Nothing is passed along when a branch is created, restored or deleted, so the order of those operations cannot matter (hazard H-S55).
+//! Nothing is passed along when a branch is created, restored or deleted, so the order of those
+//! operations cannot matter (hazard H-S55).
 
 pub mod reconciler;
 #[cfg(test)]
@@ -45,16 +49,22 @@ impl Periods {
     }
 
     fn union(self, other: Periods) -> Periods {
-        Periods { has_default: self.has_default || other.has_default, longest: self.longest.max(other.longest) }
+        Periods {
+            has_default: self.has_default || other.has_default,
+            longest: self.longest.max(other.longest),
+        }
     }
 
     /// The retention that covers all of them.
     ///
-    /// It is a number as soon as one branch has set a window, even a short one. The cluster's window can be shortened in `cluster.toml`
-    /// while no control plane runs, and that must take nothing from this branch.
+    /// It is a number as soon as one branch has set a window, even a short one. The cluster's
+    /// window can be shortened in `cluster.toml` while no control plane runs, and that must take
+    /// nothing from this branch.
     fn retention(self, cluster_seconds: u64) -> Retention {
         match self.longest {
-            Some(longest) if self.has_default => Retention { seconds: Some(longest.max(cluster_seconds)) },
+            Some(longest) if self.has_default => {
+                Retention { seconds: Some(longest.max(cluster_seconds)) }
+            }
             seconds => Retention { seconds },
         }
     }
@@ -76,7 +86,8 @@ impl Readers {
     }
 }
 
-/// The readers of all [watched](crate::branch_tree::BranchTree::watched) timelines. Every other timeline is [alone](Readers::alone).
+/// The readers of all [watched](crate::branch_tree::BranchTree::watched) timelines. Every other
+/// timeline is [alone](Readers::alone).
 fn readers(catalog: &Catalog) -> BTreeMap<TimelineId, Readers> {
     // Children come first: a timeline has a higher number than its ancestor.
     let mut timelines: Vec<&Branch> = catalog.branches.watched().collect();
@@ -88,7 +99,8 @@ fn readers(catalog: &Catalog) -> BTreeMap<TimelineId, Readers> {
         let mut descendants = Periods::default();
         if timeline.deleting || !timeline.former_ids.is_empty() {
             for child in catalog.branches.children(timeline.timeline_id) {
-                let of_child = all.get(&child.timeline_id).copied().unwrap_or_else(|| Readers::alone(child));
+                let of_child =
+                    all.get(&child.timeline_id).copied().unwrap_or_else(|| Readers::alone(child));
                 if child.continues(timeline) {
                     owners = owners.union(of_child.owners);
                 }
@@ -107,21 +119,25 @@ fn is_stored(timeline: &Branch) -> bool {
     matches!(timeline.stage, Stage::Complete | Stage::Reduced)
 }
 
-/// The timelines whose retention is not known to be what their readers need, with what it should be.
+/// The timelines whose retention is not known to be what their readers need, with what it should
+/// be.
 pub fn updates(catalog: &Catalog, cluster_seconds: u64) -> Updates {
     let mut updates = Updates::new();
     for (id, readers) in readers(catalog) {
         let Some(timeline) = catalog.branches.get(id) else { continue };
         let wanted = readers.kept_for.retention(cluster_seconds);
-        if is_stored(timeline) && !readers.kept_for.is_empty() && timeline.known_retention() != Some(wanted) {
+        if is_stored(timeline)
+            && !readers.kept_for.is_empty()
+            && timeline.known_retention() != Some(wanted)
+        {
             updates.insert(id, wanted);
         }
     }
     updates
 }
 
-/// The updates that must be done before the catalog `now` may become `next`, and the cluster's window `cluster_seconds`. They leave every
-/// timeline with enough for both catalogs.
+/// The updates that must be done before the catalog `now` may become `next`, and the cluster's
+/// window `cluster_seconds`. They leave every timeline with enough for both catalogs.
 pub fn extensions(now: &Catalog, next: &Catalog, cluster_seconds: u64) -> Updates {
     let readers_now = readers(now);
     let mut extensions = Updates::new();
@@ -130,7 +146,8 @@ pub fn extensions(now: &Catalog, next: &Catalog, cluster_seconds: u64) -> Update
         let wanted = readers.kept_for.retention(cluster_seconds);
         let has_enough = match timeline.known_retention() {
             Some(Retention { seconds: Some(seconds) }) => seconds >= wanted.length(cluster_seconds),
-            // The cluster's window may be long enough today, but it changes without regard to this timeline.
+            // The cluster's window may be long enough today, but it changes without regard to this
+            // timeline.
             known => known == Some(wanted),
         };
         if has_enough || !is_stored(timeline) || readers.kept_for.is_empty() {

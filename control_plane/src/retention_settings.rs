@@ -1,8 +1,10 @@
-//! How far back history reaches: in the whole cluster, and in single branches. `retention` turns that into what each timeline keeps.
+//! How far back history reaches: in the whole cluster, and in single branches. `retention` turns
+//! that into what each timeline keeps.
 //!
-//! The cluster's window is part of the pageserver's configuration in `cluster.toml`, so that it counts from that one's first moment. Dying
-//! between changing the file and restarting the pageserver leaves the old window until the next `varve up`. A branch's window is in the
-//! catalog. Either way, the caller gets the answer only once the new window counts.
+//! The cluster's window is part of the pageserver's configuration in `cluster.toml`, so that it
+//! counts from that one's first moment. Dying between changing the file and restarting the
+//! pageserver leaves the old window until the next `varve up`. A branch's window is in the catalog.
+//! Either way, the caller gets the answer only once the new window counts.
 
 use std::time::Duration;
 
@@ -34,8 +36,13 @@ pub struct Period {
 
 /// Refuses a length of time that must be a mistake.
 pub fn check_seconds(seconds: Option<u64>) -> Result<(), ApiError> {
-    let Some(seconds) = seconds.filter(|seconds| !(1..=SECONDS_MAX).contains(seconds)) else { return Ok(()) };
-    Err(ApiError::bad_request("duration_invalid", format!("{seconds} seconds cannot be used: give between one second and a hundred years")))
+    let Some(seconds) = seconds.filter(|seconds| !(1..=SECONDS_MAX).contains(seconds)) else {
+        return Ok(());
+    };
+    Err(ApiError::bad_request(
+        "duration_invalid",
+        format!("{seconds} seconds cannot be used: give between one second and a hundred years"),
+    ))
 }
 
 /// The window with which the pageserver was started last.
@@ -43,7 +50,8 @@ pub fn of_cluster(state: &SharedState) -> Result<Period, ApiError> {
     if state.node.is_some() {
         return Ok(Period { seconds: state.history_seconds().map_err(internal)? });
     }
-    let configuration = process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
+    let configuration =
+        process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
     Ok(Period { seconds: history_in(&configuration.unwrap_or_default()) })
 }
 
@@ -54,7 +62,8 @@ pub async fn set_for_cluster(state: &SharedState, period: Period) -> Result<Peri
     let has_data = state.catalog.exists().await;
     if has_data {
         state.catalog.refresh().await?;
-        reconciler::extend_for_cluster(state, reconciler::cluster_seconds(state)?, period.seconds).await?;
+        reconciler::extend_for_cluster(state, reconciler::cluster_seconds(state)?, period.seconds)
+            .await?;
     }
 
     if let Some(node) = &state.node {
@@ -77,8 +86,15 @@ async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
         Ok(())
     });
     set.await.map_err(internal)?;
-    let counts = node.until(|view| (view.reports.get(&view.roster.pageserver?)?.history_seconds == Some(seconds)).then_some(()));
-    let late = |_| ApiError::unavailable("storage_unreachable", "the new window is noted, and counts once a pageserver runs");
+    let counts = node.until(|view| {
+        (view.reports.get(&view.roster.pageserver?)?.history_seconds == Some(seconds)).then_some(())
+    });
+    let late = |_| {
+        ApiError::unavailable(
+            "storage_unreachable",
+            "the new window is noted, and counts once a pageserver runs",
+        )
+    };
     tokio::time::timeout(STOP_TIMEOUT, counts).await.map_err(late)
 }
 
@@ -90,12 +106,21 @@ pub async fn apply_to_pageserver(state: &SharedState) -> Result<(), ApiError> {
         return Ok(());
     }
     // It is not stopped if it could not start again.
-    process_start::check_configuration::<pageserver::Config>(&state.cluster, Role::Pageserver, PAGESERVER).map_err(internal)?;
+    process_start::check_configuration::<pageserver::Config>(
+        &state.cluster,
+        Role::Pageserver,
+        PAGESERVER,
+    )
+    .map_err(internal)?;
     state.catalog.refresh().await?;
     let processes = state.processes.clone();
     blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
     drop(stopping);
-    storage_roles::start_all(state, &[StorageRole::Pageserver(state.cluster.settings.pageserver.clone())]).await
+    storage_roles::start_all(
+        state,
+        &[StorageRole::Pageserver(state.cluster.settings.pageserver.clone())],
+    )
+    .await
 }
 
 /// A branch's window, and the oldest moment that can be read.
@@ -104,12 +129,19 @@ pub async fn of_branch(state: &SharedState, name: &str) -> Result<History, ApiEr
     state.storage.history(id).await
 }
 
-/// Sets a branch's window, or lets it have the cluster's. That goes for the timelines too that it had before it was restored.
-pub async fn set_for_branch(state: &SharedState, name: &str, seconds: Option<u64>) -> Result<History, ApiError> {
+/// Sets a branch's window, or lets it have the cluster's. That goes for the timelines too that it
+/// had before it was restored.
+pub async fn set_for_branch(
+    state: &SharedState,
+    name: &str,
+    seconds: Option<u64>,
+) -> Result<History, ApiError> {
     check_seconds(seconds)?;
     let _changing = state.change_lock.lock().await;
-    branch_reconciler::complete(state, state.catalog.get().await?.live_branch(name)?.timeline_id).await?;
-    let outcome = reconciler::set_period(state, name, seconds, reconciler::cluster_seconds(state)?).await;
+    branch_reconciler::complete(state, state.catalog.get().await?.live_branch(name)?.timeline_id)
+        .await?;
+    let outcome =
+        reconciler::set_period(state, name, seconds, reconciler::cluster_seconds(state)?).await;
     // What a failure has left is finished or undone in the background.
     state.reconciler_wakeup.notify_one();
     outcome?;

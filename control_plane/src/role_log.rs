@@ -1,7 +1,8 @@
 //! Keeps the log of a role within bounds while the role runs.
 //!
-//! The role and its Postgres write through descriptors that they have inherited, so the file cannot be renamed. Its beginning is copied to
-//! `log.old` and then cut off in place. A crash in between leaves those lines in both files.
+//! The role and its Postgres write through descriptors that they have inherited, so the file cannot
+//! be renamed. Its beginning is copied to `log.old` and then cut off in place. A crash in between
+//! leaves those lines in both files.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -34,11 +35,20 @@ pub fn keep_rotating(log: PathBuf) -> io::Result<()> {
 
 fn rotate(log: &Path, bytes_max: u64) -> io::Result<()> {
     // A link leads to a file that somebody else looks after.
-    let Some(metadata) = log.symlink_metadata().ok().filter(|metadata| metadata.is_file() && metadata.len() > bytes_max) else {
+    let Some(metadata) = log
+        .symlink_metadata()
+        .ok()
+        .filter(|metadata| metadata.is_file() && metadata.len() > bytes_max)
+    else {
         return Ok(());
     };
     let mut file = File::options().read(true).write(true).open(log)?;
-    let mut old = File::options().write(true).create(true).truncate(true).mode(0o600).open(log.with_extension("old"))?;
+    let mut old = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(log.with_extension("old"))?;
 
     // The kernel cuts off whole blocks only, and never the last one.
     let head = (metadata.len() - 1) / metadata.blksize() * metadata.blksize();
@@ -47,7 +57,8 @@ fn rotate(log: &Path, bytes_max: u64) -> io::Result<()> {
         return Ok(());
     }
 
-    // Only ext4 and XFS can do that. Elsewhere a line that is written between these two calls is lost.
+    // Only ext4 and XFS can do that. Elsewhere a line that is written between these two calls is
+    // lost.
     io::copy(&mut file, &mut old)?;
     file.set_len(0)
 }
@@ -71,7 +82,8 @@ mod tests {
 
         rotate(&log, 1000).unwrap();
         writer.write_all(b"last\n").unwrap();
-        let [old, new] = [log.with_extension("old"), log].map(|file| std::fs::read_to_string(file).unwrap());
+        let [old, new] =
+            [log.with_extension("old"), log].map(|file| std::fs::read_to_string(file).unwrap());
         assert!(new.len() < lines.len() / 4);
         assert_eq!(old + &new, lines + "last\n");
     }

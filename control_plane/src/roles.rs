@@ -1,7 +1,8 @@
 //! The roles that the processes of a cluster have, and what each process is called.
 //!
-//! The id of a process is unique in its cluster: `control-plane`, `pageserver`, `safekeeper-1`, `endpoint-main`, `replica-main`. `varve
-//! status` shows it, and it names the process's directory and its files in `run/` (see `processes`).
+//! The id of a process is unique in its cluster: `control-plane`, `pageserver`, `safekeeper-1`,
+//! `endpoint-main`, `replica-main`. `varve status` shows it, and it names the process's directory
+//! and its files in `run/` (see `processes`).
 
 use serde::{Deserialize, Serialize};
 use types::NodeId;
@@ -15,7 +16,19 @@ pub const PAGESERVER: &str = "pageserver";
 const SAFEKEEPER_PREFIX: &str = "safekeeper-";
 
 /// What a process is there for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum, utoipa::ToSchema)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    clap::ValueEnum,
+    utoipa::ToSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// Management API and catalog.
@@ -45,7 +58,8 @@ pub fn safekeeper_id(node_id: NodeId) -> String {
     format!("{SAFEKEEPER_PREFIX}{node_id}")
 }
 
-/// Whether `id` may be a pageserver's, a safekeeper's or an endpoint's: those have a directory each.
+/// Whether `id` may be a pageserver's, a safekeeper's or an endpoint's: those have a directory
+/// each.
 pub fn has_directory(id: &str) -> bool {
     id == PAGESERVER || id.starts_with(SAFEKEEPER_PREFIX) || EndpointKind::of_process(id).is_some()
 }
@@ -77,7 +91,9 @@ impl EndpointKind {
 
     /// The other way round: which endpoint of which branch the process `id` is, if it is one.
     pub fn of_process(id: &str) -> Option<(EndpointKind, String)> {
-        EndpointKind::ALL.into_iter().find_map(|kind| Some((kind, branch_name::decode(id.strip_prefix(kind.prefix())?)?)))
+        EndpointKind::ALL
+            .into_iter()
+            .find_map(|kind| Some((kind, branch_name::decode(id.strip_prefix(kind.prefix())?)?)))
     }
 }
 
@@ -89,12 +105,24 @@ mod tests {
 
     #[test]
     fn a_process_id_names_its_branch() {
-        assert_eq!(EndpointKind::of_process("endpoint-replica-x"), Some((EndpointKind::Primary, "replica-x".into())));
-        assert_eq!(EndpointKind::of_process("replica-main"), Some((EndpointKind::Replica, "main".into())));
+        assert_eq!(
+            EndpointKind::of_process("endpoint-replica-x"),
+            Some((EndpointKind::Primary, "replica-x".into()))
+        );
+        assert_eq!(
+            EndpointKind::of_process("replica-main"),
+            Some((EndpointKind::Replica, "main".into()))
+        );
         assert_eq!(EndpointKind::Primary.process_id("feature/x"), "endpoint-feature%2Fx");
-        assert_eq!(EndpointKind::of_process("endpoint-feature%2Fx"), Some((EndpointKind::Primary, "feature/x".into())));
+        assert_eq!(
+            EndpointKind::of_process("endpoint-feature%2Fx"),
+            Some((EndpointKind::Primary, "feature/x".into()))
+        );
         assert_eq!(EndpointKind::of_process("safekeeper-1"), None);
-        assert!(["pageserver", "safekeeper-1", "replica-main"].into_iter().all(has_directory) && !has_directory(CONTROL_PLANE));
+        assert!(
+            ["pageserver", "safekeeper-1", "replica-main"].into_iter().all(has_directory)
+                && !has_directory(CONTROL_PLANE)
+        );
     }
 
     #[test]

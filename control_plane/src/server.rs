@@ -13,7 +13,8 @@ use crate::cluster::Cluster;
 use crate::state::SharedState;
 use crate::{api, branch_reconciler, expiry, garbage, status, supervision, tokens, up};
 
-/// Between two searches for sockets that killed computes have left. Each start of a compute takes a new one.
+/// Between two searches for sockets that killed computes have left. Each start of a compute takes a
+/// new one.
 const STALE_SOCKETS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Runs the control plane of a cluster on one machine until `shutdown`.
@@ -26,7 +27,8 @@ pub async fn run(cluster: Cluster, shutdown: CancellationToken) -> anyhow::Resul
         tracing::error!("{error}");
     }
     let mut background = start_cluster_work(&state);
-    // Background work that fails must not fail in silence: this process ends, and whoever watches it starts another.
+    // Background work that fails must not fail in silence: this process ends, and whoever watches
+    // it starts another.
     tokio::select! {
         served = serve(state, address, shutdown) => served,
         ended = background.join_next() => Err(anyhow!("background work failed: {ended:?}")),
@@ -44,8 +46,13 @@ pub fn start_cluster_work(state: &Arc<SharedState>) -> JoinSet<()> {
     tasks
 }
 
-/// Looks after this machine's processes, and serves the management API at `address`, until `shutdown`.
-pub async fn serve(state: Arc<SharedState>, address: String, shutdown: CancellationToken) -> anyhow::Result<()> {
+/// Looks after this machine's processes, and serves the management API at `address`, until
+/// `shutdown`.
+pub async fn serve(
+    state: Arc<SharedState>,
+    address: String,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
     let supervising = tokio::spawn(supervision::supervise(state.clone(), shutdown.clone()));
     let renewing = tokens::keep_renewing(state.clone());
     let sockets = state.cluster.sockets();

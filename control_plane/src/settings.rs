@@ -1,7 +1,8 @@
 //! `cluster.toml`: what it holds, and which version of it counts.
 //!
-//! People edit it while the cluster runs. As long as it has a mistake, commands and restarts use its last good copy (hazard H-N66). Only
-//! what is meant to apply an edit refuses: `varve up`, `varve endpoint restart` and `varve history`.
+//! People edit it while the cluster runs. As long as it has a mistake, commands and restarts use
+//! its last good copy (hazard H-N66). Only what is meant to apply an edit refuses: `varve up`,
+//! `varve endpoint restart` and `varve history`.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -21,7 +22,8 @@ pub const SETTINGS_FILE: &str = "cluster.toml";
 /// The file with the [`StoreLocation`], below the cluster's directory.
 pub const STORE_FILE: &str = "store.toml";
 
-/// Further keys for the roles' configuration files, for example `[configuration.compute.settings]` with `shared_buffers = "1GB"`.
+/// Further keys for the roles' configuration files, for example `[configuration.compute.settings]`
+/// with `shared_buffers = "1GB"`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Configuration {
@@ -59,7 +61,8 @@ pub struct Settings {
     /// The major that is installed there. A cluster keeps the one that it was made with.
     #[serde(default, skip_serializing_if = "Major::is_implied")]
     pub postgres_version: Major,
-    /// Whether the first data is to be made with checksums in its pages. Later the data itself says so.
+    /// Whether the first data is to be made with checksums in its pages. Later the data itself says
+    /// so.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub data_checksums: bool,
     /// The user that runs Postgres when Varve runs as root.
@@ -68,7 +71,8 @@ pub struct Settings {
     pub hydrate: String,
     /// Where the control plane's management API listens, `host:port`.
     pub api: String,
-    /// The name of the node whose directory this is; absent if `varve up` runs the whole cluster here.
+    /// The name of the node whose directory this is; absent if `varve up` runs the whole cluster
+    /// here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// Where the pageserver listens.
@@ -85,7 +89,8 @@ impl Settings {
     }
 }
 
-/// Where a cluster's objects are. It is no secret, and all that `varve archive` needs: so other users may read it.
+/// Where a cluster's objects are. It is no secret, and all that `varve archive` needs: so other
+/// users may read it.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub struct StoreLocation {
     /// See [`Settings::tenant_id`].
@@ -98,7 +103,9 @@ impl StoreLocation {
     /// From `cluster.toml` in `dir`, or else from `store.toml` there.
     pub fn read(dir: &Path) -> anyhow::Result<StoreLocation> {
         match read_text(dir).and_then(|toml| Ok(toml.parse()?)) {
-            Err(_) if dir.join(STORE_FILE).exists() => Ok(Toml::read(&dir.join(STORE_FILE))?.parse()?),
+            Err(_) if dir.join(STORE_FILE).exists() => {
+                Ok(Toml::read(&dir.join(STORE_FILE))?.parse()?)
+            }
             outcome => outcome,
         }
     }
@@ -107,13 +114,17 @@ impl StoreLocation {
         let file = dir.join(STORE_FILE);
         config_file::update(
             &file,
-            &format!("# For 'varve archive'. Varve writes this file anew at each start.\n{}", toml::to_string(self)?),
+            &format!(
+                "# For 'varve archive'. Varve writes this file anew at each start.\n{}",
+                toml::to_string(self)?
+            ),
         )?;
         Ok(std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o644))?)
     }
 }
 
-/// Whether `dir` holds a cluster. One whose `cluster.toml` was moved away is still there: a new one would overwrite its key.
+/// Whether `dir` holds a cluster. One whose `cluster.toml` was moved away is still there: a new one
+/// would overwrite its key.
 pub fn exist(dir: &Path) -> bool {
     dir.join(SETTINGS_FILE).exists() || copy_in(dir).exists()
 }
@@ -122,12 +133,14 @@ pub fn exist(dir: &Path) -> bool {
 pub fn read(dir: &Path) -> anyhow::Result<Settings> {
     match read_for_running_cluster(dir) {
         Ok((settings, _)) => Ok(settings),
-        // Earlier versions kept no copy. Then the file has to do, if it is only a role that would refuse it.
+        // Earlier versions kept no copy. Then the file has to do, if it is only a role that would
+        // refuse it.
         Err(mistake) => read_copy(dir).or_else(|| read_text(dir).ok()?.parse().ok()).ok_or(mistake),
     }
 }
 
-/// As [`read`], for a process that is about to start: an edit without a mistake becomes the good copy.
+/// As [`read`], for a process that is about to start: an edit without a mistake becomes the good
+/// copy.
 pub fn read_and_keep(dir: &Path) -> anyhow::Result<Settings> {
     let Ok((settings, toml)) = read_for_running_cluster(dir) else { return read(dir) };
 
@@ -148,7 +161,8 @@ pub fn read_as_edited(dir: &Path) -> anyhow::Result<Settings> {
     config_file::parse(&read_text(dir)?)
 }
 
-/// Makes the file count as it is, also in what cannot change while the cluster runs. Safe to repeat after a crash.
+/// Makes the file count as it is, also in what cannot change while the cluster runs. Safe to repeat
+/// after a crash.
 pub fn adopt(dir: &Path) -> anyhow::Result<()> {
     let toml = read_text(dir)?;
     let Settings { tenant_id, object_store, .. } = config_file::parse(&toml)?;
@@ -168,24 +182,36 @@ fn read_text(dir: &Path) -> anyhow::Result<Toml> {
     let file = dir.join(SETTINGS_FILE);
     match Toml::read(&file) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
-        Err(_) if copy_in(dir).exists() => bail!("{} is missing: copy {} there", file.display(), copy_in(dir).display()),
+        Err(_) if copy_in(dir).exists() => {
+            bail!("{} is missing: copy {} there", file.display(), copy_in(dir).display())
+        }
         Err(_) => bail!(
-            "there is no cluster in {}: name the directory of a cluster or a node with --dir, or make a new cluster with 'varve up'",
+            "there is no cluster in {}: name the directory of a cluster or a node with --dir, or \
+             make a new cluster with 'varve up'",
             dir.display()
         ),
         Ok(toml) => Ok(toml),
     }
 }
 
-/// The file, if it has no mistake, and differs from its good copy only in what the next start of a single process can use.
+/// The file, if it has no mistake, and differs from its good copy only in what the next start of a
+/// single process can use.
 fn read_for_running_cluster(dir: &Path) -> anyhow::Result<(Settings, Toml)> {
     let toml = read_text(dir)?;
     let new: Settings = config_file::parse(&toml)?;
     let Some(old) = read_copy(dir) else { return Ok((new, toml)) };
 
     if let Some(key) = changed_fixed_key(&old, &new) {
-        let start = if old.node.is_some() { "change node.toml instead" } else { "it counts after 'varve down' and 'varve up'" };
-        return Err(config_file::mistake_at(&toml, key, &format!("{key} has changed since the cluster started: undo that, or {start}")));
+        let start = if old.node.is_some() {
+            "change node.toml instead"
+        } else {
+            "it counts after 'varve down' and 'varve up'"
+        };
+        return Err(config_file::mistake_at(
+            &toml,
+            key,
+            &format!("{key} has changed since the cluster started: undo that, or {start}"),
+        ));
     }
     if new.postgres_dir != old.postgres_dir
         && let Err(error) = postgres::check(&new.postgres_dir, Some(new.postgres_version))
@@ -218,10 +244,14 @@ pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
     if std::fs::metadata("/proc/self")?.uid() != 0 {
         return Ok(None);
     }
-    let found = nix::unistd::User::from_name(user).with_context(|| format!("cannot look up the user '{user}'"))?;
+    let found = nix::unistd::User::from_name(user)
+        .with_context(|| format!("cannot look up the user '{user}'"))?;
     let ids = found.map(|found| (found.uid.as_raw(), found.gid.as_raw()));
     ids.map(Some).with_context(|| {
-        format!("Postgres does not run as root and there is no user '{user}': make one with 'useradd --system {user}', or run varve as another user")
+        format!(
+            "Postgres does not run as root and there is no user '{user}': make one with 'useradd \
+             --system {user}', or run varve as another user"
+        )
     })
 }
 
@@ -229,10 +259,9 @@ pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "tenant_id = '01010101010101010101010101010101'\nobject_store = 'file:///o'\npostgres_dir = '/p'\n\
-                        postgres_user = 'postgres'\nhydrate = 'auto'\napi = 'c'\n\
-                        [pageserver]\nnode_id = 1\nlisten_pg = 'a'\nlisten_http = 'b'\n\
-                        [configuration.pageserver]\nhistory_seconds = 99\n";
+    const GOOD: &str = "tenant_id = '01010101010101010101010101010101'\nobject_store = 'file:///o'\npostgres_dir \
+         = '/p'\npostgres_user = 'postgres'\nhydrate = 'auto'\napi = 'c'\n[pageserver]\nnode_id = \
+         1\nlisten_pg = 'a'\nlisten_http = 'b'\n[configuration.pageserver]\nhistory_seconds = 99\n";
 
     fn started_cluster() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
@@ -273,7 +302,8 @@ mod tests {
     #[test]
     fn the_good_copy_follows_edits_that_were_used() {
         let (dir, file) = started_cluster();
-        let edited = format!("\u{feff}{GOOD}[configuration.compute.settings]\nwork_mem = '7MB'\n").replace('\n', "\r\n");
+        let edited = format!("\u{feff}{GOOD}[configuration.compute.settings]\nwork_mem = '7MB'\n")
+            .replace('\n', "\r\n");
         std::fs::write(&file, edited).unwrap();
         let used = read_and_keep(dir.path()).unwrap();
         assert!(used.configuration.compute.contains_key("settings"));
@@ -293,7 +323,8 @@ mod tests {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o644);
 
         std::fs::copy(file, elsewhere.path().join(STORE_FILE)).unwrap();
-        let location = StoreLocation { tenant_id: TenantId([1; 16]), object_store: "file:///o".into() };
+        let location =
+            StoreLocation { tenant_id: TenantId([1; 16]), object_store: "file:///o".into() };
         assert_eq!(StoreLocation::read(elsewhere.path()).unwrap(), location);
     }
 }

@@ -1,6 +1,7 @@
 //! What holds how much in the object store, and why. Asking wakes the timelines that are asked for.
 //!
-//! The exact bytes come from a listing of the store. The pageserver says what its layers are kept for.
+//! The exact bytes come from a listing of the store. The pageserver says what its layers are kept
+//! for.
 
 pub mod usage;
 
@@ -44,13 +45,18 @@ pub struct BranchSpace {
     /// Its objects in the store, to the byte. Also there if it has `trouble`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<StoredBytes>,
-    /// The whole cluster's objects. Only the entry of `main` has this, and only if all branches were asked for.
+    /// The whole cluster's objects. Only the entry of `main` has this, and only if all branches
+    /// were asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterBytes>,
 }
 
-/// The space of all branches, deleted parents included, or that of one branch followed by its deleted ancestors.
-pub async fn collect(state: &SharedState, name: Option<&str>) -> Result<Vec<BranchSpace>, ApiError> {
+/// The space of all branches, deleted parents included, or that of one branch followed by its
+/// deleted ancestors.
+pub async fn collect(
+    state: &SharedState,
+    name: Option<&str>,
+) -> Result<Vec<BranchSpace>, ApiError> {
     state.check_store().await.map_err(unknown)?;
     match name {
         None => of_cluster(state).await,
@@ -62,11 +68,15 @@ async fn of_cluster(state: &SharedState) -> Result<Vec<BranchSpace>, ApiError> {
     // The listing comes first: a branch is in the catalog before it has objects.
     let usage = list(state, &[String::new()]).await?;
     let catalog = state.catalog.get().await?;
-    let mut all = describe_all(state, &catalog, &usage, &catalog.needed_branches().collect::<Vec<_>>()).await?;
+    let mut all =
+        describe_all(state, &catalog, &usage, &catalog.needed_branches().collect::<Vec<_>>())
+            .await?;
 
     let shown: BTreeSet<TimelineId> = all.iter().map(|branch| branch.timeline_id).collect();
-    // Only tombstones are left of a timeline that is gone, and they stay for as long as its entry does.
-    let has_data = |id| catalog.branches.get(id).is_some_and(|timeline| timeline.stage != Stage::Gone);
+    // Only tombstones are left of a timeline that is gone, and they stay for as long as its entry
+    // does.
+    let has_data =
+        |id| catalog.branches.get(id).is_some_and(|timeline| timeline.stage != Stage::Gone);
     if let Some(main) = all.iter_mut().find(|branch| branch.name == MAIN) {
         main.cluster = Some(usage.of_cluster(|id| shown.contains(&id), has_data));
     }
@@ -76,9 +86,13 @@ async fn of_cluster(state: &SharedState) -> Result<Vec<BranchSpace>, ApiError> {
 async fn of_branch(state: &SharedState, name: &str) -> Result<Vec<BranchSpace>, ApiError> {
     let catalog = state.catalog.get().await?;
     let lineage = catalog.branches.lineage(catalog.live_branch(name)?);
-    let branches: Vec<&Branch> = lineage.filter(|branch| branch.name == name || (branch.deleting && branch.stage != Stage::Gone)).collect();
+    let branches: Vec<&Branch> = lineage
+        .filter(|branch| branch.name == name || (branch.deleting && branch.stage != Stage::Gone))
+        .collect();
 
-    let folders_of = |branch: &&Branch| ["timelines", "wal", "slots"].map(|kind| format!("{kind}/{}/", branch.timeline_id));
+    let folders_of = |branch: &&Branch| {
+        ["timelines", "wal", "slots"].map(|kind| format!("{kind}/{}/", branch.timeline_id))
+    };
     let usage = list(state, &branches.iter().flat_map(folders_of).collect::<Vec<_>>()).await?;
     describe_all(state, &catalog, &usage, &branches).await
 }
@@ -92,7 +106,8 @@ async fn list(state: &SharedState, folders: &[String]) -> Result<Usage, ApiError
     let root = format!("{}/", state.cluster.settings.tenant_id);
     let mut usage = Usage::default();
     for some in folders.chunks(PARALLEL) {
-        let listings = some.iter().map(async |folder| state.bucket.sizes(&format!("{root}{folder}")).await);
+        let listings =
+            some.iter().map(async |folder| state.bucket.sizes(&format!("{root}{folder}")).await);
         for listing in join_all(listings).await {
             for (key, bytes) in listing.map_err(unknown)? {
                 usage.add(key.strip_prefix(&root).unwrap_or(&key), bytes);
@@ -102,18 +117,31 @@ async fn list(state: &SharedState, folders: &[String]) -> Result<Usage, ApiError
     Ok(usage)
 }
 
-async fn describe_all(state: &SharedState, catalog: &Catalog, usage: &Usage, branches: &[&Branch]) -> Result<Vec<BranchSpace>, ApiError> {
+async fn describe_all(
+    state: &SharedState,
+    catalog: &Catalog,
+    usage: &Usage,
+    branches: &[&Branch],
+) -> Result<Vec<BranchSpace>, ApiError> {
     let mut all = Vec::new();
     for some in branches.chunks(PARALLEL) {
-        for found in join_all(some.iter().map(|branch| describe(state, catalog, usage, branch))).await {
+        for found in
+            join_all(some.iter().map(|branch| describe(state, catalog, usage, branch))).await
+        {
             all.extend(found?);
         }
     }
     Ok(all)
 }
 
-/// Nothing if the branch is deleted and has nothing left. One branch's trouble is no error, so that it hides no other's space.
-async fn describe(state: &SharedState, catalog: &Catalog, usage: &Usage, branch: &Branch) -> Result<Option<BranchSpace>, ApiError> {
+/// Nothing if the branch is deleted and has nothing left. One branch's trouble is no error, so that
+/// it hides no other's space.
+async fn describe(
+    state: &SharedState,
+    catalog: &Catalog,
+    usage: &Usage,
+    branch: &Branch,
+) -> Result<Option<BranchSpace>, ApiError> {
     let timeline_id = branch.timeline_id;
     let (space, trouble) = match state.storage.space(timeline_id).await {
         Ok(space) => (Some(space), None),
@@ -121,7 +149,11 @@ async fn describe(state: &SharedState, catalog: &Catalog, usage: &Usage, branch:
         Err(error) if error.code == "storage_unreachable" => return Err(error),
         Err(error) => (None, Some(error.message)),
     };
-    let history = if branch.deleting || space.is_none() { None } else { state.storage.history(timeline_id).await.ok() };
+    let history = if branch.deleting || space.is_none() {
+        None
+    } else {
+        state.storage.history(timeline_id).await.ok()
+    };
     let kept_for = catalog.branches.descendant_names(timeline_id);
     Ok(Some(BranchSpace {
         name: branch.name.clone(),

@@ -35,8 +35,8 @@ pub struct SharedState {
     pub bucket: Arc<dyn Bucket>,
     /// Branches, their endpoints and the members of the quorum.
     pub catalog: CatalogStore,
-    /// Held while branches are made or deleted, and while the quorum changes: so no child appears under a branch that is being deleted, for
-    /// example.
+    /// Held while branches are made or deleted, and while the quorum changes: so no child appears
+    /// under a branch that is being deleted, for example.
     pub change_lock: tokio::sync::Mutex<()>,
     /// Wakes whoever brings storage in line with the catalog.
     pub reconciler_wakeup: Notify,
@@ -58,8 +58,12 @@ impl SharedState {
         };
         let catalog = match &node {
             // Its safekeeper must not wait for the object store (hazard H-N13).
-            Some(_) => CatalogStore::unread(bucket.clone(), cluster.settings.tenant_id, version_file),
-            None => CatalogStore::open(bucket.clone(), cluster.settings.tenant_id, version_file).await,
+            Some(_) => {
+                CatalogStore::unread(bucket.clone(), cluster.settings.tenant_id, version_file)
+            }
+            None => {
+                CatalogStore::open(bucket.clone(), cluster.settings.tenant_id, version_file).await
+            }
         };
         Ok(SharedState {
             processes: Processes::new(&cluster.dir),
@@ -77,12 +81,17 @@ impl SharedState {
         })
     }
 
-    /// Fails unless the object store answers and has this cluster. One that is not mounted lists nothing, without an error.
+    /// Fails unless the object store answers and has this cluster. One that is not mounted lists
+    /// nothing, without an error.
     pub async fn check_store(&self) -> Result<(), BucketError> {
         let folder = format!("{}/catalog/", self.cluster.settings.tenant_id);
-        let listed = bucket::within(&*self.bucket, STORE_TIMEOUT, self.bucket.list(&folder, 1)).await??;
+        let listed =
+            bucket::within(&*self.bucket, STORE_TIMEOUT, self.bucket.list(&folder, 1)).await??;
         if listed.is_empty() {
-            let reason = format!("the object store {} has no catalog of this cluster. Check that it is mounted", self.bucket.address());
+            let reason = format!(
+                "the object store {} has no catalog of this cluster. Check that it is mounted",
+                self.bucket.address()
+            );
             return Err(BucketError::Unavailable(reason));
         }
         Ok(())
@@ -101,8 +110,8 @@ impl SharedState {
         let Some(roster) = self.node.as_ref().map(|node| node.roster.get()) else { return Ok(()) };
         let Some(old) = roster.too_old_for(name) else { return Ok(()) };
         let message = format!(
-            "the node '{}' runs an earlier version, which cannot serve a branch called '{name}': upgrade it, or use up to 63 of the \
-             characters A-Z a-z 0-9 - _ .",
+            "the node '{}' runs an earlier version, which cannot serve a branch called '{name}': \
+             upgrade it, or use up to 63 of the characters A-Z a-z 0-9 - _ .",
             old.name
         );
         Err(ApiError::conflict("node_outdated", message))

@@ -54,7 +54,8 @@ pub struct ClusterStatus {
     /// The same problems for programs.
     #[serde(default)]
     pub problem_details: Vec<ClusterProblem>,
-    /// While the object store cannot be used: what each process says of it. The one problem `store-away` stands for all of these.
+    /// While the object store cannot be used: what each process says of it. The one problem
+    /// `store-away` stands for all of these.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outage_details: Vec<ClusterProblem>,
 }
@@ -92,20 +93,24 @@ impl BranchStatus {
     }
 }
 
-/// Reads timelines also from the control plane of an earlier version, which goes on running when only the program was replaced. It says
-/// less of each safekeeper and of the pageserver than their types have: that is filled in.
+/// Reads timelines also from the control plane of an earlier version, which goes on running when
+/// only the program was replaced. It says less of each safekeeper and of the pageserver than their
+/// types have: that is filled in.
 fn read_timelines<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<BranchStatus>, D::Error> {
     let mut timelines: Vec<Value> = Vec::deserialize(input)?;
     for timeline in &mut timelines {
         let id = timeline.get("timeline_id").cloned();
-        for member in timeline.get_mut("safekeepers").and_then(Value::as_array_mut).into_iter().flatten() {
+        for member in
+            timeline.get_mut("safekeepers").and_then(Value::as_array_mut).into_iter().flatten()
+        {
             fill_in(member, json!({ "timeline_id": id, "pg_timeline_id": 0, "start_lsn": "0/0" }));
         }
         if let Some(pages) = timeline.get_mut("pageserver") {
             fill_in(pages, json!({ "timeline_id": id, "state": "active" }));
         }
     }
-    let timelines: Result<Vec<BranchStatus>, serde_json::Error> = timelines.into_iter().map(serde_json::from_value).collect();
+    let timelines: Result<Vec<BranchStatus>, serde_json::Error> =
+        timelines.into_iter().map(serde_json::from_value).collect();
     timelines.map_err(D::Error::custom)
 }
 
@@ -117,12 +122,14 @@ fn fill_in(object: &mut Value, defaults: Value) {
     }
 }
 
-/// Asks all processes at the same time. Whoever does not answer is a problem in the list, not an error.
+/// Asks all processes at the same time. Whoever does not answer is a problem in the list, not an
+/// error.
 pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
     collect_with(state, Findings::default()).await
 }
 
-/// As [`collect`], after a request to the object store. An idle cluster makes few of its own, and learns late that the store is away.
+/// As [`collect`], after a request to the object store. An idle cluster makes few of its own, and
+/// learns late that the store is away.
 pub async fn collect_with_store(state: &SharedState) -> Result<ClusterStatus, ApiError> {
     let mut findings = Findings::default();
     if state.catalog.exists().await
@@ -134,24 +141,40 @@ pub async fn collect_with_store(state: &SharedState) -> Result<ClusterStatus, Ap
     collect_with(state, findings).await
 }
 
-async fn collect_with(state: &SharedState, mut findings: Findings) -> Result<ClusterStatus, ApiError> {
+async fn collect_with(
+    state: &SharedState,
+    mut findings: Findings,
+) -> Result<ClusterStatus, ApiError> {
     let catalog = state.catalog.get().await.ok();
     let asking_storage = async {
         catalog.as_ref()?;
         Some(tokio::join!(state.storage.safekeeper_reports(), state.storage.pageserver_report()))
     };
-    let (MachineStatus { processes, problems }, storage) = tokio::join!(machine_status::collect_all(state), asking_storage);
+    let (MachineStatus { processes, problems }, storage) =
+        tokio::join!(machine_status::collect_all(state), asking_storage);
     findings.0.extend(problems);
-    let nodes = state.node.as_ref().map(|node| check_nodes(&node.view(), &mut findings)).unwrap_or_default();
+    let nodes = state
+        .node
+        .as_ref()
+        .map(|node| check_nodes(&node.view(), &mut findings))
+        .unwrap_or_default();
     let mut timelines = Vec::new();
     let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.wal_segment_size);
     if let (Some(catalog), Some((safekeepers, pageserver))) = (&catalog, storage) {
         timelines = describe_timelines(catalog, &safekeepers, pageserver.as_ref().ok());
-        check_missing_wal(state.cluster.deployment(), catalog, &*state.catalog.get().await?, &safekeepers, &mut findings);
+        check_missing_wal(
+            state.cluster.deployment(),
+            catalog,
+            &*state.catalog.get().await?,
+            &safekeepers,
+            &mut findings,
+        );
         check_safekeepers(state, catalog, safekeepers, &processes, &mut findings);
         match pageserver {
             Ok(report) => findings.add_all(PAGESERVER, report.problems),
-            Err(error) if is_running(&processes, PAGESERVER) => findings.add_no_answer(PAGESERVER, &error),
+            Err(error) if is_running(&processes, PAGESERVER) => {
+                findings.add_no_answer(PAGESERVER, &error)
+            }
             Err(_) => {}
         }
         check_timelines(&timelines, &mut findings);
@@ -159,7 +182,10 @@ async fn collect_with(state: &SharedState, mut findings: Findings) -> Result<Clu
     }
     let (shown, outage_details) = store_outage::merge(findings.0);
     let findings = Findings(shown);
-    let branches = timelines.iter().map(|timeline| (timeline.timeline_id.to_string(), timeline.branch.as_str())).collect();
+    let branches = timelines
+        .iter()
+        .map(|timeline| (timeline.timeline_id.to_string(), timeline.branch.as_str()))
+        .collect();
     Ok(ClusterStatus {
         api: state.cluster.api_url(),
         wal_segment_size,
@@ -176,18 +202,25 @@ fn is_running(processes: &[Process], id: &str) -> bool {
     processes.iter().any(|process| process.running && process.record.id == id)
 }
 
-/// Looks at the cluster now and then, since only who looks twice sees that something stands still. Whoever asks for the status gets to know
-/// what was found. A safekeeper that has missed a branch gets it.
+/// Looks at the cluster now and then, since only who looks twice sees that something stands still.
+/// Whoever asks for the status gets to know what was found. A safekeeper that has missed a branch
+/// gets it.
 pub async fn keep_polling(state: Arc<SharedState>) {
     loop {
         if state.catalog.trouble().await.is_some() {
             // If it still cannot be read, that stays a problem.
             let _ = refresh_catalog(&state).await;
         }
-        let (processes, timelines) = collect(&state).await.map(|status| (status.processes, status.timelines)).unwrap_or_default();
+        let (processes, timelines) = collect(&state)
+            .await
+            .map(|status| (status.processes, status.timelines))
+            .unwrap_or_default();
         let branches = timelines.len();
         let fewest_copies = timelines.into_iter().map(|timeline| timeline.safekeepers.len()).min();
-        let running = processes.iter().filter(|process| process.running && process.record.role == Role::Safekeeper).count();
+        let running = processes
+            .iter()
+            .filter(|process| process.running && process.record.role == Role::Safekeeper)
+            .count();
         if fewest_copies.is_some_and(|copies| copies < running)
             && let Err(error) = membership::fill_gaps(&state).await
         {
@@ -197,51 +230,85 @@ pub async fn keep_polling(state: Arc<SharedState>) {
     }
 }
 
-/// What monitoring reads: what is wrong as far as no other process can say it, and how the processes do.
+/// What monitoring reads: what is wrong as far as no other process can say it, and how the
+/// processes do.
 pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
     let status = collect(state).await?;
-    // Alerts may name any of the codes that an outage stands for. With one node affected, its own problem is the outage.
+    // Alerts may name any of the codes that an outage stands for. With one node affected, its own
+    // problem is the outage.
     let details = status.outage_details.into_iter().filter(|detail| {
-        let is_same = |shown: &ClusterProblem| shown.process == detail.process && shown.problem.code == detail.problem.code;
+        let is_same = |shown: &ClusterProblem| {
+            shown.process == detail.process && shown.problem.code == detail.problem.code
+        };
         !status.problem_details.first().is_some_and(is_same)
     });
-    let problems = status.problem_details.iter().cloned().chain(details).map(|ClusterProblem { process, problem }| {
-        let subject = if problem.subject.is_empty() { process } else { format!("{process} {}", problem.subject) };
-        Problem { subject, ..problem }
-    });
-    let mut text = wire::problems::metrics(&problems.collect::<Vec<_>>()) + &bucket::requests::metrics();
-    // A node tells of its own processes: each is read by monitoring, and none knows the failures of the others.
+    let problems = status.problem_details.iter().cloned().chain(details).map(
+        |ClusterProblem { process, problem }| {
+            let subject = if problem.subject.is_empty() {
+                process
+            } else {
+                format!("{process} {}", problem.subject)
+            };
+            Problem { subject, ..problem }
+        },
+    );
+    let mut text =
+        wire::problems::metrics(&problems.collect::<Vec<_>>()) + &bucket::requests::metrics();
+    // A node tells of its own processes: each is read by monitoring, and none knows the failures of
+    // the others.
     let processes = state.processes.list();
-    text += "# HELP varve_process_running 1 while a process of this machine lives\n# TYPE varve_process_running gauge\n";
+    text += "# HELP varve_process_running 1 while a process of this machine lives\n# TYPE \
+             varve_process_running gauge\n";
     for process in &processes {
         // Writing into a string cannot fail.
-        let _ = writeln!(text, "varve_process_running{{id=\"{}\"}} {}", process.record.id, u8::from(process.running));
+        let _ = writeln!(
+            text,
+            "varve_process_running{{id=\"{}\"}} {}",
+            process.record.id,
+            u8::from(process.running)
+        );
     }
-    text += "# HELP varve_process_failures Ends within the last hour that nobody had asked for\n# TYPE varve_process_failures gauge\n";
+    text += "# HELP varve_process_failures Ends within the last hour that nobody had asked for\n# \
+             TYPE varve_process_failures gauge\n";
     for process in &processes {
         let failures = state.processes.failures(&process.record.id).len();
         let _ = writeln!(text, "varve_process_failures{{id=\"{}\"}} {failures}", process.record.id);
     }
     if !status.nodes.is_empty() {
-        text += "# HELP varve_node_ready 1 while a node is heard and does all that it should\n# TYPE varve_node_ready gauge\n";
+        text += "# HELP varve_node_ready 1 while a node is heard and does all that it should\n# \
+                 TYPE varve_node_ready gauge\n";
     }
     for node in &status.nodes {
-        let _ = writeln!(text, "varve_node_ready{{node=\"{}\"}} {}", node.node.name, u8::from(node.ready));
+        let _ = writeln!(
+            text,
+            "varve_node_ready{{node=\"{}\"}} {}",
+            node.node.name,
+            u8::from(node.ready)
+        );
     }
     Ok(text)
 }
 
-fn describe_timelines(catalog: &Catalog, safekeepers: &[SafekeeperReport], pageserver: Option<&PageserverReport>) -> Vec<BranchStatus> {
+fn describe_timelines(
+    catalog: &Catalog,
+    safekeepers: &[SafekeeperReport],
+    pageserver: Option<&PageserverReport>,
+) -> Vec<BranchStatus> {
     let timelines = catalog.live_branches().map(|branch| {
         let id = branch.timeline_id;
         let mut timeline = BranchStatus {
             branch: branch.name.clone(),
             timeline_id: id,
             postgres_version: catalog.postgres_version,
-            safekeepers: safekeepers.iter().filter_map(|report| report.timelines.get(&id).cloned()).collect(),
+            safekeepers: safekeepers
+                .iter()
+                .filter_map(|report| report.timelines.get(&id).cloned())
+                .collect(),
             asleep: pageserver.is_some_and(|report| !report.timelines.contains_key(&id)),
             // One that is being opened has no positions yet.
-            pageserver: pageserver.and_then(|report| report.timelines.get(&id).filter(|timeline| timeline.positions.is_some()).cloned()),
+            pageserver: pageserver.and_then(|report| {
+                report.timelines.get(&id).filter(|timeline| timeline.positions.is_some()).cloned()
+            }),
         };
         if timeline.asleep && branch.stage == Stage::Complete {
             timeline.pageserver = timeline.commit_lsn().map(|lsn| describe_sleeper(branch, lsn));
@@ -251,7 +318,8 @@ fn describe_timelines(catalog: &Catalog, safekeepers: &[SafekeeperReport], pages
     timelines.collect()
 }
 
-/// A timeline falls asleep only when all its committed WAL is in the object store as pages, and a compute wakes it before it writes.
+/// A timeline falls asleep only when all its committed WAL is in the object store as pages, and a
+/// compute wakes it before it writes.
 fn describe_sleeper(branch: &Branch, commit_lsn: Lsn) -> pageserver::TimelineStatus {
     pageserver::TimelineStatus {
         timeline_id: branch.timeline_id,
@@ -286,16 +354,21 @@ fn check_safekeepers(
         let id = safekeeper_id(node_id);
         match status {
             Ok(status) => {
-                if can_replace && !catalog.quorum.contains(Member { node_id, incarnation: status.incarnation }) {
+                if can_replace
+                    && !catalog.quorum.contains(Member { node_id, incarnation: status.incarnation })
+                {
                     let message = format!(
-                        "it lost its disk, or has an old copy of it (disk {} now): it has no vote, so that it cannot forget commits. 'varve safekeeper replace {node_id}' admits the new disk",
+                        "it lost its disk, or has an old copy of it (disk {} now): it has no \
+                         vote, so that it cannot forget commits. 'varve safekeeper replace \
+                         {node_id}' admits the new disk",
                         status.incarnation
                     );
                     findings.add(&id, "disk-lost", "", message);
                 }
                 for timeline in status.quarantined {
                     let message = format!(
-                        "files of this branch are damaged here, and the other safekeepers go on without them: {}. Treat the disk as lost: {}",
+                        "files of this branch are damaged here, and the other safekeepers go on \
+                         without them: {}. Treat the disk as lost: {}",
                         timeline.reason,
                         state.cluster.deployment().wipe_safekeeper(node_id, &state.cluster.dir)
                     );
@@ -312,19 +385,30 @@ fn check_safekeepers(
             CONTROL_PLANE,
             "safekeepers-changing",
             "",
-            format!("a change of the safekeepers has not ended: {}", state.cluster.deployment().retry_repair()),
+            format!(
+                "a change of the safekeepers has not ended: {}",
+                state.cluster.deployment().retry_repair()
+            ),
         );
     }
 }
 
-/// Names branches that were complete `before` the safekeepers were asked, are still there `after` it, and that most of them lack.
-fn check_missing_wal(deployment: Deployment, before: &Catalog, after: &Catalog, safekeepers: &[SafekeeperReport], findings: &mut Findings) {
+/// Names branches that were complete `before` the safekeepers were asked, are still there `after`
+/// it, and that most of them lack.
+fn check_missing_wal(
+    deployment: Deployment,
+    before: &Catalog,
+    after: &Catalog,
+    safekeepers: &[SafekeeperReport],
+    findings: &mut Findings,
+) {
     for branch in before.live_branches().filter(|branch| branch.stage == Stage::Complete) {
         let lacking = safekeepers.iter().filter(|report| report.lacks(branch.timeline_id)).count();
         if 2 * lacking > safekeepers.len() && after.same_branch(branch).is_ok() {
             let name = &branch.name;
             let message = format!(
-                "most safekeepers lack the branch '{name}': {}, and 'varve branch delete {name}' takes it away",
+                "most safekeepers lack the branch '{name}': {}, and 'varve branch delete {name}' \
+                 takes it away",
                 deployment.retry_repair()
             );
             findings.add(CONTROL_PLANE, "branch-incomplete", name, message);
@@ -335,47 +419,99 @@ fn check_missing_wal(deployment: Deployment, before: &Catalog, after: &Catalog, 
 fn check_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
     for timeline in timelines {
         let subject = timeline.timeline_id.to_string();
-        if let Some(reason) = timeline.pageserver.as_ref().and_then(|pageserver| pageserver.unreadable.clone()) {
+        if let Some(reason) =
+            timeline.pageserver.as_ref().and_then(|pageserver| pageserver.unreadable.clone())
+        {
             findings.add(PAGESERVER, "unreadable", &subject, reason);
         }
-        if let Some(reason) = timeline.pageserver.as_ref().and_then(|pageserver| pageserver.trouble.clone()) {
+        if let Some(reason) =
+            timeline.pageserver.as_ref().and_then(|pageserver| pageserver.trouble.clone())
+        {
             findings.add(PAGESERVER, "timeline-trouble", &subject, reason);
         }
-        let trouble = timeline.safekeepers.iter().find_map(|member| Some((member.node_id, member.archive_trouble.as_ref()?)));
+        let trouble = timeline
+            .safekeepers
+            .iter()
+            .find_map(|member| Some((member.node_id, member.archive_trouble.as_ref()?)));
         if let Some((node_id, reason)) = trouble {
-            findings.add(&safekeeper_id(node_id), "archive-trouble", &subject, format!("it cannot archive WAL: {reason}"));
+            findings.add(
+                &safekeeper_id(node_id),
+                "archive-trouble",
+                &subject,
+                format!("it cannot archive WAL: {reason}"),
+            );
         }
-        let refusal = timeline.safekeepers.iter().find_map(|member| Some((member.node_id, member.refusing.as_ref()?)));
+        let refusal = timeline
+            .safekeepers
+            .iter()
+            .find_map(|member| Some((member.node_id, member.refusing.as_ref()?)));
         if let Some((node_id, reason)) = refusal {
-            findings.add(&safekeeper_id(node_id), "refusing-wal", &subject, format!("it takes no more WAL: {reason}"));
+            findings.add(
+                &safekeeper_id(node_id),
+                "refusing-wal",
+                &subject,
+                format!("it takes no more WAL: {reason}"),
+            );
         }
     }
 }
 
-fn check_lags(state: &SharedState, timelines: &[BranchStatus], wal_segment_size: u32, findings: &mut Findings) {
+fn check_lags(
+    state: &SharedState,
+    timelines: &[BranchStatus],
+    wal_segment_size: u32,
+    findings: &mut Findings,
+) {
     let mut lags = state.lags.lock();
     let names: BTreeSet<&str> = timelines.iter().map(|timeline| timeline.branch.as_str()).collect();
     lags.keep(|branch| names.contains(branch));
     for timeline in timelines {
         let commit_lsn = timeline.commit_lsn().unwrap_or_default();
-        let mut judge = |follower: Follower, process: &str, position: Lsn, target: Lsn, consequence: &str| {
-            let Some(pause) = lags.observe(follower, &timeline.branch, position, target, wal_segment_size, Instant::now()) else { return };
-            let message = format!(
-                "it is at {position}, {} MiB of WAL behind {target}, and has not moved for {} s: {consequence}",
-                target.0.saturating_sub(position.0) >> 20,
-                pause.as_secs()
-            );
-            findings.add(process, follower.code(), &timeline.timeline_id.to_string(), message);
-        };
+        let mut judge =
+            |follower: Follower, process: &str, position: Lsn, target: Lsn, consequence: &str| {
+                let Some(pause) = lags.observe(
+                    follower,
+                    &timeline.branch,
+                    position,
+                    target,
+                    wal_segment_size,
+                    Instant::now(),
+                ) else {
+                    return;
+                };
+                let message = format!(
+                    "it is at {position}, {} MiB of WAL behind {target}, and has not moved for {} \
+                     s: {consequence}",
+                    target.0.saturating_sub(position.0) >> 20,
+                    pause.as_secs()
+                );
+                findings.add(process, follower.code(), &timeline.timeline_id.to_string(), message);
+            };
         if let Some(pages) = timeline.positions() {
-            let consequence = "endpoints and branches that start now wait for it. Its log tells why it stands still";
+            let consequence = "endpoints and branches that start now wait for it. Its log tells \
+                               why it stands still";
             judge(Follower::Ingest, PAGESERVER, pages.ingest_lsn, commit_lsn, consequence);
-            let consequence = "the object store may not answer; until it does, what is missing there exists only here and in the WAL";
-            judge(Follower::Upload, PAGESERVER, pages.remote_consistent_lsn, pages.ingest_lsn, consequence);
+            let consequence = "the object store may not answer; until it does, what is missing \
+                               there exists only here and in the WAL";
+            judge(
+                Follower::Upload,
+                PAGESERVER,
+                pages.remote_consistent_lsn,
+                pages.ingest_lsn,
+                consequence,
+            );
         }
         // Zero is a position that is not known yet.
-        if let Some(archived_lsn) = timeline.safekeepers.iter().map(|member| member.archived_lsn).max().filter(|lsn| lsn.0 != 0) {
-            let consequence = "commits that are not in the archive are lost if a majority of safekeepers is, and their disks fill. See whether the object store answers";
+        if let Some(archived_lsn) = timeline
+            .safekeepers
+            .iter()
+            .map(|member| member.archived_lsn)
+            .max()
+            .filter(|lsn| lsn.0 != 0)
+        {
+            let consequence = "commits that are not in the archive are lost if a majority of \
+                               safekeepers is, and their disks fill. See whether the object store \
+                               answers";
             judge(Follower::Archive, "safekeepers", archived_lsn, commit_lsn, consequence);
         }
     }
@@ -395,10 +531,15 @@ mod tests {
             }],
             "pageserver": { "ingest_lsn": "0/4", "disk_consistent_lsn": "0/3", "remote_consistent_lsn": "0/2" }
         }, { "branch": "dev", "timeline_id": "03030303030303030303030303030303", "safekeepers": [], "pageserver": null }]"#;
-        let status = format!(r#"{{ "api": "", "wal_segment_size": 0, "processes": [], "timelines": {timelines}, "problems": [] }}"#);
+        let status = format!(
+            r#"{{ "api": "", "wal_segment_size": 0, "processes": [], "timelines": {timelines}, "problems": [] }}"#
+        );
         let status: ClusterStatus = serde_json::from_str(&status).unwrap();
         let (main, dev) = (&status.timelines[0], &status.timelines[1]);
-        assert_eq!((main.commit_lsn(), main.positions().map(|positions| positions.ingest_lsn)), (Some(Lsn(4)), Some(Lsn(4))));
+        assert_eq!(
+            (main.commit_lsn(), main.positions().map(|positions| positions.ingest_lsn)),
+            (Some(Lsn(4)), Some(Lsn(4)))
+        );
         assert!(dev.commit_lsn().is_none() && dev.positions().is_none());
     }
 }

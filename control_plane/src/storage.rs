@@ -13,7 +13,10 @@ use wire::http::ApiError;
 use wire::nodes::{Node, Nodes};
 use wire::pageserver::{self, Applied, AtLsn, History, Imported, SetHistory, Space, TimelineIds};
 use wire::problems::Problem;
-use wire::safekeeper::{self, Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, TimelineState, Tombstones};
+use wire::safekeeper::{
+    self, Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, TimelineState,
+    Tombstones,
+};
 
 use crate::api_client::{ApiClient, CallError};
 use crate::branch::Branch;
@@ -23,7 +26,8 @@ use crate::cluster::Cluster;
 /// Longest that a call may take, unless it is made with `get_quickly` or deletes data.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timelines in one question whether they are deleted. The pageserver may have to read a manifest for each.
+/// Timelines in one question whether they are deleted. The pageserver may have to read a manifest
+/// for each.
 const LOOKUP_STEP: usize = 64;
 
 /// What one safekeeper reports about itself and its timelines.
@@ -37,10 +41,15 @@ pub struct SafekeeperReport {
 }
 
 impl SafekeeperReport {
-    /// Whether it says that it does not have a timeline, not even damaged. Whoever does not answer, or lists none at all, says nothing.
+    /// Whether it says that it does not have a timeline, not even damaged. Whoever does not answer,
+    /// or lists none at all, says nothing.
     pub fn lacks(&self, id: TimelineId) -> bool {
-        let is_damaged = |status: &safekeeper::Status| status.quarantined.iter().any(|timeline| timeline.timeline_id == id);
-        !self.timelines.is_empty() && !self.timelines.contains_key(&id) && self.status.as_ref().is_ok_and(|status| !is_damaged(status))
+        let is_damaged = |status: &safekeeper::Status| {
+            status.quarantined.iter().any(|timeline| timeline.timeline_id == id)
+        };
+        !self.timelines.is_empty()
+            && !self.timelines.contains_key(&id)
+            && self.status.as_ref().is_ok_and(|status| !is_damaged(status))
     }
 
     /// The disk that has answered.
@@ -89,9 +98,10 @@ pub struct Storage {
 fn relay(error: CallError) -> ApiError {
     match error {
         CallError::Refused { status, body } => ApiError::new(status, "storage", body.message),
-        unreachable => {
-            ApiError::unavailable("storage_unreachable", format!("{unreachable}. 'varve status' shows what is down, and how to start it"))
-        }
+        unreachable => ApiError::unavailable(
+            "storage_unreachable",
+            format!("{unreachable}. 'varve status' shows what is down, and how to start it"),
+        ),
     }
 }
 
@@ -106,11 +116,15 @@ impl Storage {
 
     /// All safekeepers that there are now, whether they belong to the quorum or not.
     pub fn safekeepers(&self) -> Vec<SafekeeperClient> {
-        self.nodes.all().into_iter().map(|node| SafekeeperClient { api: self.pageserver.at(&node.listen_http), node }).collect()
+        self.nodes
+            .all()
+            .into_iter()
+            .map(|node| SafekeeperClient { api: self.pageserver.at(&node.listen_http), node })
+            .collect()
     }
 
-    /// All safekeepers as members of a quorum, with the disks that they have now. Every one of them must answer: one that is only away may
-    /// have WAL that the others lack.
+    /// All safekeepers as members of a quorum, with the disks that they have now. Every one of them
+    /// must answer: one that is only away may have WAL that the others lack.
     pub async fn members(&self) -> Result<Vec<Member>, ApiError> {
         let mut members = Vec::new();
         for safekeeper in self.safekeepers() {
@@ -122,13 +136,17 @@ impl Storage {
     /// The disks of those safekeepers that answer at once.
     pub async fn answering_members(&self) -> Vec<Member> {
         let asked = self.safekeepers().into_iter().map(async |safekeeper| {
-            Some(Member { node_id: safekeeper.node.node_id, incarnation: safekeeper.status().await.ok()?.incarnation })
+            Some(Member {
+                node_id: safekeeper.node.node_id,
+                incarnation: safekeeper.status().await.ok()?.incarnation,
+            })
         });
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Tells the safekeeper `node_id` about the quorum of a branch, and returns what it then has on disk. If it lacks the timeline, it
-    /// copies that from `donor`. If `applied` is given, it does so too when its log ends before that.
+    /// Tells the safekeeper `node_id` about the quorum of a branch, and returns what it then has on
+    /// disk. If it lacks the timeline, it copies that from `donor`. If `applied` is given, it does
+    /// so too when its log ends before that.
     pub async fn set_membership(
         &self,
         node_id: NodeId,
@@ -138,19 +156,30 @@ impl Storage {
         applied: Option<Applied>,
     ) -> Result<TimelineState, ApiError> {
         let path = format!("/v1/timelines/{}/membership", branch.timeline_id);
-        let membership = Membership { configuration: configuration.clone(), term: branch.quorum_term, donor, applied };
+        let membership = Membership {
+            configuration: configuration.clone(),
+            term: branch.quorum_term,
+            donor,
+            applied,
+        };
         self.safekeeper(node_id)?.api.put(&path, &membership).await.map_err(relay)
     }
 
     /// The safekeeper with this number.
     pub fn safekeeper(&self, node_id: NodeId) -> Result<SafekeeperClient, ApiError> {
-        let found = self.safekeepers().into_iter().find(|safekeeper| safekeeper.node.node_id == node_id);
-        found.ok_or_else(|| ApiError::not_found("safekeeper_not_found", format!("there is no safekeeper {node_id}")))
+        let found =
+            self.safekeepers().into_iter().find(|safekeeper| safekeeper.node.node_id == node_id);
+        found.ok_or_else(|| {
+            ApiError::not_found("safekeeper_not_found", format!("there is no safekeeper {node_id}"))
+        })
     }
 
     /// What the safekeepers that answer have of a timeline.
     async fn timeline_states(&self, id: TimelineId) -> Vec<TimelineState> {
-        let asked = self.safekeepers().into_iter().map(async |safekeeper| safekeeper.timeline(id).await.ok());
+        let asked = self
+            .safekeepers()
+            .into_iter()
+            .map(async |safekeeper| safekeeper.timeline(id).await.ok());
         join_all(asked).await.into_iter().flatten().collect()
     }
 
@@ -158,7 +187,11 @@ impl Storage {
     pub async fn safekeeper_reports(&self) -> Vec<SafekeeperReport> {
         let asked = self.safekeepers().into_iter().map(async |safekeeper| {
             let status = safekeeper.status().await;
-            let timelines = if status.is_ok() { safekeeper.timelines().await.unwrap_or_default() } else { BTreeMap::new() };
+            let timelines = if status.is_ok() {
+                safekeeper.timelines().await.unwrap_or_default()
+            } else {
+                BTreeMap::new()
+            };
             SafekeeperReport { node_id: safekeeper.node.node_id, status, timelines }
         });
         join_all(asked).await
@@ -167,19 +200,26 @@ impl Storage {
     /// What the pageserver reports.
     pub async fn pageserver_report(&self) -> Result<PageserverReport, CallError> {
         let status: pageserver::Status = self.pageserver.get_quickly("/v1/status").await?;
-        let timelines = status.timelines.into_iter().map(|timeline| (timeline.timeline_id, timeline)).collect();
+        let timelines =
+            status.timelines.into_iter().map(|timeline| (timeline.timeline_id, timeline)).collect();
         Ok(PageserverReport { timelines, problems: status.problems })
     }
 
     /// The committed end of a timeline's WAL.
     ///
-    /// When a compute is killed, no safekeeper may have learned yet that its last commits have a majority: so this looks which WAL a
-    /// majority has on disk (hazard H-D18).
-    pub async fn commit_lsn(&self, id: TimelineId, quorum: &Configuration) -> Result<Lsn, ApiError> {
-        let states: Vec<PeerState> = self.timeline_states(id).await.iter().map(TimelineState::peer_state).collect();
+    /// When a compute is killed, no safekeeper may have learned yet that its last commits have a
+    /// majority: so this looks which WAL a majority has on disk (hazard H-D18).
+    pub async fn commit_lsn(
+        &self,
+        id: TimelineId,
+        quorum: &Configuration,
+    ) -> Result<Lsn, ApiError> {
+        let states: Vec<PeerState> =
+            self.timeline_states(id).await.iter().map(TimelineState::peer_state).collect();
         if !quorum.has_majority(|member| states.iter().any(|state| state.member == member)) {
             let message = format!(
-                "only {} of {} safekeepers answer: 'varve status' shows which are down, and how to start them",
+                "only {} of {} safekeepers answer: 'varve status' shows which are down, and how \
+                 to start them",
                 states.len(),
                 quorum.voters().len()
             );
@@ -192,7 +232,11 @@ impl Storage {
     pub async fn boundary(&self, id: TimelineId, lsn: Lsn) -> Result<Boundary, ApiError> {
         let mut failure = ApiError::unavailable("no_quorum", "no safekeeper answers");
         for safekeeper in self.safekeepers() {
-            match safekeeper.api.get(&format!("/v1/timelines/{id}/boundary"), &[("lsn", lsn.to_string())]).await {
+            match safekeeper
+                .api
+                .get(&format!("/v1/timelines/{id}/boundary"), &[("lsn", lsn.to_string())])
+                .await
+            {
                 Ok(boundary) => return Ok(boundary),
                 // That the WAL has expired says more than that another safekeeper is down.
                 Err(_) if failure.status == StatusCode::GONE => {}
@@ -204,7 +248,11 @@ impl Storage {
 
     /// The position in WAL at which stock recovery to the time `at` would stop.
     pub async fn lsn_at(&self, id: TimelineId, at: Timestamp) -> Result<Lsn, ApiError> {
-        let found: AtLsn = self.pageserver.get(&format!("/v1/timelines/{id}/lsn"), &[("at", at.to_string())]).await.map_err(relay)?;
+        let found: AtLsn = self
+            .pageserver
+            .get(&format!("/v1/timelines/{id}/lsn"), &[("at", at.to_string())])
+            .await
+            .map_err(relay)?;
         Ok(found.lsn)
     }
 
@@ -213,11 +261,23 @@ impl Storage {
         self.pageserver.get(&format!("/v1/timelines/{id}/history"), &[]).await.map_err(relay)
     }
 
-    /// Sets a timeline's window durably, or lets it have the cluster's. Refused if it has one from a newer catalog than `catalog_version`.
-    pub async fn set_history(&self, id: TimelineId, seconds: Option<u64>, catalog_version: Option<u64>) -> Result<(), ApiError> {
-        let query = catalog_version.map(|version| format!("?catalog_version={version}")).unwrap_or_default();
+    /// Sets a timeline's window durably, or lets it have the cluster's. Refused if it has one from
+    /// a newer catalog than `catalog_version`.
+    pub async fn set_history(
+        &self,
+        id: TimelineId,
+        seconds: Option<u64>,
+        catalog_version: Option<u64>,
+    ) -> Result<(), ApiError> {
+        let query = catalog_version
+            .map(|version| format!("?catalog_version={version}"))
+            .unwrap_or_default();
         let path = format!("/v1/timelines/{id}/history{query}");
-        self.pageserver.put::<IgnoredAny>(&path, &SetHistory { seconds }).await.map(drop).map_err(relay)
+        self.pageserver
+            .put::<IgnoredAny>(&path, &SetHistory { seconds })
+            .await
+            .map(drop)
+            .map_err(relay)
     }
 
     /// What a timeline holds in the object store.
@@ -225,24 +285,39 @@ impl Storage {
         self.pageserver.get(&format!("/v1/timelines/{id}/space"), &[]).await.map_err(relay)
     }
 
-    /// Lets the pageserver drop, for good, all of a timeline that the children it knows of do not need. Repeating it changes nothing.
+    /// Lets the pageserver drop, for good, all of a timeline that the children it knows of do not
+    /// need. Repeating it changes nothing.
     pub async fn hide(&self, id: TimelineId) -> Result<(), ApiError> {
-        self.pageserver.put::<IgnoredAny>(&format!("/v1/timelines/{id}/hidden"), &()).await.map(drop).map_err(relay)
+        self.pageserver
+            .put::<IgnoredAny>(&format!("/v1/timelines/{id}/hidden"), &())
+            .await
+            .map(drop)
+            .map_err(relay)
     }
 
     /// Those of these timelines that the pageserver has deleted. None of them wakes up.
-    pub async fn deleted_on_pageserver(&self, ids: &[TimelineId]) -> Result<Vec<TimelineId>, ApiError> {
+    pub async fn deleted_on_pageserver(
+        &self,
+        ids: &[TimelineId],
+    ) -> Result<Vec<TimelineId>, ApiError> {
         let mut deleted = Vec::new();
         for some in ids.chunks(LOOKUP_STEP) {
             let asked = TimelineIds { timeline_ids: some.to_vec() };
-            let answer: TimelineIds = self.pageserver.post("/v1/deleted_timelines", &asked).await.map_err(relay)?;
+            let answer: TimelineIds =
+                self.pageserver.post("/v1/deleted_timelines", &asked).await.map_err(relay)?;
             deleted.extend(answer.timeline_ids);
         }
         Ok(deleted)
     }
 
     /// One page as it was at `lsn`, or as the pageserver has it now.
-    pub async fn page(&self, id: TimelineId, file: &str, block: u32, lsn: Option<Lsn>) -> Result<Vec<u8>, ApiError> {
+    pub async fn page(
+        &self,
+        id: TimelineId,
+        file: &str,
+        block: u32,
+        lsn: Option<Lsn>,
+    ) -> Result<Vec<u8>, ApiError> {
         let mut query = vec![("file", file.to_owned()), ("block", block.to_string())];
         query.extend(lsn.map(|lsn| ("lsn", lsn.to_string())));
         self.pageserver.get_bytes(&format!("/v1/timelines/{id}/page"), &query).await.map_err(relay)
@@ -254,36 +329,63 @@ impl Storage {
     }
 
     /// Makes the timeline of a branch that has just come into the catalog.
-    pub async fn create_timeline(&self, catalog: &Catalog, branch: &Branch) -> Result<(), ApiError> {
+    pub async fn create_timeline(
+        &self,
+        catalog: &Catalog,
+        branch: &Branch,
+    ) -> Result<(), ApiError> {
         let voters = catalog.quorum.voters();
-        let (pages, wal) = tokio::join!(self.create_on_pageserver(branch), self.create_on_safekeepers(catalog, branch, &voters));
+        let (pages, wal) = tokio::join!(
+            self.create_on_pageserver(branch),
+            self.create_on_safekeepers(catalog, branch, &voters)
+        );
         pages.and(wal)
     }
 
-    /// Makes a branch's timeline on the pageserver, which first makes sure that the ancestor's pages at the branch point stay (hazard
-    /// H-D8). Repeating it changes nothing.
+    /// Makes a branch's timeline on the pageserver, which first makes sure that the ancestor's
+    /// pages at the branch point stay (hazard H-D8). Repeating it changes nothing.
     pub async fn create_on_pageserver(&self, branch: &Branch) -> Result<(), ApiError> {
         let prev_record_lsn = branch.prev_record_lsn;
-        let ancestor = branch.ancestor.map(|at| pageserver::Ancestor { timeline_id: at.timeline_id, lsn: at.lsn, prev_record_lsn });
-        let history_seconds = branch.known_retention().map_or(branch.history_seconds, |retention| retention.seconds);
-        let body = pageserver::NewTimeline { pg_timeline_id: branch.pg_timeline_id, ancestor, history_seconds };
+        let ancestor = branch.ancestor.map(|at| pageserver::Ancestor {
+            timeline_id: at.timeline_id,
+            lsn: at.lsn,
+            prev_record_lsn,
+        });
+        let history_seconds =
+            branch.known_retention().map_or(branch.history_seconds, |retention| retention.seconds);
+        let body = pageserver::NewTimeline {
+            pg_timeline_id: branch.pg_timeline_id,
+            ancestor,
+            history_seconds,
+        };
         let path = format!("/v1/timelines/{}", branch.timeline_id);
         self.pageserver.put::<serde_json::Value>(&path, &body).await.map(|_| ()).map_err(relay)
     }
 
-    /// Makes a branch's timeline on these safekeepers. A majority of them is enough; `varve up` repeats it for the others.
-    pub async fn create_on_safekeepers(&self, catalog: &Catalog, branch: &Branch, members: &[Member]) -> Result<(), ApiError> {
+    /// Makes a branch's timeline on these safekeepers. A majority of them is enough; `varve up`
+    /// repeats it for the others.
+    pub async fn create_on_safekeepers(
+        &self,
+        catalog: &Catalog,
+        branch: &Branch,
+        members: &[Member],
+    ) -> Result<(), ApiError> {
         let body = new_timeline(catalog, branch);
-        let path = format!("/v1/timelines/{}?catalog_version={}", branch.timeline_id, catalog.version);
+        let path =
+            format!("/v1/timelines/{}?catalog_version={}", branch.timeline_id, catalog.version);
         let puts = members.iter().map(async |member| {
             let api = self.safekeeper(member.node_id)?.api;
             api.put::<serde_json::Value>(&path, &body).await.map_err(relay)
         });
-        let failures: Vec<ApiError> = join_all(puts).await.into_iter().filter_map(Result::err).collect();
+        let failures: Vec<ApiError> =
+            join_all(puts).await.into_iter().filter_map(Result::err).collect();
         if members.len() - failures.len() > members.len() / 2 {
             return Ok(());
         }
-        Err(failures.into_iter().next().unwrap_or_else(|| ApiError::internal("the quorum has no members")))
+        Err(failures
+            .into_iter()
+            .next()
+            .unwrap_or_else(|| ApiError::internal("the quorum has no members")))
     }
 
     /// Whether a safekeeper answers that it never had a timeline.
@@ -292,10 +394,18 @@ impl Storage {
         safekeeper.timeline(id).await.is_err_and(|error| error.is_not_found())
     }
 
-    /// The newest log that a safekeeper has of a timeline, also if it belonged to an earlier member on that disk: its last term and its
-    /// end.
-    pub async fn newest_remains(&self, node_id: NodeId, id: TimelineId) -> Result<Option<(Term, Lsn)>, ApiError> {
-        self.safekeeper(node_id)?.api.get(&format!("/v1/timelines/{id}/recovery"), &[]).await.map_err(relay)
+    /// The newest log that a safekeeper has of a timeline, also if it belonged to an earlier member
+    /// on that disk: its last term and its end.
+    pub async fn newest_remains(
+        &self,
+        node_id: NodeId,
+        id: TimelineId,
+    ) -> Result<Option<(Term, Lsn)>, ApiError> {
+        self.safekeeper(node_id)?
+            .api
+            .get(&format!("/v1/timelines/{id}/recovery"), &[])
+            .await
+            .map_err(relay)
     }
 
     /// The end of the WAL that the pageserver has applied.
@@ -303,7 +413,8 @@ impl Storage {
         self.pageserver.get(&format!("/v1/timelines/{id}/position"), &[]).await.map_err(relay)
     }
 
-    /// Lets a safekeeper make a branch's timeline again from what is left of its WAL. It must reach to `applied` at least.
+    /// Lets a safekeeper make a branch's timeline again from what is left of its WAL. It must reach
+    /// to `applied` at least.
     pub async fn recover_timeline(
         &self,
         node_id: NodeId,
@@ -313,7 +424,11 @@ impl Storage {
     ) -> Result<TimelineState, ApiError> {
         let id = branch.timeline_id;
         let body = LostTimeline { timeline: new_timeline(catalog, branch), applied };
-        self.safekeeper(node_id)?.api.put(&format!("/v1/timelines/{id}/recovery"), &body).await.map_err(relay)
+        self.safekeeper(node_id)?
+            .api
+            .put(&format!("/v1/timelines/{id}/recovery"), &body)
+            .await
+            .map_err(relay)
     }
 
     /// Deletes a timeline everywhere. Repeating it is harmless.
@@ -322,7 +437,8 @@ impl Storage {
         // The pageserver first: it refuses while children need the timeline.
         deleted(self.pageserver.delete_data(&path).await)?;
         let safekeepers = self.safekeepers();
-        let deletions = join_all(safekeepers.iter().map(|safekeeper| safekeeper.api.delete_data(&path))).await;
+        let deletions =
+            join_all(safekeepers.iter().map(|safekeeper| safekeeper.api.delete_data(&path))).await;
         deletions.into_iter().try_for_each(deleted)
     }
 }
@@ -333,7 +449,8 @@ fn deleted(outcome: Result<(), CallError>) -> Result<(), ApiError> {
 }
 
 impl SafekeeperClient {
-    /// The safekeeper as a member of a quorum: its number with the disk that it has now. Waits for a busy one.
+    /// The safekeeper as a member of a quorum: its number with the disk that it has now. Waits for
+    /// a busy one.
     pub async fn member(&self) -> Result<Member, ApiError> {
         let status: safekeeper::Status = self.api.get("/v1/status", &[]).await.map_err(relay)?;
         Ok(Member { node_id: self.node.node_id, incarnation: status.incarnation })
@@ -366,11 +483,14 @@ impl SafekeeperClient {
     }
 }
 
-/// The committed end of WAL, from what the members of a quorum have: up to there one of them knows that it is committed, or a majority has
-/// it on disk from a leader that died.
+/// The committed end of WAL, from what the members of a quorum have: up to there one of them knows
+/// that it is committed, or a majority has it on disk from a leader that died.
 fn committed_end(states: &[PeerState], quorum: &Configuration) -> Lsn {
     let announced = states.iter().map(|state| state.commit_lsn).max();
-    let unannounced = states.iter().filter_map(|state| commit_lsn_without_leader(quorum, state.last_log_term, states)).max();
+    let unannounced = states
+        .iter()
+        .filter_map(|state| commit_lsn_without_leader(quorum, state.last_log_term, states))
+        .max();
     announced.max(unannounced).unwrap_or_default()
 }
 
@@ -394,7 +514,10 @@ mod tests {
             commit_lsn: Lsn(commit),
             standing: Standing::InStep,
         };
-        assert_eq!(committed_end(&[state(1, 50, 40), state(2, 50, 40), state(3, 45, 40)], &quorum), Lsn(50));
+        assert_eq!(
+            committed_end(&[state(1, 50, 40), state(2, 50, 40), state(3, 45, 40)], &quorum),
+            Lsn(50)
+        );
         assert_eq!(committed_end(&[state(1, 50, 40)], &quorum), Lsn(40));
     }
 }

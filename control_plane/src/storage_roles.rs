@@ -20,7 +20,8 @@ use crate::process_start;
 use crate::roles::{PAGESERVER, Role, safekeeper_id};
 use crate::state::SharedState;
 
-/// Longest that a storage role may take until its API answers. It replays what it has on disk first.
+/// Longest that a storage role may take until its API answers. It replays what it has on disk
+/// first.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A storage role, with its number and its addresses.
@@ -54,29 +55,40 @@ impl StorageRole {
 /// All storage roles that should run on this machine now. The pageserver comes last.
 pub fn all(state: &SharedState) -> Vec<StorageRole> {
     if let Some(node) = &state.node {
-        let safekeeper = node.entry.is(NodeRole::Safekeeper).then(|| StorageRole::Safekeeper(node.loopback.safekeeper()));
-        let pageserver = has_pageserver(&node.view()).then(|| StorageRole::Pageserver(node.loopback.pageserver()));
+        let safekeeper = node
+            .entry
+            .is(NodeRole::Safekeeper)
+            .then(|| StorageRole::Safekeeper(node.loopback.safekeeper()));
+        let pageserver = has_pageserver(&node.view())
+            .then(|| StorageRole::Pageserver(node.loopback.pageserver()));
         return safekeeper.into_iter().chain(pageserver).collect();
     }
     let safekeepers = state.cluster.safekeepers.all().into_iter().map(StorageRole::Safekeeper);
-    safekeepers.chain([StorageRole::Pageserver(state.cluster.settings.pageserver.clone())]).collect()
+    safekeepers
+        .chain([StorageRole::Pageserver(state.cluster.settings.pageserver.clone())])
+        .collect()
 }
 
-/// Whether a node may start the pageserver. What it remembers does not do: that would fence a successor.
+/// Whether a node may start the pageserver. What it remembers does not do: that would fence a
+/// successor.
 pub fn has_pageserver(view: &View) -> bool {
     view.roster.pageserver == Some(view.own_id) && view.own().reaches_store
 }
 
 /// Starts those of `roles` that are not running, all at once, and waits for them.
 ///
-/// A cluster with data goes on without a minority of its safekeepers: one broken disk must not keep it down. Supervision goes on trying
-/// them.
+/// A cluster with data goes on without a minority of its safekeepers: one broken disk must not keep
+/// it down. Supervision goes on trying them.
 pub async fn start_all(state: &SharedState, roles: &[StorageRole]) -> Result<(), ApiError> {
     let outcomes = join_all(roles.iter().map(|role| start_and_await(state, role))).await;
-    let failures: Vec<(&StorageRole, anyhow::Error)> =
-        roles.iter().zip(outcomes).filter_map(|(role, outcome)| Some((role, outcome.err()?))).collect();
+    let failures: Vec<(&StorageRole, anyhow::Error)> = roles
+        .iter()
+        .zip(outcomes)
+        .filter_map(|(role, outcome)| Some((role, outcome.err()?)))
+        .collect();
     let safekeepers = roles.iter().filter(|role| role.is_safekeeper()).count();
-    let is_minority = 2 * failures.len() < safekeepers && failures.iter().all(|(role, _)| role.is_safekeeper());
+    let is_minority =
+        2 * failures.len() < safekeepers && failures.iter().all(|(role, _)| role.is_safekeeper());
     if is_minority && state.catalog.exists().await {
         failures.iter().for_each(|(_, error)| tracing::error!("{error:#}"));
         return Ok(());
@@ -103,21 +115,38 @@ pub async fn start(state: &SharedState, role: &StorageRole) -> anyhow::Result<()
     if let StorageRole::Safekeeper(node) = role
         && cluster.safekeepers.find(node.node_id).is_none()
     {
-        // It was removed since this start was decided: a safekeeper is taken off the list before its process is forgotten.
+        // It was removed since this start was decided: a safekeeper is taken off the list before
+        // its process is forgotten.
         return Ok(());
     }
     let token_file = process_start::write_token(cluster, &id, Scope::Storage, None)?;
     match role.clone() {
         StorageRole::Safekeeper(node) => {
-            process_start::start(state, Role::Safekeeper, &id, &safekeeper_config(cluster, node, token_file)?).await
+            process_start::start(
+                state,
+                Role::Safekeeper,
+                &id,
+                &safekeeper_config(cluster, node, token_file)?,
+            )
+            .await
         }
         StorageRole::Pageserver(node) => {
-            process_start::start(state, Role::Pageserver, &id, &pageserver_config(state, node, token_file)?).await
+            process_start::start(
+                state,
+                Role::Pageserver,
+                &id,
+                &pageserver_config(state, node, token_file)?,
+            )
+            .await
         }
     }
 }
 
-fn safekeeper_config(cluster: &Cluster, node: Node, token_file: PathBuf) -> anyhow::Result<safekeeper::Config> {
+fn safekeeper_config(
+    cluster: &Cluster,
+    node: Node,
+    token_file: PathBuf,
+) -> anyhow::Result<safekeeper::Config> {
     Ok(safekeeper::Config {
         node_id: node.node_id,
         listen_pg: node.listen_pg,
@@ -136,7 +165,11 @@ fn safekeeper_config(cluster: &Cluster, node: Node, token_file: PathBuf) -> anyh
     })
 }
 
-fn pageserver_config(state: &SharedState, node: Node, token_file: PathBuf) -> anyhow::Result<pageserver::Config> {
+fn pageserver_config(
+    state: &SharedState,
+    node: Node,
+    token_file: PathBuf,
+) -> anyhow::Result<pageserver::Config> {
     let cluster = &state.cluster;
     Ok(pageserver::Config {
         node_id: node.node_id,
@@ -170,7 +203,8 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
             bail!("{id} does not start:\n{}", start_failure(&state.cluster.process_log(&id)));
         }
         if !is_running {
-            // It was about to end when we looked: a killed process keeps its lock until its last thread is gone.
+            // It was about to end when we looked: a killed process keeps its lock until its last
+            // thread is gone.
             tried_again = true;
             start(state, role).await?;
         }

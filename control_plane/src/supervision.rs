@@ -1,12 +1,13 @@
 //! Starts whatever should run and does not.
 //!
-//! Should run: every safekeeper on the list, the pageserver, and each endpoint that ran before, unless it was stopped on purpose. All of
-//! that stands in files (see `processes`), so a new control plane goes on where the last one died, and after `varve down` and `varve up`
-//! the same endpoints serve. Who starts the control plane itself again stands in `control_plane_process`.
+//! Should run: every safekeeper on the list, the pageserver, and each endpoint that ran before,
+//! unless it was stopped on purpose. All of that stands in files (see `processes`), so a new
+//! control plane goes on where the last one died, and after `varve down` and `varve up` the same
+//! endpoints serve. Who starts the control plane itself again stands in `control_plane_process`.
 //!
 //! # Racing with a start or a stop
-//! Two may start the same process at once: the second finds its record locked, and ends. Whoever stops something says so first, in a file
-//! that each role looks at after it has registered.
+//! Two may start the same process at once: the second finds its record locked, and ends. Whoever
+//! stops something says so first, in a file that each role looks at after it has registered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +33,8 @@ struct Supervisor {
     state: Arc<SharedState>,
     /// Ids of processes that are being started.
     starting: Mutex<BTreeSet<String>>,
-    /// By id, dead computes whose processes and mounts were taken away, with the time at which they had started.
+    /// By id, dead computes whose processes and mounts were taken away, with the time at which they
+    /// had started.
     cleaned_up: Mutex<BTreeMap<String, Option<Timestamp>>>,
     /// One permit for each endpoint that may be started at the same time.
     endpoint_starts: Semaphore,
@@ -56,14 +58,21 @@ impl Missing {
 
 /// Looks after all processes until `shutdown`.
 pub async fn supervise(state: Arc<SharedState>, shutdown: CancellationToken) {
-    let supervisor =
-        Arc::new(Supervisor { state, starting: Mutex::default(), cleaned_up: Mutex::default(), endpoint_starts: Semaphore::new(PARALLEL) });
+    let supervisor = Arc::new(Supervisor {
+        state,
+        starting: Mutex::default(),
+        cleaned_up: Mutex::default(),
+        endpoint_starts: Semaphore::new(PARALLEL),
+    });
     while !shutdown.is_cancelled() {
         // On a node the catalog says which endpoints run, and `hosts::hosting` sees to them.
-        let catalog = supervisor.state.catalog.get().await.ok().filter(|_| supervisor.state.node.is_none());
+        let catalog =
+            supervisor.state.catalog.get().await.ok().filter(|_| supervisor.state.node.is_none());
         let looking = supervisor.clone();
-        let missing = tokio::task::spawn_blocking(move || looking.find_missing(catalog.as_deref())).await;
-        for missing in missing.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())) {
+        let missing =
+            tokio::task::spawn_blocking(move || looking.find_missing(catalog.as_deref())).await;
+        for missing in missing.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+        {
             if lock(&supervisor.starting).insert(missing.id()) {
                 tokio::spawn(supervisor.clone().start(missing));
             }
@@ -80,10 +89,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Supervisor {
-    /// What should run, does not, and has waited long enough. Without a catalog no endpoint is started.
+    /// What should run, does not, and has waited long enough. Without a catalog no endpoint is
+    /// started.
     fn find_missing(&self, catalog: Option<&Catalog>) -> Vec<Missing> {
         let processes = self.state.processes.list().into_iter();
-        let processes: BTreeMap<String, Process> = processes.map(|process| (process.record.id.clone(), process)).collect();
+        let processes: BTreeMap<String, Process> =
+            processes.map(|process| (process.record.id.clone(), process)).collect();
         self.clean_up_after_computes(processes.values());
         let storage = storage_roles::all(&self.state);
         self.forget_failed_starts(&processes, &storage);
@@ -94,14 +105,16 @@ impl Supervisor {
         let missing_endpoints = processes.values().filter_map(|process| {
             let (kind, name) = EndpointKind::of_process(&process.record.id)?;
             let branch = catalog?.live_branch(&name).ok()?;
-            let is_missing =
-                !branch.ephemeral && self.state.processes.should_run(process) && self.is_due(&process.record.id, Some(process));
+            let is_missing = !branch.ephemeral
+                && self.state.processes.should_run(process)
+                && self.is_due(&process.record.id, Some(process));
             is_missing.then_some(Missing::Endpoint { branch: name, kind })
         });
         missing_storage.map(Missing::Storage).chain(missing_endpoints).collect()
     }
 
-    /// Clears the problem `start-failed` of processes that run after all, were stopped, or should no longer exist.
+    /// Clears the problem `start-failed` of processes that run after all, were stopped, or should
+    /// no longer exist.
     fn forget_failed_starts(&self, processes: &BTreeMap<String, Process>, storage: &[StorageRole]) {
         let is_missing = |id: &str| match processes.get(id) {
             Some(process) => !process.running && !self.state.processes.is_stopped(id),
@@ -120,20 +133,30 @@ impl Supervisor {
             return false;
         }
         let Some(process) = process else { return true };
-        let failures = self.state.processes.note_failure(&process.record, &self.state.cluster.process_log(id));
+        let failures =
+            self.state.processes.note_failure(&process.record, &self.state.cluster.process_log(id));
         restarts::decide(&failures, Timestamp::now()) == Decision::Start
     }
 
     async fn start(self: Arc<Self>, missing: Missing) {
         let id = missing.id();
         let outcome = {
-            // Others may have started or stopped the endpoint while this one waited: `start_again` looks. The semaphore is never closed.
-            let _permit = if matches!(missing, Missing::Endpoint { .. }) { self.endpoint_starts.acquire().await.ok() } else { None };
+            // Others may have started or stopped the endpoint while this one waited: `start_again`
+            // looks. The semaphore is never closed.
+            let _permit = if matches!(missing, Missing::Endpoint { .. }) {
+                self.endpoint_starts.acquire().await.ok()
+            } else {
+                None
+            };
             tracing::info!("{id} does not run: starting it");
             match missing {
-                Missing::Storage(role) => storage_roles::start(&self.state, &role).await.map_err(|error| format!("{error:#}")),
+                Missing::Storage(role) => storage_roles::start(&self.state, &role)
+                    .await
+                    .map_err(|error| format!("{error:#}")),
                 Missing::Endpoint { branch, kind } => {
-                    computes::start_again(&self.state, &branch, kind).await.map_err(|error| error.message)
+                    computes::start_again(&self.state, &branch, kind)
+                        .await
+                        .map_err(|error| error.message)
                 }
             }
         };
@@ -141,17 +164,24 @@ impl Supervisor {
             Ok(()) => self.state.problems.clear("start-failed", &id),
             Err(reason) => {
                 tracing::error!("{id} does not start: {reason}");
-                self.state.problems.set("start-failed", &id, format!("{id} does not start, and is tried again: {reason}"));
+                self.state.problems.set(
+                    "start-failed",
+                    &id,
+                    format!("{id} does not start, and is tried again: {reason}"),
+                );
                 tokio::time::sleep(ERROR_DELAY).await;
             }
         }
         lock(&self.starting).remove(&id);
     }
 
-    /// A killed compute leaves a dead mount behind, on which every file call fails, and may leave processes (hazard H-D47).
+    /// A killed compute leaves a dead mount behind, on which every file call fails, and may leave
+    /// processes (hazard H-D47).
     fn clean_up_after_computes<'a>(&self, processes: impl Iterator<Item = &'a Process>) {
         let mut cleaned_up = lock(&self.cleaned_up);
-        for process in processes.filter(|process| process.record.role == Role::Compute && !process.running) {
+        for process in
+            processes.filter(|process| process.record.role == Role::Compute && !process.running)
+        {
             let record = &process.record;
             let is_done = cleaned_up.get(&record.id) == Some(&record.started_at);
             if is_done || !local_dirs::is_own(&self.state.cluster, &record.local_dir) {
@@ -159,7 +189,9 @@ impl Supervisor {
             }
 
             // Its successor uses the same directory, and must not start meanwhile.
-            let Ok(_no_start) = self.state.process_lock(&record.id).try_lock_owned() else { continue };
+            let Ok(_no_start) = self.state.process_lock(&record.id).try_lock_owned() else {
+                continue;
+            };
             if self.state.processes.is_running(&record.id) {
                 continue;
             }

@@ -1,4 +1,5 @@
-//! Keeps the tokens of this machine's processes good: each is signed anew at half its life, and when the signing key has changed.
+//! Keeps the tokens of this machine's processes good: each is signed anew at half its life, and
+//! when the signing key has changed.
 //!
 //! ```text
 //! DIR/auth.key    signs tokens
@@ -7,8 +8,9 @@
 //! DIR/ID/token    read by the process ID for each connection that it makes
 //! ```
 //! # Crash story
-//! Each file is replaced whole. A new key is accepted before it signs, and the old one until it is retired. The control plane makes
-//! `auth.keys` and the tokens anew from the two secret keys, at its start and every few seconds.
+//! Each file is replaced whole. A new key is accepted before it signs, and the old one until it is
+//! retired. The control plane makes `auth.keys` and the tokens anew from the two secret keys, at
+//! its start and every few seconds.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -28,7 +30,8 @@ use crate::state::SharedState;
 pub const OLD_KEY_FILE: &str = "auth.old";
 /// The token of a process, in its directory.
 pub const TOKEN_FILE: &str = "token";
-/// Between two looks. A machine that has slept for longer than tokens live can connect again after this time.
+/// Between two looks. A machine that has slept for longer than tokens live can connect again after
+/// this time.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Between two checks whether `auth.keys` was deleted. Without it no token counts.
 const KEYS_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,7 +52,11 @@ pub fn accept_keys(cluster: &Cluster, keys: &[String]) -> anyhow::Result<()> {
 
 fn write_keys(cluster: &Cluster, keys: &[String]) -> anyhow::Result<()> {
     let (file, text) = (cluster.public_keys_file(), keys.join("\n"));
-    if std::fs::read_to_string(&file).is_ok_and(|old| old == text) { Ok(()) } else { write_private(&file, &text) }
+    if std::fs::read_to_string(&file).is_ok_and(|old| old == text) {
+        Ok(())
+    } else {
+        write_private(&file, &text)
+    }
 }
 
 /// Brings the tokens of running processes up to date, and on one machine the list of keys too.
@@ -57,26 +64,39 @@ pub fn renew(cluster: &Cluster) -> anyhow::Result<()> {
     let _changing = lock(cluster)?;
     let issuer = cluster.issuer()?;
     if cluster.settings.node.is_none() {
-        let old = std::fs::read_to_string(cluster.dir.join(OLD_KEY_FILE)).ok().and_then(|text| Issuer::from_hex(&text).ok());
-        write_keys(cluster, &std::iter::once(&issuer).chain(&old).map(Issuer::public_key).collect::<Vec<_>>())?;
+        let old = std::fs::read_to_string(cluster.dir.join(OLD_KEY_FILE))
+            .ok()
+            .and_then(|text| Issuer::from_hex(&text).ok());
+        write_keys(
+            cluster,
+            &std::iter::once(&issuer).chain(&old).map(Issuer::public_key).collect::<Vec<_>>(),
+        )?;
     }
     for process in Processes::new(&cluster.dir).list().iter().filter(|process| process.running) {
         let file = cluster.process_dir(&process.record.id).join(TOKEN_FILE);
-        if let Some(token) = read_token(&file).ok().and_then(|token| issuer.renew(&token, role_token_ttl_secs)) {
+        if let Some(token) =
+            read_token(&file).ok().and_then(|token| issuer.renew(&token, role_token_ttl_secs))
+        {
             write_private(&file, &token)?;
         }
     }
     Ok(())
 }
 
-/// Gives a cluster on one machine a new signing key. The one that it had stays valid, and any older one does not.
+/// Gives a cluster on one machine a new signing key. The one that it had stays valid, and any older
+/// one does not.
 pub fn rotate(cluster: &Cluster) -> anyhow::Result<()> {
     let has_one_key = |process: &Process| {
-        let config = std::fs::read_to_string(cluster.process_dir(&process.record.id).join(CONFIG_FILE));
+        let config =
+            std::fs::read_to_string(cluster.process_dir(&process.record.id).join(CONFIG_FILE));
         process.running && config.is_ok_and(|config| !config.contains("auth_keys_file"))
     };
     if let Some(old) = Processes::new(&cluster.dir).list().into_iter().find(has_one_key) {
-        bail!("an earlier version has started {}, which would refuse a new key: 'varve down' and 'varve up' come first", old.record.id);
+        bail!(
+            "an earlier version has started {}, which would refuse a new key: 'varve down' and \
+             'varve up' come first",
+            old.record.id
+        );
     }
     let changing = lock(cluster)?;
     let (old, new) = (cluster.issuer()?, Issuer::generate());
@@ -116,16 +136,27 @@ pub async fn keep_renewing(state: Arc<SharedState>) {
         let due = Instant::now() + POLL_INTERVAL;
         loop {
             sleep(KEYS_INTERVAL).await;
-            let has_keys = tokio::fs::try_exists(state.cluster.public_keys_file()).await.unwrap_or(true);
+            let has_keys =
+                tokio::fs::try_exists(state.cluster.public_keys_file()).await.unwrap_or(true);
             if !has_keys || Instant::now() >= due {
                 break;
             }
         }
 
         let shared = state.clone();
-        match blocking::run(move || restore_node_keys(&shared).and_then(|()| renew(&shared.cluster))).await {
+        match blocking::run(move || {
+            restore_node_keys(&shared).and_then(|()| renew(&shared.cluster))
+        })
+        .await
+        {
             Ok(()) => state.problems.clear(PROBLEM, ""),
-            Err(error) => _ = state.problems.set(PROBLEM, "", format!("tokens are not renewed, and run out within days: {error}")),
+            Err(error) => {
+                _ = state.problems.set(
+                    PROBLEM,
+                    "",
+                    format!("tokens are not renewed, and run out within days: {error}"),
+                )
+            }
         }
     }
 }

@@ -1,5 +1,5 @@
-//! What `varve up` does in the control plane: it starts the storage roles, makes the first data if there is none, and finishes what was
-//! interrupted.
+//! What `varve up` does in the control plane: it starts the storage roles, makes the first data if
+//! there is none, and finishes what was interrupted.
 
 use std::time::Duration;
 
@@ -11,14 +11,18 @@ use crate::catalog::{Catalog, MAIN};
 use crate::processes::Process;
 use crate::roles::{EndpointKind, PAGESERVER};
 use crate::state::SharedState;
-use crate::{blocking, bootstrap, branch_reconciler, endpoint_files, lost_quorum, membership, retention_settings, storage_roles};
+use crate::{
+    blocking, bootstrap, branch_reconciler, endpoint_files, lost_quorum, membership,
+    retention_settings, storage_roles,
+};
 
 /// Longest that the pageserver may take to stop before it is killed; nothing is lost by that.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest that a branch for one look at the past may wait for the first start of its endpoint.
 const FIRST_START_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
 
-/// Starts what is not running, makes the first data if there is none, and finishes what was interrupted. Safe to repeat.
+/// Starts what is not running, makes the first data if there is none, and finishes what was
+/// interrupted. Safe to repeat.
 pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     let _changing = state.change_lock.lock().await;
     if state.node.is_some() {
@@ -43,13 +47,15 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Keeps the machine's other users out of an object store that is a folder. That they can read it is a problem, and stops nothing.
+/// Keeps the machine's other users out of an object store that is a folder. That they can read it
+/// is a problem, and stops nothing.
 pub fn protect_objects(state: &SharedState) {
     match state.cluster.protect_objects() {
         Ok(()) => state.problems.clear("objects-readable", ""),
         Err(error) => {
             let message = format!(
-                "other users of this machine may be able to read all data in {}: {error:#}. Take their rights to that folder away",
+                "other users of this machine may be able to read all data in {}: {error:#}. Take \
+                 their rights to that folder away",
                 state.cluster.settings.object_store
             );
             state.problems.set("objects-readable", "", message);
@@ -59,8 +65,9 @@ pub fn protect_objects(state: &SharedState) {
 
 /// Reads the catalog again.
 ///
-/// If it could not be read before, the object store was away, or another one, and the pageserver found none of its timelines there. Then
-/// the pageserver is stopped, to begin anew, and the answer is `true`.
+/// If it could not be read before, the object store was away, or another one, and the pageserver
+/// found none of its timelines there. Then the pageserver is stopped, to begin anew, and the answer
+/// is `true`.
 pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
     let was_away = state.catalog.trouble().await.is_some();
     state.catalog.refresh().await?;
@@ -73,14 +80,16 @@ pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
     Ok(was_away)
 }
 
-/// Brings storage in line with the catalog. Only the branch `main` must succeed; what is wrong with another one stays a problem of the
-/// cluster. Needs the change lock.
+/// Brings storage in line with the catalog. Only the branch `main` must succeed; what is wrong with
+/// another one stays a problem of the cluster. Needs the change lock.
 pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     if catalog.live_branch(MAIN).is_err() {
-        // Earlier versions deleted it when they were asked to, and every other branch had to be gone by then.
-        let message = "the branch 'main' was deleted, and this cluster cannot start without it: 'varve down --delete' deletes what is left, \
-                       and the next 'varve up' makes a new cluster";
+        // Earlier versions deleted it when they were asked to, and every other branch had to be
+        // gone by then.
+        let message = "the branch 'main' was deleted, and this cluster cannot start without it: \
+                       'varve down --delete' deletes what is left, and the next 'varve up' makes \
+                       a new cluster";
         return Err(ApiError::not_found("branch_not_found", message));
     }
     lost_quorum::check(state, &catalog.quorum).await?;
@@ -92,24 +101,35 @@ pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
     membership::complete_change(state).await
 }
 
-/// Makes timelines on safekeepers that were down when their branches were made, and those that a copy of the object store lacks. One list
-/// from each safekeeper and one from the store tell which those are.
+/// Makes timelines on safekeepers that were down when their branches were made, and those that a
+/// copy of the object store lacks. One list from each safekeeper and one from the store tell which
+/// those are.
 async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     let safekeepers = state.storage.safekeeper_reports().await;
     let stored = state.catalog.stored_timelines().await?;
-    let complete: Vec<&Branch> = catalog.live_branches().filter(|branch| branch.stage == Stage::Complete).collect();
+    let complete: Vec<&Branch> =
+        catalog.live_branches().filter(|branch| branch.stage == Stage::Complete).collect();
     let mut main = Ok(());
     for branch in complete {
         let name = &branch.name;
         let is_known = membership::is_known(&safekeepers, &catalog.quorum, branch);
-        let created = if is_known { Ok(()) } else { membership::create_missing_timelines(state, &catalog, branch).await };
+        let created = if is_known {
+            Ok(())
+        } else {
+            membership::create_missing_timelines(state, &catalog, branch).await
+        };
         let has_pages = branch.ancestor.is_none() || stored.contains(&branch.timeline_id);
-        let pages = if has_pages { Ok(()) } else { state.storage.create_on_pageserver(branch).await };
+        let pages =
+            if has_pages { Ok(()) } else { state.storage.create_on_pageserver(branch).await };
         match pages.and(created) {
             Ok(()) => state.problems.clear("branch-incomplete", name),
             Err(error) => {
-                tracing::error!(branch = name, "its storage cannot be completed: {}", error.message);
+                tracing::error!(
+                    branch = name,
+                    "its storage cannot be completed: {}",
+                    error.message
+                );
                 let message = format!(
                     "the storage of '{name}' cannot be completed: {}; {}",
                     error.message,
@@ -125,9 +145,11 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
     main
 }
 
-/// Deletes branches for one look at the past at which nobody looks any more, and files of endpoints without a branch.
+/// Deletes branches for one look at the past at which nobody looks any more, and files of endpoints
+/// without a branch.
 async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
-    let ephemeral: Vec<&Branch> = catalog.branches.watched().filter(|branch| branch.ephemeral && !branch.deleting).collect();
+    let ephemeral: Vec<&Branch> =
+        catalog.branches.watched().filter(|branch| branch.ephemeral && !branch.deleting).collect();
     for branch in ephemeral {
         let endpoint = state.processes.find(&EndpointKind::Primary.process_id(&branch.name));
         if is_abandoned(branch, endpoint.as_ref(), Timestamp::now())
@@ -147,11 +169,13 @@ async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), 
     Ok(())
 }
 
-/// Whether nobody uses a branch for one look at the past any more. The endpoint of a new one may be about to start.
+/// Whether nobody uses a branch for one look at the past any more. The endpoint of a new one may be
+/// about to start.
 fn is_abandoned(branch: &Branch, endpoint: Option<&Process>, now: Timestamp) -> bool {
     match endpoint {
         Some(process) => !process.running,
-        // The age may be negative if the clock was set back, which must not keep the branch for long.
+        // The age may be negative if the clock was set back, which must not keep the branch for
+        // long.
         None => now.duration_since(branch.created_at).abs() > FIRST_START_TIMEOUT,
     }
 }
@@ -171,10 +195,13 @@ mod tests {
     fn a_new_look_at_the_past_has_time_to_begin() {
         let created_at = Timestamp::from_second(1_000_000).unwrap();
         let start = Boundary { lsn: Lsn(0), prev_record_lsn: Lsn(0) };
-        let branch = Branch::new("past-1".into(), TimelineId([1; 16]), PgTimelineId(2), start, created_at);
+        let branch =
+            Branch::new("past-1".into(), TimelineId([1; 16]), PgTimelineId(2), start, created_at);
         let after = |seconds| created_at + SignedDuration::from_secs(seconds);
         assert!(!is_abandoned(&branch, None, after(1)));
-        assert!(is_abandoned(&branch, None, after(1000)) && is_abandoned(&branch, None, after(-1000)));
+        assert!(
+            is_abandoned(&branch, None, after(1000)) && is_abandoned(&branch, None, after(-1000))
+        );
         let endpoint = |running| Process {
             record: ProcessRecord::own("endpoint-past-1", Role::Compute, "", "", Path::new("/x")),
             running,

@@ -1,15 +1,17 @@
-//! Which timelines have work due, and when: all that a start has to read, however many timelines sleep (hazard H-S19).
+//! Which timelines have work due, and when: all that a start has to read, however many timelines
+//! sleep (hazard H-S19).
 //!
 //! ```text
 //! TENANT/agenda/TIMELINE.AGE.WINDOW.NONCE   empty: wake the timeline when the cluster has this age. WINDOW was the cluster's, in seconds
 //! TENANT/agenda/complete                    empty: timelines of the first release, which had no agenda, are on it
 //! ```
-//! Names say everything, so one listing reads a thousand notes, and a change costs the same however many there are. A branch that nobody
-//! has used has no note.
+//! Names say everything, so one listing reads a thousand notes, and a change costs the same however
+//! many there are. A branch that nobody has used has no note.
 //!
-//! Crash story: a note is written before work is made, and a new note before the old ones are deleted. The earliest counts, so a crash
-//! wakes a timeline once too often at worst. No name is used twice, so a late deletion hits no newer note. A lost note loses no data: its
-//! work waits for the timeline's next use.
+//! Crash story: a note is written before work is made, and a new note before the old ones are
+//! deleted. The earliest counts, so a crash wakes a timeline once too often at worst. No name is
+//! used twice, so a late deletion hits no newer note. A lost note loses no data: its work waits for
+//! the timeline's next use.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,8 +46,13 @@ pub struct Agenda {
 }
 
 impl Agenda {
-    /// Reads all notes. Those that reckoned with a longer window than the cluster's `history_seconds` are due.
-    pub async fn load(bucket: Arc<dyn Bucket>, tenant_id: TenantId, history_seconds: u64) -> Result<Agenda, BucketError> {
+    /// Reads all notes. Those that reckoned with a longer window than the cluster's
+    /// `history_seconds` are due.
+    pub async fn load(
+        bucket: Arc<dyn Bucket>,
+        tenant_id: TenantId,
+        history_seconds: u64,
+    ) -> Result<Agenda, BucketError> {
         let folder = format!("{tenant_id}/agenda/");
         let keys = bucket.list(&folder, usize::MAX).await?;
         let parse = |key: &String| {
@@ -74,7 +81,11 @@ impl Agenda {
 
     /// The timelines that have work due at `age`.
     pub fn due(&self, age: u64) -> Vec<TimelineId> {
-        self.notes().iter().filter(|(_, notes)| notes.iter().any(|note| note.age <= age)).map(|(id, _)| *id).collect()
+        self.notes()
+            .iter()
+            .filter(|(_, notes)| notes.iter().any(|note| note.age <= age))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Whether a timeline has work due at `age`.
@@ -82,14 +93,20 @@ impl Agenda {
         self.has_note(id, |note| note.age <= age)
     }
 
-    /// Whether a timeline has not fallen asleep since [`Agenda::begin_work`], in this process or an earlier one.
+    /// Whether a timeline has not fallen asleep since [`Agenda::begin_work`], in this process or an
+    /// earlier one.
     pub fn is_at_work(&self, id: TimelineId) -> bool {
         self.is_due(id, AT_WORK)
     }
 
-    /// Sees to it that the next start wakes a timeline. The caller keeps it from falling asleep. Repeating it costs nothing.
+    /// Sees to it that the next start wakes a timeline. The caller keeps it from falling asleep.
+    /// Repeating it costs nothing.
     pub async fn begin_work(&self, id: TimelineId) -> Result<(), BucketError> {
-        if self.has_note(id, |note| note.is_ours && note.age == AT_WORK) { Ok(()) } else { self.set(id, Some(AT_WORK)).await }
+        if self.has_note(id, |note| note.is_ours && note.age == AT_WORK) {
+            Ok(())
+        } else {
+            self.set(id, Some(AT_WORK)).await
+        }
     }
 
     /// Says at which age a timeline has work next, if ever.
@@ -114,7 +131,12 @@ impl Agenda {
     }
 
     async fn add(&self, id: TimelineId, age: u64) -> Result<(), BucketError> {
-        let key = format!("{}{id}.{age}.{}.{:016x}", self.folder, self.history_seconds, rand::random::<u64>());
+        let key = format!(
+            "{}{id}.{age}.{}.{:016x}",
+            self.folder,
+            self.history_seconds,
+            rand::random::<u64>()
+        );
         self.bucket.put_if_absent(&key, Bytes::new()).await?;
         self.notes().entry(id).or_default().push(Note { key, age, is_ours: true });
         Ok(())
@@ -127,7 +149,10 @@ impl Agenda {
                 self.add(id, SOON).await?;
             }
         }
-        self.bucket.put_if_absent(&format!("{}{COMPLETE}", self.folder), Bytes::new()).await.map(drop)
+        self.bucket
+            .put_if_absent(&format!("{}{COMPLETE}", self.folder), Bytes::new())
+            .await
+            .map(drop)
     }
 }
 
@@ -139,7 +164,9 @@ mod tests {
     async fn the_next_start_knows_what_is_due() {
         let dir = tempfile::tempdir().unwrap();
         let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
-        let load = async |retention| Agenda::load(bucket.clone(), TenantId([1; 16]), retention).await.unwrap();
+        let load = async |retention| {
+            Agenda::load(bucket.clone(), TenantId([1; 16]), retention).await.unwrap()
+        };
         let [working, sleeping, done, upgraded] = [1, 2, 3, 4].map(|byte| TimelineId([byte; 16]));
         let agenda = load(60).await;
         for id in [working, working, sleeping, done] {

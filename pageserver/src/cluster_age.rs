@@ -1,10 +1,11 @@
-//! For how many seconds the cluster has run: the one clock by which history grows old (hazard H-S18).
+//! For how many seconds the cluster has run: the one clock by which history grows old (hazard
+//! H-S18).
 //!
 //! ```text
 //! TENANT/age/SECONDS     empty; the highest number counts
 //! ```
-//! A crash loses the seconds since the last save, so history is kept that much longer. One between storing a number and deleting the lower
-//! ones leaves those to the next save.
+//! A crash loses the seconds since the last save, so history is kept that much longer. One between
+//! storing a number and deleting the lower ones leaves those to the next save.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,11 +15,13 @@ use bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use types::TenantId;
 
-/// Most that one step counts for. A longer one means that the machine slept, and nobody could look at history meanwhile.
+/// Most that one step counts for. A longer one means that the machine slept, and nobody could look
+/// at history meanwhile.
 const STEP_MAX: Duration = Duration::from_secs(5);
 
-/// The time until the next save, in a process that has run for `uptime` and keeps `history_seconds`. Each save takes three requests, so
-/// they grow rare; but a process that keeps crashing still makes its cluster older.
+/// The time until the next save, in a process that has run for `uptime` and keeps
+/// `history_seconds`. Each save takes three requests, so they grow rare; but a process that keeps
+/// crashing still makes its cluster older.
 pub fn save_interval(history_seconds: u64, uptime: Duration) -> Duration {
     Duration::from_secs((history_seconds / 16).clamp(1, uptime.as_secs().clamp(60, 900)))
 }
@@ -32,8 +35,15 @@ pub struct ClusterAge {
 
 impl ClusterAge {
     /// Goes on from what was saved last.
-    pub async fn load(bucket: Arc<dyn Bucket>, tenant_id: TenantId) -> Result<ClusterAge, BucketError> {
-        let age = ClusterAge { bucket, folder: format!("{tenant_id}/age/"), milliseconds: AtomicU64::new(0) };
+    pub async fn load(
+        bucket: Arc<dyn Bucket>,
+        tenant_id: TenantId,
+    ) -> Result<ClusterAge, BucketError> {
+        let age = ClusterAge {
+            bucket,
+            folder: format!("{tenant_id}/age/"),
+            milliseconds: AtomicU64::new(0),
+        };
         let saved = age.saved().await?.into_iter().max().unwrap_or(0);
         age.milliseconds.store(saved.saturating_mul(1000), Ordering::Relaxed);
         Ok(age)
@@ -59,7 +69,8 @@ impl ClusterAge {
         let key = |seconds: u64| format!("{}{seconds}", self.folder);
         let seconds = self.seconds();
         self.bucket.put_if_absent(&key(seconds), Bytes::new()).await?;
-        let lower: Vec<String> = self.saved().await?.into_iter().filter(|saved| *saved < seconds).map(key).collect();
+        let lower: Vec<String> =
+            self.saved().await?.into_iter().filter(|saved| *saved < seconds).map(key).collect();
         self.bucket.delete_all(&lower).await
     }
 }
@@ -70,7 +81,8 @@ mod tests {
 
     #[test]
     fn saves_grow_rare_unless_history_is_short() {
-        let seconds = |history, uptime| save_interval(history, Duration::from_secs(uptime)).as_secs();
+        let seconds =
+            |history, uptime| save_interval(history, Duration::from_secs(uptime)).as_secs();
         assert_eq!([0, 240, 86_400].map(|uptime| seconds(7 * 86_400, uptime)), [60, 240, 900]);
         assert_eq!([0, 160].map(|history| seconds(history, 86_400)), [1, 10]);
     }

@@ -19,25 +19,30 @@ pub struct Config {
     /// File with the public keys that count in its place, one a line. Read anew for each token.
     #[serde(default)]
     pub auth_keys_file: Option<PathBuf>,
-    /// File with the pageserver's own token, with which it reads the WAL of every timeline from safekeepers. Read anew for each connection.
+    /// File with the pageserver's own token, with which it reads the WAL of every timeline from
+    /// safekeepers. Read anew for each connection.
     pub token_file: PathBuf,
-    /// Directory for local copies of layers. All of it may be deleted while the pageserver is stopped.
+    /// Directory for local copies of layers. All of it may be deleted while the pageserver is
+    /// stopped.
     pub data_dir: PathBuf,
     /// `host:port` of the page service, in the Postgres protocol.
     pub listen_pg: String,
     /// `host:port` of the management API.
     pub listen_http: String,
-    /// The cluster's private folder of Unix sockets, see `wire::sockets`. Without it, tokens are sent over TCP.
+    /// The cluster's private folder of Unix sockets, see `wire::sockets`. Without it, tokens are
+    /// sent over TCP.
     #[serde(default)]
     pub socket_dir: Option<PathBuf>,
     /// URL of the object store that keeps the layers: `file:///...` or `s3://bucket/prefix`.
     pub object_store: String,
-    /// Whoever starts it has made sure that this store honours conditional puts. Trying that takes seconds, for which a failover would wait.
+    /// Whoever starts it has made sure that this store honours conditional puts. Trying that takes
+    /// seconds, for which a failover would wait.
     #[serde(default)]
     pub object_store_is_probed: bool,
     /// File with the addresses of the safekeepers, see [`wire::nodes`].
     pub safekeepers_file: PathBuf,
-    /// How far back timelines without a window of their own can be read, in seconds for which the cluster has run.
+    /// How far back timelines without a window of their own can be read, in seconds for which the
+    /// cluster has run.
     #[serde(default = "default_history_seconds")]
     pub history_seconds: u64,
     /// How much memory and local disk may be used.
@@ -56,7 +61,8 @@ const fn default_history_seconds() -> u64 {
     wire::pageserver::HISTORY_SECONDS_DEFAULT
 }
 
-/// How much memory and local disk may be used. The defaults fit beside a Postgres and three safekeepers on a machine with 4 GiB of memory.
+/// How much memory and local disk may be used. The defaults fit beside a Postgres and three
+/// safekeepers on a machine with 4 GiB of memory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
@@ -111,7 +117,12 @@ mod tests {
         let config: Config = toml::from_str(SMALLEST).unwrap();
         assert_eq!(config.limits, Limits::default());
         assert_eq!(toml::from_str::<Config>(&toml::to_string(&config).unwrap()).unwrap(), config);
-        assert!(toml::from_str::<Config>(&format!("object_stor = 1\n{SMALLEST}")).unwrap_err().to_string().contains("object_stor"));
+        assert!(
+            toml::from_str::<Config>(&format!("object_stor = 1\n{SMALLEST}"))
+                .unwrap_err()
+                .to_string()
+                .contains("object_stor")
+        );
         assert!(toml::from_str::<Config>(&format!("{SMALLEST}\n[limits]\npages = 1")).is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! What all timelines and listeners of this process share: the object store, the safekeepers, caches, metrics and the list of problems.
+//! What all timelines and listeners of this process share: the object store, the safekeepers,
+//! caches, metrics and the list of problems.
 //!
 //! Nothing here knows a single timeline. After a crash all of it is made anew.
 
@@ -29,7 +30,8 @@ use crate::retention::{Mark, work_interval};
 use crate::safekeepers::Safekeepers;
 
 /// Pauses between attempts to reach an object store that does not answer.
-pub const OBJECT_STORE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
+pub const OBJECT_STORE_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
 /// What all timelines and listeners share.
 pub struct Context {
@@ -68,15 +70,19 @@ pub struct Context {
 }
 
 impl Context {
-    /// Opens the object store. One that does not answer is waited for; one that does not keep its promises is refused (hazard H-D11).
+    /// Opens the object store. One that does not answer is waited for; one that does not keep its
+    /// promises is refused (hazard H-D11).
     pub async fn open(config: Config, stopping: CancellationToken) -> anyhow::Result<Arc<Context>> {
         let sockets = config.sockets();
         let scratch_dir = config.data_dir.join("scratch");
         // Archives that a killed process was unpacking.
         let _ = std::fs::remove_dir_all(&scratch_dir);
-        std::fs::create_dir_all(&scratch_dir).with_context(|| format!("cannot make {}", scratch_dir.display()))?;
+        std::fs::create_dir_all(&scratch_dir)
+            .with_context(|| format!("cannot make {}", scratch_dir.display()))?;
         let (bucket, age, agenda) = open_bucket(&config).await?;
-        let storage = Storage::open(storage_config(&config), bucket.clone(), Arc::new(PageMaterializer)).await?;
+        let storage =
+            Storage::open(storage_config(&config), bucket.clone(), Arc::new(PageMaterializer))
+                .await?;
         Ok(Arc::new(Context {
             node_id: config.node_id,
             verifier: Verifier::from_hex(&config.auth_public_key, config.tenant_id)
@@ -89,7 +95,11 @@ impl Context {
             history_seconds: config.history_seconds,
             idle_time: Duration::from_secs(config.limits.idle_seconds.into()),
             replication_slots: ReplicationSlots::new(bucket, config.tenant_id),
-            safekeepers: Safekeepers::new(Nodes::open(&config.safekeepers_file)?, config.token_file, sockets),
+            safekeepers: Safekeepers::new(
+                Nodes::open(&config.safekeepers_file)?,
+                config.token_file,
+                sockets,
+            ),
             page_cache: PageCache::new(config.limits.pages_mib),
             metrics: Metrics::new()?,
             problems: Problems::default(),
@@ -118,7 +128,8 @@ fn storage_config(config: &Config) -> StorageConfig {
         layer_bytes: bytes(config.limits.layer_mib),
         disk_bytes: u64::from(config.limits.copies_mib) << 20,
         unsent_bytes: u64::from(config.limits.unsent_mib) << 20,
-        // Upkeep uploads as often as each timeline's window needs it. This is for the time in which that waits for the object store.
+        // Upkeep uploads as often as each timeline's window needs it. This is for the time in which
+        // that waits for the object store.
         flush_interval: 2 * work_interval(u64::MAX),
         ..StorageConfig::new(config.data_dir.join("layers"), config.tenant_id)
     }
@@ -135,12 +146,15 @@ async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, Cluste
                 bucket::probe(&*bucket).await?;
             }
             let agenda = Agenda::load(bucket.clone(), config.tenant_id, config.history_seconds);
-            let (age, agenda) = tokio::try_join!(ClusterAge::load(bucket.clone(), config.tenant_id), agenda)?;
+            let (age, agenda) =
+                tokio::try_join!(ClusterAge::load(bucket.clone(), config.tenant_id), agenda)?;
             Ok((bucket, age, agenda))
         };
         match probed.await {
             Ok(opened) => return Ok(opened),
-            Err(error @ BucketError::Unavailable(_)) => tracing::warn!(%error, "waiting for the object store"),
+            Err(error @ BucketError::Unavailable(_)) => {
+                tracing::warn!(%error, "waiting for the object store")
+            }
             Err(error) => return Err(error).with_context(|| format!("object store {url}")),
         }
         tokio::time::sleep(backoff.next_delay()).await;

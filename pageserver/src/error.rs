@@ -1,4 +1,5 @@
-//! Why a read failed, and what its sender should do about it. The page stream and the HTTP API give the same reasons.
+//! Why a read failed, and what its sender should do about it. The page stream and the HTTP API give
+//! the same reasons.
 
 use archive::ArchiveError;
 use axum::http::StatusCode;
@@ -49,7 +50,9 @@ impl From<StorageError> for ReadError {
         let reason = match error {
             StorageError::NotFound(_) => Reason::NotFound,
             StorageError::Expired { .. } => Reason::Expired,
-            StorageError::Ahead { .. } | StorageError::Fenced { .. } | StorageError::Unavailable(_) => Reason::Busy,
+            StorageError::Ahead { .. }
+            | StorageError::Fenced { .. }
+            | StorageError::Unavailable(_) => Reason::Busy,
             StorageError::Corrupt(_) => Reason::Unreadable,
             StorageError::Conflict(_) | StorageError::Invalid(_) => Reason::Invalid,
         };

@@ -1,4 +1,5 @@
-//! Gives up the pages and archived WAL that have left a timeline's window, and says who keeps more. `retention.rs` has the rules.
+//! Gives up the pages and archived WAL that have left a timeline's window, and says who keeps more.
+//! `retention.rs` has the rules.
 //!
 //! Crash story: each step is durable before the next begins, and any can be repeated.
 //! 1. The agenda has the timeline, so the next start goes on with what follows.
@@ -33,7 +34,11 @@ impl Timeline {
     }
 
     /// Changes the window, durably. Writes nothing if `change` leaves it as it is.
-    pub async fn change_retention(&self, context: &Context, change: impl FnOnce(&mut Retention)) -> Result<(), StorageError> {
+    pub async fn change_retention(
+        &self,
+        context: &Context,
+        change: impl FnOnce(&mut Retention),
+    ) -> Result<(), StorageError> {
         let _turn = self.changing_retention.lock().await;
         let mut retention = self.retention.borrow().clone();
         change(&mut retention);
@@ -46,9 +51,14 @@ impl Timeline {
         Ok(())
     }
 
-    /// Moves the window on to now, and the cutoff after it. Returns whether the cutoff has moved. A timeline that `is_resting` gets a mark
-    /// for its last changes at once, since it will not be awake when the next is due.
-    pub async fn advance_retention(&self, context: &Context, is_resting: bool) -> Result<bool, StorageError> {
+    /// Moves the window on to now, and the cutoff after it. Returns whether the cutoff has moved. A
+    /// timeline that `is_resting` gets a mark for its last changes at once, since it will not be
+    /// awake when the next is due.
+    pub async fn advance_retention(
+        &self,
+        context: &Context,
+        is_resting: bool,
+    ) -> Result<bool, StorageError> {
         let remote_consistent_lsn = self.store.lsns().remote_consistent_lsn;
         let mark = context.mark(remote_consistent_lsn);
         self.change_retention(context, |retention| {
@@ -63,8 +73,11 @@ impl Timeline {
             }
         })
         .await?;
-        // Leases after the window: whoever takes a lease and then looks at the window is either seen here or sees the new window.
-        let Some(cutoff) = self.cutoff(remote_consistent_lsn.min(self.hidden_end())) else { return Ok(false) };
+        // Leases after the window: whoever takes a lease and then looks at the window is either
+        // seen here or sees the new window.
+        let Some(cutoff) = self.cutoff(remote_consistent_lsn.min(self.hidden_end())) else {
+            return Ok(false);
+        };
         if cutoff <= self.store.gc_cutoff() {
             return Ok(false);
         }
@@ -75,19 +88,31 @@ impl Timeline {
 
     /// The cutoff that window and leases allow, up to `end`.
     fn cutoff(&self, end: Lsn) -> Option<Lsn> {
-        self.retention.borrow().cutoff(self.store.origin().lsn(), end, self.leases.holds().iter().map(|hold| hold.lsn))
+        self.retention.borrow().cutoff(
+            self.store.origin().lsn(),
+            end,
+            self.leases.holds().iter().map(|hold| hold.lsn),
+        )
     }
 
-    /// Where the pages of a hidden timeline end: at its last branch point. Other timelines have no such end.
+    /// Where the pages of a hidden timeline end: at its last branch point. Other timelines have no
+    /// such end.
     pub fn hidden_end(&self) -> Lsn {
         if self.store.is_hidden() { self.store.highest_pin().unwrap_or_default() } else { Lsn::MAX }
     }
 
-    /// Gives up, in the manifest, the WAL that nobody needs. Returns who keeps older WAL than the window does and will not stop by itself.
+    /// Gives up, in the manifest, the WAL that nobody needs. Returns who keeps older WAL than the
+    /// window does and will not stop by itself.
     pub async fn advance_wal_cutoff(&self, context: &Context) -> Result<Vec<String>, ReadError> {
         let Some(edge) = self.wal_edge().await? else { return Ok(Vec::new()) };
-        let oldest_reader = self.leases.holds().iter().map(|hold| hold.lsn).fold(self.store.lsns().remote_consistent_lsn, Lsn::min);
-        let needs = self.wal_needs_before(context, edge, oldest_reader.max(self.store.gc_cutoff())).await?;
+        let oldest_reader = self
+            .leases
+            .holds()
+            .iter()
+            .map(|hold| hold.lsn)
+            .fold(self.store.lsns().remote_consistent_lsn, Lsn::min);
+        let needs =
+            self.wal_needs_before(context, edge, oldest_reader.max(self.store.gc_cutoff())).await?;
         let wal_cutoff = needs.iter().map(|need| need.lsn).fold(edge, Lsn::min);
         if self.has_segment_before(wal_cutoff) {
             self.change_retention(context, |retention| retention.wal_cutoff = wal_cutoff).await?;
@@ -101,13 +126,15 @@ impl Timeline {
 
     /// Whether a whole segment of its own WAL before `lsn` has not been given up.
     fn has_segment_before(&self, lsn: Lsn) -> bool {
-        self.segment(lsn) > self.segment(self.retention.borrow().wal_cutoff.max(self.store.origin().lsn()))
+        self.segment(lsn)
+            > self.segment(self.retention.borrow().wal_cutoff.max(self.store.origin().lsn()))
     }
 
-    /// The oldest WAL that the kept pages need: the whole record that ends at the cutoff, which is read to make a branch there. `None` if
-    /// there is nothing to give up before it.
+    /// The oldest WAL that the kept pages need: the whole record that ends at the cutoff, which is
+    /// read to make a branch there. `None` if there is nothing to give up before it.
     ///
-    /// Existing branches need no WAL of their ancestor once its pages are uploaded, and the cutoff is never beyond that.
+    /// Existing branches need no WAL of their ancestor once its pages are uploaded, and the cutoff
+    /// is never beyond that.
     async fn wal_edge(&self) -> Result<Option<Lsn>, ReadError> {
         let cutoff = self.store.gc_cutoff();
         if self.cutoff(Lsn::MAX).is_some_and(|wanted| wanted >= self.hidden_end()) {
@@ -123,31 +150,45 @@ impl Timeline {
         }))
     }
 
-    /// Who needs WAL of an earlier segment than that of `edge`. No replica starts before `oldest_reader`, which must be readable.
-    async fn wal_needs_before(&self, context: &Context, edge: Lsn, oldest_reader: Lsn) -> Result<Vec<WalNeed>, ReadError> {
+    /// Who needs WAL of an earlier segment than that of `edge`. No replica starts before
+    /// `oldest_reader`, which must be readable.
+    async fn wal_needs_before(
+        &self,
+        context: &Context,
+        edge: Lsn,
+        oldest_reader: Lsn,
+    ) -> Result<Vec<WalNeed>, ReadError> {
         if self.store.is_hidden() {
             return Ok(Vec::new());
         }
         let redo_lsn = self.redo_lsn(oldest_reader).await?;
-        let why =
-            format!("a replica starts from the checkpoint at {redo_lsn}, and needs the WAL since then: the next checkpoint ends that");
+        let why = format!(
+            "a replica starts from the checkpoint at {redo_lsn}, and needs the WAL since then: \
+             the next checkpoint ends that"
+        );
         let mut needs = vec![WalNeed { lsn: redo_lsn, why, is_lasting: false }];
 
-        // In this order: a primary without FUSE has its slots kept when it stops, and only its successor names another LSN.
-        let unnamed = Some(*self.slots_lsn.borrow()).filter(|lsn| lsn.is_valid()).map(|lsn| ("a replication slot".to_owned(), lsn));
+        // In this order: a primary without FUSE has its slots kept when it stops, and only its
+        // successor names another LSN.
+        let unnamed = Some(*self.slots_lsn.borrow())
+            .filter(|lsn| lsn.is_valid())
+            .map(|lsn| ("a replication slot".to_owned(), lsn));
         let kept = context.replication_slots.restart_lsns(self.id).await?;
-        let named = kept.into_iter().map(|(name, lsn)| (format!("the replication slot '{name}'"), lsn));
+        let named =
+            kept.into_iter().map(|(name, lsn)| (format!("the replication slot '{name}'"), lsn));
         needs.extend(named.chain(unnamed).map(|(slot, lsn)| WalNeed {
             lsn,
-            why: format!("{slot} needs the WAL from {lsn} on: let its consumer catch up, or drop it"),
+            why: format!(
+                "{slot} needs the WAL from {lsn} on: let its consumer catch up, or drop it"
+            ),
             is_lasting: true,
         }));
 
         for (name, lsn) in context.archive.slots(self.id).await? {
             let Some(lsn) = lsn else { continue };
             let why = format!(
-                "the safekeepers' replication slot '{name}' needs the WAL from {lsn} on: let its reader catch up, or drop it there with \
-                 'pg_receivewal --drop-slot --slot {name}'"
+                "the safekeepers' replication slot '{name}' needs the WAL from {lsn} on: let its \
+                 reader catch up, or drop it there with 'pg_receivewal --drop-slot --slot {name}'"
             );
             needs.push(WalNeed { lsn, why, is_lasting: true });
         }
@@ -163,15 +204,27 @@ impl Timeline {
     /// The cluster's counters as of `at`.
     pub async fn cluster_state(&self, at: Lsn) -> Result<keyspace::ClusterState, ReadError> {
         let entries = self.scan(Key::MIN, keyspace::LAST_COMMIT, at).await?;
-        keyspace::ClusterState::read(&entries).map_err(|error| ReadError::unreadable(format!("the cluster's state at {at}: {error}")))
+        keyspace::ClusterState::read(&entries)
+            .map_err(|error| ReadError::unreadable(format!("the cluster's state at {at}: {error}")))
     }
 
-    /// The compute that reads the furthest before the window, if one does, with what to do about it.
+    /// The compute that reads the furthest before the window, if one does, with what to do about
+    /// it.
     pub fn lagging_compute(&self) -> Option<String> {
         let oldest = self.retention.borrow().oldest?.lsn;
-        let (lsn, name) = self.leases.holds().into_iter().filter_map(|hold| Some((hold.lsn, hold.compute?))).min()?;
+        let (lsn, name) = self
+            .leases
+            .holds()
+            .into_iter()
+            .filter_map(|hold| Some((hold.lsn, hold.compute?)))
+            .min()?;
         let lsn = lsn.max(self.store.gc_cutoff());
-        (lsn < oldest).then(|| format!("'{name}' still reads at {lsn}, and the window begins at {oldest}: let it catch up, or restart it"))
+        (lsn < oldest).then(|| {
+            format!(
+                "'{name}' still reads at {lsn}, and the window begins at {oldest}: let it catch \
+                 up, or restart it"
+            )
+        })
     }
 
     /// What it holds in the object store, and why.
@@ -181,11 +234,19 @@ impl Timeline {
         let mut held_by = Vec::from_iter(self.lagging_compute());
         let oldest = self.retention.borrow().oldest;
         if let Some(oldest) = oldest.filter(|oldest| self.has_segment_before(oldest.lsn)) {
-            held_by.extend(self.wal_needs_before(context, oldest.lsn, head).await?.into_iter().map(|need| need.why));
+            held_by.extend(
+                self.wal_needs_before(context, oldest.lsn, head)
+                    .await?
+                    .into_iter()
+                    .map(|need| need.why),
+            );
         }
         if self.stop_reason().is_some() || !self.store.stats().trouble.is_empty() {
             let uploaded = self.store.lsns().remote_consistent_lsn;
-            held_by.push(format!("the object store has pages only up to {uploaded}, and nothing later is given up: see 'varve status'"));
+            held_by.push(format!(
+                "the object store has pages only up to {uploaded}, and nothing later is given up: \
+                 see 'varve status'"
+            ));
         }
         let mut blocks = 0;
         if !self.store.is_hidden() {

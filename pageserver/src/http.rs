@@ -15,8 +15,14 @@ use serde::{Deserialize, Serialize};
 use types::{BlockNumber, FileTag, Lsn, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
-use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors};
-use wire::pageserver::{Applied, AtLsn, History, Imported, NewTimeline, SetHistory, Space, Status, TimelineIds, TimelineStatus};
+use wire::http::{
+    Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes,
+    with_errors,
+};
+use wire::pageserver::{
+    Applied, AtLsn, History, Imported, NewTimeline, SetHistory, Space, Status, TimelineIds,
+    TimelineStatus,
+};
 
 use crate::error::{ReadError, change_failed};
 use crate::point_in_time;
@@ -112,7 +118,9 @@ struct ApiDoc;
 
 /// The API's description, as `docs/openapi/pageserver.json` has it.
 pub fn openapi() -> String {
-    ApiDoc::openapi().to_pretty_json().unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+    ApiDoc::openapi()
+        .to_pretty_json()
+        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
 }
 
 /// The API for `timelines`.
@@ -134,11 +142,17 @@ pub fn router(timelines: Arc<Timelines>) -> Router {
 
 async fn metrics(AppState(timelines): AppState) -> Result<String, ApiError> {
     let awake = timelines.awake();
-    let stores: Vec<&layers::Timeline> = awake.iter().filter_map(|entry| Some(&*entry.timeline.get()?.store)).collect();
-    timelines.context.metrics.render(&timelines.status(), &stores).map_err(|error| ApiError::internal(error.to_string()))
+    let stores: Vec<&layers::Timeline> =
+        awake.iter().filter_map(|entry| Some(&*entry.timeline.get()?.store)).collect();
+    timelines
+        .context
+        .metrics
+        .render(&timelines.status(), &stores)
+        .map_err(|error| ApiError::internal(error.to_string()))
 }
 
-/// The timelines that are awake, how far each has come, and what needs somebody's attention. Wakes none.
+/// The timelines that are awake, how far each has come, and what needs somebody's attention. Wakes
+/// none.
 #[utoipa::path(get, path = "/v1/status", responses((status = 200, body = Status), (status = 401, body = ErrorBody)))]
 async fn status(_: Admin, State(AppState(timelines)): State<AppState>) -> Json<Status> {
     Json(timelines.status())
@@ -146,12 +160,17 @@ async fn status(_: Admin, State(AppState(timelines)): State<AppState>) -> Json<S
 
 /// One timeline. Wakes it if it sleeps.
 #[utoipa::path(get, path = "/v1/timelines/{id}", params(("id" = String, Path)), responses((status = 200, body = TimelineStatus), (status = 404, body = ErrorBody)))]
-async fn get_timeline(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<TimelineStatus> {
+async fn get_timeline(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<TimelineStatus> {
     let timeline = timelines.follow(id).await?;
     Ok(Json(status_of(&timeline)))
 }
 
-/// Makes a branch. Waits until its ancestor has ingested the WAL that it begins with. Repeating it changes nothing.
+/// Makes a branch. Waits until its ancestor has ingested the WAL that it begins with. Repeating it
+/// changes nothing.
 #[utoipa::path(put, path = "/v1/timelines/{id}", params(("id" = String, Path)), request_body = NewTimeline,
     responses((status = 200, body = TimelineStatus), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody), (status = 410, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn put_timeline(
@@ -166,14 +185,23 @@ async fn put_timeline(
 
 /// Deletes a timeline and its data. Succeeds if it is deleted already.
 #[utoipa::path(delete, path = "/v1/timelines/{id}", params(("id" = String, Path)), responses((status = 200), (status = 409, body = ErrorBody)))]
-async fn delete_timeline(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<serde_json::Value> {
+async fn delete_timeline(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<serde_json::Value> {
     run_to_the_end(async move { timelines.delete(id).await }).await?;
     Ok(Json(serde_json::json!({ "deleted": id })))
 }
 
-/// Which of these timelines were deleted, as hidden ones are when nothing stands on them any more. Wakes none.
+/// Which of these timelines were deleted, as hidden ones are when nothing stands on them any more.
+/// Wakes none.
 #[utoipa::path(post, path = "/v1/deleted_timelines", request_body = TimelineIds, responses((status = 200, body = TimelineIds), (status = 503, body = ErrorBody)))]
-async fn deleted_timelines(_: Admin, State(AppState(timelines)): State<AppState>, Json(asked): Json<TimelineIds>) -> Answer<TimelineIds> {
+async fn deleted_timelines(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Json(asked): Json<TimelineIds>,
+) -> Answer<TimelineIds> {
     run_to_the_end(async move {
         let mut timeline_ids = Vec::new();
         for id in asked.timeline_ids {
@@ -186,21 +214,30 @@ async fn deleted_timelines(_: Admin, State(AppState(timelines)): State<AppState>
     .await
 }
 
-/// Takes a timeline away from its users. It keeps what its branches need, and is deleted once it has none. Succeeds if it is gone.
+/// Takes a timeline away from its users. It keeps what its branches need, and is deleted once it
+/// has none. Succeeds if it is gone.
 #[utoipa::path(put, path = "/v1/timelines/{id}/hidden", params(("id" = String, Path)), responses((status = 200), (status = 503, body = ErrorBody)))]
-async fn hide(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<serde_json::Value> {
+async fn hide(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<serde_json::Value> {
     run_to_the_end(async move { timelines.hide(id).await }).await?;
     Ok(Json(serde_json::json!({ "hidden": id })))
 }
 
 /// The window of history, and the oldest moment that can be read.
 #[utoipa::path(get, path = "/v1/timelines/{id}/history", params(("id" = String, Path)), responses((status = 200, body = History), (status = 404, body = ErrorBody)))]
-async fn get_history(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<History> {
+async fn get_history(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<History> {
     Ok(Json(point_in_time::history(&timelines.lineage(id).await?, &timelines.context).await?))
 }
 
-/// Sets the window of history. A shorter one gives up history at once, and a longer one brings none back. Refused (`old_catalog`) if the
-/// timeline has its window from a newer catalog.
+/// Sets the window of history. A shorter one gives up history at once, and a longer one brings none
+/// back. Refused (`old_catalog`) if the timeline has its window from a newer catalog.
 #[utoipa::path(put, path = "/v1/timelines/{id}/history", params(("id" = String, Path), FromCatalog), request_body = SetHistory,
     responses((status = 200, body = History), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
 async fn put_history(
@@ -215,13 +252,18 @@ async fn put_history(
         let mut outcome = Ok(());
         let changed = lineage[0].change_retention(context, |retention| {
             outcome = retention.set_seconds(seconds, catalog_version);
-            retention.move_to(context.age.seconds(), retention.seconds.unwrap_or(context.history_seconds));
+            retention.move_to(
+                context.age.seconds(),
+                retention.seconds.unwrap_or(context.history_seconds),
+            );
         });
         changed.await.map_err(change_failed)?;
 
         if let Err(newest) = outcome {
-            let message =
-                format!("timeline {id} has its window from version {newest} of the catalog, and this request is older: try again");
+            let message = format!(
+                "timeline {id} has its window from version {newest} of the catalog, and this \
+                 request is older: try again"
+            );
             return Err(ApiError::conflict("old_catalog", message));
         }
         Ok(Json(point_in_time::history(&lineage, context).await?))
@@ -231,19 +273,32 @@ async fn put_history(
 
 /// What a timeline holds in the object store, and why.
 #[utoipa::path(get, path = "/v1/timelines/{id}/space", params(("id" = String, Path)), responses((status = 200, body = Space), (status = 404, body = ErrorBody)))]
-async fn space(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>) -> Answer<Space> {
+async fn space(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<Space> {
     Ok(Json(timelines.get(id).await?.space(&timelines.context).await?))
 }
 
-/// Makes a timeline from a cleanly stopped data directory, given as a tar archive. Answers once everything is in the object store.
+/// Makes a timeline from a cleanly stopped data directory, given as a tar archive. Answers once
+/// everything is in the object store.
 #[utoipa::path(put, path = "/v1/timelines/{id}/import", params(("id" = String, Path)), request_body(content = Vec<u8>, content_type = "application/x-tar"),
     responses((status = 200, body = Imported), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody)))]
-async fn import(_: Admin, State(AppState(timelines)): State<AppState>, Path(id): Path<TimelineId>, body: Body) -> Answer<Imported> {
-    run_to_the_end(async move { timelines.import(id, body.into_data_stream()).await }).await.map(Json)
+async fn import(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+    body: Body,
+) -> Answer<Imported> {
+    run_to_the_end(async move { timelines.import(id, body.into_data_stream()).await })
+        .await
+        .map(Json)
 }
 
-/// The LSN that a moment means: right after the last commit, in the order of WAL, that no commit later than `at` precedes. Refused are a
-/// moment in the future (`time_in_future`) and one before the history begins (`time_before_history`).
+/// The LSN that a moment means: right after the last commit, in the order of WAL, that no commit
+/// later than `at` precedes. Refused are a moment in the future (`time_in_future`) and one before
+/// the history begins (`time_before_history`).
 #[utoipa::path(get, path = "/v1/timelines/{id}/lsn", params(("id" = String, Path), AtTime),
     responses((status = 200, body = AtLsn), (status = 404, body = ErrorBody)))]
 async fn lsn_at(
@@ -253,7 +308,9 @@ async fn lsn_at(
     Query(AtTime { at }): Query<AtTime>,
 ) -> Answer<AtLsn> {
     let lineage = timelines.lineage(id).await?;
-    Ok(Json(AtLsn { lsn: point_in_time::lsn_at(&lineage, at, &timelines.context.safekeepers).await? }))
+    Ok(Json(AtLsn {
+        lsn: point_in_time::lsn_at(&lineage, at, &timelines.context.safekeepers).await?,
+    }))
 }
 
 /// One page: 8192 bytes. The header `x-varve-lsn` names the LSN at which it was read.
@@ -266,11 +323,15 @@ async fn page(
     Query(query): Query<PageQuery>,
 ) -> Result<(HeaderMap, Bytes), ApiError> {
     claims.require_timeline(id)?;
-    let file: FileTag = query.file.parse().map_err(|error: types::FileTagError| ReadError::invalid(error.to_string()))?;
+    let file: FileTag = query
+        .file
+        .parse()
+        .map_err(|error: types::FileTagError| ReadError::invalid(error.to_string()))?;
     let timeline = timelines.follow(id).await?;
     let lsn = timeline.wait_for_or_newest(query.lsn).await?;
     let _lease = timeline.leases.take(lsn);
-    let mut pages = timeline.pages(&[(file, query.block)], lsn, Some(&timelines.context.page_cache)).await?;
+    let mut pages =
+        timeline.pages(&[(file, query.block)], lsn, Some(&timelines.context.page_cache)).await?;
     let page = pages.pop().unwrap_or_else(|| Err(ReadError::busy("no answer")))?;
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
@@ -294,10 +355,16 @@ async fn files(
     let lsn = timeline.wait_for_or_newest(query.lsn).await?;
     let _lease = timeline.leases.take(lsn);
     let files = timeline.files(lsn).await?;
-    Ok(Json(files.into_iter().map(|(file, blocks)| FileEntry { file: file.to_string(), blocks }).collect()))
+    Ok(Json(
+        files
+            .into_iter()
+            .map(|(file, blocks)| FileEntry { file: file.to_string(), blocks })
+            .collect(),
+    ))
 }
 
-/// The end of the WAL that is applied, and the term that wrote it. The log of a new compute must hold both.
+/// The end of the WAL that is applied, and the term that wrote it. The log of a new compute must
+/// hold both.
 #[utoipa::path(get, path = "/v1/timelines/{id}/position", params(("id" = String, Path)), responses((status = 200, body = Applied), (status = 404, body = ErrorBody)))]
 async fn position(
     Authenticated(claims): Authenticated,
@@ -313,6 +380,8 @@ async fn position(
 }
 
 /// Carries a change through even if its client goes away in the middle.
-async fn run_to_the_end<T: Send + 'static>(work: impl Future<Output = Result<T, ApiError>> + Send + 'static) -> Result<T, ApiError> {
+async fn run_to_the_end<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> Result<T, ApiError> {
     tokio::spawn(work).await.map_err(|error| ApiError::internal(error.to_string()))?
 }

@@ -1,12 +1,13 @@
 //! Makes a timeline from a cleanly stopped data directory, which arrives as a tar archive.
 //!
-//! The archive is unpacked first. The LSN at which everything counts stands in `pg_control` and in the last WAL segment, and these may come
-//! anywhere in it.
+//! The archive is unpacked first. The LSN at which everything counts stands in `pg_control` and in
+//! the last WAL segment, and these may come anywhere in it.
 //!
-//! Crash story: no safekeeper has WAL from before the timeline's beginning, so an import that a crash interrupts cannot be completed. The
-//! timeline is created with a manifest that says "unfinished" and filled in steps. Once the object store has everything, another manifest
-//! leaves that word out, and only then the caller hears that the timeline exists. The next start deletes timelines that are still
-//! unfinished.
+//! Crash story: no safekeeper has WAL from before the timeline's beginning, so an import that a
+//! crash interrupts cannot be completed. The timeline is created with a manifest that says
+//! "unfinished" and filled in steps. Once the object store has everything, another manifest leaves
+//! that word out, and only then the caller hears that the timeline exists. The next start deletes
+//! timelines that are still unfinished.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -38,17 +39,25 @@ where
     let dir = context.scratch_dir.join(format!("import-{id}"));
     // It may have been deleted since the start. If it cannot be made, the next step says why.
     let _ = tokio::fs::create_dir_all(&context.scratch_dir).await;
-    // An existing directory also keeps out a second import of this timeline, for example a repeated request: the files of both would mix.
+    // An existing directory also keeps out a second import of this timeline, for example a repeated
+    // request: the files of both would mix.
     if let Err(error) = tokio::fs::create_dir(&dir).await {
         return Err(match error.kind() {
-            io::ErrorKind::AlreadyExists => ApiError::conflict("timeline_exists", format!("timeline {id} is being imported already")),
+            io::ErrorKind::AlreadyExists => ApiError::conflict(
+                "timeline_exists",
+                format!("timeline {id} is being imported already"),
+            ),
             _ => ApiError::internal(format!("{}: {error}", dir.display())),
         });
     }
     let unpacked = dir.clone();
-    let reading = tokio::task::spawn_blocking(move || unpack(tar, &unpacked).and_then(|()| data_directory::inspect(&unpacked)));
+    let reading = tokio::task::spawn_blocking(move || {
+        unpack(tar, &unpacked).and_then(|()| data_directory::inspect(&unpacked))
+    });
     let outcome = match reading.await {
-        Ok(Ok((imported, attributes))) => create(context, id, &dir, imported, attributes).await.map(|()| imported),
+        Ok(Ok((imported, attributes))) => {
+            create(context, id, &dir, imported, attributes).await.map(|()| imported)
+        }
         Ok(Err(error)) => Err(error.into()),
         Err(error) => Err(ApiError::internal(error.to_string())),
     };
@@ -58,15 +67,31 @@ where
 }
 
 /// Creates the timeline from the unpacked files in `dir`.
-async fn create(context: &Context, id: TimelineId, dir: &Path, imported: Imported, attributes: Attributes) -> Result<(), ApiError> {
+async fn create(
+    context: &Context,
+    id: TimelineId,
+    dir: &Path,
+    imported: Imported,
+    attributes: Attributes,
+) -> Result<(), ApiError> {
     let unfinished = Attributes { unfinished: true, ..attributes };
     let origin = Origin::Root { lsn: imported.lsn };
-    let store = context.storage.create(id, origin, unfinished.to_json(&Retention::default())).await.map_err(change_failed)?;
+    let store = context
+        .storage
+        .create(id, origin, unfinished.to_json(&Retention::default()))
+        .await
+        .map_err(change_failed)?;
     if !Attributes::of(&store)?.unfinished {
-        return Err(ApiError::conflict("timeline_exists", format!("timeline {id} exists already: import into a new one")));
+        return Err(ApiError::conflict(
+            "timeline_exists",
+            format!("timeline {id} exists already: import into a new one"),
+        ));
     }
     let outcome = match fill(&store, dir, imported, attributes).await {
-        Ok(()) => store.set_attributes(attributes.to_json(&Retention::default())).await.map_err(change_failed),
+        Ok(()) => store
+            .set_attributes(attributes.to_json(&Retention::default()))
+            .await
+            .map_err(change_failed),
         error => error,
     };
     if outcome.is_err() {
@@ -77,33 +102,53 @@ async fn create(context: &Context, id: TimelineId, dir: &Path, imported: Importe
 }
 
 /// Stores the content of `dir`, and returns once the object store has it.
-async fn fill(store: &layers::Timeline, dir: &Path, imported: Imported, attributes: Attributes) -> Result<(), ApiError> {
+async fn fill(
+    store: &layers::Timeline,
+    dir: &Path,
+    imported: Imported,
+    attributes: Attributes,
+) -> Result<(), ApiError> {
     let lsn = imported.lsn;
     // Two parts ahead: reading files and storing them go on at the same time.
     let (sender, mut parts) = mpsc::channel::<Part>(2);
     let dir = dir.to_owned();
-    let reading = tokio::task::spawn_blocking(move || data_directory::read_content(&dir, attributes, &sender));
+    let reading = tokio::task::spawn_blocking(move || {
+        data_directory::read_content(&dir, attributes, &sender)
+    });
     while let Some(part) = parts.recv().await {
-        store.put(lsn, part.into_iter().map(|(key, value)| (key, lsn, value)).collect()).await.map_err(change_failed)?;
+        store
+            .put(lsn, part.into_iter().map(|(key, value)| (key, lsn, value)).collect())
+            .await
+            .map_err(change_failed)?;
     }
     reading.await.map_err(|error| ApiError::internal(error.to_string()))??;
     // Last, so that it shows that everything was stored.
     let resume_point = ResumePoint { prev_record_lsn: imported.prev_record_lsn, term: Term(0) };
-    store.put(lsn, vec![(RESUME_POINT, lsn, Value::Whole(resume_point.encode()))]).await.map_err(change_failed)?;
+    store
+        .put(lsn, vec![(RESUME_POINT, lsn, Value::Whole(resume_point.encode()))])
+        .await
+        .map_err(change_failed)?;
     store.flush().await.map_err(change_failed)
 }
 
-/// Whether an imported timeline has all that the import stored. Always true for branches, which have nothing of their own to begin with.
+/// Whether an imported timeline has all that the import stored. Always true for branches, which
+/// have nothing of their own to begin with.
 pub async fn is_complete(timeline: &Timeline) -> Result<bool, ReadError> {
     let is_imported = matches!(timeline.store.origin(), Origin::Root { .. });
     Ok(!is_imported || timeline.newest_value(RESUME_POINT, timeline.ingest_lsn()).await?.is_some())
 }
 
-fn unpack<E>(tar: impl Stream<Item = Result<Bytes, E>> + Unpin, dir: &Path) -> Result<(), DataDirectoryError>
+fn unpack<E>(
+    tar: impl Stream<Item = Result<Bytes, E>> + Unpin,
+    dir: &Path,
+) -> Result<(), DataDirectoryError>
 where
     E: std::error::Error + Send + Sync + 'static,
 {
-    let mut archive = tar::Archive::new(BodyReader { pieces: futures::executor::block_on_stream(tar), piece: Bytes::new() });
+    let mut archive = tar::Archive::new(BodyReader {
+        pieces: futures::executor::block_on_stream(tar),
+        piece: Bytes::new(),
+    });
     archive.set_preserve_mtime(false);
     Ok(archive.unpack(dir)?)
 }
@@ -115,7 +160,9 @@ struct BodyReader<I> {
     piece: Bytes,
 }
 
-impl<I: Iterator<Item = Result<Bytes, E>>, E: std::error::Error + Send + Sync + 'static> Read for BodyReader<I> {
+impl<I: Iterator<Item = Result<Bytes, E>>, E: std::error::Error + Send + Sync + 'static> Read
+    for BodyReader<I>
+{
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.piece.is_empty() {
             match self.pieces.next() {

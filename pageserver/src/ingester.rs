@@ -1,11 +1,14 @@
-//! Turns received WAL into versions of keys (`keyspace` says which) and gives them to storage, on a thread that may wait.
+//! Turns received WAL into versions of keys (`keyspace` says which) and gives them to storage, on a
+//! thread that may wait.
 //!
-//! Versions of several records are stored by one `put`, and readers see all of them once it has ended. Each `put` also stores a
-//! [`ResumePoint`], which is all that is needed to go on after a crash.
+//! Versions of several records are stored by one `put`, and readers see all of them once it has
+//! ended. Each `put` also stores a [`ResumePoint`], which is all that is needed to go on after a
+//! crash.
 //!
-//! To find out what a record changes, `keyspace` looks into storage; [`WriteBuffer`] is its [`View`]. Sizes of files, which nearly every
-//! record needs, are kept in memory. Other things, for example the files of a dropped database, are searched in storage, and everything
-//! from before the record is put there first.
+//! To find out what a record changes, `keyspace` looks into storage; [`WriteBuffer`] is its
+//! [`View`]. Sizes of files, which nearly every record needs, are kept in memory. Other things, for
+//! example the files of a dropped database, are searched in storage, and everything from before the
+//! record is put there first.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -48,7 +51,9 @@ impl From<IngestError> for Failure {
     fn from(error: IngestError) -> Failure {
         match error {
             IngestError::View { .. } => Failure::Temporary(error.to_string()),
-            IngestError::Unsupported { .. } | IngestError::Malformed { .. } => Failure::Unsupported(error.to_string()),
+            IngestError::Unsupported { .. } | IngestError::Malformed { .. } => {
+                Failure::Unsupported(error.to_string())
+            }
         }
     }
 }
@@ -66,8 +71,8 @@ pub struct Ingester {
 }
 
 impl Ingester {
-    /// Ready for the record after `from`, where `resume_point` is. `history` says which term wrote the WAL that will come; a safekeeper
-    /// ends the stream before that changes.
+    /// Ready for the record after `from`, where `resume_point` is. `history` says which term wrote
+    /// the WAL that will come; a safekeeper ends the stream before that changes.
     pub async fn load(
         timeline: Arc<Timeline>,
         from: Lsn,
@@ -75,31 +80,52 @@ impl Ingester {
         history: Vec<TermStart>,
     ) -> Result<Ingester, ReadError> {
         let major = timeline.attributes.postgres_version;
-        let decoder = StreamDecoder::new(from, timeline.attributes.wal_segment_size).of(major).after(resume_point.prev_record_lsn);
+        let decoder = StreamDecoder::new(from, timeline.attributes.wal_segment_size)
+            .of(major)
+            .after(resume_point.prev_record_lsn);
         let buffer = WriteBuffer::new(timeline, from, resume_point.prev_record_lsn, history);
-        let loading = tokio::task::spawn_blocking(move || ClusterState::load(&buffer).map(|state| (state, buffer)));
-        let (state, buffer) = loading
-            .await
-            .map_err(|error| ReadError::unreadable(error.to_string()))?
-            .map_err(|error| ReadError::unreadable(format!("the cluster's state at {from}: {error}")))?;
-        Ok(Ingester { major, decoder, ingest: Ingest::new(state), buffer, versions: Vec::new(), has_begun: false })
+        let loading = tokio::task::spawn_blocking(move || {
+            ClusterState::load(&buffer).map(|state| (state, buffer))
+        });
+        let (state, buffer) =
+            loading.await.map_err(|error| ReadError::unreadable(error.to_string()))?.map_err(
+                |error| ReadError::unreadable(format!("the cluster's state at {from}: {error}")),
+            )?;
+        Ok(Ingester {
+            major,
+            decoder,
+            ingest: Ingest::new(state),
+            buffer,
+            versions: Vec::new(),
+            has_begun: false,
+        })
     }
 
-    /// Ingests the records that `pieces` of WAL complete, and returns how many that were. Records before a failure are stored; after one,
-    /// this value is of no use any more. Blocks: call it on a thread that may.
+    /// Ingests the records that `pieces` of WAL complete, and returns how many that were. Records
+    /// before a failure are stored; after one, this value is of no use any more. Blocks: call it on
+    /// a thread that may.
     pub fn feed(&mut self, pieces: Vec<(Lsn, Bytes)>) -> Result<u64, Failure> {
         let mut record_count = 0;
         let outcome = self.ingest_records(pieces, &mut record_count);
-        // Without this put the next stream would fail at the same record again, and readers would miss the good WAL before it.
+        // Without this put the next stream would fail at the same record again, and readers would
+        // miss the good WAL before it.
         let stored = self.buffer.put().map_err(Failure::Storage);
         outcome.and(stored).map(|()| record_count)
     }
 
-    fn ingest_records(&mut self, pieces: Vec<(Lsn, Bytes)>, record_count: &mut u64) -> Result<(), Failure> {
+    fn ingest_records(
+        &mut self,
+        pieces: Vec<(Lsn, Bytes)>,
+        record_count: &mut u64,
+    ) -> Result<(), Failure> {
         for (at, bytes) in pieces {
             self.decoder.feed_bytes(at, bytes).map_err(|error| self.decoder_failure(&error))?;
-            while let Some(raw) = self.decoder.next().map_err(|error| self.decoder_failure(&error))? {
-                let unsupported = |error: WalError| Failure::Unsupported(format!("the WAL record at {}: {error}", raw.start));
+            while let Some(raw) =
+                self.decoder.next().map_err(|error| self.decoder_failure(&error))?
+            {
+                let unsupported = |error: WalError| {
+                    Failure::Unsupported(format!("the WAL record at {}: {error}", raw.start))
+                };
                 let record = Record::decode(raw.bytes, self.major).map_err(unsupported)?;
                 self.ingest_record(raw.start, raw.end, &record)?;
                 *record_count += 1;
@@ -119,7 +145,8 @@ impl Ingester {
             self.buffer.copy_files(&copies, start, end)?;
         }
         if record.rmid == rmgr::XLOG && record.kind() == xlog::CHECKPOINT_SHUTDOWN {
-            // A compute has ended or begins: none is left that works with visibility maps of the first release.
+            // A compute has ended or begins: none is left that works with visibility maps of the
+            // first release.
             timeline.store.trust_after(end);
         }
         self.buffer.append(start, end, &mut self.versions);
@@ -127,8 +154,9 @@ impl Ingester {
         Ok(())
     }
 
-    /// A first record that does not follow the last ingested one belongs to another history. Any later record is compared with what this
-    /// same safekeeper has sent before, so then only the connection is broken.
+    /// A first record that does not follow the last ingested one belongs to another history. Any
+    /// later record is compared with what this same safekeeper has sent before, so then only the
+    /// connection is broken.
     fn decoder_failure(&self, error: &WalError) -> Failure {
         match error {
             WalError::Prev { .. } if !self.has_begun => Failure::Diverged(error.to_string()),
@@ -137,7 +165,8 @@ impl Ingester {
     }
 }
 
-/// Versions that are not stored yet. As a [`View`] it shows storage with everything before the current record in it.
+/// Versions that are not stored yet. As a [`View`] it shows storage with everything before the
+/// current record in it.
 struct WriteBuffer {
     timeline: Arc<Timeline>,
     runtime: Handle,
@@ -158,9 +187,25 @@ struct Pending {
 }
 
 impl WriteBuffer {
-    fn new(timeline: Arc<Timeline>, end: Lsn, prev_record_lsn: Lsn, history: Vec<TermStart>) -> WriteBuffer {
-        let pending = Pending { versions: Vec::new(), end, prev_record_lsn, sizes: HashMap::default(), failure: None };
-        WriteBuffer { timeline, runtime: Handle::current(), history, pending: RefCell::new(pending) }
+    fn new(
+        timeline: Arc<Timeline>,
+        end: Lsn,
+        prev_record_lsn: Lsn,
+        history: Vec<TermStart>,
+    ) -> WriteBuffer {
+        let pending = Pending {
+            versions: Vec::new(),
+            end,
+            prev_record_lsn,
+            sizes: HashMap::default(),
+            failure: None,
+        };
+        WriteBuffer {
+            timeline,
+            runtime: Handle::current(),
+            history,
+            pending: RefCell::new(pending),
+        }
     }
 
     /// Takes over the versions that the record in `[start, end)` makes.
@@ -188,7 +233,10 @@ impl WriteBuffer {
         if end == self.timeline.ingest_lsn() {
             return Ok(());
         }
-        let resume_point = ResumePoint { prev_record_lsn: pending.prev_record_lsn, term: term_before(&self.history, end) };
+        let resume_point = ResumePoint {
+            prev_record_lsn: pending.prev_record_lsn,
+            term: term_before(&self.history, end),
+        };
         // The next batch will be much like this one.
         let room = pending.versions.len() + pending.versions.len() / 8;
         let mut versions = std::mem::replace(&mut pending.versions, Vec::with_capacity(room));
@@ -207,11 +255,11 @@ impl WriteBuffer {
         Ok(())
     }
 
-    /// Stores the pages that the record in `[start, end)` copies, in pieces of [`COPIED_BLOCKS`]. Readers see them once the record's own
-    /// versions are put.
+    /// Stores the pages that the record in `[start, end)` copies, in pieces of [`COPIED_BLOCKS`].
+    /// Readers see them once the record's own versions are put.
     ///
-    /// Pieces that were stored stay when a later one fails: the next stream comes to the same record and goes on there. After a crash
-    /// copying begins anew.
+    /// Pieces that were stored stay when a later one fails: the next stream comes to the same
+    /// record and goes on there. After a crash copying begins anew.
     fn copy_files(&self, copies: &[FileCopy], start: Lsn, end: Lsn) -> Result<(), Failure> {
         self.put().map_err(Failure::Storage)?;
         let timeline = &self.timeline;
@@ -230,18 +278,31 @@ impl WriteBuffer {
                     return Err(Failure::Temporary("the timeline is being closed".into()));
                 }
                 let versions = self.copied_pages(copy, blocks, start, end)?;
-                self.runtime.block_on(timeline.store.put_ahead(end, versions)).map_err(Failure::Storage)?;
-                timeline.set_copy_progress(Some(CopyProgress { record_end: end, pages_done, pages_total }));
+                self.runtime
+                    .block_on(timeline.store.put_ahead(end, versions))
+                    .map_err(Failure::Storage)?;
+                timeline.set_copy_progress(Some(CopyProgress {
+                    record_end: end,
+                    pages_done,
+                    pages_total,
+                }));
             }
         }
         Ok(())
     }
 
-    /// The versions that copies of `blocks` are. Pages of zeros need none, and a page that cannot be read becomes one that cannot be read
-    /// either.
-    fn copied_pages(&self, copy: &FileCopy, blocks: Range<BlockNumber>, start: Lsn, end: Lsn) -> Result<Vec<(Key, Lsn, Value)>, Failure> {
+    /// The versions that copies of `blocks` are. Pages of zeros need none, and a page that cannot
+    /// be read becomes one that cannot be read either.
+    fn copied_pages(
+        &self,
+        copy: &FileCopy,
+        blocks: Range<BlockNumber>,
+        start: Lsn,
+        end: Lsn,
+    ) -> Result<Vec<(Key, Lsn, Value)>, Failure> {
         let temporary = |error: ReadError| Failure::Temporary(error.to_string());
-        let wanted: Vec<(FileTag, BlockNumber)> = blocks.clone().map(|block| (copy.from, block)).collect();
+        let wanted: Vec<(FileTag, BlockNumber)> =
+            blocks.clone().map(|block| (copy.from, block)).collect();
         let reading = self.timeline.pages(&wanted, self.timeline.ingest_lsn(), None);
         let pages = self.runtime.block_on(reading).map_err(temporary)?;
         let mut versions = Vec::with_capacity(pages.len());
@@ -249,7 +310,9 @@ impl WriteBuffer {
             let value = match page {
                 Ok(page) if page.iter().all(|byte| *byte == 0) => continue,
                 Ok(page) => Value::Whole(page),
-                Err(error) if error.reason == Reason::Unreadable => keyspace::unreadable_copy(start, copy.from, block),
+                Err(error) if error.reason == Reason::Unreadable => {
+                    keyspace::unreadable_copy(start, copy.from, block)
+                }
                 Err(error) => return Err(temporary(error)),
             };
             versions.push((Key::page(copy.to, block), end, value));
@@ -268,7 +331,8 @@ impl View for WriteBuffer {
             return Ok(size.clone());
         }
         let at = self.timeline.ingest_lsn();
-        let mut sizes = self.runtime.block_on(self.timeline.sizes(&[file], at)).map_err(view_error)?;
+        let mut sizes =
+            self.runtime.block_on(self.timeline.sizes(&[file], at)).map_err(view_error)?;
         let size = sizes.pop().flatten();
         self.pending.borrow_mut().sizes.insert(file, size.clone());
         Ok(size)
@@ -276,6 +340,8 @@ impl View for WriteBuffer {
 
     fn scan(&self, from: Key, to: Key) -> Result<Vec<(Key, Bytes)>, ViewError> {
         self.put().map_err(view_error)?;
-        self.runtime.block_on(self.timeline.scan(from, to, self.timeline.ingest_lsn())).map_err(view_error)
+        self.runtime
+            .block_on(self.timeline.scan(from, to, self.timeline.ingest_lsn()))
+            .map_err(view_error)
     }
 }

@@ -1,8 +1,9 @@
 //! At which LSN a read is answered. Pure rules, without pages, time or IO.
 //!
-//! A request says: what I ask for has not changed after `not_modified_since`, and I must see nothing newer than `read_lsn`. Every LSN in
-//! between gives the right answer. So a read waits for ingest only if not even `not_modified_since` is ingested. And a compute that has
-//! lost its term without knowing it never sees its successor's pages (hazards H-P11, H-D6).
+//! A request says: what I ask for has not changed after `not_modified_since`, and I must see
+//! nothing newer than `read_lsn`. Every LSN in between gives the right answer. So a read waits for
+//! ingest only if not even `not_modified_since` is ingested. And a compute that has lost its term
+//! without knowing it never sees its successor's pages (hazards H-P11, H-D6).
 
 use types::Lsn;
 
@@ -29,24 +30,28 @@ impl Interval {
         self.not_modified_since <= ingest_lsn
     }
 
-    /// The newest LSN inside that is ingested. Only for an interval that [is answerable](Interval::is_answerable).
+    /// The newest LSN inside that is ingested. Only for an interval that [is
+    /// answerable](Interval::is_answerable).
     pub fn newest(self, ingest_lsn: Lsn) -> Lsn {
         self.read_lsn.min(ingest_lsn)
     }
 }
 
-/// Groups reads so that as few LSNs as possible answer all of them: storage is searched once per LSN. Each group has its LSN and its reads
-/// by index. All intervals must be answerable.
+/// Groups reads so that as few LSNs as possible answer all of them: storage is searched once per
+/// LSN. Each group has its LSN and its reads by index. All intervals must be answerable.
 ///
-/// Taken in the order of their upper ends, each read joins the current group if the group's LSN is inside its interval. That is the best
-/// possible: the first read of each group shares no LSN with the first read of any other.
+/// Taken in the order of their upper ends, each read joins the current group if the group's LSN is
+/// inside its interval. That is the best possible: the first read of each group shares no LSN with
+/// the first read of any other.
 pub fn group_by_lsn(intervals: &[Interval], ingest_lsn: Lsn) -> Vec<(Lsn, Vec<usize>)> {
     let mut by_upper_end: Vec<usize> = (0..intervals.len()).collect();
     by_upper_end.sort_by_key(|index| intervals[*index].read_lsn);
     let mut groups: Vec<(Lsn, Vec<usize>)> = Vec::new();
     for index in by_upper_end {
         match groups.last_mut() {
-            Some((lsn, members)) if intervals[index].not_modified_since <= *lsn => members.push(index),
+            Some((lsn, members)) if intervals[index].not_modified_since <= *lsn => {
+                members.push(index)
+            }
             _ => groups.push((intervals[index].newest(ingest_lsn), vec![index])),
         }
     }

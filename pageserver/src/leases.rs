@@ -1,7 +1,8 @@
 //! Who still reads a timeline's past: its history is not given up beyond any lease.
 //!
-//! A compute's connection has a lease that follows its requests, and each read has one while it runs. Nothing here is durable: after a
-//! crash a timeline that was awake keeps everything until its computes have had time to come back.
+//! A compute's connection has a lease that follows its requests, and each read has one while it
+//! runs. Nothing here is durable: after a crash a timeline that was awake keeps everything until
+//! its computes have had time to come back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,7 +52,8 @@ impl Leases {
         self.insert(lsn, None)
     }
 
-    /// A lease for a compute's connection. It holds everything until the compute has said where it reads.
+    /// A lease for a compute's connection. It holds everything until the compute has said where it
+    /// reads.
     pub fn take_for_compute(&self, name: String) -> Lease {
         self.insert(Lsn::INVALID, Some(name))
     }
@@ -63,7 +65,9 @@ impl Leases {
 
     /// Ends the leases of readers that have been away for `grace`.
     pub fn expire(&self, now: Instant, grace: Duration) {
-        self.all().retain(|_, hold| hold.left_at.is_none_or(|left_at| now.duration_since(left_at) < grace));
+        self.all().retain(|_, hold| {
+            hold.left_at.is_none_or(|left_at| now.duration_since(left_at) < grace)
+        });
     }
 
     /// What is held now.

@@ -1,7 +1,9 @@
-//! Finds timelines that wait, lag or have given up, and adds them to the list of problems with what to do about it.
+//! Finds timelines that wait, lag or have given up, and adds them to the list of problems with what
+//! to do about it.
 //!
-//! Most trouble passes by itself, so something counts as a problem only once it has lasted for a while. The rules know no clock and no IO:
-//! once a second [`Monitor::update`] is given the time and one [`Observation`] of each timeline.
+//! Most trouble passes by itself, so something counts as a problem only once it has lasted for a
+//! while. The rules know no clock and no IO: once a second [`Monitor::update`] is given the time
+//! and one [`Observation`] of each timeline.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,11 +17,13 @@ use crate::timeline::{CopyProgress, StopReason};
 
 /// How long trouble may last that mostly passes.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long committed WAL may be unreadable. Commits do not wait for it, but a compute that starts does.
+/// How long committed WAL may be unreadable. Commits do not wait for it, but a compute that starts
+/// does.
 const INGEST_LAG_MAX: Duration = Duration::from_secs(30);
 /// How long ingested WAL may be missing in the object store. It is written there every minute.
 const UPLOAD_LAG_MAX: Duration = Duration::from_secs(300);
-/// How long somebody may need more than the window. Slots and replicas are some seconds behind even when all is well.
+/// How long somebody may need more than the window. Slots and replicas are some seconds behind even
+/// when all is well.
 const HOLD_MAX: Duration = Duration::from_secs(60);
 
 /// The state of a timeline at one moment.
@@ -57,7 +61,9 @@ impl Observation {
     /// The state of a timeline now.
     pub fn of(entry: &Entry) -> Observation {
         let EntryState { trouble, lagging_slots, .. } = entry.state().clone();
-        let Some(timeline) = entry.timeline.get() else { return Observation { cannot_open: trouble, ..Observation::default() } };
+        let Some(timeline) = entry.timeline.get() else {
+            return Observation { cannot_open: trouble, ..Observation::default() };
+        };
         let remote_consistent_lsn = timeline.uploaded_lsn();
         // A hidden timeline is to get no further.
         let end = if timeline.store.is_hidden() { remote_consistent_lsn } else { Lsn::MAX };
@@ -98,9 +104,15 @@ struct Target {
 }
 
 impl Target {
-    /// Whether `reached` is still behind where `wanted` was `lag_max` ago. `target` remembers that LSN; a new one is set whenever it is
-    /// reached.
-    fn is_overdue(target: &mut Option<Target>, now: Instant, reached: Lsn, wanted: Lsn, lag_max: Duration) -> bool {
+    /// Whether `reached` is still behind where `wanted` was `lag_max` ago. `target` remembers that
+    /// LSN; a new one is set whenever it is reached.
+    fn is_overdue(
+        target: &mut Option<Target>,
+        now: Instant,
+        reached: Lsn,
+        wanted: Lsn,
+        lag_max: Duration,
+    ) -> bool {
         match target {
             Some(target) if reached < target.lsn => now.duration_since(target.since) >= lag_max,
             _ => {
@@ -127,7 +139,12 @@ struct LagTargets {
 
 impl Monitor {
     /// Brings `problems` up to date. To be called about once a second with all timelines.
-    pub fn update(&mut self, now: Instant, timelines: &BTreeMap<TimelineId, Observation>, problems: &Problems) {
+    pub fn update(
+        &mut self,
+        now: Instant,
+        timelines: &BTreeMap<TimelineId, Observation>,
+        problems: &Problems,
+    ) {
         self.lag_targets.retain(|id, _| timelines.contains_key(id));
         let mut lasting = BTreeMap::new();
         for (id, observation) in timelines {
@@ -146,9 +163,15 @@ impl Monitor {
         self.since = lasting;
     }
 
-    fn symptoms(&mut self, now: Instant, id: TimelineId, observation: &Observation) -> Vec<Symptom> {
+    fn symptoms(
+        &mut self,
+        now: Instant,
+        id: TimelineId,
+        observation: &Observation,
+    ) -> Vec<Symptom> {
         if let Some(reason) = &observation.cannot_open {
-            let message = format!("the pageserver cannot open the timeline and keeps trying: {reason}");
+            let message =
+                format!("the pageserver cannot open the timeline and keeps trying: {reason}");
             return vec![Symptom { code: "timeline-not-open", tolerance: TIMEOUT, message }];
         }
         let mut found = match &observation.stop_reason {
@@ -160,25 +183,38 @@ impl Monitor {
             found.push(Symptom { code: "storage-work-failing", tolerance: TIMEOUT, message });
         }
         if let Some(why) = &observation.slowed {
-            let message = format!("WAL is applied more slowly on purpose: {why}. Check the object store, or give the pageserver more CPU");
+            let message = format!(
+                "WAL is applied more slowly on purpose: {why}. Check the object store, or give \
+                 the pageserver more CPU"
+            );
             found.push(Symptom { code: "ingest-slowed", tolerance: INGEST_LAG_MAX, message });
         }
         if !observation.held_by.is_empty() {
-            let message = format!("more history is kept than the window asks for: {}", observation.held_by.join("; "));
+            let message = format!(
+                "more history is kept than the window asks for: {}",
+                observation.held_by.join("; ")
+            );
             found.push(Symptom { code: "history-held", tolerance: HOLD_MAX, message });
         }
         if let Some(error) = &observation.upkeep_trouble {
-            let message = format!("no space is given back: {error}. It is tried again: check that the object store answers");
+            let message = format!(
+                "no space is given back: {error}. It is tried again: check that the object store \
+                 answers"
+            );
             found.push(Symptom { code: "history-stuck", tolerance: HOLD_MAX, message });
         }
         if let Some(damage) = observation.damaged_layers.first() {
             let count = observation.damaged_layers.len();
-            let message =
-                format!("{damage}. Reads that need these bytes fail: put a copy of the object in its place ({count} are damaged)");
+            let message = format!(
+                "{damage}. Reads that need these bytes fail: put a copy of the object in its \
+                 place ({count} are damaged)"
+            );
             found.push(Symptom { code: "layer-damaged", tolerance: Duration::ZERO, message });
         }
         if let Some(unreadable) = &observation.unreadable_pages {
-            let message = format!("{unreadable}: drop what the extension made of its own kind, or do without it");
+            let message = format!(
+                "{unreadable}: drop what the extension made of its own kind, or do without it"
+            );
             found.push(Symptom { code: "pages-unreadable", tolerance: Duration::ZERO, message });
         }
         found
@@ -187,28 +223,44 @@ impl Monitor {
     fn lags(&mut self, now: Instant, id: TimelineId, observation: &Observation) -> Vec<Symptom> {
         let Observation { commit_lsn, ingest_lsn, remote_consistent_lsn, .. } = *observation;
         let targets = self.lag_targets.entry(id).or_default();
-        let ingest_lags = Target::is_overdue(&mut targets.ingest, now, ingest_lsn, commit_lsn, INGEST_LAG_MAX);
-        let upload_lags = Target::is_overdue(&mut targets.upload, now, remote_consistent_lsn, ingest_lsn, UPLOAD_LAG_MAX);
+        let ingest_lags =
+            Target::is_overdue(&mut targets.ingest, now, ingest_lsn, commit_lsn, INGEST_LAG_MAX);
+        let upload_lags = Target::is_overdue(
+            &mut targets.upload,
+            now,
+            remote_consistent_lsn,
+            ingest_lsn,
+            UPLOAD_LAG_MAX,
+        );
         let mut found = Vec::new();
         if let Some(reason) = &observation.receiver_trouble {
             let message = format!(
-                "the pageserver applies no WAL after {ingest_lsn}: {reason}. Start safekeepers that are down, and check that the object store answers"
+                "the pageserver applies no WAL after {ingest_lsn}: {reason}. Start safekeepers \
+                 that are down, and check that the object store answers"
             );
             found.push(Symptom { code: "ingest-waiting", tolerance: TIMEOUT, message });
         } else if ingest_lags {
             let why = observation.copy_progress.map_or_else(
                 || "it is busy: it needs more CPU, or fewer writes".to_owned(),
                 |CopyProgress { pages_done, pages_total, .. }| {
-                    format!("the files of a database are being copied, {pages_done} of {pages_total} pages so far: wait")
+                    format!(
+                        "the files of a database are being copied, {pages_done} of {pages_total} \
+                         pages so far: wait"
+                    )
                 },
             );
             let lag_mib = commit_lsn.bytes_since(ingest_lsn.min(commit_lsn)) >> 20;
-            let message = format!("the pageserver is {lag_mib} MiB of WAL behind, and computes start only when it is not. {why}");
+            let message = format!(
+                "the pageserver is {lag_mib} MiB of WAL behind, and computes start only when it \
+                 is not. {why}"
+            );
             found.push(Symptom { code: "ingest-behind", tolerance: Duration::ZERO, message });
         }
         if upload_lags {
             let message = format!(
-                "the object store has pages only up to {remote_consistent_lsn}, although {ingest_lsn} was ingested: safekeepers must keep the WAL in between. Check that the object store answers"
+                "the object store has pages only up to {remote_consistent_lsn}, although \
+                 {ingest_lsn} was ingested: safekeepers must keep the WAL in between. Check that \
+                 the object store answers"
             );
             found.push(Symptom { code: "upload-behind", tolerance: Duration::ZERO, message });
         }
@@ -222,20 +274,25 @@ fn stopped(reason: &StopReason, ingest_lsn: Lsn) -> Symptom {
             code: "ingest-stuck",
             tolerance: Duration::ZERO,
             message: format!(
-                "WAL after {ingest_lsn} cannot be applied: {reason}. What is before it can be read. Upgrade varve, then restart the pageserver"
+                "WAL after {ingest_lsn} cannot be applied: {reason}. What is before it can be \
+                 read. Upgrade varve, then restart the pageserver"
             ),
         },
         StopReason::Quarantined(reason) => Symptom {
             code: "timeline-quarantined",
             tolerance: Duration::ZERO,
             message: format!(
-                "{reason}. Nothing is read from it until you have decided which history is right: see what the safekeepers' disks were restored from"
+                "{reason}. Nothing is read from it until you have decided which history is right: \
+                 see what the safekeepers' disks were restored from"
             ),
         },
         StopReason::Moved(reason) => Symptom {
             code: "timeline-moved",
             tolerance: TIMEOUT,
-            message: format!("{reason}. Two pageservers must not work for one cluster: stop one, then restart the other"),
+            message: format!(
+                "{reason}. Two pageservers must not work for one cluster: stop one, then restart \
+                 the other"
+            ),
         },
     }
 }
@@ -262,7 +319,11 @@ mod tests {
 
     #[test]
     fn only_what_lasts_is_a_problem_and_it_goes_with_its_cause() {
-        let mut story = Story { monitor: Monitor::default(), problems: Problems::default(), now: Instant::now() };
+        let mut story = Story {
+            monitor: Monitor::default(),
+            problems: Problems::default(),
+            now: Instant::now(),
+        };
         let well = Observation::default();
         let waiting = Observation {
             receiver_trouble: Some("no safekeeper answers".into()),
@@ -281,13 +342,29 @@ mod tests {
             ..Observation::default()
         };
         assert_eq!(story.after(1, &stuck), ["ingest-stuck", "layer-damaged"]);
-        assert_eq!(story.after(11, &Observation { cannot_open: Some("damaged".into()), ..Observation::default() }), Vec::<String>::new());
-        assert_eq!(story.after(10, &Observation { cannot_open: Some("damaged".into()), ..Observation::default() }), ["timeline-not-open"]);
+        assert_eq!(
+            story.after(
+                11,
+                &Observation { cannot_open: Some("damaged".into()), ..Observation::default() }
+            ),
+            Vec::<String>::new()
+        );
+        assert_eq!(
+            story.after(
+                10,
+                &Observation { cannot_open: Some("damaged".into()), ..Observation::default() }
+            ),
+            ["timeline-not-open"]
+        );
     }
 
     #[test]
     fn what_holds_history_back_for_long_is_named() {
-        let mut story = Story { monitor: Monitor::default(), problems: Problems::default(), now: Instant::now() };
+        let mut story = Story {
+            monitor: Monitor::default(),
+            problems: Problems::default(),
+            now: Instant::now(),
+        };
         let held = Observation {
             held_by: vec!["a slot".into()],
             upkeep_trouble: Some("away".into()),
@@ -301,7 +378,11 @@ mod tests {
 
     #[test]
     fn a_lag_is_one_if_an_old_position_is_not_reached() {
-        let mut story = Story { monitor: Monitor::default(), problems: Problems::default(), now: Instant::now() };
+        let mut story = Story {
+            monitor: Monitor::default(),
+            problems: Problems::default(),
+            now: Instant::now(),
+        };
         let at = |commit_lsn, ingest_lsn, remote_consistent_lsn| Observation {
             commit_lsn: Lsn(commit_lsn),
             ingest_lsn: Lsn(ingest_lsn),
@@ -310,7 +391,10 @@ mod tests {
         };
         // Always a little behind, but moving: this is how it is under load.
         for step in 1..100 {
-            assert!(story.after(20, &at(step * 10, step * 10 - 5, step * 10 - 5)).is_empty(), "{step}");
+            assert!(
+                story.after(20, &at(step * 10, step * 10 - 5, step * 10 - 5)).is_empty(),
+                "{step}"
+            );
         }
         assert!(story.after(20, &at(2000, 990, 990)).is_empty());
         assert_eq!(story.after(31, &at(3000, 1990, 990)), ["ingest-behind"]);

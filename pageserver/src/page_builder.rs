@@ -1,8 +1,9 @@
-//! Builds pages from their stored versions: the newest whole page, with the WAL records after it applied (`keyspace::page`, which uses
-//! `libs/redo`).
+//! Builds pages from their stored versions: the newest whole page, with the WAL records after it
+//! applied (`keyspace::page`, which uses `libs/redo`).
 //!
-//! Which versions of a page count is decided before: by `reading.rs` for readers, by storage for itself ([`PageMaterializer`]). A page that
-//! cannot be rebuilt with certainty is an error, never a guess.
+//! Which versions of a page count is decided before: by `reading.rs` for readers, by storage for
+//! itself ([`PageMaterializer`]). A page that cannot be rebuilt with certainty is an error, never a
+//! guess.
 
 use std::sync::LazyLock;
 
@@ -14,7 +15,8 @@ use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Key, KeyKind, Lsn};
 
 use crate::error::ReadError;
 
-/// So many records are applied right where a request is served, in less than a millisecond. More go to other threads, in portions of this size.
+/// So many records are applied right where a request is served, in less than a millisecond. More go
+/// to other threads, in portions of this size.
 const RECORDS_PER_PORTION: usize = 500;
 
 static ZERO_PAGE: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(vec![0; BLOCK_SIZE]));
@@ -40,7 +42,9 @@ pub struct BuiltPage {
 impl PageVersions {
     /// How many of the versions are WAL records, not pages.
     fn record_count(&self) -> usize {
-        let is_page = |version: &Version| version.value.is_whole() && version.value.bytes().len() == BLOCK_SIZE;
+        let is_page = |version: &Version| {
+            version.value.is_whole() && version.value.bytes().len() == BLOCK_SIZE
+        };
         self.versions.iter().filter(|version| !is_page(version)).count()
     }
 
@@ -50,19 +54,25 @@ impl PageVersions {
         let page = match self.versions.last() {
             None => Ok(ZERO_PAGE.clone()),
             Some(version) if record_count == 0 => Ok(version.value.bytes().clone()),
-            Some(_) => redo(self.file, self.block, self.versions).map_err(|error| ReadError::unreadable(error.to_string())),
+            Some(_) => redo(self.file, self.block, self.versions)
+                .map_err(|error| ReadError::unreadable(error.to_string())),
         };
         BuiltPage { page: page.map(|page| (lsn, page)), record_count }
     }
 }
 
-fn redo(file: FileTag, block: BlockNumber, versions: Vec<Version>) -> Result<Bytes, keyspace::PageError> {
+fn redo(
+    file: FileTag,
+    block: BlockNumber,
+    versions: Vec<Version>,
+) -> Result<Bytes, keyspace::PageError> {
     let versions = versions.into_iter().map(|version| (version.lsn, version.value));
     let page: Box<[u8]> = keyspace::page(file, block, versions)?;
     Ok(Bytes::from(page))
 }
 
-/// `page` with the checksum that it has as this block. What is stored has none, or that of an earlier version. SLRUs never have one.
+/// `page` with the checksum that it has as this block. What is stored has none, or that of an
+/// earlier version. SLRUs never have one.
 pub fn with_checksum(file: FileTag, block: BlockNumber, page: Bytes) -> Bytes {
     let Ok(mut copy) = pgformat::Page::try_from(&page[..]) else { return page };
     if file.as_slru().is_some() {
@@ -79,10 +89,17 @@ pub async fn build_pages(pages: Vec<PageVersions>) -> Vec<BuiltPage> {
     }
     let running = portions(pages).into_iter().map(async |portion| {
         let page_count = portion.len();
-        let built = tokio::task::spawn_blocking(move || portion.into_iter().map(PageVersions::build).collect::<Vec<BuiltPage>>()).await;
+        let built = tokio::task::spawn_blocking(move || {
+            portion.into_iter().map(PageVersions::build).collect::<Vec<BuiltPage>>()
+        })
+        .await;
         built.unwrap_or_else(|error| {
-            let error = ReadError::unreadable(format!("redo broke: {error}. This is a defect: please report it"));
-            (0..page_count).map(|_| BuiltPage { page: Err(error.clone()), record_count: 0 }).collect()
+            let error = ReadError::unreadable(format!(
+                "redo broke: {error}. This is a defect: please report it"
+            ));
+            (0..page_count)
+                .map(|_| BuiltPage { page: Err(error.clone()), record_count: 0 })
+                .collect()
         })
     });
     join_all(running).await.into_iter().flatten().collect()
@@ -103,7 +120,8 @@ fn portions(pages: Vec<PageVersions>) -> Vec<Vec<PageVersions>> {
     portions
 }
 
-/// Lets storage replace long chains of WAL records by whole pages (hazard H-D25), but never across a truncation of the file (hazard H-P2).
+/// Lets storage replace long chains of WAL records by whole pages (hazard H-D25), but never across
+/// a truncation of the file (hazard H-P2).
 pub struct PageMaterializer;
 
 impl Materialize for PageMaterializer {
@@ -112,13 +130,16 @@ impl Materialize for PageMaterializer {
     }
 
     fn floor(&self, key: &Key, guard: &[u8]) -> Result<Option<Lsn>, String> {
-        let size = FileSize::decode(guard).ok_or_else(|| format!("the stored size of {key:?} is damaged"))?;
+        let size = FileSize::decode(guard)
+            .ok_or_else(|| format!("the stored size of {key:?} is damaged"))?;
         Ok(size.blocks.filter(|blocks| key.block < *blocks).map(|_| size.floor(key.block)))
     }
 
     fn materialize(&self, key: &Key, versions: &[Version]) -> Result<Bytes, String> {
         match key.file() {
-            Some(file) if key.kind == KeyKind::Page => redo(file, key.block, versions.to_vec()).map_err(|error| error.to_string()),
+            Some(file) if key.kind == KeyKind::Page => {
+                redo(file, key.block, versions.to_vec()).map_err(|error| error.to_string())
+            }
             _ => Err(format!("{key:?} is no page, and nothing else has changes")),
         }
     }
@@ -127,15 +148,19 @@ impl Materialize for PageMaterializer {
         match (key.kind, key.file()) {
             (KeyKind::Time, _) => Meaning::Event,
             (KeyKind::Meta, _) if value.is_empty() => Meaning::Tombstone { hides: None },
-            (KeyKind::Size, Some(file)) if FileSize::decode(value).is_some_and(|size| size.blocks.is_none()) => {
-                Meaning::Tombstone { hides: Some(Key::page(file, 0)..=Key::page(file, BlockNumber::MAX)) }
+            (KeyKind::Size, Some(file))
+                if FileSize::decode(value).is_some_and(|size| size.blocks.is_none()) =>
+            {
+                Meaning::Tombstone {
+                    hides: Some(Key::page(file, 0)..=Key::page(file, BlockNumber::MAX)),
+                }
             }
             _ => Meaning::State,
         }
     }
 
-    /// The first release lost one of the two bits that an update clears in the visibility map. A map of zeros is always right, and `VACUUM`
-    /// fills it again.
+    /// The first release lost one of the two bits that an update clears in the visibility map. A
+    /// map of zeros is always right, and `VACUUM` fills it again.
     fn is_distrusted(&self, key: &Key) -> bool {
         key.kind == KeyKind::Page && key.fork == Fork::Vm as u8
     }

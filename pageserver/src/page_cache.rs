@@ -1,10 +1,11 @@
 //! Pages that took WAL redo to build, kept in memory so that the next read continues from them.
 //!
-//! An entry says: this is the page from its last change up to where it was read. A reader asks storage only for versions after that, which
-//! spares it all older layers, and applies what comes. Pages that are stored whole are not kept: storage has them as quickly.
+//! An entry says: this is the page from its last change up to where it was read. A reader asks
+//! storage only for versions after that, which spares it all older layers, and applies what comes.
+//! Pages that are stored whole are not kept: storage has them as quickly.
 //!
-//! An entry that was read before the cutoff does not count: storage may have forgotten that the file was dropped since, and a new file of
-//! the same name would get the old one's page.
+//! An entry that was read before the cutoff does not count: storage may have forgotten that the
+//! file was dropped since, and a new file of the same name would get the old one's page.
 
 use std::num::NonZeroUsize;
 
@@ -33,17 +34,28 @@ impl PageCache {
     /// Room for as many pages as fit into `mib`, at least one.
     pub fn new(mib: u32) -> PageCache {
         let pages = (mib as usize * (1 << 20) / BLOCK_SIZE).max(1);
-        PageCache { pages: Mutex::new(LruCache::new(NonZeroUsize::new(pages).unwrap_or(NonZeroUsize::MIN))) }
+        PageCache {
+            pages: Mutex::new(LruCache::new(NonZeroUsize::new(pages).unwrap_or(NonZeroUsize::MIN))),
+        }
     }
 
-    /// The page that `key` names, if the cache has it as of an LSN in `(floor, at]` and it was read at `cutoff` or later.
-    pub fn get(&self, timeline: TimelineId, key: Key, floor: Lsn, at: Lsn, cutoff: Lsn) -> Option<CachedPage> {
+    /// The page that `key` names, if the cache has it as of an LSN in `(floor, at]` and it was read
+    /// at `cutoff` or later.
+    pub fn get(
+        &self,
+        timeline: TimelineId,
+        key: Key,
+        floor: Lsn,
+        at: Lsn,
+        cutoff: Lsn,
+    ) -> Option<CachedPage> {
         let mut pages = self.pages.lock();
         let cached = pages.get(&(timeline, key))?;
         (cached.read_at >= cutoff && floor < cached.lsn && cached.lsn <= at).then(|| cached.clone())
     }
 
-    /// Keeps a page, unless the cache has it from a later read: readers of the past do not push out what the present needs.
+    /// Keeps a page, unless the cache has it from a later read: readers of the past do not push out
+    /// what the present needs.
     pub fn put(&self, timeline: TimelineId, key: Key, cached: CachedPage) {
         let mut pages = self.pages.lock();
         if pages.peek(&(timeline, key)).is_none_or(|kept| kept.read_at < cached.read_at) {
@@ -61,7 +73,11 @@ mod tests {
     const TIMELINE: TimelineId = TimelineId([1; 16]);
 
     fn page(lsn: u64) -> CachedPage {
-        CachedPage { lsn: Lsn(lsn), read_at: Lsn(lsn), page: Bytes::from(vec![lsn as u8; BLOCK_SIZE]) }
+        CachedPage {
+            lsn: Lsn(lsn),
+            read_at: Lsn(lsn),
+            page: Bytes::from(vec![lsn as u8; BLOCK_SIZE]),
+        }
     }
 
     #[test]
@@ -70,9 +86,21 @@ mod tests {
         cache.put(TIMELINE, key, page(50));
         cache.put(TIMELINE, key, page(40));
         assert_eq!(cache.get(TIMELINE, key, Lsn(49), Lsn(50), Lsn(50)), Some(page(50)));
-        assert_eq!(cache.get(TIMELINE, key, Lsn(10), Lsn(49), Lsn(50)), None, "it holds changes that this reader must not see");
-        assert_eq!(cache.get(TIMELINE, key, Lsn(50), Lsn(90), Lsn(50)), None, "the file was truncated after it");
-        assert_eq!(cache.get(TIMELINE, key, Lsn(0), Lsn(90), Lsn(51)), None, "the file may have been dropped and made anew");
+        assert_eq!(
+            cache.get(TIMELINE, key, Lsn(10), Lsn(49), Lsn(50)),
+            None,
+            "it holds changes that this reader must not see"
+        );
+        assert_eq!(
+            cache.get(TIMELINE, key, Lsn(50), Lsn(90), Lsn(50)),
+            None,
+            "the file was truncated after it"
+        );
+        assert_eq!(
+            cache.get(TIMELINE, key, Lsn(0), Lsn(90), Lsn(51)),
+            None,
+            "the file may have been dropped and made anew"
+        );
         assert_eq!(cache.get(TimelineId([2; 16]), key, Lsn(10), Lsn(90), Lsn(50)), None);
     }
 

@@ -1,7 +1,8 @@
 //! The listener for computes and for `psql`: every page read begins here.
 //!
-//! It speaks the Postgres protocol. A connection shows its token as the password and sends commands; after `pagestream TIMELINE_ID` it
-//! belongs to [`page_stream`]. The other commands are for people. One connection's trouble ends that connection and nothing else.
+//! It speaks the Postgres protocol. A connection shows its token as the password and sends
+//! commands; after `pagestream TIMELINE_ID` it belongs to [`page_stream`]. The other commands are
+//! for people. One connection's trouble ends that connection and nothing else.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use crate::error::ReadError;
 use crate::page_stream;
 use crate::timelines::Timelines;
 
-const HELP: &str = "commands here: 'show timelines', 'show versions TIMELINE_ID SPC/DB/REL BLOCK [LSN]', 'pagestream TIMELINE_ID'. For SQL, connect to an endpoint";
+const HELP: &str = "commands here: 'show timelines', 'show versions TIMELINE_ID SPC/DB/REL BLOCK \
+                    [LSN]', 'pagestream TIMELINE_ID'. For SQL, connect to an endpoint";
 /// SQLSTATE `syntax_error`.
 const SYNTAX_ERROR: &str = "42601";
 /// SQLSTATE `insufficient_privilege`.
@@ -32,7 +34,9 @@ pub async fn serve(timelines: Arc<Timelines>, mut listener: Listener) {
         let stopping = context.stopping.clone();
         let peer = accepted.peer;
         context.tasks.spawn(async move {
-            if let Some(Err(error)) = stopping.run_until_cancelled(serve_connection(&timelines, accepted)).await {
+            if let Some(Err(error)) =
+                stopping.run_until_cancelled(serve_connection(&timelines, accepted)).await
+            {
                 tracing::info!(%peer, %error, "page service connection ended");
             }
         });
@@ -48,23 +52,29 @@ enum Command {
 
 fn parse(query: &str) -> Option<Command> {
     let words: Vec<&str> = query.trim_end_matches([';', ' ', '\n']).split_whitespace().collect();
-    let keywords: Vec<String> = words.iter().take(2).map(|word| word.to_ascii_lowercase()).collect();
+    let keywords: Vec<String> =
+        words.iter().take(2).map(|word| word.to_ascii_lowercase()).collect();
     let keywords: Vec<&str> = keywords.iter().map(String::as_str).collect();
     match (keywords.as_slice(), words.as_slice()) {
         (["pagestream", _], [_, id]) => Some(Command::PageStream(id.parse().ok()?)),
         (["show", "timelines"], [_, _]) => Some(Command::ShowTimelines),
-        (["show", "versions"], [_, _, timeline, file, block, lsn @ ..]) if lsn.len() <= 1 => Some(Command::ShowVersions {
-            timeline: timeline.parse().ok()?,
-            file: file.parse().ok()?,
-            block: block.parse().ok()?,
-            lsn: lsn.first().map(|lsn| lsn.parse()).transpose().ok()?,
-        }),
+        (["show", "versions"], [_, _, timeline, file, block, lsn @ ..]) if lsn.len() <= 1 => {
+            Some(Command::ShowVersions {
+                timeline: timeline.parse().ok()?,
+                file: file.parse().ok()?,
+                block: block.parse().ok()?,
+                lsn: lsn.first().map(|lsn| lsn.parse()).transpose().ok()?,
+            })
+        }
         _ => None,
     }
 }
 
 async fn serve_connection(timelines: &Timelines, accepted: Accepted) -> Result<(), WireError> {
-    let Some((mut server, startup)) = Server::log_in(accepted, &timelines.context.verifier).await? else { return Ok(()) };
+    let Some((mut server, startup)) = Server::log_in(accepted, &timelines.context.verifier).await?
+    else {
+        return Ok(());
+    };
     while let Some(message) = server.next().await? {
         let query = match message {
             ClientMessage::Query(query) => query,
@@ -79,7 +89,14 @@ async fn serve_connection(timelines: &Timelines, accepted: Accepted) -> Result<(
                     Err(error) => server.error(FAILED, &error.message).await?,
                     Ok(timeline) => {
                         let (reader, writer) = server.copy_both().await?;
-                        return page_stream::serve(timelines.context.clone(), Arc::clone(&timeline), &startup.claims, reader, writer).await;
+                        return page_stream::serve(
+                            timelines.context.clone(),
+                            Arc::clone(&timeline),
+                            &startup.claims,
+                            reader,
+                            writer,
+                        )
+                        .await;
                     }
                 },
             },
@@ -90,7 +107,12 @@ async fn serve_connection(timelines: &Timelines, accepted: Accepted) -> Result<(
 }
 
 /// Answers the commands for people.
-async fn show(server: &mut Server<Socket>, timelines: &Timelines, claims: &Claims, command: Command) -> Result<(), WireError> {
+async fn show(
+    server: &mut Server<Socket>,
+    timelines: &Timelines,
+    claims: &Claims,
+    command: Command,
+) -> Result<(), WireError> {
     let allowed = match command {
         Command::ShowVersions { timeline, .. } => claims.require_timeline(timeline),
         Command::ShowTimelines | Command::PageStream(_) => claims.require_admin(),
@@ -99,13 +121,16 @@ async fn show(server: &mut Server<Socket>, timelines: &Timelines, claims: &Claim
         return server.error(NOT_ALLOWED, &error.to_string()).await;
     }
     let table = match command {
-        Command::ShowVersions { timeline, file, block, lsn } => show_versions(timelines, timeline, file, block, lsn).await,
+        Command::ShowVersions { timeline, file, block, lsn } => {
+            show_versions(timelines, timeline, file, block, lsn).await
+        }
         Command::ShowTimelines | Command::PageStream(_) => Ok(show_timelines(timelines)),
     };
     match table {
         Err(error) => server.error(FAILED, &error.message).await,
         Ok(Table { columns, rows }) => {
-            let columns: Vec<(&str, ColumnType)> = columns.iter().map(|name| (*name, ColumnType::Text)).collect();
+            let columns: Vec<(&str, ColumnType)> =
+                columns.iter().map(|name| (*name, ColumnType::Text)).collect();
             server.rows(&columns, &rows, &format!("SELECT {}", rows.len())).await
         }
     }
@@ -128,7 +153,15 @@ fn show_timelines(timelines: &Timelines) -> Table {
             status.trouble,
         ]
     });
-    let columns = &["timeline_id", "state", "ingest_lsn", "disk_consistent_lsn", "remote_consistent_lsn", "safekeeper", "trouble"];
+    let columns = &[
+        "timeline_id",
+        "state",
+        "ingest_lsn",
+        "disk_consistent_lsn",
+        "remote_consistent_lsn",
+        "safekeeper",
+        "trouble",
+    ];
     Table { columns, rows: rows.collect() }
 }
 
@@ -141,10 +174,15 @@ async fn show_versions(
 ) -> Result<Table, ReadError> {
     let timeline = timelines.follow(id).await?;
     let at = lsn.unwrap_or(Lsn::MAX).min(timeline.ingest_lsn());
-    let rows = timeline.page_versions(file, block, at).await?.into_iter().map(|Version { lsn, value }| {
-        let content = if value.is_whole() { "whole page" } else { "change" };
-        vec![Some(lsn.to_string()), Some(value.bytes().len().to_string()), Some(content.to_owned())]
-    });
+    let rows =
+        timeline.page_versions(file, block, at).await?.into_iter().map(|Version { lsn, value }| {
+            let content = if value.is_whole() { "whole page" } else { "change" };
+            vec![
+                Some(lsn.to_string()),
+                Some(value.bytes().len().to_string()),
+                Some(content.to_owned()),
+            ]
+        });
     Ok(Table { columns: &["lsn", "bytes", "content"], rows: rows.collect() })
 }
 
@@ -164,7 +202,14 @@ mod tests {
             parse(&format!("show versions {id} 1663/5/1259/vm 3 0/10;")),
             Some(Command::ShowVersions { timeline: id, file, block: 3, lsn: Some(Lsn(16)) })
         );
-        for query in ["", "select 1", "pagestream", "pagestream x", "show versions", &format!("show versions {id} 1663/5/1259 3 0/10 5")] {
+        for query in [
+            "",
+            "select 1",
+            "pagestream",
+            "pagestream x",
+            "show versions",
+            &format!("show versions {id} 1663/5/1259 3 0/10 5"),
+        ] {
             assert_eq!(parse(query), None, "{query}");
         }
     }

@@ -1,14 +1,17 @@
-//! Answers the requests of one compute: pages, snapshots, and replication slots that are to be kept.
+//! Answers the requests of one compute: pages, snapshots, and replication slots that are to be
+//! kept.
 //!
 //! The way of a request for pages, which [`crate::page_service`] has let in:
-//! 1. [`serve`] takes all requests that have arrived. While they are answered, the next ones gather in the socket
-//! 2. [`Session::begin`] checks them. Those that can be answered at once become a batch; those that must wait for WAL go on alone
-//!    ([`answer_late`])
-//! 3. [`answer_batch`] lets [`crate::interval`] choose as few LSNs as possible, since storage is searched once for each
+//! 1. [`serve`] takes all requests that have arrived. While they are answered, the next ones gather
+//!    in the socket
+//! 2. [`Session::begin`] checks them. Those that can be answered at once become a batch; those that
+//!    must wait for WAL go on alone ([`answer_late`])
+//! 3. [`answer_batch`] lets [`crate::interval`] choose as few LSNs as possible, since storage is
+//!    searched once for each
 //! 4. [`answer_at`] reads the pages ([`Timeline::pages`])
 //!
-//! A request that waits holds up nobody: it has no thread and no memory for pages meanwhile (hazard H-D21). All of a connection's work
-//! lives in one task and ends with it.
+//! A request that waits holds up nobody: it has no thread and no memory for pages meanwhile (hazard
+//! H-D21). All of a connection's work lives in one task and ends with it.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -33,28 +36,35 @@ use crate::interval::{Interval, group_by_lsn};
 use crate::leases::Lease;
 use crate::timeline::Timeline;
 
-/// Most requests that are answered together. FUSE sends at most 256 at a time; more would only delay the first.
+/// Most requests that are answered together. FUSE sends at most 256 at a time; more would only
+/// delay the first.
 const BATCH_REQUESTS_MAX: usize = 256;
-/// A batch takes on no further request once it asks for so many pages, so that they are sent while the processor's cache has them.
+/// A batch takes on no further request once it asks for so many pages, so that they are sent while
+/// the processor's cache has them.
 const BATCH_PAGES_MAX: usize = 128;
-/// Batches of one connection that are answered at the same time: one waits for a cold layer while the next reads memory.
+/// Batches of one connection that are answered at the same time: one waits for a cold layer while
+/// the next reads memory.
 const BATCHES_MAX: usize = PAGES_MAX / BATCH_PAGES_MAX;
-/// Requests of one connection that wait for something; more are told to come back. Four times what a compute keeps outstanding.
+/// Requests of one connection that wait for something; more are told to come back. Four times what
+/// a compute keeps outstanding.
 const WAITING_MAX: usize = 1024;
-/// While so many requests wait, files of replication slots are refused: they can be large, and a compute sends one set at a time.
+/// While so many requests wait, files of replication slots are refused: they can be large, and a
+/// compute sends one set at a time.
 const WAITING_WITH_FILES_MAX: usize = 4;
 /// Answers wait in memory until the peer takes them; above this, nothing new is read from it.
 const UNSENT_BYTES_MAX: usize = 16 << 20;
 
-/// Pages that one connection may have in memory, from looking for them until they are sent: 64 MiB. Work beyond that waits and holds
-/// nothing.
+/// Pages that one connection may have in memory, from looking for them until they are sent: 64 MiB.
+/// Work beyond that waits and holds nothing.
 const PAGES_MAX: usize = 8192;
 /// A snapshot counts as so many pages: it lists every file.
 const SNAPSHOT_PAGES: usize = 1024;
-/// Longest that a new connection waits for its timeline to get onto the agenda. Without the object store computes must still read.
+/// Longest that a new connection waits for its timeline to get onto the agenda. Without the object
+/// store computes must still read.
 const AGENDA_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Serves `reader` until the peer is gone, or the timeline is closed here. `claims` are those of the peer's token.
+/// Serves `reader` until the peer is gone, or the timeline is closed here. `claims` are those of
+/// the peer's token.
 pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     context: Arc<Context>,
     timeline: Arc<Timeline>,
@@ -64,7 +74,8 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<(), WireError> {
     let closing = timeline.closing.clone();
     let lease = timeline.leases.take_for_compute(claims.sub.clone());
-    // After a crash the next start is to look for this compute's WAL, and to wait for its lease. If this fails, upkeep repeats it.
+    // After a crash the next start is to look for this compute's WAL, and to wait for its lease. If
+    // this fails, upkeep repeats it.
     let _ = tokio::time::timeout(AGENDA_TIMEOUT, context.agenda.begin_work(timeline.id)).await;
     let mut session = Session {
         context,
@@ -101,7 +112,8 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// The request in `first`, and those that have arrived behind it; `None` if the peer has ended the stream.
+/// The request in `first`, and those that have arrived behind it; `None` if the peer has ended the
+/// stream.
 fn gather<S: AsyncRead + AsyncWrite + Unpin>(
     reader: &mut CopyReader<S>,
     first: Option<ClientMessage>,
@@ -123,10 +135,16 @@ fn gather<S: AsyncRead + AsyncWrite + Unpin>(
 /// The request in a message; `None` if the peer has ended the stream.
 fn decode(message: Option<ClientMessage>) -> Result<Option<Request>, WireError> {
     match message {
-        Some(ClientMessage::CopyData(body)) => Request::decode(body).map(Some).map_err(|error| WireError::Protocol(error.to_string())),
+        Some(ClientMessage::CopyData(body)) => {
+            Request::decode(body).map(Some).map_err(|error| WireError::Protocol(error.to_string()))
+        }
         None | Some(ClientMessage::CopyDone | ClientMessage::Terminate) => Ok(None),
-        Some(ClientMessage::CopyFail(reason)) => Err(WireError::Protocol(format!("the client gave up: {reason}"))),
-        Some(ClientMessage::Query(_)) => Err(WireError::Protocol("a query inside of a page stream".into())),
+        Some(ClientMessage::CopyFail(reason)) => {
+            Err(WireError::Protocol(format!("the client gave up: {reason}")))
+        }
+        Some(ClientMessage::Query(_)) => {
+            Err(WireError::Protocol("a query inside of a page stream".into()))
+        }
     }
 }
 
@@ -139,14 +157,18 @@ fn queue<S: AsyncWrite + Unpin>(writer: &mut MessageWriter<S>, answers: Vec<Answ
     }
 }
 
-/// A [`Response`] that is to be sent. Pages stay where they are until they are copied into the connection's buffer.
+/// A [`Response`] that is to be sent. Pages stay where they are until they are copied into the
+/// connection's buffer.
 enum Answer {
     Pages { id: u64, lsn: Lsn, pages: Vec<Bytes> },
     Other(Response),
 }
 
 fn refusal(id: u64, error: ReadError) -> Answer {
-    Answer::Other(Response { id, body: ResponseBody::Error { reason: error.reason, message: error.message } })
+    Answer::Other(Response {
+        id,
+        body: ResponseBody::Error { reason: error.reason, message: error.message },
+    })
 }
 
 /// A request for pages that has passed all checks.
@@ -208,15 +230,18 @@ impl Session {
         let mut batch = Vec::new();
         let newest_term = self.timeline.newest_term();
         let ingest_lsn = self.timeline.ingest_lsn();
-        let oldest_read = requests.iter().map(|request| request.read_lsn).fold(ingest_lsn, Lsn::min);
+        let oldest_read =
+            requests.iter().map(|request| request.read_lsn).fold(ingest_lsn, Lsn::min);
         let lease = Arc::new(self.timeline.leases.take(oldest_read));
         for Request { id, term, not_modified_since, read_lsn, body } in requests {
             let Some(interval) = Interval::new(not_modified_since, read_lsn) else {
-                let message = format!("not_modified_since {not_modified_since} is after read_lsn {read_lsn}");
+                let message =
+                    format!("not_modified_since {not_modified_since} is after read_lsn {read_lsn}");
                 answers.push(refusal(id, ReadError::invalid(message)));
                 continue;
             };
-            // Any other term is one that safekeepers have to be asked about. Zero is a reader that is no compute.
+            // Any other term is one that safekeepers have to be asked about. Zero is a reader that
+            // is no compute.
             let is_term_known = term == Term(0) || term == newest_term;
             self.lease.move_to(read_lsn);
             match body {
@@ -228,7 +253,9 @@ impl Session {
                     self.lease.set_lingering(term == Term(0));
                     answers.push(Answer::Pages { id, lsn: read_lsn, pages: Vec::new() });
                 }
-                RequestBody::GetPages { file, blocks } if is_term_known && interval.is_answerable(ingest_lsn) => {
+                RequestBody::GetPages { file, blocks }
+                    if is_term_known && interval.is_answerable(ingest_lsn) =>
+                {
                     batch.push(PageRequest { id, interval, file, blocks });
                 }
                 body => match self.check_waiting(term, &body) {
@@ -243,7 +270,8 @@ impl Session {
         answers
     }
 
-    /// Refuses a request that may have to wait if too many of this connection do already, or if it may not keep files.
+    /// Refuses a request that may have to wait if too many of this connection do already, or if it
+    /// may not keep files.
     fn check_waiting(&self, term: Term, body: &RequestBody) -> Result<(), ReadError> {
         let is_with_files = matches!(body, RequestBody::KeepSlots(_));
         if is_with_files && (!self.can_write || term == Term(0)) {
@@ -255,14 +283,22 @@ impl Session {
         Ok(())
     }
 
-    fn begin_single(&mut self, id: u64, term: Term, interval: Interval, body: RequestBody, lease: Arc<Lease>) {
+    fn begin_single(
+        &mut self,
+        id: u64,
+        term: Term,
+        interval: Interval,
+        body: RequestBody,
+        lease: Arc<Lease>,
+    ) {
         self.waiting += 1;
         let context = self.context.clone();
         let timeline = self.timeline.clone();
         let page_memory = self.page_memory.clone();
         self.running.push(Box::pin(async move {
             let _lease = lease;
-            let answer = answer_late(&context, &timeline, id, term, interval, body, page_memory).await;
+            let answer =
+                answer_late(&context, &timeline, id, term, interval, body, page_memory).await;
             let (response, memory) = answer.unwrap_or_else(|error| (refusal(id, error), None));
             Finished::Single(response, memory)
         }));
@@ -275,7 +311,9 @@ impl Session {
         let page_memory = self.page_memory.clone();
         self.running.push(Box::pin(async move {
             let _lease = lease;
-            let memory = reserve(page_memory, requests.iter().map(|request| request.blocks.len()).sum()).await;
+            let memory =
+                reserve(page_memory, requests.iter().map(|request| request.blocks.len()).sum())
+                    .await;
             Finished::Batch(answer_batch(&context, &timeline, requests).await, memory)
         }));
     }
@@ -305,7 +343,11 @@ async fn answer_late(
     timeline.check_readable()?;
     timeline.check_term(term, &context.safekeepers).await?;
     timeline.wait_for(interval.not_modified_since()).await?;
-    let memory = reserve(page_memory, if body == RequestBody::GetSnapshot { SNAPSHOT_PAGES } else { body.pages() }).await;
+    let memory = reserve(
+        page_memory,
+        if body == RequestBody::GetSnapshot { SNAPSHOT_PAGES } else { body.pages() },
+    )
+    .await;
     let lsn = interval.newest(timeline.ingest_lsn());
     let response = match body {
         RequestBody::KeepSlots(_) => unreachable!("answered above"),
@@ -326,37 +368,57 @@ async fn answer_late(
 }
 
 /// Answers requests that need no more WAL than is ingested.
-async fn answer_batch(context: &Context, timeline: &Timeline, requests: Vec<PageRequest>) -> Vec<Answer> {
+async fn answer_batch(
+    context: &Context,
+    timeline: &Timeline,
+    requests: Vec<PageRequest>,
+) -> Vec<Answer> {
     let _timer = context.metrics.batch_seconds.start_timer();
     let intervals: Vec<Interval> = requests.iter().map(|request| request.interval).collect();
-    let answers = group_by_lsn(&intervals, timeline.ingest_lsn()).into_iter().map(async |(lsn, members)| {
-        let members: Vec<&PageRequest> = members.into_iter().map(|index| &requests[index]).collect();
-        match answer_at(context, timeline, lsn, &members).await {
-            Ok(responses) => responses,
-            // One damaged layer must not fail the others' reads.
-            Err(_) if members.len() > 1 => {
-                join_all(members.iter().map(async |member| match answer_at(context, timeline, lsn, &[member]).await {
-                    Ok(mut responses) => responses.remove(0),
-                    Err(error) => refusal(member.id, error),
-                }))
-                .await
+    let answers =
+        group_by_lsn(&intervals, timeline.ingest_lsn()).into_iter().map(async |(lsn, members)| {
+            let members: Vec<&PageRequest> =
+                members.into_iter().map(|index| &requests[index]).collect();
+            match answer_at(context, timeline, lsn, &members).await {
+                Ok(responses) => responses,
+                // One damaged layer must not fail the others' reads.
+                Err(_) if members.len() > 1 => {
+                    join_all(members.iter().map(async |member| {
+                        match answer_at(context, timeline, lsn, &[member]).await {
+                            Ok(mut responses) => responses.remove(0),
+                            Err(error) => refusal(member.id, error),
+                        }
+                    }))
+                    .await
+                }
+                Err(error) => {
+                    members.iter().map(|member| refusal(member.id, error.clone())).collect()
+                }
             }
-            Err(error) => members.iter().map(|member| refusal(member.id, error.clone())).collect(),
-        }
-    });
+        });
     join_all(answers).await.into_iter().flatten().collect()
 }
 
-/// One response for each of `requests`, as of `lsn`. An error is storage's, and says nothing about any single request.
-async fn answer_at(context: &Context, timeline: &Timeline, lsn: Lsn, requests: &[&PageRequest]) -> Result<Vec<Answer>, ReadError> {
+/// One response for each of `requests`, as of `lsn`. An error is storage's, and says nothing about
+/// any single request.
+async fn answer_at(
+    context: &Context,
+    timeline: &Timeline,
+    lsn: Lsn,
+    requests: &[&PageRequest],
+) -> Result<Vec<Answer>, ReadError> {
     timeline.check_readable()?;
-    let wanted: Vec<(FileTag, BlockNumber)> =
-        requests.iter().flat_map(|request| request.blocks.iter().map(|block| (request.file, *block))).collect();
+    let wanted: Vec<(FileTag, BlockNumber)> = requests
+        .iter()
+        .flat_map(|request| request.blocks.iter().map(|block| (request.file, *block)))
+        .collect();
     let mut pages = timeline.pages(&wanted, lsn, Some(&context.page_cache)).await?.into_iter();
     context.metrics.pages_sent.inc_by(wanted.len() as u64);
     let answer = |request: &&PageRequest| {
-        // In two steps: with an error among them, the rest must still be taken, or the next request would get it.
-        let own: Vec<Result<Bytes, ReadError>> = pages.by_ref().take(request.blocks.len()).collect();
+        // In two steps: with an error among them, the rest must still be taken, or the next request
+        // would get it.
+        let own: Vec<Result<Bytes, ReadError>> =
+            pages.by_ref().take(request.blocks.len()).collect();
         match own.into_iter().collect::<Result<Vec<Bytes>, ReadError>>() {
             Ok(pages) => Answer::Pages { id: request.id, lsn, pages },
             Err(error) => refusal(request.id, error),

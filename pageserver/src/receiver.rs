@@ -1,12 +1,16 @@
-//! Receives a timeline's committed WAL from a safekeeper, for as long as somebody wants it. The ingester makes it readable.
+//! Receives a timeline's committed WAL from a safekeeper, for as long as somebody wants it. The
+//! ingester makes it readable.
 //!
-//! One task per timeline. While no WAL comes it waits on its socket; a reader that waits for WAL makes it look for a safekeeper that has
-//! more. Safekeepers are interchangeable: after any trouble another one is taken, and the stream goes on from the end of what storage has.
+//! One task per timeline. While no WAL comes it waits on its socket; a reader that waits for WAL
+//! makes it look for a safekeeper that has more. Safekeepers are interchangeable: after any trouble
+//! another one is taken, and the stream goes on from the end of what storage has.
 //!
-//! Histories are never mixed (hazard H-D15). WAL is ingested only if its first record names the last ingested one as its predecessor, and
-//! if the safekeeper names the same term for the WAL before it. Otherwise the timeline is put into quarantine, and people decide.
+//! Histories are never mixed (hazard H-D15). WAL is ingested only if its first record names the
+//! last ingested one as its predecessor, and if the safekeeper names the same term for the WAL
+//! before it. Otherwise the timeline is put into quarantine, and people decide.
 //!
-//! A crash at any moment is harmless: storage takes WAL up to some record or not at all, and the next start continues from there.
+//! A crash at any moment is harmless: storage takes WAL up to some record or not at all, and the
+//! next start continues from there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +35,11 @@ use crate::timeline::{ReceiverStatus, StopReason, Timeline};
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Pauses between attempts that bring no WAL. A reader that waits for WAL cuts them short.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
-/// A stream that has brought no WAL for this long may come from a safekeeper that has lost its leader: then a waiting reader ends it.
+/// A stream that has brought no WAL for this long may come from a safekeeper that has lost its
+/// leader: then a waiting reader ends it.
 const QUIET_AFTER: Duration = Duration::from_millis(400);
-/// Most WAL that is ingested at a time: what a safekeeper sends in a few milliseconds. More only delays readers.
+/// Most WAL that is ingested at a time: what a safekeeper sends in a few milliseconds. More only
+/// delays readers.
 const BATCH_BYTES_MAX: usize = 2 << 20;
 
 /// Why a stream has ended.
@@ -56,12 +62,15 @@ impl From<WireError> for StreamEnd {
     }
 }
 
-/// Starts the task of `timeline`. A defect that makes it panic ends this timeline's ingest and nothing else.
+/// Starts the task of `timeline`. A defect that makes it panic ends this timeline's ingest and
+/// nothing else.
 pub fn start(context: Arc<Context>, timeline: Arc<Timeline>) {
     let task = tokio::spawn(run(context.clone(), timeline.clone()));
     context.tasks.spawn(async move {
         if let Err(error) = task.await {
-            timeline.stop_ingest(StopReason::Stuck(format!("the WAL receiver broke: {error}. This is a defect: please report it")));
+            timeline.stop_ingest(StopReason::Stuck(format!(
+                "the WAL receiver broke: {error}. This is a defect: please report it"
+            )));
         }
     });
 }
@@ -85,7 +94,8 @@ async fn following_becomes(timeline: &Timeline, wanted: bool) {
     let _ = timeline.following.subscribe().wait_for(|is_following| *is_following == wanted).await;
 }
 
-/// Receives one stream after the other, until the timeline stops following, is closed, or cannot go on.
+/// Receives one stream after the other, until the timeline stops following, is closed, or cannot go
+/// on.
 async fn follow(context: &Context, timeline: &Arc<Timeline>) {
     let mut backoff = RETRY_BACKOFF;
     let mut avoid = None;
@@ -102,7 +112,10 @@ async fn follow(context: &Context, timeline: &Arc<Timeline>) {
             Err(StreamEnd::Retry { safekeeper, message }) => {
                 tracing::info!(timeline = %timeline.id, %message, "WAL stream ended");
                 avoid = safekeeper.or(timeline.receiver_status().safekeeper);
-                timeline.set_receiver_status(ReceiverStatus { safekeeper: None, trouble: Some(message) });
+                timeline.set_receiver_status(ReceiverStatus {
+                    safekeeper: None,
+                    trouble: Some(message),
+                });
             }
             Ok(()) => avoid = None,
         }
@@ -118,27 +131,56 @@ async fn follow(context: &Context, timeline: &Arc<Timeline>) {
     }
 }
 
-/// Ingests the WAL of one safekeeper until it ends the stream, fails, or a reader waits for WAL that it does not have.
-async fn receive(context: &Context, timeline: &Arc<Timeline>, avoid: Option<NodeId>) -> Result<(), StreamEnd> {
+/// Ingests the WAL of one safekeeper until it ends the stream, fails, or a reader waits for WAL
+/// that it does not have.
+async fn receive(
+    context: &Context,
+    timeline: &Arc<Timeline>,
+    avoid: Option<NodeId>,
+) -> Result<(), StreamEnd> {
     let storage_failed = |error: ReadError| StreamEnd::retry(format!("storage: {error}"));
     let from = timeline.ingest_lsn();
     let resume_point = ResumePoint::load(timeline, from).await.map_err(storage_failed)?;
-    let Candidate { node, status, client } = choose_safekeeper(context, timeline, from, avoid).await?;
+    let Candidate { node, status, client } =
+        choose_safekeeper(context, timeline, from, avoid).await?;
     timeline.learn_term(status.newest_term());
-    resume_point.check_history(from, &status.history).map_err(|message| StreamEnd::Stop(StopReason::Quarantined(message)))?;
-    let ingester = Ingester::load(timeline.clone(), from, resume_point, status.history).await.map_err(storage_failed)?;
-    let command = format!("START_REPLICATION PHYSICAL {from} TIMELINE {}", timeline.attributes.pg_timeline_id);
-    let (reader, writer) = timeout(ANSWER_TIMEOUT, client.copy_both(&command)).await.map_err(|_| StreamEnd::Retry {
-        safekeeper: Some(node.node_id),
-        message: format!("safekeeper {} does not begin to send WAL", node.node_id),
-    })??;
+    resume_point
+        .check_history(from, &status.history)
+        .map_err(|message| StreamEnd::Stop(StopReason::Quarantined(message)))?;
+    let ingester = Ingester::load(timeline.clone(), from, resume_point, status.history)
+        .await
+        .map_err(storage_failed)?;
+    let command = format!(
+        "START_REPLICATION PHYSICAL {from} TIMELINE {}",
+        timeline.attributes.pg_timeline_id
+    );
+    let (reader, writer) =
+        timeout(ANSWER_TIMEOUT, client.copy_both(&command)).await.map_err(|_| {
+            StreamEnd::Retry {
+                safekeeper: Some(node.node_id),
+                message: format!("safekeeper {} does not begin to send WAL", node.node_id),
+            }
+        })??;
     timeline.set_receiver_status(ReceiverStatus { safekeeper: Some(node.node_id), trouble: None });
-    let mut stream = WalStream { context, timeline, reader, writer, ingester: Some(ingester), acknowledged: Default::default() };
+    let mut stream = WalStream {
+        context,
+        timeline,
+        reader,
+        writer,
+        ingester: Some(ingester),
+        acknowledged: Default::default(),
+    };
     stream.follow().await
 }
 
-/// The safekeeper that has the most committed WAL, and at least all that was ingested. Among equals it is not the one to `avoid`.
-async fn choose_safekeeper(context: &Context, timeline: &Timeline, from: Lsn, avoid: Option<NodeId>) -> Result<Candidate, StreamEnd> {
+/// The safekeeper that has the most committed WAL, and at least all that was ingested. Among equals
+/// it is not the one to `avoid`.
+async fn choose_safekeeper(
+    context: &Context,
+    timeline: &Timeline,
+    from: Lsn,
+    avoid: Option<NodeId>,
+) -> Result<Candidate, StreamEnd> {
     let mut best: Option<Candidate> = None;
     let mut troubles: Vec<String> = Vec::new();
     // Different timelines prefer different safekeepers, so that the work is spread.
@@ -148,15 +190,22 @@ async fn choose_safekeeper(context: &Context, timeline: &Timeline, from: Lsn, av
     for answer in answers {
         match answer {
             Ok(Candidate { node, status, .. }) if status.commit_lsn < from => {
-                troubles.push(format!("safekeeper {} has committed WAL only up to {}", node.node_id, status.commit_lsn));
+                troubles.push(format!(
+                    "safekeeper {} has committed WAL only up to {}",
+                    node.node_id, status.commit_lsn
+                ));
             }
             Ok(candidate) => {
-                let rank = |candidate: &Candidate| (candidate.status.commit_lsn, Some(candidate.node.node_id) != avoid);
+                let rank = |candidate: &Candidate| {
+                    (candidate.status.commit_lsn, Some(candidate.node.node_id) != avoid)
+                };
                 if best.as_ref().is_none_or(|best| rank(&candidate) > rank(best)) {
                     best = Some(candidate);
                 }
             }
-            Err((node, AskError::NoTimeline)) => troubles.push(format!("safekeeper {} does not have the timeline", node.node_id)),
+            Err((node, AskError::NoTimeline)) => {
+                troubles.push(format!("safekeeper {} does not have the timeline", node.node_id))
+            }
             Err((node, error)) => troubles.push(format!("safekeeper {}: {error}", node.node_id)),
         }
     }
@@ -241,8 +290,13 @@ impl WalStream<'_> {
 
     /// Makes the records that `pieces` complete readable. Records before a failure are kept.
     async fn ingest(&mut self, pieces: Vec<(Lsn, Bytes)>) -> Result<(), StreamEnd> {
-        let is_behind = pieces.last().is_some_and(|(start, wal)| start.0 + (wal.len() as u64) < self.timeline.commit_lsn().0);
-        let mut ingester = self.ingester.take().unwrap_or_else(|| unreachable!("it was put back after the last batch"));
+        let is_behind = pieces.last().is_some_and(|(start, wal)| {
+            start.0 + (wal.len() as u64) < self.timeline.commit_lsn().0
+        });
+        let mut ingester = self
+            .ingester
+            .take()
+            .unwrap_or_else(|| unreachable!("it was put back after the last batch"));
         let mut work = tokio::task::spawn_blocking(move || {
             let outcome = ingester.feed(pieces);
             (ingester, outcome)
@@ -264,19 +318,24 @@ impl WalStream<'_> {
                 self.context.metrics.wal_records.inc_by(record_count);
                 Ok(())
             }
-            Err(Failure::Diverged(message)) => Err(StreamEnd::Stop(StopReason::Quarantined(message))),
-            Err(Failure::Unsupported(message)) => Err(StreamEnd::Stop(StopReason::Stuck(message))),
-            Err(Failure::Storage(error @ StorageError::Fenced { .. })) => Err(StreamEnd::Stop(StopReason::Moved(error.to_string()))),
-            Err(Failure::Storage(error @ StorageError::Invalid(_))) => {
-                Err(StreamEnd::Stop(StopReason::Stuck(format!("{error}. This is a defect: please report it"))))
+            Err(Failure::Diverged(message)) => {
+                Err(StreamEnd::Stop(StopReason::Quarantined(message)))
             }
+            Err(Failure::Unsupported(message)) => Err(StreamEnd::Stop(StopReason::Stuck(message))),
+            Err(Failure::Storage(error @ StorageError::Fenced { .. })) => {
+                Err(StreamEnd::Stop(StopReason::Moved(error.to_string())))
+            }
+            Err(Failure::Storage(error @ StorageError::Invalid(_))) => Err(StreamEnd::Stop(
+                StopReason::Stuck(format!("{error}. This is a defect: please report it")),
+            )),
             Err(Failure::Storage(error)) => Err(StreamEnd::retry(error.to_string())),
             Err(Failure::Temporary(message)) => Err(StreamEnd::retry(message)),
         }
     }
 
-    /// Sends a standby status update: what is ingested counts as written, what is in the object store as flushed. Nothing counts as applied,
-    /// or commits would take the pageserver for a replica. Sends the same LSNs twice only if `is_due`.
+    /// Sends a standby status update: what is ingested counts as written, what is in the object
+    /// store as flushed. Nothing counts as applied, or commits would take the pageserver for a
+    /// replica. Sends the same LSNs twice only if `is_due`.
     async fn acknowledge(&mut self, is_due: bool) -> Result<(), StreamEnd> {
         let ingest_lsn = self.timeline.ingest_lsn();
         let remote_consistent_lsn = self.timeline.store.lsns().remote_consistent_lsn;
@@ -284,9 +343,15 @@ impl WalStream<'_> {
             return Ok(());
         }
         self.acknowledged = (ingest_lsn, remote_consistent_lsn);
-        // A safekeeper gathers WAL for a while before it sends it, unless it is asked for an answer.
+        // A safekeeper gathers WAL for a while before it sends it, unless it is asked for an
+        // answer.
         let reply = *self.timeline.awaited_lsn.borrow() > ingest_lsn;
-        let status = StandbyStatus { written_lsn: ingest_lsn, flushed_lsn: remote_consistent_lsn, applied_lsn: Lsn::INVALID, reply };
+        let status = StandbyStatus {
+            written_lsn: ingest_lsn,
+            flushed_lsn: remote_consistent_lsn,
+            applied_lsn: Lsn::INVALID,
+            reply,
+        };
         self.writer.put(b'd', |out| status.encode(out));
         Ok(self.writer.flush().await.map_err(WireError::from)?)
     }

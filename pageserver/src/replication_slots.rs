@@ -1,17 +1,18 @@
 //! The files of replication slots, kept in the object store for the next compute of a timeline.
 //!
-//! Postgres has its slots in files, not in WAL. A compute sends all of these files as one piece whenever one of them changes, and Postgres
-//! goes on only once they are stored (hazards H-P5, H-D12). They are looked into only to learn which WAL they need.
+//! Postgres has its slots in files, not in WAL. A compute sends all of these files as one piece
+//! whenever one of them changes, and Postgres goes on only once they are stored (hazards H-P5,
+//! H-D12). They are looked into only to learn which WAL they need.
 //! `docs/rfcs/0004-replication-slots.md` has the reasons.
 //!
 //! ```text
 //! TENANT/slots/TIMELINE/TERM-NUMBER     16 hexadecimal digits each; the object with the highest name counts
 //! ```
-//! Terms put the writers in order: a compute begins by storing, in its own term, the files that it took over. From then on nothing that its
-//! predecessor still stores counts.
+//! Terms put the writers in order: a compute begins by storing, in its own term, the files that it
+//! took over. From then on nothing that its predecessor still stores counts.
 //!
-//! A crash between storing a new object and deleting the older ones leaves older ones, which the next change deletes. A request that is
-//! repeated stores the same files twice.
+//! A crash between storing a new object and deleting the older ones leaves older ones, which the
+//! next change deletes. A request that is repeated stores the same files twice.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -53,28 +54,46 @@ impl ReplicationSlots {
         }
     }
 
-    /// The name of each kept slot, and the oldest WAL that it needs. A slot that cannot be read needs none: no compute can restore it.
-    pub async fn restart_lsns(&self, timeline_id: TimelineId) -> Result<Vec<(String, Lsn)>, BucketError> {
+    /// The name of each kept slot, and the oldest WAL that it needs. A slot that cannot be read
+    /// needs none: no compute can restore it.
+    pub async fn restart_lsns(
+        &self,
+        timeline_id: TimelineId,
+    ) -> Result<Vec<(String, Lsn)>, BucketError> {
         let files = self.newest(timeline_id).await?;
         let mut archive = tar::Archive::new(&files[..]);
-        let slots = archive.entries().into_iter().flatten().map_while(Result::ok).filter_map(|mut file| {
-            let mut state = Vec::new();
-            file.path_bytes().starts_with(b"pg_replslot/").then(|| file.read_to_end(&mut state))?.ok()?;
-            pgformat::slot::decode(&state).ok()
-        });
-        Ok(slots.filter(|slot| !slot.is_invalidated && slot.restart_lsn.is_valid()).map(|slot| (slot.name, slot.restart_lsn)).collect())
+        let slots =
+            archive.entries().into_iter().flatten().map_while(Result::ok).filter_map(|mut file| {
+                let mut state = Vec::new();
+                file.path_bytes()
+                    .starts_with(b"pg_replslot/")
+                    .then(|| file.read_to_end(&mut state))?
+                    .ok()?;
+                pgformat::slot::decode(&state).ok()
+            });
+        Ok(slots
+            .filter(|slot| !slot.is_invalidated && slot.restart_lsn.is_valid())
+            .map(|slot| (slot.name, slot.restart_lsn))
+            .collect())
     }
 
     /// Keeps `files` in place of what was kept before in this term and earlier ones.
-    pub async fn keep(&self, timeline_id: TimelineId, term: Term, files: Bytes) -> Result<(), BucketError> {
+    pub async fn keep(
+        &self,
+        timeline_id: TimelineId,
+        term: Term,
+        files: Bytes,
+    ) -> Result<(), BucketError> {
         let keys_of_this_term = format!("{}{:016x}-", self.folder(timeline_id), term.0);
         loop {
             let existing = self.list(timeline_id).await?;
-            let number = |key: &String| u64::from_str_radix(key.strip_prefix(&keys_of_this_term)?, 16).ok();
+            let number =
+                |key: &String| u64::from_str_radix(key.strip_prefix(&keys_of_this_term)?, 16).ok();
             let next_number = existing.iter().rev().find_map(number).map_or(0, |last| last + 1);
             let key = format!("{keys_of_this_term}{next_number:016x}");
             if self.bucket.put_if_absent(&key, files.clone()).await? == Put::Created {
-                let older: Vec<String> = existing.into_iter().filter(|other| *other < key).collect();
+                let older: Vec<String> =
+                    existing.into_iter().filter(|other| *other < key).collect();
                 return self.bucket.delete_all(&older).await;
             }
         }
@@ -97,7 +116,9 @@ mod tests {
         let slots = ReplicationSlots::new(bucket.clone(), TenantId([1; 16]));
         let id = TimelineId([2; 16]);
         assert_eq!(slots.newest(id).await.unwrap(), Bytes::new());
-        for (term, files) in [(1, "one"), (1, "two"), (300, "three"), (2, "a predecessor that does not know it yet")] {
+        for (term, files) in
+            [(1, "one"), (1, "two"), (300, "three"), (2, "a predecessor that does not know it yet")]
+        {
             slots.keep(id, Term(term), Bytes::from(files)).await.unwrap();
         }
         assert_eq!(slots.newest(id).await.unwrap(), "three");

@@ -1,6 +1,8 @@
-//! Where ingest can go on: storage keeps a [`ResumePoint`] at the end of everything that was stored together.
+//! Where ingest can go on: storage keeps a [`ResumePoint`] at the end of everything that was stored
+//! together.
 //!
-//! After a crash it is all that the receiver needs in order to continue, and to notice safekeepers that have another history.
+//! After a crash it is all that the receiver needs in order to continue, and to notice safekeepers
+//! that have another history.
 
 use bytes::{Buf, Bytes};
 use types::{Key, KeyKind, Lsn, Term};
@@ -9,8 +11,10 @@ use crate::error::ReadError;
 use crate::safekeepers::{TermStart, term_before};
 use crate::timeline::Timeline;
 
-/// The key under which storage keeps resume points. Keys of the kind `Meta` with this `spc` are the pageserver's own.
-pub const RESUME_POINT: Key = Key { kind: KeyKind::Meta, spc: u32::MAX, db: 0, rel: 0, fork: 0, block: 0 };
+/// The key under which storage keeps resume points. Keys of the kind `Meta` with this `spc` are the
+/// pageserver's own.
+pub const RESUME_POINT: Key =
+    Key { kind: KeyKind::Meta, spc: u32::MAX, db: 0, rel: 0, fork: 0, block: 0 };
 
 /// What the WAL after some LSN must continue: the last record before that LSN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,17 +34,25 @@ impl ResumePoint {
     }
 
     fn decode(mut bytes: Bytes) -> Option<ResumePoint> {
-        (bytes.len() == 16).then(|| ResumePoint { prev_record_lsn: Lsn(bytes.get_u64()), term: Term(bytes.get_u64()) })
+        (bytes.len() == 16).then(|| ResumePoint {
+            prev_record_lsn: Lsn(bytes.get_u64()),
+            term: Term(bytes.get_u64()),
+        })
     }
 
-    /// The resume point at `lsn`, if storage keeps one there or the timeline is a branch that begins there.
+    /// The resume point at `lsn`, if storage keeps one there or the timeline is a branch that
+    /// begins there.
     pub async fn find(timeline: &Timeline, lsn: Lsn) -> Result<Option<ResumePoint>, ReadError> {
         if timeline.store.origin().is_branch_at(lsn) {
-            return Ok(Some(ResumePoint { prev_record_lsn: timeline.attributes.prev_record_lsn, term: Term(0) }));
+            return Ok(Some(ResumePoint {
+                prev_record_lsn: timeline.attributes.prev_record_lsn,
+                term: Term(0),
+            }));
         }
         match timeline.newest_value(RESUME_POINT, lsn).await? {
             Some((at, value)) if at == lsn => {
-                let damaged = || ReadError::unreadable(format!("the position stored at {lsn} is damaged"));
+                let damaged =
+                    || ReadError::unreadable(format!("the position stored at {lsn} is damaged"));
                 ResumePoint::decode(value).ok_or_else(damaged).map(Some)
             }
             _ => Ok(None),
@@ -50,13 +62,16 @@ impl ResumePoint {
     /// As [`ResumePoint::find`], where there must be one: at the timeline's `ingest_lsn`.
     pub async fn load(timeline: &Timeline, lsn: Lsn) -> Result<ResumePoint, ReadError> {
         let found = ResumePoint::find(timeline, lsn).await?;
-        found.ok_or_else(|| ReadError::unreadable(format!("storage ends at {lsn}, where no batch of WAL ended")))
+        found.ok_or_else(|| {
+            ReadError::unreadable(format!("storage ends at {lsn}, where no batch of WAL ended"))
+        })
     }
 
-    /// Checks that a safekeeper has the history that was ingested up to `ingest_lsn`, where this resume point is (hazard H-D15).
+    /// Checks that a safekeeper has the history that was ingested up to `ingest_lsn`, where this
+    /// resume point is (hazard H-D15).
     ///
-    /// Committed WAL never changes its term, so a safekeeper that names another term for the same bytes has another history. The safekeeper
-    /// must have committed up to `ingest_lsn`.
+    /// Committed WAL never changes its term, so a safekeeper that names another term for the same
+    /// bytes has another history. The safekeeper must have committed up to `ingest_lsn`.
     pub fn check_history(self, ingest_lsn: Lsn, history: &[TermStart]) -> Result<(), String> {
         let ours = self.term;
         let theirs = term_before(history, ingest_lsn);
@@ -64,7 +79,8 @@ impl ResumePoint {
             return Ok(());
         }
         Err(format!(
-            "the WAL before {ingest_lsn} was written in term {ours}, but the safekeepers now have other WAL there, of term {theirs}"
+            "the WAL before {ingest_lsn} was written in term {ours}, but the safekeepers now have \
+             other WAL there, of term {theirs}"
         ))
     }
 }
@@ -74,7 +90,10 @@ mod tests {
     use super::*;
 
     fn history(term_starts: &[(u64, u64)]) -> Vec<TermStart> {
-        term_starts.iter().map(|(term, start)| TermStart { term: Term(*term), start_lsn: Lsn(*start) }).collect()
+        term_starts
+            .iter()
+            .map(|(term, start)| TermStart { term: Term(*term), start_lsn: Lsn(*start) })
+            .collect()
     }
 
     #[test]
@@ -87,7 +106,11 @@ mod tests {
     #[test]
     fn a_fork_below_what_was_ingested_is_found() {
         let beginning = ResumePoint { prev_record_lsn: Lsn(90), term: Term(0) };
-        assert_eq!(beginning.check_history(Lsn(100), &history(&[(1, 100)])), Ok(()), "a new timeline has no WAL of its own yet");
+        assert_eq!(
+            beginning.check_history(Lsn(100), &history(&[(1, 100)])),
+            Ok(()),
+            "a new timeline has no WAL of its own yet"
+        );
         let later = ResumePoint { prev_record_lsn: Lsn(290), term: Term(2) };
         assert_eq!(
             later.check_history(Lsn(300), &history(&[(1, 100), (2, 200), (5, 300)])),

@@ -1,14 +1,17 @@
-//! The window of history: the one place that decides what a timeline gives up. Pure rules, without clock or IO.
+//! The window of history: the one place that decides what a timeline gives up. Pure rules, without
+//! clock or IO.
 //!
-//! Age is counted in seconds for which the cluster has run (`cluster_age.rs`), never by dates, so no step of a clock erases or freezes
-//! history (hazard H-S18). Now and then a timeline notes a [`Mark`]: at this age the object store had everything up to this LSN.
+//! Age is counted in seconds for which the cluster has run (`cluster_age.rs`), never by dates, so
+//! no step of a clock erases or freezes history (hazard H-S18). Now and then a timeline notes a
+//! [`Mark`]: at this age the object store had everything up to this LSN.
 //!
 //! ```text
 //!  --- given up ---|--- kept for leases ---|------- inside the window -------|--- not uploaded ---|
 //!                cutoff               oldest mark    later marks    remote_consistent_lsn     ingest_lsn
 //! ```
-//! The newest mark that is older than the window is the *oldest* one: users are promised everything from there on. The cutoff follows it as
-//! far as leases allow. What branches stand on is kept by storage itself.
+//! The newest mark that is older than the window is the *oldest* one: users are promised everything
+//! from there on. The cutoff follows it as far as leases allow. What branches stand on is kept by
+//! storage itself.
 
 use std::time::Duration;
 
@@ -32,8 +35,8 @@ pub struct Mark {
     pub time: Timestamp,
 }
 
-/// What a timeline's manifest says about its history. A timeline of the first release begins with the default, so all that it has gets one
-/// full window.
+/// What a timeline's manifest says about its history. A timeline of the first release begins with
+/// the default, so all that it has gets one full window.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Retention {
@@ -44,13 +47,15 @@ pub struct Retention {
     pub catalog_version: Option<u64>,
     /// When the branch was made; `None` for imports and branches of the first release.
     pub born_at: Option<Timestamp>,
-    /// The newest mark that has left the window; `None` while the window reaches back to the timeline's beginning.
+    /// The newest mark that has left the window; `None` while the window reaches back to the
+    /// timeline's beginning.
     pub oldest: Option<Mark>,
     /// The marks inside the window, oldest first.
     marks: Vec<Mark>,
     /// Archived WAL before this LSN is given up.
     pub wal_cutoff: Lsn,
-    /// WAL from the segment of this LSN on is needed by replication slots that only the primary has files of; zero if there are none.
+    /// WAL from the segment of this LSN on is needed by replication slots that only the primary has
+    /// files of; zero if there are none.
     pub slots_lsn: Lsn,
 }
 
@@ -60,9 +65,14 @@ impl Retention {
         Retention { seconds, born_at: Some(birth.time), marks: vec![birth], ..Retention::default() }
     }
 
-    /// Sets its length, unless the request was decided on an older catalog than the length that it has (hazard H-S81). Then the error is
-    /// that length's version. A request without a version always counts: it comes from an earlier release, or the catalog has gone back.
-    pub fn set_seconds(&mut self, seconds: Option<u64>, catalog_version: Option<u64>) -> Result<(), u64> {
+    /// Sets its length, unless the request was decided on an older catalog than the length that it
+    /// has (hazard H-S81). Then the error is that length's version. A request without a version
+    /// always counts: it comes from an earlier release, or the catalog has gone back.
+    pub fn set_seconds(
+        &mut self,
+        seconds: Option<u64>,
+        catalog_version: Option<u64>,
+    ) -> Result<(), u64> {
         if let Some(newest) = self.catalog_version
             && catalog_version.is_some_and(|version| version < newest)
         {
@@ -79,7 +89,8 @@ impl Retention {
         self.marks.last().is_none_or(|last| age >= last.age.saturating_add(mark_spacing(seconds)))
     }
 
-    /// Adds a mark, unless nothing was uploaded since the last one. A mark that came early gives way to it, so marks stay few.
+    /// Adds a mark, unless nothing was uploaded since the last one. A mark that came early gives
+    /// way to it, so marks stay few.
     pub fn add(&mut self, mark: Mark, seconds: u64) {
         if self.marks.last().or(self.oldest.as_ref()).is_some_and(|last| last.lsn >= mark.lsn) {
             return;
@@ -94,23 +105,31 @@ impl Retention {
 
     /// Moves a window of `seconds` on to `age`.
     pub fn move_to(&mut self, age: u64, seconds: u64) {
-        // A crash takes the cluster's age back to what was saved last. Whatever a mark says, it was made by now.
+        // A crash takes the cluster's age back to what was saved last. Whatever a mark says, it was
+        // made by now.
         self.marks.iter_mut().for_each(|mark| mark.age = mark.age.min(age));
         let outside = self.marks.partition_point(|mark| leaves_at(mark, seconds) <= age);
         self.oldest = self.marks.drain(..outside).next_back().or(self.oldest);
     }
 
-    /// The age at which a timeline that falls asleep at `age` has history to give up; `None` if it never will.
+    /// The age at which a timeline that falls asleep at `age` has history to give up; `None` if it
+    /// never will.
     pub fn next_due(&self, age: u64, seconds: u64) -> Option<u64> {
-        let (first, last) = (leaves_at(self.marks.first()?, seconds), leaves_at(self.marks.last()?, seconds));
+        let (first, last) =
+            (leaves_at(self.marks.first()?, seconds), leaves_at(self.marks.last()?, seconds));
         Some(first.max(age.saturating_add(seconds / WAKINGS)).min(last))
     }
 
     /// The LSN before which pages are given up; `None` while everything stays.
     ///
-    /// Never beyond `remote_consistent_lsn`, where the timeline goes on after a crash. Never before `origin`: a branch with a cutoff does
-    /// not look into its ancestor's past any more.
-    pub fn cutoff(&self, origin: Lsn, remote_consistent_lsn: Lsn, leases: impl IntoIterator<Item = Lsn>) -> Option<Lsn> {
+    /// Never beyond `remote_consistent_lsn`, where the timeline goes on after a crash. Never before
+    /// `origin`: a branch with a cutoff does not look into its ancestor's past any more.
+    pub fn cutoff(
+        &self,
+        origin: Lsn,
+        remote_consistent_lsn: Lsn,
+        leases: impl IntoIterator<Item = Lsn>,
+    ) -> Option<Lsn> {
         let cutoff = leases.into_iter().fold(self.oldest?.lsn.min(remote_consistent_lsn), Lsn::min);
         (cutoff >= origin).then_some(cutoff)
     }
@@ -125,12 +144,14 @@ fn leaves_at(mark: &Mark, seconds: u64) -> u64 {
     mark.age.saturating_add(seconds).saturating_add(1)
 }
 
-/// How often work is done that a window of `seconds` waits for: uploads, deletions. Each keeps a sixteenth of a short window too long.
+/// How often work is done that a window of `seconds` waits for: uploads, deletions. Each keeps a
+/// sixteenth of a short window too long.
 pub fn work_interval(seconds: u64) -> Duration {
     Duration::from_secs((seconds / 16).clamp(1, 60))
 }
 
-/// How often an idle timeline asks again who needs the WAL before its window. Each time costs two requests to the object store.
+/// How often an idle timeline asks again who needs the WAL before its window. Each time costs two
+/// requests to the object store.
 pub fn held_wal_interval(seconds: u64) -> Duration {
     Duration::from_secs((seconds / 16).clamp(1, 900))
 }
@@ -151,8 +172,8 @@ pub struct Edge {
 
 /// The edge of a timeline's history; `None` if all is there back to the import (hazard H-S14).
 ///
-/// `lineage` is the origin and window of the timeline, then of its ancestors. An ancestor whose window has passed a branch point keeps that
-/// point and nothing before it.
+/// `lineage` is the origin and window of the timeline, then of its ancestors. An ancestor whose
+/// window has passed a branch point keeps that point and nothing before it.
 pub fn edge(lineage: &[(Lsn, Retention)]) -> Option<Edge> {
     let mut branch_point = Edge { lsn: Lsn::MAX, time: None };
     for (origin, retention) in lineage {
@@ -187,14 +208,18 @@ mod tests {
     fn the_cutoff_waits_for_age_leases_and_the_upload() {
         let mut retention = Retention::of_branch(None, mark(10, 100));
         retention.add(mark(20, 200), 60);
-        let cutoff =
-            |retention: &Retention, remote, leases: &[u64]| retention.cutoff(Lsn(100), Lsn(remote), leases.iter().copied().map(Lsn));
+        let cutoff = |retention: &Retention, remote, leases: &[u64]| {
+            retention.cutoff(Lsn(100), Lsn(remote), leases.iter().copied().map(Lsn))
+        };
         retention.move_to(70, 60);
         assert_eq!((cutoff(&retention, 900, &[]), retention.next_due(20, 60)), (None, Some(71)));
         retention.move_to(71, 60);
         assert_eq!(cutoff(&retention, 900, &[]), Some(Lsn(100)));
         retention.move_to(81, 60);
-        assert_eq!((cutoff(&retention, 900, &[300]), retention.next_due(81, 60)), (Some(Lsn(200)), None));
+        assert_eq!(
+            (cutoff(&retention, 900, &[300]), retention.next_due(81, 60)),
+            (Some(Lsn(200)), None)
+        );
         assert_eq!(cutoff(&retention, 900, &[300, 150]), Some(Lsn(150)));
         assert_eq!(cutoff(&retention, 120, &[]), Some(Lsn(120)));
         assert_eq!(cutoff(&retention, 900, &[99]), None, "somebody reads the ancestor's past");

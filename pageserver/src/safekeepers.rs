@@ -1,6 +1,8 @@
-//! Asks safekeepers about a timeline's WAL: how far it is committed, which terms wrote it, and where its records end.
+//! Asks safekeepers about a timeline's WAL: how far it is committed, which terms wrote it, and
+//! where its records end.
 //!
-//! Each question opens a connection to each safekeeper. The receiver goes on to stream WAL over the one that it chooses.
+//! Each question opens a connection to each safekeeper. The receiver goes on to stream WAL over the
+//! one that it chooses.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,7 +17,8 @@ use wire::nodes::{Node, Nodes};
 use wire::safekeeper::Boundary;
 use wire::sockets::{Sockets, request};
 
-/// Questions and answers are a few bytes: a safekeeper that has not answered by then counts as down.
+/// Questions and answers are a few bytes: a safekeeper that has not answered by then counts as
+/// down.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// SQLSTATE `undefined_object`: the safekeeper does not have the timeline.
 const UNDEFINED_OBJECT: &str = "42704";
@@ -37,7 +40,8 @@ pub enum AskError {
     Http(String),
 }
 
-/// The part of a timeline's WAL that one term wrote: from `start_lsn` to the start of the next reign.
+/// The part of a timeline's WAL that one term wrote: from `start_lsn` to the start of the next
+/// reign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct TermStart {
     /// The term.
@@ -47,9 +51,14 @@ pub struct TermStart {
     pub start_lsn: Lsn,
 }
 
-/// The term in which the last byte before `lsn` was written; zero if that was before the timeline began.
+/// The term in which the last byte before `lsn` was written; zero if that was before the timeline
+/// began.
 pub fn term_before(history: &[TermStart], lsn: Lsn) -> Term {
-    history.iter().rev().find(|term_start| term_start.start_lsn < lsn).map_or(Term(0), |term_start| term_start.term)
+    history
+        .iter()
+        .rev()
+        .find(|term_start| term_start.start_lsn < lsn)
+        .map_or(Term(0), |term_start| term_start.term)
 }
 
 /// What one safekeeper knows of a timeline's WAL.
@@ -67,12 +76,18 @@ impl WalStatus {
         self.history.last().map_or(Term(0), |term_start| term_start.term)
     }
 
-    /// From the answer to `TIMELINE_STATUS`: one row with `commit_lsn`, `flush_lsn`, `start_lsn`, `pg_timeline_id`, `term_history`.
+    /// From the answer to `TIMELINE_STATUS`: one row with `commit_lsn`, `flush_lsn`, `start_lsn`,
+    /// `pg_timeline_id`, `term_history`.
     fn decode(rows: &[Row]) -> Result<WalStatus, WireError> {
         let malformed = |what: &str| WireError::Protocol(format!("TIMELINE_STATUS without {what}"));
-        let column = |index: usize| rows.first().and_then(|row| row.get(index)).and_then(|value| value.as_deref());
-        let commit_lsn = column(0).and_then(|text| text.parse().ok()).ok_or_else(|| malformed("commit_lsn"))?;
-        let history = column(4).and_then(|text| serde_json::from_str(text).ok()).ok_or_else(|| malformed("term_history"))?;
+        let column = |index: usize| {
+            rows.first().and_then(|row| row.get(index)).and_then(|value| value.as_deref())
+        };
+        let commit_lsn =
+            column(0).and_then(|text| text.parse().ok()).ok_or_else(|| malformed("commit_lsn"))?;
+        let history = column(4)
+            .and_then(|text| serde_json::from_str(text).ok())
+            .ok_or_else(|| malformed("term_history"))?;
         Ok(WalStatus { commit_lsn, history })
     }
 }
@@ -103,13 +118,16 @@ impl Safekeepers {
     /// Asks all safekeepers at once what they know of a timeline's WAL. One result for each.
     pub async fn ask_all(&self, id: TimelineId) -> Vec<Result<Candidate, (Node, AskError)>> {
         join_all(self.nodes.all().into_iter().map(async |node| {
-            let answer = timeout(ANSWER_TIMEOUT, self.ask(&node, id)).await.unwrap_or(Err(AskError::Timeout));
+            let answer = timeout(ANSWER_TIMEOUT, self.ask(&node, id))
+                .await
+                .unwrap_or(Err(AskError::Timeout));
             answer.map_err(|error| (node, error))
         }))
         .await
     }
 
-    /// The highest commit LSN that safekeepers know, zero if none has the timeline; `None` unless most of them answer.
+    /// The highest commit LSN that safekeepers know, zero if none has the timeline; `None` unless
+    /// most of them answer.
     pub async fn commit_lsn_of_most(&self, id: TimelineId) -> Option<Lsn> {
         let answers = self.ask_all(id).await;
         let known = answers.iter().filter_map(|answer| match answer {
@@ -123,11 +141,21 @@ impl Safekeepers {
     async fn ask(&self, node: &Node, id: TimelineId) -> Result<Candidate, AskError> {
         let token = wire::auth::read_token(&self.token_file).map_err(WireError::from)?;
         let options = format!("timeline_id={id}");
-        let parameters = [("user", "varve"), ("application_name", "pageserver"), ("replication", "true"), ("options", options.as_str())];
-        let mut client = Client::connect(&self.sockets.address(&node.listen_pg), &parameters, &token).await?;
+        let parameters = [
+            ("user", "varve"),
+            ("application_name", "pageserver"),
+            ("replication", "true"),
+            ("options", options.as_str()),
+        ];
+        let mut client =
+            Client::connect(&self.sockets.address(&node.listen_pg), &parameters, &token).await?;
         match client.query("TIMELINE_STATUS").await {
-            Ok(rows) => Ok(Candidate { node: node.clone(), status: WalStatus::decode(&rows)?, client }),
-            Err(WireError::Server { code, .. }) if code == UNDEFINED_OBJECT => Err(AskError::NoTimeline),
+            Ok(rows) => {
+                Ok(Candidate { node: node.clone(), status: WalStatus::decode(&rows)?, client })
+            }
+            Err(WireError::Server { code, .. }) if code == UNDEFINED_OBJECT => {
+                Err(AskError::NoTimeline)
+            }
             Err(error) => Err(error.into()),
         }
     }
@@ -144,11 +172,21 @@ impl Safekeepers {
         Err(last_error)
     }
 
-    async fn record_boundary_from(&self, node: &Node, id: TimelineId, lsn: Lsn) -> Result<Boundary, AskError> {
+    async fn record_boundary_from(
+        &self,
+        node: &Node,
+        id: TimelineId,
+        lsn: Lsn,
+    ) -> Result<Boundary, AskError> {
         let http = |error: reqwest::Error| AskError::Http(error.to_string());
         let token = wire::auth::read_token(&self.token_file).map_err(WireError::from)?;
-        let request = request(reqwest::Method::GET, &node.listen_http, &format!("/v1/timelines/{id}/boundary"));
-        let request = request.query(&[("lsn", lsn.to_string())]).bearer_auth(token).timeout(ANSWER_TIMEOUT);
+        let request = request(
+            reqwest::Method::GET,
+            &node.listen_http,
+            &format!("/v1/timelines/{id}/boundary"),
+        );
+        let request =
+            request.query(&[("lsn", lsn.to_string())]).bearer_auth(token).timeout(ANSWER_TIMEOUT);
         let response = self.sockets.send(&node.listen_http, request).await.map_err(http)?;
         if !response.status().is_success() {
             return Err(AskError::Http(response.text().await.map_err(http)?));
@@ -168,7 +206,10 @@ mod tests {
         let row = vec![text("0/300"), text("0/308"), text("0/100"), text("1"), history];
         let status = WalStatus::decode(std::slice::from_ref(&row)).unwrap();
         assert_eq!((status.commit_lsn, status.newest_term()), (Lsn(0x300), Term(4)));
-        assert_eq!([0x100, 0x101, 0x200, 0x201].map(|lsn| term_before(&status.history, Lsn(lsn)).0), [0, 1, 1, 4]);
+        assert_eq!(
+            [0x100, 0x101, 0x200, 0x201].map(|lsn| term_before(&status.history, Lsn(lsn)).0),
+            [0, 1, 1, 4]
+        );
         assert!(WalStatus::decode(&[]).is_err());
         assert!(WalStatus::decode(&[row[..4].to_vec()]).is_err());
     }

@@ -1,8 +1,10 @@
 //! One open timeline: its storage, how far its WAL is ingested, and which computes may read it.
 //!
-//! The receiver reports here what it does; readers wait here for WAL. How pages are read is in `reading.rs`.
+//! The receiver reports here what it does; readers wait here for WAL. How pages are read is in
+//! `reading.rs`.
 //!
-//! Nothing here is durable but what `layers` keeps. After a crash the timeline is opened again and learns the rest from safekeepers.
+//! Nothing here is durable but what `layers` keeps. After a crash the timeline is opened again and
+//! learns the rest from safekeepers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -21,14 +23,16 @@ use crate::leases::Leases;
 use crate::retention::Retention;
 use crate::safekeepers::Safekeepers;
 
-/// Longest that a reader waits for WAL. Clients ask again after "busy", and take a connection for dead after 20 seconds.
+/// Longest that a reader waits for WAL. Clients ask again after "busy", and take a connection for
+/// dead after 20 seconds.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// A reader that has waited this long makes the receiver look for a safekeeper that has more WAL.
 const WAL_WANTED_AFTER: Duration = Duration::from_millis(500);
 /// The name of the [`Retention`] among a manifest's attributes.
 const RETENTION: &str = "window";
 
-/// What never changes about a timeline. The manifest in the object store keeps it as the timeline's `attributes`.
+/// What never changes about a timeline. The manifest in the object store keeps it as the timeline's
+/// `attributes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attributes {
     /// Postgres's own number for this history.
@@ -45,7 +49,8 @@ pub struct Attributes {
     pub data_checksums: bool,
     /// Start of the record that ends where the timeline begins.
     pub prev_record_lsn: Lsn,
-    /// Its import has not ended. Nobody was told that the timeline exists, so the next start deletes it.
+    /// Its import has not ended. Nobody was told that the timeline exists, so the next start
+    /// deletes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
 }
@@ -54,7 +59,12 @@ impl Attributes {
     /// Reads them from the timeline's manifest.
     pub fn of(store: &layers::Timeline) -> Result<Attributes, ReadError> {
         let attributes = serde_json::from_value(store.attributes());
-        attributes.map_err(|error| ReadError::unreadable(format!("the manifest of {} lacks attributes: {error}", store.id())))
+        attributes.map_err(|error| {
+            ReadError::unreadable(format!(
+                "the manifest of {} lacks attributes: {error}",
+                store.id()
+            ))
+        })
     }
 
     /// As the manifest keeps them, with the timeline's window beside them.
@@ -65,11 +75,12 @@ impl Attributes {
     }
 }
 
-/// Why ingest has stopped for good, with a text for people. The timeline's status shows it as `wire::pageserver::State`.
+/// Why ingest has stopped for good, with a text for people. The timeline's status shows it as
+/// `wire::pageserver::State`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// The safekeepers' WAL contradicts what was ingested (hazard H-D15). People have to decide which history is right; until then computes
-    /// read nothing.
+    /// The safekeepers' WAL contradicts what was ingested (hazard H-D15). People have to decide
+    /// which history is right; until then computes read nothing.
     Quarantined(String),
     /// A record cannot be applied with certainty. Everything before it can be read.
     Stuck(String),
@@ -81,7 +92,9 @@ impl StopReason {
     /// What happened, for people.
     pub fn message(&self) -> &str {
         match self {
-            StopReason::Quarantined(message) | StopReason::Stuck(message) | StopReason::Moved(message) => message,
+            StopReason::Quarantined(message)
+            | StopReason::Stuck(message)
+            | StopReason::Moved(message) => message,
         }
     }
 }
@@ -104,7 +117,8 @@ pub struct ReceiverStatus {
     pub trouble: Option<String>,
 }
 
-/// How far the pages of one record have been copied (`CREATE DATABASE .. STRATEGY file_copy`, `ALTER DATABASE .. SET TABLESPACE`).
+/// How far the pages of one record have been copied (`CREATE DATABASE .. STRATEGY file_copy`,
+/// `ALTER DATABASE .. SET TABLESPACE`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyProgress {
     /// End of that record.
@@ -123,11 +137,14 @@ pub struct Timeline {
     pub attributes: Attributes,
     /// The versions of its keys.
     pub store: Arc<layers::Timeline>,
-    /// Cancelled when the timeline is closed in this process: its receiver and its computes' connections end.
+    /// Cancelled when the timeline is closed in this process: its receiver and its computes'
+    /// connections end.
     pub closing: CancellationToken,
-    /// Notified when a reader waits for WAL that does not come: the receiver then looks for a safekeeper that has more.
+    /// Notified when a reader waits for WAL that does not come: the receiver then looks for a
+    /// safekeeper that has more.
     pub wal_wanted: Notify,
-    /// The end of the WAL for which a reader has begun to wait last. While that is not ingested, the receiver asks its safekeeper to hurry.
+    /// The end of the WAL for which a reader has begun to wait last. While that is not ingested,
+    /// the receiver asks its safekeeper to hurry.
     pub awaited_lsn: watch::Sender<Lsn>,
     /// Whether the receiver is to receive WAL. Otherwise it has no connection.
     pub following: watch::Sender<bool>,
@@ -156,10 +173,15 @@ pub struct Timeline {
 
 impl Timeline {
     /// Nothing is received yet. `closing` ends the timeline in this process.
-    pub fn new(store: Arc<layers::Timeline>, closing: CancellationToken) -> Result<Timeline, ReadError> {
+    pub fn new(
+        store: Arc<layers::Timeline>,
+        closing: CancellationToken,
+    ) -> Result<Timeline, ReadError> {
         let id = store.id();
         let retention = store.attributes().get(RETENTION).map(Retention::deserialize).transpose();
-        let retention = retention.map_err(|error| ReadError::unreadable(format!("the manifest of {id} has a damaged window: {error}")))?;
+        let retention = retention.map_err(|error| {
+            ReadError::unreadable(format!("the manifest of {id} has a damaged window: {error}"))
+        })?;
         let retention = retention.unwrap_or_default();
         let ingest_lsn = store.lsns().ingest_lsn;
         Ok(Timeline {
@@ -190,11 +212,13 @@ impl Timeline {
         self.following.send_replace(is_following && !self.store.is_hidden());
     }
 
-    /// Up to where the object store alone could rebuild it. That is before its beginning while an ancestor is not uploaded up to the branch
-    /// point (hazard H-S9).
+    /// Up to where the object store alone could rebuild it. That is before its beginning while an
+    /// ancestor is not uploaded up to the branch point (hazard H-S9).
     pub fn uploaded_lsn(&self) -> Lsn {
         let mut uploaded = self.store.lsns().remote_consistent_lsn;
-        for (ancestor, branch_point) in std::iter::successors(self.store.ancestor(), |(ancestor, _)| ancestor.ancestor()) {
+        for (ancestor, branch_point) in
+            std::iter::successors(self.store.ancestor(), |(ancestor, _)| ancestor.ancestor())
+        {
             let theirs = ancestor.lsns().remote_consistent_lsn;
             if theirs < branch_point {
                 uploaded = uploaded.min(theirs);
@@ -257,18 +281,21 @@ impl Timeline {
         *self.copy_progress.lock() = progress;
     }
 
-    /// Notes WAL of an extension's own resource manager, which cannot be replayed here: the pages that it changes are errors from then on,
-    /// never guesses.
+    /// Notes WAL of an extension's own resource manager, which cannot be replayed here: the pages
+    /// that it changes are errors from then on, never guesses.
     pub fn note_custom_wal(&self, record: &str, lsn: Lsn) {
         self.unreadable_pages.get_or_init(|| {
-            let message =
-                format!("since the record {record} at {lsn}, pages that an extension changes with its own kind of WAL cannot be read");
+            let message = format!(
+                "since the record {record} at {lsn}, pages that an extension changes with its own \
+                 kind of WAL cannot be read"
+            );
             tracing::error!(timeline = %self.id, "{message}");
             message
         });
     }
 
-    /// Which pages cannot be read because an extension writes its own kind of WAL; `None` if this process has met no such WAL.
+    /// Which pages cannot be read because an extension writes its own kind of WAL; `None` if this
+    /// process has met no such WAL.
     pub fn unreadable_pages(&self) -> Option<String> {
         self.unreadable_pages.get().cloned()
     }
@@ -283,7 +310,8 @@ impl Timeline {
         self.commit_lsn.fetch_max(lsn.0, Ordering::Relaxed);
     }
 
-    /// The newest term that has written this timeline, as far as safekeepers have told this process.
+    /// The newest term that has written this timeline, as far as safekeepers have told this
+    /// process.
     pub fn newest_term(&self) -> Term {
         Term(self.newest_term.load(Ordering::Relaxed))
     }
@@ -293,9 +321,11 @@ impl Timeline {
         self.newest_term.fetch_max(term.0, Ordering::Relaxed);
     }
 
-    /// Refuses a reader that writes in `term` if another compute has taken over since (hazard H-P11). Zero is a reader that is no compute.
+    /// Refuses a reader that writes in `term` if another compute has taken over since (hazard
+    /// H-P11). Zero is a reader that is no compute.
     ///
-    /// Terms are believed only from safekeepers: else a compute could lock out its successors with an invented one.
+    /// Terms are believed only from safekeepers: else a compute could lock out its successors with
+    /// an invented one.
     pub async fn check_term(&self, term: Term, safekeepers: &Safekeepers) -> Result<(), ReadError> {
         if term > self.newest_term() {
             let _turn = self.asking_for_terms.lock().await;
@@ -310,7 +340,10 @@ impl Timeline {
             return Ok(());
         }
         if term < newest {
-            return Err(ReadError::new(Reason::Fenced, format!("term {term} is over: another compute writes in term {newest}")));
+            return Err(ReadError::new(
+                Reason::Fenced,
+                format!("term {term} is over: another compute writes in term {newest}"),
+            ));
         }
         Err(ReadError::busy(format!("no safekeeper that answers knows term {term} yet")))
     }
@@ -318,9 +351,10 @@ impl Timeline {
     /// Refuses computes while it is unclear which history is right.
     pub fn check_readable(&self) -> Result<(), ReadError> {
         match self.stop_reason().as_deref() {
-            Some(StopReason::Quarantined(message)) => {
-                Err(ReadError::unreadable(format!("timeline {} is in quarantine: {message}", self.id)))
-            }
+            Some(StopReason::Quarantined(message)) => Err(ReadError::unreadable(format!(
+                "timeline {} is in quarantine: {message}",
+                self.id
+            ))),
             _ => Ok(()),
         }
     }
@@ -336,10 +370,13 @@ impl Timeline {
         let deadline = Instant::now() + WAIT_MAX;
         loop {
             let next_reminder = (Instant::now() + WAL_WANTED_AFTER).min(deadline);
-            let ended = progress.wait_for(|progress| progress.ingest_lsn >= lsn || progress.stop_reason.is_some());
+            let ended = progress
+                .wait_for(|progress| progress.ingest_lsn >= lsn || progress.stop_reason.is_some());
             match timeout_at(next_reminder, ended).await {
                 Ok(Ok(progress)) if progress.ingest_lsn >= lsn => return Ok(()),
-                Ok(Ok(progress)) => return Err(will_not_come(lsn, progress.stop_reason.as_deref())),
+                Ok(Ok(progress)) => {
+                    return Err(will_not_come(lsn, progress.stop_reason.as_deref()));
+                }
                 Ok(Err(_)) => unreachable!("the sender lives as long as self"),
                 Err(_) if Instant::now() >= deadline => return Err(self.has_not_come(lsn)),
                 Err(_) => self.wal_wanted.notify_one(),
@@ -347,7 +384,8 @@ impl Timeline {
         }
     }
 
-    /// The LSN at which to read: `lsn` once everything up to there can be read, or the newest if there is none.
+    /// The LSN at which to read: `lsn` once everything up to there can be read, or the newest if
+    /// there is none.
     pub async fn wait_for_or_newest(&self, lsn: Option<Lsn>) -> Result<Lsn, ReadError> {
         let Some(lsn) = lsn else { return Ok(self.ingest_lsn()) };
         self.wait_for(lsn).await?;
@@ -355,18 +393,30 @@ impl Timeline {
     }
 
     fn has_not_come(&self, lsn: Lsn) -> ReadError {
-        let copying = self
-            .copy_progress()
-            .map(|progress| format!("the files of a database are being copied: {} of {} pages", progress.pages_done, progress.pages_total));
-        let why = self.receiver_status().trouble.or(copying).map_or(String::new(), |why| format!(" ({why})"));
-        ReadError::busy(format!("WAL up to {lsn} has not arrived yet: {} is the end{why}", self.ingest_lsn()))
+        let copying = self.copy_progress().map(|progress| {
+            format!(
+                "the files of a database are being copied: {} of {} pages",
+                progress.pages_done, progress.pages_total
+            )
+        });
+        let why = self
+            .receiver_status()
+            .trouble
+            .or(copying)
+            .map_or(String::new(), |why| format!(" ({why})"));
+        ReadError::busy(format!(
+            "WAL up to {lsn} has not arrived yet: {} is the end{why}",
+            self.ingest_lsn()
+        ))
     }
 }
 
 fn will_not_come(lsn: Lsn, stop_reason: Option<&StopReason>) -> ReadError {
     let message = stop_reason.map_or("ingest has ended", StopReason::message);
     match stop_reason {
-        Some(StopReason::Moved(_)) => ReadError::busy(format!("WAL up to {lsn} will not be ingested here: {message}")),
+        Some(StopReason::Moved(_)) => {
+            ReadError::busy(format!("WAL up to {lsn} will not be ingested here: {message}"))
+        }
         _ => ReadError::unreadable(format!("WAL up to {lsn} cannot be ingested: {message}")),
     }
 }

@@ -1,7 +1,8 @@
 //! All timelines of this pageserver: how they are opened, created, imported, hidden and deleted.
 //!
-//! The object store knows which timelines exist; here is only which of them are awake. A timeline is opened when somebody wants it, and
-//! `upkeep.rs` puts it to sleep again. Nothing here has to survive a crash: the agenda tells the next start which timelines have work left.
+//! The object store knows which timelines exist; here is only which of them are awake. A timeline
+//! is opened when somebody wants it, and `upkeep.rs` puts it to sleep again. Nothing here has to
+//! survive a crash: the agenda tells the next start which timelines have work left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +36,8 @@ pub struct Timelines {
     /// What they share.
     pub context: Arc<Context>,
     entries: Mutex<BTreeMap<TimelineId, Arc<Entry>>>,
-    /// Timelines that [`Timelines::is_deleted`] has looked up, and that this process has not deleted since.
+    /// Timelines that [`Timelines::is_deleted`] has looked up, and that this process has not
+    /// deleted since.
     not_deleted: Mutex<BTreeSet<TimelineId>>,
 }
 
@@ -52,7 +54,9 @@ impl Timelines {
             let timeline = self.open_or_forget(&entry).await?;
             Ok(InUse::new(entry, timeline))
         };
-        timeout(OPEN_TIMEOUT, opening).await.unwrap_or_else(|_| Err(ReadError::busy(format!("timeline {id} is still being opened"))))
+        timeout(OPEN_TIMEOUT, opening).await.unwrap_or_else(|_| {
+            Err(ReadError::busy(format!("timeline {id} is still being opened")))
+        })
     }
 
     /// As [`Timelines::get`], for those who want to see new WAL, too.
@@ -71,36 +75,50 @@ impl Timelines {
 
     /// Makes a branch, or finds it made.
     ///
-    /// The ancestor must be open here, since only its owner may pin its history for the branch; storage does that first (hazard H-D8). The
-    /// call waits until the ancestor has ingested the WAL up to the branch point. As only committed WAL is ingested, no election can take
-    /// that WAL back any more.
+    /// The ancestor must be open here, since only its owner may pin its history for the branch;
+    /// storage does that first (hazard H-D8). The call waits until the ancestor has ingested the
+    /// WAL up to the branch point. As only committed WAL is ingested, no election can take that WAL
+    /// back any more.
     pub async fn create(&self, id: TimelineId, new: NewTimeline) -> Result<InUse, ApiError> {
         let NewTimeline { pg_timeline_id, ancestor, history_seconds } = new;
         if let Some(timeline) = if_found(self.get(id).await)? {
             let begins_there = match (ancestor, timeline.store.origin()) {
                 (None, Origin::Root { .. }) => true,
-                (Some(at), Origin::Branch { ancestor, lsn }) => ancestor == at.timeline_id && lsn == at.lsn,
+                (Some(at), Origin::Branch { ancestor, lsn }) => {
+                    ancestor == at.timeline_id && lsn == at.lsn
+                }
                 _ => false,
             };
             if timeline.attributes.pg_timeline_id != pg_timeline_id || !begins_there {
-                return Err(ApiError::conflict("timeline_exists", format!("timeline {id} exists already and began elsewhere")));
+                return Err(ApiError::conflict(
+                    "timeline_exists",
+                    format!("timeline {id} exists already and began elsewhere"),
+                ));
             }
             return Ok(timeline);
         }
         let Some(at) = ancestor else {
             return Err(ApiError::conflict(
                 "timeline_empty",
-                format!("a timeline without ancestor comes from a data directory: PUT /v1/timelines/{id}/import"),
+                format!(
+                    "a timeline without ancestor comes from a data directory: PUT \
+                     /v1/timelines/{id}/import"
+                ),
             ));
         };
         let parent = self.get(at.timeline_id).await?;
         let _lease = parent.leases.take(at.lsn);
         parent.check_readable()?;
         parent.wait_for(at.lsn).await?;
-        let attributes = Attributes { pg_timeline_id, prev_record_lsn: at.prev_record_lsn, ..parent.attributes };
+        let attributes =
+            Attributes { pg_timeline_id, prev_record_lsn: at.prev_record_lsn, ..parent.attributes };
         let retention = Retention::of_branch(history_seconds, self.context.mark(at.lsn));
         let origin = Origin::Branch { ancestor: at.timeline_id, lsn: at.lsn };
-        self.context.storage.create(id, origin, attributes.to_json(&retention)).await.map_err(change_failed)?;
+        self.context
+            .storage
+            .create(id, origin, attributes.to_json(&retention))
+            .await
+            .map_err(change_failed)?;
         Ok(self.get(id).await?)
     }
 
@@ -113,8 +131,14 @@ impl Timelines {
     where
         E: std::error::Error + Send + Sync + 'static,
     {
-        let exists = || ApiError::conflict("timeline_exists", format!("timeline {id} exists already: import into a new one"));
-        // The gate keeps out whoever would open the timeline, and take the import for an interrupted one.
+        let exists = || {
+            ApiError::conflict(
+                "timeline_exists",
+                format!("timeline {id} exists already: import into a new one"),
+            )
+        };
+        // The gate keeps out whoever would open the timeline, and take the import for an
+        // interrupted one.
         let (entry, gate) = timeout(OPEN_TIMEOUT, self.enter(id)).await.map_err(|_| exists())??;
         if if_found(self.open(&entry).await)?.is_some() {
             return Err(exists());
@@ -126,7 +150,8 @@ impl Timelines {
         Ok(imported)
     }
 
-    /// Takes a timeline away from its users: it keeps what its branches need, and goes with the last of them (hazard H-S8).
+    /// Takes a timeline away from its users: it keeps what its branches need, and goes with the
+    /// last of them (hazard H-S8).
     pub async fn hide(&self, id: TimelineId) -> Result<(), ApiError> {
         let Some(timeline) = if_found(self.get(id).await)? else { return Ok(()) };
         let Some(highest_pin) = timeline.store.highest_pin() else { return self.delete(id).await };
@@ -145,7 +170,8 @@ impl Timelines {
             lineage => lineage.unwrap_or_default(),
         };
         // Ancestors that lose a pin have space to give back, also if this process dies now.
-        let branch_point = lineage.first().map_or(Lsn::MAX, |timeline| timeline.store.origin().lsn());
+        let branch_point =
+            lineage.first().map_or(Lsn::MAX, |timeline| timeline.store.origin().lsn());
         for ancestor in lineage.iter().skip(1) {
             self.context.agenda.begin_work(ancestor.id).await.map_err(ReadError::from)?;
             if ancestor.store.origin().lsn() <= branch_point {
@@ -163,19 +189,23 @@ impl Timelines {
         let outcome = self.context.storage.delete(id).await;
         self.not_deleted().remove(&id);
         match outcome {
-            Ok(()) | Err(StorageError::NotFound(_)) => Ok(self.context.agenda.set(id, None).await?),
+            Ok(()) | Err(StorageError::NotFound(_)) => {
+                Ok(self.context.agenda.set(id, None).await?)
+            }
             Err(error) => Err(error),
         }
     }
 
-    /// Whether a timeline was deleted. It is not woken, and only the first call for it asks the object store.
+    /// Whether a timeline was deleted. It is not woken, and only the first call for it asks the
+    /// object store.
     pub async fn is_deleted(&self, id: TimelineId) -> Result<bool, ReadError> {
         // Noted first, so that a deletion during the lookup takes the note away.
         if !self.not_deleted().insert(id) {
             return Ok(false);
         }
         let found = match self.context.storage.is_deleted(id).await {
-            // Its users hear of the damage. It must not keep the answer about other timelines from the caller.
+            // Its users hear of the damage. It must not keep the answer about other timelines from
+            // the caller.
             Err(StorageError::Corrupt(_)) => Ok(false),
             found => found,
         };
@@ -192,16 +222,29 @@ impl Timelines {
     /// The status of this process and the timelines that are awake.
     pub fn status(&self) -> Status {
         // Those that an earlier process left at work do not sleep: they are about to be woken.
-        let mut timelines: BTreeMap<TimelineId, _> =
-            self.context.agenda.due(0).into_iter().map(|id| (id, attaching_status(id, None))).collect();
+        let mut timelines: BTreeMap<TimelineId, _> = self
+            .context
+            .agenda
+            .due(0)
+            .into_iter()
+            .map(|id| (id, attaching_status(id, None)))
+            .collect();
         for entry in self.awake() {
-            let status = entry.timeline.get().map(|timeline| status_of(timeline)).unwrap_or_else(|| {
-                let EntryState { trouble, is_moved, .. } = entry.state().clone();
-                TimelineStatus { state: if is_moved { State::Moved } else { State::Attaching }, ..attaching_status(entry.id, trouble) }
-            });
+            let status =
+                entry.timeline.get().map(|timeline| status_of(timeline)).unwrap_or_else(|| {
+                    let EntryState { trouble, is_moved, .. } = entry.state().clone();
+                    TimelineStatus {
+                        state: if is_moved { State::Moved } else { State::Attaching },
+                        ..attaching_status(entry.id, trouble)
+                    }
+                });
             timelines.insert(entry.id, status);
         }
-        Status { node_id: self.context.node_id, timelines: timelines.into_values().collect(), problems: self.context.problems.list() }
+        Status {
+            node_id: self.context.node_id,
+            timelines: timelines.into_values().collect(),
+            problems: self.context.problems.list(),
+        }
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<TimelineId, Arc<Entry>>> {
@@ -220,7 +263,10 @@ impl Timelines {
 
     /// The entry of a timeline. If nobody else opens the timeline, its upkeep does.
     pub fn wake(&self, id: TimelineId) -> Arc<Entry> {
-        self.entries().entry(id).or_insert_with(|| Arc::new(Entry::new(id, self.context.stopping.child_token()))).clone()
+        self.entries()
+            .entry(id)
+            .or_insert_with(|| Arc::new(Entry::new(id, self.context.stopping.child_token())))
+            .clone()
     }
 
     /// The entry of a timeline, with its gate.
@@ -252,7 +298,8 @@ impl Timelines {
         entry.closing.cancel();
     }
 
-    /// The entry's timeline, which is opened if it is not open yet. Without such a timeline the entry ends. Needs the gate.
+    /// The entry's timeline, which is opened if it is not open yet. Without such a timeline the
+    /// entry ends. Needs the gate.
     pub async fn open_or_forget(&self, entry: &Arc<Entry>) -> Result<Arc<Timeline>, ReadError> {
         self.open(entry).await.inspect_err(|error| {
             if error.reason == Reason::NotFound {
@@ -269,26 +316,31 @@ impl Timelines {
             return Ok(timeline.clone());
         }
         let context = &self.context;
-        let timeline = Arc::new(Timeline::new(self.open_store(entry).await?, entry.closing.clone())?);
+        let timeline =
+            Arc::new(Timeline::new(self.open_store(entry).await?, entry.closing.clone())?);
         if !timeline.store.is_hidden() && !import::is_complete(&timeline).await? {
-            let message =
-                "its first data cannot be found, so it is not opened. Nothing was deleted: look for objects that the bucket has lost";
+            let message = "its first data cannot be found, so it is not opened. Nothing was \
+                           deleted: look for objects that the bucket has lost";
             return Err(ReadError::unreadable(message));
         }
         if context.agenda.is_at_work(entry.id) {
             // It did not fall asleep, so computes may have had leases.
             timeline.leases.expect_reader(Lsn::INVALID);
         }
-        // WAL that was only in memory at a crash is read again (hazard H-S5). Branches may stand on it.
-        let is_behind_pin = timeline.store.highest_pin().is_some_and(|pin| pin > timeline.ingest_lsn());
-        timeline.set_following(is_behind_pin || context.agenda.is_due(entry.id, context.age.seconds()));
+        // WAL that was only in memory at a crash is read again (hazard H-S5). Branches may stand on
+        // it.
+        let is_behind_pin =
+            timeline.store.highest_pin().is_some_and(|pin| pin > timeline.ingest_lsn());
+        timeline
+            .set_following(is_behind_pin || context.agenda.is_due(entry.id, context.age.seconds()));
         receiver::start(context.clone(), timeline.clone());
         context.metrics.wakings.inc();
         entry.state().trouble = None;
         Ok(entry.timeline.get_or_init(|| timeline).clone())
     }
 
-    /// Opens a timeline in storage. Deletes it instead if its import or its deletion was interrupted.
+    /// Opens a timeline in storage. Deletes it instead if its import or its deletion was
+    /// interrupted.
     async fn open_store(&self, entry: &Entry) -> Result<Arc<layers::Timeline>, ReadError> {
         let id = entry.id;
         let opened = self.context.storage.open_timeline(id).await;
@@ -296,9 +348,13 @@ impl Timelines {
         let store = match opened {
             // This must not look as if the timeline itself had been deleted.
             Err(StorageError::NotFound(ancestor)) if ancestor != id => {
-                return Err(ReadError::unreadable(format!("it stands on timeline {ancestor}, which the object store does not have")));
+                return Err(ReadError::unreadable(format!(
+                    "it stands on timeline {ancestor}, which the object store does not have"
+                )));
             }
-            Err(error @ StorageError::NotFound(_)) if self.context.agenda.is_due(id, self.context.age.seconds()) => {
+            Err(error @ StorageError::NotFound(_))
+                if self.context.agenda.is_due(id, self.context.age.seconds()) =>
+            {
                 self.delete_layers(id).await?;
                 return Err(error.into());
             }
@@ -308,7 +364,9 @@ impl Timelines {
             // Writes a manifest: from here on storage refuses whoever may still be importing it.
             store.flush().await?;
             self.delete_layers(id).await?;
-            return Err(ReadError::not_found(format!("the import of timeline {id} was interrupted: repeat it as a new one")));
+            return Err(ReadError::not_found(format!(
+                "the import of timeline {id} was interrupted: repeat it as a new one"
+            )));
         }
         Ok(store)
     }

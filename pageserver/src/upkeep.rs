@@ -1,11 +1,13 @@
 //! What is done for one timeline while it is awake, and how it falls asleep.
 //!
-//! One task per timeline opens it, however many attempts that takes, and then takes a step each second: the window moves on
-//! (`garbage_collection.rs`), and a hidden timeline sees to its own end. A step with nothing to do asks nobody. After an error the next step begins
-//! anew, and no other timeline is disturbed.
+//! One task per timeline opens it, however many attempts that takes, and then takes a step each
+//! second: the window moves on (`garbage_collection.rs`), and a hidden timeline sees to its own
+//! end. A step with nothing to do asks nobody. After an error the next step begins anew, and no
+//! other timeline is disturbed.
 //!
-//! A timeline falls asleep when nobody uses it, all its committed WAL is in the object store as pages, and storage has no work left. Only
-//! then does the agenda learn when to wake it: after a crash at any earlier point the next start does.
+//! A timeline falls asleep when nobody uses it, all its committed WAL is in the object store as
+//! pages, and storage has no work left. Only then does the agenda learn when to wake it: after a
+//! crash at any earlier point the next start does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +24,11 @@ use crate::timelines::{Timelines, if_found};
 
 /// Pause between two steps.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
-/// With more timelines awake than this, unused ones sleep at once: somebody makes or looks at thousands of branches.
+/// With more timelines awake than this, unused ones sleep at once: somebody makes or looks at
+/// thousands of branches.
 const CROWD: usize = 256;
-/// A sleeping timeline that may inherit later is woken once in its window, but with at least and at most so many seconds in between.
+/// A sleeping timeline that may inherit later is woken once in its window, but with at least and at
+/// most so many seconds in between.
 const ANCESTRY_CHECK_SECONDS: (u64, u64) = (60, 7 * 24 * 3600);
 
 /// Looks after a timeline until it is closed.
@@ -33,7 +37,11 @@ pub async fn run(timelines: Arc<Timelines>, entry: Arc<Entry>) {
         let timeline = open(&timelines, &entry).await;
         let context = &timelines.context;
         // A timeline that fell asleep had trimmed its archive.
-        let trimmed_to = if context.agenda.is_at_work(entry.id) { Lsn::INVALID } else { timeline.retention.borrow().wal_cutoff };
+        let trimmed_to = if context.agenda.is_at_work(entry.id) {
+            Lsn::INVALID
+        } else {
+            timeline.retention.borrow().wal_cutoff
+        };
         let mut upkeep = Upkeep {
             timelines: &timelines,
             entry: &entry,
@@ -89,7 +97,8 @@ impl Upkeep<'_> {
         if timeline.store.is_hidden() {
             self.hand_over().await?;
         } else if timeline.stop_reason().is_some() {
-            // People have to look, and may need all that there is. It stays awake, so that they hear of it.
+            // People have to look, and may need all that there is. It stays awake, so that they
+            // hear of it.
             return Ok(());
         }
         if timeline.leases.holds().iter().any(|hold| hold.compute.is_some()) {
@@ -97,8 +106,11 @@ impl Upkeep<'_> {
         }
         let usage = self.entry.state().usage;
         let is_resting = self.is_unused(usage) && self.stop_following(usage).await;
-        self.upload(if is_resting { Duration::ZERO } else { work_interval(seconds) }).await.context("uploading")?;
-        let has_moved = timeline.advance_retention(context, is_resting).await.context("moving the window")?;
+        self.upload(if is_resting { Duration::ZERO } else { work_interval(seconds) })
+            .await
+            .context("uploading")?;
+        let has_moved =
+            timeline.advance_retention(context, is_resting).await.context("moving the window")?;
         let comes_to_rest = is_resting && self.rested.replace(usage) != Some(usage);
         if has_moved || comes_to_rest || timeline.store.is_hidden() {
             self.wal_checked_at = None;
@@ -107,12 +119,14 @@ impl Upkeep<'_> {
         if is_resting { self.fall_asleep(usage).await } else { Ok(()) }
     }
 
-    /// Deletes a hidden timeline without branches. With one branch left, puts that branch on the agenda, so that it is awake when its window
-    /// passes its beginning: storage then decides whether it inherits from here (hazard H-S20).
+    /// Deletes a hidden timeline without branches. With one branch left, puts that branch on the
+    /// agenda, so that it is awake when its window passes its beginning: storage then decides
+    /// whether it inherits from here (hazard H-S20).
     async fn hand_over(&mut self) -> anyhow::Result<()> {
         let agenda = &self.timelines.context.agenda;
         let branches: Vec<TimelineId> = self.timeline.store.pins().into_keys().take(2).collect();
-        // Any of its branches may leave it while it is awake, and after a crash none of them would open it again.
+        // Any of its branches may leave it while it is awake, and after a crash none of them would
+        // open it again.
         agenda.begin_work(self.timeline.id).await?;
         if branches.len() > 1 || (self.child.is_some() && self.child == branches.first().copied()) {
             return Ok(());
@@ -125,14 +139,22 @@ impl Upkeep<'_> {
             self.child = Some(id);
             return Ok(());
         }
-        self.timelines.delete(self.timeline.id).await.map_err(|error| anyhow!("deleting: {}", error.message))?;
+        self.timelines
+            .delete(self.timeline.id)
+            .await
+            .map_err(|error| anyhow!("deleting: {}", error.message))?;
         // The entry is closed, which ends this task.
         std::future::pending().await
     }
 
-    /// Whether nobody has wanted the timeline for a while. One with damage counts as used, so that its problem stays on the list.
+    /// Whether nobody has wanted the timeline for a while. One with damage counts as used, so that
+    /// its problem stays on the list.
     fn is_unused(&self, usage: Usage) -> bool {
-        let idle_time = if self.timelines.awake_count() > CROWD { STEP_INTERVAL } else { self.timelines.context.idle_time };
+        let idle_time = if self.timelines.awake_count() > CROWD {
+            STEP_INTERVAL
+        } else {
+            self.timelines.context.idle_time
+        };
         usage.users == 0
             && usage.ended_at.is_none_or(|ended_at| ended_at.elapsed() >= idle_time)
             && self.timeline.leases.holds().is_empty()
@@ -140,12 +162,19 @@ impl Upkeep<'_> {
             && self.timeline.store.stats().damage.is_empty()
     }
 
-    /// Stops the receiver once all committed WAL is ingested, unless somebody came since `usage`. Returns whether it stands still.
+    /// Stops the receiver once all committed WAL is ingested, unless somebody came since `usage`.
+    /// Returns whether it stands still.
     async fn stop_following(&self, usage: Usage) -> bool {
         let timeline = self.timeline;
         if *timeline.following.borrow() {
-            let Some(commit_lsn) = self.timelines.context.safekeepers.commit_lsn_of_most(timeline.id).await else { return false };
-            if timeline.ingest_lsn() < commit_lsn.max(timeline.store.highest_pin().unwrap_or_default()) {
+            let Some(commit_lsn) =
+                self.timelines.context.safekeepers.commit_lsn_of_most(timeline.id).await
+            else {
+                return false;
+            };
+            if timeline.ingest_lsn()
+                < commit_lsn.max(timeline.store.highest_pin().unwrap_or_default())
+            {
                 timeline.wal_wanted.notify_one();
                 return false;
             }
@@ -159,7 +188,8 @@ impl Upkeep<'_> {
         timeline.receiving.try_lock().is_ok()
     }
 
-    /// Uploads what has been waiting for `timeout`. History begins to grow old only when it is uploaded.
+    /// Uploads what has been waiting for `timeout`. History begins to grow old only when it is
+    /// uploaded.
     async fn upload(&mut self, timeout: Duration) -> anyhow::Result<()> {
         let lsns = self.timeline.store.lsns();
         if lsns.remote_consistent_lsn < lsns.ingest_lsn && !self.timeline.store.is_hidden() {
@@ -173,7 +203,8 @@ impl Upkeep<'_> {
         Ok(())
     }
 
-    /// Deletes archived WAL that nobody needs. Slots and checkpoints are looked at every `interval`.
+    /// Deletes archived WAL that nobody needs. Slots and checkpoints are looked at every
+    /// `interval`.
     async fn trim_archive(&mut self, interval: Duration) -> anyhow::Result<()> {
         let (context, timeline) = (&*self.timelines.context, self.timeline);
         if self.wal_checked_at.is_none_or(|checked_at| checked_at.elapsed() >= interval) {
@@ -183,7 +214,10 @@ impl Upkeep<'_> {
         }
         let wal_cutoff = timeline.retention.borrow().wal_cutoff;
         if wal_cutoff > self.trimmed_to {
-            context.archive.trim(timeline.id, wal_cutoff, timeline.attributes.wal_segment_size).await?;
+            context
+                .archive
+                .trim(timeline.id, wal_cutoff, timeline.attributes.wal_segment_size)
+                .await?;
             self.trimmed_to = wal_cutoff;
         }
         Ok(())
@@ -204,15 +238,22 @@ impl Upkeep<'_> {
         let seconds = timeline.history_seconds(context);
         // Its last branch may have let go of it since this step began.
         let has_work = timeline.store.is_hidden() && timeline.store.highest_pin().is_none();
-        // Nothing else wakes it when other branches let go of data that its pin holds, too (hazard H-S61).
+        // Nothing else wakes it when other branches let go of data that its pin holds, too (hazard
+        // H-S61).
         let (shortest, longest) = ANCESTRY_CHECK_SECONDS;
-        let next_check = timeline.store.may_inherit_later().then(|| age.saturating_add(seconds.clamp(shortest, longest)));
-        let next_due = timeline.retention.borrow().next_due(age, seconds).into_iter().chain(next_check).min();
+        let next_check = timeline
+            .store
+            .may_inherit_later()
+            .then(|| age.saturating_add(seconds.clamp(shortest, longest)));
+        let next_due =
+            timeline.retention.borrow().next_due(age, seconds).into_iter().chain(next_check).min();
 
-        // If it is not due, its window has not changed since it slept last. After an error it stays due, and is woken to try again.
+        // If it is not due, its window has not changed since it slept last. After an error it stays
+        // due, and is woken to try again.
         let lacks_note = next_check.is_some_and(|due| !context.agenda.is_due(timeline.id, due));
         let is_changed = (context.agenda.is_due(timeline.id, age) || lacks_note) && !has_work;
-        let noted = if is_changed { context.agenda.set(timeline.id, next_due).await } else { Ok(()) };
+        let noted =
+            if is_changed { context.agenda.set(timeline.id, next_due).await } else { Ok(()) };
         self.timelines.forget(self.entry);
         Ok(noted?)
     }

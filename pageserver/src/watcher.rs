@@ -1,5 +1,6 @@
-//! Looks at all timelines once a second: wakes those that have work due, gives each that is awake its upkeep, and keeps the list of problems
-//! and the cluster's age up to date. The loop itself waits for nobody.
+//! Looks at all timelines once a second: wakes those that have work due, gives each that is awake
+//! its upkeep, and keeps the list of problems and the cluster's age up to date. The loop itself
+//! waits for nobody.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::upkeep;
 
 /// How often all timelines are looked at.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Timelines that are woken for their work at one look. One that a request waits for does not queue here.
+/// Timelines that are woken for their work at one look. One that a request waits for does not queue
+/// here.
 const WAKINGS_MAX: usize = 16;
 
 /// Starts the tasks that run for as long as the process does.
@@ -39,8 +41,10 @@ async fn watch(timelines: Arc<Timelines>) {
     loop {
         let began = Instant::now();
         let awake: BTreeSet<TimelineId> = timelines.awake().iter().map(|entry| entry.id).collect();
-        let due = context.agenda.due(context.age.seconds()).into_iter().filter(|id| !awake.contains(id));
-        // Storage opens ancestors by itself. They may have WAL to catch up with, and must sleep again.
+        let due =
+            context.agenda.due(context.age.seconds()).into_iter().filter(|id| !awake.contains(id));
+        // Storage opens ancestors by itself. They may have WAL to catch up with, and must sleep
+        // again.
         for id in due.take(WAKINGS_MAX).chain(context.storage.open_ids()) {
             timelines.wake(id);
         }
@@ -60,28 +64,35 @@ fn start_tasks(timelines: &Arc<Timelines>, entry: &Arc<Entry>) {
         let entry = entry.clone();
         context.spawn(async move {
             if let Err(error) = task.await {
-                entry.state().trouble = Some(format!("{error}. This is a defect: please report it, and restart the pageserver"));
+                entry.state().trouble = Some(format!(
+                    "{error}. This is a defect: please report it, and restart the pageserver"
+                ));
             }
         });
     }
-    // Storage is asked, not the timeline: this may also happen while the timeline is still being opened.
+    // Storage is asked, not the timeline: this may also happen while the timeline is still being
+    // opened.
     if context.storage.is_fenced(entry.id) && !entry.is_fenced.swap(true, Ordering::Relaxed) {
         if let Some(timeline) = entry.timeline.get() {
-            timeline.stop_ingest(StopReason::Moved("somebody else has written its manifest".into()));
+            timeline
+                .stop_ingest(StopReason::Moved("somebody else has written its manifest".into()));
         }
         context.spawn(reopen_if_ours(timelines.clone(), entry.id));
     }
 }
 
-/// Opens a timeline and its branches again if the manifest that somebody else has written comes from the process before this one, whose
-/// last put landed late. Connections to these timelines end, and computes make new ones. If another pageserver has written it, the
-/// timeline stays as it is: moved.
+/// Opens a timeline and its branches again if the manifest that somebody else has written comes
+/// from the process before this one, whose last put landed late. Connections to these timelines
+/// end, and computes make new ones. If another pageserver has written it, the timeline stays as it
+/// is: moved.
 async fn reopen_if_ours(timelines: Arc<Timelines>, id: TimelineId) {
     let mut backoff = OBJECT_STORE_BACKOFF;
     let closed = loop {
         match timelines.context.storage.close_overtaken(id).await {
             Ok(closed) => break closed,
-            Err(error) => tracing::warn!(timeline = %id, %error, "cannot find out who has taken the timeline over"),
+            Err(error) => {
+                tracing::warn!(timeline = %id, %error, "cannot find out who has taken the timeline over")
+            }
         }
         sleep(backoff.next_delay()).await;
     };
@@ -106,7 +117,11 @@ async fn save_age(context: Arc<Context>) {
 async fn complete_agenda(context: Arc<Context>) {
     let mut backoff = OBJECT_STORE_BACKOFF;
     loop {
-        let attempt = async { Ok::<(), StorageError>(context.agenda.complete(context.storage.timelines().await?).await?) };
+        let attempt = async {
+            Ok::<(), StorageError>(
+                context.agenda.complete(context.storage.timelines().await?).await?,
+            )
+        };
         let Err(error) = attempt.await else { return };
         tracing::warn!(%error, "waiting for the object store");
         sleep(backoff.next_delay()).await;

@@ -10,7 +10,8 @@ use wire::sockets::Sockets;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// This safekeeper's number, unique in the cluster. Written into the data directory when that is formatted.
+    /// This safekeeper's number, unique in the cluster. Written into the data directory when that
+    /// is formatted.
     pub node_id: NodeId,
     /// The tenant whose WAL it holds. Tokens of others are refused.
     pub tenant_id: TenantId,
@@ -21,27 +22,33 @@ pub struct Config {
     pub auth_keys_file: Option<PathBuf>,
     /// File with this safekeeper's own token, for requests to other safekeepers.
     pub token_file: PathBuf,
-    /// Directory with all of its data. An empty one is formatted: that makes a new member, which has no vote in existing timelines.
+    /// Directory with all of its data. An empty one is formatted: that makes a new member, which
+    /// has no vote in existing timelines.
     pub data_dir: PathBuf,
     /// `host:port` where it takes and gives WAL: for proposers, pageservers and stock standbys.
     pub listen_pg: String,
     /// `host:port` of the management API.
     pub listen_http: String,
-    /// The cluster's private folder of Unix sockets, see `wire::sockets`. Without it, tokens are sent over TCP.
+    /// The cluster's private folder of Unix sockets, see `wire::sockets`. Without it, tokens are
+    /// sent over TCP.
     #[serde(default)]
     pub socket_dir: Option<PathBuf>,
     /// File with the addresses of all safekeepers, see `wire::nodes`.
     pub safekeepers_file: PathBuf,
-    /// Where WAL is archived: a folder or `s3://BUCKET/PREFIX`. Without it WAL stays on this disk until that is full.
+    /// Where WAL is archived: a folder or `s3://BUCKET/PREFIX`. Without it WAL stays on this disk
+    /// until that is full.
     #[serde(default)]
     pub object_store: Option<String>,
-    /// Bytes of committed WAL of each timeline that stay on this disk after they have been archived, for readers that are a little behind.
+    /// Bytes of committed WAL of each timeline that stay on this disk after they have been
+    /// archived, for readers that are a little behind.
     #[serde(default = "Config::default_wal_keep_bytes")]
     pub wal_keep_bytes: u64,
-    /// Bytes of the disk that are left free: WAL that would need them is refused, so that the disk never fills up.
+    /// Bytes of the disk that are left free: WAL that would need them is refused, so that the disk
+    /// never fills up.
     #[serde(default = "Config::default_disk_reserve_bytes")]
     pub disk_reserve_bytes: u64,
-    /// Seconds without a commit after which a timeline's archived WAL leaves this disk, all but its very end. Then the timeline can sleep.
+    /// Seconds without a commit after which a timeline's archived WAL leaves this disk, all but its
+    /// very end. Then the timeline can sleep.
     #[serde(default = "Config::default_idle_seconds")]
     pub idle_seconds: u64,
 }

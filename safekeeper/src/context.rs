@@ -1,5 +1,5 @@
-//! What all timelines and jobs of one safekeeper share: who it is, its disk, its archive, its counters and its problems. Nothing here is
-//! durable.
+//! What all timelines and jobs of one safekeeper share: who it is, its disk, its archive, its
+//! counters and its problems. Nothing here is durable.
 
 use std::io;
 use std::path::Path;
@@ -28,13 +28,18 @@ pub struct Context {
     pub archive: Option<Arc<WalArchive>>,
     /// What needs somebody's attention.
     pub problems: Problems,
-    /// Whether the object store has confirmed, since this process began, that the disk is in its newest state.
+    /// Whether the object store has confirmed, since this process began, that the disk is in its
+    /// newest state.
     pub is_listed: Arc<AtomicBool>,
 }
 
 impl Context {
     /// For a safekeeper that has just started.
-    pub fn new(member: Member, disk_reserve_bytes: u64, archive: Option<Arc<WalArchive>>) -> prometheus::Result<Context> {
+    pub fn new(
+        member: Member,
+        disk_reserve_bytes: u64,
+        archive: Option<Arc<WalArchive>>,
+    ) -> prometheus::Result<Context> {
         Ok(Context {
             member,
             disk_reserve_bytes,
@@ -67,7 +72,11 @@ impl WriteCounters {
         Ok(WriteCounters {
             wal_bytes: IntCounter::new("varve_safekeeper_wal_bytes_total", "WAL written to disk")?,
             sync_seconds: Histogram::with_opts(
-                HistogramOpts::new("varve_safekeeper_sync_seconds", "Time to make a group of writes durable").buckets(buckets),
+                HistogramOpts::new(
+                    "varve_safekeeper_sync_seconds",
+                    "Time to make a group of writes durable",
+                )
+                .buckets(buckets),
             )?,
         })
     }

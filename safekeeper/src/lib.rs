@@ -1,9 +1,11 @@
 //! A safekeeper: one member of the quorum that makes WAL durable.
 //!
 //! # Where a commit becomes durable
-//! The compute's proposer sends the WAL of a commit to `listeners::proposer_session`, which gives it to [`Timeline::handle`]. There
-//! `timeline::durable_acceptor` writes it to a segment file and calls fdatasync, and only then returns the answer. Which answer that is, is
-//! decided by the `consensus` crate, which does no IO. The compute counts the commit when a majority of the safekeepers has answered.
+//! The compute's proposer sends the WAL of a commit to `listeners::proposer_session`, which gives
+//! it to [`Timeline::handle`]. There `timeline::durable_acceptor` writes it to a segment file and
+//! calls fdatasync, and only then returns the answer. Which answer that is, is decided by the
+//! `consensus` crate, which does no IO. The compute counts the commit when a majority of the
+//! safekeepers has answered.
 //!
 //! # Layers
 //! From the bottom up. Each uses only those before it in this list:
@@ -13,7 +15,8 @@
 //! 3. `context`: what all timelines share, such as counters and the list of problems
 //! 4. `timeline`: one timeline, a state machine with its disk
 //! 5. `timelines`: all timelines, awake or asleep, and what became of lost and deleted ones
-//! 6. `jobs`: what is done with them in the background or for the control plane: archiving, changes of the quorum, recovery after its loss
+//! 6. `jobs`: what is done with them in the background or for the control plane: archiving, changes
+//!    of the quorum, recovery after its loss
 //! 7. `listeners`: the WAL server, for proposers and readers, and the management API
 //! 8. [`run`], here: starts all of it and stops it again
 //!
@@ -46,27 +49,32 @@ pub use storage::registration::{Registration, Verdict};
 pub use timeline::Timeline;
 pub use timelines::Timelines;
 
-/// Threads that the runtime of a safekeeper should have at least. Many calls block on the disk, and would keep others waiting on fewer
-/// threads.
+/// Threads that the runtime of a safekeeper should have at least. Many calls block on the disk, and
+/// would keep others waiting on fewer threads.
 pub const WORKERS_MIN: usize = 16;
 
 /// How long a stopping safekeeper waits for calls of its management API to end.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs a safekeeper until `shutdown`. Connections are accepted once every timeline has been checked.
+/// Runs a safekeeper until `shutdown`. Connections are accepted once every timeline has been
+/// checked.
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
-    let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key is not a public key")?;
+    let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id)
+        .context("auth_public_key is not a public key")?;
     let verifier = verifier.with_keys_file(config.auth_keys_file.clone());
     let pg = Listener::bind(&config.listen_pg, &config.sockets()).await?;
     let http = Listener::bind(&config.listen_http, &config.sockets()).await?;
     if let Some(url) = &config.object_store {
         bucket::format::check_if_reachable(url, &config.tenant_id.to_string()).await?;
     }
-    let registration::Admitted { data_dir, registration, verdict } = registration::admit(&config).await?;
+    let registration::Admitted { data_dir, registration, verdict } =
+        registration::admit(&config).await?;
     let peers = Peers::new(&config)?;
     let archiver_config = config.clone();
     let standing = verdict.standing();
-    let timelines = Arc::new(tokio::task::spawn_blocking(move || Timelines::open(&config, data_dir, standing)).await??);
+    let timelines = Arc::new(
+        tokio::task::spawn_blocking(move || Timelines::open(&config, data_dir, standing)).await??,
+    );
     tracing::info!(node_id = %timelines.member().node_id, incarnation = %timelines.member().incarnation, "ready");
 
     let router = http::router(timelines.clone(), peers.clone(), verifier.clone());
@@ -76,16 +84,27 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         tokio::spawn(sleep::run(timelines.clone(), shutdown.clone())),
     ];
     if let Some(archive) = &timelines.context.archive {
-        jobs.push(tokio::spawn(archiver::run(timelines.clone(), archive.clone(), archiver_config, shutdown.clone())));
-        jobs.push(tokio::spawn(skip_ahead::run(timelines.clone(), archive.clone(), peers, shutdown.clone())));
+        jobs.push(tokio::spawn(archiver::run(
+            timelines.clone(),
+            archive.clone(),
+            archiver_config,
+            shutdown.clone(),
+        )));
+        jobs.push(tokio::spawn(skip_ahead::run(
+            timelines.clone(),
+            archive.clone(),
+            peers,
+            shutdown.clone(),
+        )));
     }
-    let heartbeat = tokio::spawn(heartbeat::run(timelines.clone(), registration, verdict, shutdown.clone()));
+    let heartbeat =
+        tokio::spawn(heartbeat::run(timelines.clone(), registration, verdict, shutdown.clone()));
     let mut wal_server = std::pin::pin!(wal_server::run(pg, timelines.clone(), verifier, shutdown));
     tokio::select! {
         () = wal_server.as_mut() => {}
         ended = heartbeat => {
-            // An error says that another copy of this disk is in use: everything stops at once. Otherwise it has ended because of
-            // `shutdown`.
+            // An error says that another copy of this disk is in use: everything stops at once.
+            // Otherwise it has ended because of `shutdown`.
             ended??;
             wal_server.await;
         }

@@ -38,10 +38,12 @@ struct Cluster {
 }
 
 impl Drop for Cluster {
-    /// Stops the safekeepers before their directory is deleted. One that failed to write there would end this process.
+    /// Stops the safekeepers before their directory is deleted. One that failed to write there
+    /// would end this process.
     fn drop(&mut self) {
         self.nodes.iter().for_each(|node| node.shutdown.cancel());
-        let tasks = futures::future::join_all(self.nodes.iter_mut().filter_map(|node| node.task.take()));
+        let tasks =
+            futures::future::join_all(self.nodes.iter_mut().filter_map(|node| node.task.take()));
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(tasks));
     }
 }
@@ -62,7 +64,9 @@ impl Safekeeper {
         self.shutdown = CancellationToken::new();
         let run = run(self.config.clone(), self.shutdown.clone());
         // If it ends by itself, the test's output says why.
-        self.task = Some(tokio::spawn(async { run.await.inspect_err(|error| eprintln!("the safekeeper ends: {error:#}")) }));
+        self.task = Some(tokio::spawn(async {
+            run.await.inspect_err(|error| eprintln!("the safekeeper ends: {error:#}"))
+        }));
     }
 
     async fn stop(&mut self) {
@@ -90,10 +94,16 @@ impl Safekeeper {
         panic!("no answer");
     }
 
-    async fn call(&self, method: reqwest::Method, path: &str, body: Option<&Value>) -> (u16, Value) {
+    async fn call(
+        &self,
+        method: reqwest::Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> (u16, Value) {
         let token = self.issuer.issue("test", Scope::Admin, TENANT, None, 60);
-        let mut request =
-            reqwest::Client::new().request(method, format!("http://{}/v1/{path}", self.config.listen_http)).bearer_auth(token);
+        let mut request = reqwest::Client::new()
+            .request(method, format!("http://{}/v1/{path}", self.config.listen_http))
+            .bearer_auth(token);
         if let Some(body) = body {
             request = request.json(body);
         }
@@ -115,7 +125,12 @@ impl Safekeeper {
 
     /// Makes a timeline whose earlier quorums may have had leaders in every term up to `term`.
     async fn create_after(&self, term: Term, id: TimelineId, members: &[Value]) -> (u16, Value) {
-        self.call(reqwest::Method::PUT, &format!("timelines/{id}"), Some(&new_timeline(term, members))).await
+        self.call(
+            reqwest::Method::PUT,
+            &format!("timelines/{id}"),
+            Some(&new_timeline(term, members)),
+        )
+        .await
     }
 
     async fn member(&self) -> Value {
@@ -125,7 +140,13 @@ impl Safekeeper {
 
     async fn client(&self, scope: Scope) -> Client {
         let token = self.issuer.issue("test", scope, TENANT, Some(TIMELINE), 60);
-        Client::connect(&Address::Tcp(self.config.listen_pg.clone()), &[("user", "test"), ("replication", "true")], &token).await.unwrap()
+        Client::connect(
+            &Address::Tcp(self.config.listen_pg.clone()),
+            &[("user", "test"), ("replication", "true")],
+            &token,
+        )
+        .await
+        .unwrap()
     }
 }
 
@@ -136,9 +157,18 @@ impl Cluster {
         let key = Issuer::generate().to_hex();
         let issuer = || Issuer::from_hex(&key).unwrap();
         let token_file = dir.path().join("token");
-        std::fs::write(&token_file, issuer().issue("safekeeper", Scope::Storage, TENANT, None, 600)).unwrap();
-        let peers: Vec<Node> =
-            (1..=count).map(|node| Node { node_id: NodeId(node), listen_pg: free_address(), listen_http: free_address() }).collect();
+        std::fs::write(
+            &token_file,
+            issuer().issue("safekeeper", Scope::Storage, TENANT, None, 600),
+        )
+        .unwrap();
+        let peers: Vec<Node> = (1..=count)
+            .map(|node| Node {
+                node_id: NodeId(node),
+                listen_pg: free_address(),
+                listen_http: free_address(),
+            })
+            .collect();
         let safekeepers_file = dir.path().join("safekeepers.toml");
         std::fs::write(&safekeepers_file, Nodes::to_toml(&peers)).unwrap();
         let mut nodes = Vec::new();
@@ -159,7 +189,12 @@ impl Cluster {
                 disk_reserve_bytes: 0,
                 idle_seconds: 600,
             };
-            let mut node = Safekeeper { config, issuer: issuer(), shutdown: CancellationToken::new(), task: None };
+            let mut node = Safekeeper {
+                config,
+                issuer: issuer(),
+                shutdown: CancellationToken::new(),
+                task: None,
+            };
             node.start();
             nodes.push(node);
         }
@@ -190,22 +225,33 @@ struct Proposer {
 
 impl Proposer {
     async fn connect(node: &Safekeeper, term: u64) -> (Proposer, consensus::State) {
-        let (reader, writer) = node.client(Scope::Compute).await.copy_both("START_PROPOSER").await.unwrap();
+        let (reader, writer) =
+            node.client(Scope::Compute).await.copy_both("START_PROPOSER").await.unwrap();
         let mut proposer = Proposer { reader, writer, term: Term(term) };
-        assert!(matches!(proposer.receive().await, FromSafekeeper::Hello { wal_segment_size: 0x100_0000, .. }));
-        let FromSafekeeper::Reply(Reply::Greeting { state, .. }) = proposer.receive().await else { panic!("no greeting") };
+        assert!(matches!(
+            proposer.receive().await,
+            FromSafekeeper::Hello { wal_segment_size: 0x100_0000, .. }
+        ));
+        let FromSafekeeper::Reply(Reply::Greeting { state, .. }) = proposer.receive().await else {
+            panic!("no greeting")
+        };
         (proposer, state)
     }
 
     async fn receive(&mut self) -> FromSafekeeper {
-        let message = tokio::time::timeout(Duration::from_secs(20), self.reader.next()).await.unwrap();
+        let message =
+            tokio::time::timeout(Duration::from_secs(20), self.reader.next()).await.unwrap();
         FromSafekeeper::decode(message.unwrap().unwrap()).unwrap()
     }
 
     async fn ask(&mut self, request: Request, wal: &[u8]) -> Reply {
         let (first, rest) = wal.split_at(wal.len().min(WAL_PART_LEN_MAX));
-        let mut messages = vec![ToSafekeeper::Request { request, wal: Bytes::copy_from_slice(first) }];
-        messages.extend(rest.chunks(WAL_PART_LEN_MAX).map(|part| ToSafekeeper::Part(Bytes::copy_from_slice(part))));
+        let mut messages =
+            vec![ToSafekeeper::Request { request, wal: Bytes::copy_from_slice(first) }];
+        messages.extend(
+            rest.chunks(WAL_PART_LEN_MAX)
+                .map(|part| ToSafekeeper::Part(Bytes::copy_from_slice(part))),
+        );
         messages.iter().for_each(|message| self.writer.put(b'd', |out| message.encode(out)));
         self.writer.flush().await.unwrap();
         let FromSafekeeper::Reply(reply) = self.receive().await else { panic!("no reply") };
@@ -214,15 +260,24 @@ impl Proposer {
 
     async fn lead(&mut self) -> Lsn {
         let history = History::new(START).succeeded_by(self.term, START);
-        self.flushed(Request::Elected { generation: GENERATION, term: self.term, history }, &[]).await
+        self.flushed(Request::Elected { generation: GENERATION, term: self.term, history }, &[])
+            .await
     }
 
     async fn append(&mut self, from: Lsn, wal: &[u8], commit_lsn: Lsn) -> Lsn {
         let to = Lsn(from.0 + wal.len() as u64);
-        let mut flushed = self.flushed(Request::Append { generation: GENERATION, term: self.term, from, to, commit_lsn }, wal).await;
+        let mut flushed = self
+            .flushed(
+                Request::Append { generation: GENERATION, term: self.term, from, to, commit_lsn },
+                wal,
+            )
+            .await;
         // While a large append arrives slowly, the answers are only signs of life.
         while flushed < to {
-            let FromSafekeeper::Reply(Reply::Flushed { flush_lsn, .. }) = self.receive().await else { panic!("not flushed") };
+            let FromSafekeeper::Reply(Reply::Flushed { flush_lsn, .. }) = self.receive().await
+            else {
+                panic!("not flushed")
+            };
             flushed = flush_lsn;
         }
         flushed
@@ -237,7 +292,12 @@ impl Proposer {
 }
 
 fn records(lengths: &[usize]) -> (Vec<u8>, Lsn) {
-    let identity = WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(1), segment_size: 1 << 24 };
+    let identity = WalIdentity {
+        major: types::Major::V17,
+        system_id: 7,
+        timeline: PgTimelineId(1),
+        segment_size: 1 << 24,
+    };
     let mut writer = WalWriter::new(identity, START, PREV);
     for length in lengths {
         writer.append(&NewRecord::message("test", &vec![5; *length])).unwrap();
@@ -252,7 +312,10 @@ async fn promises_and_wal_survive_a_restart() {
     let (wal, end) = records(&[100, 20 << 20, 100]);
     let (mut proposer, state) = Proposer::connect(&cluster.nodes[0], 3).await;
     assert_eq!((state.term, state.flush_lsn), (Term(0), START));
-    assert!(matches!(proposer.ask(Request::Vote { generation: GENERATION, term: Term(3) }, &[]).await, Reply::Vote { .. }));
+    assert!(matches!(
+        proposer.ask(Request::Vote { generation: GENERATION, term: Term(3) }, &[]).await,
+        Reply::Vote { .. }
+    ));
     assert_eq!(proposer.lead().await, START);
     assert_eq!(proposer.append(START, &wal, START).await, end);
     cluster.nodes[0].restart().await;
@@ -262,7 +325,8 @@ async fn promises_and_wal_survive_a_restart() {
     assert_eq!(refused, Reply::Refused(Refusal::StaleTerm { term: Term(3) }));
 }
 
-/// A member that missed a change of the quorum gets its timeline from `varve up`, in the new generation (hazard H-D16).
+/// A member that missed a change of the quorum gets its timeline from `varve up`, in the new
+/// generation (hazard H-D16).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_timeline_that_is_made_late_honours_the_terms_before_it() {
     let cluster = Cluster::start(1).await;
@@ -283,9 +347,13 @@ async fn readers_get_committed_wal_only_and_from_the_segments_start() {
     proposer.append(START, &wal, committed).await;
     let mut client = cluster.nodes[0].client(Scope::Storage).await;
     let row = client.query("TIMELINE_STATUS").await.unwrap().remove(0);
-    assert_eq!(row[..3], [Some(committed.to_string()), Some(end.to_string()), Some(START.to_string())]);
+    assert_eq!(
+        row[..3],
+        [Some(committed.to_string()), Some(end.to_string()), Some(START.to_string())]
+    );
     assert!(client.query("START_REPLICATION 0/100000").await.is_err());
-    let (mut reader, _writer) = client.copy_both("START_REPLICATION 0/1000000 TIMELINE 1").await.unwrap();
+    let (mut reader, _writer) =
+        client.copy_both("START_REPLICATION 0/1000000 TIMELINE 1").await.unwrap();
     let mut at = Lsn(0x100_0000);
     let mut received = Vec::new();
     while at < committed {
@@ -300,7 +368,9 @@ async fn readers_get_committed_wal_only_and_from_the_segments_start() {
     assert_eq!(received[START.segment_offset(1 << 24) as usize..], wal[..wal.len() - 200]);
     // A stock receiver finds the first record behind the made-up beginning.
     let mut decoder = StreamDecoder::from_page(Lsn(START.0 - START.0 % 8192), 1 << 24);
-    decoder.feed(decoder.position(), &received[decoder.position().segment_offset(1 << 24) as usize..]).unwrap();
+    decoder
+        .feed(decoder.position(), &received[decoder.position().segment_offset(1 << 24) as usize..])
+        .unwrap();
     assert_eq!(decoder.next().unwrap().unwrap().start, START);
 
     // A new leader ends the copy for who asked about terms.
@@ -309,7 +379,10 @@ async fn readers_get_committed_wal_only_and_from_the_segments_start() {
     next.flushed(Request::Elected { generation: GENERATION, term: Term(2), history }, &[]).await;
     assert_eq!(reader.next().await.unwrap(), None);
     // And the old leader hears of it without asking.
-    assert_eq!(proposer.receive().await, FromSafekeeper::Reply(Reply::Refused(Refusal::StaleTerm { term: Term(2) })));
+    assert_eq!(
+        proposer.receive().await,
+        FromSafekeeper::Reply(Reply::Refused(Refusal::StaleTerm { term: Term(2) }))
+    );
 }
 
 /// H-D18: the compute dies right after a majority had its last commit.
@@ -330,9 +403,14 @@ async fn the_last_commits_of_a_killed_compute_become_known() {
         }
     }
     assert_eq!(cluster.nodes[2].timeline().await["commit_lsn"], json!(START));
-    let found = cluster.nodes[0].get(&format!("timelines/{TIMELINE}/boundary?lsn={}", Lsn(end.0 - 1))).await;
+    let found = cluster.nodes[0]
+        .get(&format!("timelines/{TIMELINE}/boundary?lsn={}", Lsn(end.0 - 1)))
+        .await;
     assert_eq!(found, (200, json!({ "lsn": START, "prev_record_lsn": PREV })));
-    assert_eq!(cluster.nodes[2].get(&format!("timelines/{TIMELINE}/boundary?lsn={end}")).await.1["code"], "lsn_not_committed");
+    assert_eq!(
+        cluster.nodes[2].get(&format!("timelines/{TIMELINE}/boundary?lsn={end}")).await.1["code"],
+        "lsn_not_committed"
+    );
 }
 
 /// H-D2: whatever a disk lost, it must not vote as if it had never promised anything.
@@ -371,14 +449,18 @@ async fn a_deleted_timeline_stays_deleted() {
     let (mut proposer, _) = Proposer::connect(node, 1).await;
     proposer.lead().await;
     for _ in 0..2 {
-        assert_eq!(node.call(reqwest::Method::DELETE, &format!("timelines/{TIMELINE}"), None).await.0, 200);
+        assert_eq!(
+            node.call(reqwest::Method::DELETE, &format!("timelines/{TIMELINE}"), None).await.0,
+            200
+        );
     }
     assert_eq!(node.create(&members).await.1["code"], "timeline_deleted");
     node.restart().await;
     assert_eq!(node.create(&members).await.1["code"], "timeline_deleted");
 }
 
-/// After the loss of a quorum a member that is left is asked first, unless others can make a newer log.
+/// After the loss of a quorum a member that is left is asked first, unless others can make a newer
+/// log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivor_says_what_it_has_and_that_it_is_too_little() {
     let cluster = Cluster::start(1).await;
@@ -396,7 +478,8 @@ async fn a_survivor_says_what_it_has_and_that_it_is_too_little() {
     let join = async |lsn: Lsn| {
         let applied = json!({ "lsn": lsn, "prev_record_lsn": PREV, "term": 0 });
         let body = json!({ "configuration": { "generation": 2, "members": members }, "term": 0, "applied": applied });
-        node.call(reqwest::Method::PUT, &format!("timelines/{TIMELINE}/membership"), Some(&body)).await
+        node.call(reqwest::Method::PUT, &format!("timelines/{TIMELINE}/membership"), Some(&body))
+            .await
     };
     let (status, refused) = join(Lsn(START.0 + 8)).await;
     assert_eq!((status, &refused["code"]), (404, &json!("wal_behind")));
@@ -413,10 +496,12 @@ async fn eventually(what: impl AsyncFn() -> bool) {
     }
 }
 
-/// All committed WAL of a node from the first segment's start on, without what precedes the timeline there.
+/// All committed WAL of a node from the first segment's start on, without what precedes the
+/// timeline there.
 async fn read_all(node: &Safekeeper, end: Lsn) -> Vec<u8> {
     let client = node.client(Scope::Storage).await;
-    let (mut reader, _writer) = client.copy_both("START_REPLICATION 0/1000000 TIMELINE 1").await.unwrap();
+    let (mut reader, _writer) =
+        client.copy_both("START_REPLICATION 0/1000000 TIMELINE 1").await.unwrap();
     let mut wal = Vec::new();
     while 0x100_0000 + (wal.len() as u64) < end.0 {
         let mut message = reader.next().await.unwrap().unwrap();
@@ -428,7 +513,8 @@ async fn read_all(node: &Safekeeper, end: Lsn) -> Vec<u8> {
     wal.split_off(START.segment_offset(1 << 24) as usize)
 }
 
-/// H-D2, H-D16: a safekeeper with an emptied disk is admitted as a new member, and starts from what is committed.
+/// H-D2, H-D16: a safekeeper with an emptied disk is admitted as a new member, and starts from what
+/// is committed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_disk_joins_with_what_is_committed() {
     let mut cluster = Cluster::start(3).await;
@@ -448,12 +534,22 @@ async fn a_new_disk_joins_with_what_is_committed() {
     let new = cluster.members().await;
     let path = format!("timelines/{TIMELINE}/membership");
     let joint = json!({ "generation": 2, "members": old, "successors": new });
-    let (status, refused) = cluster.nodes[2].call(reqwest::Method::PUT, &path, Some(&json!({ "configuration": joint, "term": 1 }))).await;
-    assert_eq!((status, &refused["code"]), (404, &json!("timeline_not_found")), "nobody said whom to copy from");
+    let (status, refused) = cluster.nodes[2]
+        .call(reqwest::Method::PUT, &path, Some(&json!({ "configuration": joint, "term": 1 })))
+        .await;
+    assert_eq!(
+        (status, &refused["code"]),
+        (404, &json!("timeline_not_found")),
+        "nobody said whom to copy from"
+    );
     for node in &cluster.nodes {
         let body = json!({ "configuration": joint, "term": 1, "donor": 1 });
         let (status, state) = node.call(reqwest::Method::PUT, &path, Some(&body)).await;
-        assert_eq!((status, &state["generation"], &state["flush_lsn"]), (200, &json!(2), &json!(end)), "{state}");
+        assert_eq!(
+            (status, &state["generation"], &state["flush_lsn"]),
+            (200, &json!(2), &json!(end)),
+            "{state}"
+        );
     }
     assert!(read_all(&cluster.nodes[2], end).await == wal);
     let settled = json!({ "configuration": { "generation": 3, "members": new }, "term": 7 });
@@ -475,11 +571,21 @@ async fn a_full_disk_takes_wal_again_once_there_is_room() {
     let node = &mut cluster.nodes[0];
     node.config.disk_reserve_bytes = u64::MAX;
     node.restart().await;
-    assert!(node.get("status").await.1["refusing"].as_str().is_some_and(|reason| reason.contains("make room")));
+    assert!(
+        node.get("status").await.1["refusing"]
+            .as_str()
+            .is_some_and(|reason| reason.contains("make room"))
+    );
     let (wal, end) = records(&[100, 3 << 20]);
     let (mut proposer, _) = Proposer::connect(node, 1).await;
     proposer.lead().await;
-    let append = || Request::Append { generation: GENERATION, term: Term(1), from: START, to: end, commit_lsn: START };
+    let append = || Request::Append {
+        generation: GENERATION,
+        term: Term(1),
+        from: START,
+        to: end,
+        commit_lsn: START,
+    };
     assert_eq!(proposer.ask(append(), &wal).await, Reply::Refused(Refusal::DiskFull));
     node.config.disk_reserve_bytes = 0;
     node.restart().await;

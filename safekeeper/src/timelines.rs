@@ -1,10 +1,13 @@
-//! All timelines of this safekeeper: which there are, and what became of lost, deleted and retired ones.
+//! All timelines of this safekeeper: which there are, and what became of lost, deleted and retired
+//! ones.
 //!
-//! The list and the data directory change together, under a lock for each timeline. A deleted timeline is stopped first, so that whoever
-//! still holds it gets an error instead of writing into files that are about to go.
+//! The list and the data directory change together, under a lock for each timeline. A deleted
+//! timeline is stopped first, so that whoever still holds it gets an error instead of writing into
+//! files that are about to go.
 //!
-//! A timeline that nobody holds and that has no work left *sleeps*: only what the API says of it stays in memory, and jobs do not see it.
-//! [`Timelines::get`] wakes it. Nothing on the disk says who sleeps: a start looks at each control file and at the end of each log.
+//! A timeline that nobody holds and that has no work left *sleeps*: only what the API says of it
+//! stays in memory, and jobs do not see it. [`Timelines::get`] wakes it. Nothing on the disk says
+//! who sleeps: a start looks at each control file and at the end of each log.
 
 mod tombstones;
 
@@ -44,7 +47,8 @@ enum Entry {
     Open(Arc<Timeline>),
     /// Closed until somebody asks for it, in this state.
     Asleep(Box<TimelineState>),
-    /// Its files are damaged or lost, for the reason in the text. It has no vote until somebody repairs or replaces this member.
+    /// Its files are damaged or lost, for the reason in the text. It has no vote until somebody
+    /// repairs or replaces this member.
     Quarantined(String),
     /// Deleted for ever.
     Deleted,
@@ -58,10 +62,13 @@ impl Entry {
             Found::Deleted => return Entry::Deleted,
             Found::Retired(generation) => return Entry::Retired(generation),
             Found::Lost => Err("its files are gone from this disk".into()),
-            Found::Present => Timeline::open(id, &data_dir.timeline_dir(id), context).map_err(|error| error.to_string()),
+            Found::Present => Timeline::open(id, &data_dir.timeline_dir(id), context)
+                .map_err(|error| error.to_string()),
         };
         match opened {
-            Ok(timeline) if timeline.may_sleep(Duration::ZERO) => Entry::Asleep(Box::new(timeline.state())),
+            Ok(timeline) if timeline.may_sleep(Duration::ZERO) => {
+                Entry::Asleep(Box::new(timeline.state()))
+            }
             Ok(timeline) => Entry::Open(Arc::new(timeline)),
             Err(reason) => {
                 tracing::error!(timeline = %id, "quarantined: {reason}");
@@ -94,7 +101,8 @@ impl Entries {
 pub struct Timelines {
     /// What they share.
     pub context: Context,
-    /// Held while files of a timeline are copied or put together that is not in use yet. One at a time is enough.
+    /// Held while files of a timeline are copied or put together that is not in use yet. One at a
+    /// time is enough.
     pub copying: tokio::sync::Mutex<()>,
     data_dir: DataDir,
     entries: RwLock<Entries>,
@@ -102,34 +110,44 @@ pub struct Timelines {
     catalog_version_min: RwLock<u64>,
     /// See [`Timelines::stop_all`].
     is_stopped: AtomicBool,
-    /// One of them is held while a timeline is created, woken or deleted, always the same one for the same timeline. Others need not wait
-    /// for its fsyncs.
+    /// One of them is held while a timeline is created, woken or deleted, always the same one for
+    /// the same timeline. Others need not wait for its fsyncs.
     change_locks: [Mutex<()>; CHANGE_LOCKS],
 }
 
 impl Timelines {
-    /// Opens the data directory in `config` without asking an object store whether it is in its newest state. For use inside of another
-    /// process.
+    /// Opens the data directory in `config` without asking an object store whether it is in its
+    /// newest state. For use inside of another process.
     pub fn open_unregistered(config: &Config) -> anyhow::Result<Timelines> {
         Timelines::open(config, DataDir::open(config)?, Standing::Unknown)
     }
 
-    /// Opens every timeline in the data directory. A damaged one does not keep the others from their work. `standing` is what the object
-    /// store says about the disk.
-    pub fn open(config: &Config, data_dir: DataDir, standing: Standing) -> anyhow::Result<Timelines> {
-        let archive = config.object_store.as_deref().map(|url| Arc::new(WalArchive::new(url, config.tenant_id)));
+    /// Opens every timeline in the data directory. A damaged one does not keep the others from
+    /// their work. `standing` is what the object store says about the disk.
+    pub fn open(
+        config: &Config,
+        data_dir: DataDir,
+        standing: Standing,
+    ) -> anyhow::Result<Timelines> {
+        let archive = config
+            .object_store
+            .as_deref()
+            .map(|url| Arc::new(WalArchive::new(url, config.tenant_id)));
         let context = Context::new(data_dir.member, config.disk_reserve_bytes, archive)?;
         context.is_listed.store(standing > Standing::Unknown, Ordering::Release);
         let found = Mutex::new(data_dir.timelines()?.into_iter());
         let next = || found.lock().next();
         let open_some = || {
-            let entries = std::iter::from_fn(next).map(|(id, found)| (id, Entry::open(id, found, &data_dir, &context)));
+            let entries = std::iter::from_fn(next)
+                .map(|(id, found)| (id, Entry::open(id, found, &data_dir, &context)));
             entries.collect::<Vec<_>>()
         };
         let mut entries = Entries::default();
         std::thread::scope(|scope| {
             let threads = [(); OPENING_THREADS].map(|()| scope.spawn(open_some));
-            let opened = threads.into_iter().flat_map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+            let opened = threads.into_iter().flat_map(|thread| {
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            });
             opened.for_each(|(id, entry)| entries.set(id, entry));
         });
         Ok(Timelines {
@@ -159,7 +177,9 @@ impl Timelines {
         for (id, entry) in &self.entries.read().all {
             match entry {
                 Entry::Open(_) | Entry::Asleep(_) => usable += 1,
-                Entry::Quarantined(reason) => quarantined.push(Quarantined { timeline_id: *id, reason: reason.clone() }),
+                Entry::Quarantined(reason) => {
+                    quarantined.push(Quarantined { timeline_id: *id, reason: reason.clone() })
+                }
                 Entry::Deleted | Entry::Retired(_) => {}
             }
         }
@@ -183,8 +203,13 @@ impl Timelines {
         match entry {
             Entry::Open(timeline) => Some(timeline.state()),
             Entry::Asleep(state) => {
-                let refusing = (disk_free_bytes <= self.context.disk_reserve_bytes).then(|| Refusal::DiskFull.to_string());
-                Some(TimelineState { standing: state.standing.max(self.context.standing()), refusing, ..*state })
+                let refusing = (disk_free_bytes <= self.context.disk_reserve_bytes)
+                    .then(|| Refusal::DiskFull.to_string());
+                Some(TimelineState {
+                    standing: state.standing.max(self.context.standing()),
+                    refusing,
+                    ..*state
+                })
             }
             Entry::Quarantined(_) | Entry::Deleted | Entry::Retired(_) => None,
         }
@@ -193,17 +218,23 @@ impl Timelines {
     /// All timelines that are awake and for which `is_wanted` holds.
     pub fn open_timelines(&self, is_wanted: impl Fn(&Timeline) -> bool) -> Vec<Arc<Timeline>> {
         let entries = self.entries.read();
-        let open =
-            entries.open.iter().filter_map(|id| if let Entry::Open(timeline) = entries.all.get(id)? { Some(timeline) } else { None });
+        let open = entries.open.iter().filter_map(|id| {
+            if let Entry::Open(timeline) = entries.all.get(id)? { Some(timeline) } else { None }
+        });
         open.filter(|timeline| is_wanted(timeline)).cloned().collect()
     }
 
-    /// Closes the timelines that nobody holds, that have no work left, and that nobody has asked for in the time `unused`. Blocks on the
-    /// disk.
+    /// Closes the timelines that nobody holds, that have no work left, and that nobody has asked
+    /// for in the time `unused`. Blocks on the disk.
     pub fn put_to_sleep(&self, unused: Duration) {
-        // One reference is the list's, one is ours. Others can get one only from the list, under its lock.
-        let is_free = |timeline: &Arc<Timeline>| Arc::strong_count(timeline) == 2 && timeline.may_sleep(unused);
-        for timeline in self.open_timelines(|timeline| timeline.may_sleep(unused)).into_iter().filter(is_free) {
+        // One reference is the list's, one is ours. Others can get one only from the list, under
+        // its lock.
+        let is_free = |timeline: &Arc<Timeline>| {
+            Arc::strong_count(timeline) == 2 && timeline.may_sleep(unused)
+        };
+        for timeline in
+            self.open_timelines(|timeline| timeline.may_sleep(unused)).into_iter().filter(is_free)
+        {
             let published = timeline.published();
             timeline.go_idle();
             let state = timeline.state();
@@ -215,21 +246,36 @@ impl Timelines {
         }
     }
 
-    /// Opens a timeline that fell asleep in `state`. If its files have less than that, they have no vote (hazard H-D2).
+    /// Opens a timeline that fell asleep in `state`. If its files have less than that, they have no
+    /// vote (hazard H-D2).
     fn wake(&self, state: &TimelineState) -> Result<Entry, ApiError> {
         let id = state.timeline_id;
-        let is_damage = |error: &io::Error| matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::UnexpectedEof);
-        let reason = match Timeline::reopen(id, &self.timeline_dir(id), &self.context, state.standing) {
-            Ok(timeline) if timeline.state().report() == state.report() => return Ok(Entry::Open(Arc::new(timeline))),
-            Ok(_) => "its files were changed while it was not in use".to_owned(),
-            Err(error) if is_damage(&error) => error.to_string(),
-            Err(error) => return Err(ApiError::unavailable("timeline_stopped", format!("cannot open timeline {id} now: {error}"))),
+        let is_damage = |error: &io::Error| {
+            matches!(
+                error.kind(),
+                ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::UnexpectedEof
+            )
         };
+        let reason =
+            match Timeline::reopen(id, &self.timeline_dir(id), &self.context, state.standing) {
+                Ok(timeline) if timeline.state().report() == state.report() => {
+                    return Ok(Entry::Open(Arc::new(timeline)));
+                }
+                Ok(_) => "its files were changed while it was not in use".to_owned(),
+                Err(error) if is_damage(&error) => error.to_string(),
+                Err(error) => {
+                    return Err(ApiError::unavailable(
+                        "timeline_stopped",
+                        format!("cannot open timeline {id} now: {error}"),
+                    ));
+                }
+            };
         tracing::error!(timeline = %id, "quarantined: {reason}");
         Ok(Entry::Quarantined(reason))
     }
 
-    /// A timeline, which stays awake while it is held. The error says why there is none. Waking it blocks on the disk for a few reads.
+    /// A timeline, which stays awake while it is held. The error says why there is none. Waking it
+    /// blocks on the disk for a few reads.
     pub fn get(&self, id: TimelineId) -> Result<Arc<Timeline>, ApiError> {
         let timeline = match self.entry(id) {
             Some(Entry::Open(timeline)) => timeline,
@@ -242,7 +288,11 @@ impl Timelines {
         Ok(timeline)
     }
 
-    fn get_locked(&self, id: TimelineId, _lock: &MutexGuard<'_, ()>) -> Result<Arc<Timeline>, ApiError> {
+    fn get_locked(
+        &self,
+        id: TimelineId,
+        _lock: &MutexGuard<'_, ()>,
+    ) -> Result<Arc<Timeline>, ApiError> {
         let mut entry = self.entry(id);
         if let Some(Entry::Asleep(state)) = &entry {
             let woken = self.wake(state)?;
@@ -254,15 +304,25 @@ impl Timelines {
             Some(Entry::Asleep(_)) => unreachable!("it has just been woken"),
             Some(Entry::Quarantined(reason)) => {
                 let message = format!(
-                    "timeline {id} is quarantined on safekeeper {}: {reason}. The other members go on without it",
+                    "timeline {id} is quarantined on safekeeper {}: {reason}. The other members \
+                     go on without it",
                     self.member().node_id
                 );
-                Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "timeline_quarantined", message))
+                Err(ApiError::new(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    "timeline_quarantined",
+                    message,
+                ))
             }
-            Some(Entry::Deleted) => Err(ApiError::new(StatusCode::GONE, "timeline_deleted", format!("timeline {id} has been deleted"))),
-            None | Some(Entry::Retired(_)) => {
-                Err(ApiError::not_found("timeline_not_found", format!("safekeeper {} has no timeline {id}", self.member().node_id)))
-            }
+            Some(Entry::Deleted) => Err(ApiError::new(
+                StatusCode::GONE,
+                "timeline_deleted",
+                format!("timeline {id} has been deleted"),
+            )),
+            None | Some(Entry::Retired(_)) => Err(ApiError::not_found(
+                "timeline_not_found",
+                format!("safekeeper {} has no timeline {id}", self.member().node_id),
+            )),
         }
     }
 
@@ -278,12 +338,18 @@ impl Timelines {
         self.change_locks[usize::from(id.0[15]) % CHANGE_LOCKS].lock()
     }
 
-    /// Refuses a quorum from before this disk left it: whoever names it has read an old catalog (hazard H-N17).
-    pub fn refuse_old_quorum(&self, id: TimelineId, configuration: &Configuration) -> Result<(), ApiError> {
+    /// Refuses a quorum from before this disk left it: whoever names it has read an old catalog
+    /// (hazard H-N17).
+    pub fn refuse_old_quorum(
+        &self,
+        id: TimelineId,
+        configuration: &Configuration,
+    ) -> Result<(), ApiError> {
         match self.entry(id) {
             Some(Entry::Retired(generation)) if configuration.generation <= generation => {
                 let message = format!(
-                    "safekeeper {} left the quorum of timeline {id} in generation {generation}: generation {} is older",
+                    "safekeeper {} left the quorum of timeline {id} in generation {generation}: \
+                     generation {} is older",
                     self.member().node_id,
                     configuration.generation
                 );
@@ -296,25 +362,37 @@ impl Timelines {
     /// Makes a timeline. Repeating it changes nothing. Blocks on the disk.
     pub fn create(&self, id: TimelineId, new: NewTimeline) -> Result<Arc<Timeline>, ApiError> {
         let lock = self.lock_for_change(id);
-        let control = ControlFile::for_new_timeline(new).map_err(|message| ApiError::bad_request("invalid_timeline", message))?;
+        let control = ControlFile::for_new_timeline(new)
+            .map_err(|message| ApiError::bad_request("invalid_timeline", message))?;
         let member = self.member();
         if !control.configuration.contains(member) {
             let message = format!(
-                "safekeeper {} is disk {} now, which is no member of this quorum: it lost its data, or the request is old. Replace the member instead",
+                "safekeeper {} is disk {} now, which is no member of this quorum: it lost its \
+                 data, or the request is old. Replace the member instead",
                 member.node_id, member.incarnation
             );
             return Err(ApiError::conflict("not_a_member", message));
         }
         self.refuse_old_quorum(id, &control.configuration)?;
         match self.get_locked(id, &lock) {
-            // Its quorum may have changed since, or be about to. That is the business of another request: see `jobs::membership`.
-            Ok(timeline) if has_same_beginning(&timeline.identity, &control.identity) => return Ok(timeline),
-            Ok(_) => return Err(ApiError::conflict("timeline_differs", format!("timeline {id} exists with another beginning"))),
+            // Its quorum may have changed since, or be about to. That is the business of another
+            // request: see `jobs::membership`.
+            Ok(timeline) if has_same_beginning(&timeline.identity, &control.identity) => {
+                return Ok(timeline);
+            }
+            Ok(_) => {
+                return Err(ApiError::conflict(
+                    "timeline_differs",
+                    format!("timeline {id} exists with another beginning"),
+                ));
+            }
             Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
             Err(_) => {}
         }
-        let created = Timeline::create(&self.timeline_dir(id), &control).and_then(|()| self.adopt(id));
-        let timeline = created.map_err(|error| ApiError::internal(format!("cannot make timeline {id}: {error}")))?;
+        let created =
+            Timeline::create(&self.timeline_dir(id), &control).and_then(|()| self.adopt(id));
+        let timeline = created
+            .map_err(|error| ApiError::internal(format!("cannot make timeline {id}: {error}")))?;
         tracing::info!(timeline = %id, start_lsn = %control.identity.start_lsn, "created");
         Ok(timeline)
     }
@@ -339,7 +417,11 @@ impl Timelines {
 
     /// Reads WAL of a timeline that is not in use yet, from its directory and the archive.
     pub fn reader_before_use(&self, id: TimelineId, identity: &Identity) -> WalReader {
-        WalReader::new(id, WalSegments::new(&self.timeline_dir(id), identity), self.context.archive.clone())
+        WalReader::new(
+            id,
+            WalSegments::new(&self.timeline_dir(id), identity),
+            self.context.archive.clone(),
+        )
     }
 
     /// Removes files of a timeline that is not in use. Blocks on the disk.
@@ -347,36 +429,46 @@ impl Timelines {
         self.data_dir.remove_files(id)
     }
 
-    /// Deletes a timeline for ever, also a quarantined one. Repeating it changes nothing, or deletes the archived WAL if that failed
-    /// before. Blocks on the disk and on the object store.
+    /// Deletes a timeline for ever, also a quarantined one. Repeating it changes nothing, or
+    /// deletes the archived WAL if that failed before. Blocks on the disk and on the object store.
     pub fn delete(&self, id: TimelineId) -> Result<(), ApiError> {
         let lock = self.lock_for_change(id);
         self.stop(id);
         self.set_entry(id, Entry::Deleted);
-        self.data_dir.delete(id).map_err(|error| ApiError::internal(format!("cannot delete timeline {id}: {error}")))?;
+        self.data_dir
+            .delete(id)
+            .map_err(|error| ApiError::internal(format!("cannot delete timeline {id}: {error}")))?;
         drop(lock);
         tracing::info!(timeline = %id, "deleted");
         let Some(archive) = &self.context.archive else { return Ok(()) };
         let deleted = archive.delete(id);
-        deleted.map_err(|error| ApiError::unavailable("object_store", format!("the archived WAL of timeline {id} is still there: {error}")))
+        deleted.map_err(|error| {
+            ApiError::unavailable(
+                "object_store",
+                format!("the archived WAL of timeline {id} is still there: {error}"),
+            )
+        })
     }
 
-    /// Gives up this member's copy of a timeline, because the quorum goes on without it. The archive and the other members keep theirs.
-    /// Repeating it changes nothing. Blocks on the disk.
+    /// Gives up this member's copy of a timeline, because the quorum goes on without it. The
+    /// archive and the other members keep theirs. Repeating it changes nothing. Blocks on the disk.
     pub fn retire(&self, id: TimelineId) -> Result<(), ApiError> {
         let _lock = self.lock_for_change(id);
         let generation = match self.entry(id) {
             None | Some(Entry::Deleted | Entry::Retired(_)) => return Ok(()),
             Some(Entry::Open(timeline)) => timeline.published().peer_state.generation,
             Some(Entry::Asleep(state)) => state.generation,
-            // Without a readable control file the generation is not known, and no later quorum is refused.
-            Some(Entry::Quarantined(_)) => {
-                ControlFile::read(&self.timeline_dir(id)).map(|control| control.configuration.generation).unwrap_or_default()
-            }
+            // Without a readable control file the generation is not known, and no later quorum is
+            // refused.
+            Some(Entry::Quarantined(_)) => ControlFile::read(&self.timeline_dir(id))
+                .map(|control| control.configuration.generation)
+                .unwrap_or_default(),
         };
         self.stop(id);
         let retired = self.data_dir.retire(id, generation);
-        retired.map_err(|error| ApiError::internal(format!("cannot remove the copy of timeline {id}: {error}")))?;
+        retired.map_err(|error| {
+            ApiError::internal(format!("cannot remove the copy of timeline {id}: {error}"))
+        })?;
         self.set_entry(id, Entry::Retired(generation));
         self.context.archive.iter().for_each(|archive| archive.clear_cache());
         tracing::info!(timeline = %id, "retired");
@@ -396,7 +488,8 @@ impl Timelines {
         self.open_timelines(|_| true).iter().for_each(|timeline| timeline.stop());
     }
 
-    /// Saves what is known to be committed in every timeline and closes all files, before the process ends. Blocks on the disk.
+    /// Saves what is known to be committed in every timeline and closes all files, before the
+    /// process ends. Blocks on the disk.
     pub fn go_idle(&self) {
         for timeline in self.open_timelines(|_| true) {
             timeline.go_idle();
@@ -404,17 +497,24 @@ impl Timelines {
     }
 }
 
-/// Whether two identities are those of one timeline. Its list of ancestors gets shorter in the catalog when their data is gone.
+/// Whether two identities are those of one timeline. Its list of ancestors gets shorter in the
+/// catalog when their data is gone.
 fn has_same_beginning(ours: &Identity, asked: &Identity) -> bool {
     *ours == Identity { ancestors: ours.ancestors.clone(), ..asked.clone() }
 }
 
-/// Does work that blocks on the disk in a thread that may block. It is carried through even if nobody waits for the result any more.
-pub async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> Result<T, ApiError> + Send + 'static) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| ApiError::internal(error.to_string()))?
+/// Does work that blocks on the disk in a thread that may block. It is carried through even if
+/// nobody waits for the result any more.
+pub async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| ApiError::internal(error.to_string()))?
 }
 
-/// Lets a timeline's state machine see an event that needs no answer. Returns when everything that it changes is on disk.
+/// Lets a timeline's state machine see an event that needs no answer. Returns when everything that
+/// it changes is on disk.
 pub async fn step_on_disk(timeline: &Arc<Timeline>, event: Event) -> Result<(), ApiError> {
     let timeline = timeline.clone();
     let stopped = |error: Stopped| ApiError::unavailable("timeline_stopped", error.to_string());

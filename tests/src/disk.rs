@@ -1,4 +1,5 @@
-//! A disk that can lose power: whatever was written to it and not synced is gone then. Needs root and a kernel with loop devices.
+//! A disk that can lose power: whatever was written to it and not synced is gone then. Needs root
+//! and a kernel with loop devices.
 
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
@@ -9,14 +10,26 @@ use std::time::Duration;
 
 use crate::eventually;
 
-/// `EXT4_IOC_SHUTDOWN`, and `EXT4_GOING_FLAGS_NOLOGFLUSH`: not even the journal is written any more.
+/// `EXT4_IOC_SHUTDOWN`, and `EXT4_GOING_FLAGS_NOLOGFLUSH`: not even the journal is written any
+/// more.
 const SHUTDOWN: (libc::Ioctl, u32) = (0x8004_587D, 2);
 
-/// Bytes of disk that the files at and below `path` take, without other file systems that are mounted there. Files may vanish meanwhile.
+/// Bytes of disk that the files at and below `path` take, without other file systems that are
+/// mounted there. Files may vanish meanwhile.
 pub fn disk_bytes(path: &Path) -> u64 {
     fn on_device(path: &Path, device: u64) -> u64 {
-        let Some(metadata) = path.symlink_metadata().ok().filter(|metadata| metadata.dev() == device) else { return 0 };
-        let entries = metadata.is_dir().then(|| path.read_dir().ok()).flatten().into_iter().flatten().flatten();
+        let Some(metadata) =
+            path.symlink_metadata().ok().filter(|metadata| metadata.dev() == device)
+        else {
+            return 0;
+        };
+        let entries = metadata
+            .is_dir()
+            .then(|| path.read_dir().ok())
+            .flatten()
+            .into_iter()
+            .flatten()
+            .flatten();
         metadata.blocks() * 512 + entries.map(|entry| on_device(&entry.path(), device)).sum::<u64>()
     }
     on_device(path, path.metadata().expect("a file or directory").dev())
@@ -31,8 +44,15 @@ pub struct Disk {
 }
 
 fn run(command: &[&str]) -> Result<(), String> {
-    let output = Command::new(command[0]).args(&command[1..]).output().map_err(|error| format!("{}: {error}", command[0]))?;
-    if output.status.success() { Ok(()) } else { Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim())) }
+    let output = Command::new(command[0])
+        .args(&command[1..])
+        .output()
+        .map_err(|error| format!("{}: {error}", command[0]))?;
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim()))
+    }
 }
 
 fn text(path: &Path) -> &str {
@@ -40,7 +60,8 @@ fn text(path: &Path) -> &str {
 }
 
 impl Disk {
-    /// An empty disk that everybody may read, or why this machine cannot mount one. Its image is sparse.
+    /// An empty disk that everybody may read, or why this machine cannot mount one. Its image is
+    /// sparse.
     pub fn new(bytes: u64) -> Result<Disk, String> {
         let dir = tempfile::Builder::new()
             .prefix("varve-disk-")
@@ -49,7 +70,10 @@ impl Disk {
             .expect("a directory");
         let image = dir.path().join("image");
         let path = dir.path().join("disk");
-        File::create(&image).and_then(|file| file.set_len(bytes)).and_then(|()| std::fs::create_dir(&path)).expect("an image");
+        File::create(&image)
+            .and_then(|file| file.set_len(bytes))
+            .and_then(|()| std::fs::create_dir(&path))
+            .expect("an image");
         run(&["mkfs.ext4", "-q", "-m", "0", text(&image)])?;
         let disk = Disk { image, path, _dir: dir };
         disk.mount()?;
@@ -68,7 +92,8 @@ impl Disk {
         assert_eq!(outcome, 0, "{}", std::io::Error::last_os_error());
     }
 
-    /// Mounts the disk again, as it is found when the power is back. No process may use it any more.
+    /// Mounts the disk again, as it is found when the power is back. No process may use it any
+    /// more.
     pub fn restore_power(&self) {
         eventually("the disk is free", || self.unmount());
         self.mount().expect("the disk is back");
@@ -77,10 +102,15 @@ impl Disk {
     /// Unmounts it with everything that is mounted below. Returns false if a process still uses it.
     fn unmount(&self) -> bool {
         let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let below = mounts.lines().filter_map(|line| line.split(' ').nth(1)).filter(|path| Path::new(path).starts_with(&self.path));
+        let below = mounts
+            .lines()
+            .filter_map(|line| line.split(' ').nth(1))
+            .filter(|path| Path::new(path).starts_with(&self.path));
         let below: Vec<&str> = below.collect();
         // The newest first.
-        below.iter().rev().all(|path| Command::new("umount").arg(path).output().is_ok_and(|output| output.status.success()))
+        below.iter().rev().all(|path| {
+            Command::new("umount").arg(path).output().is_ok_and(|output| output.status.success())
+        })
     }
 }
 

@@ -1,7 +1,8 @@
-//! A cluster of several hosts, installed with the commands of the manual. Use it [in a network of its own](crate::in_own_network).
+//! A cluster of several hosts, installed with the commands of the manual. Use it [in a network of
+//! its own](crate::in_own_network).
 //!
-//! Each host is a network namespace with a folder, and they share only an S3 server. Hosts are numbered from 1, and so are their nodes:
-//! `n1`, `n2`.
+//! Each host is a network namespace with a folder, and they share only an S3 server. Hosts are
+//! numbered from 1, and so are their nodes: `n1`, `n2`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -37,24 +38,46 @@ impl Hosts {
     /// Installs and starts `count` hosts, and waits until they are ready.
     pub async fn start(count: usize) -> Hosts {
         let lock = lock_machine();
-        run_network_tool(&["ip", "link", "add", "lan", "up", "address", "02:00:00:00:00:fe", "type", "bridge"]).expect("a bridge");
-        run_network_tool(&["ip", "address", "add", &format!("{OUTSIDE}/24"), "dev", "lan"]).expect("an address");
+        run_network_tool(&[
+            "ip",
+            "link",
+            "add",
+            "lan",
+            "up",
+            "address",
+            "02:00:00:00:00:fe",
+            "type",
+            "bridge",
+        ])
+        .expect("a bridge");
+        run_network_tool(&["ip", "address", "add", &format!("{OUTSIDE}/24"), "dev", "lan"])
+            .expect("an address");
         Hosts::install(count, Some(Weed::start_at(OUTSIDE).await), lock)
     }
 
-    /// As [`Hosts::start`], with nodes at 127.0.0.2 and so on, and a folder as their object store. Nothing can be cut there.
+    /// As [`Hosts::start`], with nodes at 127.0.0.2 and so on, and a folder as their object store.
+    /// Nothing can be cut there.
     pub fn start_on_loopback(count: usize) -> Hosts {
         Hosts::install(count, None, lock_machine())
     }
 
     fn install(count: usize, weed: Option<Weed>, lock: File) -> Hosts {
-        let scratch = tempfile::Builder::new().prefix("varve-test-").tempdir().expect("a directory");
+        let scratch =
+            tempfile::Builder::new().prefix("varve-test-").tempdir().expect("a directory");
         // Postgres's own user must be able to pass.
-        std::fs::set_permissions(scratch.path(), std::fs::Permissions::from_mode(0o755)).expect("permissions");
-        let object_store = if weed.is_some() { "s3://varve/hosts".into() } else { scratch.path().join("bucket").display().to_string() };
+        std::fs::set_permissions(scratch.path(), std::fs::Permissions::from_mode(0o755))
+            .expect("permissions");
+        let object_store = if weed.is_some() {
+            "s3://varve/hosts".into()
+        } else {
+            scratch.path().join("bucket").display().to_string()
+        };
         let (password, namespaces, running) = Default::default();
-        let mut hosts = Hosts { object_store, password, weed, namespaces, running, scratch, _lock: lock };
-        let made: Value = serde_json::from_str(&hosts.varve(0, &["init", &hosts.object_store, "--json"])).expect("JSON");
+        let mut hosts =
+            Hosts { object_store, password, weed, namespaces, running, scratch, _lock: lock };
+        let made: Value =
+            serde_json::from_str(&hosts.varve(0, &["init", &hosts.object_store, "--json"]))
+                .expect("JSON");
         hosts.password = made["password"].as_str().expect("a password").into();
         (1..=count).for_each(|host| hosts.add(host));
         hosts.await_ready();
@@ -72,15 +95,28 @@ impl Hosts {
         if self.weed.is_some() {
             self.namespaces.insert(host, Namespace::plug_in(&format!("cable{host}"), &address));
         }
-        let mut command = self.command(host, &["node", "add", "--object-store", &self.object_store, "--address", &address]);
+        let mut command = self.command(
+            host,
+            &["node", "add", "--object-store", &self.object_store, "--address", &address],
+        );
         command.args(node);
-        assert!(command.stdout(File::create(self.config_file(host)).expect("a file")).status().expect("varve runs").success());
+        assert!(
+            command
+                .stdout(File::create(self.config_file(host)).expect("a file"))
+                .status()
+                .expect("varve runs")
+                .success()
+        );
         self.boot(host);
     }
 
     /// The IP address of a host.
     pub fn address(&self, host: usize) -> String {
-        if self.weed.is_some() { format!("10.74.0.{host}") } else { format!("127.0.0.{}", host + 1) }
+        if self.weed.is_some() {
+            format!("10.74.0.{host}")
+        } else {
+            format!("127.0.0.{}", host + 1)
+        }
     }
 
     /// The folder of a host's node.
@@ -115,7 +151,11 @@ impl Hosts {
 
     fn command_of(&self, program: PathBuf, host: usize, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
-        command.args(arguments).env("VARVE_DIR", self.dir(host)).env("VARVE_POSTGRES", postgres_dir()).env("NO_PROXY", OUTSIDE);
+        command
+            .args(arguments)
+            .env("VARVE_DIR", self.dir(host))
+            .env("VARVE_POSTGRES", postgres_dir())
+            .env("NO_PROXY", OUTSIDE);
         command.envs(self.weed.iter().flat_map(Weed::environment));
         self.namespaces.get(&host).inspect(|namespace| namespace.enter(&mut command));
         command
@@ -129,14 +169,22 @@ impl Hosts {
     /// Runs a `varve` command that must succeed, and returns what it printed.
     pub fn varve(&self, host: usize, arguments: &[&str]) -> String {
         let Output { status, stdout, stderr } = self.output(host, arguments);
-        assert!(status.success(), "varve {arguments:?} failed on host {host} with {status}:\n{}", String::from_utf8_lossy(&stderr));
+        assert!(
+            status.success(),
+            "varve {arguments:?} failed on host {host} with {status}:\n{}",
+            String::from_utf8_lossy(&stderr)
+        );
         String::from_utf8_lossy(&stdout).trim_end().to_owned()
     }
 
     /// Runs a `varve` command that must fail, and returns its message.
     pub fn refused(&self, host: usize, arguments: &[&str]) -> String {
         let output = self.output(host, arguments);
-        assert!(!output.status.success(), "varve {arguments:?} should fail, but printed {}", String::from_utf8_lossy(&output.stdout));
+        assert!(
+            !output.status.success(),
+            "varve {arguments:?} should fail, but printed {}",
+            String::from_utf8_lossy(&output.stdout)
+        );
         String::from_utf8_lossy(&output.stderr).into_owned()
     }
 
@@ -150,8 +198,11 @@ impl Hosts {
         let mut found = None;
         eventually(&format!("{id} runs somewhere"), || {
             let status = self.status(self.running()[0]);
-            let process =
-                status["processes"].as_array().into_iter().flatten().find(|process| process["id"] == id && process["running"] == true);
+            let process = status["processes"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|process| process["id"] == id && process["running"] == true);
             found = process.and_then(|process| process["node"].as_str()?[1..].parse().ok());
             found.is_some()
         });
@@ -164,12 +215,20 @@ impl Hosts {
         loop {
             let status = self.status(running[0]);
             let is_ready = |host: &usize| {
-                status["nodes"].as_array().into_iter().flatten().any(|node| node["name"] == format!("n{host}") && node["ready"] == true)
+                status["nodes"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .any(|node| node["name"] == format!("n{host}") && node["ready"] == true)
             };
             if running.iter().all(is_ready) {
                 return;
             }
-            assert!(Instant::now() < deadline, "not all of {running:?} get ready: {:#}", status["problems"]);
+            assert!(
+                Instant::now() < deadline,
+                "not all of {running:?} get ready: {:#}",
+                status["problems"]
+            );
             std::thread::sleep(Duration::from_millis(200));
         }
     }
@@ -182,15 +241,28 @@ impl Hosts {
     /// The same, with another build of Varve.
     pub fn boot_with(&mut self, host: usize, program: PathBuf) {
         self.set_cable(host, "up");
-        let log = File::options().create(true).append(true).open(self.dir(host).with_extension("log")).expect("a log");
-        let mut command = self.command_of(program, host, &["node", "--config", &self.config_file(host).display().to_string()]);
-        let node = command.stdout(log.try_clone().expect("a log")).stderr(log).spawn().expect("varve runs");
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir(host).with_extension("log"))
+            .expect("a log");
+        let mut command = self.command_of(
+            program,
+            host,
+            &["node", "--config", &self.config_file(host).display().to_string()],
+        );
+        let node = command
+            .stdout(log.try_clone().expect("a log"))
+            .stderr(log)
+            .spawn()
+            .expect("varve runs");
         assert!(self.running.insert(host, node).is_none(), "host {host} runs already");
     }
 
     fn set_cable(&self, host: usize, state: &str) {
         if self.weed.is_some() {
-            run_network_tool(&["ip", "link", "set", &format!("cable{host}"), state]).expect("a cable");
+            run_network_tool(&["ip", "link", "set", &format!("cable{host}"), state])
+                .expect("a cable");
         }
     }
 
@@ -199,13 +271,22 @@ impl Hosts {
         let mut pids = vec![self.running[&host].id() as i32];
         let mut next = 0;
         while let Some(pid) = pids.get(next) {
-            let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-            let children: Vec<String> = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok()).collect();
-            pids.extend(children.iter().flat_map(|pids| pids.split_whitespace()).filter_map(|pid| pid.parse::<i32>().ok()));
+            let threads =
+                std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+            let children: Vec<String> = threads
+                .filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok())
+                .collect();
+            pids.extend(
+                children
+                    .iter()
+                    .flat_map(|pids| pids.split_whitespace())
+                    .filter_map(|pid| pid.parse::<i32>().ok()),
+            );
             next += 1;
         }
         for pid in pids {
-            // SAFETY: a plain system call on a process of this test's cluster. It may have ended by itself.
+            // SAFETY: a plain system call on a process of this test's cluster. It may have ended by
+            // itself.
             unsafe { libc::kill(pid, signal) };
         }
     }
@@ -236,11 +317,20 @@ impl Hosts {
         self.running.remove(&host).and_then(|mut node| node.wait().ok()).expect("a child")
     }
 
-    /// Loses all packets that reach `host` from these others; 0 stands for clients and the object store.
+    /// Loses all packets that reach `host` from these others; 0 stands for clients and the object
+    /// store.
     pub fn cut(&self, host: usize, others: &[usize]) {
-        let sources: Vec<String> = others.iter().map(|other| if *other == 0 { OUTSIDE.into() } else { self.address(*other) }).collect();
+        let sources: Vec<String> = others
+            .iter()
+            .map(|other| if *other == 0 { OUTSIDE.into() } else { self.address(*other) })
+            .collect();
         let rule = format!("ip saddr {{ {} }} drop;", sources.join(", "));
-        self.namespaces[&host].run(&["nft", &format!("table inet cut {{ chain input {{ type filter hook input priority 0; {rule} }}; }}")]);
+        self.namespaces[&host].run(&[
+            "nft",
+            &format!(
+                "table inet cut {{ chain input {{ type filter hook input priority 0; {rule} }}; }}"
+            ),
+        ]);
     }
 
     /// Ends all cuts.
@@ -248,16 +338,25 @@ impl Hosts {
         self.namespaces.values().for_each(|namespace| namespace.run(&["nft", "flush ruleset"]));
     }
 
-    /// Copies the folder of a host's node, running or not, as a backup would. Computes' files are left out.
+    /// Copies the folder of a host's node, running or not, as a backup would. Computes' files are
+    /// left out.
     pub fn copy_disk(&self, host: usize) -> PathBuf {
         let copy = self.dir(host).with_extension("copy");
         let _ = std::fs::remove_dir_all(&copy);
         std::fs::create_dir(&copy).expect("a directory");
         let entries = std::fs::read_dir(self.dir(host)).expect("a folder").flatten();
-        let wanted =
-            entries.filter(|entry| !["endpoint-", "replica-"].iter().any(|kind| entry.file_name().to_string_lossy().starts_with(kind)));
+        let wanted = entries.filter(|entry| {
+            !["endpoint-", "replica-"]
+                .iter()
+                .any(|kind| entry.file_name().to_string_lossy().starts_with(kind))
+        });
         // Files come and go meanwhile, which is no failure.
-        Command::new("cp").arg("-a").args(wanted.map(|entry| entry.path())).arg(&copy).output().expect("cp runs");
+        Command::new("cp")
+            .arg("-a")
+            .args(wanted.map(|entry| entry.path()))
+            .arg(&copy)
+            .output()
+            .expect("cp runs");
         copy
     }
 
@@ -268,25 +367,34 @@ impl Hosts {
         copy.inspect(|copy| std::fs::rename(copy, self.dir(host)).expect("a copy"));
     }
 
-    /// Commits a new transaction through one host, however long that takes, as a client that connects again after each error.
+    /// Commits a new transaction through one host, however long that takes, as a client that
+    /// connects again after each error.
     pub async fn commit_through(&self, host: usize) {
-        let commit =
-            async || Cluster::connect(&self.url(host)).await?.batch_execute("SELECT pg_logical_emit_message(true, 'probe', '')").await;
+        let commit = async || {
+            Cluster::connect(&self.url(host))
+                .await?
+                .batch_execute("SELECT pg_logical_emit_message(true, 'probe', '')")
+                .await
+        };
         let trying = async {
             while commit().await.is_err() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, trying)
-            .await
-            .unwrap_or_else(|_| panic!("no commit through host {host}: {:#}", self.status(host)["problems"]));
+        tokio::time::timeout(TIMEOUT, trying).await.unwrap_or_else(|_| {
+            panic!("no commit through host {host}: {:#}", self.status(host)["problems"])
+        });
     }
 }
 
 /// Takes away the mounts that killed computes have left.
 fn unmount_below(dir: &std::path::Path) {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    for mount in mounts.lines().filter_map(|line| line.split(' ').nth(1)).filter(|mount| std::path::Path::new(mount).starts_with(dir)) {
+    for mount in mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(1))
+        .filter(|mount| std::path::Path::new(mount).starts_with(dir))
+    {
         let _ = Command::new("umount").args(["--lazy", mount]).status();
     }
 }
@@ -299,7 +407,9 @@ impl Drop for Hosts {
         }
         unmount_below(self.scratch.path());
         if std::thread::panicking() {
-            for (host, log) in (1..10).map(|host| (host, self.log(host))).filter(|(_, log)| !log.is_empty()) {
+            for (host, log) in
+                (1..10).map(|host| (host, self.log(host))).filter(|(_, log)| !log.is_empty())
+            {
                 let lines: Vec<&str> = log.lines().collect();
                 eprintln!("--- n{host}\n{}", lines[lines.len().saturating_sub(40)..].join("\n"));
             }

@@ -1,8 +1,9 @@
 //! Clients that remember what the database acknowledged, and a check that all of it is there.
 //!
-//! Each client inserts its own numbers 1, 2, 3... and moves money between two accounts in the same transaction. Afterwards every
-//! acknowledged number must be there once, at most the one that was under way when the connection broke may be there too, nothing else, and
-//! no money may have appeared or vanished.
+//! Each client inserts its own numbers 1, 2, 3... and moves money between two accounts in the same
+//! transaction. Afterwards every acknowledged number must be there once, at most the one that was
+//! under way when the connection broke may be there too, nothing else, and no money may have
+//! appeared or vanished.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -37,13 +38,15 @@ struct Outcome {
 }
 
 impl Ledger {
-    /// Makes the tables and starts `clients` clients. They end at their first error or when asked to.
+    /// Makes the tables and starts `clients` clients. They end at their first error or when asked
+    /// to.
     pub async fn start(url: &str, clients: i32) -> Ledger {
         Ledger::start_with(&[url.to_owned()], clients, None).await
     }
 
-    /// As [`Ledger::start`], with clients that never give up: after an error or a silence they repeat their transaction at the next of the
-    /// `urls`. Each rests for `pause` between two transactions.
+    /// As [`Ledger::start`], with clients that never give up: after an error or a silence they
+    /// repeat their transaction at the next of the `urls`. Each rests for `pause` between two
+    /// transactions.
     pub async fn start_persistent(urls: &[String], clients: i32, pause: Duration) -> Ledger {
         Ledger::start_with(urls, clients, Some(pause)).await
     }
@@ -51,9 +54,11 @@ impl Ledger {
     async fn start_with(urls: &[String], clients: i32, pause: Option<Duration>) -> Ledger {
         let setup = Cluster::connect(&urls[0]).await.expect("a connection");
         let tables = format!(
-            "CREATE TABLE IF NOT EXISTS entry (client int, number bigint, note text, PRIMARY KEY (client, number));
+            "CREATE TABLE IF NOT EXISTS entry (client int, number bigint, note text, PRIMARY KEY \
+             (client, number));
              CREATE TABLE IF NOT EXISTS account (id int PRIMARY KEY, balance bigint);
-             TRUNCATE entry, account; INSERT INTO account SELECT g, 1000 FROM generate_series(1, {ACCOUNTS}) g"
+             TRUNCATE entry, account; INSERT INTO account SELECT g, 1000 FROM generate_series(1, \
+             {ACCOUNTS}) g"
         );
         setup.batch_execute(&tables).await.expect("the ledger's tables");
         let stop = Arc::new(AtomicBool::new(false));
@@ -68,7 +73,9 @@ impl Ledger {
                 let mut outcome = Outcome { client, acknowledged: 0, in_doubt: false };
                 if let Some(pause) = pause {
                     persist(&urls, pause, &stop, &acknowledged, &mut outcome).await;
-                } else if let Err(error) = write_entries(&urls[0], &stop, &acknowledged, &mut outcome).await {
+                } else if let Err(error) =
+                    write_entries(&urls[0], &stop, &acknowledged, &mut outcome).await
+                {
                     errors.lock().expect("errors").push(error.to_string());
                 }
                 outcome
@@ -92,7 +99,11 @@ impl Ledger {
         let target = self.acknowledged() + count;
         let waiting = async {
             while self.acknowledged() < target {
-                assert!(self.clients.iter().any(|client| !client.is_finished()), "all clients ended: {:?}", self.errors());
+                assert!(
+                    self.clients.iter().any(|client| !client.is_finished()),
+                    "all clients ended: {:?}",
+                    self.errors()
+                );
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
@@ -109,22 +120,44 @@ impl Ledger {
         }
         let database = Cluster::connect(url).await.expect("a connection");
         let rows = database
-            .query("SELECT client, count(*), max(number), count(DISTINCT number) FROM entry GROUP BY client", &[])
+            .query(
+                "SELECT client, count(*), max(number), count(DISTINCT number) FROM entry GROUP BY \
+                 client",
+                &[],
+            )
             .await
             .expect("entries");
-        let found: BTreeMap<i32, (i64, i64, i64)> = rows.iter().map(|row| (row.get(0), (row.get(1), row.get(2), row.get(3)))).collect();
+        let found: BTreeMap<i32, (i64, i64, i64)> =
+            rows.iter().map(|row| (row.get(0), (row.get(1), row.get(2), row.get(3)))).collect();
         for (client, outcome) in &known {
             let (count, highest, distinct) = found.get(client).copied().unwrap_or_default();
-            assert_eq!((count, highest), (distinct, distinct), "client {client} has gaps or doubles");
+            assert_eq!(
+                (count, highest),
+                (distinct, distinct),
+                "client {client} has gaps or doubles"
+            );
             let allowed = outcome.acknowledged..=outcome.acknowledged + i64::from(outcome.in_doubt);
-            assert!(allowed.contains(&count), "client {client}: {} acknowledged, {count} found", outcome.acknowledged);
+            assert!(
+                allowed.contains(&count),
+                "client {client}: {} acknowledged, {count} found",
+                outcome.acknowledged
+            );
         }
-        let sum: i64 = database.query_one("SELECT sum(balance)::bigint FROM account", &[]).await.expect("accounts").get(0);
+        let sum: i64 = database
+            .query_one("SELECT sum(balance)::bigint FROM account", &[])
+            .await
+            .expect("accounts")
+            .get(0);
         assert_eq!(sum, i64::from(ACCOUNTS) * 1000, "money appeared or vanished");
     }
 }
 
-async fn write_entries(url: &str, stop: &AtomicBool, acknowledged: &AtomicU64, outcome: &mut Outcome) -> Result<(), tokio_postgres::Error> {
+async fn write_entries(
+    url: &str,
+    stop: &AtomicBool,
+    acknowledged: &AtomicU64,
+    outcome: &mut Outcome,
+) -> Result<(), tokio_postgres::Error> {
     let mut connection = Cluster::connect(url).await?;
     while !stop.load(Ordering::SeqCst) {
         write_entry(&mut connection, outcome).await?;
@@ -133,10 +166,26 @@ async fn write_entries(url: &str, stop: &AtomicBool, acknowledged: &AtomicU64, o
     Ok(())
 }
 
-async fn persist(urls: &[String], pause: Duration, stop: &AtomicBool, acknowledged: &AtomicU64, outcome: &mut Outcome) {
-    for url in urls.iter().cycle().skip(outcome.client as usize).take_while(|_| !stop.load(Ordering::SeqCst)) {
+async fn persist(
+    urls: &[String],
+    pause: Duration,
+    stop: &AtomicBool,
+    acknowledged: &AtomicU64,
+    outcome: &mut Outcome,
+) {
+    for url in urls
+        .iter()
+        .cycle()
+        .skip(outcome.client as usize)
+        .take_while(|_| !stop.load(Ordering::SeqCst))
+    {
         if let Ok(Ok(mut connection)) = timeout(SILENCE_MAX, Cluster::connect(url)).await {
-            while !stop.load(Ordering::SeqCst) && matches!(timeout(SILENCE_MAX, write_entry(&mut connection, outcome)).await, Ok(Ok(()))) {
+            while !stop.load(Ordering::SeqCst)
+                && matches!(
+                    timeout(SILENCE_MAX, write_entry(&mut connection, outcome)).await,
+                    Ok(Ok(()))
+                )
+            {
                 acknowledged.fetch_add(1, Ordering::SeqCst);
                 tokio::time::sleep(pause).await;
             }
@@ -145,16 +194,25 @@ async fn persist(urls: &[String], pause: Duration, stop: &AtomicBool, acknowledg
     }
 }
 
-async fn write_entry(connection: &mut Client, outcome: &mut Outcome) -> Result<(), tokio_postgres::Error> {
+async fn write_entry(
+    connection: &mut Client,
+    outcome: &mut Outcome,
+) -> Result<(), tokio_postgres::Error> {
     let number = outcome.acknowledged + 1;
     // Lower account first: clients never wait for each other in a circle.
     let from = (outcome.client * 7 + number as i32 * 13) % (ACCOUNTS - 1) + 1;
     let transaction = connection.transaction().await?;
     transaction.execute("UPDATE account SET balance = balance - 1 WHERE id = $1", &[&from]).await?;
-    transaction.execute("UPDATE account SET balance = balance + 1 WHERE id = $1", &[&(from + 1)]).await?;
+    transaction
+        .execute("UPDATE account SET balance = balance + 1 WHERE id = $1", &[&(from + 1)])
+        .await?;
     let insert = "INSERT INTO entry VALUES ($1, $2, repeat('x', 100)) ON CONFLICT DO NOTHING";
     let is_new = transaction.execute(insert, &[&outcome.client, &number]).await? == 1;
-    assert!(is_new || outcome.in_doubt, "client {} finds its number {number}, which it has never committed", outcome.client);
+    assert!(
+        is_new || outcome.in_doubt,
+        "client {} finds its number {number}, which it has never committed",
+        outcome.client
+    );
     outcome.in_doubt = true;
     transaction.commit().await?;
     (outcome.acknowledged, outcome.in_doubt) = (number, false);

@@ -1,7 +1,9 @@
-//! Drives a real cluster through the `varve` command, as a user would, and breaks it as the world does.
+//! Drives a real cluster through the `varve` command, as a user would, and breaks it as the world
+//! does.
 //!
-//! A [`Cluster`] lives in a directory of its own and is stopped when it is dropped; a failing test prints the end of every log. Clusters
-//! exist one at a time on a machine ([`Cluster::start`] waits for a lock), since each wants all of it.
+//! A [`Cluster`] lives in a directory of its own and is stopped when it is dropped; a failing test
+//! prints the end of every log. Clusters exist one at a time on a machine ([`Cluster::start`] waits
+//! for a lock), since each wants all of it.
 
 mod disk;
 mod hosts;
@@ -32,8 +34,10 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The stock Postgres installation with the test tools.
 pub fn postgres_dir() -> PathBuf {
-    let dir = std::env::var_os("VARVE_TEST_POSTGRES")
-        .expect("VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build --tests' prints");
+    let dir = std::env::var_os("VARVE_TEST_POSTGRES").expect(
+        "VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build \
+         --tests' prints",
+    );
     dir.into()
 }
 
@@ -42,7 +46,10 @@ pub fn postgres_user() -> Option<u32> {
     // SAFETY: geteuid cannot fail.
     let root = unsafe { libc::geteuid() } == 0;
     let passwd = std::fs::read_to_string("/etc/passwd").expect("users");
-    let user = passwd.lines().find(|line| line.starts_with("postgres:")).and_then(|line| line.split(':').nth(2)?.parse().ok());
+    let user = passwd
+        .lines()
+        .find(|line| line.starts_with("postgres:"))
+        .and_then(|line| line.split(':').nth(2)?.parse().ok());
     user.filter(|_| root)
 }
 
@@ -50,7 +57,11 @@ pub fn postgres_user() -> Option<u32> {
 pub fn varve_binary() -> PathBuf {
     let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/debug/varve");
     let binary = std::env::var_os("VARVE_BIN").map_or(built, PathBuf::from);
-    assert!(binary.exists(), "{} is missing: run 'cargo build --bin varve' first", binary.display());
+    assert!(
+        binary.exists(),
+        "{} is missing: run 'cargo build --bin varve' first",
+        binary.display()
+    );
     binary
 }
 
@@ -74,9 +85,15 @@ pub struct Cluster {
 
 /// Waits until no other test's cluster exists on this machine.
 fn lock_machine() -> File {
-    let file = File::create(std::env::temp_dir().join("varve-scenarios.lock")).expect("a lock file");
+    let file =
+        File::create(std::env::temp_dir().join("varve-scenarios.lock")).expect("a lock file");
     // SAFETY: flock on a descriptor that `file` owns.
-    assert_eq!(unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX) }, 0, "{}", std::io::Error::last_os_error());
+    assert_eq!(
+        unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX) },
+        0,
+        "{}",
+        std::io::Error::last_os_error()
+    );
     file
 }
 
@@ -107,11 +124,16 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a cluster that was stored elsewhere, at another time. `archive` is a `.tar.zst` of its directory, which was called `cluster`.
+    /// Starts a cluster that was stored elsewhere, at another time. `archive` is a `.tar.zst` of
+    /// its directory, which was called `cluster`.
     pub fn unpack(archive: &Path) -> Cluster {
         let cluster = Cluster::prepare(Vec::new());
-        let content = File::open(archive).and_then(zstd::Decoder::new).unwrap_or_else(|error| panic!("{}: {error}", archive.display()));
-        tar::Archive::new(content).unpack(cluster.dir.parent().expect("a directory")).expect("room for its files");
+        let content = File::open(archive)
+            .and_then(zstd::Decoder::new)
+            .unwrap_or_else(|error| panic!("{}: {error}", archive.display()));
+        tar::Archive::new(content)
+            .unpack(cluster.dir.parent().expect("a directory"))
+            .expect("room for its files");
         cluster.move_here();
         cluster.varve(&["up"]);
         cluster
@@ -121,27 +143,44 @@ impl Cluster {
     fn move_here(&self) {
         let settings = std::fs::read_to_string(self.dir.join("cluster.toml")).expect("settings");
         let value = |name: &str| {
-            settings.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(" = \"")?.strip_suffix('"')).expect("a setting")
+            settings
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix(" = \"")?.strip_suffix('"'))
+                .expect("a setting")
         };
         let store = value("object_store");
         let postgres = value("postgres_dir");
-        let home = store.strip_prefix("file://").and_then(|path| path.strip_suffix("/objects")).expect("a folder");
+        let home = store
+            .strip_prefix("file://")
+            .and_then(|path| path.strip_suffix("/objects"))
+            .expect("a folder");
         let here = self.dir.display().to_string();
         let postgres_here = postgres_dir().display().to_string();
-        let runs = std::fs::read_dir(self.dir.join("run")).expect("processes").map(|entry| entry.expect("a file").path());
+        let runs = std::fs::read_dir(self.dir.join("run"))
+            .expect("processes")
+            .map(|entry| entry.expect("a file").path());
         for file in runs.chain([self.dir.join("cluster.toml")]) {
             let text = std::fs::read_to_string(&file).expect("a file of text");
-            std::fs::write(&file, text.replace(home, &here).replace(postgres, &postgres_here)).expect("a file of text");
+            std::fs::write(&file, text.replace(home, &here).replace(postgres, &postgres_here))
+                .expect("a file of text");
         }
     }
 
     /// A directory for a cluster, as soon as no other test has one.
     fn prepare(environment: Vec<(String, String)>) -> Cluster {
         let lock = lock_machine();
-        let scratch = tempfile::Builder::new().prefix("varve-test-").tempdir().expect("a directory");
+        let scratch =
+            tempfile::Builder::new().prefix("varve-test-").tempdir().expect("a directory");
         // Postgres's own user must be able to pass.
-        std::fs::set_permissions(scratch.path(), std::fs::Permissions::from_mode(0o755)).expect("permissions");
-        Cluster { dir: scratch.path().join("cluster"), environment, disk: None, _scratch: scratch, _lock: lock }
+        std::fs::set_permissions(scratch.path(), std::fs::Permissions::from_mode(0o755))
+            .expect("permissions");
+        Cluster {
+            dir: scratch.path().join("cluster"),
+            environment,
+            disk: None,
+            _scratch: scratch,
+            _lock: lock,
+        }
     }
 
     /// Adds a line to the configuration of all roles of a kind, and starts the cluster anew.
@@ -151,14 +190,20 @@ impl Cluster {
         let settings = std::fs::read_to_string(&file).expect("settings");
         let section = format!("[configuration.{roles}]\n");
         assert!(settings.contains(&section), "{settings}");
-        std::fs::write(&file, settings.replace(&section, &format!("{section}{line}\n"))).expect("settings");
+        std::fs::write(&file, settings.replace(&section, &format!("{section}{line}\n")))
+            .expect("settings");
         self.varve(&["up"]);
     }
 
     /// Runs a `varve` command to its end, whatever that is.
     pub fn output(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(varve_binary());
-        command.arg("--dir").arg(&self.dir).args(arguments).env("VARVE_POSTGRES", postgres_dir()).envs(self.environment.iter().cloned());
+        command
+            .arg("--dir")
+            .arg(&self.dir)
+            .args(arguments)
+            .env("VARVE_POSTGRES", postgres_dir())
+            .envs(self.environment.iter().cloned());
         command.output().expect("varve runs")
     }
 
@@ -167,14 +212,22 @@ impl Cluster {
         let output = self.output(arguments);
         let stdout = String::from_utf8_lossy(&output.stdout);
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "varve {arguments:?} failed with {}:\n{stdout}{stderr}", output.status);
+        assert!(
+            output.status.success(),
+            "varve {arguments:?} failed with {}:\n{stdout}{stderr}",
+            output.status
+        );
         stdout.trim_end().to_owned()
     }
 
     /// Runs a `varve` command that must fail, and returns its exit code and message.
     pub fn refused(&self, arguments: &[&str]) -> (i32, String) {
         let output = self.output(arguments);
-        assert!(!output.status.success(), "varve {arguments:?} should fail, but printed {}", String::from_utf8_lossy(&output.stdout));
+        assert!(
+            !output.status.success(),
+            "varve {arguments:?} should fail, but printed {}",
+            String::from_utf8_lossy(&output.stdout)
+        );
         (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
@@ -182,7 +235,9 @@ impl Cluster {
     pub fn json(&self, arguments: &[&str]) -> Value {
         let at = arguments.iter().position(|argument| *argument == "--").unwrap_or(arguments.len());
         let text = self.varve(&[&arguments[..at], &["--json"], &arguments[at..]].concat());
-        serde_json::from_str(&text).unwrap_or_else(|error| panic!("varve {arguments:?} --json printed no JSON ({error}):\n{text}"))
+        serde_json::from_str(&text).unwrap_or_else(|error| {
+            panic!("varve {arguments:?} --json printed no JSON ({error}):\n{text}")
+        })
     }
 
     /// Runs SQL through `varve psql` and returns its unaligned output.
@@ -210,7 +265,11 @@ impl Cluster {
     /// One process of `varve status`, which must exist.
     pub fn process(&self, id: &str) -> Value {
         let status = self.json(&["status"]);
-        let process = status["processes"].as_array().into_iter().flatten().find(|process| process["id"] == id);
+        let process = status["processes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|process| process["id"] == id);
         process.cloned().unwrap_or_else(|| panic!("no process {id} in {status:#}"))
     }
 
@@ -218,21 +277,42 @@ impl Cluster {
     pub fn timeline_of(&self, branch: &str) -> String {
         let all = self.json(&["branch", "list"]);
         let found = all.as_array().into_iter().flatten().find(|entry| entry["name"] == branch);
-        found.and_then(|entry| entry["timeline_id"].as_str()).unwrap_or_else(|| panic!("no branch {branch} in {all:#}")).to_owned()
+        found
+            .and_then(|entry| entry["timeline_id"].as_str())
+            .unwrap_or_else(|| panic!("no branch {branch} in {all:#}"))
+            .to_owned()
     }
 
-    /// Connects to the pageserver as a compute of `branch` does, for the messages of [`wire::pages`].
-    pub async fn page_stream(&self, branch: &str) -> (wire::client::CopyReader, wire::client::CopyWriter) {
+    /// Connects to the pageserver as a compute of `branch` does, for the messages of
+    /// [`wire::pages`].
+    pub async fn page_stream(
+        &self,
+        branch: &str,
+    ) -> (wire::client::CopyReader, wire::client::CopyWriter) {
         let id = self.timeline_of(branch);
-        let address = wire::client::Address::Tcp(self.process("pageserver")["listen_pg"].as_str().expect("an address").to_owned());
+        let address = wire::client::Address::Tcp(
+            self.process("pageserver")["listen_pg"].as_str().expect("an address").to_owned(),
+        );
         let options = format!("timeline_id={id}");
-        let client = wire::client::Client::connect(&address, &[("user", "test"), ("options", &options)], &self.varve(&["token"])).await;
-        client.expect("a connection").copy_both(&format!("pagestream {id}")).await.expect("a page stream")
+        let client = wire::client::Client::connect(
+            &address,
+            &[("user", "test"), ("options", &options)],
+            &self.varve(&["token"]),
+        )
+        .await;
+        client
+            .expect("a connection")
+            .copy_both(&format!("pagestream {id}"))
+            .await
+            .expect("a page stream")
     }
 
     /// Starts a read replica of the branch main, and returns its connection string.
     pub fn start_replica(&self) -> String {
-        self.json(&["endpoint", "start", "--replica"])["connection_string"].as_str().expect("an address").to_owned()
+        self.json(&["endpoint", "start", "--replica"])["connection_string"]
+            .as_str()
+            .expect("an address")
+            .to_owned()
     }
 
     /// What `varve status` complains about, as a JSON list: `[]` if nothing is wrong.
@@ -240,10 +320,11 @@ impl Cluster {
         self.json(&["status"])["problems"].to_string()
     }
 
-    /// `kill -9` of one process that nobody starts again, as when its machine is gone. Only `varve up` brings it back, or for a compute the
-    /// next use of its branch.
+    /// `kill -9` of one process that nobody starts again, as when its machine is gone. Only
+    /// `varve up` brings it back, or for a compute the next use of its branch.
     pub fn kill(&self, id: &str) {
-        std::fs::write(self.dir.join(format!("run/{id}.stopped")), "").expect("a file that says so");
+        std::fs::write(self.dir.join(format!("run/{id}.stopped")), "")
+            .expect("a file that says so");
         self.crash(id);
     }
 
@@ -253,9 +334,15 @@ impl Cluster {
         let pid = process["pid"].as_i64().expect("a process id") as i32;
         assert_eq!(process["running"], true, "{id} is not running");
         // SAFETY: a plain system call on a process that this test's cluster started.
-        assert_eq!(unsafe { libc::kill(pid, libc::SIGKILL) }, 0, "{id}: {}", std::io::Error::last_os_error());
+        assert_eq!(
+            unsafe { libc::kill(pid, libc::SIGKILL) },
+            0,
+            "{id}: {}",
+            std::io::Error::last_os_error()
+        );
         eventually(&format!("{id} is gone"), || {
-            std::fs::read_to_string(format!("/proc/{pid}/stat")).map_or(true, |stat| stat.contains(") Z"))
+            std::fs::read_to_string(format!("/proc/{pid}/stat"))
+                .map_or(true, |stat| stat.contains(") Z"))
         });
     }
 
@@ -265,29 +352,40 @@ impl Cluster {
         self.delete_local_dir(id);
     }
 
-    /// Ids of all processes that work in a part of the cluster's directory (`""`: anywhere in it) or have a file of it open: those that
-    /// `varve status` shows, and their children.
+    /// Ids of all processes that work in a part of the cluster's directory (`""`: anywhere in it)
+    /// or have a file of it open: those that `varve status` shows, and their children.
     pub fn processes_in(&self, part: &str) -> Vec<i32> {
         let place = self.dir.join(part);
         let own_id = std::process::id() as i32;
         let uses_place = |pid: &i32| {
             let process = PathBuf::from(format!("/proc/{pid}"));
-            let files = std::fs::read_dir(process.join("fd")).into_iter().flatten().flatten().map(|entry| entry.path());
-            files.chain([process.join("cwd")]).any(|link| std::fs::read_link(link).is_ok_and(|path| path.starts_with(&place)))
+            let files = std::fs::read_dir(process.join("fd"))
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|entry| entry.path());
+            files
+                .chain([process.join("cwd")])
+                .any(|link| std::fs::read_link(link).is_ok_and(|path| path.starts_with(&place)))
         };
-        let all = std::fs::read_dir("/proc").expect("processes").flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        let all = std::fs::read_dir("/proc")
+            .expect("processes")
+            .flatten()
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         all.filter(|pid| *pid != own_id && uses_place(pid)).collect()
     }
 
     /// Sends a signal to all of [`Cluster::processes_in`] a part of the cluster's directory.
     pub fn signal_all(&self, part: &str, signal: i32) {
         for pid in self.processes_in(part) {
-            // SAFETY: a plain system call on a process of this test's cluster. It may have ended by itself.
+            // SAFETY: a plain system call on a process of this test's cluster. It may have ended by
+            // itself.
             unsafe { libc::kill(pid, signal) };
         }
     }
 
-    /// All machines lose power at the same moment: every process dies, and whatever was not synced is gone. Nothing is started again.
+    /// All machines lose power at the same moment: every process dies, and whatever was not synced
+    /// is gone. Nothing is started again.
     pub fn lose_power(&self) {
         let disk = self.disk.as_ref().expect("a cluster that was started on its own disk");
         disk.cut_power();
@@ -301,7 +399,9 @@ impl Cluster {
     /// Deletes a dead process's local directory.
     pub fn delete_local_dir(&self, id: &str) {
         let dir = self.process(id)["local_dir"].as_str().expect("a directory").to_owned();
-        eventually(&format!("{dir} can be deleted"), || std::fs::remove_dir_all(&dir).is_ok() || !Path::new(&dir).exists());
+        eventually(&format!("{dir} can be deleted"), || {
+            std::fs::remove_dir_all(&dir).is_ok() || !Path::new(&dir).exists()
+        });
     }
 
     fn print_logs(&self) {
@@ -311,7 +411,11 @@ impl Cluster {
             if log.file_name().is_some_and(|name| name.to_string_lossy().ends_with("log")) {
                 let text = std::fs::read_to_string(&log).unwrap_or_default();
                 let lines: Vec<&str> = text.lines().collect();
-                eprintln!("--- {}\n{}", log.display(), lines[lines.len().saturating_sub(40)..].join("\n"));
+                eprintln!(
+                    "--- {}\n{}",
+                    log.display(),
+                    lines[lines.len().saturating_sub(40)..].join("\n")
+                );
             }
         }
     }
@@ -338,7 +442,8 @@ pub fn eventually(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// What the server at `url` answers to a query, in psql's unaligned form; nothing if it does not answer.
+/// What the server at `url` answers to a query, in psql's unaligned form; nothing if it does not
+/// answer.
 pub fn query(url: &str, sql: &str) -> String {
     let psql = postgres_dir().join("bin/psql");
     let output = Command::new(psql).args([url, "-XAtqc", sql]).output().expect("psql runs");
@@ -350,25 +455,35 @@ pub fn free_port() -> u16 {
     wire::port::free_ports(1).expect("a free port")[0]
 }
 
-/// Runs a program of the Postgres installation, which must succeed. If an argument is a connection string, its password is used for all
-/// databases that the program connects to.
+/// Runs a program of the Postgres installation, which must succeed. If an argument is a connection
+/// string, its password is used for all databases that the program connects to.
 pub fn postgres_tool(name: &str, arguments: &[&str]) -> String {
     run_tool(name, arguments, None)
 }
 
-/// As [`postgres_tool`], for programs that make files for a server or start one: Postgres does not run as root.
+/// As [`postgres_tool`], for programs that make files for a server or start one: Postgres does not
+/// run as root.
 pub fn as_postgres(name: &str, arguments: &[&str]) -> String {
     run_tool(name, arguments, postgres_user())
 }
 
 fn run_tool(name: &str, arguments: &[&str], user: Option<u32>) -> String {
-    let password = arguments.iter().find_map(|argument| argument.strip_prefix("postgresql://")?.split_once('@')?.0.split_once(':'));
+    let password = arguments.iter().find_map(|argument| {
+        argument.strip_prefix("postgresql://")?.split_once('@')?.0.split_once(':')
+    });
     let mut command = Command::new(postgres_dir().join("bin").join(name));
-    command.args(arguments).env("PGPASSWORD", password.map_or("", |(_, password)| password)).current_dir("/");
+    command
+        .args(arguments)
+        .env("PGPASSWORD", password.map_or("", |(_, password)| password))
+        .current_dir("/");
     user.map(|user| command.uid(user));
     // A server that the tool starts would keep a pipe open for ever, so the output goes to a file.
     let mut log = tempfile::tempfile().expect("a file");
-    let status = command.stdout(log.try_clone().expect("a file")).stderr(log.try_clone().expect("a file")).status().expect("the tool runs");
+    let status = command
+        .stdout(log.try_clone().expect("a file"))
+        .stderr(log.try_clone().expect("a file"))
+        .status()
+        .expect("the tool runs");
     let mut text = String::new();
     log.rewind().and_then(|()| log.read_to_string(&mut text)).expect("its output");
     assert!(status.success(), "{name} {arguments:?} failed with {status}:\n{text}");

@@ -1,4 +1,5 @@
-//! Puts TCP between two processes of a cluster, which otherwise meet at a Unix socket, so that a test can break what lies between them.
+//! Puts TCP between two processes of a cluster, which otherwise meet at a Unix socket, so that a
+//! test can break what lies between them.
 
 use std::path::Path;
 
@@ -6,9 +7,11 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 
-/// Returns an address to tell the roles of the cluster in `cluster_dir` in place of `address`. Their connections to it are relayed to the TCP port there.
+/// Returns an address to tell the roles of the cluster in `cluster_dir` in place of `address`.
+/// Their connections to it are relayed to the TCP port there.
 ///
-/// While `silent` is true it holds back all that arrives, as when a switch breaks: neither side gets an error.
+/// While `silent` is true it holds back all that arrives, as when a switch breaks: neither side
+/// gets an error.
 pub fn line(cluster_dir: &Path, address: &str, silent: watch::Receiver<bool>) -> String {
     let alias = address.replace("127.0.0.1:", "127.0.0.2:");
     let listener = UnixListener::bind(cluster_dir.join("sockets").join(&alias)).expect("a socket");
@@ -32,12 +35,19 @@ pub fn line(cluster_dir: &Path, address: &str, silent: watch::Receiver<bool>) ->
     alias
 }
 
-async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, mut silent: watch::Receiver<bool>) {
+async fn carry(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    mut silent: watch::Receiver<bool>,
+) {
     let mut buffer = vec![0; 1 << 16];
     loop {
         // The end of a connection is held back as well.
         let len = from.read(&mut buffer).await.unwrap_or(0);
-        if silent.wait_for(|silent| !silent).await.is_err() || len == 0 || to.write_all(&buffer[..len]).await.is_err() {
+        if silent.wait_for(|silent| !silent).await.is_err()
+            || len == 0
+            || to.write_all(&buffer[..len]).await.is_err()
+        {
             return;
         }
     }

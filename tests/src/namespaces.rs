@@ -11,11 +11,18 @@ pub fn run_network_tool(command: &[&str]) -> Result<(), String> {
 }
 
 fn check(command: &mut Command) -> Result<(), String> {
-    let output = command.output().map_err(|error| format!("cannot run {command:?} ({error}): install nftables and iproute2"))?;
-    if output.status.success() { Ok(()) } else { Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr))) }
+    let output = command.output().map_err(|error| {
+        format!("cannot run {command:?} ({error}): install nftables and iproute2")
+    })?;
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr)))
+    }
 }
 
-/// Leaves the machine's network for a new one, which all later threads and children of this thread share.
+/// Leaves the machine's network for a new one, which all later threads and children of this thread
+/// share.
 pub fn isolate() -> Result<(), String> {
     // SAFETY: a plain system call that touches no memory of ours.
     if unsafe { libc::unshare(libc::CLONE_NEWNET) } != 0 {
@@ -23,7 +30,11 @@ pub fn isolate() -> Result<(), String> {
     }
     run_network_tool(&["ip", "link", "set", "lo", "up"])?;
     // If a tool or a kernel module is missing, this shows it before the first fault.
-    run_network_tool(&["nft", "table inet trial { chain input { type filter hook input priority 0; }; }; delete table inet trial"])
+    run_network_tool(&[
+        "nft",
+        "table inet trial { chain input { type filter hook input priority 0; }; }; delete table \
+         inet trial",
+    ])
 }
 
 /// Does `work` in a new network, on a runtime whose threads are all in it.
@@ -36,13 +47,20 @@ pub fn in_own_network(work: impl Future<Output = ()>) {
 pub struct Namespace(File);
 
 impl Namespace {
-    /// A new one, with a cable to the bridge `lan` of this thread's network. At the bridge, the cable is called `cable`.
+    /// A new one, with a cable to the bridge `lan` of this thread's network. At the bridge, the
+    /// cable is called `cable`.
     pub fn plug_in(cable: &str, address: &str) -> Namespace {
-        let made = std::thread::spawn(|| isolate().map(|()| File::open("/proc/thread-self/ns/net").expect("this thread's network")));
+        let made = std::thread::spawn(|| {
+            isolate()
+                .map(|()| File::open("/proc/thread-self/ns/net").expect("this thread's network"))
+        });
         let namespace = Namespace(made.join().expect("a thread").expect("a network"));
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.0.as_raw_fd());
-        run_network_tool(&["ip", "link", "add", cable, "up", "master", "lan", "type", "veth", "peer", "eth0", "netns", &path])
-            .expect("a cable");
+        run_network_tool(&[
+            "ip", "link", "add", cable, "up", "master", "lan", "type", "veth", "peer", "eth0",
+            "netns", &path,
+        ])
+        .expect("a cable");
         namespace.run(&["ip", "address", "add", &format!("{address}/24"), "dev", "eth0"]);
         namespace.run(&["ip", "link", "set", "eth0", "up"]);
         namespace
@@ -51,9 +69,16 @@ impl Namespace {
     /// Lets `command` run in this network.
     pub fn enter(&self, command: &mut Command) {
         let fd = self.0.as_raw_fd();
-        // SAFETY: setns is async-signal-safe, and the descriptor is open until the child runs its program.
+        // SAFETY: setns is async-signal-safe, and the descriptor is open until the child runs its
+        // program.
         unsafe {
-            command.pre_exec(move || if libc::setns(fd, libc::CLONE_NEWNET) == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) })
+            command.pre_exec(move || {
+                if libc::setns(fd, libc::CLONE_NEWNET) == 0 {
+                    Ok(())
+                } else {
+                    Err(std::io::Error::last_os_error())
+                }
+            })
         };
     }
 

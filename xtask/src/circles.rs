@@ -1,29 +1,39 @@
-//! Finds files of one crate that use each other in a circle: none of them can be understood, tested or changed alone.
+//! Finds files of one crate that use each other in a circle: none of them can be understood, tested
+//! or changed alone.
 //!
-//! It reads paths that begin with `crate::` or `super::` as text, outside of comments and tests. A file that holds modules (`lib.rs`, `mod.rs`) is their
-//! common ground, and using it from inside is no circle.
+//! It reads paths that begin with `crate::` or `super::` as text, outside of comments and tests. A
+//! file that holds modules (`lib.rs`, `mod.rs`) is their common ground, and using it from inside is
+//! no circle.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The modules of a crate, by path below `src`: `""` is the root, `"fuse::store"` the file `fuse/store.rs`.
+/// The modules of a crate, by path below `src`: `""` is the root, `"fuse::store"` the file
+/// `fuse/store.rs`.
 type Modules = BTreeMap<String, BTreeSet<String>>;
 
-/// Circles among the files of one crate, given as paths below `src` with their texts. Each begins and ends with the same module.
+/// Circles among the files of one crate, given as paths below `src` with their texts. Each begins
+/// and ends with the same module.
 pub fn find(files: &[(String, String)]) -> Vec<String> {
-    let sources: Vec<(String, &str)> =
-        files.iter().filter_map(|(file, text)| Some((module_name(file)?, text.split("#[cfg(test)]").next()?))).collect();
+    let sources: Vec<(String, &str)> = files
+        .iter()
+        .filter_map(|(file, text)| Some((module_name(file)?, text.split("#[cfg(test)]").next()?)))
+        .collect();
     let names: BTreeSet<&str> = sources.iter().map(|(name, _)| name.as_str()).collect();
-    let exports: BTreeMap<&str, Vec<Vec<String>>> = sources.iter().map(|(name, text)| (name.as_str(), re_exports(text))).collect();
+    let exports: BTreeMap<&str, Vec<Vec<String>>> =
+        sources.iter().map(|(name, text)| (name.as_str(), re_exports(text))).collect();
     let mut modules = Modules::new();
     for (name, text) in &sources {
-        let used = used_paths(name, text).into_iter().filter_map(|path| owner(&path, &names, &exports));
+        let used =
+            used_paths(name, text).into_iter().filter_map(|path| owner(&path, &names, &exports));
         let foreign = used.filter(|other| !is_inside(name, other));
         modules.entry(name.clone()).or_default().extend(foreign);
     }
     let mut circles: Vec<String> = Vec::new();
     let mut seen = BTreeSet::new();
     for name in modules.keys() {
-        if let Some(circle) = way_back(&modules, name).filter(|circle| !circle.iter().any(|module| seen.contains(module))) {
+        if let Some(circle) = way_back(&modules, name)
+            .filter(|circle| !circle.iter().any(|module| seen.contains(module)))
+        {
             circles.push(circle.join(" -> "));
             seen.extend(circle);
         }
@@ -43,28 +53,44 @@ fn module_name(file: &str) -> Option<String> {
 
 /// Whether `module` is `other`, or one of the modules in it.
 fn is_inside(module: &str, other: &str) -> bool {
-    other.is_empty() || module.strip_prefix(other).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
+    other.is_empty()
+        || module.strip_prefix(other).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
-/// What a file gives on from its own modules, as paths below it: `pub use config::Config` is `["config", "Config"]`.
+/// What a file gives on from its own modules, as paths below it: `pub use config::Config` is
+/// `["config", "Config"]`.
 fn re_exports(text: &str) -> Vec<Vec<String>> {
-    let uses = text.lines().filter_map(|line| line.strip_prefix("pub use ").or_else(|| line.strip_prefix("pub(crate) use ")));
+    let uses = text.lines().filter_map(|line| {
+        line.strip_prefix("pub use ").or_else(|| line.strip_prefix("pub(crate) use "))
+    });
     uses.flat_map(|line| paths(line).0).collect()
 }
 
 /// All paths in `text` that stay in the crate, from its root on.
 fn used_paths(module: &str, text: &str) -> Vec<Vec<String>> {
-    let code: String =
-        text.lines().filter(|line| !line.trim_start().starts_with("//")).fold(String::new(), |code, line| code + line + "\n");
-    let parent: Vec<String> = module.split("::").filter(|part| !part.is_empty()).map(str::to_owned).collect();
+    let code: String = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("//"))
+        .fold(String::new(), |code, line| code + line + "\n");
+    let parent: Vec<String> =
+        module.split("::").filter(|part| !part.is_empty()).map(str::to_owned).collect();
     let mut found = Vec::new();
-    for (start, base) in [("crate::", &[][..]), ("super::", &parent[..parent.len().saturating_sub(1)])] {
+    for (start, base) in
+        [("crate::", &[][..]), ("super::", &parent[..parent.len().saturating_sub(1)])]
+    {
         for (at, _) in code.match_indices(start) {
             // `pub(crate)`, or the end of a longer word.
-            if code[..at].ends_with(|before: char| before.is_alphanumeric() || before == '_' || before == ':') {
+            if code[..at].ends_with(|before: char| {
+                before.is_alphanumeric() || before == '_' || before == ':'
+            }) {
                 continue;
             }
-            found.extend(paths(&code[at + start.len()..]).0.into_iter().map(|path| [base, &path[..]].concat()));
+            found.extend(
+                paths(&code[at + start.len()..])
+                    .0
+                    .into_iter()
+                    .map(|path| [base, &path[..]].concat()),
+            );
         }
     }
     found
@@ -85,7 +111,8 @@ fn paths(text: &str) -> (Vec<Vec<String>>, &str) {
             }
         }
     }
-    let end = text.find(|letter: char| !letter.is_alphanumeric() && letter != '_').unwrap_or(text.len());
+    let end =
+        text.find(|letter: char| !letter.is_alphanumeric() && letter != '_').unwrap_or(text.len());
     let (word, rest) = text.split_at(end);
     if word.is_empty() {
         return (vec![vec![]], rest);
@@ -94,12 +121,21 @@ fn paths(text: &str) -> (Vec<Vec<String>>, &str) {
     (below.into_iter().map(|path| [vec![word.to_owned()], path].concat()).collect(), rest)
 }
 
-/// The file that has what `path` names: the longest beginning that is a module, or where that module has the next name from.
-fn owner(path: &[String], names: &BTreeSet<&str>, exports: &BTreeMap<&str, Vec<Vec<String>>>) -> Option<String> {
-    let len = (0..=path.len()).rev().find(|len| names.contains(path[..*len].join("::").as_str()))?;
+/// The file that has what `path` names: the longest beginning that is a module, or where that
+/// module has the next name from.
+fn owner(
+    path: &[String],
+    names: &BTreeSet<&str>,
+    exports: &BTreeMap<&str, Vec<Vec<String>>>,
+) -> Option<String> {
+    let len =
+        (0..=path.len()).rev().find(|len| names.contains(path[..*len].join("::").as_str()))?;
     let module = path[..len].join("::");
     let name = path.get(len);
-    let export = exports.get(module.as_str())?.iter().find(|export| export.len() > 1 && export.last() == name);
+    let export = exports
+        .get(module.as_str())?
+        .iter()
+        .find(|export| export.len() > 1 && export.last() == name);
     let Some(export) = export else { return Some(module) };
     let below = [&path[..len], &export[..export.len() - 1]].concat().join("::");
     Some(if names.contains(below.as_str()) { below } else { module })
@@ -132,16 +168,26 @@ mod tests {
     use super::*;
 
     fn circles(files: &[(&str, &str)]) -> Vec<String> {
-        find(&files.iter().map(|(file, text)| ((*file).to_owned(), (*text).to_owned())).collect::<Vec<_>>())
+        find(
+            &files
+                .iter()
+                .map(|(file, text)| ((*file).to_owned(), (*text).to_owned()))
+                .collect::<Vec<_>>(),
+        )
     }
 
     #[test]
     fn files_that_use_each_other_are_found() {
         let root = ("lib.rs", "mod a;\nmod b;\nmod c;\npub use c::Thing;\n");
-        let found =
-            circles(&[root, ("a.rs", "use crate::{b::X, c};"), ("b.rs", "fn f() { crate::c::g() }"), ("c.rs", "use super::a::{Y, Z};")]);
+        let found = circles(&[
+            root,
+            ("a.rs", "use crate::{b::X, c};"),
+            ("b.rs", "fn f() { crate::c::g() }"),
+            ("c.rs", "use super::a::{Y, Z};"),
+        ]);
         assert_eq!(found, ["a -> c -> a"]);
-        let by_export = circles(&[root, ("a.rs", "use crate::Thing;"), ("c.rs", "use crate::a::Y;")]);
+        let by_export =
+            circles(&[root, ("a.rs", "use crate::Thing;"), ("c.rs", "use crate::a::Y;")]);
         assert_eq!(by_export, ["a -> c -> a"]);
     }
 
@@ -149,10 +195,20 @@ mod tests {
     fn common_ground_comments_and_tests_are_no_circle() {
         let parent = ("d/mod.rs", "mod e;\nuse e::X;\nuse crate::a::A;");
         assert!(
-            circles(&[parent, ("d/e.rs", "use super::Shared;\nuse crate::Root;"), ("a.rs", "/// See [`crate::d`].\npub struct A;")])
-                .is_empty()
+            circles(&[
+                parent,
+                ("d/e.rs", "use super::Shared;\nuse crate::Root;"),
+                ("a.rs", "/// See [`crate::d`].\npub struct A;")
+            ])
+            .is_empty()
         );
-        assert!(circles(&[("a.rs", "use crate::b::X;"), ("b.rs", "#[cfg(test)]\nmod tests { use crate::a::Y; }")]).is_empty());
+        assert!(
+            circles(&[
+                ("a.rs", "use crate::b::X;"),
+                ("b.rs", "#[cfg(test)]\nmod tests { use crate::a::Y; }")
+            ])
+            .is_empty()
+        );
         assert_eq!(circles(&[parent, ("a.rs", "use crate::d::Shared;")]), ["a -> d -> a"]);
     }
 }

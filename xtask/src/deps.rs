@@ -6,7 +6,8 @@ use std::process::Command;
 use anyhow::bail;
 use serde_json::Value;
 
-/// Crates without IO, clock or chance. They may use each other and the libraries below, nothing else.
+/// Crates without IO, clock or chance. They may use each other and the libraries below, nothing
+/// else.
 const CORE: &[&str] = &["types", "pgformat", "redo", "consensus", "pagefs", "keyspace"];
 /// Libraries that only compute.
 const PURE_LIBRARIES: &[&str] = &["bytes", "crc32c", "lz4_flex", "serde", "thiserror", "zstd"];
@@ -15,20 +16,30 @@ const DRIVERS: &[&str] = &["compute_ctl", "safekeeper", "pageserver"];
 
 /// Fails with every dependency that breaks a rule.
 pub fn check(root: &Path) -> anyhow::Result<()> {
-    let output = Command::new("cargo").args(["metadata", "--format-version", "1", "--no-deps"]).current_dir(root).output()?;
+    let output = Command::new("cargo")
+        .args(["metadata", "--format-version", "1", "--no-deps"])
+        .current_dir(root)
+        .output()?;
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
     let mut broken = Vec::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let name = package["name"].as_str().unwrap_or_default();
         let dependencies = package["dependencies"].as_array().into_iter().flatten();
         // Tests may use whatever they need.
-        let normal = dependencies.filter(|dependency| dependency["kind"].is_null()).filter_map(|dependency| dependency["name"].as_str());
+        let normal = dependencies
+            .filter(|dependency| dependency["kind"].is_null())
+            .filter_map(|dependency| dependency["name"].as_str());
         for dependency in normal {
-            if CORE.contains(&name) && !CORE.contains(&dependency) && !PURE_LIBRARIES.contains(&dependency) {
+            if CORE.contains(&name)
+                && !CORE.contains(&dependency)
+                && !PURE_LIBRARIES.contains(&dependency)
+            {
                 broken.push(format!("{name} is a core crate and must not depend on {dependency}"));
             }
             if DRIVERS.contains(&name) && DRIVERS.contains(&dependency) {
-                broken.push(format!("{name} must not depend on {dependency}: drivers meet in libs/wire"));
+                broken.push(format!(
+                    "{name} must not depend on {dependency}: drivers meet in libs/wire"
+                ));
             }
         }
     }

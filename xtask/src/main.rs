@@ -12,8 +12,10 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context as _, bail};
 use clap::{Parser, Subcommand};
 
-/// Where `./test` has put the installations of Postgres. The last is empty if the distribution has none.
-const POSTGRES_VARIABLES: [&str; 3] = ["VARVE_TEST_POSTGRES", "VARVE_TEST_OTHER_POSTGRES", "VARVE_TEST_DISTRIBUTION_POSTGRES"];
+/// Where `./test` has put the installations of Postgres. The last is empty if the distribution has
+/// none.
+const POSTGRES_VARIABLES: [&str; 3] =
+    ["VARVE_TEST_POSTGRES", "VARVE_TEST_OTHER_POSTGRES", "VARVE_TEST_DISTRIBUTION_POSTGRES"];
 
 #[derive(Parser)]
 struct Arguments {
@@ -29,15 +31,18 @@ enum Task {
     Tidy,
     /// Which crate may depend on which.
     Deps,
-    /// Look for ways in which the WAL quorum could lose something, by model checking and simulation.
+    /// Look for ways in which the WAL quorum could lose something, by model checking and
+    /// simulation.
     Check {
         /// A million simulated worlds, and all orders of many more events: half an hour or more.
         #[arg(long)]
         large: bool,
     },
-    /// Compare our redo with Postgres: with the page images in the WAL of a directory, or on all the tests of one major.
+    /// Compare our redo with Postgres: with the page images in the WAL of a directory, or on all
+    /// the tests of one major.
     RedoCheck(redo_check::Args),
-    /// Compare with stock Postgres and with the machine's limits; takes some minutes and wants a quiet machine.
+    /// Compare with stock Postgres and with the machine's limits; takes some minutes and wants a
+    /// quiet machine.
     Bench {
         /// Only these parts, which `-- --help` lists; `--tiny` for a glance.
         #[arg(allow_hyphen_values = true)]
@@ -49,7 +54,8 @@ enum Task {
         #[arg(required = true)]
         parts: Vec<String>,
     },
-    /// Write three branches for an hour on a small disk while things fail, and compare every page with stock Postgres.
+    /// Write three branches for an hour on a small disk while things fail, and compare every page
+    /// with stock Postgres.
     Soak {
         /// `-- --help` lists them.
         #[arg(allow_hyphen_values = true)]
@@ -65,7 +71,8 @@ enum Task {
 
 /// The checkout that cargo runs this in; the one that it was built in if it is started by hand.
 fn root() -> PathBuf {
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from);
+    let package = std::env::var_os("CARGO_MANIFEST_DIR")
+        .map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from);
     package.parent().unwrap_or(Path::new(".")).to_owned()
 }
 
@@ -73,7 +80,8 @@ fn root() -> PathBuf {
 fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     println!("\n== {program} {}", arguments.join(" "));
     let varve = root().join("target/debug/varve");
-    let status = Command::new(program).args(arguments).current_dir(root()).env("VARVE_BIN", varve).status();
+    let status =
+        Command::new(program).args(arguments).current_dir(root()).env("VARVE_BIN", varve).status();
     if !status.with_context(|| format!("cannot run {program}"))?.success() {
         bail!("'{program} {}' failed", arguments.join(" "));
     }
@@ -87,14 +95,21 @@ fn ci() -> anyhow::Result<()> {
     run("cargo", &["fmt", "--all", "--check"])?;
     run("cargo", &["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"])?;
     let documentation = ["doc", "--workspace", "--no-deps", "--document-private-items", "--locked"];
-    run("env", &[&["RUSTDOCFLAGS=-D warnings -A rustdoc::private-intra-doc-links", "cargo"], &documentation[..]].concat())?;
-    // The end-to-end tests start the varve program. Built together with the tests: alone it would be built from other features of its libraries,
-    // which takes as long again.
+    run(
+        "env",
+        &[
+            &["RUSTDOCFLAGS=-D warnings -A rustdoc::private-intra-doc-links", "cargo"],
+            &documentation[..],
+        ]
+        .concat(),
+    )?;
+    // The end-to-end tests start the varve program. Built together with the tests: alone it would
+    // be built from other features of its libraries, which takes as long again.
     run("cargo", &["build", "--workspace", "--all-targets", "--locked"])?;
     run("cargo", &["nextest", "run", "--workspace", "--locked"])?;
 
-    let [own, other, distribution] =
-        POSTGRES_VARIABLES.map(|name| std::env::var(name).with_context(|| format!("{name} is not set: run ./test")));
+    let [own, other, distribution] = POSTGRES_VARIABLES
+        .map(|name| std::env::var(name).with_context(|| format!("{name} is not set: run ./test")));
     let (own, distribution) = (own?, distribution?);
     run_profile("other-major", &other?, &own)?;
     if !distribution.is_empty() {
@@ -105,7 +120,10 @@ fn ci() -> anyhow::Result<()> {
     run("target/debug/bench", &["--tiny"])?;
     run("target/debug/soak", &["--tiny"])?;
     if distribution.is_empty() {
-        println!("\nNOT RUN: the tests on the distribution's own PostgreSQL, since it has none that Varve supports. All others passed.");
+        println!(
+            "\nNOT RUN: the tests on the distribution's own PostgreSQL, since it has none that \
+             Varve supports. All others passed."
+        );
     }
     Ok(())
 }
@@ -114,26 +132,65 @@ fn ci() -> anyhow::Result<()> {
 fn run_profile(profile: &str, postgres: &str, other: &str) -> anyhow::Result<()> {
     let first = format!("VARVE_TEST_POSTGRES={postgres}");
     let second = format!("VARVE_TEST_OTHER_POSTGRES={other}");
-    run("env", &[&first, &second, "cargo", "nextest", "run", "--workspace", "--locked", "--profile", profile])
+    run(
+        "env",
+        &[
+            &first,
+            &second,
+            "cargo",
+            "nextest",
+            "run",
+            "--workspace",
+            "--locked",
+            "--profile",
+            profile,
+        ],
+    )
 }
 
-/// Runs all of redo's judge on `postgres`: a major that is built from its source, or an installation's directory.
+/// Runs all of redo's judge on `postgres`: a major that is built from its source, or an
+/// installation's directory.
 fn verify_major(postgres: &str) -> anyhow::Result<()> {
     let mut dir = postgres.to_owned();
     if postgres.parse::<u32>().is_ok() {
         let mut build = Command::new(root().join("vendor/postgres/build"));
-        let built = build.args(["--tests", postgres]).stderr(std::process::Stdio::inherit()).output()?;
-        anyhow::ensure!(built.status.success(), "PostgreSQL {postgres} cannot be built: name the directory of an installed one instead");
+        let built =
+            build.args(["--tests", postgres]).stderr(std::process::Stdio::inherit()).output()?;
+        anyhow::ensure!(
+            built.status.success(),
+            "PostgreSQL {postgres} cannot be built: name the directory of an installed one instead"
+        );
         dir = String::from_utf8(built.stdout)?.trim_end().to_owned();
     }
-    let test =
-        ["cargo", "test", "--locked", "-p", "redo", "--test", "verify", "--", "--include-ignored", "--nocapture", "--test-threads=1"];
+    let test = [
+        "cargo",
+        "test",
+        "--locked",
+        "-p",
+        "redo",
+        "--test",
+        "verify",
+        "--",
+        "--include-ignored",
+        "--nocapture",
+        "--test-threads=1",
+    ];
     run("env", &[&[format!("VARVE_TEST_POSTGRES={dir}").as_str()], &test[..]].concat())
 }
 
 fn check(large: bool) -> anyhow::Result<()> {
     let bounds: &[&str] = if large { &["VARVE_SEEDS=1000000", "VARVE_DEPTH=16"] } else { &[] };
-    let test = ["cargo", "test", "--release", "--locked", "-p", "check", "--", "--nocapture", "--test-threads=1"];
+    let test = [
+        "cargo",
+        "test",
+        "--release",
+        "--locked",
+        "-p",
+        "check",
+        "--",
+        "--nocapture",
+        "--test-threads=1",
+    ];
     run("env", &[bounds, &test].concat())
 }
 
@@ -153,9 +210,13 @@ fn main() -> ExitCode {
         Task::Deps => deps::check(&root()),
         Task::Check { large } => check(large),
         Task::RedoCheck(redo_check::Args { dir: Some(dir), .. }) => redo_check::run(&dir),
-        Task::RedoCheck(redo_check::Args { postgres, .. }) => verify_major(&postgres.unwrap_or_default()),
+        Task::RedoCheck(redo_check::Args { postgres, .. }) => {
+            verify_major(&postgres.unwrap_or_default())
+        }
         Task::Bench { parts } => run_release("bench", &parts),
-        Task::Profile { parts } => run_release("bench", &[vec!["--profile=target/profiles".into()], parts].concat()),
+        Task::Profile { parts } => {
+            run_release("bench", &[vec!["--profile=target/profiles".into()], parts].concat())
+        }
         Task::Soak { options } => run_release("soak", &options),
         Task::Hosts { options } => run_release("hosts", &options),
     };

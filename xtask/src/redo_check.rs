@@ -1,6 +1,8 @@
-//! `cargo xtask redo-check DIR`: compares our redo with Postgres's own page images, for all WAL segments in a directory.
+//! `cargo xtask redo-check DIR`: compares our redo with Postgres's own page images, for all WAL
+//! segments in a directory.
 //!
-//! The WAL must be written with `wal_consistency_checking=all` and `full_page_writes=off`; docs/redo-coverage.md shows how to get some.
+//! The WAL must be written with `wal_consistency_checking=all` and `full_page_writes=off`;
+//! docs/redo-coverage.md shows how to get some.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +15,8 @@ pub struct Args {
     /// Directory with WAL segments, for example `pg_wal` of a stopped server.
     #[arg(required_unless_present = "postgres", conflicts_with = "postgres")]
     pub dir: Option<PathBuf>,
-    /// Has this Postgres write the WAL first, by our workload and its own test suites: a major, or the directory of an installation.
+    /// Has this Postgres write the WAL first, by our workload and its own test suites: a major, or
+    /// the directory of an installation.
     #[arg(long, value_name = "N|DIR")]
     pub postgres: Option<String>,
 }
@@ -40,7 +43,8 @@ fn verify(dir: &Path) -> anyhow::Result<Verifier> {
         if name.len() != 24 || !path.is_file() {
             continue;
         }
-        let content = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let content =
+            std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let Some((start, size)) = segment_start(&name, &content) else { break };
         let more = verifier.get_or_insert_with(|| Verifier::new(start, size)).read(start, &content);
         if !more.with_context(|| format!("in {}", path.display()))? {

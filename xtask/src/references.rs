@@ -1,4 +1,5 @@
-//! Finds references that lead nowhere: links and paths in documents and comments, and hazards that nobody explains.
+//! Finds references that lead nowhere: links and paths in documents and comments, and hazards that
+//! nobody explains.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +14,12 @@ pub fn find_broken(files: &Files, exists: impl Fn(&str) -> bool) -> Vec<String> 
     let mut broken = Vec::new();
     for (file, text) in files {
         if file.ends_with(".md") {
-            broken.extend(links(text).filter_map(|link| Some(format!("{file}: {link}: {}", wrong_link(files, file, link, &exists)?))));
+            broken.extend(links(text).filter_map(|link| {
+                Some(format!("{file}: {link}: {}", wrong_link(files, file, link, &exists)?))
+            }));
         }
-        let missing = quoted(text).filter(|path| is_path(path, &exists) && !exists(path.trim_end_matches('/')));
+        let missing = quoted(text)
+            .filter(|path| is_path(path, &exists) && !exists(path.trim_end_matches('/')));
         broken.extend(missing.map(|path| format!("{file}: there is no {path}")));
     }
     broken.extend(wrong_hazards(files));
@@ -25,11 +29,18 @@ pub fn find_broken(files: &Files, exists: impl Fn(&str) -> bool) -> Vec<String> 
 /// Targets of Markdown's `[text](target)` outside of code blocks.
 fn links(text: &str) -> impl Iterator<Item = &str> {
     let prose = text.split("```").step_by(2);
-    prose.flat_map(|part| part.split("](").skip(1).filter_map(|after| Some(after.split_once(')')?.0)))
+    prose.flat_map(|part| {
+        part.split("](").skip(1).filter_map(|after| Some(after.split_once(')')?.0))
+    })
 }
 
 /// What is wrong with a link from `file`, if anything is. Links to the web are not followed.
-fn wrong_link(files: &Files, file: &str, link: &str, exists: &impl Fn(&str) -> bool) -> Option<String> {
+fn wrong_link(
+    files: &Files,
+    file: &str,
+    link: &str,
+    exists: &impl Fn(&str) -> bool,
+) -> Option<String> {
     if link.contains("://") || link.starts_with("mailto:") {
         return None;
     }
@@ -59,7 +70,8 @@ fn resolve(file: &str, path: &str) -> String {
     parts.join("/")
 }
 
-/// How readers of Markdown name a heading: in small letters, with hyphens for blanks, without punctuation.
+/// How readers of Markdown name a heading: in small letters, with hyphens for blanks, without
+/// punctuation.
 fn heading_anchor(line: &str) -> String {
     let text = line.trim_start_matches('#').trim().to_lowercase();
     let kept = text.chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
@@ -76,14 +88,22 @@ fn quoted(text: &str) -> impl Iterator<Item = &str> {
 fn is_path(text: &str, exists: &impl Fn(&str) -> bool) -> bool {
     let is_plain = text.chars().all(|letter| letter.is_alphanumeric() || "_-./".contains(letter));
     let first = text.split_once('/').map(|(first, _)| first);
-    is_plain && first.is_some_and(|first| !first.is_empty() && first != "." && exists(&format!("{first}/")))
+    is_plain
+        && first
+            .is_some_and(|first| !first.is_empty() && first != "." && exists(&format!("{first}/")))
 }
 
-/// Hazards that are cited and not explained, or explained and not cited; and tests that the explanations name and nobody has.
+/// Hazards that are cited and not explained, or explained and not cited; and tests that the
+/// explanations name and nobody has.
 fn wrong_hazards(files: &Files) -> Vec<String> {
-    let Some((_, page)) = files.iter().find(|(file, _)| file == HAZARDS) else { return vec![format!("there is no {HAZARDS}")] };
-    let explained: BTreeSet<String> =
-        page.split("<a id=\"").skip(1).filter_map(|rest| Some(rest.split_once('"')?.0.to_uppercase())).collect();
+    let Some((_, page)) = files.iter().find(|(file, _)| file == HAZARDS) else {
+        return vec![format!("there is no {HAZARDS}")];
+    };
+    let explained: BTreeSet<String> = page
+        .split("<a id=\"")
+        .skip(1)
+        .filter_map(|rest| Some(rest.split_once('"')?.0.to_uppercase()))
+        .collect();
     let others = || files.iter().filter(|(file, _)| file != HAZARDS);
     let mut broken = Vec::new();
     let mut cited = BTreeSet::new();
@@ -96,15 +116,20 @@ fn wrong_hazards(files: &Files) -> Vec<String> {
         }
     }
     broken.extend(explained.difference(&cited).map(|id| format!("{HAZARDS}: nothing cites {id}")));
-    let paragraphs = page.split("*Test:*").skip(1).map(|rest| rest.split("\n\n").next().unwrap_or(rest));
-    let tests = paragraphs
-        .flat_map(quoted)
-        .filter(|name| name.contains('_') && name.chars().all(|letter| letter.is_alphanumeric() || letter == '_'));
+    let paragraphs =
+        page.split("*Test:*").skip(1).map(|rest| rest.split("\n\n").next().unwrap_or(rest));
+    let tests = paragraphs.flat_map(quoted).filter(|name| {
+        name.contains('_') && name.chars().all(|letter| letter.is_alphanumeric() || letter == '_')
+    });
     let is_known = |name: &str| {
         others().any(|(file, text)| file.ends_with(".rs") && text.contains(name))
             || files.iter().any(|(file, _)| file.starts_with(&format!("{name}/")))
     };
-    broken.extend(tests.filter(|name| !is_known(name)).map(|name| format!("{HAZARDS}: there is no test {name}")));
+    broken.extend(
+        tests
+            .filter(|name| !is_known(name))
+            .map(|name| format!("{HAZARDS}: there is no test {name}")),
+    );
     broken
 }
 
@@ -112,10 +137,13 @@ fn wrong_hazards(files: &Files) -> Vec<String> {
 fn hazard_ids(text: &str) -> BTreeSet<&str> {
     let ids = text.match_indices("H-").filter_map(|(at, _)| {
         let id = &text[at..];
-        let digits = id.get(3..)?.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(id.len() - 3);
-        let letter = usize::from(id[3 + digits..].starts_with(|letter: char| letter.is_ascii_lowercase()));
-        let is_id =
-            "PDNSVI".contains(id[2..].chars().next()?) && digits > 0 && !text[..at].ends_with(|before: char| before.is_alphanumeric());
+        let digits =
+            id.get(3..)?.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(id.len() - 3);
+        let letter =
+            usize::from(id[3 + digits..].starts_with(|letter: char| letter.is_ascii_lowercase()));
+        let is_id = "PDNSVI".contains(id[2..].chars().next()?)
+            && digits > 0
+            && !text[..at].ends_with(|before: char| before.is_alphanumeric());
         is_id.then(|| &id[..3 + digits + letter])
     });
     ids.collect()
@@ -127,22 +155,44 @@ mod tests {
 
     /// What is found in these files, which are also all that exist.
     fn broken(files: &[(&str, &str)]) -> Vec<String> {
-        let files: Vec<(String, String)> = files.iter().map(|(file, text)| ((*file).to_owned(), (*text).to_owned())).collect();
-        let exists =
-            |path: &str| files.iter().any(|(file, _)| file == path || file.starts_with(&format!("{}/", path.trim_end_matches('/'))));
+        let files: Vec<(String, String)> =
+            files.iter().map(|(file, text)| ((*file).to_owned(), (*text).to_owned())).collect();
+        let exists = |path: &str| {
+            files.iter().any(|(file, _)| {
+                file == path || file.starts_with(&format!("{}/", path.trim_end_matches('/')))
+            })
+        };
         find_broken(&files, exists)
     }
 
-    const PAGE: (&str, &str) = (HAZARDS, "<a id=\"h-d3\"></a>**H-D3.** Bad. *Test:* `a`: `it_is_good`.\n");
+    const PAGE: (&str, &str) =
+        (HAZARDS, "<a id=\"h-d3\"></a>**H-D3.** Bad. *Test:* `a`: `it_is_good`.\n");
 
     #[test]
     fn links_and_paths_lead_somewhere() {
-        let code = ("a/x.rs", "//! Hazard H-D3, see `a/x.rs` and `b/c`, not `pg_wal/x`.\nfn it_is_good() {}");
-        assert!(
-            broken(&[PAGE, code, ("a/README.md", "[x](../docs/hazards.md#h-d3), [y](x.rs), [z](https://x.org)\n```\n[q](r)\n```")])
-                .is_empty()
+        let code = (
+            "a/x.rs",
+            "//! Hazard H-D3, see `a/x.rs` and `b/c`, not `pg_wal/x`.\nfn it_is_good() {}",
         );
-        let found = broken(&[PAGE, code, ("a/README.md", "# Two words, here\n[x](y.md) [z](#two-words-here) [z](#three) `a/y.rs`")]);
+        assert!(
+            broken(&[
+                PAGE,
+                code,
+                (
+                    "a/README.md",
+                    "[x](../docs/hazards.md#h-d3), [y](x.rs), [z](https://x.org)\n```\n[q](r)\n```"
+                )
+            ])
+            .is_empty()
+        );
+        let found = broken(&[
+            PAGE,
+            code,
+            (
+                "a/README.md",
+                "# Two words, here\n[x](y.md) [z](#two-words-here) [z](#three) `a/y.rs`",
+            ),
+        ]);
         assert_eq!(
             found,
             [
@@ -157,6 +207,13 @@ mod tests {
     fn hazards_are_explained_where_they_are_cited() {
         let found = broken(&[PAGE, ("a/x.rs", "// H-P20e, XH-D9, H-Das")]);
         let unexplained = format!("a/x.rs: {HAZARDS} does not explain H-P20e");
-        assert_eq!(found, [unexplained, format!("{HAZARDS}: nothing cites H-D3"), format!("{HAZARDS}: there is no test it_is_good")]);
+        assert_eq!(
+            found,
+            [
+                unexplained,
+                format!("{HAZARDS}: nothing cites H-D3"),
+                format!("{HAZARDS}: there is no test it_is_good")
+            ]
+        );
     }
 }

@@ -16,16 +16,23 @@ const INLINE_TEST_LINES_MAX: usize = 300;
 /// Fails with every place that breaks a rule.
 pub fn check(root: &Path) -> anyhow::Result<()> {
     let files = files_matching(root, &["*.rs"])?;
-    let mut broken: Vec<String> = files.iter().flat_map(|(file, text)| check_file(file, text)).collect();
+    let mut broken: Vec<String> =
+        files.iter().flat_map(|(file, text)| check_file(file, text)).collect();
     broken.extend(check_circles(&files));
     let documents = files_matching(root, &["*.md"])?;
     // What a build or `./run` has left is no part of the project, and must not change the outcome.
-    let exists = |path: &str| !path.starts_with("target/") && !path.starts_with(".varve/") && root.join(path).exists();
+    let exists = |path: &str| {
+        !path.starts_with("target/") && !path.starts_with(".varve/") && root.join(path).exists()
+    };
     broken.extend(references::find_broken(&[&files[..], &documents].concat(), exists));
     if !broken.is_empty() {
         bail!("{}", broken.join("\n"));
     }
-    println!("tidy: {} files follow the house rules, and {} documents lead somewhere", files.len(), documents.len());
+    println!(
+        "tidy: {} files follow the house rules, and {} documents lead somewhere",
+        files.len(),
+        documents.len()
+    );
     Ok(())
 }
 
@@ -46,15 +53,28 @@ fn check_circles(files: &[(String, String)]) -> Vec<String> {
             crates.entry(directory).or_default().push((below.to_owned(), text.clone()));
         }
     }
-    let found = crates.into_iter().flat_map(|(directory, files)| circles::find(&files).into_iter().map(move |circle| (directory, circle)));
-    found.map(|(directory, circle)| format!("{directory}/src: these files use each other in a circle: {circle}")).collect()
+    let found = crates.into_iter().flat_map(|(directory, files)| {
+        circles::find(&files).into_iter().map(move |circle| (directory, circle))
+    });
+    found
+        .map(|(directory, circle)| {
+            format!("{directory}/src: these files use each other in a circle: {circle}")
+        })
+        .collect()
 }
 
 /// Lets shellcheck read all scripts.
 pub fn check_scripts(root: &Path) -> anyhow::Result<()> {
-    let output = Command::new("git").args(["grep", "--untracked", "-lE", "^#!.*\\bbash$"]).current_dir(root).output()?;
+    let output = Command::new("git")
+        .args(["grep", "--untracked", "-lE", "^#!.*\\bbash$"])
+        .current_dir(root)
+        .output()?;
     let files = String::from_utf8(output.stdout)?;
-    let status = Command::new("shellcheck").args(files.lines()).current_dir(root).status().context("install shellcheck, as ./test does")?;
+    let status = Command::new("shellcheck")
+        .args(files.lines())
+        .current_dir(root)
+        .status()
+        .context("install shellcheck, as ./test does")?;
     if !status.success() {
         bail!("shellcheck has found something");
     }
@@ -66,18 +86,27 @@ fn check_file(file: &str, text: &str) -> Vec<String> {
     let mut broken = Vec::new();
     // A `tests` module belongs to the file beside it, which says what is tested.
     if !text.starts_with("//!") && !file.ends_with("/tests.rs") {
-        broken.push(format!("{file}:1: say at the top (//!) what the file does and what it does not know"));
+        broken.push(format!(
+            "{file}:1: say at the top (//!) what the file does and what it does not know"
+        ));
     }
     let lines = text.lines().count();
     let production = text.lines().position(|line| line == "#[cfg(test)]").unwrap_or(lines);
     if production > PRODUCTION_LINES_MAX {
-        broken.push(format!("{file}: {production} lines without tests: split it (at most {PRODUCTION_LINES_MAX}, aim for 500)"));
+        broken.push(format!(
+            "{file}: {production} lines without tests: split it (at most {PRODUCTION_LINES_MAX}, \
+             aim for 500)"
+        ));
     }
     if lines - production > INLINE_TEST_LINES_MAX {
-        broken.push(format!("{file}: {} lines of tests: move them to a file of their own", lines - production));
+        broken.push(format!(
+            "{file}: {} lines of tests: move them to a file of their own",
+            lines - production
+        ));
     }
     for (index, line) in text.lines().enumerate() {
-        let leftover = ["FIXME", "XXX"].into_iter().find(|word| line.contains(&format!("// {word}")));
+        let leftover =
+            ["FIXME", "XXX"].into_iter().find(|word| line.contains(&format!("// {word}")));
         if let Some(word) = leftover {
             broken.push(format!("{file}:{}: {word} on main", index + 1));
         }
@@ -94,7 +123,10 @@ mod tests {
         assert!(check_file("a.rs", "//! Good.\n").is_empty());
         assert_eq!(check_file("a.rs", "fn main() {}\n").len(), 1);
         assert_eq!(check_file("a.rs", &format!("//! Long.\n{}", "\n".repeat(1001))).len(), 1);
-        assert_eq!(check_file("a.rs", &format!("//! Tests.\n#[cfg(test)]\n{}", "\n".repeat(301))).len(), 1);
+        assert_eq!(
+            check_file("a.rs", &format!("//! Tests.\n#[cfg(test)]\n{}", "\n".repeat(301))).len(),
+            1
+        );
         assert_eq!(check_file("a.rs", &format!("//! Leftover.\n// {}: later\n", "FIXME")).len(), 1);
     }
 }

@@ -3,11 +3,12 @@
 //! ```text
 //!  remote --- fetched, written or cut off --> local
 //! ```
-//! Local bytes are what the local file holds, where a hole counts as zeros. So a page that was cut off and came back is local as well: it
-//! is a hole.
+//! Local bytes are what the local file holds, where a hole counts as zeros. So a page that was cut
+//! off and came back is local as well: it is a hole.
 //!
-//! A write may split a page, since the kernel writes back 4 KiB at a time (hazard H-P13). Bytes are counted, not pages: the written half is
-//! no longer remote, and a page that arrives later fills only the other half.
+//! A write may split a page, since the kernel writes back 4 KiB at a time (hazard H-P13). Bytes are
+//! counted, not pages: the written half is no longer remote, and a page that arrives later fills
+//! only the other half.
 
 use std::ops::Range;
 
@@ -17,10 +18,11 @@ use crate::ranges::RangeSet;
 
 const BLOCK: u64 = BLOCK_SIZE as u64;
 
-/// Bytes that must be read in order before reading ahead begins: a few pages in a row are still chance.
+/// Bytes that must be read in order before reading ahead begins: a few pages in a row are still
+/// chance.
 const RUN_MIN: u64 = 64 << 10;
-/// Reading ahead goes as far ahead as has been read in order, within these bounds. 16 MiB hide 2 ms of latency at 1 GB/s with room to
-/// spare.
+/// Reading ahead goes as far ahead as has been read in order, within these bounds. 16 MiB hide 2 ms
+/// of latency at 1 GB/s with room to spare.
 const AHEAD_MIN: u64 = 1 << 20;
 const AHEAD_MAX: u64 = 16 << 20;
 /// A smaller file is fetched whole when it is first read: one round trip instead of two or three.
@@ -35,7 +37,8 @@ pub enum Plan {
     Local,
     /// Somebody else is fetching what is missing: plan again when something has arrived or failed.
     Wait,
-    /// These blocks must be fetched. From now on they count as being fetched: [`Contents::arrived`] or [`Contents::give_up`] must follow.
+    /// These blocks must be fetched. From now on they count as being fetched: [`Contents::arrived`]
+    /// or [`Contents::give_up`] must follow.
     Fetch(Vec<BlockNumber>),
 }
 
@@ -69,14 +72,16 @@ impl Contents {
         Contents { size, remote, ..Contents::default() }
     }
 
-    /// A file of `size` bytes that another mount has given up. All of it is local, but for the ranges in `remote`.
+    /// A file of `size` bytes that another mount has given up. All of it is local, but for the
+    /// ranges in `remote`.
     pub fn handed_over(size: u64, remote: &[Range<u64>]) -> Contents {
         let mut contents = Contents { size, ..Contents::default() };
         remote.iter().for_each(|range| contents.remote.insert(range.clone()));
         contents
     }
 
-    /// Gives the local file up: no page that still arrives goes into it. Returns the ranges that it lacks.
+    /// Gives the local file up: no page that still arrives goes into it. Returns the ranges that it
+    /// lacks.
     pub fn hand_over(&mut self) -> Vec<Range<u64>> {
         std::mem::take(&mut self.remote).overlap(0..u64::MAX).collect()
     }
@@ -101,7 +106,8 @@ impl Contents {
         let mut blocks: Vec<BlockNumber> = Vec::new();
         for part in self.remote.overlap(range) {
             // Two parts may lie in the same block.
-            let first = blocks.last().map_or(0, |last| u64::from(*last) + 1).max(part.start / BLOCK);
+            let first =
+                blocks.last().map_or(0, |last| u64::from(*last) + 1).max(part.start / BLOCK);
             blocks.extend((first..part.end.div_ceil(BLOCK)).map(|block| block as BlockNumber));
         }
         blocks
@@ -111,7 +117,10 @@ impl Contents {
     pub fn plan(&mut self, range: Range<u64>) -> Plan {
         let missing = self.missing(range);
         let is_missing = !missing.is_empty();
-        let blocks: Vec<BlockNumber> = missing.into_iter().filter(|block| !self.fetching.intersects(bytes_of((*block).into()))).collect();
+        let blocks: Vec<BlockNumber> = missing
+            .into_iter()
+            .filter(|block| !self.fetching.intersects(bytes_of((*block).into())))
+            .collect();
         for block in &blocks {
             self.fetching.insert(bytes_of((*block).into()));
         }
@@ -122,8 +131,10 @@ impl Contents {
         }
     }
 
-    /// Which parts of freshly fetched pages go into the local file, as `(offset in the pages laid end to end, bytes of the file)`. What was
-    /// written or cut off while they were being fetched is not among them. The file must not change until [`Contents::arrived`].
+    /// Which parts of freshly fetched pages go into the local file, as
+    /// `(offset in the pages laid end to end, bytes of the file)`. What was written or cut off
+    /// while they were being fetched is not among them. The file must not change until
+    /// [`Contents::arrived`].
     pub fn wanted(&self, blocks: &[BlockNumber]) -> Vec<(u64, Range<u64>)> {
         let mut wanted: Vec<(u64, Range<u64>)> = Vec::new();
         for (index, block) in blocks.iter().enumerate() {
@@ -131,7 +142,11 @@ impl Contents {
             for part in self.remote.overlap(page.clone()) {
                 let from = index as u64 * BLOCK + (part.start - page.start);
                 match wanted.last_mut() {
-                    Some((start, last)) if last.end == part.start && *start + (last.end - last.start) == from => last.end = part.end,
+                    Some((start, last))
+                        if last.end == part.start && *start + (last.end - last.start) == from =>
+                    {
+                        last.end = part.end
+                    }
                     _ => wanted.push((from, part)),
                 }
             }
@@ -161,7 +176,8 @@ impl Contents {
         self.has_changed = true;
     }
 
-    /// The file now has `size` bytes. What was past them is gone for good: should the file grow again, it has zeros there.
+    /// The file now has `size` bytes. What was past them is gone for good: should the file grow
+    /// again, it has zeros there.
     pub fn resized(&mut self, size: u64) {
         self.remote.remove(size..u64::MAX);
         self.size = size;
@@ -193,7 +209,8 @@ impl Contents {
         let window = length.clamp(AHEAD_MIN, AHEAD_MAX);
         let ahead = run.ahead.max(run.end)..(run.end + window).min(self.size);
         // Propose in large pieces, not a page at a time.
-        let is_worthwhile = ahead.start < ahead.end && (ahead.end - ahead.start >= window / 2 || ahead.end == self.size);
+        let is_worthwhile = ahead.start < ahead.end
+            && (ahead.end - ahead.start >= window / 2 || ahead.end == self.size);
         if !is_worthwhile {
             return None;
         }
@@ -239,7 +256,8 @@ mod tests {
 
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
-            (position(), 1..2 * BLOCK, 1..0x80u8).prop_map(|(at, len, byte)| Step::Write(at, len, byte)),
+            (position(), 1..2 * BLOCK, 1..0x80u8)
+                .prop_map(|(at, len, byte)| Step::Write(at, len, byte)),
             position().prop_map(Step::Resize),
             (position(), 1..SIZE_MAX).prop_map(|(at, len)| Step::Ask(at, len)),
             any::<bool>().prop_map(Step::Arrive),
@@ -259,22 +277,37 @@ mod tests {
         fn ask(&mut self, range: Range<u64>) -> Plan {
             let plan = self.contents.plan(range);
             if let Plan::Fetch(blocks) = &plan {
-                assert!(blocks.iter().all(|block| !self.requests.iter().flatten().any(|other| other == block)), "fetched twice at once");
+                assert!(
+                    blocks.iter().all(|block| !self
+                        .requests
+                        .iter()
+                        .flatten()
+                        .any(|other| other == block)),
+                    "fetched twice at once"
+                );
                 self.requests.push(blocks.clone());
             }
             plan
         }
 
         fn take(&mut self, newest: bool) -> Option<Vec<BlockNumber>> {
-            if newest { self.requests.pop() } else { (!self.requests.is_empty()).then(|| self.requests.remove(0)) }
+            if newest {
+                self.requests.pop()
+            } else {
+                (!self.requests.is_empty()).then(|| self.requests.remove(0))
+            }
         }
 
         fn arrive(&mut self, newest: bool) {
             let Some(blocks) = self.take(newest) else { return };
-            let pages: Vec<u8> = blocks.iter().flat_map(|block| bytes_of((*block).into()).map(remote_byte)).collect();
+            let pages: Vec<u8> = blocks
+                .iter()
+                .flat_map(|block| bytes_of((*block).into()).map(remote_byte))
+                .collect();
             for (from, part) in self.contents.wanted(&blocks) {
                 let len = (part.end - part.start) as usize;
-                self.file[part.start as usize..part.end as usize].copy_from_slice(&pages[from as usize..from as usize + len]);
+                self.file[part.start as usize..part.end as usize]
+                    .copy_from_slice(&pages[from as usize..from as usize + len]);
             }
             self.contents.arrived(&blocks);
         }
@@ -288,7 +321,8 @@ mod tests {
     }
 
     proptest! {
-        /// Hazards H-P13 and H-P2: whatever order writes, truncations and late pages come in, a reader sees a plain file.
+        /// Hazards H-P13 and H-P2: whatever order writes, truncations and late pages come in, a
+        /// reader sees a plain file.
         #[test]
         fn behaves_as_a_plain_file(steps in prop::collection::vec(step(), 1..60)) {
             let size = u64::from(BLOCKS) * BLOCK;
@@ -342,8 +376,12 @@ mod tests {
     #[test]
     fn reading_in_order_is_met_ahead() {
         let mut contents = Contents::remote(10_000);
-        let ahead: Vec<_> = (0..1000).filter_map(|block| contents.read_ahead(bytes_of(block))).collect();
-        assert!(ahead.windows(2).all(|pair| pair[0].end == pair[1].start), "no gap, nothing twice: {ahead:?}");
+        let ahead: Vec<_> =
+            (0..1000).filter_map(|block| contents.read_ahead(bytes_of(block))).collect();
+        assert!(
+            ahead.windows(2).all(|pair| pair[0].end == pair[1].start),
+            "no gap, nothing twice: {ahead:?}"
+        );
         let (first, last) = (ahead.first().unwrap(), ahead.last().unwrap());
         assert!(first.start <= RUN_MIN && last.end >= 1000 * BLOCK + 4 * AHEAD_MIN, "{ahead:?}");
         assert!(ahead.len() < 40, "{} proposals", ahead.len());
@@ -353,7 +391,8 @@ mod tests {
     fn large_reads_in_disorder_are_in_order() {
         let mut contents = Contents::remote(10_000);
         let starts = [0u64, 2, 1, 3, 5, 4, 7, 6];
-        let ahead: Vec<_> = starts.iter().filter_map(|at| contents.read_ahead(at << 20..(at + 1) << 20)).collect();
+        let ahead: Vec<_> =
+            starts.iter().filter_map(|at| contents.read_ahead(at << 20..(at + 1) << 20)).collect();
         assert!(ahead.last().unwrap().end >= 12 << 20, "{ahead:?}");
         assert!(ahead.windows(2).all(|pair| pair[0].end <= pair[1].start), "{ahead:?}");
     }
@@ -368,7 +407,9 @@ mod tests {
     #[test]
     fn scattered_reads_are_not_met_ahead() {
         let mut contents = Contents::remote(10_000);
-        assert!((0..1000).all(|step| contents.read_ahead(bytes_of(step * 7919 % 10_000)).is_none()));
+        assert!(
+            (0..1000).all(|step| contents.read_ahead(bytes_of(step * 7919 % 10_000)).is_none())
+        );
     }
 
     #[test]

@@ -1,28 +1,38 @@
-//! Paths of files of pages below PGDATA, as `common/relpath.c` and `access/transam/slru.c` build them.
+//! Paths of files of pages below PGDATA, as `common/relpath.c` and `access/transam/slru.c` build
+//! them.
 
 use pgformat::Layout;
 use pgformat::layout::tablespace_directory;
 use types::{BlockNumber, FileTag, Fork, Major, Oid, SlruKind};
 
-/// Blocks in a segment file of a relation fork (`RELSEG_SIZE`): 1 GiB. Builds with another size are refused.
+/// Blocks in a segment file of a relation fork (`RELSEG_SIZE`): 1 GiB. Builds with another size are
+/// refused.
 pub const BLOCKS_PER_SEGMENT: BlockNumber = 131_072;
 
-/// Where the files of user tablespaces really are. `pg_tblspc/OID` leads to `varve_tblspc/OID` below the same data directory and never
-/// outside, whatever `CREATE TABLESPACE` says: there a later compute would find an older one's files (hazard H-P9).
+/// Where the files of user tablespaces really are. `pg_tblspc/OID` leads to `varve_tblspc/OID`
+/// below the same data directory and never outside, whatever `CREATE TABLESPACE` says: there a
+/// later compute would find an older one's files (hazard H-P9).
 pub const TABLESPACES_DIRECTORY: &str = "varve_tblspc";
 
 /// Most segments that a relation fork can have: its blocks are numbered with 32 bits.
 const SEGMENTS_MAX: u32 = u32::MAX / BLOCKS_PER_SEGMENT + 1;
 
-/// The path, relative to PGDATA, of the segment file of `file` that starts with block `segment` * [`BLOCKS_PER_SEGMENT`].
+/// The path, relative to PGDATA, of the segment file of `file` that starts with block `segment` *
+/// [`BLOCKS_PER_SEGMENT`].
 ///
 /// `None` if Postgres has no such file: an unknown SLRU, or a further segment of one.
 pub fn path(major: Major, file: FileTag, segment: u32) -> Option<String> {
     let FileTag { spc, db, rel, fork } = file;
     if spc == 0 {
         let (kind, number) = file.as_slru()?;
-        let digits = if kind == SlruKind::MultiMembers && Layout::of(major).has_long_multixact_offsets { 15 } else { 4 };
-        return (segment == 0 && fork == Fork::Main).then(|| format!("{}/{number:0digits$X}", kind.directory()));
+        let digits =
+            if kind == SlruKind::MultiMembers && Layout::of(major).has_long_multixact_offsets {
+                15
+            } else {
+                4
+            };
+        return (segment == 0 && fork == Fork::Main)
+            .then(|| format!("{}/{number:0digits$X}", kind.directory()));
     }
     let directory = match spc {
         FileTag::DEFAULT_TABLESPACE => format!("base/{db}"),
@@ -37,14 +47,18 @@ pub fn path(major: Major, file: FileTag, segment: u32) -> Option<String> {
     }
 }
 
-/// Which file of pages `path` names, relative to PGDATA, and which segment of it; `None` for any other file, temporary relations among
-/// them.
+/// Which file of pages `path` names, relative to PGDATA, and which segment of it; `None` for any
+/// other file, temporary relations among them.
 pub fn parse(path: &str) -> Option<(FileTag, u32)> {
     let (directory, name) = path.rsplit_once('/')?;
     if let Some(kind) = SlruKind::ALL.into_iter().find(|kind| kind.directory() == directory) {
         let is_long = kind == SlruKind::MultiMembers && name.len() == 15;
-        let is_number = (is_long || (4..=6).contains(&name.len())) && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'F'));
-        return is_number.then(|| u32::from_str_radix(name, 16).ok()).flatten().map(|number| (FileTag::slru(kind, number), 0));
+        let is_number = (is_long || (4..=6).contains(&name.len()))
+            && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'F'));
+        return is_number
+            .then(|| u32::from_str_radix(name, 16).ok())
+            .flatten()
+            .map(|number| (FileTag::slru(kind, number), 0));
     }
     let (spc, db) = match directory.split('/').collect::<Vec<_>>()[..] {
         ["global"] => (FileTag::GLOBAL_TABLESPACE, 0),
@@ -88,7 +102,11 @@ mod tests {
             ("base/5/16384", FileTag::new(1663, 5, 16384, Fork::Main), 0),
             ("base/5/16384_vm.2", FileTag::new(1663, 5, 16384, Fork::Vm), 2),
             ("global/1262_fsm", FileTag::new(1664, 0, 1262, Fork::Fsm), 0),
-            ("varve_tblspc/16500/PG_17_202406281/5/16384_init", FileTag::new(16500, 5, 16384, Fork::Init), 0),
+            (
+                "varve_tblspc/16500/PG_17_202406281/5/16384_init",
+                FileTag::new(16500, 5, 16384, Fork::Init),
+                0,
+            ),
             ("pg_xact/000A", FileTag::slru(SlruKind::Xact, 10), 0),
             ("pg_multixact/members/14078", FileTag::slru(SlruKind::MultiMembers, 0x14078), 0),
         ] {

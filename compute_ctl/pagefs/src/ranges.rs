@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// A set of `u64` that is cheap when its members lie together: about 26 bytes of memory for each range.
+/// A set of `u64` that is cheap when its members lie together: about 26 bytes of memory for each
+/// range.
 ///
 /// The worst case is a relation of which every second page has been read: 1.7 MB for each GiB.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,8 +22,13 @@ impl RangeSet {
     /// What `range` has in common with the set, in order.
     pub fn overlap(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> + '_ {
         let Range { start, end } = range;
-        // A range that begins before `start` may reach into it. `range()` on an inverted range would panic.
-        let reaching = self.ranges.range(..start).next_back().filter(|(_, reach)| **reach > start && start < end);
+        // A range that begins before `start` may reach into it. `range()` on an inverted range
+        // would panic.
+        let reaching = self
+            .ranges
+            .range(..start)
+            .next_back()
+            .filter(|(_, reach)| **reach > start && start < end);
         let inside = self.ranges.range(start..end.max(start));
         reaching.into_iter().chain(inside).map(move |(from, to)| start.max(*from)..end.min(*to))
     }
@@ -39,7 +45,9 @@ impl RangeSet {
             return;
         }
         // Swallow what overlaps or touches, from the right.
-        while let Some((from, to)) = self.ranges.range(..=end).next_back().map(|(from, to)| (*from, *to)) {
+        while let Some((from, to)) =
+            self.ranges.range(..=end).next_back().map(|(from, to)| (*from, *to))
+        {
             if to < start {
                 break;
             }
@@ -55,7 +63,9 @@ impl RangeSet {
         if start >= end {
             return;
         }
-        while let Some((from, to)) = self.ranges.range(..end).next_back().map(|(from, to)| (*from, *to)) {
+        while let Some((from, to)) =
+            self.ranges.range(..end).next_back().map(|(from, to)| (*from, *to))
+        {
             if to <= start {
                 break;
             }

@@ -1,8 +1,9 @@
 //! Names, directories and links, with an inode number for each.
 //!
-//! A file lives until its name is gone and the kernel has forgotten it, as Postgres expects of a relation that it drops while others still
-//! read. `F` is what the driver knows about a file. A function that ends a file's life returns it, so that the caller can drop it after
-//! unlocking the tree: that may take time.
+//! A file lives until its name is gone and the kernel has forgotten it, as Postgres expects of a
+//! relation that it drops while others still read. `F` is what the driver knows about a file. A
+//! function that ends a file's life returns it, so that the caller can drop it after unlocking the
+//! tree: that may take time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,7 +61,8 @@ pub struct Node<F> {
     is_named: bool,
     /// How often the kernel was told of this inode and has not forgotten it.
     lookups: u64,
-    /// `None` until a directory has had a name. Apart, since there may be hundreds of thousands of files.
+    /// `None` until a directory has had a name. Apart, since there may be hundreds of thousands of
+    /// files.
     listing: Option<Box<Listing>>,
 }
 
@@ -69,7 +71,8 @@ pub struct Node<F> {
 struct Listing {
     /// Each with its place in listings.
     names: BTreeMap<Arc<str>, (u64, Inode)>,
-    /// The same by place. A place is never used twice, so a listing that is read in pieces misses and repeats nothing.
+    /// The same by place. A place is never used twice, so a listing that is read in pieces misses
+    /// and repeats nothing.
     places: BTreeMap<u64, (Arc<str>, Inode)>,
 }
 
@@ -120,7 +123,11 @@ impl<F> Tree<F> {
 
     fn directory(&self, inode: Inode) -> Result<&Node<F>, TreeError> {
         let node = self.nodes.get(&inode).ok_or(TreeError::NotFound)?;
-        if matches!(node.object, Object::Directory) { Ok(node) } else { Err(TreeError::NotDirectory) }
+        if matches!(node.object, Object::Directory) {
+            Ok(node)
+        } else {
+            Err(TreeError::NotDirectory)
+        }
     }
 
     /// What `name` in `parent` names.
@@ -130,12 +137,26 @@ impl<F> Tree<F> {
 
     /// What `path` from the root names. Links are not followed.
     pub fn resolve(&self, path: &str) -> Option<Inode> {
-        path.split('/').filter(|name| !name.is_empty()).try_fold(ROOT, |parent, name| self.lookup(parent, name))
+        path.split('/')
+            .filter(|name| !name.is_empty())
+            .try_fold(ROOT, |parent, name| self.lookup(parent, name))
     }
 
     /// Makes `name` in `parent`.
-    pub fn add(&mut self, parent: Inode, name: &str, object: Object<F>, mode: u16, modified: u64) -> Result<Inode, TreeError> {
-        if self.directory(parent)?.listing.as_ref().is_some_and(|listing| listing.names.contains_key(name)) {
+    pub fn add(
+        &mut self,
+        parent: Inode,
+        name: &str,
+        object: Object<F>,
+        mode: u16,
+        modified: u64,
+    ) -> Result<Inode, TreeError> {
+        if self
+            .directory(parent)?
+            .listing
+            .as_ref()
+            .is_some_and(|listing| listing.names.contains_key(name))
+        {
             return Err(TreeError::Exists);
         }
         let inode = self.insert(object, mode, modified);
@@ -143,9 +164,16 @@ impl<F> Tree<F> {
         Ok(inode)
     }
 
-    /// Makes `path` from the root, with the directories on the way that are missing; an existing directory is fine if a directory is
-    /// wanted.
-    pub fn add_path(&mut self, path: &str, object: Object<F>, mode: u16, directory_mode: u16, modified: u64) -> Result<Inode, TreeError> {
+    /// Makes `path` from the root, with the directories on the way that are missing; an existing
+    /// directory is fine if a directory is wanted.
+    pub fn add_path(
+        &mut self,
+        path: &str,
+        object: Object<F>,
+        mode: u16,
+        directory_mode: u16,
+        modified: u64,
+    ) -> Result<Inode, TreeError> {
         let (parents, name) = path.rsplit_once('/').unwrap_or(("", path));
         let mut parent = ROOT;
         for step in parents.split('/').filter(|step| !step.is_empty()) {
@@ -155,7 +183,8 @@ impl<F> Tree<F> {
             };
         }
         if matches!(object, Object::Directory)
-            && let Some(inode) = self.lookup(parent, name).filter(|inode| self.directory(*inode).is_ok())
+            && let Some(inode) =
+                self.lookup(parent, name).filter(|inode| self.directory(*inode).is_ok())
         {
             return Ok(inode);
         }
@@ -166,14 +195,16 @@ impl<F> Tree<F> {
         let place = self.next_place;
         self.next_place += 1;
         if let Some(directory) = self.nodes.get_mut(&parent) {
-            let (listing, name) = (directory.listing.get_or_insert_default(), Arc::<str>::from(name));
+            let (listing, name) =
+                (directory.listing.get_or_insert_default(), Arc::<str>::from(name));
             listing.names.insert(name.clone(), (place, inode));
             listing.places.insert(place, (name, inode));
         }
     }
 
     fn unlink(&mut self, parent: Inode, name: &str) {
-        if let Some(listing) = self.nodes.get_mut(&parent).and_then(|directory| directory.listing.as_mut())
+        if let Some(listing) =
+            self.nodes.get_mut(&parent).and_then(|directory| directory.listing.as_mut())
             && let Some((place, _)) = listing.names.remove(name)
         {
             listing.places.remove(&place);
@@ -188,7 +219,8 @@ impl<F> Tree<F> {
 
     /// Removes `inode` if nothing needs it any more.
     fn remove_if_dead(&mut self, inode: Inode) -> Option<Node<F>> {
-        let is_dead = self.nodes.get(&inode).is_some_and(|node| !node.is_named && node.lookups == 0);
+        let is_dead =
+            self.nodes.get(&inode).is_some_and(|node| !node.is_named && node.lookups == 0);
         if is_dead { self.nodes.remove(&inode) } else { None }
     }
 
@@ -198,11 +230,20 @@ impl<F> Tree<F> {
     }
 
     /// Removes `name` from `parent`, which must name an empty directory.
-    pub fn remove_directory(&mut self, parent: Inode, name: &str) -> Result<Option<Node<F>>, TreeError> {
+    pub fn remove_directory(
+        &mut self,
+        parent: Inode,
+        name: &str,
+    ) -> Result<Option<Node<F>>, TreeError> {
         self.remove(parent, name, true)
     }
 
-    fn remove(&mut self, parent: Inode, name: &str, is_directory: bool) -> Result<Option<Node<F>>, TreeError> {
+    fn remove(
+        &mut self,
+        parent: Inode,
+        name: &str,
+        is_directory: bool,
+    ) -> Result<Option<Node<F>>, TreeError> {
         let inode = self.lookup(parent, name).ok_or(TreeError::NotFound)?;
         self.check_removal(inode, is_directory)?;
         self.unlink(parent, name);
@@ -212,7 +253,11 @@ impl<F> Tree<F> {
     /// Whether `inode` may lose its name to somebody who takes it for a directory, or not.
     fn check_removal(&self, inode: Inode, is_directory: bool) -> Result<(), TreeError> {
         match (self.directory(inode), is_directory) {
-            (Ok(node), true) if node.listing.as_ref().is_none_or(|listing| listing.names.is_empty()) => Ok(()),
+            (Ok(node), true)
+                if node.listing.as_ref().is_none_or(|listing| listing.names.is_empty()) =>
+            {
+                Ok(())
+            }
             (Ok(_), true) => Err(TreeError::NotEmpty),
             (Ok(_), false) => Err(TreeError::IsDirectory),
             (Err(_), true) => Err(TreeError::NotDirectory),
@@ -221,7 +266,13 @@ impl<F> Tree<F> {
     }
 
     /// Gives `name` in `parent` a new name, which it takes from whatever had it.
-    pub fn rename(&mut self, parent: Inode, name: &str, new_parent: Inode, new_name: &str) -> Result<Option<Node<F>>, TreeError> {
+    pub fn rename(
+        &mut self,
+        parent: Inode,
+        name: &str,
+        new_parent: Inode,
+        new_name: &str,
+    ) -> Result<Option<Node<F>>, TreeError> {
         let inode = self.lookup(parent, name).ok_or(TreeError::NotFound)?;
         self.directory(new_parent)?;
         let replaced = match self.lookup(new_parent, new_name) {
@@ -239,9 +290,14 @@ impl<F> Tree<F> {
     }
 
     /// The names in `directory` behind `place`; behind zero are all.
-    pub fn entries(&self, directory: Inode, place: u64) -> Result<impl Iterator<Item = Entry<'_>>, TreeError> {
+    pub fn entries(
+        &self,
+        directory: Inode,
+        place: u64,
+    ) -> Result<impl Iterator<Item = Entry<'_>>, TreeError> {
         let listing = self.directory(directory)?.listing.iter();
-        let behind = listing.flat_map(move |listing| listing.places.range(place.saturating_add(1)..));
+        let behind =
+            listing.flat_map(move |listing| listing.places.range(place.saturating_add(1)..));
         Ok(behind.map(|(place, (name, inode))| Entry { place: *place, name, inode: *inode }))
     }
 
@@ -263,10 +319,15 @@ impl<F> Tree<F> {
     pub fn files(&self) -> Vec<(String, &F)> {
         let (mut files, mut directories) = (Vec::new(), vec![(String::new(), ROOT)]);
         while let Some((path, directory)) = directories.pop() {
-            for (name, (_, inode)) in
-                self.nodes.get(&directory).and_then(|node| node.listing.as_ref()).into_iter().flat_map(|listing| &listing.names)
+            for (name, (_, inode)) in self
+                .nodes
+                .get(&directory)
+                .and_then(|node| node.listing.as_ref())
+                .into_iter()
+                .flat_map(|listing| &listing.names)
             {
-                let path = if path.is_empty() { name.to_string() } else { format!("{path}/{name}") };
+                let path =
+                    if path.is_empty() { name.to_string() } else { format!("{path}/{name}") };
                 match self.nodes.get(inode).map(|node| &node.object) {
                     Some(Object::Directory) => directories.push((path, *inode)),
                     Some(Object::File(file)) => files.push((path, file)),
@@ -291,13 +352,17 @@ mod tests {
     }
 
     fn names(tree: &Tree<&'static str>, path: &str) -> Vec<String> {
-        tree.entries(tree.resolve(path).unwrap(), 0).unwrap().map(|entry| entry.name.to_owned()).collect()
+        tree.entries(tree.resolve(path).unwrap(), 0)
+            .unwrap()
+            .map(|entry| entry.name.to_owned())
+            .collect()
     }
 
     #[test]
     fn a_dropped_file_lives_until_the_kernel_forgets_it() {
         let mut tree = tree();
-        let (directory, file) = (tree.resolve("base/5").unwrap(), tree.resolve("base/5/1").unwrap());
+        let (directory, file) =
+            (tree.resolve("base/5").unwrap(), tree.resolve("base/5/1").unwrap());
         tree.remember(file);
         tree.remember(file);
         assert_eq!(tree.remove_file(directory, "1"), Ok(None));
@@ -306,7 +371,10 @@ mod tests {
         assert!(tree.node(file).is_some());
         assert_eq!(tree.forget(file, 1).map(|node| node.object), Some(Object::File("one")));
         assert!(tree.node(file).is_none());
-        assert_eq!(tree.remove_file(directory, "2").unwrap().map(|node| node.object), Some(Object::File("two")));
+        assert_eq!(
+            tree.remove_file(directory, "2").unwrap().map(|node| node.object),
+            Some(Object::File("two"))
+        );
         assert!(names(&tree, "base/5").is_empty());
     }
 
@@ -315,7 +383,10 @@ mod tests {
         let mut tree = tree();
         let (directory, one) = (tree.resolve("base/5").unwrap(), tree.resolve("base/5/1").unwrap());
         tree.rename(directory, "1", directory, "2").unwrap();
-        assert_eq!((names(&tree, "base/5"), tree.resolve("base/5/2")), (vec!["2".to_owned()], Some(one)));
+        assert_eq!(
+            (names(&tree, "base/5"), tree.resolve("base/5/2")),
+            (vec!["2".to_owned()], Some(one))
+        );
         tree.rename(directory, "2", directory, "2").unwrap();
         assert_eq!(tree.resolve("base/5/2"), Some(one));
         assert_eq!(tree.rename(ROOT, "base", ROOT, "global"), Err(TreeError::NotEmpty));
@@ -345,7 +416,12 @@ mod tests {
         }
         let (mut seen, mut place) = (Vec::new(), 0);
         loop {
-            let piece: Vec<_> = tree.entries(ROOT, place).unwrap().take(3).map(|entry| (entry.place, entry.name.to_owned())).collect();
+            let piece: Vec<_> = tree
+                .entries(ROOT, place)
+                .unwrap()
+                .take(3)
+                .map(|entry| (entry.place, entry.name.to_owned()))
+                .collect();
             let Some(last) = piece.last() else { break };
             place = last.0;
             for (_, name) in piece {
@@ -361,6 +437,13 @@ mod tests {
         let tree = tree();
         let mut files = tree.files();
         files.sort();
-        assert_eq!(files, [("base/5/1".to_owned(), &"one"), ("base/5/2".to_owned(), &"two"), ("global/1262".to_owned(), &"shared")]);
+        assert_eq!(
+            files,
+            [
+                ("base/5/1".to_owned(), &"one"),
+                ("base/5/2".to_owned(), &"two"),
+                ("global/1262".to_owned(), &"shared")
+            ]
+        );
     }
 }

@@ -1,15 +1,18 @@
-//! What Postgres reads before it can answer its first query. Fetched one after another, when it asks, these pages would cost some sixty
-//! round trips. Fetched together while it starts, they cost none that anybody waits for.
+//! What Postgres reads before it can answer its first query. Fetched one after another, when it
+//! asks, these pages would cost some sixty round trips. Fetched together while it starts, they cost
+//! none that anybody waits for.
 //!
-//! This is only a guess: a catalog that was rewritten has another number, and is fetched when it is read.
+//! This is only a guess: a catalog that was rewritten has another number, and is fetched when it is
+//! read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use types::{BlockNumber, FileTag, Fork, Oid};
 
-/// Catalogs and their indexes by the numbers that initdb gives them, in the order in which a first connection and a first query read them
-/// (as seen on stock 17). `pg_proc` is missing on purpose: large, and only a few of its pages are read.
+/// Catalogs and their indexes by the numbers that initdb gives them, in the order in which a first
+/// connection and a first query read them (as seen on stock 17). `pg_proc` is missing on purpose:
+/// large, and only a few of its pages are read.
 #[rustfmt::skip]
 const CATALOGS: &[Oid] = &[
     // Shared: pg_database, pg_authid, pg_db_role_setting, pg_auth_members, pg_tablespace.
@@ -22,12 +25,14 @@ const CATALOGS: &[Oid] = &[
 
 /// Pages of one file that are fetched: a whole `pg_attribute` of a small database.
 const BLOCKS_MAX: BlockNumber = 64;
-/// In how many databases catalogs are fetched: the youngest. Nobody knows yet to which one the first client will connect.
+/// In how many databases catalogs are fetched: the youngest. Nobody knows yet to which one the
+/// first client will connect.
 const DATABASES_MAX: usize = 3;
 /// `template1` and `template0`: read only by CREATE DATABASE.
 const TEMPLATES: [Oid; 2] = [1, 4];
 
-/// What to fetch of `files`, which come with their sizes, while Postgres starts. The most urgent comes first.
+/// What to fetch of `files`, which come with their sizes, while Postgres starts. The most urgent
+/// comes first.
 pub fn needed_first(files: &[(FileTag, BlockNumber)]) -> Vec<(FileTag, Range<BlockNumber>)> {
     let mut slrus: BTreeMap<Oid, (FileTag, BlockNumber)> = BTreeMap::new();
     let mut databases = BTreeSet::new();
@@ -45,7 +50,8 @@ pub fn needed_first(files: &[(FileTag, BlockNumber)]) -> Vec<(FileTag, Range<Blo
             catalogs.push((place, *file, 0..(*blocks).min(BLOCKS_MAX)));
         }
     }
-    let youngest: BTreeSet<Oid> = databases.into_iter().rev().take(DATABASES_MAX).chain([0]).collect();
+    let youngest: BTreeSet<Oid> =
+        databases.into_iter().rev().take(DATABASES_MAX).chain([0]).collect();
     catalogs.retain(|(_, file, _)| youngest.contains(&file.db));
     catalogs.sort_by_key(|(place, file, _)| (*place, *file));
     let slrus = slrus.into_values().map(|(file, blocks)| (file, blocks - 1..blocks));
@@ -60,7 +66,8 @@ mod tests {
 
     #[test]
     fn catalogs_of_young_databases_and_the_ends_of_slrus() {
-        let catalog = |db, rel| FileTag::new(if db == 0 { 1664 } else { 1663 }, db, rel, Fork::Main);
+        let catalog =
+            |db, rel| FileTag::new(if db == 0 { 1664 } else { 1663 }, db, rel, Fork::Main);
         let mut files = vec![
             (FileTag::slru(SlruKind::Xact, 0), 32),
             (FileTag::slru(SlruKind::Xact, 1), 5),

@@ -1,4 +1,5 @@
-//! Looks at a process of Postgres from outside, while it is blocked in a read and can tell nothing itself.
+//! Looks at a process of Postgres from outside, while it is blocked in a read and can tell nothing
+//! itself.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -12,7 +13,8 @@ const EXPORTED_SYMBOLS: u32 = 11;
 /// `AT_ENTRY`, elf.h: where in memory a process began to run.
 const ENTRY_POINT: u64 = 9;
 
-/// The signals that a process will handle when its system call returns: bit `n - 1` for signal `n`. None if the process is gone.
+/// The signals that a process will handle when its system call returns: bit `n - 1` for signal `n`.
+/// None if the process is gone.
 pub fn pending_signals(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let mask = |name: &str| {
@@ -22,26 +24,32 @@ pub fn pending_signals(pid: u32) -> u64 {
     (mask("SigPnd:") | mask("ShdPnd:")) & !mask("SigBlk:")
 }
 
-/// Reads two variables that Postgres exports to its extensions. All processes of one mount run the same program.
+/// Reads two variables that Postgres exports to its extensions. All processes of one mount run the
+/// same program.
 #[derive(Default)]
 pub struct Variables {
-    /// How far behind the program's entry point they lie: `StatementTimeout` and `debug_query_string`.
+    /// How far behind the program's entry point they lie: `StatementTimeout` and
+    /// `debug_query_string`.
     offsets: OnceLock<[u64; 2]>,
 }
 
 impl Variables {
-    /// The `statement_timeout` of the statement that `pid` is running. `None` if there is none, or the system does not let us look.
+    /// The `statement_timeout` of the statement that `pid` is running. `None` if there is none, or
+    /// the system does not let us look.
     pub fn statement_timeout(&self, pid: u32) -> Option<Duration> {
         if self.offsets.get().is_none() {
             let program = File::open(format!("/proc/{pid}/exe")).ok()?;
-            let _ = self.offsets.set(find_symbols(&program, ["StatementTimeout", "debug_query_string"])?);
+            let _ = self
+                .offsets
+                .set(find_symbols(&program, ["StatementTimeout", "debug_query_string"])?);
         }
         let entry = entry_point(pid)?;
         let [timeout_at, query_at] = self.offsets.get()?.map(|offset| entry.wrapping_add(offset));
 
         let memory = File::open(format!("/proc/{pid}/mem")).ok()?;
         let milliseconds = u32_at(&read(&memory, timeout_at, 4)?, 0)?;
-        // Processes without a client, such as a replica's recovery, have the setting too, and are not subject to it.
+        // Processes without a client, such as a replica's recovery, have the setting too, and are
+        // not subject to it.
         let has_statement = u64_at(&read(&memory, query_at, 8)?, 0)? != 0;
         (has_statement && milliseconds > 0).then(|| Duration::from_millis(milliseconds.into()))
     }
@@ -57,18 +65,23 @@ fn entry_point(pid: u32) -> Option<u64> {
 fn find_symbols<const N: usize>(program: &File, names: [&str; N]) -> Option<[u64; N]> {
     // Header: 24 entry point | 40 offset of the section table | 60 number of sections
     let header = read(program, 0, 64)?;
-    let sections = read(program, u64_at(&header, 40)?, 64 * u64::from(u32_at(&header, 60)? & 0xffff))?;
+    let sections =
+        read(program, u64_at(&header, 40)?, 64 * u64::from(u32_at(&header, 60)? & 0xffff))?;
 
     // Section: 4 type | 24 offset | 32 size | 40 number of the section with its names
     let content = |section: &[u8]| read(program, u64_at(section, 24)?, u64_at(section, 32)?);
-    let table = sections.chunks_exact(64).find(|section| u32_at(section, 4) == Some(EXPORTED_SYMBOLS))?;
-    let (symbols, strings) = (content(table)?, content(sections.chunks_exact(64).nth(u32_at(table, 40)? as usize)?)?);
+    let table =
+        sections.chunks_exact(64).find(|section| u32_at(section, 4) == Some(EXPORTED_SYMBOLS))?;
+    let (symbols, strings) =
+        (content(table)?, content(sections.chunks_exact(64).nth(u32_at(table, 40)? as usize)?)?);
 
     // Symbol: 0 offset of its name | 8 address
-    let name_of = |symbol: &[u8]| strings.get(u32_at(symbol, 0)? as usize..)?.split(|byte| *byte == 0).next();
+    let name_of =
+        |symbol: &[u8]| strings.get(u32_at(symbol, 0)? as usize..)?.split(|byte| *byte == 0).next();
     let mut offsets = [0; N];
     for (offset, name) in offsets.iter_mut().zip(names) {
-        let symbol = symbols.chunks_exact(24).find(|symbol| name_of(symbol) == Some(name.as_bytes()))?;
+        let symbol =
+            symbols.chunks_exact(24).find(|symbol| name_of(symbol) == Some(name.as_bytes()))?;
         *offset = u64_at(symbol, 8)?.wrapping_sub(u64_at(&header, 24)?);
     }
     Some(offsets)

@@ -1,11 +1,13 @@
-//! Ends a read that waits for the pageserver when its query is cancelled, terminated or timed out (hazard H-P49).
+//! Ends a read that waits for the pageserver when its query is cancelled, terminated or timed out
+//! (hazard H-P49).
 //!
-//! Postgres learns of all three by signals, and a process that waits for the kernel's page cache handles none before the read is over. The
-//! kernel does not tell the file system either: it sends no `FUSE_INTERRUPT` for pages that it reads ahead. So a read that takes long looks
-//! at the signals that are pending for its process, and fails if they would end the query anyway.
+//! Postgres learns of all three by signals, and a process that waits for the kernel's page cache
+//! handles none before the read is over. The kernel does not tell the file system either: it sends
+//! no `FUSE_INTERRUPT` for pages that it reads ahead. So a read that takes long looks at the
+//! signals that are pending for its process, and fails if they would end the query anyway.
 //!
-//! The error is `ECANCELED`, and Postgres reports it as "could not read block". With `EINTR` Postgres would read again without checking for
-//! interrupts.
+//! The error is `ECANCELED`, and Postgres reports it as "could not read block". With `EINTR`
+//! Postgres would read again without checking for interrupts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,18 +19,22 @@ use tokio::time::sleep;
 
 use super::backend::{self, Variables};
 
-/// A read that is answered within this time is left alone: the query then ends with Postgres's own message.
+/// A read that is answered within this time is left alone: the query then ends with Postgres's own
+/// message.
 const GRACE: Duration = Duration::from_millis(500);
 /// Between two checks of a waiting process.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// After reading ahead has failed, the kernel asks once more for the page that the process needs. It does so within this time.
+/// After reading ahead has failed, the kernel asks once more for the page that the process needs.
+/// It does so within this time.
 const RETRY_TIME: Duration = Duration::from_secs(1);
 /// How long a cancellation is remembered.
 const MEMORY: Duration = Duration::from_secs(60);
 
 /// Signals that end a query or its process.
-const ENDING: u64 = bit(libc::SIGINT) | bit(libc::SIGTERM) | bit(libc::SIGQUIT) | bit(libc::SIGKILL);
-/// The signal of all of Postgres's timers. It also comes for timers that were called off, so alone it means nothing.
+const ENDING: u64 =
+    bit(libc::SIGINT) | bit(libc::SIGTERM) | bit(libc::SIGQUIT) | bit(libc::SIGKILL);
+/// The signal of all of Postgres's timers. It also comes for timers that were called off, so alone
+/// it means nothing.
 const ALARM: u64 = bit(libc::SIGALRM);
 
 const fn bit(signal: i32) -> u64 {
@@ -51,16 +57,19 @@ struct Wait {
 impl Wait {
     fn is_cancelled(self) -> bool {
         if let Some(since_cancel) = self.since_cancel {
-            // It was made for the query that has ended. Left waiting, it would hold up other sessions that need its pages.
+            // It was made for the query that has ended. Left waiting, it would hold up other
+            // sessions that need its pages.
             let is_left_over = since_cancel <= self.waited;
-            let is_retry = since_cancel <= self.waited + RETRY_TIME && self.signals & (ENDING | ALARM) != 0;
+            let is_retry =
+                since_cancel <= self.waited + RETRY_TIME && self.signals & (ENDING | ALARM) != 0;
             if is_left_over || is_retry {
                 return true;
             }
         }
 
         // The statement is at least as old as its read.
-        let is_timed_out = self.signals & ALARM != 0 && self.statement_timeout.is_some_and(|timeout| self.waited >= timeout);
+        let is_timed_out = self.signals & ALARM != 0
+            && self.statement_timeout.is_some_and(|timeout| self.waited >= timeout);
         self.waited >= GRACE && (self.signals & ENDING != 0 || is_timed_out)
     }
 }
@@ -88,12 +97,14 @@ impl Cancellations {
 
     fn check(&self, pid: u32, began: Instant) -> bool {
         let signals = backend::pending_signals(pid);
-        let statement_timeout = if signals & ALARM == 0 { None } else { self.variables.statement_timeout(pid) };
+        let statement_timeout =
+            if signals & ALARM == 0 { None } else { self.variables.statement_timeout(pid) };
 
         let mut cancelled_at = self.cancelled_at();
         let now = Instant::now();
         let since_cancel = cancelled_at.get(&pid).map(|at| now - *at);
-        let is_cancelled = Wait { waited: now - began, signals, statement_timeout, since_cancel }.is_cancelled();
+        let is_cancelled =
+            Wait { waited: now - began, signals, statement_timeout, since_cancel }.is_cancelled();
         // A left-over read says nothing about the query that the process runs now.
         if is_cancelled && cancelled_at.get(&pid).is_none_or(|at| *at < began) {
             cancelled_at.retain(|_, at| now - *at < MEMORY);
@@ -120,10 +131,18 @@ mod tests {
         assert!(Wait { signals: bit(libc::SIGINT), ..wait }.is_cancelled());
         assert!(Wait { signals: bit(libc::SIGTERM), ..wait }.is_cancelled());
         assert!(!Wait { signals: bit(libc::SIGINT), waited: POLL_INTERVAL, ..wait }.is_cancelled());
-        assert!(!Wait { signals: bit(libc::SIGHUP) | bit(libc::SIGUSR1) | bit(libc::SIGURG) | ALARM, ..wait }.is_cancelled());
+        assert!(
+            !Wait {
+                signals: bit(libc::SIGHUP) | bit(libc::SIGUSR1) | bit(libc::SIGURG) | ALARM,
+                ..wait
+            }
+            .is_cancelled()
+        );
 
         assert!(Wait { signals: ALARM, statement_timeout: Some(SECOND), ..wait }.is_cancelled());
-        assert!(!Wait { signals: ALARM, statement_timeout: Some(30 * SECOND), ..wait }.is_cancelled());
+        assert!(
+            !Wait { signals: ALARM, statement_timeout: Some(30 * SECOND), ..wait }.is_cancelled()
+        );
     }
 
     #[test]
@@ -131,7 +150,11 @@ mod tests {
         let left_over = Wait { waited: 2 * SECOND, since_cancel: Some(SECOND), ..Wait::default() };
         assert!(left_over.is_cancelled());
 
-        let next = Wait { waited: POLL_INTERVAL, since_cancel: Some(2 * POLL_INTERVAL), ..Wait::default() };
+        let next = Wait {
+            waited: POLL_INTERVAL,
+            since_cancel: Some(2 * POLL_INTERVAL),
+            ..Wait::default()
+        };
         assert!(!next.is_cancelled());
         assert!(Wait { signals: ALARM, ..next }.is_cancelled(), "the kernel's second attempt");
         assert!(!Wait { signals: ALARM, since_cancel: Some(10 * SECOND), ..next }.is_cancelled());

@@ -1,11 +1,13 @@
 //! Free space on the disk that holds a mount's local files.
 //!
 //! # A full disk
-//! With the kernel's writeback cache, Postgres never learns that a write failed: the page would silently go back to its old version, and
-//! WAL built on that would damage the timeline (hazard H-P4). So writes must not fail, and space runs out in steps:
+//! With the kernel's writeback cache, Postgres never learns that a write failed: the page would
+//! silently go back to its old version, and WAL built on that would damage the timeline (hazard
+//! H-P4). So writes must not fail, and space runs out in steps:
 //! 1. Below [`HEADROOM`], fetched pages are no longer kept: reading costs time, not space.
-//! 2. When a write finds the disk full, it gets the reserve that was set aside at the start. From then on Postgres cannot reserve space for
-//!    larger extensions (it reports "No space left on device"), and [`DiskSpace::low`] tells the supervisor to stop it cleanly.
+//! 2. When a write finds the disk full, it gets the reserve that was set aside at the start. From
+//!    then on Postgres cannot reserve space for larger extensions (it reports "No space left on
+//!    device"), and [`DiskSpace::low`] tells the supervisor to stop it cleanly.
 //! 3. When the reserve is used up as well, the mount fails, and the compute ends with it.
 
 use std::fs::File;
@@ -19,8 +21,8 @@ use tokio::sync::watch;
 
 /// Least space that is set aside for writes on a full disk; see [`reserve_len`].
 const RESERVE_MIN: u64 = 64 << 20;
-/// Free bytes that fetched pages leave to writes and to WAL, but at most a quarter of the disk. Safekeepers on the same disk refuse WAL
-/// below half of it.
+/// Free bytes that fetched pages leave to writes and to WAL, but at most a quarter of the disk.
+/// Safekeepers on the same disk refuse WAL below half of it.
 const HEADROOM: u64 = 1 << 30;
 /// Bytes of fetched pages between two looks at the free space.
 const KEPT_BETWEEN_CHECKS: u64 = 16 << 20;
@@ -42,7 +44,9 @@ pub struct DiskSpace {
 /// More than the kernel keeps dirty for one FUSE mount, which is 1% of a fifth of its memory.
 fn reserve_len() -> u64 {
     let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let kib = memory.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    let kib = memory.lines().find_map(|line| {
+        line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
+    });
     kib.map_or(RESERVE_MIN, |kib| (kib * 1024 / 400).max(RESERVE_MIN))
 }
 
@@ -57,7 +61,9 @@ impl DiskSpace {
         let reserve = File::create(directory.join("reserve"))?;
         match fallocate(&reserve, FallocateFlags::empty(), 0, reserve_len()) {
             Ok(()) => {}
-            Err(rustix::io::Errno::OPNOTSUPP) => tracing::warn!("{} cannot reserve space against a full disk", directory.display()),
+            Err(rustix::io::Errno::OPNOTSUPP) => {
+                tracing::warn!("{} cannot reserve space against a full disk", directory.display())
+            }
             Err(error) => return Err(error.into()),
         }
         Ok(DiskSpace {
@@ -92,7 +98,8 @@ impl DiskSpace {
         !is_crowded
     }
 
-    /// Does `write`, which must not fail for lack of space: on a full disk it gets the reserve, and is done again.
+    /// Does `write`, which must not fail for lack of space: on a full disk it gets the reserve, and
+    /// is done again.
     pub fn write_with_reserve(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         match write() {
             Err(error) if is_full(&error) => {

@@ -60,7 +60,9 @@ impl Files {
             files.add(&path, Object::Directory, DIRECTORY_MODE)?;
         }
         for (path, target) in directory.links {
-            let Some(target) = target.to_str() else { return Err(InvalidFile { path, reason: "its target is not UTF-8".into() }) };
+            let Some(target) = target.to_str() else {
+                return Err(InvalidFile { path, reason: "its target is not UTF-8".into() });
+            };
             files.add(&path, Object::Link(target.into()), LINK_MODE)?;
         }
         for (path, content) in directory.small_files {
@@ -69,14 +71,23 @@ impl Files {
         for paged in directory.paged_files {
             for segment in 0..paged.blocks.div_ceil(BLOCKS_PER_SEGMENT).max(1) {
                 let Some(path) = pagefs::path(files.major, paged.file, segment) else {
-                    return Err(InvalidFile { path: paged.file.to_string(), reason: "Postgres has no such file".into() });
+                    return Err(InvalidFile {
+                        path: paged.file.to_string(),
+                        reason: "Postgres has no such file".into(),
+                    });
                 };
                 let blocks = (paged.blocks - segment * BLOCKS_PER_SEGMENT).min(BLOCKS_PER_SEGMENT);
                 let origin = Origin { file: paged.source, segment };
-                // WAL does not determine the other forks, nor unlogged relations, and a standby has its own ways with SLRUs.
-                let is_logged = paged.file == paged.source && paged.file.fork == Fork::Main && paged.file.as_slru().is_none();
+                // WAL does not determine the other forks, nor unlogged relations, and a standby has
+                // its own ways with SLRUs.
+                let is_logged = paged.file == paged.source
+                    && paged.file.fork == Fork::Main
+                    && paged.file.as_slru().is_none();
                 let contents = Contents::remote(blocks);
-                let warm = directory.warm_files.get(&path).filter(|warm| is_logged && warm.size == contents.size());
+                let warm = directory
+                    .warm_files
+                    .get(&path)
+                    .filter(|warm| is_logged && warm.size == contents.size());
                 let warm = warm.and_then(|warm| MountedFile::from_warm(store, origin, warm).ok());
                 let file = warm.unwrap_or_else(|| MountedFile::new(store, Some(origin), contents));
                 files.add(&path, Object::File(file), FILE_MODE)?;
@@ -85,15 +96,28 @@ impl Files {
         Ok(files)
     }
 
-    fn add(&self, path: &str, object: Object<Arc<MountedFile>>, mode: u16) -> Result<(), InvalidFile> {
+    fn add(
+        &self,
+        path: &str,
+        object: Object<Arc<MountedFile>>,
+        mode: u16,
+    ) -> Result<(), InvalidFile> {
         let added = self.write().add_path(path, object, mode, DIRECTORY_MODE, now());
-        added.map(drop).map_err(|error| InvalidFile { path: path.into(), reason: error.to_string() })
+        added
+            .map(drop)
+            .map_err(|error| InvalidFile { path: path.into(), reason: error.to_string() })
     }
 
     /// Adds a file with this `content`.
-    pub fn add_small_file(&self, path: &str, content: &[u8], store: &Arc<Store>) -> Result<(), InvalidFile> {
+    pub fn add_small_file(
+        &self,
+        path: &str,
+        content: &[u8],
+        store: &Arc<Store>,
+    ) -> Result<(), InvalidFile> {
         let file = MountedFile::new(store, None, Contents::default());
-        file.write(0, content).map_err(|error| InvalidFile { path: path.into(), reason: error.to_string() })?;
+        file.write(0, content)
+            .map_err(|error| InvalidFile { path: path.into(), reason: error.to_string() })?;
         self.add(path, Object::File(file), FILE_MODE)
     }
 
@@ -121,12 +145,21 @@ impl Files {
         self.find(path).map(|file| file.read_whole()).transpose()
     }
 
-    /// Links all files of pages into `directory`, under their places in the answer. None of them may be used afterwards.
+    /// Links all files of pages into `directory`, under their places in the answer. None of them
+    /// may be used afterwards.
     pub fn hand_over(&self, directory: &Path) -> io::Result<Vec<HandedFile>> {
         let mut handed = Vec::new();
-        for (path, file) in self.read().files().into_iter().filter(|(path, _)| pagefs::parse(path).is_some()) {
-            if let Some((size, remote)) = file.hand_over(&directory.join(handed.len().to_string()))? {
-                handed.push(HandedFile { path, size, remote: remote.into_iter().map(|range| [range.start, range.end]).collect() });
+        for (path, file) in
+            self.read().files().into_iter().filter(|(path, _)| pagefs::parse(path).is_some())
+        {
+            if let Some((size, remote)) =
+                file.hand_over(&directory.join(handed.len().to_string()))?
+            {
+                handed.push(HandedFile {
+                    path,
+                    size,
+                    remote: remote.into_iter().map(|range| [range.start, range.end]).collect(),
+                });
             }
         }
         Ok(handed)
@@ -134,11 +167,13 @@ impl Files {
 
     /// Files of pages in which anything was written since the mount.
     ///
-    /// The kernel tells of writes with a delay, but at the latest when the last one who has a file open closes it.
+    /// The kernel tells of writes with a delay, but at the latest when the last one who has a file
+    /// open closes it.
     pub fn written(&self) -> Vec<FileTag> {
         let tree = self.read();
         let changed = tree.files().into_iter().filter(|(_, file)| file.contents().has_changed());
-        let mut written: Vec<FileTag> = changed.filter_map(|(path, _)| pagefs::parse(&path).map(|(file, _)| file)).collect();
+        let mut written: Vec<FileTag> =
+            changed.filter_map(|(path, _)| pagefs::parse(&path).map(|(file, _)| file)).collect();
         written.sort_unstable();
         written.dedup();
         written

@@ -1,7 +1,8 @@
 //! Answers what the kernel asks about the mount.
 //!
-//! Settings and the reasons for them were measured: writeback cache, requests of 1 MiB, 256 of them in the background, no OPEN and FLUSH
-//! messages. Names, absent ones too, may be remembered by the kernel for a day, since nobody changes them but through it.
+//! Settings and the reasons for them were measured: writeback cache, requests of 1 MiB, 256 of them
+//! in the background, no OPEN and FLUSH messages. Names, absent ones too, may be remembered by the
+//! kernel for a day, since nobody changes them but through it.
 
 use std::ffi::OsStr;
 use std::io;
@@ -10,8 +11,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig, LockOwner,
-    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen,
+    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
+    INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen,
     ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
 };
 use pagefs::{Contents, Inode, Object, ROOT, TABLESPACES_DIRECTORY, Tree, TreeError};
@@ -28,8 +30,8 @@ use crate::postmaster;
 
 /// How long the kernel may remember what it was told: for ever, in effect.
 const TTL: Duration = Duration::from_secs(86_400);
-/// Reads that the kernel makes ahead of need, and pages that it writes back. With the default of 12 a bitmap scan waits for its own
-/// prefetching.
+/// Reads that the kernel makes ahead of need, and pages that it writes back. With the default of 12
+/// a bitmap scan waits for its own prefetching.
 const BACKGROUND_MAX: u16 = 256;
 
 /// The file system of one mount.
@@ -70,8 +72,9 @@ fn text(name: &OsStr) -> Result<&str, Errno> {
     name.to_str().ok_or(Errno::EILSEQ)
 }
 
-/// The name that a request wants to remove, if Postgres or this process asks. An `rm -r` of the local directory comes through the mount
-/// as well. It would take rows away under a running Postgres, and drop slots and settings for good (hazard H-D45).
+/// The name that a request wants to remove, if Postgres or this process asks. An `rm -r` of the
+/// local directory comes through the mount as well. It would take rows away under a running
+/// Postgres, and drop slots and settings for good (hazard H-D45).
 fn name_to_remove<'a>(request: &Request, name: &'a OsStr) -> Result<&'a str, Errno> {
     if postmaster::is_ours(request.pid()) { text(name) } else { Err(Errno::EPERM) }
 }
@@ -148,16 +151,29 @@ impl PageFs {
     }
 
     /// Makes `name`, of which the kernel then knows.
-    fn add(&self, parent: INodeNo, name: &OsStr, object: Object<Arc<MountedFile>>, mode: u32) -> Result<FileAttr, Errno> {
+    fn add(
+        &self,
+        parent: INodeNo,
+        name: &OsStr,
+        object: Object<Arc<MountedFile>>,
+        mode: u32,
+    ) -> Result<FileAttr, Errno> {
         let mut tree = self.files.write();
-        let inode = tree.add(parent.0, text(name)?, object, (mode & 0o7777) as u16, now()).map_err(errno)?;
+        let inode = tree
+            .add(parent.0, text(name)?, object, (mode & 0o7777) as u16, now())
+            .map_err(errno)?;
         tree.remember(inode);
         self.attributes(&tree, inode)
     }
 
-    /// `CREATE TABLESPACE` makes a link `pg_tblspc/OID` to a directory of the user's choice. It gets one that leads into the mount instead
-    /// (hazard H-P9): see [`TABLESPACES_DIRECTORY`].
-    fn add_tablespace(&self, parent: INodeNo, name: &OsStr, location: &Path) -> Result<FileAttr, Errno> {
+    /// `CREATE TABLESPACE` makes a link `pg_tblspc/OID` to a directory of the user's choice. It
+    /// gets one that leads into the mount instead (hazard H-P9): see [`TABLESPACES_DIRECTORY`].
+    fn add_tablespace(
+        &self,
+        parent: INodeNo,
+        name: &OsStr,
+        location: &Path,
+    ) -> Result<FileAttr, Errno> {
         let oid = text(name)?;
         let is_number = !oid.is_empty() && oid.bytes().all(|byte| byte.is_ascii_digit());
         if !is_number || self.files.read().resolve("pg_tblspc") != Some(parent.0) {
@@ -166,16 +182,25 @@ impl PageFs {
         let own = format!("{TABLESPACES_DIRECTORY}/{oid}");
         let version = pgformat::layout::tablespace_directory(self.files.major);
         let path = format!("{own}/{version}");
-        self.files.write().add_path(&path, Object::Directory, DIRECTORY_MODE, DIRECTORY_MODE, now()).map_err(errno)?;
+        self.files
+            .write()
+            .add_path(&path, Object::Directory, DIRECTORY_MODE, DIRECTORY_MODE, now())
+            .map_err(errno)?;
         let target = self.health.mountpoint().join(own).to_str().ok_or(Errno::EILSEQ)?.to_owned();
         let attr = self.add(parent, name, Object::Link(target), 0o777)?;
-        // Postgres has made this directory in the user's. Left there, it would say that the place is taken, to later computes as well.
+        // Postgres has made this directory in the user's. Left there, it would say that the place
+        // is taken, to later computes as well.
         let leftover = location.join(version);
         self.runtime.spawn_blocking(move || std::fs::remove_dir(leftover));
         Ok(attr)
     }
 
-    fn set_attributes(&self, inode: INodeNo, mode: Option<u32>, modified: Option<TimeOrNow>) -> Result<FileAttr, Errno> {
+    fn set_attributes(
+        &self,
+        inode: INodeNo,
+        mode: Option<u32>,
+        modified: Option<TimeOrNow>,
+    ) -> Result<FileAttr, Errno> {
         let mut tree = self.files.write();
         if let Some(node) = tree.node_mut(inode.0) {
             node.mode = mode.map_or(node.mode, |mode| (mode & 0o7777) as u16);
@@ -194,7 +219,13 @@ impl PageFs {
     }
 
     /// Answers a change of `name` in `parent`: at once, or when it is kept.
-    fn reply_change<T>(&self, parent: INodeNo, name: &OsStr, result: Result<T, Errno>, reply: ReplyEmpty) {
+    fn reply_change<T>(
+        &self,
+        parent: INodeNo,
+        name: &OsStr,
+        result: Result<T, Errno>,
+        reply: ReplyEmpty,
+    ) {
         let keeper = if result.is_ok() { self.keeper(parent, name) } else { None };
         let Some(keeper) = keeper else { return reply_empty(result, reply) };
         self.runtime.spawn(async move {
@@ -206,10 +237,12 @@ impl PageFs {
 
 impl Filesystem for PageFs {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // Postgres relies on a file's size right after writing. Without this flag the kernel would ask this process, which learns of writes
-        // later.
+        // Postgres relies on a file's size right after writing. Without this flag the kernel would
+        // ask this process, which learns of writes later.
         let needed = InitFlags::FUSE_WRITEBACK_CACHE;
-        config.add_capabilities(needed).map_err(|_| io::Error::other("this kernel's FUSE has no writeback cache"))?;
+        config
+            .add_capabilities(needed)
+            .map_err(|_| io::Error::other("this kernel's FUSE has no writeback cache"))?;
         let wanted = InitFlags::FUSE_ASYNC_DIO
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_CACHE_SYMLINKS
@@ -230,7 +263,8 @@ impl Filesystem for PageFs {
             tree.remember(inode);
             return reply_entry(self.attributes(&tree, inode), reply);
         }
-        // Inode 0: "no such name, and you may remember that". Postgres asks for absent forks again and again.
+        // Inode 0: "no such name, and you may remember that". Postgres asks for absent forks again
+        // and again.
         reply.entry(&TTL, &self.attr(0, FileType::RegularFile, 0, 0, 0), Generation(0));
     }
 
@@ -268,7 +302,11 @@ impl Filesystem for PageFs {
         }
         let mut reply = reply;
         if let Some(size) = size {
-            let required = RequiredReply::new(reply, &self.health, format!("setting the size of inode {inode} to {size} failed"));
+            let required = RequiredReply::new(
+                reply,
+                &self.health,
+                format!("setting the size of inode {inode} to {size} failed"),
+            );
             match self.file_to_change(inode).and_then(|file| file.resize(size)) {
                 Ok(()) => reply = required.into_reply(),
                 Err(error) => return required.fail(&error),
@@ -284,21 +322,40 @@ impl Filesystem for PageFs {
         }
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: Owner, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
         reply_entry(self.add(parent, name, Object::Directory, mode), reply);
     }
 
-    fn symlink(&self, _: &Request, parent: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
         reply_entry(self.add_tablespace(parent, name, target), reply);
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let removed = name_to_remove(request, name).and_then(|name| self.files.write().remove_file(parent.0, name).map_err(errno));
+        let removed = name_to_remove(request, name)
+            .and_then(|name| self.files.write().remove_file(parent.0, name).map_err(errno));
         self.reply_change(parent, name, removed, reply);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let removed = name_to_remove(request, name).and_then(|name| self.files.write().remove_directory(parent.0, name).map_err(errno));
+        let removed = name_to_remove(request, name)
+            .and_then(|name| self.files.write().remove_directory(parent.0, name).map_err(errno));
         reply_empty(removed, reply);
     }
 
@@ -316,7 +373,9 @@ impl Filesystem for PageFs {
         let renamed = || {
             let (name, new_name) = (text(name)?, text(new_name)?);
             let mut tree = self.files.write();
-            if flags == RenameFlags::RENAME_NOREPLACE && tree.lookup(new_parent.0, new_name).is_some() {
+            if flags == RenameFlags::RENAME_NOREPLACE
+                && tree.lookup(new_parent.0, new_name).is_some()
+            {
                 return Err(Errno::EEXIST);
             }
             if !(flags - RenameFlags::RENAME_NOREPLACE).is_empty() {
@@ -327,13 +386,26 @@ impl Filesystem for PageFs {
         self.reply_change(new_parent, new_name, renamed(), reply);
     }
 
-    fn create(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, _: i32, _: bool, _: Owner, reply: ReplyCreate) {
+    fn create(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _: u32,
+        _: i32,
+        _: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
         let file = MountedFile::new(&self.store, None, Contents::default());
         let attr = match self.add(parent, name, Object::File(file), mode) {
             Ok(attr) => attr,
             Err(errno) => return reply.error(errno),
         };
-        let created = move || reply.created(&TTL, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
+        let created = move || {
+            reply.created(&TTL, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE)
+        };
         let Some(keeper) = self.keeper(parent, name) else { return created() };
         self.runtime.spawn(async move {
             keeper.keep(parent.0).await;
@@ -358,7 +430,12 @@ impl Filesystem for PageFs {
         reply: ReplyData,
     ) {
         match self.file(inode) {
-            Ok(file) => self.reader.read(request.pid(), &file, offset..offset.saturating_add(size.into()), reply),
+            Ok(file) => self.reader.read(
+                request.pid(),
+                &file,
+                offset..offset.saturating_add(size.into()),
+                reply,
+            ),
             Err(errno) => reply.error(errno),
         }
     }
@@ -375,14 +452,27 @@ impl Filesystem for PageFs {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let required = RequiredReply::new(reply, &self.health, format!("writing {} bytes at {offset} of inode {inode} failed", data.len()));
+        let required = RequiredReply::new(
+            reply,
+            &self.health,
+            format!("writing {} bytes at {offset} of inode {inode} failed", data.len()),
+        );
         match self.file_to_change(inode).and_then(|file| file.write(offset, data)) {
             Ok(()) => required.into_reply().written(data.len() as u32),
             Err(error) => required.fail(&error),
         }
     }
 
-    fn fallocate(&self, _: &Request, inode: INodeNo, _: FileHandle, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
+    fn fallocate(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
         let allocated = match mode {
             0 | libc::FALLOC_FL_KEEP_SIZE => self.file(inode).and_then(|file| {
                 let range = offset..offset.saturating_add(length);
@@ -402,7 +492,14 @@ impl Filesystem for PageFs {
         reply.error(Errno::ENOSYS);
     }
 
-    fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         let tree = self.files.read();
         let entries = match tree.entries(inode.0, offset) {
             Ok(entries) => entries,
@@ -410,7 +507,9 @@ impl Filesystem for PageFs {
         };
         // The kernel resolves both itself; only their names and kinds matter.
         let dots = [(1, "."), (2, "..")].into_iter().filter(|(place, _)| *place > offset);
-        let mut is_full = dots.into_iter().any(|(place, name)| reply.add(INodeNo(ROOT), place, FileType::Directory, name));
+        let mut is_full = dots
+            .into_iter()
+            .any(|(place, name)| reply.add(INodeNo(ROOT), place, FileType::Directory, name));
         for entry in entries {
             if is_full {
                 break;
@@ -441,9 +540,18 @@ impl Filesystem for PageFs {
         }
     }
 
-    // Without an answer here the library would log a warning each time. The kernel remembers this one.
+    // Without an answer here the library would log a warning each time. The kernel remembers this
+    // one.
 
-    fn statx(&self, _: &Request, _: INodeNo, _: Option<FileHandle>, _: u32, _: StatxMask, reply: ReplyStatx) {
+    fn statx(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: Option<FileHandle>,
+        _: u32,
+        _: StatxMask,
+        reply: ReplyStatx,
+    ) {
         reply.error(Errno::ENOSYS);
     }
 

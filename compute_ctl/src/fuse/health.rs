@@ -11,7 +11,8 @@ use super::kernel;
 /// The state of one mount.
 pub struct Health {
     mountpoint: PathBuf,
-    /// Nothing is read any more. The kernel ends the connection as well, if this process has the right to tell it to.
+    /// Nothing is read any more. The kernel ends the connection as well, if this process has the
+    /// right to tell it to.
     stopped: CancellationToken,
     /// Why the mount has failed, if it has.
     failure: watch::Sender<Option<String>>,
@@ -42,7 +43,10 @@ impl Health {
     pub fn stop(&self) {
         self.stopped.cancel();
         if !kernel::abort_connection(&self.mountpoint) {
-            tracing::info!("without root the FUSE connection stays until this process ends; everything but cached pages is an error now");
+            tracing::info!(
+                "without root the FUSE connection stays until this process ends; everything but \
+                 cached pages is an error now"
+            );
         }
     }
 
@@ -75,7 +79,8 @@ impl Health {
     }
 }
 
-/// A reply to the kernel that must be a success. If it is dropped unanswered, after a failure or by a panic, the mount fails (hazard H-P4).
+/// A reply to the kernel that must be a success. If it is dropped unanswered, after a failure or by
+/// a panic, the mount fails (hazard H-P4).
 pub struct RequiredReply<'a, R> {
     reply: Option<R>,
     health: &'a Health,
@@ -91,7 +96,9 @@ impl<'a, R> RequiredReply<'a, R> {
 
     /// The reply, now that there is nothing to report but success.
     pub fn into_reply(mut self) -> R {
-        self.reply.take().unwrap_or_else(|| unreachable!("the reply is here until this is consumed"))
+        self.reply
+            .take()
+            .unwrap_or_else(|| unreachable!("the reply is here until this is consumed"))
     }
 
     /// The request cannot be carried out.
@@ -103,8 +110,8 @@ impl<'a, R> RequiredReply<'a, R> {
 impl<R> Drop for RequiredReply<'_, R> {
     fn drop(&mut self) {
         if let Some(reply) = self.reply.take() {
-            // In this order: dropping the reply answers with an error, which the kernel swallows. It may then forget what was written, and
-            // must not get the old version again.
+            // In this order: dropping the reply answers with an error, which the kernel swallows.
+            // It may then forget what was written, and must not get the old version again.
             self.health.fail(std::mem::take(&mut self.context));
             drop(reply);
         }

@@ -1,8 +1,9 @@
-//! Files that the next compute must find as they are now: replication slots, and `ALTER SYSTEM`'s settings. What they are is said in
-//! `crate::slots`.
+//! Files that the next compute must find as they are now: replication slots, and `ALTER SYSTEM`'s
+//! settings. What they are is said in `crate::slots`.
 //!
-//! Postgres changes them by creating, renaming and removing files. [`KeptFiles::keep`] returns when the pageserver has the files as they
-//! are after such a change, and the kernel is answered only then. So nobody, Postgres included, acts on a change that a crash could undo.
+//! Postgres changes them by creating, renaming and removing files. [`KeptFiles::keep`] returns when
+//! the pageserver has the files as they are after such a change, and the kernel is answered only
+//! then. So nobody, Postgres included, acts on a change that a crash could undo.
 
 use std::ffi::OsStr;
 use std::io;
@@ -25,7 +26,8 @@ use crate::settings::AUTO_CONF;
 use crate::slot_guard::{self, Request};
 use crate::slots::{self, Files, MAPPINGS_DIRECTORY, SLOTS_DIRECTORY};
 
-/// Pause before the pageserver is asked again to keep something. Whoever changed a slot waits meanwhile.
+/// Pause before the pageserver is asked again to keep something. Whoever changed a slot waits
+/// meanwhile.
 const DELAY: Duration = Duration::from_secs(1);
 /// Problem: the pageserver keeps nothing at the moment.
 const WAITING: &str = "slots-wait";
@@ -53,9 +55,11 @@ pub struct KeptFiles {
 struct Settings {
     /// As this compute found it.
     found: Bytes,
-    /// What is kept of it; `None` as long as nobody has changed it since the last clean stop, which stores it elsewhere.
+    /// What is kept of it; `None` as long as nobody has changed it since the last clean stop, which
+    /// stores it elsewhere.
     kept: Option<Bytes>,
-    /// Users may connect. Before that, a start writes settings of its own into the file for a moment, which must not be kept.
+    /// Users may connect. Before that, a start writes settings of its own into the file for a
+    /// moment, which must not be kept.
     may_be_users: bool,
 }
 
@@ -70,7 +74,8 @@ impl KeptFiles {
         problems: Problems,
     ) -> KeptFiles {
         let (requests, guard) = mpsc::channel(REQUESTS_MAX);
-        let settings = Settings { found: settings, kept: slots::settings(&kept), may_be_users: false };
+        let settings =
+            Settings { found: settings, kept: slots::settings(&kept), may_be_users: false };
         KeptFiles {
             files,
             health,
@@ -96,15 +101,18 @@ impl KeptFiles {
         is(SLOTS_DIRECTORY) || is(MAPPINGS_DIRECTORY) || self.slot_at(parent).is_some()
     }
 
-    /// The slot whose directory `inode` is. While a slot is being made or dropped, its directory's name ends in `.tmp`: then it is none.
+    /// The slot whose directory `inode` is. While a slot is being made or dropped, its directory's
+    /// name ends in `.tmp`: then it is none.
     fn slot_at(&self, inode: Inode) -> Option<String> {
         let tree = self.files.read();
         let mut entries = tree.entries(tree.resolve(SLOTS_DIRECTORY)?, 0).ok()?;
-        entries.find(|entry| entry.inode == inode && !entry.name.contains('.')).map(|entry| entry.name.to_owned())
+        entries
+            .find(|entry| entry.inode == inode && !entry.name.contains('.'))
+            .map(|entry| entry.name.to_owned())
     }
 
-    /// Has the pageserver keep everything after a name in `parent` has changed. Returns when it does, or when the mount has ended. There is
-    /// no error: Postgres would go on without.
+    /// Has the pageserver keep everything after a name in `parent` has changed. Returns when it
+    /// does, or when the mount has ended. There is no error: Postgres would go on without.
     pub async fn keep(&self, parent: Inode) {
         if parent == ROOT {
             return self.keep_settings().await;
@@ -114,8 +122,18 @@ impl KeptFiles {
         }
         self.keep_all(|files| files).await;
         // A slot that was dropped is no problem any more.
-        for problem in self.problems.list().into_iter().filter(|problem| problem.code == slot_guard::UNPROTECTED) {
-            if self.files.read().resolve(&format!("{SLOTS_DIRECTORY}/{}", problem.subject)).is_none() {
+        for problem in self
+            .problems
+            .list()
+            .into_iter()
+            .filter(|problem| problem.code == slot_guard::UNPROTECTED)
+        {
+            if self
+                .files
+                .read()
+                .resolve(&format!("{SLOTS_DIRECTORY}/{}", problem.subject))
+                .is_none()
+            {
                 self.problems.clear(slot_guard::UNPROTECTED, &problem.subject);
             }
         }
@@ -137,7 +155,8 @@ impl KeptFiles {
         self.keep_all(|files| files).await;
     }
 
-    /// Protects new slots for as long as Postgres runs, and keeps settings from now on: users may connect.
+    /// Protects new slots for as long as Postgres runs, and keeps settings from now on: users may
+    /// connect.
     pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
         let mut requests = self.guard.lock().await;
         self.settings().may_be_users = true;
@@ -157,7 +176,9 @@ impl KeptFiles {
         let packed = match self.collect().and_then(|files| slots::pack(&finish(files))) {
             Ok(packed) if packed == *kept => return,
             Ok(packed) => packed,
-            Err(error) => return self.health.fail(format!("the replication slots cannot be read: {error}")),
+            Err(error) => {
+                return self.health.fail(format!("the replication slots cannot be read: {error}"));
+            }
         };
         loop {
             let mut keeping = std::pin::pin!(self.pages.keep_slots(packed.clone()));
@@ -170,7 +191,9 @@ impl KeptFiles {
             };
             match outcome {
                 Ok(()) => break,
-                Err(error @ PageClientError::Fenced(_)) => return self.health.fail(error.to_string()),
+                Err(error @ PageClientError::Fenced(_)) => {
+                    return self.health.fail(error.to_string());
+                }
                 Err(error) => self.report_waiting(&error.to_string()),
             }
             sleep(DELAY).await;
@@ -181,7 +204,9 @@ impl KeptFiles {
 
     fn report_waiting(&self, reason: &str) {
         let message = format!(
-            "whoever makes, drops or advances a replication slot, or uses ALTER SYSTEM, waits for the pageserver, and so do checkpoints: {reason}. See that it runs and reaches the object store"
+            "whoever makes, drops or advances a replication slot, or uses ALTER SYSTEM, waits for \
+             the pageserver, and so do checkpoints: {reason}. See that it runs and reaches the \
+             object store"
         );
         if self.problems.set(WAITING, "", &message) {
             tracing::warn!("{message}");
@@ -199,13 +224,17 @@ impl KeptFiles {
         Ok(files)
     }
 
-    /// Sets `failover` for a logical slot that has none. That happens when Postgres is about to write the slot's state for the second time:
-    /// then the slot exists, and whoever makes it still holds it.
+    /// Sets `failover` for a logical slot that has none. That happens when Postgres is about to
+    /// write the slot's state for the second time: then the slot exists, and whoever makes it still
+    /// holds it.
     async fn protect_slot(&self, slot: &str) {
-        let Some(file) = self.files.find(&format!("{SLOTS_DIRECTORY}/{slot}/state")) else { return };
+        let Some(file) = self.files.find(&format!("{SLOTS_DIRECTORY}/{slot}/state")) else {
+            return;
+        };
         // A state that cannot be read is for the next compute to report.
         let Ok(state) = file.read_whole() else { return };
-        if slot::decode(&state).is_ok_and(|slot| slot.database != 0 && !slot.failover && !slot.is_invalidated)
+        if slot::decode(&state)
+            .is_ok_and(|slot| slot.database != 0 && !slot.failover && !slot.is_invalidated)
             && self.ask_guard(slot).await
             && let Ok(state) = slot::with_failover(&state)
             && let Err(error) = file.write(0, &state)
@@ -216,8 +245,8 @@ impl KeptFiles {
 
     /// Has the guard protect `slot` in Postgres's memory; `false` if that does not succeed in time.
     async fn ask_guard(&self, slot: &str) -> bool {
-        // The guard's lock is held from before users come until Postgres is stopped. After that nobody answers, and each slot would cost
-        // the whole patience.
+        // The guard's lock is held from before users come until Postgres is stopped. After that
+        // nobody answers, and each slot would cost the whole patience.
         let is_guard_gone = self.settings().may_be_users && self.guard.try_lock().is_ok();
         if is_guard_gone {
             return false;
@@ -239,9 +268,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn nobody_waits_for_a_guard_that_has_gone() {
-        let (files, health) = (Arc::new(MountedFiles::new(types::Major::V17)), Arc::new(Health::new("/nonexistent".into())));
+        let (files, health) = (
+            Arc::new(MountedFiles::new(types::Major::V17)),
+            Arc::new(Health::new("/nonexistent".into())),
+        );
         let pages = Arc::new(StockFiles("/".into()));
-        let kept = KeptFiles::new(files, health, pages, Bytes::new(), Bytes::new(), Problems::default());
+        let kept =
+            KeptFiles::new(files, health, pages, Bytes::new(), Bytes::new(), Problems::default());
         let waited = async || {
             let start = tokio::time::Instant::now();
             assert!(!kept.ask_guard("one").await);

@@ -1,4 +1,5 @@
-//! Files on local disk that hold the bytes of mounted ones. They are made when they are first needed, and only some are open at a time.
+//! Files on local disk that hold the bytes of mounted ones. They are made when they are first
+//! needed, and only some are open at a time.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -25,7 +26,8 @@ pub struct LocalFile {
     number: u64,
     /// `None` before it is first opened, and after it was closed in favour of others.
     handle: Mutex<Option<Arc<File>>>,
-    /// The file has been on disk. If it is missing now, its bytes are lost, and a new file would show zeros in their place (hazard H-D45).
+    /// The file has been on disk. If it is missing now, its bytes are lost, and a new file would
+    /// show zeros in their place (hazard H-D45).
     is_made: AtomicBool,
 }
 
@@ -34,26 +36,46 @@ impl LocalFiles {
     pub fn new(directory: PathBuf, open_max: usize) -> io::Result<LocalFiles> {
         std::fs::create_dir_all(&directory)?;
         if std::fs::read_dir(&directory)?.next().is_some() {
-            return Err(io::Error::other(format!("{} is not empty: files of an earlier compute must not be used", directory.display())));
+            return Err(io::Error::other(format!(
+                "{} is not empty: files of an earlier compute must not be used",
+                directory.display()
+            )));
         }
-        Ok(LocalFiles { directory: directory.into(), next_number: AtomicU64::new(1), open: Mutex::default(), open_max })
+        Ok(LocalFiles {
+            directory: directory.into(),
+            next_number: AtomicU64::new(1),
+            open: Mutex::default(),
+            open_max,
+        })
     }
 
     /// A new file, which does not exist on disk yet.
     pub fn add(&self) -> Arc<LocalFile> {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        Arc::new(LocalFile { directory: self.directory.clone(), number, handle: Mutex::default(), is_made: AtomicBool::new(false) })
+        Arc::new(LocalFile {
+            directory: self.directory.clone(),
+            number,
+            handle: Mutex::default(),
+            is_made: AtomicBool::new(false),
+        })
     }
 
-    /// Opens `file`, if it is not open. Where that makes too many, the one that has been open longest is closed; it opens again when
-    /// needed.
+    /// Opens `file`, if it is not open. Where that makes too many, the one that has been open
+    /// longest is closed; it opens again when needed.
     pub fn open(&self, file: &Arc<LocalFile>) -> io::Result<Arc<File>> {
         let mut handle = file.handle();
         if let Some(opened) = &*handle {
             return Ok(opened.clone());
         }
         let is_new = !file.is_made.load(Ordering::Relaxed);
-        let opened = Arc::new(OpenOptions::new().read(true).write(true).create(is_new).truncate(false).open(file.path())?);
+        let opened = Arc::new(
+            OpenOptions::new()
+                .read(true)
+                .write(true)
+                .create(is_new)
+                .truncate(false)
+                .open(file.path())?,
+        );
         file.is_made.store(true, Ordering::Relaxed);
         *handle = Some(opened.clone());
         drop(handle);

@@ -1,6 +1,8 @@
-//! pagefs: a data directory as a FUSE mount, whose pages come from the pageserver when Postgres first reads them.
+//! pagefs: a data directory as a FUSE mount, whose pages come from the pageserver when Postgres
+//! first reads them.
 //!
-//! The crate `pagefs` decides (names, which bytes are where, what to fetch); this module carries out.
+//! The crate `pagefs` decides (names, which bytes are where, what to fetch); this module carries
+//! out.
 //!
 //! # Files, from the bottom up
 //! Each uses only those above it in this list.
@@ -21,14 +23,19 @@
 //! ```
 //!
 //! # Rules
-//! - The kernel caches writes and decides sizes; this process learns of both later. So nobody may change the files but through the mount.
-//! - A write never fails: on trouble the whole connection ends, and [`Mounted::failed`] says why (hazard H-P4, see `disk_space`).
-//! - A local file that has vanished ends the connection too, and only Postgres may delete through the mount (hazard H-D45).
-//! - Pages that were fetched or written stay on local disk for as long as the compute lives. A database that is larger than the disk can be
-//!   read (pages are fetched again), but what one compute writes must fit.
+//! - The kernel caches writes and decides sizes; this process learns of both later. So nobody may
+//!   change the files but through the mount.
+//! - A write never fails: on trouble the whole connection ends, and [`Mounted::failed`] says why
+//!   (hazard H-P4, see `disk_space`).
+//! - A local file that has vanished ends the connection too, and only Postgres may delete through
+//!   the mount (hazard H-D45).
+//! - Pages that were fetched or written stay on local disk for as long as the compute lives. A
+//!   database that is larger than the disk can be read (pages are fetched again), but what one
+//!   compute writes must fit.
 //!
 //! # After a crash
-//! Everything local is worthless: the next start mounts afresh, in an empty directory, and takes a dead mount away first.
+//! Everything local is worthless: the next start mounts afresh, in an empty directory, and takes a
+//! dead mount away first.
 
 mod backend;
 mod cancel;

@@ -1,7 +1,8 @@
 //! One file of the mount: its local bytes, and how missing ones get there.
 //!
-//! [`pagefs::Contents`] decides, this carries out. The lock on it is held while bytes are written into the local file, so that a page that
-//! arrives late and a write never mix. It is never held while waiting for the pageserver.
+//! [`pagefs::Contents`] decides, this carries out. The lock on it is held while bytes are written
+//! into the local file, so that a page that arrives late and a write never mix. It is never held
+//! while waiting for the pageserver.
 //!
 //! The local file may end before the mounted one does: what is not there is zeros.
 
@@ -60,17 +61,28 @@ impl MountedFile {
     /// A file with these `contents`, of which nothing is on local disk yet.
     pub fn new(store: &Arc<Store>, origin: Option<Origin>, contents: Contents) -> Arc<MountedFile> {
         let (local, store) = (store.files.add(), store.clone());
-        Arc::new(MountedFile { origin, store, contents: Mutex::new(contents), local, fetch_ended: Notify::new() })
+        Arc::new(MountedFile {
+            origin,
+            store,
+            contents: Mutex::new(contents),
+            local,
+            fetch_ended: Notify::new(),
+        })
     }
 
     /// As [`MountedFile::new`], with bytes that another mount has given up.
-    pub fn from_warm(store: &Arc<Store>, origin: Origin, warm: &WarmFile) -> io::Result<Arc<MountedFile>> {
-        let file = MountedFile::new(store, Some(origin), Contents::handed_over(warm.size, &warm.remote));
+    pub fn from_warm(
+        store: &Arc<Store>,
+        origin: Origin,
+        warm: &WarmFile,
+    ) -> io::Result<Arc<MountedFile>> {
+        let file =
+            MountedFile::new(store, Some(origin), Contents::handed_over(warm.size, &warm.remote));
         file.local.adopt(&warm.content).map(|()| file)
     }
 
-    /// Gives the local file a second name, for another mount. Returns its size and the ranges that it lacks, unless there is no such file.
-    /// This one must not be used any more.
+    /// Gives the local file a second name, for another mount. Returns its size and the ranges that
+    /// it lacks, unless there is no such file. This one must not be used any more.
     pub fn hand_over(&self, to: &Path) -> io::Result<Option<(u64, Vec<Range<u64>>)>> {
         let mut contents = self.contents();
         match std::fs::hard_link(self.local.path(), to) {
@@ -97,7 +109,8 @@ impl MountedFile {
         Ok(content.into())
     }
 
-    /// Fills `buffer` from `offset` on with local bytes, and returns how many of them lie within the file.
+    /// Fills `buffer` from `offset` on with local bytes, and returns how many of them lie within
+    /// the file.
     pub fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let size = self.contents().size();
         self.read_within(size, offset, buffer)
@@ -142,7 +155,12 @@ impl MountedFile {
         let mut contents = self.contents();
         self.store.space.check_not_low()?;
         let file = self.store.files.open(&self.local)?;
-        rustix::fs::fallocate(&*file, FallocateFlags::KEEP_SIZE, range.start, range.end - range.start)?;
+        rustix::fs::fallocate(
+            &*file,
+            FallocateFlags::KEEP_SIZE,
+            range.start,
+            range.end - range.start,
+        )?;
         if !keep_size && range.end > contents.size() {
             contents.resized(range.end);
         }
@@ -150,13 +168,16 @@ impl MountedFile {
     }
 
     async fn get_pages(&self, blocks: &[BlockNumber]) -> Result<Bytes, ReadError> {
-        let Some(origin) = self.origin else { unreachable!("a file without an origin has no remote bytes") };
+        let Some(origin) = self.origin else {
+            unreachable!("a file without an origin has no remote bytes")
+        };
         let first = origin.segment * BLOCKS_PER_SEGMENT;
         let numbers: Vec<BlockNumber> = blocks.iter().map(|block| first + block).collect();
         Ok(self.store.get_pages(origin.file, &numbers).await?)
     }
 
-    /// Returns `true` when all of `range` can be read from the local file, `false` if the disk is too full to keep more pages.
+    /// Returns `true` when all of `range` can be read from the local file, `false` if the disk is
+    /// too full to keep more pages.
     pub async fn fetch(&self, range: Range<u64>) -> Result<bool, ReadError> {
         loop {
             // Before planning, so that no end of a fetch is missed in between.
@@ -196,8 +217,13 @@ impl MountedFile {
         Ok(())
     }
 
-    /// Reads `range` without keeping what has to be fetched for it. Returns how much of it lies within the file.
-    pub async fn read_through(&self, range: Range<u64>, buffer: &mut [u8]) -> Result<usize, ReadError> {
+    /// Reads `range` without keeping what has to be fetched for it. Returns how much of it lies
+    /// within the file.
+    pub async fn read_through(
+        &self,
+        range: Range<u64>,
+        buffer: &mut [u8],
+    ) -> Result<usize, ReadError> {
         let blocks = self.contents().missing(range.clone());
         let mut pages = Vec::with_capacity(blocks.len() * BLOCK_SIZE);
         for blocks in blocks.chunks(BLOCKS_PER_REQUEST_MAX) {

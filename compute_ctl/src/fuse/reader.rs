@@ -1,5 +1,5 @@
-//! Answers reads. What is local is answered on the kernel's own reader threads, what must be fetched in tasks, so that a miss never holds
-//! up anybody else.
+//! Answers reads. What is local is answered on the kernel's own reader threads, what must be
+//! fetched in tasks, so that a miss never holds up anybody else.
 
 use std::cell::RefCell;
 use std::io;
@@ -38,7 +38,12 @@ thread_local! {
 impl Reader {
     /// Fetches in tasks of `runtime`.
     pub fn new(health: Arc<Health>, runtime: Handle) -> Reader {
-        Reader { health, runtime, ahead: Arc::new(Semaphore::new(AHEAD_REQUESTS_MAX)), cancellations: Arc::default() }
+        Reader {
+            health,
+            runtime,
+            ahead: Arc::new(Semaphore::new(AHEAD_REQUESTS_MAX)),
+            cancellations: Arc::default(),
+        }
     }
 
     /// Answers a read of `range` by the process `pid`.
@@ -50,7 +55,14 @@ impl Reader {
         if is_local {
             answer(&self.health, file, &range, reply);
         } else {
-            self.runtime.spawn(read_remote(self.health.clone(), self.cancellations.clone(), pid, file.clone(), range, reply));
+            self.runtime.spawn(read_remote(
+                self.health.clone(),
+                self.cancellations.clone(),
+                pid,
+                file.clone(),
+                range,
+                reply,
+            ));
         }
         if let Some(ahead) = ahead {
             self.read_ahead(file, ahead);
@@ -74,8 +86,14 @@ impl Reader {
     /// Fetches what Postgres will need to start. `sizes` are those of all files of pages.
     pub fn warm_up(&self, files: &Files, sizes: &[(FileTag, BlockNumber)]) {
         for (file, blocks) in pagefs::needed_first(sizes) {
-            if let Some(file) = pagefs::path(files.major, file, 0).and_then(|path| files.find(&path)) {
-                self.read_ahead(&file, u64::from(blocks.start) * BLOCK_SIZE as u64..u64::from(blocks.end) * BLOCK_SIZE as u64);
+            if let Some(file) =
+                pagefs::path(files.major, file, 0).and_then(|path| files.find(&path))
+            {
+                self.read_ahead(
+                    &file,
+                    u64::from(blocks.start) * BLOCK_SIZE as u64
+                        ..u64::from(blocks.end) * BLOCK_SIZE as u64,
+                );
             }
         }
     }
@@ -95,7 +113,8 @@ fn answer(health: &Health, file: &MountedFile, range: &Range<u64>, reply: ReplyD
     });
 }
 
-/// Answers a read that the local disk has failed. A file that is gone stays so: only a new compute gets its bytes back.
+/// Answers a read that the local disk has failed. A file that is gone stays so: only a new compute
+/// gets its bytes back.
 fn fail_locally(health: &Health, error: &io::Error, reply: ReplyData) {
     if error.kind() == io::ErrorKind::NotFound {
         health.fail("files in the compute's local directory were deleted".into());

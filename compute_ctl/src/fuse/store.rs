@@ -25,15 +25,25 @@ pub struct Store {
 }
 
 impl Store {
-    /// Uses `directory`, which must be empty or missing, and keeps at most `open_max` files open there.
-    pub fn new(directory: PathBuf, pages: Arc<dyn PageSource>, base_lsn: Lsn, open_max: usize) -> io::Result<Store> {
+    /// Uses `directory`, which must be empty or missing, and keeps at most `open_max` files open
+    /// there.
+    pub fn new(
+        directory: PathBuf,
+        pages: Arc<dyn PageSource>,
+        base_lsn: Lsn,
+        open_max: usize,
+    ) -> io::Result<Store> {
         let files = LocalFiles::new(directory.clone(), open_max)?;
         let space = DiskSpace::reserve(&directory)?;
         Ok(Store { files, space, pages, base_lsn, pages_fetched: AtomicU64::new(0) })
     }
 
     /// Asks the pageserver for pages.
-    pub async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber]) -> Result<Bytes, PageClientError> {
+    pub async fn get_pages(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+    ) -> Result<Bytes, PageClientError> {
         self.pages_fetched.fetch_add(blocks.len() as u64, Ordering::Relaxed);
         self.pages.get_pages(file, blocks, self.base_lsn).await
     }

@@ -38,14 +38,21 @@ struct Fake {
 fn remote_page(file: FileTag, block: BlockNumber) -> [u8; BLOCK_SIZE] {
     let mut page = [0; BLOCK_SIZE];
     for (word, bytes) in page.chunks_exact_mut(8).enumerate() {
-        bytes.copy_from_slice(&(u64::from(file.rel) << 40 | u64::from(block) << 16 | word as u64).to_be_bytes());
+        bytes.copy_from_slice(
+            &(u64::from(file.rel) << 40 | u64::from(block) << 16 | word as u64).to_be_bytes(),
+        );
     }
     page
 }
 
 #[async_trait]
 impl PageSource for Fake {
-    async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber], since: Lsn) -> Result<Bytes, PageClientError> {
+    async fn get_pages(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        since: Lsn,
+    ) -> Result<Bytes, PageClientError> {
         assert_eq!(since, Lsn(0x1000));
         self.asked.lock().push(blocks.to_vec());
         tokio::time::sleep(Duration::from_micros(rand::random_range(0..2000))).await;
@@ -103,7 +110,10 @@ impl Setup {
     }
 
     /// Does something with the mounted files, on a thread that may wait for them.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Path) -> T + Send + 'static) -> T {
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Path) -> T + Send + 'static,
+    ) -> T {
         let path = self.dir.path().join("mount");
         spawn_blocking(move || work(&path)).await.unwrap()
     }
@@ -119,7 +129,8 @@ fn forget_cached(file: &File) {
     fadvise(file, 0, None, Advice::DontNeed).unwrap();
 }
 
-/// Hazard H-P13 on the real kernel: writes of any alignment, truncations and late pages, compared with bytes in memory.
+/// Hazard H-P13 on the real kernel: writes of any alignment, truncations and late pages, compared
+/// with bytes in memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_mounted_file_behaves_as_a_plain_one() {
     let setup = Setup::new(64).await;
@@ -127,7 +138,8 @@ async fn a_mounted_file_behaves_as_a_plain_one() {
         let file = open(&mount.join(PATH));
         let mut model: Vec<u8> = (0..64).flat_map(|block| remote_page(FILE, block)).collect();
         for step in 0..400 {
-            let at = rand::random_range(0..70 * BLOCK_SIZE) / if rand::random() { 4096 } else { 1 } * if rand::random() { 4096 } else { 1 };
+            let at = rand::random_range(0..70 * BLOCK_SIZE) / if rand::random() { 4096 } else { 1 }
+                * if rand::random() { 4096 } else { 1 };
             let at = at % (80 * BLOCK_SIZE);
             let len = rand::random_range(1..3 * BLOCK_SIZE);
             match rand::random_range(0..20) {
@@ -137,7 +149,13 @@ async fn a_mounted_file_behaves_as_a_plain_one() {
                 }
                 1 => forget_cached(&file),
                 2 => {
-                    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), at as u64, len as u64).unwrap();
+                    rustix::fs::fallocate(
+                        &file,
+                        rustix::fs::FallocateFlags::empty(),
+                        at as u64,
+                        len as u64,
+                    )
+                    .unwrap();
                     model.resize(model.len().max(at + len), 0);
                 }
                 3..10 => {
@@ -191,7 +209,10 @@ async fn names_behave_as_postgres_expects() {
         let target = fs::read_link(mount.join("pg_tblspc/16500")).unwrap();
         assert!(target.starts_with(mount), "{target:?}");
         fs::create_dir(mount.join("pg_tblspc/16500").join("PG_17_202406281").join("5")).unwrap();
-        assert_eq!(symlink("/etc", mount.join("base/5/etc")).unwrap_err().raw_os_error(), Some(libc::EPERM));
+        assert_eq!(
+            symlink("/etc", mount.join("base/5/etc")).unwrap_err().raw_os_error(),
+            Some(libc::EPERM)
+        );
         fs::remove_dir_all(mount.join("base")).unwrap();
     };
     setup.blocking(work).await;
@@ -229,9 +250,14 @@ async fn a_cold_scan_takes_few_large_requests() {
 async fn later_segments_have_later_blocks() {
     let setup = Setup::new(2 * BLOCKS_PER_SEGMENT + 20).await;
     let read = |mount: &Path| {
-        for (name, block, of) in [("16384", BLOCKS_PER_SEGMENT - 1, 0), ("16384.1", 7, 1), ("16384.2", 19, 2)] {
+        for (name, block, of) in
+            [("16384", BLOCKS_PER_SEGMENT - 1, 0), ("16384.1", 7, 1), ("16384.2", 19, 2)]
+        {
             let file = open(&mount.join("base/5").join(name));
-            assert_eq!(file.metadata().unwrap().len(), u64::from(if of < 2 { BLOCKS_PER_SEGMENT } else { 20 }) * BLOCK_SIZE as u64);
+            assert_eq!(
+                file.metadata().unwrap().len(),
+                u64::from(if of < 2 { BLOCKS_PER_SEGMENT } else { 20 }) * BLOCK_SIZE as u64
+            );
             let mut page = [0; BLOCK_SIZE];
             file.read_exact_at(&mut page, u64::from(block) * BLOCK_SIZE as u64).unwrap();
             assert!(page == remote_page(FILE, of * BLOCKS_PER_SEGMENT + block), "{name}");
@@ -244,14 +270,25 @@ async fn later_segments_have_later_blocks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unreadable_page_fails_its_readers_only() {
     let setup = Setup::new(4).await;
-    let refused = PageClientError::Refused { question: "block 2".into(), reason: Reason::Unreadable, message: "damaged".into() };
+    let refused = PageClientError::Refused {
+        question: "block 2".into(),
+        reason: Reason::Unreadable,
+        message: "damaged".into(),
+    };
     setup.fake.trouble.lock().insert(2, refused);
-    let read = |mount: &Path, block: u64| open(&mount.join(PATH)).read_exact_at(&mut [0; BLOCK_SIZE], block * BLOCK_SIZE as u64);
-    let errors =
-        setup.blocking(move |mount| [read(mount, 2), read(mount, 0)].map(|result| result.err().and_then(|error| error.raw_os_error())));
+    let read = |mount: &Path, block: u64| {
+        open(&mount.join(PATH)).read_exact_at(&mut [0; BLOCK_SIZE], block * BLOCK_SIZE as u64)
+    };
+    let errors = setup.blocking(move |mount| {
+        [read(mount, 2), read(mount, 0)]
+            .map(|result| result.err().and_then(|error| error.raw_os_error()))
+    });
     assert_eq!(errors.await, [Some(libc::EIO), None]);
     setup.fake.trouble.lock().clear();
-    assert!(setup.blocking(move |mount| read(mount, 2)).await.is_ok(), "trouble that has passed is forgotten");
+    assert!(
+        setup.blocking(move |mount| read(mount, 2)).await.is_ok(),
+        "trouble that has passed is forgotten"
+    );
     setup.mounted.unmount().await.unwrap();
 }
 
@@ -260,15 +297,17 @@ async fn an_unreadable_page_fails_its_readers_only() {
 async fn a_fenced_compute_loses_its_mount() {
     let setup = Setup::new(4).await;
     setup.fake.trouble.lock().insert(2, PageClientError::Fenced("term 9".into()));
-    let read = |mount: &Path, block: u64| open(&mount.join(PATH)).read_exact_at(&mut [0; BLOCK_SIZE], block * BLOCK_SIZE as u64);
+    let read = |mount: &Path, block: u64| {
+        open(&mount.join(PATH)).read_exact_at(&mut [0; BLOCK_SIZE], block * BLOCK_SIZE as u64)
+    };
     assert!(setup.blocking(move |mount| read(mount, 2)).await.is_err());
     assert!(setup.mounted.failed().await.contains("term 9"));
     assert!(setup.blocking(|mount| fs::read(mount.join("PG_VERSION"))).await.is_err());
     setup.mounted.unmount().await.unwrap();
 }
 
-/// Hazard H-P4: the kernel swallows the error of a write, and the page would go back to its old version. Without
-/// [`RequiredReply`](health::RequiredReply) this test reads it.
+/// Hazard H-P4: the kernel swallows the error of a write, and the page would go back to its old
+/// version. Without [`RequiredReply`](health::RequiredReply) this test reads it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_write_ends_the_mount() {
     let setup = Setup::new(4).await;
@@ -286,7 +325,11 @@ async fn a_failed_write_ends_the_mount() {
     assert!(setup.blocking(write).await.is_err());
     assert!(setup.mounted.failed().await.contains("writing"));
     setup.mounted.unmount().await.unwrap();
-    assert_eq!(fs::read_dir(setup.dir.path().join("mount")).unwrap().count(), 0, "gone, although somebody has a directory of it open");
+    assert_eq!(
+        fs::read_dir(setup.dir.path().join("mount")).unwrap().count(),
+        0,
+        "gone, although somebody has a directory of it open"
+    );
     drop(held);
 }
 
@@ -297,14 +340,24 @@ async fn a_full_disk_still_takes_what_was_written() {
     const MIB: usize = 1 << 20;
     let small_disk = |path: &Path| {
         let options = c"size=96m";
-        rustix::mount::mount("varve-test", path, "tmpfs", rustix::mount::MountFlags::empty(), options).unwrap();
+        rustix::mount::mount(
+            "varve-test",
+            path,
+            "tmpfs",
+            rustix::mount::MountFlags::empty(),
+            options,
+        )
+        .unwrap();
     };
     // 64 of the 96 MiB are the reserve, and the file has 40.
     let setup = Setup::with_cache(5120, small_disk).await;
     let work = |mount: &Path| {
         for _ in 0..2 {
             let file = open(&mount.join(PATH));
-            assert!(fs::read(mount.join(PATH)).unwrap() == (0..5120).flat_map(|block| remote_page(FILE, block)).collect::<Vec<_>>());
+            assert!(
+                fs::read(mount.join(PATH)).unwrap()
+                    == (0..5120).flat_map(|block| remote_page(FILE, block)).collect::<Vec<_>>()
+            );
             forget_cached(&file);
         }
         let file = File::create(mount.join("base/5/2")).unwrap();
@@ -313,12 +366,17 @@ async fn a_full_disk_still_takes_what_was_written() {
         }
         forget_cached(&file);
         let kept = fs::read(mount.join("base/5/2")).unwrap();
-        assert!(kept.chunks(MIB).enumerate().all(|(at, data)| data.iter().all(|byte| *byte == at as u8)));
+        assert!(
+            kept.chunks(MIB)
+                .enumerate()
+                .all(|(at, data)| data.iter().all(|byte| *byte == at as u8))
+        );
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, 50 * MIB as u64)
     };
     let refused = setup.blocking(work).await;
     tokio::time::timeout(Duration::from_secs(10), setup.mounted.space_low()).await.unwrap();
     assert_eq!(refused, Err(rustix::io::Errno::NOSPC));
     setup.mounted.unmount().await.unwrap();
-    rustix::mount::unmount(setup.dir.path().join("cache"), rustix::mount::UnmountFlags::DETACH).unwrap();
+    rustix::mount::unmount(setup.dir.path().join("cache"), rustix::mount::UnmountFlags::DETACH)
+        .unwrap();
 }

@@ -1,7 +1,8 @@
 //! Work that must be done before anybody connects: SQL in single-user mode.
 //!
-//! Such a run is a start like any other. It restores origins and prepared transactions, and resets what its settings switch off. So it has
-//! every setting of the user's on which stored state depends (hazard H-P40), and none of the others, which could stand in its way.
+//! Such a run is a start like any other. It restores origins and prepared transactions, and resets
+//! what its settings switch off. So it has every setting of the user's on which stored state
+//! depends (hazard H-P40), and none of the others, which could stand in its way.
 
 use tokio::task::spawn_blocking;
 
@@ -13,21 +14,26 @@ use crate::{parameters, program};
 
 /// The cumulative statistics, as of the last clean stop.
 const STATISTICS: &str = "pg_stat/pgstat.stat";
-/// Comes before all statements. They run as a superuser, and a function in `public` could take the place of Postgres's (hazard H-P85).
+/// Comes before all statements. They run as a superuser, and a function in `public` could take the
+/// place of Postgres's (hazard H-P85).
 const SAFE_SEARCH_PATH: &str = "SET search_path = pg_catalog, pg_temp;\n";
 
 impl Launch<'_> {
     /// Does what `repair` found in one database, and returns the indexes that stay unusable.
     pub async fn repair(&mut self, repairs: &Repairs) -> anyhow::Result<Vec<String>> {
-        let mut unusable = repair::unusable_indexes(&self.single_user(&repairs.names, &repairs.sql()).await?);
+        let mut unusable =
+            repair::unusable_indexes(&self.single_user(&repairs.names, &repairs.sql()).await?);
         if !unusable.is_empty() {
-            unusable = repair::unusable_indexes(&self.single_user(&repairs.names, &repair::reindex(&unusable)).await?);
+            unusable = repair::unusable_indexes(
+                &self.single_user(&repairs.names, &repair::reindex(&unusable)).await?,
+            );
         }
         Ok(unusable)
     }
 
-    /// Runs `sql` in single-user mode, and returns what Postgres printed. The WAL that it writes is streamed with the rest when Postgres
-    /// runs. A setting that prevents the run is left out, also for the start that follows.
+    /// Runs `sql` in single-user mode, and returns what Postgres printed. The WAL that it writes is
+    /// streamed with the rest when Postgres runs. A setting that prevents the run is left out, also
+    /// for the start that follows.
     pub async fn single_user(&mut self, databases: &[String], sql: &str) -> anyhow::Result<String> {
         let error = match self.run_single_user(databases, sql).await {
             Err(error) if !error.is::<Locked>() => error,
@@ -36,14 +42,18 @@ impl Launch<'_> {
 
         let major = self.instance.major;
         let before = (self.settings.clone(), self.left_out.clone());
-        match self.try_without_data(|setting| parameters::is_for_every_run(&setting.name, major)).await {
+        match self
+            .try_without_data(|setting| parameters::is_for_every_run(&setting.name, major))
+            .await
+        {
             Ok(culprits) if !culprits.is_empty() => self.leave_out(culprits),
             // The first error says more than that of a trial.
             _ => return Err(error),
         }
 
         match self.run_single_user(databases, sql).await {
-            // They were not the cause. The trial may have failed only because it had none of the user's other settings.
+            // They were not the cause. The trial may have failed only because it had none of the
+            // user's other settings.
             Err(error) if !error.is::<Locked>() => {
                 (self.settings, self.left_out) = before;
                 self.restore_settings().await?;
@@ -60,21 +70,34 @@ impl Launch<'_> {
     }
 
     async fn run_single_user(&self, databases: &[String], sql: &str) -> anyhow::Result<String> {
-        let needed = self.settings.iter().filter(|setting| parameters::is_for_every_run(&setting.name, self.instance.major));
+        let needed = self
+            .settings
+            .iter()
+            .filter(|setting| parameters::is_for_every_run(&setting.name, self.instance.major));
         let needed: Vec<UserSetting> = needed.cloned().collect();
         let mut line = self.command_line(&needed);
-        // Nobody streams yet. Prepared transactions keep their locks, and nobody can end one while this runs.
-        line.extend(["synchronous_standby_names=", KEEP_ALL_WAL, "lock_timeout=5s"].map(str::to_owned));
+        // Nobody streams yet. Prepared transactions keep their locks, and nobody can end one while
+        // this runs.
+        line.extend(
+            ["synchronous_standby_names=", KEEP_ALL_WAL, "lock_timeout=5s"].map(str::to_owned),
+        );
 
-        // A library may have statistics of its own kind. A Postgres without that library discards the whole file, so it is put back.
+        // A library may have statistics of its own kind. A Postgres without that library discards
+        // the whole file, so it is put back.
         let has_libraries = self.settings().contains_key(SHARED_LIBRARIES);
         let (config, owner, data) = (self.config.clone(), self.local.owner(), self.local.data());
         let (databases, sql) = (databases.to_vec(), format!("{SAFE_SEARCH_PATH}{sql}"));
         self.write_settings(&needed).await?;
         let running = spawn_blocking(move || {
             let path = data.join(STATISTICS);
-            let statistics = if has_libraries { owner.impersonate(|| std::fs::read(&path)).ok() } else { None };
-            let output = single_user::run(|| program::single_user(&config, owner, &data, &line), &data, &databases, &sql);
+            let statistics =
+                if has_libraries { owner.impersonate(|| std::fs::read(&path)).ok() } else { None };
+            let output = single_user::run(
+                || program::single_user(&config, owner, &data, &line),
+                &data,
+                &databases,
+                &sql,
+            );
             if let Some(statistics) = statistics {
                 owner.impersonate(|| std::fs::write(&path, statistics))?;
             }
@@ -82,7 +105,8 @@ impl Launch<'_> {
         });
         let outcome = running.await?;
 
-        // Also after a failure, which need not prevent the start: what the user wrote would be lost.
+        // Also after a failure, which need not prevent the start: what the user wrote would be
+        // lost.
         self.restore_settings().await?;
         outcome
     }

@@ -1,12 +1,15 @@
 //! Starts Postgres until a start works, and leaves out what prevents that.
 //!
-//! Varve takes away a setting or a library only when it has shown that this alone is the cause (hazard H-P43). If nothing can be shown,
-//! the start fails with all that the user asked for. There are two ways to show it:
+//! Varve takes away a setting or a library only when it has shown that this alone is the cause
+//! (hazard H-P43). If nothing can be shown, the start fails with all that the user asked for. There
+//! are two ways to show it:
 //! - A *trial* starts Postgres without data (`trial`). It is quick, and finds most causes.
-//! - A *probe* starts Postgres on the real data, closed to clients. It finds what fails later: in recovery, in a session, in a worker.
+//! - A *probe* starts Postgres on the real data, closed to clients. It finds what fails later: in
+//!   recovery, in a session, in a worker.
 //!
-//! A probe always has the settings on which stored state depends. Its WAL is streamed with the rest when Postgres runs. If the compute dies
-//! before, that WAL is lost, and no commit in it was acknowledged.
+//! A probe always has the settings on which stored state depends. Its WAL is streamed with the rest
+//! when Postgres runs. If the compute dies before, that WAL is lost, and no commit in it was
+//! acknowledged.
 
 use std::time::Duration;
 
@@ -21,7 +24,8 @@ use crate::{access, parameters};
 
 /// How long a probe must last to show that Postgres does not crash early.
 const OBSERVATION: Duration = EARLY_CRASH.saturating_add(Duration::from_secs(1));
-/// For asking Postgres about the settings of extensions. No commit returns before the start has ended, so it must not wait for long.
+/// For asking Postgres about the settings of extensions. No commit returns before the start has
+/// ended, so it must not wait for long.
 const SETTINGS_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a probe must achieve, and with that which settings are suspected.
@@ -43,14 +47,17 @@ impl Launch<'_> {
             tracing::warn!("no library is to blame for the last crashes: {error:#}");
         }
 
-        let mut outcome = self.start_and_log_in(postmaster, is_probed || !self.left_out.is_empty()).await;
+        let mut outcome =
+            self.start_and_log_in(postmaster, is_probed || !self.left_out.is_empty()).await;
         if let Err(error) = &outcome {
             tracing::warn!("{error:#}; looking for a setting that prevents it");
             self.leave_out_by_trials(postmaster).await?;
             outcome = self.start_and_log_in(postmaster, true).await;
         }
         if let Err(error) = &outcome {
-            tracing::warn!("{error:#}; looking for a setting that prevents it with this cluster's data");
+            tracing::warn!(
+                "{error:#}; looking for a setting that prevents it with this cluster's data"
+            );
             self.leave_out_by_probes(postmaster, Goal::LogIn).await?;
             outcome = self.start_and_log_in(postmaster, true).await;
         }
@@ -78,18 +85,30 @@ impl Launch<'_> {
         Ok(launched)
     }
 
-    /// The settings that have the prefix of a loaded extension, which does not know them. Postgres drops these with a warning in its log.
+    /// The settings that have the prefix of a loaded extension, which does not know them. Postgres
+    /// drops these with a warning in its log.
     async fn ignored_settings(&self, role: &str) -> anyhow::Result<Vec<LeftOut>> {
-        let names: Vec<&str> = self.settings.iter().map(|setting| setting.name.as_str()).filter(|name| name.contains('.')).collect();
-        let has_libraries = self.settings.iter().any(|setting| settings::is_library_list(&setting.name));
+        let names: Vec<&str> = self
+            .settings
+            .iter()
+            .map(|setting| setting.name.as_str())
+            .filter(|name| name.contains('.'))
+            .collect();
+        let has_libraries =
+            self.settings.iter().any(|setting| settings::is_library_list(&setting.name));
         if names.is_empty() || !has_libraries {
             return Ok(Vec::new());
         }
 
-        let unknown = timeout(SETTINGS_CHECK_TIMEOUT, access::unknown_settings(&self.socket(), role, &names)).await??;
-        let ignored = self.settings.iter().filter(|setting| unknown.contains(&setting.name.as_str()));
+        let unknown =
+            timeout(SETTINGS_CHECK_TIMEOUT, access::unknown_settings(&self.socket(), role, &names))
+                .await??;
+        let ignored =
+            self.settings.iter().filter(|setting| unknown.contains(&setting.name.as_str()));
         let reason = "the extension to which its prefix belongs has no such setting";
-        Ok(ignored.map(|setting| LeftOut { setting: setting.clone(), reason: reason.into() }).collect())
+        Ok(ignored
+            .map(|setting| LeftOut { setting: setting.clone(), reason: reason.into() })
+            .collect())
     }
 
     fn launched(&self, role: Option<String>) -> Launched {
@@ -103,30 +122,47 @@ impl Launch<'_> {
         Launched { role, left_out }
     }
 
-    /// One start for clients. Returns the role as which compute_ctl can connect; a primary that has none makes one.
-    async fn start_and_log_in(&mut self, postmaster: &mut Option<Postmaster>, rewrite: bool) -> anyhow::Result<Option<String>> {
+    /// One start for clients. Returns the role as which compute_ctl can connect; a primary that has
+    /// none makes one.
+    async fn start_and_log_in(
+        &mut self,
+        postmaster: &mut Option<Postmaster>,
+        rewrite: bool,
+    ) -> anyhow::Result<Option<String>> {
         self.start_with(postmaster, &self.settings, Audience::Clients, rewrite).await?;
         let role = self.find_role().await?;
         if role.is_some() || self.config.replica {
             return Ok(role);
         }
 
-        tracing::warn!("'{}' may not log in: making the role '{}' for compute_ctl", self.config.superuser, access::OWN_ROLE);
+        tracing::warn!(
+            "'{}' may not log in: making the role '{}' for compute_ctl",
+            self.config.superuser,
+            access::OWN_ROLE
+        );
         stop(postmaster).await;
         self.single_user(&[], access::MAKE_OWN_ROLE).await?;
         self.start_with(postmaster, &self.settings, Audience::Clients, true).await?;
         match self.find_role().await? {
-            None => bail!("compute_ctl cannot connect to its postgres, not even as '{}'", access::OWN_ROLE),
+            None => bail!(
+                "compute_ctl cannot connect to its postgres, not even as '{}'",
+                access::OWN_ROLE
+            ),
             role => Ok(role),
         }
     }
 
     async fn find_role(&self) -> anyhow::Result<Option<String>> {
-        access::find_role(&self.socket(), &self.config.superuser).await.context("compute_ctl cannot connect to its postgres")
+        access::find_role(&self.socket(), &self.config.superuser)
+            .await
+            .context("compute_ctl cannot connect to its postgres")
     }
 
     /// Leaves out the settings with which Postgres starts neither without data nor with it.
-    async fn leave_out_by_trials(&mut self, postmaster: &mut Option<Postmaster>) -> anyhow::Result<()> {
+    async fn leave_out_by_trials(
+        &mut self,
+        postmaster: &mut Option<Postmaster>,
+    ) -> anyhow::Result<()> {
         // It may still hold the memory that a trial needs.
         stop(postmaster).await;
         let mut culprits = self.try_without_data(|_| true).await?;
@@ -136,7 +172,8 @@ impl Launch<'_> {
             if self.settings[place].name != SHARED_LIBRARIES {
                 continue;
             }
-            let others: Vec<usize> = culprits.iter().map(|(other, _)| *other).filter(|other| *other != place).collect();
+            let others: Vec<usize> =
+                culprits.iter().map(|(other, _)| *other).filter(|other| *other != place).collect();
             if self.probe(postmaster, &others, Goal::LogIn).await.is_ok() {
                 culprits.retain(|(other, _)| *other != place);
             }
@@ -156,8 +193,13 @@ impl Launch<'_> {
         (0..self.settings.len()).filter(|place| is_suspect(&self.settings[*place])).collect()
     }
 
-    /// Leaves out the settings that keep probes from their `goal`. Fails if probes miss it without any suspect too.
-    async fn leave_out_by_probes(&mut self, postmaster: &mut Option<Postmaster>, goal: Goal) -> anyhow::Result<()> {
+    /// Leaves out the settings that keep probes from their `goal`. Fails if probes miss it without
+    /// any suspect too.
+    async fn leave_out_by_probes(
+        &mut self,
+        postmaster: &mut Option<Postmaster>,
+        goal: Goal,
+    ) -> anyhow::Result<()> {
         let suspects = self.suspects(goal);
         let mut outcomes = Vec::new();
         loop {
@@ -168,7 +210,12 @@ impl Launch<'_> {
                     outcomes.push(self.probe(postmaster, &absent, goal).await);
                 }
                 Step::Found(culprits) => {
-                    self.leave_out(culprits.into_iter().map(|(index, reason)| (suspects[index], reason)).collect());
+                    self.leave_out(
+                        culprits
+                            .into_iter()
+                            .map(|(index, reason)| (suspects[index], reason))
+                            .collect(),
+                    );
                     return Ok(());
                 }
                 Step::Unrelated(reason) => bail!("no setting is the cause: {reason}"),
@@ -176,11 +223,18 @@ impl Launch<'_> {
         }
     }
 
-    /// Runs Postgres without the settings at the places `absent`, sees whether it reaches `goal`, and stops it.
-    async fn probe(&self, postmaster: &mut Option<Postmaster>, absent: &[usize], goal: Goal) -> Outcome {
+    /// Runs Postgres without the settings at the places `absent`, sees whether it reaches `goal`,
+    /// and stops it.
+    async fn probe(
+        &self,
+        postmaster: &mut Option<Postmaster>,
+        absent: &[usize],
+        goal: Goal,
+    ) -> Outcome {
         let present = self.settings.iter().enumerate().filter(|(place, _)| !absent.contains(place));
         let settings: Vec<UserSetting> = present.map(|(_, setting)| setting.clone()).collect();
-        let without: Vec<&UserSetting> = absent.iter().map(|place| &self.settings[*place]).collect();
+        let without: Vec<&UserSetting> =
+            absent.iter().map(|place| &self.settings[*place]).collect();
         tracing::info!(?goal, ?without, "starting postgres without clients, to try its settings");
 
         let outcome = self.reach(postmaster, &settings, goal).await;
@@ -188,12 +242,20 @@ impl Launch<'_> {
         outcome.map_err(|error| format!("{error:#}"))
     }
 
-    async fn reach(&self, postmaster: &mut Option<Postmaster>, settings: &[UserSetting], goal: Goal) -> anyhow::Result<()> {
+    async fn reach(
+        &self,
+        postmaster: &mut Option<Postmaster>,
+        settings: &[UserSetting],
+        goal: Goal,
+    ) -> anyhow::Result<()> {
         self.start_with(postmaster, settings, Audience::Nobody, true).await?;
         if goal == Goal::Last {
             let running = postmaster.as_ref().context("postgres was not started")?;
             return match timeout(OBSERVATION, running.exited()).await {
-                Ok(status) => bail!("Postgres crashes right after its start, even without clients ({status}): see its log"),
+                Ok(status) => bail!(
+                    "Postgres crashes right after its start, even without clients ({status}): see \
+                     its log"
+                ),
                 Err(_) => Ok(()),
             };
         }

@@ -1,13 +1,15 @@
 //! Makes subscriptions safe before any of their workers can start.
 //!
-//! - A worker tells the publisher what is flushed, and the publisher forgets it. So that must mean the quorum, not the local disk (hazard
-//!   H-P6a). It does only with `synchronous_commit = on`, which is no subscription's default.
-//! - Subscriptions that came with a new branch are *detached*: they are disabled, and forget their slots on the publisher. Those slots
-//!   belong to the branch that this one came from (hazard H-P6c).
+//! - A worker tells the publisher what is flushed, and the publisher forgets it. So that must mean
+//!   the quorum, not the local disk (hazard H-P6a). It does only with `synchronous_commit = on`,
+//!   which is no subscription's default.
+//! - Subscriptions that came with a new branch are *detached*: they are disabled, and forget their
+//!   slots on the publisher. Those slots belong to the branch that this one came from (hazard
+//!   H-P6c).
 //!
 //! # After a crash
-//! Detaching takes several runs of Postgres, and the quorum may get the WAL of only some. Each run can be repeated, and the caller repeats
-//! all of them until their WAL is committed.
+//! Detaching takes several runs of Postgres, and the quorum may get the WAL of only some. Each run
+//! can be repeated, and the caller repeats all of them until their WAL is committed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,38 +25,54 @@ use crate::boot::Subscriptions;
 use crate::pg_catalog::{self, PG_SUBSCRIPTION};
 use crate::single_user::{self, Locked};
 
-const SYNCHRONOUS: &str = "UPDATE pg_subscription SET subsynccommit = 'on' WHERE subsynccommit <> 'on';\n";
-const COUNT_UNSAFE: &str = "SELECT 'unsafe: ' || count(*) || '.' FROM pg_subscription WHERE subsynccommit <> 'on'";
+const SYNCHRONOUS: &str =
+    "UPDATE pg_subscription SET subsynccommit = 'on' WHERE subsynccommit <> 'on';\n";
+const COUNT_UNSAFE: &str =
+    "SELECT 'unsafe: ' || count(*) || '.' FROM pg_subscription WHERE subsynccommit <> 'on'";
 
 const DISABLE: &str = "UPDATE pg_subscription SET subenabled = false, subslotname = NULL;\n";
-const LIST_DATABASES: &str =
-    "SELECT encode(namesend(datname), 'hex') AS database FROM pg_database WHERE oid IN (SELECT subdbid FROM pg_subscription);\n";
+const LIST_DATABASES: &str = "SELECT encode(namesend(datname), 'hex') AS database FROM \
+                              pg_database WHERE oid IN (SELECT subdbid FROM pg_subscription);\n";
 
-/// Takes the tables whose first copy is not finished out of one database's subscriptions, with the origins of these copies.
+/// Takes the tables whose first copy is not finished out of one database's subscriptions, with the
+/// origins of these copies.
 ///
-/// Each copy has a slot of its own on the publisher. Postgres derives that slot's name from numbers which a branch shares with its parent,
-/// and drops the slot with the subscription, even if the subscription has no `slot_name`.
+/// Each copy has a slot of its own on the publisher. Postgres derives that slot's name from numbers
+/// which a branch shares with its parent, and drops the slot with the subscription, even if the
+/// subscription has no `slot_name`.
 const FORGET_COPIES: &str = "\
-WITH forgotten AS (DELETE FROM pg_subscription_rel WHERE srsubstate IN ('i', 'd', 'f') RETURNING srsubid, srrelid) \
-    SELECT pg_replication_origin_drop(roname) FROM forgotten JOIN pg_replication_origin ON roname = format('pg_%s_%s', srsubid, srrelid);
+WITH forgotten AS (DELETE FROM pg_subscription_rel WHERE srsubstate IN ('i', 'd', 'f') RETURNING \
+                             srsubid, srrelid) SELECT pg_replication_origin_drop(roname) FROM \
+                             forgotten JOIN pg_replication_origin ON roname = format('pg_%s_%s', \
+                             srsubid, srrelid);
 SELECT 'unsafe: ' || count(*) || '.' FROM pg_subscription_rel WHERE srsubstate IN ('i', 'd', 'f');
 ";
 
 impl Launch<'_> {
-    /// Gives all subscriptions `synchronous_commit = on`, and detaches inherited ones. The error is [`Locked`] if a prepared transaction
-    /// prevents that.
-    pub async fn secure_subscriptions(&mut self, subscriptions: Subscriptions) -> anyhow::Result<()> {
+    /// Gives all subscriptions `synchronous_commit = on`, and detaches inherited ones. The error is
+    /// [`Locked`] if a prepared transaction prevents that.
+    pub async fn secure_subscriptions(
+        &mut self,
+        subscriptions: Subscriptions,
+    ) -> anyhow::Result<()> {
         if subscriptions != Subscriptions::Inherited {
-            return check_safe(&self.single_user(&[], &format!("{SYNCHRONOUS}{COUNT_UNSAFE};\n")).await?);
+            return check_safe(
+                &self.single_user(&[], &format!("{SYNCHRONOUS}{COUNT_UNSAFE};\n")).await?,
+            );
         }
 
-        let sql = format!("{SYNCHRONOUS}{DISABLE}{COUNT_UNSAFE} OR subenabled OR subslotname IS NOT NULL;\n{LIST_DATABASES}");
+        let sql = format!(
+            "{SYNCHRONOUS}{DISABLE}{COUNT_UNSAFE} OR subenabled OR subslotname IS NOT \
+             NULL;\n{LIST_DATABASES}"
+        );
         let output = self.single_user(&[], &sql).await?;
         check_safe(&output)?;
 
         for database in single_user::hex_values(&output, "database") {
             let output = self.single_user(std::slice::from_ref(&database), FORGET_COPIES).await;
-            output.and_then(|output| check_safe(&output)).with_context(|| format!("in database '{database}'"))?;
+            output
+                .and_then(|output| check_safe(&output))
+                .with_context(|| format!("in database '{database}'"))?;
         }
 
         let (owner, data) = (self.local.owner(), self.local.data());
@@ -66,16 +84,24 @@ impl Launch<'_> {
 }
 
 fn check_safe(output: &str) -> anyhow::Result<()> {
-    ensure!(output.contains("unsafe: 0."), "the cluster's subscriptions cannot be made safe: {output}");
+    ensure!(
+        output.contains("unsafe: 0."),
+        "the cluster's subscriptions cannot be made safe: {output}"
+    );
     Ok(())
 }
 
-/// Whether a prepared transaction has created a subscription. SQL cannot tell: the row is invisible, and nothing is locked for it.
+/// Whether a prepared transaction has created a subscription. SQL cannot tell: the row is
+/// invisible, and nothing is locked for it.
 fn has_prepared_subscription(data: &Path) -> anyhow::Result<bool> {
     let mut prepared = BTreeSet::new();
     for entry in fs::read_dir(data.join("pg_twophase"))? {
         let path = entry?.path();
-        prepared.extend(transactions_in(&fs::read(&path)?).ok().with_context(|| format!("{} is damaged", path.display()))?);
+        prepared.extend(
+            transactions_in(&fs::read(&path)?)
+                .ok()
+                .with_context(|| format!("{} is damaged", path.display()))?,
+        );
     }
     if prepared.is_empty() {
         return Ok(false);
@@ -87,7 +113,8 @@ fn has_prepared_subscription(data: &Path) -> anyhow::Result<bool> {
 
 /// The transaction that a file of `pg_twophase` describes, and its subtransactions.
 fn transactions_in(file: &[u8]) -> Result<Vec<Xid>, Short> {
-    // 8 xid | 28 number of subtransactions | 54 length of the name | 72 name, padded | subtransactions (`xl_xact_prepare`, access/xact.h)
+    // 8 xid | 28 number of subtransactions | 54 length of the name | 72 name, padded |
+    // subtransactions (`xl_xact_prepare`, access/xact.h)
     let at = |offset: usize| file.get(offset..).map(Cursor::new).ok_or(Short);
     let mut subtransactions = at(72 + usize::from(at(54)?.u16()?).next_multiple_of(8))?;
 

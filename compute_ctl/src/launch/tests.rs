@@ -17,24 +17,39 @@ async fn value(client: &mut Client, sql: &str) -> String {
 }
 
 fn left_out(launched: &Launched) -> Vec<String> {
-    launched.left_out.iter().map(|LeftOut { setting, .. }| format!("{}={}", setting.name, setting.value.trim())).collect()
+    launched
+        .left_out
+        .iter()
+        .map(|LeftOut { setting, .. }| format!("{}={}", setting.name, setting.value.trim()))
+        .collect()
 }
 
 fn control(stock: &Stock) -> ControlFile {
     ControlFile::decode(&fs::read(stock.local.data().join("global/pg_control")).unwrap()).unwrap()
 }
 
-/// The next start of a stopped `stock`, as a new compute prepares it: with `auto_conf`, and with room for what the files hold.
+/// The next start of a stopped `stock`, as a new compute prepares it: with `auto_conf`, and with
+/// room for what the files hold.
 fn relaunch<'a>(stock: &'a Stock, auto_conf: &str) -> Launch<'a> {
     let data = stock.local.data();
     let prepared = fs::read_dir(data.join("pg_twophase")).unwrap();
-    let paths = prepared.map(|entry| format!("pg_twophase/{}", entry.unwrap().file_name().display()));
+    let paths =
+        prepared.map(|entry| format!("pg_twophase/{}", entry.unwrap().file_name().display()));
     let paths = paths.chain(["pg_logical/replorigin_checkpoint".to_owned()]);
-    let small_files = paths.filter_map(|path| Some((path.clone(), fs::read(data.join(path)).ok()?.into()))).collect();
+    let small_files = paths
+        .filter_map(|path| Some((path.clone(), fs::read(data.join(path)).ok()?.into())))
+        .collect();
 
     let auto_conf = Bytes::copy_from_slice(auto_conf.as_bytes());
-    let mut launch =
-        Launch::new(&stock.config, &stock.local, &control(stock), "varve_test", auto_conf, &settings::postgresql_conf).unwrap();
+    let mut launch = Launch::new(
+        &stock.config,
+        &stock.local,
+        &control(stock),
+        "varve_test",
+        auto_conf,
+        &settings::postgresql_conf,
+    )
+    .unwrap();
     launch.requirements = boot::requirements(&Snapshot { small_files, ..Snapshot::default() }, 0);
     for (name, content) in launch.configuration() {
         fs::write(data.join(name), content).unwrap();
@@ -65,7 +80,8 @@ fn addresses_as_postgres_wants_them() {
     assert!(split_address("localhost").is_err() && split_address("localhost:99999").is_err());
 }
 
-/// Settings that the user wrote are kept for the next compute from the file: it must not stay as single-user mode needs it.
+/// Settings that the user wrote are kept for the next compute from the file: it must not stay as
+/// single-user mode needs it.
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_mending_leaves_the_users_settings() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
@@ -79,9 +95,10 @@ async fn failed_mending_leaves_the_users_settings() {
 /// H-P40
 #[tokio::test(flavor = "multi_thread")]
 async fn single_user_mode_changes_nothing_that_settings_keep() {
-    let auto_conf = "track_commit_timestamp = 'on'\nfull_page_writes = 'on'\nmax_connections = '33'\nmax_wal_senders = '4'\n\
-                     max_worker_processes = '5'\nmax_locks_per_transaction = '40'\nmax_prepared_transactions = '2'\n\
-                     shared_preload_libraries = 'auto_explain'\n";
+    let auto_conf = "track_commit_timestamp = 'on'\nfull_page_writes = 'on'\nmax_connections = \
+                     '33'\nmax_wal_senders = '4'\nmax_worker_processes = \
+                     '5'\nmax_locks_per_transaction = '40'\nmax_prepared_transactions = \
+                     '2'\nshared_preload_libraries = 'auto_explain'\n";
     let stock = stock_after(auto_conf, &["CREATE TABLE t AS SELECT 1 AS i"]).await;
     let statistics = || fs::read(stock.local.data().join("pg_stat/pgstat.stat")).unwrap();
     let (before, statistics_before) = (control(&stock), statistics());
@@ -96,25 +113,38 @@ async fn single_user_mode_changes_nothing_that_settings_keep() {
     let mut postmaster = None;
     launch.start(&mut postmaster).await.unwrap();
     let mut client = stock.connect("postgres").await;
-    assert_eq!(value(&mut client, "SELECT pg_xact_commit_timestamp(xmin) IS NOT NULL FROM t").await, "t");
+    assert_eq!(
+        value(&mut client, "SELECT pg_xact_commit_timestamp(xmin) IS NOT NULL FROM t").await,
+        "t"
+    );
 }
 
 /// H-P40: single-user mode meets the wrong value first.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_misspelt_setting_does_not_delete_commit_timestamps() {
-    let stock = stock_after("track_commit_timestamp = 'on'\n", &["CREATE TABLE t AS SELECT 1 AS i"]).await;
+    let stock =
+        stock_after("track_commit_timestamp = 'on'\n", &["CREATE TABLE t AS SELECT 1 AS i"]).await;
 
     let mut launch = relaunch(&stock, "track_commit_timestamp = 'onn'\n");
     launch.secure_subscriptions(Subscriptions::Own).await.unwrap();
     let mut postmaster = None;
-    assert_eq!(left_out(&launch.start(&mut postmaster).await.unwrap()), ["track_commit_timestamp=onn"]);
+    assert_eq!(
+        left_out(&launch.start(&mut postmaster).await.unwrap()),
+        ["track_commit_timestamp=onn"]
+    );
     let mut client = stock.connect("postgres").await;
-    assert_eq!(value(&mut client, "SELECT pg_xact_commit_timestamp(xmin) IS NOT NULL FROM t").await, "t");
+    assert_eq!(
+        value(&mut client, "SELECT pg_xact_commit_timestamp(xmin) IS NOT NULL FROM t").await,
+        "t"
+    );
     drop(client);
     stop(&mut postmaster).await;
 
     relaunch(&stock, "").start(&mut postmaster).await.unwrap();
-    assert!(!control(&stock).settings.track_commit_timestamp, "a user who resets the setting switches it off");
+    assert!(
+        !control(&stock).settings.track_commit_timestamp,
+        "a user who resets the setting switches it off"
+    );
 }
 
 /// H-P85
@@ -126,24 +156,31 @@ async fn single_user_mode_runs_no_code_of_a_databases_owner() {
         "ALTER DATABASE postgres SET work_mem = '7MB'",
         "SET ROLE app",
         "CREATE TABLE calls (who text)",
-        "CREATE FUNCTION unnest(text[]) RETURNS SETOF text LANGUAGE sql AS 'INSERT INTO public.calls VALUES (user) RETURNING who'",
+        "CREATE FUNCTION unnest(text[]) RETURNS SETOF text LANGUAGE sql AS 'INSERT INTO \
+         public.calls VALUES (user) RETURNING who'",
         "CREATE SCHEMA cron",
-        "CREATE VIEW cron.job AS SELECT 1 AS jobid, 1 AS nodeport, true AS active, nodename FROM public.unnest('{}') AS nodename",
+        "CREATE VIEW cron.job AS SELECT 1 AS jobid, 1 AS nodeport, true AS active, nodename FROM \
+         public.unnest('{}') AS nodename",
     ];
     let stock = stock_after("", &statements).await;
 
     let (mut launch, names) = (relaunch(&stock, ""), ["postgres".to_owned()]);
     let output = launch.single_user(&names, cron::READ).await.unwrap();
     assert!(output.contains("tables=0"), "{output}");
-    let output = launch.single_user(&names, "SELECT 'calls: ' || count(*) || '.' FROM public.calls\n").await.unwrap();
+    let output = launch
+        .single_user(&names, "SELECT 'calls: ' || count(*) || '.' FROM public.calls\n")
+        .await
+        .unwrap();
     assert!(output.contains("calls: 0."), "{output}");
 }
 
-/// H-P43: the first setting works only together with the second, which single-user mode does not have.
+/// H-P43: the first setting works only together with the second, which single-user mode does not
+/// have.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_of_single_user_mode_costs_no_setting() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
-    let mut launch = relaunch(&stock, "max_connections = '3'\nsuperuser_reserved_connections = '0'\n");
+    let mut launch =
+        relaunch(&stock, "max_connections = '3'\nsuperuser_reserved_connections = '0'\n");
     assert!(launch.single_user(&["no_such_database".to_owned()], "SELECT 1\n").await.is_err());
 
     let mut postmaster = None;
@@ -166,26 +203,36 @@ async fn jobs_are_secured_if_the_configurations_libraries_may_come_back() {
 async fn held_jobs_are_hidden_from_their_launcher() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
     let mut pg_config = std::process::Command::new(stock.config.postgres_dir.join("bin/pg_config"));
-    let libraries = String::from_utf8(pg_config.arg("--pkglibdir").output().unwrap().stdout).unwrap();
+    let libraries =
+        String::from_utf8(pg_config.arg("--pkglibdir").output().unwrap().stdout).unwrap();
     let library = stock.local.join("tmp/pg_cron.so");
     std::os::unix::fs::symlink(format!("{}/auto_explain.so", libraries.trim()), &library).unwrap();
 
-    let auto_conf = format!("shared_preload_libraries = '{}'\ncron.database_name = 'postgres'\n", library.display());
+    let auto_conf = format!(
+        "shared_preload_libraries = '{}'\ncron.database_name = 'postgres'\n",
+        library.display()
+    );
     let mut launch = relaunch(&stock, &auto_conf);
     launch.hold_jobs = true;
     let mut postmaster = None;
     assert_eq!(launch.start(&mut postmaster).await.unwrap().left_out, []);
 
-    let found = "SELECT count(*) FROM pg_database WHERE datname = current_setting('cron.database_name')";
+    let found =
+        "SELECT count(*) FROM pg_database WHERE datname = current_setting('cron.database_name')";
     assert_eq!(value(&mut stock.connect("postgres").await, found).await, "0");
 }
 
 /// H-P5
 #[tokio::test(flavor = "multi_thread")]
 async fn every_run_has_room_for_origins_and_prepared_transactions() {
-    let origins = if major() < types::Major::V18 { "max_replication_slots" } else { "max_active_replication_origins" };
+    let origins = if major() < types::Major::V18 {
+        "max_replication_slots"
+    } else {
+        "max_active_replication_origins"
+    };
     let roomy = format!(
-        "{origins} = '20'\nmax_prepared_transactions = '2'\nmax_locks_per_transaction = '500'\nmax_pred_locks_per_transaction = '500'\n"
+        "{origins} = '20'\nmax_prepared_transactions = '2'\nmax_locks_per_transaction = \
+         '500'\nmax_pred_locks_per_transaction = '500'\n"
     );
     let statements = [
         "SELECT pg_replication_origin_create('o' || i) FROM generate_series(1, 12) i",
@@ -231,48 +278,73 @@ async fn held_subscriptions_cannot_be_dropped_but_their_lock_can_be_ended() {
     assert_eq!(value(&mut client, "SHOW max_logical_replication_workers").await, "0");
     value(&mut client, "ROLLBACK PREPARED 'lock'").await;
     let refused = client.query("DROP SUBSCRIPTION s").await.unwrap_err();
-    assert!(matches!(&refused, wire::frame::WireError::Server { code, .. } if code == "25006"), "{refused}");
+    assert!(
+        matches!(&refused, wire::frame::WireError::Server { code, .. } if code == "25006"),
+        "{refused}"
+    );
 }
 
 /// H-P41: nobody sees its row yet, and the transaction holds no lock on it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_subscription_that_a_prepared_transaction_created_does_not_count_as_detached() {
     let auto_conf = "max_prepared_transactions = '2'\n";
-    let create = |name| format!("CREATE SUBSCRIPTION {name} CONNECTION 'host=/nonexistent' PUBLICATION p WITH (connect = false)");
+    let create = |name| {
+        format!(
+            "CREATE SUBSCRIPTION {name} CONNECTION 'host=/nonexistent' PUBLICATION p WITH \
+             (connect = false)"
+        )
+    };
     let statements = [
-        &format!("BEGIN; SAVEPOINT a; {}; ROLLBACK TO a; PREPARE TRANSACTION 'harmless'", create("undone"))[..],
+        &format!(
+            "BEGIN; SAVEPOINT a; {}; ROLLBACK TO a; PREPARE TRANSACTION 'harmless'",
+            create("undone")
+        )[..],
         &format!("BEGIN; SAVEPOINT a; {}; PREPARE TRANSACTION 'creates'", create("s")),
     ];
     let stock = stock_after(auto_conf, &statements).await;
 
     let mut launch = relaunch(&stock, auto_conf);
-    assert!(launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap_err().is::<Locked>());
+    assert!(
+        launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap_err().is::<Locked>()
+    );
     launch.secure_subscriptions(Subscriptions::Own).await.unwrap();
 
     launch.single_user(&["postgres".to_owned()], "COMMIT PREPARED 'creates'\n").await.unwrap();
     launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap();
-    let output = launch.single_user(&[], "SELECT count(*) || ' with slots: ' || count(subslotname) FROM pg_subscription\n").await.unwrap();
+    let output = launch
+        .single_user(
+            &[],
+            "SELECT count(*) || ' with slots: ' || count(subslotname) FROM pg_subscription\n",
+        )
+        .await
+        .unwrap();
     assert!(output.contains("1 with slots: 0"), "{output}");
 }
 
-/// H-P6c. The cluster stands in for its own publisher, and a physical slot for that of the parent's copy.
+/// H-P6c. The cluster stands in for its own publisher, and a physical slot for that of the parent's
+/// copy.
 #[tokio::test(flavor = "multi_thread")]
 async fn dropping_an_inherited_subscription_leaves_the_slots_of_its_parents_first_copy() {
-    let stock = stock_after("", &["CREATE DATABASE \"-app\"", "CREATE ROLE copier LOGIN REPLICATION PASSWORD 'p'"]).await;
+    let stock = stock_after(
+        "",
+        &["CREATE DATABASE \"-app\"", "CREATE ROLE copier LOGIN REPLICATION PASSWORD 'p'"],
+    )
+    .await;
     let mut postmaster = None;
     relaunch(&stock, "").start(&mut postmaster).await.unwrap();
     let mut client = stock.connect("-app").await;
     for sql in [
         "CREATE TABLE copied (); CREATE TABLE copying ()",
-        "CREATE SUBSCRIPTION s CONNECTION 'host=/proc/self/cwd/../run port=5432 dbname=postgres user=copier password=p' \
-         PUBLICATION p WITH (connect = false)",
+        "CREATE SUBSCRIPTION s CONNECTION 'host=/proc/self/cwd/../run port=5432 dbname=postgres \
+         user=copier password=p' PUBLICATION p WITH (connect = false)",
         "INSERT INTO pg_subscription_rel SELECT oid, 'copied'::regclass, 'r' FROM pg_subscription",
         "INSERT INTO pg_subscription_rel SELECT oid, 'copying'::regclass, 'd' FROM pg_subscription",
-        "SELECT pg_create_physical_replication_slot(format('pg_%s_sync_%s_%s', srsubid, srrelid, system_identifier)::name) \
-         FROM pg_subscription_rel, pg_control_system() WHERE srsubstate = 'd'",
+        "SELECT pg_create_physical_replication_slot(format('pg_%s_sync_%s_%s', srsubid, srrelid, \
+         system_identifier)::name) FROM pg_subscription_rel, pg_control_system() WHERE srsubstate \
+         = 'd'",
         "SELECT pg_replication_origin_create('copy')",
-        "UPDATE pg_replication_origin SET roname = format('pg_%s_%s', srsubid, srrelid) \
-         FROM pg_subscription_rel WHERE srsubstate = 'd' AND roname = 'copy'",
+        "UPDATE pg_replication_origin SET roname = format('pg_%s_%s', srsubid, srrelid) FROM \
+         pg_subscription_rel WHERE srsubstate = 'd' AND roname = 'copy'",
     ] {
         value(&mut client, sql).await;
     }
@@ -283,7 +355,10 @@ async fn dropping_an_inherited_subscription_leaves_the_slots_of_its_parents_firs
     launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap();
     launch.start(&mut postmaster).await.unwrap();
     let mut client = stock.connect("-app").await;
-    assert_eq!(value(&mut client, "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate = 'r'").await, "1");
+    assert_eq!(
+        value(&mut client, "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate = 'r'").await,
+        "1"
+    );
 
     value(&mut client, "DROP SUBSCRIPTION s").await;
     assert_eq!(value(&mut client, "SELECT count(*) FROM pg_replication_slots").await, "1");
@@ -295,23 +370,33 @@ async fn dropping_an_inherited_subscription_leaves_the_slots_of_its_parents_firs
 async fn a_job_that_a_prepared_transaction_scheduled_does_not_count_as_moved() {
     let auto_conf = "max_prepared_transactions = '1'\n";
     let statements = [
-        "CREATE SCHEMA cron CREATE TABLE job (jobid bigint, nodename text, nodeport int, active bool)",
-        "BEGIN; INSERT INTO cron.job VALUES (1, 'localhost', 5000, true); PREPARE TRANSACTION 'schedules'",
+        "CREATE SCHEMA cron CREATE TABLE job (jobid bigint, nodename text, nodeport int, active \
+         bool)",
+        "BEGIN; INSERT INTO cron.job VALUES (1, 'localhost', 5000, true); PREPARE TRANSACTION \
+         'schedules'",
     ];
     let stock = stock_after(auto_conf, &statements).await;
 
     let (mut launch, names) = (relaunch(&stock, auto_conf), ["postgres".to_owned()]);
     let start = cron::Start { timeline: stock.config.timeline_id, port: 5001, has_ancestors: true };
-    let plan = cron::Plan::new(&launch.single_user(&names, cron::READ).await.unwrap(), start).unwrap();
-    assert!(launch.single_user(&names, &plan.sql("postgres").unwrap()).await.unwrap_err().is::<Locked>());
+    let plan =
+        cron::Plan::new(&launch.single_user(&names, cron::READ).await.unwrap(), start).unwrap();
+    assert!(
+        launch
+            .single_user(&names, &plan.sql("postgres").unwrap())
+            .await
+            .unwrap_err()
+            .is::<Locked>()
+    );
 }
 
 /// Postgres starts with such a setting, and only writes a warning to its log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_misspelt_setting_of_a_loaded_extension_is_named() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
-    let auto_conf = "shared_preload_libraries = 'pg_stat_statements'\nsession_preload_libraries = 'auto_explain'\n\
-                     pg_stat_statements.track = 'all'\npg_stat_statements.trakc = 'all'\nauto_explain.lgo = 'on'\napp.mine = ''\n";
+    let auto_conf = "shared_preload_libraries = 'pg_stat_statements'\nsession_preload_libraries = \
+                     'auto_explain'\npg_stat_statements.track = 'all'\npg_stat_statements.trakc = \
+                     'all'\nauto_explain.lgo = 'on'\napp.mine = ''\n";
     let mut postmaster = None;
     let launched = relaunch(&stock, auto_conf).start(&mut postmaster).await.unwrap();
     assert_eq!(left_out(&launched), ["auto_explain.lgo=on", "pg_stat_statements.trakc=all"]);
@@ -321,16 +406,26 @@ async fn a_misspelt_setting_of_a_loaded_extension_is_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_library_costs_no_other() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
-    let auto_conf = "shared_preload_libraries = 'auto_explain, missing, pg_stat_statements'\n\
-                     session_preload_libraries = 'absent, passwordcheck'\n";
+    let auto_conf = "shared_preload_libraries = 'auto_explain, missing, \
+                     pg_stat_statements'\nsession_preload_libraries = 'absent, passwordcheck'\n";
     let mut postmaster = None;
     let launched = relaunch(&stock, auto_conf).start(&mut postmaster).await.unwrap();
-    assert_eq!(left_out(&launched), ["shared_preload_libraries=missing", "session_preload_libraries=absent"]);
+    assert_eq!(
+        left_out(&launched),
+        ["shared_preload_libraries=missing", "session_preload_libraries=absent"]
+    );
 
     let mut client = stock.connect("postgres").await;
-    assert_eq!(value(&mut client, "SHOW shared_preload_libraries").await, "auto_explain, pg_stat_statements");
+    assert_eq!(
+        value(&mut client, "SHOW shared_preload_libraries").await,
+        "auto_explain, pg_stat_statements"
+    );
     assert_eq!(value(&mut client, "SHOW session_preload_libraries").await, "passwordcheck");
-    assert_eq!(fs::read_to_string(stock.local.data().join(AUTO_CONF)).unwrap(), auto_conf, "the user's text stays");
+    assert_eq!(
+        fs::read_to_string(stock.local.data().join(AUTO_CONF)).unwrap(),
+        auto_conf,
+        "the user's text stays"
+    );
 }
 
 /// H-P43: the port is taken for the first two starts, which is no setting's fault.
@@ -339,7 +434,8 @@ async fn a_passing_failure_costs_no_setting() {
     let mut stock = Stock::prepare(PgTimelineId(1)).await;
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     stock.config.listen_pg = taken.local_addr().unwrap().to_string();
-    let mut launch = relaunch(&stock, "shared_preload_libraries = 'auto_explain'\nlog_statement = 'ddl'\n");
+    let mut launch =
+        relaunch(&stock, "shared_preload_libraries = 'auto_explain'\nlog_statement = 'ddl'\n");
 
     // Only a Postgres that has got its socket writes this file. The first to do so here is a probe.
     let options = stock.local.data().join("postmaster.opts");
@@ -361,11 +457,15 @@ async fn a_passing_failure_costs_no_setting() {
 /// Crashes the worker of `pg_prewarm` whenever the Postgres of `stock` has one.
 async fn crash_prewarm_workers(stock: &Stock) {
     loop {
-        let pid_file = fs::read_to_string(stock.local.data().join("postmaster.pid")).unwrap_or_default();
+        let pid_file =
+            fs::read_to_string(stock.local.data().join("postmaster.pid")).unwrap_or_default();
         let pid = pid_file.lines().next().unwrap_or_default();
-        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
+        let children =
+            fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
         for child in children.split_whitespace() {
-            if fs::read_to_string(format!("/proc/{child}/cmdline")).is_ok_and(|title| title.contains("autoprewarm leader")) {
+            if fs::read_to_string(format!("/proc/{child}/cmdline"))
+                .is_ok_and(|title| title.contains("autoprewarm leader"))
+            {
                 let child = rustix::process::Pid::from_raw(child.parse().unwrap()).unwrap();
                 let _ = rustix::process::kill_process(child, rustix::process::Signal::KILL);
             }
@@ -379,7 +479,8 @@ async fn crash_prewarm_workers(stock: &Stock) {
 async fn after_early_crashes_only_the_library_that_crashes_is_left_out() {
     let start = async |does_crash: bool| {
         let stock = Stock::prepare(PgTimelineId(1)).await;
-        let mut launch = relaunch(&stock, "shared_preload_libraries = 'pg_prewarm, auto_explain'\n");
+        let mut launch =
+            relaunch(&stock, "shared_preload_libraries = 'pg_prewarm, auto_explain'\n");
         launch.suspect_libraries = true;
         let mut postmaster = None;
         tokio::select! {
@@ -422,7 +523,11 @@ async fn a_start_depends_on_nothing_that_an_owner_may_change() {
     assert_eq!(launched.role.as_deref(), Some(access::OWN_ROLE));
     assert_eq!(
         left_out(&launched),
-        ["hba_file=/nowhere", "shared_preload_libraries=no_such_library", "session_preload_libraries=neither_this_one"]
+        [
+            "hba_file=/nowhere",
+            "shared_preload_libraries=no_such_library",
+            "session_preload_libraries=neither_this_one"
+        ]
     );
     assert_eq!(fs::read_to_string(&file).unwrap(), auto_conf, "the user's text stays");
     let mut client = access::connect(&launch.socket(), access::OWN_ROLE).await.unwrap();
@@ -430,7 +535,10 @@ async fn a_start_depends_on_nothing_that_an_owner_may_change() {
     drop(client);
     stop(&mut postmaster).await;
 
-    let output = launch.single_user(&[], "SELECT 'slots: ' || count(subslotname) || '.' FROM pg_subscription\n").await.unwrap();
+    let output = launch
+        .single_user(&[], "SELECT 'slots: ' || count(subslotname) || '.' FROM pg_subscription\n")
+        .await
+        .unwrap();
     assert!(output.contains("slots: 0."), "{output}");
 }
 

@@ -1,9 +1,11 @@
-//! One connection to the pageserver, which carries many questions at once and is made again whenever it breaks.
+//! One connection to the pageserver, which carries many questions at once and is made again
+//! whenever it breaks.
 //!
-//! Questions about single pages of one file that wait to be sent go out as one request. A question that was under way when the connection
-//! broke gets no answer: its sender asks again.
+//! Questions about single pages of one file that wait to be sent go out as one request. A question
+//! that was under way when the connection broke gets no answer: its sender asks again.
 //!
-//! The connection is also the compute's lease on history, and keeps its timeline awake: it says where the compute reads, asked or not.
+//! The connection is also the compute's lease on history, and keeps its timeline awake: it says
+//! where the compute reads, asked or not.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +20,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use types::{BLOCK_SIZE, Backoff, BlockNumber, FileTag, Fork, Lsn, Term, TimelineId};
 use wire::client::{Address, Client, CopyReader, CopyWriter};
 use wire::frame::WireError;
-use wire::pages::{BLOCKS_PER_REQUEST_MAX, Reason, Request, RequestBody, Response, ResponseBody, Snapshot};
+use wire::pages::{
+    BLOCKS_PER_REQUEST_MAX, Reason, Request, RequestBody, Response, ResponseBody, Snapshot,
+};
 use wire::problems::Problems;
 
 /// A connection on which a question has waited this long is taken for dead.
@@ -26,7 +30,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// Pause before a broken connection is made again; it doubles up to [`DELAY_MAX`].
 const DELAY_MIN: Duration = Duration::from_millis(5);
 const DELAY_MAX: Duration = Duration::from_secs(1);
-/// Questions that may wait to be sent on one connection: as many as FUSE's `max_background`. More wait at their senders.
+/// Questions that may wait to be sent on one connection: as many as FUSE's `max_background`. More
+/// wait at their senders.
 const QUEUE_MAX: usize = 256;
 /// Between two looks whether the lease can move.
 const LEASE_INTERVAL: Duration = Duration::from_secs(1);
@@ -97,7 +102,8 @@ struct Call {
     answer: oneshot::Sender<Answer>,
 }
 
-/// Who waits for the answer to a request, and how many of its pages each gets; zero for what is no page.
+/// Who waits for the answer to a request, and how many of its pages each gets; zero for what is no
+/// page.
 type Waiting = Vec<(usize, oneshot::Sender<Answer>)>;
 /// A request to be sent, and who waits for the answer.
 type Group = (Question, Waiting);
@@ -122,7 +128,8 @@ impl Connection {
         Connection(sender)
     }
 
-    /// Asks once. `None`: the connection broke, so ask again. `is_separate`: do not merge this question with others.
+    /// Asks once. `None`: the connection broke, so ask again. `is_separate`: do not merge this
+    /// question with others.
     pub async fn ask(&self, question: Question, is_separate: bool) -> Option<Answer> {
         let (sender, answer) = oneshot::channel();
         self.0.send(Call { question, is_separate, answer: sender }).await.ok()?;
@@ -137,7 +144,9 @@ impl fmt::Display for Question {
             Question::KeepSlots(_) => write!(f, "keeping replication slots"),
             Question::Pages { file, blocks, .. } => match blocks[..] {
                 [block] => write!(f, "block {block} of {file}"),
-                [first, .., last] => write!(f, "{} blocks from {first} to {last} of {file}", blocks.len()),
+                [first, .., last] => {
+                    write!(f, "{} blocks from {first} to {last} of {file}", blocks.len())
+                }
                 [] => write!(f, "no blocks of {file}"),
             },
         }
@@ -145,7 +154,8 @@ impl fmt::Display for Question {
 }
 
 impl Destination {
-    /// The pageserver at `address`, which nobody has tried yet. `term` and `commit_lsn` are this compute's own at any time.
+    /// The pageserver at `address`, which nobody has tried yet. `term` and `commit_lsn` are this
+    /// compute's own at any time.
     pub fn new(
         address: Address,
         token_file: PathBuf,
@@ -196,7 +206,8 @@ impl Destination {
     async fn connect(&self) -> Result<(CopyReader, CopyWriter), WireError> {
         let token = wire::auth::read_token(&self.token_file)?;
         let options = format!("timeline_id={}", self.timeline_id);
-        let parameters = [("user", "varve"), ("application_name", "compute_ctl"), ("options", options.as_str())];
+        let parameters =
+            [("user", "varve"), ("application_name", "compute_ctl"), ("options", options.as_str())];
         let client = Client::connect(&self.address, &parameters, &token).await?;
         client.copy_both(&format!("pagestream {}", self.timeline_id)).await
     }
@@ -212,7 +223,8 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
                 *pageserver.lost_at() = None;
                 pageserver.problems.clear(AWAY, "");
                 let pending = Pending::default();
-                // Whoever still waits in `pending` when this ends learns it by the loss of the channel, and asks again.
+                // Whoever still waits in `pending` when this ends learns it by the loss of the
+                // channel, and asks again.
                 tokio::select! {
                     ended = send_calls(&pageserver, writer, &mut calls, &pending) => ended,
                     ended = receive_answers(reader, &pending) => ended,
@@ -226,7 +238,8 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
         pageserver.set_last_error(error.to_string());
         if pageserver.lost_at().get_or_insert_with(Instant::now).elapsed() > DELAY_MAX {
             let message = format!(
-                "pages that are not on local disk cannot be read: no connection to the pageserver at {}: {error}",
+                "pages that are not on local disk cannot be read: no connection to the pageserver \
+                 at {}: {error}",
                 pageserver.address
             );
             pageserver.problems.set(AWAY, "", message);
@@ -235,7 +248,8 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
     }
 }
 
-/// Sends questions; everything that waits goes out together. Ends without an error when nobody can ask any more.
+/// Sends questions; everything that waits goes out together. Ends without an error when nobody can
+/// ask any more.
 async fn send_calls(
     pageserver: &Destination,
     mut writer: CopyWriter,
@@ -264,7 +278,8 @@ async fn send_calls(
         };
         for (question, waiting) in groups {
             id += 1;
-            // Read before the request is encoded: while the commit LSN is borrowed, the proposer waits.
+            // Read before the request is encoded: while the commit LSN is borrowed, the proposer
+            // waits.
             let (term, commit_lsn) = (pageserver.term(), *pageserver.commit_lsn.borrow());
             body.clear();
             request(id, question, term, commit_lsn).encode(&mut body);
@@ -277,7 +292,11 @@ async fn send_calls(
 
 /// Asks for nothing, and so only moves the lease (see [`wire::pages`]).
 fn lease_question(slots_lsn: Lsn) -> Question {
-    Question::Pages { file: FileTag::new(0, 0, 0, Fork::Main), blocks: Vec::new(), not_modified_since: slots_lsn }
+    Question::Pages {
+        file: FileTag::new(0, 0, 0, Fork::Main),
+        blocks: Vec::new(),
+        not_modified_since: slots_lsn,
+    }
 }
 
 /// A question as the pageserver gets it, with the interval of LSNs in which the answer is right.
@@ -285,9 +304,11 @@ fn request(id: u64, question: Question, term: Term, commit_lsn: Lsn) -> Request 
     let (not_modified_since, read_lsn, body) = match question {
         Question::Snapshot { at } => (at, at, RequestBody::GetSnapshot),
         Question::KeepSlots(files) => (Lsn::INVALID, commit_lsn, RequestBody::KeepSlots(files)),
-        Question::Pages { file, blocks, not_modified_since } => {
-            (not_modified_since, commit_lsn.max(not_modified_since), RequestBody::GetPages { file, blocks })
-        }
+        Question::Pages { file, blocks, not_modified_since } => (
+            not_modified_since,
+            commit_lsn.max(not_modified_since),
+            RequestBody::GetPages { file, blocks },
+        ),
     };
     Request { id, term, not_modified_since, read_lsn, body }
 }
@@ -307,7 +328,9 @@ fn merge(calls: impl Iterator<Item = Call>) -> Vec<Group> {
         }
         let group = merged.iter_mut().find_map(|(other, others)| match other {
             Question::Pages { file: other_file, blocks: all, not_modified_since: since }
-                if other_file == file && since == not_modified_since && all.len() + blocks.len() <= BLOCKS_PER_REQUEST_MAX =>
+                if other_file == file
+                    && since == not_modified_since
+                    && all.len() + blocks.len() <= BLOCKS_PER_REQUEST_MAX =>
             {
                 Some((all, others))
             }
@@ -328,7 +351,9 @@ fn merge(calls: impl Iterator<Item = Call>) -> Vec<Group> {
 async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<(), WireError> {
     loop {
         let message = match timeout(SILENCE_MAX, reader.next()).await {
-            Ok(message) => message?.ok_or_else(|| WireError::Protocol("the pageserver ended the page stream".into()))?,
+            Ok(message) => message?.ok_or_else(|| {
+                WireError::Protocol("the pageserver ended the page stream".into())
+            })?,
             Err(_) => {
                 let pending = pending.lock();
                 if pending.values().any(|sent| sent.at.elapsed() >= SILENCE_MAX) {
@@ -337,9 +362,12 @@ async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<()
                 continue;
             }
         };
-        let response = Response::decode(message).map_err(|error| WireError::Protocol(error.to_string()))?;
+        let response =
+            Response::decode(message).map_err(|error| WireError::Protocol(error.to_string()))?;
         let sent = pending.lock().remove(&response.id);
-        let sent = sent.ok_or_else(|| WireError::Protocol(format!("an answer to {}, which nobody asked", response.id)))?;
+        let sent = sent.ok_or_else(|| {
+            WireError::Protocol(format!("an answer to {}, which nobody asked", response.id))
+        })?;
         deliver(sent.waiting, response.body)?;
     }
 }
@@ -368,7 +396,8 @@ fn deliver(mut waiting: Waiting, body: ResponseBody) -> Result<(), WireError> {
         ResponseBody::Error { reason, message } => {
             let was_merged = waiting.len() > 1;
             for (_, answer) in waiting {
-                let _ = answer.send(Answer::Refused { reason, message: message.clone(), was_merged });
+                let _ =
+                    answer.send(Answer::Refused { reason, message: message.clone(), was_merged });
             }
         }
         ResponseBody::Pages { .. } | ResponseBody::Snapshot(_) | ResponseBody::Kept => {

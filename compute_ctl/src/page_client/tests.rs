@@ -26,7 +26,11 @@ struct Fake {
 async fn fake(behaviour: Arc<Behaviour>) -> Fake {
     let issuer = Issuer::generate();
     let token_file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&token_file, issuer.issue("ep", Scope::Compute, TenantId([1; 16]), Some(TIMELINE), 60)).unwrap();
+    std::fs::write(
+        &token_file,
+        issuer.issue("ep", Scope::Compute, TenantId([1; 16]), Some(TIMELINE), 60),
+    )
+    .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Address::Tcp(listener.local_addr().unwrap().to_string());
     let verifier = issuer.verifier(TenantId([1; 16]));
@@ -38,18 +42,31 @@ async fn fake(behaviour: Arc<Behaviour>) -> Fake {
     });
     let (commit_lsn, receiver) = watch::channel(Lsn(0x2000));
     let term = watch::channel(Term(3)).1;
-    let client = PageClient::start(Destination::new(address, token_file.path().into(), TIMELINE, term, receiver, Problems::default()));
+    let client = PageClient::start(Destination::new(
+        address,
+        token_file.path().into(),
+        TIMELINE,
+        term,
+        receiver,
+        Problems::default(),
+    ));
     Fake { client, commit_lsn, _token_file: token_file }
 }
 
 async fn answer(stream: tokio::net::TcpStream, verifier: Verifier, behaviour: Arc<Behaviour>) {
     let (mut server, _) = Server::accept(stream, &verifier).await.unwrap().unwrap();
-    assert_eq!(server.next().await.unwrap(), Some(ClientMessage::Query(format!("pagestream {TIMELINE}"))));
+    assert_eq!(
+        server.next().await.unwrap(),
+        Some(ClientMessage::Query(format!("pagestream {TIMELINE}")))
+    );
     let (mut reader, mut writer) = server.copy_both().await.unwrap();
     while let Ok(Some(ClientMessage::CopyData(body))) = reader.next().await {
         let request = Request::decode(body).unwrap();
-        let is_lease = matches!(&request.body, RequestBody::GetPages { blocks, .. } if blocks.is_empty());
-        let Some(body) = (if is_lease { pages(&request) } else { behaviour(&request) }) else { return };
+        let is_lease =
+            matches!(&request.body, RequestBody::GetPages { blocks, .. } if blocks.is_empty());
+        let Some(body) = (if is_lease { pages(&request) } else { behaviour(&request) }) else {
+            return;
+        };
         let mut out = BytesMut::new();
         Response { id: request.id, body }.encode(&mut out);
         writer.copy_data(&out);
@@ -73,7 +90,12 @@ async fn many_questions_at_once_get_their_own_answers() {
     let fake = fake(Arc::new(pages)).await;
     let asked = (0..600u32).map(|block| {
         let client = fake.client.clone();
-        async move { client.get_pages(FILE, &[block, block + 1], BASE).await.map(|pages| (pages[0], pages[BLOCK_SIZE], pages.len())) }
+        async move {
+            client
+                .get_pages(FILE, &[block, block + 1], BASE)
+                .await
+                .map(|pages| (pages[0], pages[BLOCK_SIZE], pages.len()))
+        }
     });
     for (block, answer) in futures::future::join_all(asked).await.into_iter().enumerate() {
         assert_eq!(answer, Ok((block as u8, (block + 1) as u8, 2 * BLOCK_SIZE)));
@@ -83,18 +105,20 @@ async fn many_questions_at_once_get_their_own_answers() {
 #[tokio::test]
 async fn lost_connections_and_busy_servers_are_asked_again() {
     let count = AtomicUsize::new(0);
-    let fake = fake(Arc::new(move |request: &Request| match count.fetch_add(1, Ordering::Relaxed) {
-        0 => None,
-        1 => error(Reason::Busy),
-        2 => error(Reason::Expired),
-        3 => None,
-        _ => pages(request),
-    }))
-    .await;
+    let fake =
+        fake(Arc::new(move |request: &Request| match count.fetch_add(1, Ordering::Relaxed) {
+            0 => None,
+            1 => error(Reason::Busy),
+            2 => error(Reason::Expired),
+            3 => None,
+            _ => pages(request),
+        }))
+        .await;
     assert_eq!(fake.client.get_pages(FILE, &[7], BASE).await.map(|pages| pages[0]), Ok(7));
 }
 
-/// Hazards H-P11 and H-D6: without the upper end of the interval a fenced compute reads its successor's pages.
+/// Hazards H-P11 and H-D6: without the upper end of the interval a fenced compute reads its
+/// successor's pages.
 #[tokio::test]
 async fn the_interval_ends_at_the_own_commit_lsn() {
     let seen = Arc::new(Mutex::new(Vec::new()));
@@ -114,7 +138,10 @@ async fn the_interval_ends_at_the_own_commit_lsn() {
 async fn a_successor_is_final() {
     for reason in [Reason::Fenced, Reason::Expired] {
         let fake = fake(Arc::new(move |_: &Request| error(reason))).await;
-        assert_eq!(fake.client.get_pages(FILE, &[1], BASE).await, Err(PageClientError::Fenced("so".into())));
+        assert_eq!(
+            fake.client.get_pages(FILE, &[1], BASE).await,
+            Err(PageClientError::Fenced("so".into()))
+        );
     }
 }
 
@@ -139,15 +166,27 @@ async fn one_bad_block_fails_only_those_who_asked_for_it() {
 async fn without_a_pageserver_reads_fail_soon_and_transactions_wait() {
     let (term, commit_lsn) = (watch::channel(Term(3)).1, watch::channel(Lsn(0x2000)).1);
     let (nowhere, problems) = (Address::Unix("/nonexistent".into()), Problems::default());
-    let client = PageClient::start(Destination::new(nowhere, "/nonexistent".into(), TIMELINE, term, commit_lsn, problems.clone()));
+    let client = PageClient::start(Destination::new(
+        nowhere,
+        "/nonexistent".into(),
+        TIMELINE,
+        term,
+        commit_lsn,
+        problems.clone(),
+    ));
     let fails_after = async || {
         let begun = Instant::now();
-        assert!(matches!(client.get_pages(FILE, &[1], BASE).await, Err(PageClientError::Unreachable { .. })));
+        assert!(matches!(
+            client.get_pages(FILE, &[1], BASE).await,
+            Err(PageClientError::Unreachable { .. })
+        ));
         begun.elapsed()
     };
     assert!(fails_after().await >= DEADLINE, "it may be restarting");
     assert!(fails_after().await < 2 * DEADLINE_AWAY);
     assert_eq!(problems.list()[0].code, "pageserver-away");
     let states = FileTag::slru(SlruKind::ALL[0], 0);
-    assert!(timeout(Duration::from_secs(3600), client.get_pages(states, &[1], BASE)).await.is_err());
+    assert!(
+        timeout(Duration::from_secs(3600), client.get_pages(states, &[1], BASE)).await.is_err()
+    );
 }

@@ -1,7 +1,9 @@
-//! Slow work beside the proposer's loop: connecting, reading the list of safekeepers, fetching old WAL, asking what is committed elsewhere.
+//! Slow work beside the proposer's loop: connecting, reading the list of safekeepers, fetching old
+//! WAL, asking what is committed elsewhere.
 //!
-//! Each piece of work is a task of its own. It ends with a [`Report`] to the loop, which alone decides what follows; a report that comes
-//! after the proposer has ended is lost, and nobody needs it.
+//! Each piece of work is a task of its own. It ends with a [`Report`] to the loop, which alone
+//! decides what follows; a report that comes after the proposer has ended is lost, and nobody needs
+//! it.
 
 use std::time::Duration;
 
@@ -19,7 +21,8 @@ use super::postgres::{Source, StreamRequest};
 use super::spill::Piece;
 use super::witnesses::Witnesses;
 
-/// Pauses between attempts to connect to one safekeeper: the first, and the longest that doubling it gives.
+/// Pauses between attempts to connect to one safekeeper: the first, and the longest that doubling
+/// it gives.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
@@ -82,7 +85,10 @@ impl Background {
             timeline_id: config.timeline_id,
             token_file: config.token_file.clone(),
         };
-        (Background { safekeepers: config.safekeepers.clone(), credentials, witnesses, reports }, receiver)
+        (
+            Background { safekeepers: config.safekeepers.clone(), credentials, witnesses, reports },
+            receiver,
+        )
     }
 
     fn spawn(&self, work: impl Future<Output = Report> + Send + 'static) {
@@ -102,19 +108,24 @@ impl Background {
         });
     }
 
-    /// Waits for `delay`, then tries to connect to a safekeeper until that works, or until it is no longer on the list.
+    /// Waits for `delay`, then tries to connect to a safekeeper until that works, or until it is no
+    /// longer on the list.
     pub fn connect(&self, node_id: NodeId, delay: Duration) {
         let Background { safekeepers, credentials, reports, .. } = self.clone();
         self.spawn(async move {
             sleep(delay).await;
             let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
             loop {
-                let Some(node) = safekeepers.last_read().into_iter().find(|node| node.node_id == node_id) else {
+                let Some(node) =
+                    safekeepers.last_read().into_iter().find(|node| node.node_id == node_id)
+                else {
                     return Report::Unlisted(node_id);
                 };
                 let reason = match Link::connect(&node.listen_pg, &credentials).await {
                     Ok(link) if link.member.node_id == node_id => return Report::Connected(link),
-                    Ok(link) => format!("safekeeper {} answers at its address", link.member.node_id),
+                    Ok(link) => {
+                        format!("safekeeper {} answers at its address", link.member.node_id)
+                    }
                     Err(error) => error.to_string(),
                 };
                 let _ = reports.send(Report::Unreachable(node_id, reason));
@@ -123,9 +134,17 @@ impl Background {
         });
     }
 
-    /// Gets WAL from `from` on for the safekeeper `node_id`. `donors` have it, each up to a position of its own, and are asked in this
-    /// order. If none gives it, the report comes after a pause of `failure_delay`.
-    pub fn fetch(&self, node_id: NodeId, term: Term, from: Lsn, donors: Vec<(NodeId, Lsn)>, failure_delay: Duration) {
+    /// Gets WAL from `from` on for the safekeeper `node_id`. `donors` have it, each up to a
+    /// position of its own, and are asked in this order. If none gives it, the report comes after a
+    /// pause of `failure_delay`.
+    pub fn fetch(
+        &self,
+        node_id: NodeId,
+        term: Term,
+        from: Lsn,
+        donors: Vec<(NodeId, Lsn)>,
+        failure_delay: Duration,
+    ) {
         let listed = self.safekeepers.last_read();
         let credentials = self.credentials.clone();
         self.spawn(async move {
@@ -146,11 +165,14 @@ impl Background {
 
     /// Waits for `delay`, then connects to Postgres, once, to stream its WAL from `from` on.
     pub fn connect_postgres(&self, request: &StreamRequest, from: Lsn, delay: Duration) {
-        let (address, user, standby_name) = (request.address.clone(), request.user.clone(), request.standby_name.clone());
+        let (address, user, standby_name) =
+            (request.address.clone(), request.user.clone(), request.standby_name.clone());
         let options = request.options.clone();
         self.spawn(async move {
             sleep(delay).await;
-            Report::PostgresConnected(Source::connect(&address, &user, &options, &standby_name, from).await)
+            Report::PostgresConnected(
+                Source::connect(&address, &user, &options, &standby_name, from).await,
+            )
         });
     }
 

@@ -1,13 +1,17 @@
-//! The proposer's loop: wait for one thing, tell the state machine, do what it says, send what is queued.
+//! The proposer's loop: wait for one thing, tell the state machine, do what it says, send what is
+//! queued.
 //!
-//! `consensus::Proposer` decides who may write and what is committed. Here its events come together, and its effects are carried out.
-//! Nothing in the loop waits for anything but the next event: slow work runs in the [`background`](super::background) and reports back.
+//! `consensus::Proposer` decides who may write and what is committed. Here its events come
+//! together, and its effects are carried out. Nothing in the loop waits for anything but the next
+//! event: slow work runs in the [`background`](super::background) and reports back.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensus::{Member, Phase, Proposer, ProposerEffect as Effect, ProposerEvent as Event, Refusal, Reply};
+use consensus::{
+    Member, Phase, Proposer, ProposerEffect as Effect, ProposerEvent as Event, Refusal, Reply,
+};
 use futures::FutureExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
@@ -22,22 +26,25 @@ use super::standby::{FromPostgres, Standby};
 use super::{Config, ProposerError};
 use crate::standstill::StandstillDetector;
 
-/// How long safekeepers may not know of a commit when no WAL follows that could carry the news to them.
+/// How long safekeepers may not know of a commit when no WAL follows that could carry the news to
+/// them.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(5);
-/// Longest that WAL is held back from a safekeeper, and so what a commit loses when one of the faster ones suddenly stands still.
+/// Longest that WAL is held back from a safekeeper, and so what a commit loses when one of the
+/// faster ones suddenly stands still.
 const HOLD_BACK: Duration = Duration::from_millis(4);
 /// Most messages from Postgres that are taken at once, of 128 KiB each at most.
 const MESSAGES_AT_ONCE: usize = 8;
 /// How often an idle leader shows that it lives, and notices that a safekeeper does not.
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// Time between two heartbeats after which this process, or the whole machine, must have stood still.
+/// Time between two heartbeats after which this process, or the whole machine, must have stood
+/// still.
 const STANDSTILL: Duration = Duration::from_secs(5);
 /// Pause before a connection that broke is made again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// The same after a safekeeper has refused to take part.
 const REFUSED_DELAY: Duration = Duration::from_secs(1);
-/// Pause after WAL for a lagging safekeeper could not be fetched. The next attempt begins with a new connection, which may cost an
-/// election.
+/// Pause after WAL for a lagging safekeeper could not be fetched. The next attempt begins with a
+/// new connection, which may cost an election.
 const FETCH_FAILURE_DELAY: Duration = Duration::from_millis(200);
 /// The same if a majority has that WAL, so that no commit waits for it.
 const FETCH_FAILURE_DELAY_COMMITTED: Duration = Duration::from_millis(2000);
@@ -49,8 +56,8 @@ const CAMPAIGN_DELAY_MAX: Duration = Duration::from_secs(15);
 /// After so many campaigns that nobody else won, votes must be missing that cannot be had.
 const CAMPAIGNS_MAX: u32 = 2;
 /// What people are told then (`consensus::Standing`).
-const UNDECIDED: &str =
-    "some safekeepers may have forgotten commits: all of them must vote, unless the pageserver and the object store can tell";
+const UNDECIDED: &str = "some safekeepers may have forgotten commits: all of them must vote, \
+                         unless the pageserver and the object store can tell";
 
 /// What the rest of compute_ctl asks for.
 #[derive(Debug)]
@@ -201,7 +208,9 @@ impl Driver {
     /// What a commit waits for comes first.
     async fn wait(&mut self) -> Happened {
         let (mut due_at, mut due) = (self.heartbeat_at, Happened::HeartbeatDue);
-        for (at, earlier) in [(self.announce_at, Happened::AnnouncementDue), (self.release_at, Happened::ReleaseDue)] {
+        for (at, earlier) in
+            [(self.announce_at, Happened::AnnouncementDue), (self.release_at, Happened::ReleaseDue)]
+        {
             if let Some(at) = at.filter(|at| *at < due_at) {
                 (due_at, due) = (at, earlier);
             }
@@ -228,9 +237,13 @@ impl Driver {
         }
         while let Some(effect) = effects.pop_front() {
             match effect {
-                Effect::Send { to, request } => self.safekeepers.send(to, request, self.standby.window()),
+                Effect::Send { to, request } => {
+                    self.safekeepers.send(to, request, self.standby.window())
+                }
                 Effect::Fetch { node_id, from } => match self.standby.window().portion_end(from) {
-                    Some(to) => effects.extend(self.core.step(Event::Fetched { node_id, from, to })),
+                    Some(to) => {
+                        effects.extend(self.core.step(Event::Fetched { node_id, from, to }))
+                    }
                     None => self.fetch(node_id, from),
                 },
                 Effect::FindCommitted => {
@@ -241,13 +254,20 @@ impl Driver {
                 Effect::Committed(lsn) => self.on_committed(lsn),
                 Effect::Superseded(term) if self.core.phase() == Phase::Waiting => {
                     tracing::info!("term {term} belongs to another compute: trying a higher one");
-                    self.campaign_at = Instant::now() + Duration::from_millis(rand::random_range(5..100 << self.campaigns.min(7)));
+                    self.campaign_at = Instant::now()
+                        + Duration::from_millis(rand::random_range(
+                            5..100 << self.campaigns.min(7),
+                        ));
                     self.heartbeat_at = self.campaign_at;
                 }
                 Effect::Superseded(term) => {
-                    return Err(ProposerError::Fenced(format!("another compute has taken over this branch in term {term}")));
+                    return Err(ProposerError::Fenced(format!(
+                        "another compute has taken over this branch in term {term}"
+                    )));
                 }
-                Effect::LostData { end_lsn, commit_lsn } => return Err(ProposerError::LostData { end_lsn, commit_lsn }),
+                Effect::LostData { end_lsn, commit_lsn } => {
+                    return Err(ProposerError::LostData { end_lsn, commit_lsn });
+                }
                 Effect::MemberRefused { node_id, refusal } => self.on_refused(node_id, &refusal),
             }
         }
@@ -267,12 +287,15 @@ impl Driver {
         }
     }
 
-    /// Takes `first` and what has arrived behind it, which then goes to the safekeepers in one piece.
+    /// Takes `first` and what has arrived behind it, which then goes to the safekeepers in one
+    /// piece.
     fn on_postgres(&mut self, first: FromPostgres) -> Result<(), ProposerError> {
         let (mut next, mut new_end) = (Some(first), None);
         for taken in 1..=MESSAGES_AT_ONCE {
             match next.take() {
-                Some(FromPostgres::Message(message)) => new_end = self.standby.on_message(message).or(new_end),
+                Some(FromPostgres::Message(message)) => {
+                    new_end = self.standby.on_message(message).or(new_end)
+                }
                 Some(FromPostgres::Abandoned) => self.standby.abandon_stream(),
                 None => break,
             }
@@ -283,7 +306,8 @@ impl Driver {
         self.on_extended(new_end)
     }
 
-    /// The log ends at `new_end` now, if anywhere new: the state machine will have the WAL sent to the safekeepers.
+    /// The log ends at `new_end` now, if anywhere new: the state machine will have the WAL sent to
+    /// the safekeepers.
     fn on_extended(&mut self, new_end: Option<Lsn>) -> Result<(), ProposerError> {
         new_end.map_or(Ok(()), |new_end| self.step(Event::Extended(new_end)))
     }
@@ -301,7 +325,11 @@ impl Driver {
         self.release_at.get_or_insert(now + HOLD_BACK);
     }
 
-    fn on_safekeeper(&mut self, from: Member, message: Result<FromSafekeeper, String>) -> Result<(), ProposerError> {
+    fn on_safekeeper(
+        &mut self,
+        from: Member,
+        message: Result<FromSafekeeper, String>,
+    ) -> Result<(), ProposerError> {
         match message {
             Ok(FromSafekeeper::Reply(reply)) => {
                 let is_greeting = matches!(reply, Reply::Greeting { .. });
@@ -386,8 +414,15 @@ impl Driver {
     /// Gets WAL for a lagging safekeeper that is no longer, or never was, in the window.
     fn fetch(&self, node_id: NodeId, from: Lsn) {
         let is_committed = self.core.commit_lsn() > from;
-        let failure_delay = if is_committed { FETCH_FAILURE_DELAY_COMMITTED } else { FETCH_FAILURE_DELAY };
-        self.background.fetch(node_id, self.core.term(), from, self.core.donors(from, node_id), failure_delay);
+        let failure_delay =
+            if is_committed { FETCH_FAILURE_DELAY_COMMITTED } else { FETCH_FAILURE_DELAY };
+        self.background.fetch(
+            node_id,
+            self.core.term(),
+            from,
+            self.core.donors(from, node_id),
+            failure_delay,
+        );
     }
 
     fn on_heartbeat(&mut self) -> Result<(), ProposerError> {
@@ -420,16 +455,17 @@ impl Driver {
             self.campaign()?;
             self.report_quorum();
         }
-        // While others are still being asked what is committed, the time of the next campaign may have passed. Then the usual heartbeat is
-        // soon enough.
+        // While others are still being asked what is committed, the time of the next campaign may
+        // have passed. Then the usual heartbeat is soon enough.
         if self.campaign_at > now {
             self.heartbeat_at = self.heartbeat_at.min(self.campaign_at);
         }
         Ok(())
     }
 
-    /// Asks for votes, and again after a pause if that does not decide anything. The pause is random, so that two candidates do not keep
-    /// each other from winning, and grows, since each attempt is a write on every safekeeper.
+    /// Asks for votes, and again after a pause if that does not decide anything. The pause is
+    /// random, so that two candidates do not keep each other from winning, and grows, since each
+    /// attempt is a write on every safekeeper.
     fn campaign(&mut self) -> Result<(), ProposerError> {
         let pause_max = (CAMPAIGN_DELAY * 2_u32.pow(self.campaigns.min(4))).min(CAMPAIGN_DELAY_MAX);
         self.campaign_at = Instant::now() + rand::random_range(pause_max / 3..pause_max);
@@ -455,7 +491,11 @@ impl Driver {
         }
         match reason {
             Some(reason) => {
-                self.problems.set("no-quorum", "", format!("commits wait: {reason}. {}", self.safekeepers.next_step()));
+                self.problems.set(
+                    "no-quorum",
+                    "",
+                    format!("commits wait: {reason}. {}", self.safekeepers.next_step()),
+                );
             }
             None => self.problems.clear("no-quorum", ""),
         }

@@ -1,11 +1,13 @@
-//! Which rows the queries of standbys still need (`hot_standby_feedback`), so that `VACUUM` on the primary leaves them (hazard H-P54).
+//! Which rows the queries of standbys still need (`hot_standby_feedback`), so that `VACUUM` on the
+//! primary leaves them (hazard H-P54).
 //!
-//! Standbys tell the safekeeper from which they stream, which passes it on with a time for which it counts. Postgres hears the oldest of
-//! all, as the feedback of its one standby. Feedback outlives its connection, so a standby can change safekeepers without losing its rows.
-//! It ends when it is not renewed, so a standby that vanishes or hangs holds up `VACUUM` for a minute at most.
+//! Standbys tell the safekeeper from which they stream, which passes it on with a time for which it
+//! counts. Postgres hears the oldest of all, as the feedback of its one standby. Feedback outlives
+//! its connection, so a standby can change safekeepers without losing its rows. It ends when it is
+//! not renewed, so a standby that vanishes or hangs holds up `VACUUM` for a minute at most.
 //!
-//! Postgres never moves a slot's `xmin` back. A standby that joins with an older one than the others have is protected once it has caught up
-//! with that.
+//! Postgres never moves a slot's `xmin` back. A standby that joins with an older one than the
+//! others have is protected once it has caught up with that.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +22,19 @@ pub struct Horizons(BTreeMap<u64, (HotStandbyFeedback, Instant)>);
 impl Horizons {
     /// Takes what a safekeeper has passed on.
     pub fn update(&mut self, now: Instant, feedback: Vec<Feedback>) {
-        self.0.extend(feedback.into_iter().map(|feedback| (feedback.standby, (feedback.horizon, now + feedback.valid_for))));
+        self.0.extend(
+            feedback
+                .into_iter()
+                .map(|feedback| (feedback.standby, (feedback.horizon, now + feedback.valid_for))),
+        );
     }
 
     /// What all standbys need together.
     pub fn oldest(&mut self, now: Instant) -> HotStandbyFeedback {
         self.0.retain(|_, (_, until)| now < *until);
-        self.0.values().fold(HotStandbyFeedback::default(), |oldest, (horizon, _)| oldest.oldest(*horizon))
+        self.0
+            .values()
+            .fold(HotStandbyFeedback::default(), |oldest, (horizon, _)| oldest.oldest(*horizon))
     }
 }
 
@@ -41,13 +49,19 @@ mod tests {
         let (mut horizons, begun) = (Horizons::default(), Instant::now());
         let at = |seconds| begun + Duration::from_secs(seconds);
         let horizon = |xmin, catalog_xmin| HotStandbyFeedback { xmin, catalog_xmin };
-        let told = |standby, horizon| vec![Feedback { standby, horizon, valid_for: Duration::from_secs(60) }];
+        let told = |standby, horizon| {
+            vec![Feedback { standby, horizon, valid_for: Duration::from_secs(60) }]
+        };
 
         // The second one's id is lower, in the next epoch.
         horizons.update(at(0), told(1, horizon(Some(0xFFFF_FFF0), None)));
         horizons.update(at(30), told(2, horizon(Some(0x1_0000_0010), Some(700))));
         assert_eq!(horizons.oldest(at(59)), horizon(Some(0xFFFF_FFF0), Some(700)));
-        assert_eq!(horizons.oldest(at(60)), horizon(Some(0x1_0000_0010), Some(700)), "the first one has vanished");
+        assert_eq!(
+            horizons.oldest(at(60)),
+            horizon(Some(0x1_0000_0010), Some(700)),
+            "the first one has vanished"
+        );
 
         horizons.update(at(61), told(2, horizon(None, None)));
         assert!(!horizons.oldest(at(61)).holds_rows());

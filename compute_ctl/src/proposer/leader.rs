@@ -1,4 +1,5 @@
-//! The proposer as the rest of compute_ctl sees it: [`elect`] starts it, and the [`Leader`] that comes of it writes WAL.
+//! The proposer as the rest of compute_ctl sees it: [`elect`] starts it, and the [`Leader`] that
+//! comes of it writes WAL.
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ pub struct Leader {
 
 /// Wins a term, brings a majority to the end of the newest log, and commits that log.
 ///
-/// When this returns, everything that any earlier compute acknowledged to a client is committed, and the safekeepers have been told so.
+/// When this returns, everything that any earlier compute acknowledged to a client is committed,
+/// and the safekeepers have been told so.
 pub async fn elect(config: Config) -> Result<Leader, ProposerError> {
     let time_limit = config.time_limit;
     let (commands, commands_receiver) = mpsc::channel(COMMANDS_MAX);
@@ -47,18 +49,23 @@ pub async fn elect(config: Config) -> Result<Leader, ProposerError> {
     match timeout(time_limit.unwrap_or(Duration::MAX), won).await {
         Ok(Ok(start_lsn)) => Ok(Leader { start_lsn, ..leader }),
         Ok(Err(_)) => Err(leader.failure()),
-        Err(_) => Err(ProposerError::NoQuorum(waiting.borrow().clone().unwrap_or_else(|| "the election takes too long".into()))),
+        Err(_) => Err(ProposerError::NoQuorum(
+            waiting.borrow().clone().unwrap_or_else(|| "the election takes too long".into()),
+        )),
     }
 }
 
-/// Runs the proposer in a thread of its own, so that commits wait for nothing else that a compute does.
+/// Runs the proposer in a thread of its own, so that commits wait for nothing else that a compute
+/// does.
 fn start_thread(driver: Driver) -> Result<(), ProposerError> {
     let run = || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(driver.run()),
         Err(error) => driver.fail(ProposerError::NoQuorum(error.to_string())),
     };
     let thread = std::thread::Builder::new().name("walproposer".into()).spawn(run);
-    thread.map(drop).map_err(|error| ProposerError::NoQuorum(format!("no thread for the proposer: {error}")))
+    thread
+        .map(drop)
+        .map_err(|error| ProposerError::NoQuorum(format!("no thread for the proposer: {error}")))
 }
 
 impl Leader {
@@ -87,24 +94,27 @@ impl Leader {
         self.commit_lsn.clone()
     }
 
-    /// Writes whole records of compute_ctl's own, page headers included, at the end of the log. Returns the commit LSN once they are
-    /// committed. Fails while Postgres streams.
+    /// Writes whole records of compute_ctl's own, page headers included, at the end of the log.
+    /// Returns the commit LSN once they are committed. Fails while Postgres streams.
     pub async fn append(&self, at: Lsn, wal: Bytes) -> Result<Lsn, ProposerError> {
         let (done, outcome) = oneshot::channel();
         self.ask(Command::Append { at, wal, done }, outcome).await
     }
 
-    /// Makes the quorum a synchronous standby of the Postgres at `address`, which must have been started at the end of the log.
+    /// Makes the quorum a synchronous standby of the Postgres at `address`, which must have been
+    /// started at the end of the log.
     ///
-    /// Returns the end of the log once Postgres has said that no more will come, or is gone after it was to stop, and everything that came
-    /// is committed. Dropping the future ends the streaming.
+    /// Returns the end of the log once Postgres has said that no more will come, or is gone after
+    /// it was to stop, and everything that came is committed. Dropping the future ends the
+    /// streaming.
     ///
-    /// - `user` is a role with the right to replicate, `standby_name` the name in Postgres's `synchronous_standby_names`.
+    /// - `user` is a role with the right to replicate, `standby_name` the name in Postgres's
+    ///   `synchronous_standby_names`.
     /// - `options` are the connection's: they override settings that would end it early.
-    /// - Connections that break are made again, until `stopping` is cancelled. Do that when Postgres is told to stop, and when it has ended
-    ///   by itself.
-    /// - If the last WAL of a stopping Postgres cannot be committed for lack of a quorum, its connection is dropped: it would wait for
-    ///   ever.
+    /// - Connections that break are made again, until `stopping` is cancelled. Do that when
+    ///   Postgres is told to stop, and when it has ended by itself.
+    /// - If the last WAL of a stopping Postgres cannot be committed for lack of a quorum, its
+    ///   connection is dropped: it would wait for ever.
     pub async fn stream(
         &self,
         address: Address,
@@ -114,22 +124,36 @@ impl Leader {
         stopping: CancellationToken,
     ) -> Result<Lsn, ProposerError> {
         let (done, outcome) = oneshot::channel();
-        let request =
-            StreamRequest { address, user: user.into(), options: options.into(), standby_name: standby_name.into(), stopping, done };
+        let request = StreamRequest {
+            address,
+            user: user.into(),
+            options: options.into(),
+            standby_name: standby_name.into(),
+            stopping,
+            done,
+        };
         self.ask(Command::Stream(request), outcome).await
     }
 
-    async fn ask(&self, command: Command, outcome: oneshot::Receiver<Result<Lsn, ProposerError>>) -> Result<Lsn, ProposerError> {
+    async fn ask(
+        &self,
+        command: Command,
+        outcome: oneshot::Receiver<Result<Lsn, ProposerError>>,
+    ) -> Result<Lsn, ProposerError> {
         // If the proposer has ended, the sender of `outcome` is gone as well.
         let _ = self.commands.send(command).await;
         outcome.await.unwrap_or_else(|_| Err(self.failure()))
     }
 
     fn failure(&self) -> ProposerError {
-        self.failure.borrow().clone().unwrap_or_else(|| ProposerError::NoQuorum("the proposer ended".into()))
+        self.failure
+            .borrow()
+            .clone()
+            .unwrap_or_else(|| ProposerError::NoQuorum("the proposer ended".into()))
     }
 
-    /// Waits until this compute is no longer the writer, and says why. It must then stop touching the storage, and end.
+    /// Waits until this compute is no longer the writer, and says why. It must then stop touching
+    /// the storage, and end.
     pub async fn fenced(&self) -> ProposerError {
         let mut failure = self.failure.clone();
         // An error means that the proposer is gone, which is no better.

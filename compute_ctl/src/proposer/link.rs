@@ -1,7 +1,8 @@
-//! One connection to a safekeeper. Each member of the quorum has one for the protocol; others are made to fetch WAL for a member that lags.
+//! One connection to a safekeeper. Each member of the quorum has one for the protocol; others are
+//! made to fetch WAL for a member that lags.
 //!
-//! What a safekeeper does not take at once waits here, so that a slow one delays nobody else. How much that can be is bounded by the state
-//! machine.
+//! What a safekeeper does not take at once waits here, so that a slow one delays nobody else. How
+//! much that can be is bounded by the state machine.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,12 +29,13 @@ use super::window::{Window, last_record};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// WAL that is asked of a donor in one request.
 const DONATION_BYTES: u32 = 2 << 20;
-/// Longest that such a request may take. Without a limit, a donor whose host vanished would keep the lagging member from catching up for
-/// ever.
+/// Longest that such a request may take. Without a limit, a donor whose host vanished would keep
+/// the lagging member from catching up for ever.
 const DONATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most WAL that is copied to a socket in one go: commits wait meanwhile.
 const PART_BYTES: usize = 512 << 10;
-/// Appends are joined up to this length, and only one of less is held back: it is the syncs of small ones that cost.
+/// Appends are joined up to this length, and only one of less is held back: it is the syncs of
+/// small ones that cost.
 const SMALL_BYTES: u64 = 64 << 10;
 
 /// What is needed to connect to any safekeeper.
@@ -59,7 +61,8 @@ struct Queued {
     wal: VecDeque<Piece>,
 }
 
-/// A connection on which the safekeeper has said who it is, and which is ready for `wire::proposer` messages.
+/// A connection on which the safekeeper has said who it is, and which is ready for `wire::proposer`
+/// messages.
 pub struct Link {
     /// The safekeeper and its disk.
     pub member: Member,
@@ -69,7 +72,8 @@ pub struct Link {
     pub reader: CopyReader,
     writer: CopyWriter,
     queue: VecDeque<Queued>,
-    /// Since when the safekeeper has owed an answer or, while it takes a large record, a sign of life.
+    /// Since when the safekeeper has owed an answer or, while it takes a large record, a sign of
+    /// life.
     pub unanswered_since: Option<Instant>,
     /// How far it has said that it has the WAL.
     pub flush_lsn: Lsn,
@@ -88,16 +92,30 @@ fn join(first: &Request, second: &Request) -> Option<Request> {
     let Request::Append { generation, term, from, to: middle, .. } = *first else { return None };
     let Request::Append { to, commit_lsn, .. } = *second else { return None };
     let follows = *second == Request::Append { generation, term, from: middle, to, commit_lsn };
-    (follows && to.bytes_since(from) <= SMALL_BYTES).then_some(Request::Append { generation, term, from, to, commit_lsn })
+    (follows && to.bytes_since(from) <= SMALL_BYTES).then_some(Request::Append {
+        generation,
+        term,
+        from,
+        to,
+        commit_lsn,
+    })
 }
 
 async fn receive(reader: &mut CopyReader) -> Result<FromSafekeeper, WireError> {
-    let message = reader.next().await?.ok_or_else(|| protocol_error("the safekeeper closed the connection"))?;
+    let message = reader
+        .next()
+        .await?
+        .ok_or_else(|| protocol_error("the safekeeper closed the connection"))?;
     FromSafekeeper::decode(message).map_err(|error| protocol_error(error.to_string()))
 }
 
-async fn within<T>(timeout: Duration, work: impl Future<Output = Result<T, WireError>>) -> Result<T, WireError> {
-    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
+async fn within<T>(
+    timeout: Duration,
+    work: impl Future<Output = Result<T, WireError>>,
+) -> Result<T, WireError> {
+    tokio::time::timeout(timeout, work)
+        .await
+        .unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
 
 impl Link {
@@ -116,21 +134,29 @@ impl Link {
             (STANDING_PARAMETER, "on"),
             (FEEDBACK_PARAMETER, "on"),
         ];
-        let client =
-            Client::connect(&credentials.sockets.address(address), &parameters, &wire::auth::read_token(&credentials.token_file)?).await?;
+        let client = Client::connect(
+            &credentials.sockets.address(address),
+            &parameters,
+            &wire::auth::read_token(&credentials.token_file)?,
+        )
+        .await?;
         let (mut reader, writer) = client.copy_both("START_PROPOSER").await?;
         match receive(&mut reader).await? {
-            FromSafekeeper::Hello { member, wal_segment_size } if pgformat::segment::is_valid_size(wal_segment_size) => Ok(Link {
-                member,
-                wal_segment_size,
-                reader,
-                writer,
-                queue: VecDeque::new(),
-                unanswered_since: None,
-                flush_lsn: Lsn::INVALID,
-                is_held_back: false,
-                fetched: None,
-            }),
+            FromSafekeeper::Hello { member, wal_segment_size }
+                if pgformat::segment::is_valid_size(wal_segment_size) =>
+            {
+                Ok(Link {
+                    member,
+                    wal_segment_size,
+                    reader,
+                    writer,
+                    queue: VecDeque::new(),
+                    unanswered_since: None,
+                    flush_lsn: Lsn::INVALID,
+                    is_held_back: false,
+                    fetched: None,
+                })
+            }
             other => Err(protocol_error(format!("{other:?} instead of a greeting"))),
         }
     }
@@ -149,8 +175,7 @@ impl Link {
 
     /// Whether all that is queued may wait.
     fn holds_back(&self) -> bool {
-        let is_small =
-            |queued: &Queued| matches!(queued.request, Some(Request::Append { from, to, .. }) if to.bytes_since(from) < SMALL_BYTES);
+        let is_small = |queued: &Queued| matches!(queued.request, Some(Request::Append { from, to, .. }) if to.bytes_since(from) < SMALL_BYTES);
         self.is_held_back && self.queue.len() == 1 && self.queue.iter().all(is_small)
     }
 
@@ -193,7 +218,8 @@ impl Link {
         }
     }
 
-    /// Goes on with sending, a part at a time, so that a safekeeper that lags delays nobody else. Ready only when that fails.
+    /// Goes on with sending, a part at a time, so that a safekeeper that lags delays nobody else.
+    /// Ready only when that fails.
     pub fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         if let Err(error) = self.fill_buffer() {
             return Poll::Ready(error);
@@ -210,10 +236,17 @@ impl Link {
     }
 }
 
-/// Reads WAL from `from` on until it has at least one whole record, and returns the whole ones with the position where they end.
+/// Reads WAL from `from` on until it has at least one whole record, and returns the whole ones with
+/// the position where they end.
 ///
 /// The safekeeper at `address` is a donor: its log is the same as this compute's up to `end`.
-pub async fn fetch(address: &str, credentials: &Credentials, term: Term, from: Lsn, end: Lsn) -> Result<(Lsn, Vec<Piece>), WireError> {
+pub async fn fetch(
+    address: &str,
+    credentials: &Credentials,
+    term: Term,
+    from: Lsn,
+    end: Lsn,
+) -> Result<(Lsn, Vec<Piece>), WireError> {
     let mut link = Link::connect(address, credentials).await?;
     let mut decoder = StreamDecoder::boundaries(from, link.wal_segment_size);
     let mut window = Window::new(from, Spill::new(credentials.spill_dir.clone()));
@@ -227,12 +260,19 @@ pub async fn fetch(address: &str, credentials: &Credentials, term: Term, from: L
         let piece = loop {
             match within(DONATION_TIMEOUT, receive(&mut link.reader)).await? {
                 // No more than was asked for: past `end` the donor's log may be another.
-                FromSafekeeper::Wal { from, wal } if from == at && (1..=len as usize).contains(&wal.len()) => break wal,
-                FromSafekeeper::Reply(consensus::Reply::Greeting { .. }) | FromSafekeeper::Replicas(_) | FromSafekeeper::Feedback(_) => {}
+                FromSafekeeper::Wal { from, wal }
+                    if from == at && (1..=len as usize).contains(&wal.len()) =>
+                {
+                    break wal;
+                }
+                FromSafekeeper::Reply(consensus::Reply::Greeting { .. })
+                | FromSafekeeper::Replicas(_)
+                | FromSafekeeper::Feedback(_) => {}
                 other => return Err(protocol_error(format!("{other:?} instead of WAL"))),
             }
         };
-        let last = last_record(&mut decoder, at, piece.clone()).map_err(|error| protocol_error(error.to_string()))?;
+        let last = last_record(&mut decoder, at, piece.clone())
+            .map_err(|error| protocol_error(error.to_string()))?;
         window.push(piece, last.map(|record| record.end));
     }
     Ok((window.end(), window.slices(from, window.end()).collect()))

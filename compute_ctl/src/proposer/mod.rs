@@ -1,16 +1,19 @@
-//! The walproposer: makes this compute the writer of its timeline, and the quorum of safekeepers a synchronous standby of the local
-//! Postgres.
+//! The walproposer: makes this compute the writer of its timeline, and the quorum of safekeepers a
+//! synchronous standby of the local Postgres.
 //!
 //! # Where a commit leaves for the safekeepers
-//! 1. A backend writes its WAL and waits for Postgres's synchronous standby. Postgres's walsender sends the WAL to that standby:
-//!    [`standby`].
+//! 1. A backend writes its WAL and waits for Postgres's synchronous standby. Postgres's walsender
+//!    sends the WAL to that standby: [`standby`].
 //! 2. `standby` finds where records end and puts the WAL into its `window`.
-//! 3. The [`driver`] tells the state machine `consensus::Proposer` that the log is longer. The answer is one message for each safekeeper,
-//!    with the WAL (`safekeepers`, `link`). Those for the fastest majority leave at once, the others in batches a moment later.
-//! 4. A safekeeper answers when the WAL is on its disk. With the answers of a majority the state machine says that it is committed.
+//! 3. The [`driver`] tells the state machine `consensus::Proposer` that the log is longer. The
+//!    answer is one message for each safekeeper, with the WAL (`safekeepers`, `link`). Those for
+//!    the fastest majority leave at once, the others in batches a moment later.
+//! 4. A safekeeper answers when the WAL is on its disk. With the answers of a majority the state
+//!    machine says that it is committed.
 //! 5. `standby` acknowledges it to Postgres, and the client's `COMMIT` returns.
 //!
-//! All of this is one loop on one thread, without a queue between an answer that arrives and the acknowledgement that leaves.
+//! All of this is one loop on one thread, without a queue between an answer that arrives and the
+//! acknowledgement that leaves.
 //!
 //! # Files, from the bottom up
 //! Each uses only those above it in this list. This one has what all of them share.
@@ -30,7 +33,8 @@
 //! ```
 //!
 //! # After a crash
-//! Nothing here is durable. What was acknowledged is on a majority of the safekeepers, where the next compute finds it.
+//! Nothing here is durable. What was acknowledged is on a majority of the safekeepers, where the
+//! next compute finds it.
 
 mod background;
 mod driver;
@@ -61,24 +65,28 @@ pub use leader::{Leader, elect};
 pub struct Config {
     /// The timeline to write.
     pub timeline_id: TimelineId,
-    /// File with the token that gives the right to write it. Read anew for each connection, since it is renewed.
+    /// File with the token that gives the right to write it. Read anew for each connection, since
+    /// it is renewed.
     pub token_file: PathBuf,
     /// Names this compute in the safekeepers' logs: its endpoint and generation.
     pub name: String,
-    /// Where safekeepers listen. The quorum's configuration, which they keep themselves, says which of them have a vote.
+    /// Where safekeepers listen. The quorum's configuration, which they keep themselves, says which
+    /// of them have a vote.
     pub safekeepers: Nodes,
     /// How they and the pageserver are reached.
     pub sockets: Sockets,
-    /// Number of the endpoint's start. A later start deposes an earlier one, never the other way round (hazard H-N10).
+    /// Number of the endpoint's start. A later start deposes an earlier one, never the other way
+    /// round (hazard H-N10).
     pub generation: Generation,
-    /// `host:port` of the pageserver's management API: it knows of commits that a safekeeper with a restored disk has forgotten. `None` in
-    /// tests.
+    /// `host:port` of the pageserver's management API: it knows of commits that a safekeeper with a
+    /// restored disk has forgotten. `None` in tests.
     pub pageserver: Option<String>,
     /// Longest to wait for a quorum in [`elect`]; `None` for as long as it takes.
     pub time_limit: Option<Duration>,
     /// Local directory for WAL records that are too large to be held in memory.
     pub spill_dir: PathBuf,
-    /// Holds the reason while there is no quorum, and `None` while there is one, for as long as the proposer lives.
+    /// Holds the reason while there is no quorum, and `None` while there is one, for as long as the
+    /// proposer lives.
     pub waiting: Option<watch::Sender<Option<String>>>,
     /// Gets whatever holds up commits, or soon may.
     pub problems: Problems,
@@ -95,7 +103,9 @@ pub enum ProposerError {
     Fenced(String),
     /// The quorum's best log lacks WAL that was committed. People must decide.
     #[error(
-        "the quorum has lost data: WAL up to {commit_lsn} was committed, and the safekeepers that answer have it up to {end_lsn} only. Bring back the missing ones; if they are gone for good, 'varve safekeeper recover' goes on without what they had"
+        "the quorum has lost data: WAL up to {commit_lsn} was committed, and the safekeepers that \
+         answer have it up to {end_lsn} only. Bring back the missing ones; if they are gone for \
+         good, 'varve safekeeper recover' goes on without what they had"
     )]
     LostData {
         /// Where the best log ends, or differs from the committed one.

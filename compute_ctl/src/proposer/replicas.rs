@@ -1,8 +1,10 @@
-//! How far read replicas have applied the WAL, so that `synchronous_commit = remote_apply` waits for them (hazard H-D31).
+//! How far read replicas have applied the WAL, so that `synchronous_commit = remote_apply` waits
+//! for them (hazard H-D31).
 //!
-//! Each replica streams from one safekeeper, which passes on what the replica reports. A replica that changes to another safekeeper still
-//! counts for [`GRACE`], since its clients go on reading. One that is away for longer delays no commit any more. If it still runs, it shows
-//! the past, as a stock standby does that lost its primary.
+//! Each replica streams from one safekeeper, which passes on what the replica reports. A replica
+//! that changes to another safekeeper still counts for [`GRACE`], since its clients go on reading.
+//! One that is away for longer delays no commit any more. If it still runs, it shows the past, as a
+//! stock standby does that lost its primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,31 +14,37 @@ use types::{Lsn, NodeId};
 use wire::problems::Problems;
 use wire::proposer::Replica;
 
-/// Enough for a change of safekeepers: a replica tries the next one after 200 ms, and gives up on one that hangs after 60 s at the latest.
+/// Enough for a change of safekeepers: a replica tries the next one after 200 ms, and gives up on
+/// one that hangs after 60 s at the latest.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// A replica that has applied nothing for so long, although there is something to apply, needs somebody's attention. Postgres itself lets a
-/// query delay recovery for 30 s at most.
+/// A replica that has applied nothing for so long, although there is something to apply, needs
+/// somebody's attention. Postgres itself lets a query delay recovery for 30 s at most.
 const STANDSTILL: Duration = Duration::from_secs(60);
 
-/// All replicas of which safekeepers have told lately. Names are `USER/APPLICATION_NAME`; a replica's user is its endpoint's name.
+/// All replicas of which safekeepers have told lately. Names are `USER/APPLICATION_NAME`; a
+/// replica's user is its endpoint's name.
 #[derive(Debug, Default)]
 pub struct Replicas {
     /// By the safekeeper from which they stream.
     connected: BTreeMap<NodeId, Vec<Replica>>,
-    /// Replicas that were connected until lately: by name, how far they had applied the WAL, and until when they count.
+    /// Replicas that were connected until lately: by name, how far they had applied the WAL, and
+    /// until when they count.
     missing: BTreeMap<String, (Lsn, Instant)>,
-    /// Replicas that have not applied all that is committed: by name, where they are, and since when.
+    /// Replicas that have not applied all that is committed: by name, where they are, and since
+    /// when.
     behind: BTreeMap<String, (Lsn, Instant)>,
     /// Endpoints of the replicas that are reported as stuck.
     reported: BTreeSet<String>,
 }
 
 impl Replicas {
-    /// Takes the list of the replicas that stream from one safekeeper; an empty one if the safekeeper cannot be reached.
+    /// Takes the list of the replicas that stream from one safekeeper; an empty one if the
+    /// safekeeper cannot be reached.
     pub fn update(&mut self, safekeeper: NodeId, now: Instant, replicas: Vec<Replica>) {
         let before = self.connected.insert(safekeeper, replicas).unwrap_or_default();
-        let is_connected = |name: &str| self.connected.values().flatten().any(|replica| replica.name == name);
+        let is_connected =
+            |name: &str| self.connected.values().flatten().any(|replica| replica.name == name);
         self.missing.retain(|name, _| !is_connected(name));
         let lost = before.into_iter().filter(|replica| !is_connected(&replica.name));
         self.missing.extend(lost.map(|replica| (replica.name, (replica.apply_lsn, now + GRACE))));
@@ -50,11 +58,17 @@ impl Replicas {
         connected.chain(missing).fold(commit_lsn, Lsn::min)
     }
 
-    /// Replicas that have stood still for [`STANDSTILL`] although more is committed, with how far they have applied the WAL.
+    /// Replicas that have stood still for [`STANDSTILL`] although more is committed, with how far
+    /// they have applied the WAL.
     fn stuck(&mut self, now: Instant, commit_lsn: Lsn) -> Vec<(String, Lsn)> {
         let mut behind = BTreeMap::new();
-        for replica in self.connected.values().flatten().filter(|replica| replica.apply_lsn < commit_lsn) {
-            let before = self.behind.get(&replica.name).filter(|(apply_lsn, _)| *apply_lsn == replica.apply_lsn);
+        for replica in
+            self.connected.values().flatten().filter(|replica| replica.apply_lsn < commit_lsn)
+        {
+            let before = self
+                .behind
+                .get(&replica.name)
+                .filter(|(apply_lsn, _)| *apply_lsn == replica.apply_lsn);
             let since = before.map_or(now, |(_, since)| *since);
             behind.insert(replica.name.clone(), (replica.apply_lsn, since));
         }
@@ -72,7 +86,8 @@ impl Replicas {
                 "replica-stuck",
                 &endpoint,
                 format!(
-                    "it shows the past: it has applied WAL up to {apply_lsn}, and {commit_lsn} is committed. Its log says why; a restart of the replica may help"
+                    "it shows the past: it has applied WAL up to {apply_lsn}, and {commit_lsn} is \
+                     committed. Its log says why; a restart of the replica may help"
                 ),
             );
             recovered.remove(&endpoint);
@@ -109,10 +124,18 @@ mod tests {
         let (mut replicas, begun) = (Replicas::default(), Instant::now());
         let mut stuck_after = |seconds: u64, apply_lsn, commit_lsn| {
             let now = begun + Duration::from_secs(seconds);
-            replicas.update(NodeId(1), now, vec![Replica { name: "a".into(), apply_lsn: Lsn(apply_lsn) }]);
+            replicas.update(
+                NodeId(1),
+                now,
+                vec![Replica { name: "a".into(), apply_lsn: Lsn(apply_lsn) }],
+            );
             replicas.stuck(now, Lsn(commit_lsn)).len()
         };
-        assert_eq!([stuck_after(0, 70, 100), stuck_after(50, 80, 100), stuck_after(100, 80, 110)], [0, 0, 0], "it is slow, and gets on");
+        assert_eq!(
+            [stuck_after(0, 70, 100), stuck_after(50, 80, 100), stuck_after(100, 80, 110)],
+            [0, 0, 0],
+            "it is slow, and gets on"
+        );
         assert_eq!(stuck_after(110, 80, 110), 1);
         assert_eq!(
             [stuck_after(120, 110, 110), stuck_after(1000, 110, 110), stuck_after(1001, 110, 120)],

@@ -1,11 +1,15 @@
-//! The connections to all safekeepers: who can be reached, who has fallen silent, and whether they make up a quorum.
+//! The connections to all safekeepers: who can be reached, who has fallen silent, and whether they
+//! make up a quorum.
 //!
-//! All of them are read and written in the proposer's loop, without tasks or queues in between, because a commit passes here twice.
+//! All of them are read and written in the proposer's loop, without tasks or queues in between,
+//! because a commit passes here twice.
 //!
 //! # The slower minority gets its WAL in batches
-//! A commit waits for a majority, and what the others do meanwhile only takes processors and disks from it. So while commits follow each
-//! other closely, those whose answers were not needed for the last one are *held back*: they get all that has gathered every few
-//! milliseconds. Then they race with the rest again, and whoever is slow or gone is held back next. To the protocol this is a slow network.
+//! A commit waits for a majority, and what the others do meanwhile only takes processors and disks
+//! from it. So while commits follow each other closely, those whose answers were not needed for the
+//! last one are *held back*: they get all that has gathered every few milliseconds. Then they race
+//! with the rest again, and whoever is slow or gone is held back next. To the protocol this is a
+//! slow network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -26,9 +30,11 @@ use super::link::Link;
 use super::spill::Piece;
 use super::window::Window;
 
-/// Time without an answer after which a connection counts as dead, for hosts that vanish without a word.
+/// Time without an answer after which a connection counts as dead, for hosts that vanish without a
+/// word.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// The same, right after this machine stood still: other machines may have given the connection up meanwhile, which would not show here.
+/// The same, right after this machine stood still: other machines may have given the connection up
+/// meanwhile, which would not show here.
 const SILENCE_MAX_AWAKENED: Duration = Duration::from_secs(5);
 
 /// See the module's text.
@@ -42,7 +48,8 @@ pub struct Safekeepers {
     links: BTreeMap<NodeId, Link>,
     /// Why the others have no link.
     unreachable: BTreeMap<NodeId, String>,
-    /// Those among the unreachable that answer, and refuse to take part: when their disk is full, for example.
+    /// Those among the unreachable that answer, and refuse to take part: when their disk is full,
+    /// for example.
     refusing: BTreeSet<NodeId>,
 }
 
@@ -130,27 +137,38 @@ impl Safekeepers {
         }
     }
 
-    /// Why those who can be reached are no quorum; `None` if they are one. Without a `configuration` nobody has said yet who has a vote.
+    /// Why those who can be reached are no quorum; `None` if they are one. Without a
+    /// `configuration` nobody has said yet who has a vote.
     pub fn missing_quorum(&self, configuration: Option<&Configuration>) -> Option<String> {
         let (present, all) = (self.links.len(), self.listed.len());
         let is_present = |member| self.links.values().any(|link| link.member == member);
-        let is_quorum = configuration.map_or(present > all / 2, |configuration| configuration.has_majority(is_present));
+        let is_quorum = configuration
+            .map_or(present > all / 2, |configuration| configuration.has_majority(is_present));
         if is_quorum {
             return None;
         }
-        let reasons: Vec<String> = self.unreachable.iter().map(|(node_id, reason)| format!("safekeeper {node_id}: {reason}")).collect();
+        let reasons: Vec<String> = self
+            .unreachable
+            .iter()
+            .map(|(node_id, reason)| format!("safekeeper {node_id}: {reason}"))
+            .collect();
         let what_they_do = if self.refusing.is_empty() { "answer" } else { "take WAL" };
-        Some(format!("{present} of {all} safekeepers {what_they_do}, which is no majority ({})", reasons.join("; ")))
+        Some(format!(
+            "{present} of {all} safekeepers {what_they_do}, which is no majority ({})",
+            reasons.join("; ")
+        ))
     }
 
-    /// Queues a message for a safekeeper. The WAL of an append comes from what was fetched for that safekeeper, or from the `window`.
+    /// Queues a message for a safekeeper. The WAL of an append comes from what was fetched for that
+    /// safekeeper, or from the `window`.
     pub fn send(&mut self, to: NodeId, request: Request, window: &Window) {
         let Some(link) = self.links.get_mut(&to) else { return };
         let (from, to) = match &request {
             Request::Append { from, to, .. } if from < to => (*from, *to),
             _ => return link.send(request, std::iter::empty()),
         };
-        let is_all = |wal: &[Piece]| wal.iter().map(Piece::len).sum::<u64>() == to.bytes_since(from);
+        let is_all =
+            |wal: &[Piece]| wal.iter().map(Piece::len).sum::<u64>() == to.bytes_since(from);
         match link.fetched.take().filter(|(start, wal)| *start == from && is_all(wal)) {
             Some((_, wal)) => link.send(request, wal.into_iter()),
             None => link.send(request, window.slices(from, to)),
@@ -164,7 +182,8 @@ impl Safekeepers {
         }
     }
 
-    /// Holds back those that do not have the WAL up to `commit_lsn`, which has just been committed without them.
+    /// Holds back those that do not have the WAL up to `commit_lsn`, which has just been committed
+    /// without them.
     pub fn hold_back_slower(&mut self, commit_lsn: Lsn) {
         self.links.values_mut().for_each(|link| link.is_held_back = link.flush_lsn < commit_lsn);
     }
@@ -179,7 +198,8 @@ impl Safekeepers {
         self.links.values_mut().for_each(Link::send_now);
     }
 
-    /// The next message from any safekeeper, or why its connection is of no use any more. Cancel-safe.
+    /// The next message from any safekeeper, or why its connection is of no use any more.
+    /// Cancel-safe.
     pub async fn next(&mut self) -> (Member, Result<FromSafekeeper, String>) {
         let (member, message) = poll_fn(|context| self.poll(context)).await;
         let message = match message {
@@ -199,7 +219,10 @@ impl Safekeepers {
         (member, message)
     }
 
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<(Member, Result<Option<Bytes>, WireError>)> {
+    fn poll(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<(Member, Result<Option<Bytes>, WireError>)> {
         for link in self.links.values_mut() {
             if let Poll::Ready(error) = link.poll_send(context) {
                 return Poll::Ready((link.member, Err(WireError::Io(error))));
@@ -213,12 +236,13 @@ impl Safekeepers {
 
     /// Safekeepers that have owed an answer for too long.
     pub fn silent(&self, now: Instant) -> Vec<NodeId> {
-        let is_silent = |link: &Link| link.unanswered_since.is_some_and(|since| now > since + SILENCE_MAX);
+        let is_silent =
+            |link: &Link| link.unanswered_since.is_some_and(|since| now > since + SILENCE_MAX);
         self.links.iter().filter(|(_, link)| is_silent(link)).map(|(node_id, _)| *node_id).collect()
     }
 
-    /// This machine stood still. Whoever owes an answer has [`SILENCE_MAX_AWAKENED`] from now on: answers may be on their way, and other
-    /// machines may have stood still as well.
+    /// This machine stood still. Whoever owes an answer has [`SILENCE_MAX_AWAKENED`] from now on:
+    /// answers may be on their way, and other machines may have stood still as well.
     pub fn on_awakened(&mut self, now: Instant) {
         let since = now.checked_sub(SILENCE_MAX - SILENCE_MAX_AWAKENED).unwrap_or(now);
         for link in self.links.values_mut() {

@@ -1,7 +1,9 @@
-//! WAL on its way to the safekeepers: in memory or, if a record is too large for that, in a file without a name.
+//! WAL on its way to the safekeepers: in memory or, if a record is too large for that, in a file
+//! without a name.
 //!
-//! Postgres allows records of 1020 MiB. A record commits only as a whole, and a slow safekeeper may need one from its start again, so all
-//! of it must stay at hand. The file disappears with the last piece that lies in it, or with this process.
+//! Postgres allows records of 1020 MiB. A record commits only as a whole, and a slow safekeeper may
+//! need one from its start again, so all of it must stay at hand. The file disappears with the last
+//! piece that lies in it, or with this process.
 
 use std::fs::File;
 use std::io;
@@ -104,7 +106,8 @@ impl Spill {
         Ok(Piece::Disk { file: file.clone(), place })
     }
 
-    /// Must be called between two records, so that the file of the first can disappear before the second is committed.
+    /// Must be called between two records, so that the file of the first can disappear before the
+    /// second is committed.
     pub fn end_record(&mut self) {
         self.file = None;
     }
@@ -120,7 +123,11 @@ mod tests {
         let mut spill = Spill::new(dir.path().into());
         spill.store(Bytes::from_static(b"before"));
         let wal = Bytes::from_static(b"0123456789");
-        for mut piece in [Piece::from(wal.clone()), spill.store(wal.clone()), Spill::new("/nonexistent".into()).store(wal)] {
+        for mut piece in [
+            Piece::from(wal.clone()),
+            spill.store(wal.clone()),
+            Spill::new("/nonexistent".into()).store(wal),
+        ] {
             piece.advance(2);
             piece.truncate(5);
             assert_eq!(piece.len(), 5);

@@ -1,9 +1,12 @@
-//! The synchronous standby that Postgres sees: takes its WAL, and acknowledges what a majority of the safekeepers has on disk.
+//! The synchronous standby that Postgres sees: takes its WAL, and acknowledges what a majority of
+//! the safekeepers has on disk.
 //!
-//! Before and after Postgres, compute_ctl itself writes WAL here: the boot record, and the epilogue. Whoever writes waits here until the
-//! driver says that it is committed. Nothing in this file knows safekeepers.
+//! Before and after Postgres, compute_ctl itself writes WAL here: the boot record, and the
+//! epilogue. Whoever writes waits here until the driver says that it is committed. Nothing in this
+//! file knows safekeepers.
 //!
-//! Connections to Postgres may break at any time. Then WAL is read again from the last whole record that came.
+//! Connections to Postgres may break at any time. Then WAL is read again from the last whole record
+//! that came.
 
 use std::future::pending;
 use std::ops::Range;
@@ -29,8 +32,9 @@ use super::spill::Spill;
 use super::window::{UNCOMMITTED_BYTES_MAX, Window, last_record};
 use super::{Config, ProposerError};
 
-/// In how many heartbeats the last acknowledgement is repeated on a new connection: Postgres ignores it until its walsender has noticed
-/// that this standby has caught up (`SyncRepReleaseWaiters`, syncrep.c).
+/// In how many heartbeats the last acknowledgement is repeated on a new connection: Postgres
+/// ignores it until its walsender has noticed that this standby has caught up
+/// (`SyncRepReleaseWaiters`, syncrep.c).
 const REPEATS: u32 = 10;
 /// How long a stopping Postgres waits for a quorum that makes no progress.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,8 +93,13 @@ pub struct Standby {
 }
 
 impl Standby {
-    /// `log_end` will always hold where the log ends, and where its last record starts if that came through here.
-    pub fn new(config: &Config, background: Background, log_end: watch::Sender<(Lsn, Lsn)>) -> Standby {
+    /// `log_end` will always hold where the log ends, and where its last record starts if that came
+    /// through here.
+    pub fn new(
+        config: &Config,
+        background: Background,
+        log_end: watch::Sender<(Lsn, Lsn)>,
+    ) -> Standby {
         Standby {
             background,
             problems: config.problems.clone(),
@@ -123,7 +132,8 @@ impl Standby {
         &self.window
     }
 
-    /// The next thing that happens on Postgres's side. While too much is uncommitted nothing is read. Cancel-safe.
+    /// The next thing that happens on Postgres's side. While too much is uncommitted nothing is
+    /// read. Cancel-safe.
     pub async fn next(&mut self) -> FromPostgres {
         let may_read = self.window.end().bytes_since(self.commit_lsn) < UNCOMMITTED_BYTES_MAX;
         let Some(Stream { source, request, .. }) = &mut self.stream else { return pending().await };
@@ -151,11 +161,21 @@ impl Standby {
     /// Starts to stream, as [`Leader::stream`](super::Leader::stream) asks.
     pub fn start_stream(&mut self, request: StreamRequest) {
         if self.stream.is_some() {
-            let _ = request.done.send(Err(ProposerError::Postgres("another Postgres is streaming".into())));
+            let _ = request
+                .done
+                .send(Err(ProposerError::Postgres("another Postgres is streaming".into())));
             return;
         }
         let decoder = StreamDecoder::checked(self.window.end(), self.wal_segment_size);
-        self.stream = Some(Stream { request, source: None, decoder, is_complete: false, give_up_at: None, repeats: 0, feedback: None });
+        self.stream = Some(Stream {
+            request,
+            source: None,
+            decoder,
+            is_complete: false,
+            give_up_at: None,
+            repeats: 0,
+            feedback: None,
+        });
         self.connect(Duration::ZERO);
     }
 
@@ -175,11 +195,13 @@ impl Standby {
                 stream.repeats = REPEATS;
                 stream.feedback = None;
                 self.send_feedback();
-                // Commits may be waiting for an acknowledgement that was lost with the last connection.
+                // Commits may be waiting for an acknowledgement that was lost with the last
+                // connection.
                 self.acknowledge();
             }
-            // A Postgres that was asked to stop takes no more connections. It stops only once everything that it sent is acknowledged, so
-            // nothing is missing. The last connection may all the same have ended with a reset instead of a farewell: when Postgres had not
+            // A Postgres that was asked to stop takes no more connections. It stops only once
+            // everything that it sent is acknowledged, so nothing is missing. The last connection
+            // may all the same have ended with a reset instead of a farewell: when Postgres had not
             // read the last acknowledgement yet.
             Err(error) if stream.request.stopping.is_cancelled() => {
                 tracing::info!("Postgres is gone: {error}");
@@ -187,8 +209,10 @@ impl Standby {
                 self.end_if_committed();
             }
             Err(error) => {
-                let message =
-                    format!("commits wait: the WAL cannot be read from Postgres: {error}. It is tried again; Postgres's log may say more");
+                let message = format!(
+                    "commits wait: the WAL cannot be read from Postgres: {error}. It is tried \
+                     again; Postgres's log may say more"
+                );
                 if self.problems.set(NO_STREAM, "", &message) {
                     tracing::warn!("{message}");
                 }
@@ -214,7 +238,9 @@ impl Standby {
             }
             // No other connection would get this WAL either. No commit in it has been acknowledged.
             Err(WireError::Server { code, message }) if code == UNDEFINED_FILE => {
-                self.end_stream(Err(ProposerError::Postgres(format!("a file of pg_wal was deleted: {message}"))));
+                self.end_stream(Err(ProposerError::Postgres(format!(
+                    "a file of pg_wal was deleted: {message}"
+                ))));
             }
             Err(error) => {
                 tracing::warn!("the connection to Postgres broke: {error}");
@@ -229,7 +255,8 @@ impl Standby {
 
     /// Takes WAL, which Postgres cuts anywhere. The log gets longer by whole records only.
     ///
-    /// Checksums are compared: after a segment was deleted, Postgres may write to one file and send from another (hazard H-D45).
+    /// Checksums are compared: after a segment was deleted, Postgres may write to one file and send
+    /// from another (hazard H-D45).
     fn on_wal(&mut self, at: Lsn, wal: Bytes) -> Option<Lsn> {
         let stream = self.stream.as_mut()?;
         match last_record(&mut stream.decoder, at, wal.clone()) {
@@ -239,7 +266,9 @@ impl Standby {
             }
             Err(error) => {
                 // Nothing of this piece has been sent anywhere.
-                self.end_stream(Err(ProposerError::InvalidWal(format!("Postgres sent WAL that cannot be read: {error}"))));
+                self.end_stream(Err(ProposerError::InvalidWal(format!(
+                    "Postgres sent WAL that cannot be read: {error}"
+                ))));
                 None
             }
         }
@@ -250,8 +279,14 @@ impl Standby {
         last.end
     }
 
-    /// Adds WAL of compute_ctl's own, as [`Leader::append`](super::Leader::append) asks. Returns the log's new end if the log got longer.
-    pub fn append(&mut self, at: Lsn, wal: Bytes, done: oneshot::Sender<Result<Lsn, ProposerError>>) -> Option<Lsn> {
+    /// Adds WAL of compute_ctl's own, as [`Leader::append`](super::Leader::append) asks. Returns
+    /// the log's new end if the log got longer.
+    pub fn append(
+        &mut self,
+        at: Lsn,
+        wal: Bytes,
+        done: oneshot::Sender<Result<Lsn, ProposerError>>,
+    ) -> Option<Lsn> {
         match self.check_append(at, &wal) {
             Ok(last) => {
                 self.appends.push((last.end, done));
@@ -265,17 +300,25 @@ impl Standby {
         }
     }
 
-    /// compute_ctl made this WAL itself, but a wrong byte in it would stay for ever. Returns the place of the last record.
+    /// compute_ctl made this WAL itself, but a wrong byte in it would stay for ever. Returns the
+    /// place of the last record.
     fn check_append(&self, at: Lsn, wal: &Bytes) -> Result<Range<Lsn>, ProposerError> {
         let end_lsn = self.window.end();
         if self.stream.is_some() || at != end_lsn {
-            return Err(ProposerError::InvalidWal(format!("the log ends at {end_lsn}, not at {at}, or Postgres is writing")));
+            return Err(ProposerError::InvalidWal(format!(
+                "the log ends at {end_lsn}, not at {at}, or Postgres is writing"
+            )));
         }
         let mut decoder = StreamDecoder::new(at, self.wal_segment_size);
-        let last = last_record(&mut decoder, at, wal.clone()).map_err(|error| ProposerError::InvalidWal(error.to_string()))?;
+        let last = last_record(&mut decoder, at, wal.clone())
+            .map_err(|error| ProposerError::InvalidWal(error.to_string()))?;
         let last = last.unwrap_or(at..at);
         if last.end == at || last.end != decoder.position() {
-            let message = format!("the last whole record ends at {}, the WAL at {}", last.end, decoder.position());
+            let message = format!(
+                "the last whole record ends at {}, the WAL at {}",
+                last.end,
+                decoder.position()
+            );
             return Err(ProposerError::InvalidWal(message));
         }
         Ok(last)
@@ -333,7 +376,8 @@ impl Standby {
         }
     }
 
-    /// To be called at every heartbeat of a leader. `no_quorum` says why commits wait, if that is known.
+    /// To be called at every heartbeat of a leader. `no_quorum` says why commits wait, if that is
+    /// known.
     pub fn on_heartbeat(&mut self, now: Instant, no_quorum: Option<String>) {
         self.cut_short_stop(now, no_quorum);
         self.acknowledge_applied();
@@ -345,19 +389,27 @@ impl Standby {
         self.replicas.report_stuck(now, self.commit_lsn, &self.problems);
     }
 
-    /// Drops the connection to a stopping Postgres when the quorum makes no progress: Postgres would wait for ever.
+    /// Drops the connection to a stopping Postgres when the quorum makes no progress: Postgres
+    /// would wait for ever.
     fn cut_short_stop(&mut self, now: Instant, no_quorum: Option<String>) {
-        let Some(stream) = self.stream.as_mut().filter(|stream| stream.request.stopping.is_cancelled()) else { return };
+        let Some(stream) =
+            self.stream.as_mut().filter(|stream| stream.request.stopping.is_cancelled())
+        else {
+            return;
+        };
         let give_up_at = *stream.give_up_at.get_or_insert(now + STOP_TIMEOUT);
         if now > give_up_at && self.commit_lsn < self.window.received() {
-            let reason = no_quorum.unwrap_or_else(|| "safekeepers do not confirm the last WAL".into());
+            let reason =
+                no_quorum.unwrap_or_else(|| "safekeepers do not confirm the last WAL".into());
             self.end_stream(Err(ProposerError::NoQuorum(reason)));
         }
     }
 
     fn end_if_committed(&mut self) {
         let end_lsn = self.window.end();
-        if self.stream.as_ref().is_some_and(|stream| stream.is_complete) && self.commit_lsn >= end_lsn {
+        if self.stream.as_ref().is_some_and(|stream| stream.is_complete)
+            && self.commit_lsn >= end_lsn
+        {
             self.end_stream(Ok(end_lsn));
         }
     }

@@ -1,9 +1,13 @@
-//! The driver against safekeepers whose disk is memory: the real state machine behind the real protocol.
+//! The driver against safekeepers whose disk is memory: the real state machine behind the real
+//! protocol.
 
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes};
-use consensus::{Acceptor, Change, Configuration, Effect, Event, History, Member, Reply, Request, Saved, Standing, TermStart, WriteId};
+use consensus::{
+    Acceptor, Change, Configuration, Effect, Event, History, Member, Reply, Request, Saved,
+    Standing, TermStart, WriteId,
+};
 use parking_lot::Mutex;
 use pgformat::encode::{NewRecord, WalIdentity, WalWriter};
 use tokio::io::AsyncReadExt as _;
@@ -34,7 +38,12 @@ fn member(node: u32) -> Member {
 
 /// `count` records from `at` on.
 fn records(at: Lsn, prev: Lsn, count: usize, text: &str) -> (Vec<u8>, Lsn) {
-    let identity = WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(1), segment_size: SEGMENT_SIZE };
+    let identity = WalIdentity {
+        major: types::Major::V17,
+        system_id: 7,
+        timeline: PgTimelineId(1),
+        segment_size: SEGMENT_SIZE,
+    };
     let mut writer = WalWriter::new(identity, at, prev);
     for _ in 0..count {
         writer.append(&NewRecord::message("test", text.as_bytes())).unwrap();
@@ -66,9 +75,14 @@ impl Memory {
             match effect {
                 Effect::Reply { reply, .. } => replies.push(reply),
                 Effect::Write { change: Change::Append { from, to }, .. } => {
-                    self.wal.extend_from_slice(&wal[from.bytes_since(wal_start) as usize..to.bytes_since(wal_start) as usize]);
+                    self.wal.extend_from_slice(
+                        &wal[from.bytes_since(wal_start) as usize
+                            ..to.bytes_since(wal_start) as usize],
+                    );
                 }
-                Effect::Write { change: Change::Truncate { to }, .. } => self.wal.truncate(to.bytes_since(START) as usize),
+                Effect::Write { change: Change::Truncate { to }, .. } => {
+                    self.wal.truncate(to.bytes_since(START) as usize)
+                }
                 Effect::Write { change: Change::Control { .. }, .. } => {}
             }
         }
@@ -81,12 +95,19 @@ impl Memory {
     /// Carries out the append that came last once all of its WAL is here.
     fn take_whole(&mut self) -> Vec<FromSafekeeper> {
         let Some((request, wal)) = self.partial.take() else { unreachable!("something just came") };
-        let (from, len) = if let Request::Append { from, to, .. } = &request { (*from, to.bytes_since(*from)) } else { (START, 0) };
+        let (from, len) = if let Request::Append { from, to, .. } = &request {
+            (*from, to.bytes_since(*from))
+        } else {
+            (START, 0)
+        };
         if (wal.len() as u64) < len {
             self.partial = Some((request, wal));
             return vec![];
         }
-        self.handle(Event::Received(request), from, &wal).into_iter().map(FromSafekeeper::Reply).collect()
+        self.handle(Event::Received(request), from, &wal)
+            .into_iter()
+            .map(FromSafekeeper::Reply)
+            .collect()
     }
 }
 
@@ -99,10 +120,20 @@ struct FakeSafekeeper {
 impl FakeSafekeeper {
     /// With a log of `term` that holds `wal`.
     async fn start(node: u32, term: u64, wal: &[u8], verifier: Verifier) -> FakeSafekeeper {
-        let configuration = Configuration::new(Generation(1), (1..=3).map(member).collect()).unwrap();
-        let term_starts = vec![TermStart { term: Term(0), start_lsn: START }, TermStart { term: Term(term), start_lsn: START }];
+        let configuration =
+            Configuration::new(Generation(1), (1..=3).map(member).collect()).unwrap();
+        let term_starts = vec![
+            TermStart { term: Term(0), start_lsn: START },
+            TermStart { term: Term(term), start_lsn: START },
+        ];
         let history = History::from_term_starts(term_starts).unwrap();
-        let saved = Saved { configuration, term: Term(term), history, flush_lsn: Lsn(START.0 + wal.len() as u64), commit_lsn: START };
+        let saved = Saved {
+            configuration,
+            term: Term(term),
+            history,
+            flush_lsn: Lsn(START.0 + wal.len() as u64),
+            commit_lsn: START,
+        };
         let memory = Arc::new(Mutex::new(Memory {
             acceptor: Acceptor::new(member(node), saved, Standing::InStep),
             wal: wal.into(),
@@ -113,7 +144,11 @@ impl FakeSafekeeper {
             partial: None,
         }));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let place = Node { node_id: NodeId(node), listen_pg: listener.local_addr().unwrap().to_string(), listen_http: String::new() };
+        let place = Node {
+            node_id: NodeId(node),
+            listen_pg: listener.local_addr().unwrap().to_string(),
+            listen_http: String::new(),
+        };
         let shared = memory.clone();
         let task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
@@ -122,17 +157,31 @@ impl FakeSafekeeper {
                 let (memory, verifier) = (shared.clone(), verifier.clone());
                 connections.spawn(async move {
                     let (mut server, _) = Server::accept(stream, &verifier).await.unwrap().unwrap();
-                    assert_eq!(server.next().await.unwrap(), Some(ClientMessage::Query("START_PROPOSER".into())));
+                    assert_eq!(
+                        server.next().await.unwrap(),
+                        Some(ClientMessage::Query("START_PROPOSER".into()))
+                    );
                     let (mut reader, mut writer) = server.copy_both().await.unwrap();
-                    let mut answers = vec![FromSafekeeper::Hello { member: member(node), wal_segment_size: SEGMENT_SIZE }];
-                    answers.extend(memory.lock().handle(Event::Connected, START, &[]).into_iter().map(FromSafekeeper::Reply));
+                    let mut answers = vec![FromSafekeeper::Hello {
+                        member: member(node),
+                        wal_segment_size: SEGMENT_SIZE,
+                    }];
+                    answers.extend(
+                        memory
+                            .lock()
+                            .handle(Event::Connected, START, &[])
+                            .into_iter()
+                            .map(FromSafekeeper::Reply),
+                    );
                     let deaf = std::mem::take(&mut memory.lock().deaf);
                     loop {
                         for answer in answers.drain(..) {
                             writer.put(b'd', |out| answer.encode(out));
                         }
                         writer.flush().await.unwrap();
-                        let Ok(Some(ClientMessage::CopyData(body))) = reader.next().await else { return };
+                        let Ok(Some(ClientMessage::CopyData(body))) = reader.next().await else {
+                            return;
+                        };
                         if deaf || memory.lock().is_frozen {
                             memory.lock().lost += 1;
                             continue;
@@ -162,7 +211,10 @@ fn answer(memory: &Mutex<Memory>, message: ToSafekeeper) -> Vec<FromSafekeeper> 
         ToSafekeeper::Read { term, from, len } => {
             assert_eq!(term, memory.acceptor.term());
             let wal = &memory.wal[from.bytes_since(START) as usize..];
-            vec![FromSafekeeper::Wal { from, wal: Bytes::copy_from_slice(&wal[..wal.len().min(len as usize)]) }]
+            vec![FromSafekeeper::Wal {
+                from,
+                wal: Bytes::copy_from_slice(&wal[..wal.len().min(len as usize)]),
+            }]
         }
     }
 }
@@ -180,8 +232,12 @@ async fn quorum(logs: &[(u64, &[u8])]) -> (Vec<FakeSafekeeper>, Config) {
     std::fs::write(file.path(), Nodes::to_toml(&places)).unwrap();
     // A file in memory, which lasts as long as the test's process.
     let token = rustix::fs::memfd_create("token", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
-    let token_file = std::path::PathBuf::from(format!("/proc/self/fd/{}", std::os::fd::IntoRawFd::into_raw_fd(token)));
-    std::fs::write(&token_file, issuer.issue("test", Scope::Compute, TENANT, Some(TIMELINE), 60)).unwrap();
+    let token_file = std::path::PathBuf::from(format!(
+        "/proc/self/fd/{}",
+        std::os::fd::IntoRawFd::into_raw_fd(token)
+    ));
+    std::fs::write(&token_file, issuer.issue("test", Scope::Compute, TENANT, Some(TIMELINE), 60))
+        .unwrap();
     let config = Config {
         timeline_id: TIMELINE,
         token_file,
@@ -206,8 +262,8 @@ enum End {
     Stopped,
 }
 
-/// A Postgres whose log continues at `start` with `wal`. It takes as many connections as there are `ends`, one after the other, and no
-/// more.
+/// A Postgres whose log continues at `start` with `wal`. It takes as many connections as there are
+/// `ends`, one after the other, and no more.
 async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Address::Tcp(listener.local_addr().unwrap().to_string());
@@ -220,13 +276,18 @@ async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
                 startup.windows(22).any(|part| part == b"wal_sender_timeout\x000\0\0"),
                 "a machine that slept would cost us the connection"
             );
-            assert!(String::from_utf8_lossy(&startup).contains(&format!("options\0{OPTIONS}\0")), "H-P42: a stop might not wait for us");
+            assert!(
+                String::from_utf8_lossy(&startup).contains(&format!("options\0{OPTIONS}\0")),
+                "H-P42: a stop might not wait for us"
+            );
             let (reader, writer) = tokio::io::split(stream);
             let (mut reader, mut writer) = (MessageReader::new(reader), MessageWriter::new(writer));
             writer.put(b'R', |out| out.put_u32(0));
             writer.put(b'Z', |out| out.put_u8(b'I'));
             writer.flush().await.unwrap();
-            assert!(reader.next().await.unwrap().unwrap().body.starts_with(b"CREATE_REPLICATION_SLOT"));
+            assert!(
+                reader.next().await.unwrap().unwrap().body.starts_with(b"CREATE_REPLICATION_SLOT")
+            );
             writer.put(b'Z', |out| out.put_u8(b'I'));
             writer.flush().await.unwrap();
             let command = reader.next().await.unwrap().unwrap().body;
@@ -237,7 +298,8 @@ async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
             let last = if let End::Torn(len) = end { len } else { wal.len() };
             for part in wal[at.bytes_since(start) as usize..last].chunks(128 << 10) {
                 let len = part.len() as u64;
-                let part = FromSender::Wal { start: at, end_lsn: at, wal: Bytes::copy_from_slice(part) };
+                let part =
+                    FromSender::Wal { start: at, end_lsn: at, wal: Bytes::copy_from_slice(part) };
                 writer.put(b'd', |out| part.encode(out));
                 writer.flush().await.unwrap();
                 at.0 += len;
@@ -245,7 +307,11 @@ async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
             if let End::Stopped = end {
                 // The first answer may come too early to count.
                 reader.next().await.unwrap().unwrap();
-                while StandbyStatus::decode(&reader.next().await.unwrap().unwrap().body).unwrap().flushed_lsn != at {}
+                while StandbyStatus::decode(&reader.next().await.unwrap().unwrap().body)
+                    .unwrap()
+                    .flushed_lsn
+                    != at
+                {}
                 writer.put(b'C', |out| out.put_slice(b"COPY 0\0"));
                 writer.flush().await.unwrap();
             }
@@ -264,19 +330,32 @@ async fn until(what: impl Fn() -> bool) {
 
 #[tokio::test]
 async fn an_election_spreads_and_announces_the_newest_log() {
-    let (newest, prev) = records(START, Lsn(8), 40_000, "the newest log, more than one portion of it");
-    let (stale, _) = records(START, Lsn(8), 50_000, "longer, but of an older term, so it was never committed");
+    let (newest, prev) =
+        records(START, Lsn(8), 40_000, "the newest log, more than one portion of it");
+    let (stale, _) =
+        records(START, Lsn(8), 50_000, "longer, but of an older term, so it was never committed");
     let (safekeepers, config) = quorum(&[(3, &newest), (2, &stale), (3, &newest[..0])]).await;
     safekeepers[2].task.abort();
     let leader = elect(config).await.unwrap();
     let end = Lsn(START.0 + newest.len() as u64);
     assert_eq!((*leader.term().borrow(), leader.start_lsn()), (Term(4), end));
     assert!(safekeepers[1].memory.lock().wal == newest);
-    until(|| safekeepers[..2].iter().all(|safekeeper| safekeeper.memory.lock().acceptor.commit_lsn() == end)).await;
+    until(|| {
+        safekeepers[..2]
+            .iter()
+            .all(|safekeeper| safekeeper.memory.lock().acceptor.commit_lsn() == end)
+    })
+    .await;
 
     let (more, _) = records(end, prev, 1, "ours");
-    assert!(matches!(leader.append(START, more.clone().into()).await, Err(ProposerError::InvalidWal(_))));
-    assert!(matches!(leader.append(end, more[..more.len() - 8].to_vec().into()).await, Err(ProposerError::InvalidWal(_))));
+    assert!(matches!(
+        leader.append(START, more.clone().into()).await,
+        Err(ProposerError::InvalidWal(_))
+    ));
+    assert!(matches!(
+        leader.append(end, more[..more.len() - 8].to_vec().into()).await,
+        Err(ProposerError::InvalidWal(_))
+    ));
     let committed = leader.append(end, more.clone().into()).await.unwrap();
     assert_eq!(committed, Lsn(end.0 + more.len() as u64));
     assert_eq!((leader.end_lsn(), *leader.commit_lsn().borrow()), (committed, committed));
@@ -294,16 +373,27 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
             prev = start;
             all.extend_from_slice(&wal);
             // Far less than it takes to give a silent member up.
-            tokio::time::timeout(Duration::from_secs(3), leader.append(leader.end_lsn(), wal.into())).await.unwrap().unwrap();
+            tokio::time::timeout(
+                Duration::from_secs(3),
+                leader.append(leader.end_lsn(), wal.into()),
+            )
+            .await
+            .unwrap()
+            .unwrap();
         };
         let begun = std::time::Instant::now();
         for _ in 0..COMMITS {
             commit().await;
         }
-        // A batch waits for 4 ms. On a machine so busy that each commit takes about as long, there is nothing to gather.
+        // A batch waits for 4 ms. On a machine so busy that each commit takes about as long, there
+        // is nothing to gather.
         let commits_are_slow = begun.elapsed() > Duration::from_millis(3) * COMMITS as u32;
-        let requests: usize = safekeepers.iter().map(|safekeeper| safekeeper.memory.lock().requests).sum();
-        assert!(requests < 3 * COMMITS || commits_are_slow, "{requests} requests: everybody got each commit on its own");
+        let requests: usize =
+            safekeepers.iter().map(|safekeeper| safekeeper.memory.lock().requests).sum();
+        assert!(
+            requests < 3 * COMMITS || commits_are_slow,
+            "{requests} requests: everybody got each commit on its own"
+        );
         safekeepers[frozen].memory.lock().is_frozen = true;
         commit().await;
         commit().await;
@@ -326,12 +416,18 @@ async fn a_donor_that_falls_silent_is_given_up() {
         name: config.name,
         spill_dir: config.spill_dir,
     };
-    let fetching = tokio::spawn(async move { link::fetch(&address, &credentials, Term(1), START, end).await });
+    let fetching =
+        tokio::spawn(async move { link::fetch(&address, &credentials, Term(1), START, end).await });
     until(|| safekeepers[0].memory.lock().lost > 0).await;
     // From here on the clock jumps whenever everybody waits.
     tokio::time::pause();
-    let fetched = tokio::time::timeout(Duration::from_secs(60), fetching).await.expect("fetching ends").unwrap();
-    assert!(matches!(fetched, Err(WireError::Io(error)) if error.kind() == std::io::ErrorKind::TimedOut));
+    let fetched = tokio::time::timeout(Duration::from_secs(60), fetching)
+        .await
+        .expect("fetching ends")
+        .unwrap();
+    assert!(
+        matches!(fetched, Err(WireError::Io(error)) if error.kind() == std::io::ErrorKind::TimedOut)
+    );
 }
 
 #[tokio::test]
@@ -346,7 +442,10 @@ async fn a_candidate_gives_silent_connections_up() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(16)).await;
     tokio::time::resume();
-    assert_eq!(tokio::time::timeout(Duration::from_secs(10), won).await.expect("an election"), Ok(START));
+    assert_eq!(
+        tokio::time::timeout(Duration::from_secs(10), won).await.expect("an election"),
+        Ok(START)
+    );
 }
 
 #[tokio::test]
@@ -367,8 +466,13 @@ async fn without_a_quorum_the_reason_is_named() {
     safekeepers[1..].iter().for_each(|safekeeper| safekeeper.task.abort());
     until(|| safekeepers[1..].iter().all(|safekeeper| safekeeper.task.is_finished())).await;
     config.time_limit = Some(Duration::from_millis(300));
-    let Err(ProposerError::NoQuorum(reason)) = elect(config).await else { panic!("elected by one of three") };
-    assert!(reason.starts_with("1 of 3 safekeepers answer") && reason.contains("safekeeper 2: "), "{reason}");
+    let Err(ProposerError::NoQuorum(reason)) = elect(config).await else {
+        panic!("elected by one of three")
+    };
+    assert!(
+        reason.starts_with("1 of 3 safekeepers answer") && reason.contains("safekeeper 2: "),
+        "{reason}"
+    );
 }
 
 /// Two safekeepers went back by half a minute, and the third is away: the pageserver knows better.
@@ -377,15 +481,25 @@ async fn a_log_without_what_the_pageserver_applied_is_refused() {
     let (safekeepers, mut config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
     for safekeeper in &safekeepers {
         let mut memory = safekeeper.memory.lock();
-        memory.acceptor = Acceptor::new(member(safekeeper.place.node_id.0), memory.acceptor.saved().clone(), Standing::Listed);
+        memory.acceptor = Acceptor::new(
+            member(safekeeper.place.node_id.0),
+            memory.acceptor.saved().clone(),
+            Standing::Listed,
+        );
     }
     let committed = Lsn(START.0 + 8);
-    let applied = move || async move { axum::Json(serde_json::json!({ "lsn": committed, "prev_record_lsn": START, "term": 1 })) };
-    let router = axum::Router::new().route("/v1/timelines/{id}/position", axum::routing::get(applied));
+    let applied = move || async move {
+        axum::Json(serde_json::json!({ "lsn": committed, "prev_record_lsn": START, "term": 1 }))
+    };
+    let router =
+        axum::Router::new().route("/v1/timelines/{id}/position", axum::routing::get(applied));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     config.pageserver = Some(listener.local_addr().unwrap().to_string());
     tokio::spawn(axum::serve(listener, router).into_future());
-    assert_eq!(elect(config).await.unwrap_err(), ProposerError::LostData { end_lsn: START, commit_lsn: committed });
+    assert_eq!(
+        elect(config).await.unwrap_err(),
+        ProposerError::LostData { end_lsn: START, commit_lsn: committed }
+    );
 }
 
 #[tokio::test]
@@ -397,27 +511,40 @@ async fn a_stopped_postgres_whose_farewell_got_lost_has_ended_its_stream() {
     let nobody = Address::Unix("/nonexistent".into());
     assert_eq!(leader.stream(nobody, "postgres", OPTIONS, "varve_test", stopping).await, Ok(START));
     // The epilogue follows.
-    assert!(leader.append(START, records(START, Lsn(8), 1, "after the stop").0.into()).await.is_ok());
+    assert!(
+        leader.append(START, records(START, Lsn(8), 1, "after the stop").0.into()).await.is_ok()
+    );
 }
 
-/// Everything that may happen to a connection but a farewell is passing trouble: only whoever watches the process knows better.
+/// Everything that may happen to a connection but a farewell is passing trouble: only whoever
+/// watches the process knows better.
 #[tokio::test]
 async fn a_torn_stream_from_postgres_goes_on() {
     let (safekeepers, config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
     let leader = elect(config).await.unwrap();
     let (wal, last) = records(START, Lsn(8), 3, "a record");
-    let postgres =
-        fake_postgres(START, wal.clone(), vec![End::Torn(0), End::Torn(wal.len() / 2), End::Torn(wal.len()), End::Stopped]).await;
+    let postgres = fake_postgres(
+        START,
+        wal.clone(),
+        vec![End::Torn(0), End::Torn(wal.len() / 2), End::Torn(wal.len()), End::Stopped],
+    )
+    .await;
     let end = Lsn(START.0 + wal.len() as u64);
-    assert_eq!(leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new()).await, Ok(end));
+    assert_eq!(
+        leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new()).await,
+        Ok(end)
+    );
     assert_eq!((leader.end_lsn(), leader.last_record_lsn()), (end, last));
     until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().wal == wal)).await;
 }
 
-/// A record commits only whole, so it must pass whatever else may be under way: from Postgres, and from one member to another.
+/// A record commits only whole, so it must pass whatever else may be under way: from Postgres, and
+/// from one member to another.
 #[tokio::test]
 async fn records_larger_than_all_that_may_be_uncommitted_pass() {
-    let large = |at, prev| records(at, prev, 1, &"x".repeat(window::UNCOMMITTED_BYTES_MAX as usize + (9 << 20)));
+    let large = |at, prev| {
+        records(at, prev, 1, &"x".repeat(window::UNCOMMITTED_BYTES_MAX as usize + (9 << 20)))
+    };
     let (old, prev) = large(START, Lsn(8));
     // Two have it, so that no majority can elect without it.
     let (safekeepers, config) = quorum(&[(3, &old), (3, &old), (2, &[])]).await;
@@ -429,7 +556,19 @@ async fn records_larger_than_all_that_may_be_uncommitted_pass() {
     wal.extend(records(Lsn(start.0 + wal.len() as u64), prev, 10, "a commit").0);
     let postgres = fake_postgres(start, wal.clone(), vec![End::Torn(70 << 20), End::Stopped]).await;
     let end = Lsn(start.0 + wal.len() as u64);
-    assert_eq!(leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new()).await, Ok(end));
-    until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().wal.len() == old.len() + wal.len())).await;
-    assert!(safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().wal == [&old[..], &wal].concat()));
+    assert_eq!(
+        leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new()).await,
+        Ok(end)
+    );
+    until(|| {
+        safekeepers
+            .iter()
+            .all(|safekeeper| safekeeper.memory.lock().wal.len() == old.len() + wal.len())
+    })
+    .await;
+    assert!(
+        safekeepers
+            .iter()
+            .all(|safekeeper| safekeeper.memory.lock().wal == [&old[..], &wal].concat())
+    );
 }

@@ -1,4 +1,5 @@
-//! The newest WAL, at hand: what is on its way to the safekeepers, and some more for those that are a little behind.
+//! The newest WAL, at hand: what is on its way to the safekeepers, and some more for those that are
+//! a little behind.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -9,10 +10,12 @@ use types::Lsn;
 
 use super::spill::{Piece, Spill};
 
-/// Bytes of committed WAL that are kept for safekeepers that lag. One that lags further gets its WAL from another safekeeper.
+/// Bytes of committed WAL that are kept for safekeepers that lag. One that lags further gets its
+/// WAL from another safekeeper.
 const KEPT_BYTES_MAX: u64 = 64 << 20;
-/// With more uncommitted WAL than this nothing is read from Postgres, which keeps the rest in its own files until the quorum has caught up.
-/// A record that has begun is always read to its end, since it commits only as a whole.
+/// With more uncommitted WAL than this nothing is read from Postgres, which keeps the rest in its
+/// own files until the quorum has caught up. A record that has begun is always read to its end,
+/// since it commits only as a whole.
 pub const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 /// Memory for one record. What is longer goes to disk.
 const RECORD_MEMORY_BYTES_MAX: u64 = 32 << 20;
@@ -25,7 +28,8 @@ pub struct Window {
     start: Lsn,
     /// All of the WAL, each piece with the position where it starts.
     pieces: VecDeque<(Lsn, Piece)>,
-    /// Positions at which the log has ended, ascending: record boundaries at which it can be cut into portions.
+    /// Positions at which the log has ended, ascending: record boundaries at which it can be cut
+    /// into portions.
     boundaries: VecDeque<Lsn>,
     /// End of the last whole record.
     end: Lsn,
@@ -55,14 +59,20 @@ impl Window {
         let piece = if is_long { self.spill.store(piece) } else { piece.into() };
         self.pieces.push_back((at, piece));
         if let Some(boundary) = boundary {
-            assert!(boundary > self.end && boundary <= self.received(), "{boundary} is not in {}..{}", self.end, self.received());
+            assert!(
+                boundary > self.end && boundary <= self.received(),
+                "{boundary} is not in {}..{}",
+                self.end,
+                self.received()
+            );
             self.end = boundary;
             self.boundaries.push_back(boundary);
             self.spill.end_record();
         }
     }
 
-    /// Drops the beginning of a record whose rest has not come. It will be read again from its start, or never.
+    /// Drops the beginning of a record whose rest has not come. It will be read again from its
+    /// start, or never.
     pub fn drop_partial_record(&mut self) {
         self.spill.end_record();
         while let Some((start, piece)) = self.pieces.back_mut() {
@@ -80,13 +90,15 @@ impl Window {
         while self.pieces.front().is_some_and(|(start, piece)| start.0 + piece.len() <= oldest.0) {
             self.pieces.pop_front();
         }
-        self.start = self.pieces.front().map_or(self.received(), |(start, _)| *start).max(self.start);
+        self.start =
+            self.pieces.front().map_or(self.received(), |(start, _)| *start).max(self.start);
         while self.boundaries.front().is_some_and(|boundary| *boundary <= self.start) {
             self.boundaries.pop_front();
         }
     }
 
-    /// Where a portion that starts at the record boundary `from` may end; `None` if `from` is no longer here.
+    /// Where a portion that starts at the record boundary `from` may end; `None` if `from` is no
+    /// longer here.
     pub fn portion_end(&self, from: Lsn) -> Option<Lsn> {
         if from < self.start {
             return None;
@@ -98,19 +110,31 @@ impl Window {
 
     /// The WAL of `from..to`, all of which must be here.
     pub fn slices(&self, from: Lsn, to: Lsn) -> impl Iterator<Item = Piece> {
-        assert!(self.start <= from && to <= self.end, "{from}..{to} is not in {}..{}", self.start, self.end);
+        assert!(
+            self.start <= from && to <= self.end,
+            "{from}..{to} is not in {}..{}",
+            self.start,
+            self.end
+        );
         let first = self.pieces.partition_point(|(start, piece)| start.0 + piece.len() <= from.0);
-        self.pieces.iter().skip(first).take_while(move |(start, _)| *start < to).map(move |(start, piece)| {
-            let mut slice = piece.clone();
-            slice.truncate(to.bytes_since(*start));
-            slice.advance(from.bytes_since(*start));
-            slice
-        })
+        self.pieces.iter().skip(first).take_while(move |(start, _)| *start < to).map(
+            move |(start, piece)| {
+                let mut slice = piece.clone();
+                slice.truncate(to.bytes_since(*start));
+                slice.advance(from.bytes_since(*start));
+                slice
+            },
+        )
     }
 }
 
-/// The place of the last record that ends in a piece of WAL, if any does. `decoder` has seen everything before the piece.
-pub fn last_record(decoder: &mut StreamDecoder, at: Lsn, piece: Bytes) -> Result<Option<Range<Lsn>>, WalError> {
+/// The place of the last record that ends in a piece of WAL, if any does. `decoder` has seen
+/// everything before the piece.
+pub fn last_record(
+    decoder: &mut StreamDecoder,
+    at: Lsn,
+    piece: Bytes,
+) -> Result<Option<Range<Lsn>>, WalError> {
     decoder.feed_bytes(at, piece)?;
     let mut last = None;
     while let Some(record) = decoder.next()? {
@@ -124,7 +148,10 @@ mod tests {
     use super::*;
 
     fn text(window: &Window, from: u64, to: u64) -> String {
-        window.slices(Lsn(from), Lsn(to)).map(|mut slice| String::from_utf8(slice.take(usize::MAX).unwrap().to_vec()).unwrap()).collect()
+        window
+            .slices(Lsn(from), Lsn(to))
+            .map(|mut slice| String::from_utf8(slice.take(usize::MAX).unwrap().to_vec()).unwrap())
+            .collect()
     }
 
     fn window(start: u64) -> Window {
@@ -158,20 +185,28 @@ mod tests {
         assert_eq!(window.portion_end(Lsn(3 << 20)), None, "gone");
         assert_eq!(window.portion_end(Lsn(57 << 20)), Some(Lsn(63 << 20)));
         window.push(Bytes::from(vec![0; 20 << 20]), Some(Lsn(140 << 20)));
-        assert_eq!(window.portion_end(Lsn(120 << 20)), Some(Lsn(140 << 20)), "a record larger than a portion goes whole");
+        assert_eq!(
+            window.portion_end(Lsn(120 << 20)),
+            Some(Lsn(140 << 20)),
+            "a record larger than a portion goes whole"
+        );
     }
 
     #[test]
     fn a_record_that_is_too_large_for_memory_stays_at_hand() {
         let (mut window, piece) = (window(0), |byte: u8| Bytes::from(vec![byte; 4 << 20]));
         (0..20).for_each(|byte| window.push(piece(byte), None));
-        let in_memory = |window: &Window| window.pieces.iter().filter(|(_, piece)| matches!(piece, Piece::Memory(_))).count();
+        let in_memory = |window: &Window| {
+            window.pieces.iter().filter(|(_, piece)| matches!(piece, Piece::Memory(_))).count()
+        };
         assert_eq!(in_memory(&window), 8);
         window.push(piece(20), Some(Lsn(82 << 20)));
         window.push(piece(21), None);
         assert_eq!(in_memory(&window), 9, "the next record begins in memory again");
         assert_eq!(window.portion_end(Lsn(0)), Some(Lsn(82 << 20)));
-        let all = window.slices(Lsn(0), Lsn(82 << 20)).flat_map(|mut slice| slice.take(usize::MAX).unwrap());
+        let all = window
+            .slices(Lsn(0), Lsn(82 << 20))
+            .flat_map(|mut slice| slice.take(usize::MAX).unwrap());
         assert!(all.enumerate().all(|(at, byte)| byte as usize == at >> 22));
     }
 }

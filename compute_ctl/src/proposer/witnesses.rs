@@ -1,7 +1,9 @@
-//! What others know to be committed: the pageserver by the WAL that it has applied, safekeepers by what they find in the WAL archive.
+//! What others know to be committed: the pageserver by the WAL that it has applied, safekeepers by
+//! what they find in the WAL archive.
 //!
-//! A safekeeper whose disk went back in time by less than a minute cannot notice that itself. So a log that is elected with the votes of
-//! such safekeepers must contain what these witnesses have seen (hazard H-N3).
+//! A safekeeper whose disk went back in time by less than a minute cannot notice that itself. So a
+//! log that is elected with the votes of such safekeepers must contain what these witnesses have
+//! seen (hazard H-N3).
 
 use std::time::Duration;
 
@@ -35,30 +37,43 @@ pub struct Witnesses {
 }
 
 impl Witnesses {
-    /// Every position that somebody knows to be committed; `None` if the pageserver does not answer.
+    /// Every position that somebody knows to be committed; `None` if the pageserver does not
+    /// answer.
     pub async fn ask(self) -> Option<Vec<Committed>> {
         let pageserver = self.pageserver.as_deref()?;
         let applied = async {
             loop {
                 match self.get(pageserver, "position").await {
                     Ok(applied) => return applied,
-                    Err(error) => tracing::debug!("the pageserver does not tell what it has applied: {error}"),
+                    Err(error) => {
+                        tracing::debug!("the pageserver does not tell what it has applied: {error}")
+                    }
                 }
                 tokio::time::sleep(DELAY).await;
             }
         };
         let safekeepers = self.safekeepers.all();
-        let archived = join_all(safekeepers.iter().map(|node| self.get(&node.listen_http, "archived")));
-        // The archive is nearly always behind the pageserver: its answer is not worth a longer wait.
-        let archived = async { tokio::time::timeout(ARCHIVE_TIMEOUT, archived).await.unwrap_or_default() };
-        let (applied, archived) = tokio::time::timeout(TIMEOUT, async { tokio::join!(applied, archived) }).await.ok()?;
+        let archived =
+            join_all(safekeepers.iter().map(|node| self.get(&node.listen_http, "archived")));
+        // The archive is nearly always behind the pageserver: its answer is not worth a longer
+        // wait.
+        let archived =
+            async { tokio::time::timeout(ARCHIVE_TIMEOUT, archived).await.unwrap_or_default() };
+        let (applied, archived) =
+            tokio::time::timeout(TIMEOUT, async { tokio::join!(applied, archived) }).await.ok()?;
         Some(std::iter::once(applied).chain(archived.into_iter().flatten()).collect())
     }
 
     async fn get(&self, address: &str, what: &str) -> Result<Committed, Error> {
-        let request = request(Method::GET, address, &format!("/v1/timelines/{}/{what}", self.timeline_id));
+        let request =
+            request(Method::GET, address, &format!("/v1/timelines/{}/{what}", self.timeline_id));
         // Without a token the answer is a refusal.
         let token = wire::auth::read_token(&self.token_file).unwrap_or_default();
-        self.sockets.send(address, request.bearer_auth(token)).await?.error_for_status()?.json().await
+        self.sockets
+            .send(address, request.bearer_auth(token))
+            .await?
+            .error_for_status()?
+            .json()
+            .await
     }
 }

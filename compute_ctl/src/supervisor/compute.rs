@@ -42,13 +42,16 @@ impl Compute {
         Compute { config, board, stop, installed_major: None, mount: None, postmaster: None }
     }
 
-    /// The major of the branch's data, unless the installed Postgres is of another: then nothing must be tried with it.
+    /// The major of the branch's data, unless the installed Postgres is of another: then nothing
+    /// must be tried with it.
     pub fn major_of(&self, snapshot: &Snapshot) -> anyhow::Result<Major> {
-        let major = ControlFile::decode(&snapshot.control_file).context("the snapshot's pg_control")?.major;
+        let major =
+            ControlFile::decode(&snapshot.control_file).context("the snapshot's pg_control")?.major;
         if let Some(installed) = self.installed_major.filter(|installed| *installed != major) {
             let dir = self.config.postgres_dir.display();
             bail!(
-                "the branch is of PostgreSQL {major}, but {dir} has {installed}: set postgres_dir in cluster.toml, or on a node in node.toml"
+                "the branch is of PostgreSQL {major}, but {dir} has {installed}: set postgres_dir \
+                 in cluster.toml, or on a node in node.toml"
             );
         }
         Ok(major)
@@ -56,7 +59,9 @@ impl Compute {
 
     /// The running Postgres. To be called after a start only.
     pub fn postmaster(&self) -> &Postmaster {
-        self.postmaster.as_ref().unwrap_or_else(|| unreachable!("a start leaves a running Postgres"))
+        self.postmaster
+            .as_ref()
+            .unwrap_or_else(|| unreachable!("a start leaves a running Postgres"))
     }
 
     /// Returns when the mount can no longer be trusted, with the reason.
@@ -92,7 +97,8 @@ impl Compute {
         }
     }
 
-    /// Takes the files away from a Postgres that still runs: a process that waits for a page could not be killed.
+    /// Takes the files away from a Postgres that still runs: a process that waits for a page could
+    /// not be killed.
     fn cut_off(&self) {
         if let (Some(mount), Some(postmaster)) = (&self.mount, &self.postmaster)
             && !postmaster.is_over()

@@ -1,5 +1,5 @@
-//! What a branch inherits may act on its parent (hazard H-P48). Before Postgres starts, jobs of `pg_cron` are pointed at this Postgres, and
-//! foreign servers on this machine are reported.
+//! What a branch inherits may act on its parent (hazard H-P48). Before Postgres starts, jobs of
+//! `pg_cron` are pointed at this Postgres, and foreign servers on this machine are reported.
 
 use std::sync::Arc;
 
@@ -24,19 +24,23 @@ pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>
         Ok(switched_off) => {
             for job in switched_off {
                 let message = format!(
-                    "job {job} of pg_cron came with the branch and would act on another server, so it was switched off: \
-                     check its nodename and nodeport in cron.job, then set it active or unschedule it"
+                    "job {job} of pg_cron came with the branch and would act on another server, \
+                     so it was switched off: check its nodename and nodeport in cron.job, then \
+                     set it active or unschedule it"
                 );
                 tracing::warn!("{message}");
                 board.problems.set("cron-job-off", job.to_string(), message);
             }
         }
         // Without their database there are no jobs.
-        Err(error) if format!("{error:#}").contains(&format!("database \"{database}\" does not exist")) => {}
+        Err(error)
+            if format!("{error:#}")
+                .contains(&format!("database \"{database}\" does not exist")) => {}
         Err(error) => {
             launch.hold_jobs = true;
             let message = format!(
-                "no job of pg_cron runs, since they might act on another branch: {error:#}. Remove the cause, and restart the endpoint"
+                "no job of pg_cron runs, since they might act on another branch: {error:#}. \
+                 Remove the cause, and restart the endpoint"
             );
             tracing::error!("{message}");
             board.problems.set("cron-jobs-held", "", message);
@@ -46,9 +50,17 @@ pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>
 }
 
 /// Returns the jobs that are off because they would act on another server.
-async fn point_jobs_here(config: &Config, launch: &mut Launch<'_>, database: &str) -> anyhow::Result<Vec<i64>> {
+async fn point_jobs_here(
+    config: &Config,
+    launch: &mut Launch<'_>,
+    database: &str,
+) -> anyhow::Result<Vec<i64>> {
     let names = [database.to_owned()];
-    let start = cron::Start { timeline: config.timeline_id, port: launch.port(), has_ancestors: !config.ancestors.is_empty() };
+    let start = cron::Start {
+        timeline: config.timeline_id,
+        port: launch.port(),
+        has_ancestors: !config.ancestors.is_empty(),
+    };
 
     let plan = cron::Plan::new(&launch.single_user(&names, cron::READ).await?, start)?;
     if let Some(sql) = plan.sql(database) {
@@ -57,20 +69,28 @@ async fn point_jobs_here(config: &Config, launch: &mut Launch<'_>, database: &st
     Ok(plan.switched_off().iter().copied().collect())
 }
 
-/// For the first start of a timeline: reports foreign servers that are on this machine and are not this Postgres.
-pub async fn report_foreign_servers(board: &Board, launch: &mut Launch<'_>, snapshot: &Snapshot, pages: &Arc<dyn PageSource>) {
-    let databases = repair::databases_that_use(PG_FOREIGN_SERVER, snapshot, pages).await.unwrap_or_else(|error| {
-        tracing::warn!("cannot look for foreign servers: {error:#}");
-        Vec::new()
-    });
+/// For the first start of a timeline: reports foreign servers that are on this machine and are not
+/// this Postgres.
+pub async fn report_foreign_servers(
+    board: &Board,
+    launch: &mut Launch<'_>,
+    snapshot: &Snapshot,
+    pages: &Arc<dyn PageSource>,
+) {
+    let databases = repair::databases_that_use(PG_FOREIGN_SERVER, snapshot, pages)
+        .await
+        .unwrap_or_else(|error| {
+            tracing::warn!("cannot look for foreign servers: {error:#}");
+            Vec::new()
+        });
 
     // Only a server with a user mapping can be used. Without a host, libpq takes this machine.
     let sql = format!(
-        "SELECT string_agg(translate(srvname, '\"', ''), ', ' ORDER BY srvname) AS servers FROM pg_foreign_server \
-         WHERE oid IN (SELECT umserver FROM pg_user_mapping) \
-         AND NOT 'port={}' = ANY (coalesce(srvoptions, '{{}}')) \
-         AND NOT EXISTS (SELECT FROM unnest(srvoptions) AS o WHERE o ~ '^host(addr)?=' AND o !~* '=(localhost|127[.][0-9.]*|::1|/.*)$') \
-         AND EXISTS (SELECT FROM unnest(srvoptions) AS o WHERE o ~ '^(host|hostaddr|port|dbname)=');\n",
+        "SELECT string_agg(translate(srvname, '\"', ''), ', ' ORDER BY srvname) AS servers FROM \
+         pg_foreign_server WHERE oid IN (SELECT umserver FROM pg_user_mapping) AND NOT 'port={}' \
+         = ANY (coalesce(srvoptions, '{{}}')) AND NOT EXISTS (SELECT FROM unnest(srvoptions) AS o \
+         WHERE o ~ '^host(addr)?=' AND o !~* '=(localhost|127[.][0-9.]*|::1|/.*)$') AND EXISTS \
+         (SELECT FROM unnest(srvoptions) AS o WHERE o ~ '^(host|hostaddr|port|dbname)=');\n",
         launch.port()
     );
     for names in databases {
@@ -79,11 +99,16 @@ pub async fn report_foreign_servers(board: &Board, launch: &mut Launch<'_>, snap
             tracing::warn!("cannot look for foreign servers in database '{database}': {error:#}");
             String::new()
         });
-        let Some((servers, _)) = output.split_once("servers = \"").and_then(|(_, rest)| rest.split_once('"')) else { continue };
+        let Some((servers, _)) =
+            output.split_once("servers = \"").and_then(|(_, rest)| rest.split_once('"'))
+        else {
+            continue;
+        };
 
         let message = format!(
-            "in database '{database}', foreign servers that came with the branch lead to another Postgres on this machine, perhaps to \
-             its parent: {servers}. Writes through them change that one: use ALTER SERVER, or drop their user mappings"
+            "in database '{database}', foreign servers that came with the branch lead to another \
+             Postgres on this machine, perhaps to its parent: {servers}. Writes through them \
+             change that one: use ALTER SERVER, or drop their user mappings"
         );
         tracing::warn!("{message}");
         board.problems.set("foreign-server-inherited", database, message);

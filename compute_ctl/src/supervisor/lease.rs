@@ -1,4 +1,5 @@
-//! Finds out how much history a compute still needs. The page client tells the pageserver, which gives up the rest.
+//! Finds out how much history a compute still needs. The page client tells the pageserver, which
+//! gives up the rest.
 //!
 //! A look that fails changes nothing: the pageserver keeps more, and says so if that lasts.
 
@@ -21,17 +22,26 @@ use crate::slots::SLOTS_DIRECTORY;
 
 /// Between two looks.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// For one answer of Postgres, and the pause after none: each attempt that it refuses is a line in its log.
+/// For one answer of Postgres, and the pause after none: each attempt that it refuses is a line in
+/// its log.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keeps `read_lsn` at what a replica has replayed (hazard H-S17). Never returns.
 ///
-/// Where compute_ctl may not log in, the last restartpoint stands for that: it is some minutes older.
-pub async fn follow_replay(read_lsn: &watch::Sender<Lsn>, socket: &Socket, role: Option<&str>, local: &LocalDir) {
+/// Where compute_ctl may not log in, the last restartpoint stands for that: it is some minutes
+/// older.
+pub async fn follow_replay(
+    read_lsn: &watch::Sender<Lsn>,
+    socket: &Socket,
+    role: Option<&str>,
+    local: &LocalDir,
+) {
     let advance = |replayed: Lsn| read_lsn.send_modify(|lsn| *lsn = replayed.max(*lsn));
     loop {
         if let Some(role) = role
-            && let Ok(Ok(mut client)) = timeout(TIMEOUT, access::connect_for_sql(socket, role, "-c log_statement=none")).await
+            && let Ok(Ok(mut client)) =
+                timeout(TIMEOUT, access::connect_for_sql(socket, role, "-c log_statement=none"))
+                    .await
         {
             while let Some(replayed) = replay_lsn(&mut client).await {
                 advance(replayed);
@@ -50,16 +60,21 @@ pub async fn follow_replay(read_lsn: &watch::Sender<Lsn>, socket: &Socket, role:
 
 /// How far a replica has replayed; `None` if it does not say.
 pub async fn replay_lsn(client: &mut Client) -> Option<Lsn> {
-    let rows = timeout(TIMEOUT, client.query("SELECT pg_catalog.pg_last_wal_replay_lsn()")).await.ok()?.ok()?;
+    let rows = timeout(TIMEOUT, client.query("SELECT pg_catalog.pg_last_wal_replay_lsn()"))
+        .await
+        .ok()?
+        .ok()?;
     rows.first()?.first()?.as_deref()?.parse().ok()
 }
 
-/// Has the WAL kept that the slots of a primary without FUSE need, whose files the pageserver gets only at a clean stop (hazard H-S5).
-/// Never returns.
+/// Has the WAL kept that the slots of a primary without FUSE need, whose files the pageserver gets
+/// only at a clean stop (hazard H-S5). Never returns.
 pub async fn follow_slots(page_client: &PageClient, local: &LocalDir) {
     loop {
         let (directory, owner) = (local.data().join(SLOTS_DIRECTORY), local.owner());
-        if let Ok(Ok(lsn)) = spawn_blocking(move || owner.impersonate(|| oldest_restart_lsn(&directory))).await {
+        if let Ok(Ok(lsn)) =
+            spawn_blocking(move || owner.impersonate(|| oldest_restart_lsn(&directory))).await
+        {
             page_client.hold_wal(lsn);
         }
         sleep(INTERVAL).await;

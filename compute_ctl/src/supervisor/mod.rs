@@ -1,8 +1,9 @@
 //! The life of one compute, from its configuration to its end.
 //!
-//! Whatever fails, the answer is the same: the mount is cut off, Postgres is killed with everything below it, and the process ends with the
-//! reason. It never tries again by itself: a compute that lost its term would fight its successor for ever (hazard H-D26). Whoever wants a
-//! new one starts it with a new generation.
+//! Whatever fails, the answer is the same: the mount is cut off, Postgres is killed with everything
+//! below it, and the process ends with the reason. It never tries again by itself: a compute that
+//! lost its term would fight its successor for ever (hazard H-D26). Whoever wants a new one starts
+//! it with a new generation.
 //!
 //! # Files, from the bottom up
 //! Each uses only those above it in this list.
@@ -46,9 +47,11 @@ use crate::{Config, handover, http, program};
 
 pub use outcome::{EXIT_FENCED, Fenced, exit_code};
 
-/// Runs one Postgres until `shutdown` is cancelled, or somebody asks for it over the management API, or something fails.
+/// Runs one Postgres until `shutdown` is cancelled, or somebody asks for it over the management
+/// API, or something fails.
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
-    let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key")?;
+    let verifier =
+        Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key")?;
     let verifier = verifier.with_keys_file(config.auth_keys_file.clone());
     let listener = Listener::bind(&config.listen_http, &config.sockets()).await?;
     let board = Arc::new(Board::new(&config));
@@ -77,12 +80,17 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
 async fn live(compute: &mut Compute, requests: handover::Requests) -> anyhow::Result<()> {
     let config = &compute.config;
     let postgres_dir = config.postgres_dir.clone();
-    compute.installed_major = Some(spawn_blocking(move || check_postgres(&postgres_dir)).await??.major);
+    compute.installed_major =
+        Some(spawn_blocking(move || check_postgres(&postgres_dir)).await??.major);
     let identity = format!("{} {} {}", config.tenant_id, config.timeline_id, config.endpoint_id);
     let owner = Owner::of_compute(&config.postgres_user, &identity)?;
     if !owner.is_other_user && !config.hidden.is_empty() {
         let config = config.clone();
         compute.config.hidden = spawn_blocking(move || program::can_hide(&config)).await?;
     }
-    if compute.config.replica { replica::live(compute, owner, requests).await } else { primary::live(compute, owner).await }
+    if compute.config.replica {
+        replica::live(compute, owner, requests).await
+    } else {
+        primary::live(compute, owner).await
+    }
 }

@@ -3,7 +3,8 @@
 use crate::page_client::PageClientError;
 use crate::proposer::ProposerError;
 
-/// Another compute writes the timeline now. This one has ended, and must not be started again with the same generation.
+/// Another compute writes the timeline now. This one has ended, and must not be started again with
+/// the same generation.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("another compute has taken over: {0}")]
 pub struct Fenced(pub String);
@@ -16,7 +17,8 @@ pub fn exit_code(error: &anyhow::Error) -> u8 {
     if error.is::<Fenced>() { EXIT_FENCED } else { 1 }
 }
 
-/// Makes [`Fenced`] of every error that means it, whatever part noticed that another compute has taken over.
+/// Makes [`Fenced`] of every error that means it, whatever part noticed that another compute has
+/// taken over.
 pub fn name_fencing(error: anyhow::Error) -> anyhow::Error {
     let reason = error.chain().find_map(|cause| {
         if let Some(ProposerError::Fenced(reason)) = cause.downcast_ref() {
@@ -38,7 +40,8 @@ mod tests {
 
     #[test]
     fn whoever_notices_it_fencing_has_one_name() {
-        let seen_by_reader = anyhow::Error::from(PageClientError::Fenced("term 5".into())).context("snapshot");
+        let seen_by_reader =
+            anyhow::Error::from(PageClientError::Fenced("term 5".into())).context("snapshot");
         let seen_by_writer = anyhow::Error::from(ProposerError::Fenced("term 5".into()));
         for error in [seen_by_reader, seen_by_writer] {
             assert_eq!(exit_code(&name_fencing(error)), EXIT_FENCED);

@@ -1,4 +1,5 @@
-//! The life of a primary: it wins its timeline, starts Postgres, and watches over both until one of them ends.
+//! The life of a primary: it wins its timeline, starts Postgres, and watches over both until one of
+//! them ends.
 
 use std::future::pending;
 use std::path::Path;
@@ -28,7 +29,8 @@ use crate::proposer::{self, Leader, ProposerError};
 use crate::status::Board;
 use crate::{Config, epilogue, locale};
 
-/// For a fast shutdown: its checkpoint writes all of shared buffers. After that Postgres is killed, which loses nothing that was committed.
+/// For a fast shutdown: its checkpoint writes all of shared buffers. After that Postgres is killed,
+/// which loses nothing that was committed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 /// For each part of the epilogue, which is worth no more.
 const EPILOGUE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,8 +38,8 @@ const EPILOGUE_TIMEOUT: Duration = Duration::from_secs(10);
 const CRASH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two looks at the disk that holds `pg_wal`.
 const DISK_POLL: Duration = Duration::from_secs(1);
-/// Postgres is stopped when `pg_wal`'s disk has less room: a full one would make it panic (hazard H-P19). Eight segments, and the last
-/// checkpoint.
+/// Postgres is stopped when `pg_wal`'s disk has less room: a full one would make it panic (hazard
+/// H-P19). Eight segments, and the last checkpoint.
 const WAL_SPACE_MIN: u64 = 160 << 20;
 
 /// Returns without an error when the compute was asked to stop, and did.
@@ -60,7 +62,8 @@ pub async fn live(compute: &mut Compute, owner: Owner) -> anyhow::Result<()> {
 }
 
 async fn elect(config: &Config, board: &Board) -> anyhow::Result<Leader> {
-    read_token(&config.token_file).with_context(|| format!("cannot read {}", config.token_file.display()))?;
+    read_token(&config.token_file)
+        .with_context(|| format!("cannot read {}", config.token_file.display()))?;
     let config = proposer::Config {
         timeline_id: config.timeline_id,
         token_file: config.token_file.clone(),
@@ -88,8 +91,13 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     let (compute, postmaster) = (&*compute, compute.postmaster());
     let stopping = CancellationToken::new();
     let options = started.socket.options();
-    let mut streaming =
-        pin!(leader.stream(started.socket.address.clone(), &started.role, &options, &started.standby_name, stopping.clone()));
+    let mut streaming = pin!(leader.stream(
+        started.socket.address.clone(),
+        &started.role,
+        &options,
+        &started.standby_name,
+        stopping.clone()
+    ));
     let wal_dir = started.local.join("wal");
     let reason = tokio::select! {
         () = stop.cancelled() => None,
@@ -100,7 +108,8 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
             return finish(compute, leader, &started, status).await;
         }
         status = postmaster.exited() => {
-            // After a crash there is nothing to stream from any more, and nobody to whom a commit that still waits could be acknowledged.
+            // After a crash there is nothing to stream from any more, and nobody to whom a commit
+            // that still waits could be acknowledged.
             if status.success() {
                 stopping.cancel();
                 timeout(STOP_TIMEOUT, streaming).await.context("the last WAL was not committed")??;
@@ -128,7 +137,10 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     match timeout(STOP_TIMEOUT, stopped(postmaster, streaming)).await {
         Ok(status) => finish(compute, leader, &started, status?).await?,
         Err(_) => {
-            tracing::warn!("postgres does not stop in {} seconds and is killed; nothing committed is lost", STOP_TIMEOUT.as_secs());
+            tracing::warn!(
+                "postgres does not stop in {} seconds and is killed; nothing committed is lost",
+                STOP_TIMEOUT.as_secs()
+            );
         }
     }
     reason.map_or(Ok(()), |reason| Err(anyhow!(reason)))
@@ -136,9 +148,10 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
 
 /// Reports that the compute is running, and then waits for ever.
 ///
-/// If the start has detached inherited subscriptions, their note goes first, once that work is committed: the control plane reads the note
-/// when it sees the report. A client's commit lies later in the WAL, so a subscription of the branch's own is taken for an inherited one
-/// only if this process dies in the same instant.
+/// If the start has detached inherited subscriptions, their note goes first, once that work is
+/// committed: the control plane reads the note when it sees the report. A client's commit lies
+/// later in the WAL, so a subscription of the branch's own is taken for an inherited one only if
+/// this process dies in the same instant.
 async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) {
     if let Some(detached_at) = started.detached_at {
         if leader.commit_lsn().wait_for(|lsn| *lsn >= detached_at).await.is_err() {
@@ -149,7 +162,11 @@ async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) {
     }
 
     compute.board.update(|status| status.state = State::Running);
-    tracing::info!(listen = compute.config.listen_pg, start = compute.board.start_summary(), "ready");
+    tracing::info!(
+        listen = compute.config.listen_pg,
+        start = compute.board.start_summary(),
+        "ready"
+    );
     pending().await
 }
 
@@ -163,9 +180,14 @@ async fn stopped(
     Ok(status)
 }
 
-/// Keeps what Postgres does not log, after it has ended and all its WAL is committed. Without that the next start is like one after a
-/// crash.
-async fn finish(compute: &Compute, leader: &Leader, started: &Started, status: ExitStatus) -> anyhow::Result<()> {
+/// Keeps what Postgres does not log, after it has ended and all its WAL is committed. Without that
+/// the next start is like one after a crash.
+async fn finish(
+    compute: &Compute,
+    leader: &Leader,
+    started: &Started,
+    status: ExitStatus,
+) -> anyhow::Result<()> {
     if !status.success() {
         bail!("postgres ended by itself ({status}): see its log");
     }
@@ -175,25 +197,45 @@ async fn finish(compute: &Compute, leader: &Leader, started: &Started, status: E
         Some(mount) => mount.written_files(),
         None => {
             let (data_dir, since) = (data_dir.clone(), started.since);
-            spawn_blocking(move || owner.impersonate(|| epilogue::written_since(&data_dir, since))).await??
+            spawn_blocking(move || owner.impersonate(|| epilogue::written_since(&data_dir, since)))
+                .await??
         }
     };
     let keeping_slots = async {
         match &compute.mount {
             Some(mount) => mount.keep_stopped_slots().await,
-            None => epilogue::keep_slots(&started.pages, data_dir.clone(), owner, started.has_kept_slots).await?,
+            None => {
+                epilogue::keep_slots(
+                    &started.pages,
+                    data_dir.clone(),
+                    owner,
+                    started.has_kept_slots,
+                )
+                .await?
+            }
         }
         Ok::<(), anyhow::Error>(())
     };
     match timeout(EPILOGUE_TIMEOUT, keeping_slots).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!("replication slots are as after a crash: {error:#}"),
-        Err(_) => tracing::warn!("replication slots were not kept in time, and are as after a crash"),
+        Err(_) => {
+            tracing::warn!("replication slots were not kept in time, and are as after a crash")
+        }
     }
-    match timeout(EPILOGUE_TIMEOUT, epilogue::write(leader, &started.pages, data_dir, owner, written)).await {
+    match timeout(
+        EPILOGUE_TIMEOUT,
+        epilogue::write(leader, &started.pages, data_dir, owner, written),
+    )
+    .await
+    {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!("no epilogue, so the next start is like one after a crash: {error:#}"),
-        Err(_) => tracing::warn!("no epilogue in time, so the next start is like one after a crash"),
+        Ok(Err(error)) => {
+            tracing::warn!("no epilogue, so the next start is like one after a crash: {error:#}")
+        }
+        Err(_) => {
+            tracing::warn!("no epilogue in time, so the next start is like one after a crash")
+        }
     }
     Ok(())
 }
@@ -203,14 +245,17 @@ async fn disk_full(directory: &Path) {
     loop {
         sleep(DISK_POLL).await;
         // If the disk cannot be asked, its trouble will show soon enough.
-        if rustix::fs::statvfs(directory).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < WAL_SPACE_MIN) {
+        if rustix::fs::statvfs(directory)
+            .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < WAL_SPACE_MIN)
+        {
             return;
         }
     }
 }
 
-/// Notes for the endpoint's next compute if Postgres crashed right after it was ready. A worker of some library may do that each time. The
-/// note proves nothing: it only makes a later start look for the cause.
+/// Notes for the endpoint's next compute if Postgres crashed right after it was ready. A worker of
+/// some library may do that each time. The note proves nothing: it only makes a later start look
+/// for the cause.
 pub async fn note_early_crash(compute: &Compute, outcome: &anyhow::Result<()>) {
     let Some(postmaster) = &compute.postmaster else { return };
     let notes = Notes::of(&compute.config);
@@ -218,10 +263,16 @@ pub async fn note_early_crash(compute: &Compute, outcome: &anyhow::Result<()>) {
         Ok(()) => notes.forget_early_crashes(),
         Err(error) if error.is::<Fenced>() => {}
         Err(_) => {
-            let was_early = postmaster.ready_since().is_some_and(|since| since.elapsed() < EARLY_CRASH);
+            let was_early =
+                postmaster.ready_since().is_some_and(|since| since.elapsed() < EARLY_CRASH);
             // Without its files Postgres crashes as well, and no library is to blame.
             let has_files = timeout(Duration::ZERO, compute.mount_failed()).await.is_err();
-            if was_early && has_files && timeout(CRASH_TIMEOUT, postmaster.exited()).await.is_ok_and(|status| !status.success()) {
+            if was_early
+                && has_files
+                && timeout(CRASH_TIMEOUT, postmaster.exited())
+                    .await
+                    .is_ok_and(|status| !status.success())
+            {
                 notes.add_early_crash();
             }
         }
@@ -230,7 +281,9 @@ pub async fn note_early_crash(compute: &Compute, outcome: &anyhow::Result<()>) {
 
 /// Reports it if this machine lacks the cluster's locale. Never returns.
 async fn check_locale(compute: &Compute, started: &Started) {
-    if let Some(refusal) = locale::missing_locale(&compute.config.postgres_dir, &started.socket, &started.role).await {
+    if let Some(refusal) =
+        locale::missing_locale(&compute.config.postgres_dir, &started.socket, &started.role).await
+    {
         report::missing_locale(&compute.board, &refusal);
     }
     pending().await

@@ -1,12 +1,14 @@
 //! A read replica: stock Postgres as a hot standby that streams committed WAL from the safekeepers.
 //!
-//! Its pages are fetched as of an LSN between the one at which it began and one that it has replayed, never a later one (hazard H-P16). All
-//! of these are right: if WAL has changed a page in between, recovery has applied the change, and the page is local from then on. So the
-//! pageserver keeps only the history that the replica has not replayed (`lease`).
+//! Its pages are fetched as of an LSN between the one at which it began and one that it has
+//! replayed, never a later one (hazard H-P16). All of these are right: if WAL has changed a page in
+//! between, recovery has applied the change, and the page is local from then on. So the pageserver
+//! keeps only the history that the replica has not replayed (`lease`).
 //!
 //! # Settings
-//! A standby must have room for whatever its primary may do: with a smaller `max_connections`, say, its recovery stands still, and its
-//! clients see the past. So it starts with no less than its primary has, and starts anew when the primary gets more.
+//! A standby must have room for whatever its primary may do: with a smaller `max_connections`, say,
+//! its recovery stands still, and its clients see the past. So it starts with no less than its
+//! primary has, and starts anew when the primary gets more.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -49,7 +51,11 @@ const REPLAY_INTERVAL: Duration = Duration::from_millis(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Returns without an error when the compute was asked to stop.
-pub async fn live(compute: &mut Compute, owner: Owner, mut requests: Requests) -> anyhow::Result<()> {
+pub async fn live(
+    compute: &mut Compute,
+    owner: Owner,
+    mut requests: Requests,
+) -> anyhow::Result<()> {
     // Left by a primary that died while it took them.
     let _ = std::fs::remove_dir_all(handover::directory(&compute.config.local_dir));
     loop {
@@ -62,8 +68,13 @@ pub async fn live(compute: &mut Compute, owner: Owner, mut requests: Requests) -
     }
 }
 
-/// Follows the primary until the compute is asked to stop, or has to start anew. The reason for the latter is returned.
-async fn follow(compute: &mut Compute, local: &LocalDir, requests: &mut Requests) -> anyhow::Result<Option<String>> {
+/// Follows the primary until the compute is asked to stop, or has to start anew. The reason for the
+/// latter is returned.
+async fn follow(
+    compute: &mut Compute,
+    local: &LocalDir,
+    requests: &mut Requests,
+) -> anyhow::Result<Option<String>> {
     let stop = compute.stop.clone();
     let nodes = Nodes::open(&compute.config.safekeepers_file)?;
     let (data, owner) = (local.data(), local.owner());
@@ -76,7 +87,11 @@ async fn follow(compute: &mut Compute, local: &LocalDir, requests: &mut Requests
     };
     let (compute, postmaster) = (&*compute, compute.postmaster());
     compute.board.update(|status| status.state = State::Running);
-    tracing::info!(listen = compute.config.listen_pg, start = compute.board.start_summary(), "following");
+    tracing::info!(
+        listen = compute.config.listen_pg,
+        start = compute.board.start_summary(),
+        "following"
+    );
     tokio::select! {
         () = stop.cancelled() => {}
         status = postmaster.exited() => bail!("the replica's postgres ended by itself ({status}): see its log"),
@@ -100,11 +115,18 @@ async fn follow(compute: &mut Compute, local: &LocalDir, requests: &mut Requests
     Ok(None)
 }
 
-/// Returns a request for the replica's pages once the log is replayed as far as that says. One for which it is too late is refused.
+/// Returns a request for the replica's pages once the log is replayed as far as that says. One for
+/// which it is too late is refused.
 async fn next_handover(requests: &mut Requests, started: &Started) -> Asked {
     while let Some((request, mut answer)) = requests.recv().await {
         let replayed = async {
-            let mut client = access::connect_for_sql(&started.socket, started.role.as_deref()?, "-c log_statement=none").await.ok()?;
+            let mut client = access::connect_for_sql(
+                &started.socket,
+                started.role.as_deref()?,
+                "-c log_statement=none",
+            )
+            .await
+            .ok()?;
             while lease::replay_lsn(&mut client).await? < request.end_lsn {
                 sleep(REPLAY_INTERVAL).await;
             }
@@ -123,15 +145,29 @@ async fn next_handover(requests: &mut Requests, started: &Started) -> Asked {
     std::future::pending().await
 }
 
-/// Stops Postgres, and gives its files up if they are the database as of the requested checkpoint (hazard H-N6).
-async fn hand_over(compute: &Compute, local: &LocalDir, request: HandoverRequest) -> anyhow::Result<Handover> {
+/// Stops Postgres, and gives its files up if they are the database as of the requested checkpoint
+/// (hazard H-N6).
+async fn hand_over(
+    compute: &Compute,
+    local: &LocalDir,
+    request: HandoverRequest,
+) -> anyhow::Result<Handover> {
     compute.board.update(|status| status.state = State::Stopping);
     compute.postmaster().stop();
-    let status = timeout(handover::TIMEOUT, compute.postmaster().exited()).await.context("its Postgres does not stop in time")?;
+    let status = timeout(handover::TIMEOUT, compute.postmaster().exited())
+        .await
+        .context("its Postgres does not stop in time")?;
     let (path, owner) = (local.data().join("global/pg_control"), local.owner());
-    let control = ControlFile::decode(&spawn_blocking(move || owner.impersonate(|| std::fs::read(path))).await??)?;
-    let is_exact = control.check_point_lsn == request.checkpoint_lsn && control.min_recovery_point <= request.end_lsn;
-    ensure!(status.success() && is_exact, "its files are not as of the checkpoint at {} ({status})", request.checkpoint_lsn);
+    let control = ControlFile::decode(
+        &spawn_blocking(move || owner.impersonate(|| std::fs::read(path))).await??,
+    )?;
+    let is_exact = control.check_point_lsn == request.checkpoint_lsn
+        && control.min_recovery_point <= request.end_lsn;
+    ensure!(
+        status.success() && is_exact,
+        "its files are not as of the checkpoint at {} ({status})",
+        request.checkpoint_lsn
+    );
     let mount = compute.mount.as_ref().context("it has no FUSE")?;
     Ok(Handover { files: mount.hand_over(handover::directory(&compute.config.local_dir)).await? })
 }
@@ -146,19 +182,27 @@ struct Started {
     socket: Socket,
     /// The role as which it does, if it may.
     role: Option<String>,
-    /// Its connections are the lease. A replica that has all its pages still needs one, for the WAL that it has not replayed.
+    /// Its connections are the lease. A replica that has all its pages still needs one, for the WAL
+    /// that it has not replayed.
     _pages: Arc<dyn PageSource>,
 }
 
-/// The start of a replica: a snapshot, a data directory that looks like a stopped standby's, and Postgres.
+/// The start of a replica: a snapshot, a data directory that looks like a stopped standby's, and
+/// Postgres.
 async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow::Result<Started> {
     let (config, board) = (&compute.config, &*compute.board);
-    let token = read_token(&config.token_file).with_context(|| format!("cannot read {}", config.token_file.display()))?;
+    let token = read_token(&config.token_file)
+        .with_context(|| format!("cannot read {}", config.token_file.display()))?;
     let base_lsn = find_base(config, nodes, &token).await?;
     board.update(|status| status.base_lsn = base_lsn);
     let read_lsn = watch::Sender::new(base_lsn);
     // A replica writes in no term.
-    let page_client = PageClient::new(config, watch::channel(Term(0)).1, read_lsn.subscribe(), board.problems.clone());
+    let page_client = PageClient::new(
+        config,
+        watch::channel(Term(0)).1,
+        read_lsn.subscribe(),
+        board.problems.clone(),
+    );
     let snapshot = page_client.get_snapshot(base_lsn).await?;
     let pages: Arc<dyn PageSource> = page_client;
     board.step("snapshot");
@@ -166,11 +210,19 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
     let control = boot::standby_control(&snapshot, config.pg_timeline_id)?;
     let postgresql_conf = |settings: &Settings| postgresql_conf(config, settings);
     compute.major_of(&snapshot)?;
-    let mut launch = Launch::new(config, local, &control, "none", auto_conf(&snapshot), &postgresql_conf)?;
-    launch.requirements = Requirements { primary: control.settings, ..boot::requirements(&snapshot, 0) };
+    let mut launch =
+        Launch::new(config, local, &control, "none", auto_conf(&snapshot), &postgresql_conf)?;
+    launch.requirements =
+        Requirements { primary: control.settings, ..boot::requirements(&snapshot, 0) };
     let mut configuration = launch.configuration();
     configuration.push(("standby.signal".into(), Bytes::new()));
-    let directory = DataDirectory::from_snapshot(&snapshot, &control, &local.data(), local.links(&launch.settings()), configuration)?;
+    let directory = DataDirectory::from_snapshot(
+        &snapshot,
+        &control,
+        &local.data(),
+        local.links(&launch.settings()),
+        configuration,
+    )?;
     compute.mount = hydrate(config, board, local, directory, &pages, None).await?;
     board.step("data directory");
 
@@ -188,8 +240,17 @@ async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Resul
     let mut errors = Vec::new();
     for safekeeper in nodes.all() {
         let status = async {
-            let parameters = [("user", "replica"), ("options", options.as_str()), ("application_name", config.endpoint_id.as_str())];
-            let mut client = Client::connect(&config.sockets().address(&safekeeper.listen_pg), &parameters, token).await?;
+            let parameters = [
+                ("user", "replica"),
+                ("options", options.as_str()),
+                ("application_name", config.endpoint_id.as_str()),
+            ];
+            let mut client = Client::connect(
+                &config.sockets().address(&safekeeper.listen_pg),
+                &parameters,
+                token,
+            )
+            .await?;
             client.query("TIMELINE_STATUS").await
         };
         match timeout(STATUS_TIMEOUT, status).await {
@@ -211,12 +272,14 @@ async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Resul
 fn postgresql_conf(config: &Config, settings: &Settings) -> String {
     let source = wal_relay::conninfo(config);
     format!(
-        "{}hot_standby = on\nprimary_conninfo = '{source}'\nrecovery_target_timeline = 'current'\nwal_retrieve_retry_interval = '200ms'\n",
+        "{}hot_standby = on\nprimary_conninfo = '{source}'\nrecovery_target_timeline = \
+         'current'\nwal_retrieve_retry_interval = '200ms'\n",
         settings::postgresql_conf(settings)
     )
 }
 
-/// Settings that a standby needs at least as large as its primary (`CheckRequiredParameterValues`, xlogrecovery.c).
+/// Settings that a standby needs at least as large as its primary (`CheckRequiredParameterValues`,
+/// xlogrecovery.c).
 fn required(primary: &control::Settings) -> [(&'static str, i32); 5] {
     [
         ("max_connections", primary.max_connections),
@@ -227,16 +290,26 @@ fn required(primary: &control::Settings) -> [(&'static str, i32); 5] {
     ]
 }
 
-/// Returns once the primary has more of something than it had at the `start`: recovery writes that into `pg_control` before it stands
-/// still.
+/// Returns once the primary has more of something than it had at the `start`: recovery writes that
+/// into `pg_control` before it stands still.
 async fn outgrown(data: &Path, owner: Owner, start: &control::Settings) -> String {
     loop {
         sleep(SETTINGS_INTERVAL).await;
         let path = data.join("global/pg_control");
-        let read = spawn_blocking(move || Some(ControlFile::decode(&owner.impersonate(|| std::fs::read(path)).ok()?).ok()?.settings)).await;
+        let read = spawn_blocking(move || {
+            Some(
+                ControlFile::decode(&owner.impersonate(|| std::fs::read(path)).ok()?)
+                    .ok()?
+                    .settings,
+            )
+        })
+        .await;
         // Postgres may be writing the file: the next look finds it whole.
         let Ok(Some(now)) = read else { continue };
-        let grown = required(&now).into_iter().zip(required(start)).find(|((_, now), (_, start))| now > start);
+        let grown = required(&now)
+            .into_iter()
+            .zip(required(start))
+            .find(|((_, now), (_, start))| now > start);
         if let Some(((name, value), _)) = grown {
             return format!("{name} = {value}");
         }

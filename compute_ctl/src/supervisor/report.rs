@@ -1,4 +1,5 @@
-//! What people are told about a start that could not do everything: what is missing, and what to do about it.
+//! What people are told about a start that could not do everything: what is missing, and what to do
+//! about it.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use crate::status::Board;
 const LEFT_OUT: &str = "setting-left-out";
 const UNSAFE_SUBSCRIPTIONS: &str = "subscriptions-unsafe";
 
-/// Settings that Postgres runs without, in place of those of an earlier start. Each name is one problem.
+/// Settings that Postgres runs without, in place of those of an earlier start. Each name is one
+/// problem.
 pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
     for earlier in board.problems.list() {
         board.problems.clear(LEFT_OUT, &earlier.subject);
@@ -31,49 +33,77 @@ pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
 
 fn left_out_message(UserSetting { source, name, value }: &UserSetting, reason: &str) -> String {
     let remedy = match source {
-        Source::Configuration => "change or remove it under [configuration.compute.settings] in cluster.toml, or in each node.toml".into(),
-        Source::AlterSystem => format!("change it with ALTER SYSTEM SET {name}, or drop it with ALTER SYSTEM RESET {name}"),
+        Source::Configuration => "change or remove it under [configuration.compute.settings] in \
+                                  cluster.toml, or in each node.toml"
+            .into(),
+        Source::AlterSystem => format!(
+            "change it with ALTER SYSTEM SET {name}, or drop it with ALTER SYSTEM RESET {name}"
+        ),
     };
     if !settings::is_library_list(name) {
-        return format!("the setting {name} = '{value}' is left out: {reason}; {remedy}, and restart the endpoint");
+        return format!(
+            "the setting {name} = '{value}' is left out: {reason}; {remedy}, and restart the \
+             endpoint"
+        );
     }
 
-    // An item has a comma only within double quotes. Single quotes mean nothing in a list, and stay on its first and last items.
+    // An item has a comma only within double quotes. Single quotes mean nothing in a list, and stay
+    // on its first and last items.
     let library = value.trim();
-    let has_stray_quotes = library.contains(',') || library.starts_with('\'') || library.ends_with('\'');
+    let has_stray_quotes =
+        library.contains(',') || library.starts_with('\'') || library.ends_with('\'');
     let hint = match source {
         _ if !has_stray_quotes => String::new(),
-        Source::Configuration => format!(". Postgres takes what stands in inner quotes for part of one name, so write {name} = \"a, b\""),
-        Source::AlterSystem => format!(". Postgres takes a list in quotes for one name, so write ALTER SYSTEM SET {name} = a, b"),
+        Source::Configuration => format!(
+            ". Postgres takes what stands in inner quotes for part of one name, so write {name} = \
+             \"a, b\""
+        ),
+        Source::AlterSystem => format!(
+            ". Postgres takes a list in quotes for one name, so write ALTER SYSTEM SET {name} = \
+             a, b"
+        ),
     };
-    format!("the library '{library}' of {name} is left out: {reason}; {remedy}, and restart the endpoint{hint}")
+    format!(
+        "the library '{library}' of {name} is left out: {reason}; {remedy}, and restart the \
+         endpoint{hint}"
+    )
 }
 
 /// Replication slots that the last compute had and this one has not.
 pub fn lost_slots(board: &Board, lost: &[LostSlot]) {
     for LostSlot { name, reason } in lost {
-        let message = format!("the replication slot '{name}' is lost: {reason}. Make it again, and have its consumer begin anew");
+        let message = format!(
+            "the replication slot '{name}' is lost: {reason}. Make it again, and have its \
+             consumer begin anew"
+        );
         tracing::warn!("{message}");
         board.problems.set("slot-lost", name, message);
     }
     board.update(|status| status.lost_slots = lost.to_vec());
 }
 
-/// Subscriptions that came with the branch still have its parent's slots, because a prepared transaction has locked or created one.
+/// Subscriptions that came with the branch still have its parent's slots, because a prepared
+/// transaction has locked or created one.
 pub fn held_subscriptions(board: &Board) {
-    let message = "the branch is read-only and no subscription runs: a prepared transaction has locked or created a subscription that came \
-                   with the branch, so that still has its parent's slot. End what pg_prepared_xacts lists and restart the endpoint, which \
-                   disables all subscriptions. Drop none of them before: that would drop the parent's slot";
+    let message = "the branch is read-only and no subscription runs: a prepared transaction has \
+                   locked or created a subscription that came with the branch, so that still has \
+                   its parent's slot. End what pg_prepared_xacts lists and restart the endpoint, \
+                   which disables all subscriptions. Drop none of them before: that would drop \
+                   the parent's slot";
     tracing::error!("{message}");
     board.problems.set(UNSAFE_SUBSCRIPTIONS, "", message);
 }
 
 /// The branch's own subscriptions could not be given `synchronous_commit = on`.
 pub fn unsafe_subscriptions(board: &Board, error: &anyhow::Error) {
-    let first = if error.is::<Locked>() { "End what pg_prepared_xacts lists. Then restart" } else { "Restart" };
+    let first = if error.is::<Locked>() {
+        "End what pg_prepared_xacts lists. Then restart"
+    } else {
+        "Restart"
+    };
     let message = format!(
-        "subscriptions may miss changes after a crash: {error:#}. {first} the endpoint, \
-         or use ALTER SUBSCRIPTION ... SET (synchronous_commit = on)"
+        "subscriptions may miss changes after a crash: {error:#}. {first} the endpoint, or use \
+         ALTER SUBSCRIPTION ... SET (synchronous_commit = on)"
     );
     tracing::error!("{message}");
     board.problems.set(UNSAFE_SUBSCRIPTIONS, "", message);
@@ -81,7 +111,10 @@ pub fn unsafe_subscriptions(board: &Board, error: &anyhow::Error) {
 
 /// Postgres refuses sessions with these words, because the machine lacks the cluster's locale.
 pub fn missing_locale(board: &Board, refusal: &str) {
-    let message = format!("nobody can connect: {refusal}. Install the locale C.UTF-8 on this machine, and restart the endpoint");
+    let message = format!(
+        "nobody can connect: {refusal}. Install the locale C.UTF-8 on this machine, and restart \
+         the endpoint"
+    );
     tracing::error!("{message}");
     board.problems.set("locale-missing", "", message);
 }
@@ -89,7 +122,8 @@ pub fn missing_locale(board: &Board, refusal: &str) {
 /// Nobody knows what the last compute left half done.
 pub fn repairs_unknown(board: &Board, error: &anyhow::Error) {
     let message = format!(
-        "sequences may give numbers again, and indexes on unlogged tables be unusable: looking for them failed: {error:#}. Restart the endpoint to try again"
+        "sequences may give numbers again, and indexes on unlogged tables be unusable: looking \
+         for them failed: {error:#}. Restart the endpoint to try again"
     );
     tracing::error!("{message}");
     board.problems.set("not-mended", "", message);
@@ -98,7 +132,8 @@ pub fn repairs_unknown(board: &Board, error: &anyhow::Error) {
 /// What the last compute left half done in `database` stays so.
 pub fn not_repaired(board: &Board, database: &str, error: &anyhow::Error) {
     let message = format!(
-        "in database '{database}', sequences may give numbers again, and indexes on unlogged tables be unusable: {error:#}. Restart the endpoint to have it mended"
+        "in database '{database}', sequences may give numbers again, and indexes on unlogged \
+         tables be unusable: {error:#}. Restart the endpoint to have it mended"
     );
     tracing::error!("{message}");
     board.problems.set("not-mended", database, message);
@@ -107,7 +142,8 @@ pub fn not_repaired(board: &Board, database: &str, error: &anyhow::Error) {
 /// An index on an unlogged table cannot be used.
 pub fn unusable_index(board: &Board, database: &str, index: &str) {
     let message = format!(
-        "the index {index} in database '{database}' is unusable, and building it anew failed: see the log, then REINDEX INDEX {index}"
+        "the index {index} in database '{database}' is unusable, and building it anew failed: see \
+         the log, then REINDEX INDEX {index}"
     );
     board.problems.set("index-unusable", format!("{database}.{index}"), message);
 }
@@ -118,7 +154,8 @@ mod tests {
 
     fn message(source: Source, library: &str) -> String {
         let board = Board::new(&crate::testing::config("/nonexistent".as_ref()));
-        let setting = UserSetting { source, name: settings::SHARED_LIBRARIES.into(), value: library.into() };
+        let setting =
+            UserSetting { source, name: settings::SHARED_LIBRARIES.into(), value: library.into() };
         left_out_settings(&board, vec![LeftOut { setting, reason: "no such file".into() }]);
         board.problems.list().remove(0).message
     }
@@ -126,7 +163,11 @@ mod tests {
     #[test]
     fn quotes_around_a_list_of_libraries_are_named_as_the_cause() {
         // `ALTER SYSTEM SET shared_preload_libraries = 'a,b'` stores the first.
-        for (source, library) in [(Source::AlterSystem, "\"a,b\""), (Source::Configuration, "'a"), (Source::Configuration, " b'")] {
+        for (source, library) in [
+            (Source::AlterSystem, "\"a,b\""),
+            (Source::Configuration, "'a"),
+            (Source::Configuration, " b'"),
+        ] {
             assert!(message(source, library).contains("quotes"), "{}", message(source, library));
         }
         assert!(!message(Source::AlterSystem, "\"$libdir/a\"").contains("quotes"));

@@ -1,15 +1,17 @@
-//! The start of a primary, step by step: from a won election to a Postgres that accepts connections.
+//! The start of a primary, step by step: from a won election to a Postgres that accepts
+//! connections.
 //!
-//! 1. *Snapshot.* The pageserver says what the data directory is like at the end of the log: small files with their content, files of pages
-//!    with their size.
-//! 2. *What the last compute left.* Its replication slots and settings go into the snapshot (`slots`). Sequences and indexes that it left
-//!    half done are looked for (`repair`).
-//! 3. *Boot record.* A shutdown checkpoint is planned for the end of the log, so that Postgres will start as after a clean shutdown
-//!    (`boot`). `pg_wal` gets the segment in which the record lies, and older WAL if slots need it (`old_wal`).
-//! 4. *Data directory.* It is mounted, or written (`hydrate`), while the boot record goes through the quorum. If there is
-//!    a standby, that gives its pages in between (`handover`).
-//! 5. *Work before anybody connects.* In single-user mode, subscriptions and scheduled jobs are made safe (`inherited`), and what was
-//!    half done is mended.
+//! 1. *Snapshot.* The pageserver says what the data directory is like at the end of the log: small
+//!    files with their content, files of pages with their size.
+//! 2. *What the last compute left.* Its replication slots and settings go into the snapshot
+//!    (`slots`). Sequences and indexes that it left half done are looked for (`repair`).
+//! 3. *Boot record.* A shutdown checkpoint is planned for the end of the log, so that Postgres will
+//!    start as after a clean shutdown (`boot`). `pg_wal` gets the segment in which the record lies,
+//!    and older WAL if slots need it (`old_wal`).
+//! 4. *Data directory.* It is mounted, or written (`hydrate`), while the boot record goes through
+//!    the quorum. If there is a standby, that gives its pages in between (`handover`).
+//! 5. *Work before anybody connects.* In single-user mode, subscriptions and scheduled jobs are
+//!    made safe (`inherited`), and what was half done is mended.
 //! 6. *Postgres.* It starts, without those of the user's settings that would prevent it (`launch`).
 //!
 //! The election comes before this (`primary`). The management API shows how long each part took.
@@ -43,7 +45,8 @@ use crate::slots::{self, Restored};
 use crate::status::Board;
 use crate::{Config, Hydrate, eager, handover, old_wal};
 
-/// After so many early crashes in a row a start finds out whether one of the user's libraries is the cause.
+/// After so many early crashes in a row a start finds out whether one of the user's libraries is
+/// the cause.
 const EARLY_CRASHES_MAX: u32 = 2;
 
 /// What a start leaves for the time after it.
@@ -69,11 +72,16 @@ pub struct Started {
 }
 
 /// Does all of it. `leader` has won the election, and `local` is empty.
-pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyhow::Result<Started> {
+pub async fn start(
+    compute: &mut Compute,
+    leader: &Leader,
+    local: LocalDir,
+) -> anyhow::Result<Started> {
     let (config, board) = (&compute.config, &*compute.board);
 
     // 1. Snapshot
-    let page_client = PageClient::new(config, leader.term(), leader.commit_lsn(), board.problems.clone());
+    let page_client =
+        PageClient::new(config, leader.term(), leader.commit_lsn(), board.problems.clone());
     let mut snapshot = page_client.get_snapshot(leader.start_lsn()).await?;
     let pages: Arc<dyn PageSource> = page_client.clone();
     board.step("snapshot");
@@ -90,7 +98,11 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
         auto_conf(&snapshot),
         &settings::postgresql_conf,
     )?;
-    let mut slots = slots::restore(&snapshot.slots, snapshot.lsn, allows_logical_slots(&launch.settings(), major));
+    let mut slots = slots::restore(
+        &snapshot.slots,
+        snapshot.lsn,
+        allows_logical_slots(&launch.settings(), major),
+    );
     report::lost_slots(board, &slots.lost);
     snapshot.small_files.extend(slots.files.iter().cloned());
     let all_repairs = plan_repairs(board, &mut snapshot, &pages).await?;
@@ -98,16 +110,26 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     // 3. Boot record
     let notes = Notes::of(config);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64);
-    let boot = Boot::plan(&snapshot, config.pg_timeline_id, now, notes.has_inherited_subscriptions())?;
+    let boot =
+        Boot::plan(&snapshot, config.pg_timeline_id, now, notes.has_inherited_subscriptions())?;
     eager::write_wal(&local.join("wal"), &boot.wal_files(&config.ancestors), local.owner())?;
     give_old_wal(config, board, &local, &boot, &mut slots, &mut snapshot).await?;
 
     // 4. Data directory
     let links = local.links(&launch.settings());
-    let directory = DataDirectory::from_snapshot(&snapshot, &boot.control, &local.data(), links, launch.configuration())?;
-    compute.mount = append_and_hydrate(compute, leader, &boot, &local, directory, &pages, slots.to_keep(true)?).await?;
+    let directory = DataDirectory::from_snapshot(
+        &snapshot,
+        &boot.control,
+        &local.data(),
+        links,
+        launch.configuration(),
+    )?;
+    compute.mount =
+        append_and_hydrate(compute, leader, &boot, &local, directory, &pages, slots.to_keep(true)?)
+            .await?;
     if slots.had_slots() {
-        // In this compute's term: from now on nothing counts that an earlier compute says, should it still run.
+        // In this compute's term: from now on nothing counts that an earlier compute says, should
+        // it still run.
         pages.keep_slots(slots.to_keep(compute.mount.is_some())?).await?;
     }
     board.step("data directory");
@@ -119,7 +141,8 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     if boot.subscriptions == Subscriptions::None {
         notes.forget_inherited_subscriptions();
     } else {
-        launch.hold_subscriptions = !secure_subscriptions(board, &mut launch, boot.subscriptions, &notes).await?;
+        launch.hold_subscriptions =
+            !secure_subscriptions(board, &mut launch, boot.subscriptions, &notes).await?;
         board.step("subscriptions");
     }
     let has_detached = boot.subscriptions == Subscriptions::Inherited && !launch.hold_subscriptions;
@@ -141,10 +164,21 @@ pub async fn start(compute: &mut Compute, leader: &Leader, local: LocalDir) -> a
     }
     report::left_out_settings(board, launched.left_out);
     let (socket, role) = (launch.socket(), launched.role.unwrap_or_default());
-    Ok(Started { local, pages, page_client, socket, role, standby_name, since, has_kept_slots: !snapshot.slots.is_empty(), detached_at })
+    Ok(Started {
+        local,
+        pages,
+        page_client,
+        socket,
+        role,
+        standby_name,
+        since,
+        has_kept_slots: !snapshot.slots.is_empty(),
+        detached_at,
+    })
 }
 
-/// Has the boot record committed, and makes the data directory real: at the same time, unless a replica is to give its pages first.
+/// Has the boot record committed, and makes the data directory real: at the same time, unless a
+/// replica is to give its pages first.
 async fn append_and_hydrate(
     Compute { config, board, .. }: &Compute,
     leader: &Leader,
@@ -156,11 +190,19 @@ async fn append_and_hydrate(
 ) -> anyhow::Result<Option<Mounted>> {
     let appending = async {
         let end_lsn = leader.append(boot.base_lsn, boot.checkpoint.bytes.clone().into()).await?;
-        ensure!(end_lsn == boot.checkpoint.end, "the boot record ends at {end_lsn} in the quorum, and at {} here", boot.checkpoint.end);
+        ensure!(
+            end_lsn == boot.checkpoint.end,
+            "the boot record ends at {end_lsn} in the quorum, and at {} here",
+            boot.checkpoint.end
+        );
         Ok(())
     };
     let Some(standby) = config.standby.as_ref().filter(|_| config.hydrate != Hydrate::Eager) else {
-        return Ok(tokio::try_join!(appending, hydrate(config, board, local, directory, pages, Some(kept_slots)))?.1);
+        return Ok(tokio::try_join!(
+            appending,
+            hydrate(config, board, local, directory, pages, Some(kept_slots))
+        )?
+        .1);
     };
     appending.await?;
     let mut taken = handover::ask(config, standby, boot.checkpoint.lsn, boot.checkpoint.end).await;
@@ -174,13 +216,24 @@ async fn append_and_hydrate(
 
 /// `ALTER SYSTEM`'s file.
 pub fn auto_conf(snapshot: &Snapshot) -> Bytes {
-    snapshot.small_files.iter().find(|(path, _)| path == AUTO_CONF).map(|(_, content)| content.clone()).unwrap_or_default()
+    snapshot
+        .small_files
+        .iter()
+        .find(|(path, _)| path == AUTO_CONF)
+        .map(|(_, content)| content.clone())
+        .unwrap_or_default()
 }
 
 /// Finds out what the last compute left half done. Not to know it is no reason to have no Postgres.
-async fn plan_repairs(board: &Board, snapshot: &mut Snapshot, pages: &Arc<dyn PageSource>) -> anyhow::Result<Vec<Repairs>> {
+async fn plan_repairs(
+    board: &Board,
+    snapshot: &mut Snapshot,
+    pages: &Arc<dyn PageSource>,
+) -> anyhow::Result<Vec<Repairs>> {
     match repair::plan(snapshot, pages).await {
-        Err(error) if repair::prevents_start(&error) => Err(error.context("looking for what the last compute left half done")),
+        Err(error) if repair::prevents_start(&error) => {
+            Err(error.context("looking for what the last compute left half done"))
+        }
         Err(error) => {
             report::repairs_unknown(board, &error);
             Ok(Vec::new())
@@ -189,7 +242,8 @@ async fn plan_repairs(board: &Board, snapshot: &mut Snapshot, pages: &Arc<dyn Pa
     }
 }
 
-/// Gives `pg_wal` the old WAL that slots need. If nobody has it the slots are lost, and taken out of the snapshot again.
+/// Gives `pg_wal` the old WAL that slots need. If nobody has it the slots are lost, and taken out
+/// of the snapshot again.
 async fn give_old_wal(
     config: &Config,
     board: &Board,
@@ -199,7 +253,9 @@ async fn give_old_wal(
     snapshot: &mut Snapshot,
 ) -> anyhow::Result<()> {
     let Some(from) = slots.wal_from else { return Ok(()) };
-    match old_wal::give(config, local, from..boot.base_lsn, boot.segment_size(), &board.problems).await {
+    match old_wal::give(config, local, from..boot.base_lsn, boot.segment_size(), &board.problems)
+        .await
+    {
         Err(error) if error.is::<old_wal::Missing>() => {
             snapshot.small_files.retain(|file| !slots.files.contains(file));
             slots.lose_all(&error.to_string());
@@ -212,16 +268,24 @@ async fn give_old_wal(
 
 /// Makes subscriptions safe, or reports why they are not. Returns whether any may run.
 ///
-/// Subscriptions that came with the branch must lose the other branch's slots before anybody connects, or there is no start (hazard
-/// H-P41). The one exception is a prepared transaction that has locked or created one, since only a running Postgres can end it. Then they
-/// are held.
+/// Subscriptions that came with the branch must lose the other branch's slots before anybody
+/// connects, or there is no start (hazard H-P41). The one exception is a prepared transaction that
+/// has locked or created one, since only a running Postgres can end it. Then they are held.
 ///
-/// Every run of Postgres ends with a checkpoint, even one that fails, and that replaces what the boot record says about subscriptions. So
-/// the note is written first. It stays until the quorum has the WAL of all runs (`primary`), and after a crash the next start does the same.
-async fn secure_subscriptions(board: &Board, launch: &mut Launch<'_>, subscriptions: Subscriptions, notes: &Notes) -> anyhow::Result<bool> {
+/// Every run of Postgres ends with a checkpoint, even one that fails, and that replaces what the
+/// boot record says about subscriptions. So the note is written first. It stays until the quorum
+/// has the WAL of all runs (`primary`), and after a crash the next start does the same.
+async fn secure_subscriptions(
+    board: &Board,
+    launch: &mut Launch<'_>,
+    subscriptions: Subscriptions,
+    notes: &Notes,
+) -> anyhow::Result<bool> {
     let is_inherited = subscriptions == Subscriptions::Inherited;
     if is_inherited && notes.has_directory() {
-        notes.keep_inherited_subscriptions().context("cannot note that the branch has its parent's subscriptions")?;
+        notes
+            .keep_inherited_subscriptions()
+            .context("cannot note that the branch has its parent's subscriptions")?;
     }
 
     match launch.secure_subscriptions(subscriptions).await {
@@ -232,18 +296,24 @@ async fn secure_subscriptions(board: &Board, launch: &mut Launch<'_>, subscripti
             return Ok(false);
         }
         Err(error) => {
-            return Err(error.context("the branch does not start, because its subscriptions cannot be detached from its parent's slots"));
+            return Err(error.context(
+                "the branch does not start, because its subscriptions cannot be detached from its \
+                 parent's slots",
+            ));
         }
     }
     Ok(true)
 }
 
-/// Puts right what the log alone has wrong. A database that cannot be opened for that is still better than none.
+/// Puts right what the log alone has wrong. A database that cannot be opened for that is still
+/// better than none.
 async fn repair(board: &Board, launch: &mut Launch<'_>, all_repairs: &[Repairs]) {
     for repairs in all_repairs {
         let database = repairs.names.first().map_or("", String::as_str);
         match launch.repair(repairs).await {
-            Ok(indexes) => indexes.iter().for_each(|index| report::unusable_index(board, database, index)),
+            Ok(indexes) => {
+                indexes.iter().for_each(|index| report::unusable_index(board, database, index))
+            }
             Err(error) => report::not_repaired(board, database, &error),
         }
     }
@@ -262,17 +332,30 @@ mod tests {
         let mut stock = Stock::prepare(PgTimelineId(1)).await;
         stock.config.endpoint_dir = Some(stock.config.local_dir.clone());
         let (board, notes) = (Board::new(&stock.config), Notes::of(&stock.config));
-        std::fs::write(stock.local.data().join("pg_logical/replorigin_checkpoint"), "damaged").unwrap();
+        std::fs::write(stock.local.data().join("pg_logical/replorigin_checkpoint"), "damaged")
+            .unwrap();
 
-        assert!(secure_subscriptions(&board, &mut stock.launch(""), Subscriptions::Inherited, &notes).await.is_err());
+        assert!(
+            secure_subscriptions(&board, &mut stock.launch(""), Subscriptions::Inherited, &notes)
+                .await
+                .is_err()
+        );
 
-        assert!(secure_subscriptions(&board, &mut stock.launch(""), Subscriptions::Own, &notes).await.unwrap());
+        assert!(
+            secure_subscriptions(&board, &mut stock.launch(""), Subscriptions::Own, &notes)
+                .await
+                .unwrap()
+        );
         let problems = board.problems.list();
         assert_eq!(problems[0].code, "subscriptions-unsafe");
-        assert!(!problems[0].message.contains("pg_prepared_xacts"), "no prepared transaction is to blame: {problems:?}");
+        assert!(
+            !problems[0].message.contains("pg_prepared_xacts"),
+            "no prepared transaction is to blame: {problems:?}"
+        );
     }
 
-    /// H-P6c: the run that misses `template1` ends with a checkpoint, and the quorum may get that without the WAL that follows.
+    /// H-P6c: the run that misses `template1` ends with a checkpoint, and the quorum may get that
+    /// without the WAL that follows.
     #[tokio::test(flavor = "multi_thread")]
     async fn subscriptions_count_as_inherited_while_their_detachment_is_not_committed() {
         let mut stock = Stock::prepare(PgTimelineId(1)).await;
@@ -282,7 +365,11 @@ mod tests {
         let sql = "ALTER DATABASE template1 IS_TEMPLATE false\nDROP DATABASE template1\n";
         launch.single_user(&["postgres".to_owned()], sql).await.unwrap();
 
-        assert!(secure_subscriptions(&board, &mut launch, Subscriptions::Inherited, &notes).await.unwrap());
+        assert!(
+            secure_subscriptions(&board, &mut launch, Subscriptions::Inherited, &notes)
+                .await
+                .unwrap()
+        );
         assert!(notes.has_inherited_subscriptions());
     }
 }

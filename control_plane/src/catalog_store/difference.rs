@@ -6,13 +6,18 @@ use crate::catalog::Catalog;
 /// Most branches that are named.
 const NAMED_MAX: usize = 3;
 
-/// What users would notice if `after` took the place of `before`, for example "deleting the branch 'dev'". `None` if that is nothing.
+/// What users would notice if `after` took the place of `before`, for example "deleting the branch
+/// 'dev'". `None` if that is nothing.
 pub fn describe(before: &Catalog, after: &Catalog) -> Option<String> {
     let mut changes = Vec::new();
     if before.quorum != after.quorum {
         changes.push("changing the safekeepers".to_owned());
     }
-    changes.extend(before.live_branches().filter_map(|old| describe_branch(old, after.branches.live(old.branch_id))));
+    changes.extend(
+        before
+            .live_branches()
+            .filter_map(|old| describe_branch(old, after.branches.live(old.branch_id))),
+    );
     let made = after.live_branches().filter(|new| before.branches.live(new.branch_id).is_none());
     changes.extend(made.map(|new| format!("making the branch '{}'", new.name)));
 
@@ -61,10 +66,22 @@ mod tests {
             after
         };
         assert_eq!(describe(&before, &changed(|_| {})), None);
-        assert_eq!(describe(&before, &changed(|dev| dev.deleting = true)).unwrap(), "deleting the branch 'dev'");
-        assert_eq!(describe(&changed(|dev| dev.deleting = true), &before).unwrap(), "making the branch 'dev'");
-        assert_eq!(describe(&before, &changed(|dev| dev.name = "qa".into())).unwrap(), "renaming the branch 'dev' to 'qa'");
-        assert_eq!(describe(&before, &changed(|dev| dev.history_seconds = Some(5))).unwrap(), "changing the history of 'dev'");
+        assert_eq!(
+            describe(&before, &changed(|dev| dev.deleting = true)).unwrap(),
+            "deleting the branch 'dev'"
+        );
+        assert_eq!(
+            describe(&changed(|dev| dev.deleting = true), &before).unwrap(),
+            "making the branch 'dev'"
+        );
+        assert_eq!(
+            describe(&before, &changed(|dev| dev.name = "qa".into())).unwrap(),
+            "renaming the branch 'dev' to 'qa'"
+        );
+        assert_eq!(
+            describe(&before, &changed(|dev| dev.history_seconds = Some(5))).unwrap(),
+            "changing the history of 'dev'"
+        );
 
         let mut drafted = before.clone();
         add_draft(&mut drafted, 4);

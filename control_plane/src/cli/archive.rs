@@ -1,4 +1,5 @@
-//! `varve archive`. It reads catalog and WAL in the object store itself, so the cluster need not run.
+//! `varve archive`. It reads catalog and WAL in the object store itself, so the cluster need not
+//! run.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -19,7 +20,8 @@ use crate::settings::StoreLocation;
 
 /// The file is not archived. For Postgres that is the end of the WAL.
 const EXIT_NOT_ARCHIVED: u8 = 3;
-/// Any other failure of `fetch`. Only a code above 125 keeps Postgres from taking it for the end of the WAL, and opening for writes.
+/// Any other failure of `fetch`. Only a code above 125 keeps Postgres from taking it for the end of
+/// the WAL, and opening for writes.
 const EXIT_STOP_RECOVERY: u8 = 200;
 
 /// Subcommands of `varve archive`.
@@ -31,19 +33,23 @@ pub enum Archive {
         #[arg(default_value = "main")]
         branch: String,
     },
-    /// List the physical replication slots that the safekeepers have for a branch, and from where on they keep WAL.
+    /// List the physical replication slots that the safekeepers have for a branch, and from where
+    /// on they keep WAL.
     Slots {
         /// The branch.
         #[arg(default_value = "main")]
         branch: String,
     },
-    /// Write one file of a branch's WAL archive as stock Postgres reads it: restore_command = 'varve archive fetch main %f %p'.
+    /// Write one file of a branch's WAL archive as stock Postgres reads it: restore_command =
+    /// 'varve archive fetch main %f %p'.
     ///
-    /// The exit code is 3 if the file is not archived, and 200 after any other failure, which stops a recovery.
+    /// The exit code is 3 if the file is not archived, and 200 after any other failure, which stops
+    /// a recovery.
     Fetch {
         /// The branch.
         branch: String,
-        /// Postgres's name of a WAL segment or a timeline history file, of the branch or of an ancestor.
+        /// Postgres's name of a WAL segment or a timeline history file, of the branch or of an
+        /// ancestor.
         file: String,
         /// Where to write it [default: FILE].
         path: Option<PathBuf>,
@@ -83,13 +89,19 @@ impl Archive {
     /// Runs the subcommand.
     pub fn run(self, options: &Options) -> ExitCode {
         match self {
-            Archive::Verify { branch } => exit_with(block_on(verify(options, branch)).map(|()| ExitCode::SUCCESS)),
-            Archive::Slots { branch } => exit_with(block_on(list_slots(options, &branch)).map(|()| ExitCode::SUCCESS)),
-            Archive::Fetch { branch, file, path } => block_on(fetch(options, &branch, &file, path.as_deref().unwrap_or(file.as_ref())))
-                .unwrap_or_else(|error| {
-                    warn(format_args!("{error:#}"));
-                    ExitCode::from(EXIT_STOP_RECOVERY)
-                }),
+            Archive::Verify { branch } => {
+                exit_with(block_on(verify(options, branch)).map(|()| ExitCode::SUCCESS))
+            }
+            Archive::Slots { branch } => {
+                exit_with(block_on(list_slots(options, &branch)).map(|()| ExitCode::SUCCESS))
+            }
+            Archive::Fetch { branch, file, path } => {
+                block_on(fetch(options, &branch, &file, path.as_deref().unwrap_or(file.as_ref())))
+                    .unwrap_or_else(|error| {
+                        warn(format_args!("{error:#}"));
+                        ExitCode::from(EXIT_STOP_RECOVERY)
+                    })
+            }
         }
     }
 }
@@ -98,59 +110,94 @@ impl Archive {
 async fn open(options: &Options, name: &str) -> anyhow::Result<(archive::Archive, Lineage)> {
     let store = StoreLocation::read(&options.dir)?;
     let bucket = bucket::open(&store.object_store).await?;
-    // No version is remembered: an older copy of the object store may be just what people want to read.
+    // No version is remembered: an older copy of the object store may be just what people want to
+    // read.
     let catalogs = CatalogStore::open(bucket.clone(), store.tenant_id, "/dev/null".into()).await;
     let catalog = catalogs.get().await.map_err(|error| anyhow!(error.message))?;
     let mut stretches: Vec<Stretch> = catalog
         .branches
         .lineage(catalog.live_branch(name)?)
-        .map(|branch| Stretch { timeline_id: branch.timeline_id, pg_timeline_id: branch.pg_timeline_id, start_lsn: branch.start_lsn })
+        .map(|branch| Stretch {
+            timeline_id: branch.timeline_id,
+            pg_timeline_id: branch.pg_timeline_id,
+            start_lsn: branch.start_lsn,
+        })
         .collect();
     stretches.reverse();
-    Ok((archive::Archive::new(bucket, store.tenant_id), Lineage { stretches, segment_size: catalog.wal_segment_size }))
+    Ok((
+        archive::Archive::new(bucket, store.tenant_id),
+        Lineage { stretches, segment_size: catalog.wal_segment_size },
+    ))
 }
 
 async fn verify(options: &Options, branch: String) -> anyhow::Result<()> {
     let (archive, lineage) = open(options, &branch).await?;
-    let Some(own) = lineage.stretches.last() else { unreachable!("a lineage ends with its branch") };
-    let bar = if std::io::stderr().is_terminal() { ProgressBar::new(0) } else { ProgressBar::hidden() };
+    let Some(own) = lineage.stretches.last() else {
+        unreachable!("a lineage ends with its branch")
+    };
+    let bar =
+        if std::io::stderr().is_terminal() { ProgressBar::new(0) } else { ProgressBar::hidden() };
     bar.set_style(ProgressStyle::with_template("{bar:40} {pos}/{len} segments, {eta} left")?);
     let show_progress = |done: usize, all: usize| {
         bar.set_length(all as u64);
         bar.set_position(done as u64);
     };
-    let archive::Findings { start_lsn, segments, records, end_lsn } =
-        archive::verify(&archive, own.timeline_id, own.start_lsn, lineage.segment_size, show_progress).await?;
+    let archive::Findings { start_lsn, segments, records, end_lsn } = archive::verify(
+        &archive,
+        own.timeline_id,
+        own.start_lsn,
+        lineage.segment_size,
+        show_progress,
+    )
+    .await?;
     bar.finish_and_clear();
     if options.json {
         return print_json(&Verified { branch, start_lsn, end_lsn, segments, records });
     }
-    print(format_args!("The archive of '{branch}' is whole from {start_lsn} to {end_lsn}: {segments} full segments, {records} records."))
+    print(format_args!(
+        "The archive of '{branch}' is whole from {start_lsn} to {end_lsn}: {segments} full \
+         segments, {records} records."
+    ))
 }
 
 async fn list_slots(options: &Options, branch: &str) -> anyhow::Result<()> {
     let (archive, lineage) = open(options, branch).await?;
-    let Some(own) = lineage.stretches.last() else { unreachable!("a lineage ends with its branch") };
+    let Some(own) = lineage.stretches.last() else {
+        unreachable!("a lineage ends with its branch")
+    };
     let slots = archive.slots(own.timeline_id).await?.into_iter();
 
     if options.json {
-        return print_json(&slots.map(|(name, restart_lsn)| Slot { name, restart_lsn }).collect::<Vec<_>>());
+        return print_json(
+            &slots.map(|(name, restart_lsn)| Slot { name, restart_lsn }).collect::<Vec<_>>(),
+        );
     }
-    let rows = slots.map(|(name, lsn)| vec![name, lsn.map(|lsn| lsn.to_string()).unwrap_or_default()]);
+    let rows =
+        slots.map(|(name, lsn)| vec![name, lsn.map(|lsn| lsn.to_string()).unwrap_or_default()]);
     print_table(&["SLOT", "KEEPS WAL FROM"], &rows.collect::<Vec<_>>())
 }
 
-async fn fetch(options: &Options, branch: &str, file: &str, path: &Path) -> anyhow::Result<ExitCode> {
+async fn fetch(
+    options: &Options,
+    branch: &str,
+    file: &str,
+    path: &Path,
+) -> anyhow::Result<ExitCode> {
     let (archive, lineage) = open(options, branch).await?;
     ensure!(
-        file.ends_with(".history") || segment::parse_file_name(file, lineage.segment_size).is_some(),
-        "'{file}' is neither a WAL segment like 0000000100000000000000A3 nor a history file like 00000002.history"
+        file.ends_with(".history")
+            || segment::parse_file_name(file, lineage.segment_size).is_some(),
+        "'{file}' is neither a WAL segment like 0000000100000000000000A3 nor a history file like \
+         00000002.history"
     );
     let (content, end_lsn, whole) = if let Some(history) = lineage.history(file) {
         (history.into_bytes(), None, true)
     } else if let Some(restored) = lineage.segment(&archive, file).await? {
         if let Some(lsn) = restored.missing_before {
-            warn(format_args!("{file} begins at {lsn}: the parent's WAL before that has expired, or is not archived yet"));
+            warn(format_args!(
+                "{file} begins at {lsn}: the parent's WAL before that has expired, or is not \
+                 archived yet"
+            ));
         }
         (restored.content, Some(restored.end_lsn), restored.is_whole)
     } else {
@@ -158,8 +205,11 @@ async fn fetch(options: &Options, branch: &str, file: &str, path: &Path) -> anyh
         return Ok(ExitCode::from(EXIT_NOT_ARCHIVED));
     };
     // All data passes through the WAL, so it is for nobody else to read.
-    let target = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-    target.and_then(|mut target| target.write_all(&content)).with_context(|| format!("cannot write {}", path.display()))?;
+    let target =
+        std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+    target
+        .and_then(|mut target| target.write_all(&content))
+        .with_context(|| format!("cannot write {}", path.display()))?;
     if options.json {
         print_json(&Fetched { file, path, end_lsn, whole })?;
     }

@@ -25,8 +25,9 @@ use crate::restore::{Rename, Reset, Restore, Switched};
 use crate::retention_settings::Period;
 
 /// The end of the questions before a restore and a reset.
-const KEEP_AS_HINT: &str = "The branch also loses its replication slots, and passwords and ALTER SYSTEM go back to what they were. \
-    With --keep-as NAME, its present state stays as another branch.";
+const KEEP_AS_HINT: &str = "The branch also loses its replication slots, and passwords and ALTER \
+                            SYSTEM go back to what they were. With --keep-as NAME, its present \
+                            state stays as another branch.";
 
 /// Subcommands of `varve branch`.
 #[derive(Subcommand)]
@@ -39,7 +40,8 @@ pub enum Branch {
         /// The branch that it comes from.
         #[arg(long, value_name = "PARENT", default_value = "main")]
         from: String,
-        /// Where it leaves: an LSN (0/16B3748) or a time ("2026-11-22 10:00:00+01", "yesterday 17:30", "5 minutes ago") [default: now]
+        /// Where it leaves: an LSN (0/16B3748) or a time ("2026-11-22 10:00:00+01", "yesterday
+        /// 17:30", "5 minutes ago") [default: now]
         #[arg(long, value_name = "LSN|TIME")]
         at: Option<String>,
         #[command(flatten)]
@@ -70,7 +72,8 @@ pub enum Branch {
         /// The moment: an LSN or a time.
         #[arg(long, value_name = "LSN|TIME")]
         at: String,
-        /// Keep what it has now as a branch of this name. Without this, all that came after the moment is deleted for good.
+        /// Keep what it has now as a branch of this name. Without this, all that came after the
+        /// moment is deleted for good.
         #[arg(long, value_name = "OLD")]
         keep_as: Option<String>,
     },
@@ -79,7 +82,8 @@ pub enum Branch {
         /// The branch.
         #[arg(value_name = "BRANCH")]
         name: String,
-        /// Keep what it has now as a branch of this name. Without this, its own changes are deleted for good.
+        /// Keep what it has now as a branch of this name. Without this, its own changes are deleted
+        /// for good.
         #[arg(long, value_name = "OLD")]
         keep_as: Option<String>,
     },
@@ -115,15 +119,29 @@ impl Branch {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         match self {
-            Branch::Create { name, from, at, settings } => create(&session, name, &from, At::read(at.as_deref())?, &settings, options),
+            Branch::Create { name, from, at, settings } => {
+                create(&session, name, &from, At::read(at.as_deref())?, &settings, options)
+            }
             Branch::List => list(&session, options.json),
             Branch::Set { name, settings } => set(&session, &name, &settings, options),
-            Branch::Space { name } => space::run(&session, name.as_deref().map(in_url).transpose()?.as_deref(), options.json),
-            Branch::Restore { name, at, keep_as } => restore(&session, &name, At::read(Some(&at))?, keep_as, options),
+            Branch::Space { name } => space::run(
+                &session,
+                name.as_deref().map(in_url).transpose()?.as_deref(),
+                options.json,
+            ),
+            Branch::Restore { name, at, keep_as } => {
+                restore(&session, &name, At::read(Some(&at))?, keep_as, options)
+            }
             Branch::Reset { name, keep_as } => reset(&session, &name, keep_as, options),
             Branch::Rename { old, new } => {
                 let done = format!("Branch '{old}' is called '{new}' now.");
-                switch(&session, &format!("{}/rename", path_of(&old)?), &Rename { name: new }, &done, options.json)
+                switch(
+                    &session,
+                    &format!("{}/rename", path_of(&old)?),
+                    &Rename { name: new },
+                    &done,
+                    options.json,
+                )
             }
             Branch::Delete { name } => delete(&session, &name, options),
         }
@@ -139,7 +157,14 @@ fn fetch(session: &Session, name: &str) -> anyhow::Result<BranchRecord> {
     session.wait(session.api.get(&path_of(name)?, &[]))
 }
 
-fn create(session: &Session, name: String, from: &str, at: At, settings: &Settings, options: &Options) -> anyhow::Result<()> {
+fn create(
+    session: &Session,
+    name: String,
+    from: &str,
+    at: At,
+    settings: &Settings,
+    options: &Options,
+) -> anyhow::Result<()> {
     let new = NewBranch {
         name,
         from: Some(from.to_owned()),
@@ -170,16 +195,27 @@ fn expiry_in_words(seconds: u64, time: Timestamp) -> String {
     format!("in {}, at {}", duration::in_words(seconds), moment::in_words(time))
 }
 
-fn restore(session: &Session, name: &str, at: At, keep_as: Option<String>, options: &Options) -> anyhow::Result<()> {
+fn restore(
+    session: &Session,
+    name: &str,
+    at: At,
+    keep_as: Option<String>,
+    options: &Options,
+) -> anyhow::Result<()> {
     let path = path_of(name)?;
-    let find = || session.wait(session.api.get::<BranchLsn>(&format!("{path}/lsn"), &query_for(at)));
+    let find =
+        || session.wait(session.api.get::<BranchLsn>(&format!("{path}/lsn"), &query_for(at)));
 
     if keep_as.is_none() {
         confirm::ask(options, || {
             // Nobody is asked about a moment that is refused.
             let lsn = find()?.lsn;
-            let moment = if let At::Time(_) = at { format!("{at} ({lsn})") } else { lsn.to_string() };
-            Ok(Some(format!("This deletes everything that was committed on '{name}' after {moment}, for good. {KEEP_AS_HINT}")))
+            let moment =
+                if let At::Time(_) = at { format!("{at} ({lsn})") } else { lsn.to_string() };
+            Ok(Some(format!(
+                "This deletes everything that was committed on '{name}' after {moment}, for good. \
+                 {KEEP_AS_HINT}"
+            )))
         })?;
     }
 
@@ -188,18 +224,34 @@ fn restore(session: &Session, name: &str, at: At, keep_as: Option<String>, optio
         None => find()?.lsn.to_string(),
     };
     let understood = if let At::Time(_) = at { at.to_string() } else { moment.clone() };
-    let done = format!("Branch '{name}' is as it was at {understood}.{}", remarks(keep_as.as_deref()));
-    switch(session, &format!("{path}/restore"), &Restore { at: moment, keep_as }, &done, options.json)
+    let done =
+        format!("Branch '{name}' is as it was at {understood}.{}", remarks(keep_as.as_deref()));
+    switch(
+        session,
+        &format!("{path}/restore"),
+        &Restore { at: moment, keep_as },
+        &done,
+        options.json,
+    )
 }
 
-fn reset(session: &Session, name: &str, keep_as: Option<String>, options: &Options) -> anyhow::Result<()> {
+fn reset(
+    session: &Session,
+    name: &str,
+    keep_as: Option<String>,
+    options: &Options,
+) -> anyhow::Result<()> {
     if keep_as.is_none() {
         confirm::ask(options, || {
             // The API refuses a branch without a parent.
             let branch = fetch(session, name)?;
             let all: Vec<BranchRecord> = session.wait(session.api.get("/v1/branches", &[]))?;
             let has_parent = all.iter().any(|other| is_parent(other, &branch));
-            Ok(has_parent.then(|| format!("This deletes all changes that were made on '{name}', for good. {KEEP_AS_HINT}")))
+            Ok(has_parent.then(|| {
+                format!(
+                    "This deletes all changes that were made on '{name}', for good. {KEEP_AS_HINT}"
+                )
+            }))
         })?;
     }
 
@@ -215,22 +267,36 @@ fn is_parent(parent: &BranchRecord, child: &BranchRecord) -> bool {
     child.parent_id == Some(parent.branch_id)
 }
 
-/// What people should know after a restore or reset, which may have kept the old data under a `name`.
+/// What people should know after a restore or reset, which may have kept the old data under a
+/// `name`.
 fn remarks(name: Option<&str>) -> String {
-    let kept = name.map(|name| format!(" What it had before is the branch '{name}'.")).unwrap_or_default();
+    let kept =
+        name.map(|name| format!(" What it had before is the branch '{name}'.")).unwrap_or_default();
     format!(
-        "{kept}\nIt has no replication slots, its subscriptions are disabled, and ALTER SYSTEM is as of the last clean stop before then."
+        "{kept}\nIt has no replication slots, its subscriptions are disabled, and ALTER SYSTEM is \
+         as of the last clean stop before then."
     )
 }
 
 /// Asks for a restore, a reset or a renaming, and says that it is `done`.
-fn switch(session: &Session, path: &str, body: &impl Serialize, done: &str, json: bool) -> anyhow::Result<()> {
+fn switch(
+    session: &Session,
+    path: &str,
+    body: &impl Serialize,
+    done: &str,
+    json: bool,
+) -> anyhow::Result<()> {
     let switched: Switched = session.wait(session.api.post(path, body))?;
     switched.warnings.iter().for_each(warn);
     if json { print_json(&switched) } else { print(done) }
 }
 
-fn set(session: &Session, name: &str, settings: &Settings, options: &Options) -> anyhow::Result<()> {
+fn set(
+    session: &Session,
+    name: &str,
+    settings: &Settings,
+    options: &Options,
+) -> anyhow::Result<()> {
     let path = path_of(name)?;
     let say = |line: String| if options.json { Ok(()) } else { print(line) };
 
@@ -240,40 +306,54 @@ fn set(session: &Session, name: &str, settings: &Settings, options: &Options) ->
     // First, since it is the one that may be refused.
     if let Some(Choice(seconds)) = settings.expires {
         // The question has named a time, and the answer may have taken long.
-        let seconds = seconds.map(|seconds| seconds.saturating_sub(asked_at.elapsed().as_secs()).max(1));
-        let branch: BranchRecord = session.wait(session.api.put(&format!("{path}/expiry"), &Expiry { seconds }))?;
+        let seconds =
+            seconds.map(|seconds| seconds.saturating_sub(asked_at.elapsed().as_secs()).max(1));
+        let branch: BranchRecord =
+            session.wait(session.api.put(&format!("{path}/expiry"), &Expiry { seconds }))?;
         say(match seconds.zip(branch.expires_at) {
-            Some((seconds, time)) => format!("Branch '{name}' is deleted {}.", expiry_in_words(seconds, time)),
+            Some((seconds, time)) => {
+                format!("Branch '{name}' is deleted {}.", expiry_in_words(seconds, time))
+            }
             None => format!("Branch '{name}' does not expire."),
         })?;
     }
 
     let mut history = None;
     if let Some(Choice(seconds)) = settings.history {
-        let set: History = session.wait(session.api.put(&format!("{path}/history"), &SetHistory { seconds }))?;
+        let set: History =
+            session.wait(session.api.put(&format!("{path}/history"), &SetHistory { seconds }))?;
         let (period, oldest) = (duration::in_words(set.seconds), space::oldest_moment(&set));
-        say(format!("Branch '{name}' keeps {period} of history. Its oldest moment now is {oldest}."))?;
+        say(format!(
+            "Branch '{name}' keeps {period} of history. Its oldest moment now is {oldest}."
+        ))?;
         history = Some(set);
     }
 
     if !options.json {
         return Ok(());
     }
-    let mut branch: serde_json::Map<String, serde_json::Value> = session.wait(session.api.get(&path, &[]))?;
+    let mut branch: serde_json::Map<String, serde_json::Value> =
+        session.wait(session.api.get(&path, &[]))?;
     branch.extend(history.map(|history| ("history".into(), json!(history))));
     print_json(&branch)
 }
 
 /// What these settings delete, or delete sooner than the present ones.
-fn loss_by_settings(session: &Session, name: &str, settings: &Settings) -> anyhow::Result<Option<String>> {
+fn loss_by_settings(
+    session: &Session,
+    name: &str,
+    settings: &Settings,
+) -> anyhow::Result<Option<String>> {
     let branch = fetch(session, name)?;
     let mut losses = Vec::new();
 
     if let Some(Choice(Some(seconds))) = settings.expires {
         let time = Timestamp::now().checked_add(Duration::from_secs(seconds))?;
         if name != MAIN && branch.expires_at.is_none_or(|present| time < present) {
-            losses
-                .push(format!("This deletes the branch '{name}' with its data {}, even if it is in use.", expiry_in_words(seconds, time)));
+            losses.push(format!(
+                "This deletes the branch '{name}' with its data {}, even if it is in use.",
+                expiry_in_words(seconds, time)
+            ));
         }
     }
 
@@ -292,12 +372,14 @@ fn delete(session: &Session, name: &str, options: &Options) -> anyhow::Result<()
         confirm::ask(options, || {
             let made = moment::in_words(fetch(session, name)?.created_at);
             Ok(Some(format!(
-                "This deletes the branch '{name}' (made at {made}) with its data and history, for good. Branches made from it stay."
+                "This deletes the branch '{name}' (made at {made}) with its data and history, for \
+                 good. Branches made from it stay."
             )))
         })?;
     }
 
-    let deleted: Deleted = session.wait(session.api.delete_json(&format!("{}?keep_children=true", path_of(name)?)))?;
+    let deleted: Deleted =
+        session.wait(session.api.delete_json(&format!("{}?keep_children=true", path_of(name)?)))?;
     if options.json {
         return print_json(&deleted);
     }
@@ -306,7 +388,8 @@ fn delete(session: &Session, name: &str, options: &Options) -> anyhow::Result<()
         text += &format!(" Some of its data stays for: {}.", deleted.kept_for.join(", "));
     }
     if !deleted.finished {
-        text += " Its data is being deleted in the background; 'varve status' shows it until that is done.";
+        text += " Its data is being deleted in the background; 'varve status' shows it until that \
+                 is done.";
     }
     print(text)
 }
@@ -321,8 +404,10 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
     if json {
         return print_json(&branches);
     }
-    let by_id: BTreeMap<_, &str> = branches.iter().map(|branch| (branch.branch_id, branch.name.as_str())).collect();
-    let by_timeline: BTreeMap<_, &str> = branches.iter().map(|branch| (branch.timeline_id, branch.name.as_str())).collect();
+    let by_id: BTreeMap<_, &str> =
+        branches.iter().map(|branch| (branch.branch_id, branch.name.as_str())).collect();
+    let by_timeline: BTreeMap<_, &str> =
+        branches.iter().map(|branch| (branch.timeline_id, branch.name.as_str())).collect();
     let parent = |branch: &BranchRecord| match branch.parent_id {
         Some(id) => by_id.get(&id).copied().or(Some("(deleted)")),
         // The control plane of an earlier version gives no numbers.
@@ -339,7 +424,10 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
             branch.expires_at.map(|at| format!("{at:.0}")).unwrap_or_default(),
         ]
     });
-    print_table(&["BRANCH", "FROM", "AT", "CREATED", "HISTORY", "EXPIRES"], &rows.collect::<Vec<_>>())
+    print_table(
+        &["BRANCH", "FROM", "AT", "CREATED", "HISTORY", "EXPIRES"],
+        &rows.collect::<Vec<_>>(),
+    )
 }
 
 /// Options of `varve lsn`.
@@ -358,7 +446,8 @@ impl Lsn {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let query = query_for(At::read_and_tell(self.at.as_deref())?);
-        let found: BranchLsn = session.wait(session.api.get(&format!("{}/lsn", path_of(&self.branch)?), &query))?;
+        let found: BranchLsn =
+            session.wait(session.api.get(&format!("{}/lsn", path_of(&self.branch)?), &query))?;
         if options.json { print_json(&found) } else { print(found.lsn) }
     }
 }
@@ -368,7 +457,8 @@ impl Lsn {
 pub struct Page {
     /// The branch.
     branch: String,
-    /// TABLESPACE/DATABASE/RELFILENODE, with /fsm, /vm or /init for those forks; 1663 is the default tablespace.
+    /// TABLESPACE/DATABASE/RELFILENODE, with /fsm, /vm or /init for those forks; 1663 is the
+    /// default tablespace.
     file: String,
     /// Block number.
     block: u32,
@@ -386,18 +476,24 @@ impl Page {
         let session = Session::open(options)?;
         let mut query = vec![("file", self.file.clone()), ("block", self.block.to_string())];
         query.extend(query_for(At::read_and_tell(self.at.as_deref())?));
-        let page = session.wait(session.api.get_bytes(&format!("{}/page", path_of(&self.branch)?), &query))?;
+        let page = session
+            .wait(session.api.get_bytes(&format!("{}/page", path_of(&self.branch)?), &query))?;
         if options.json {
             if let Some(out) = &self.out {
                 std::fs::write(out, &page)?;
             }
             let base64 = base64::engine::general_purpose::STANDARD.encode(&page);
-            return print_json(&json!({ "branch": self.branch, "file": self.file, "block": self.block, "page": base64 }));
+            return print_json(
+                &json!({ "branch": self.branch, "file": self.file, "block": self.block, "page": base64 }),
+            );
         }
         match self.out {
             Some(file) => std::fs::write(file, page)?,
             None if std::io::stdout().is_terminal() => {
-                bail!("a page is binary: name a file with --out, or pipe the output, for example into 'xxd'")
+                bail!(
+                    "a page is binary: name a file with --out, or pipe the output, for example \
+                     into 'xxd'"
+                )
             }
             None => std::io::stdout().write_all(&page)?,
         }

@@ -9,10 +9,14 @@ use crate::cli::{Options, duration};
 /// A terminal's line is no longer than this.
 const ANSWER_BYTES_MAX: u64 = 4096;
 
-/// Shows what `loss` returns, and fails unless the answer is yes. `loss` returns `None` if nothing would be lost.
+/// Shows what `loss` returns, and fails unless the answer is yes. `loss` returns `None` if nothing
+/// would be lost.
 ///
 /// It is called only if there is somebody to ask, so scripts never depend on what it looks up.
-pub fn ask(options: &Options, loss: impl FnOnce() -> anyhow::Result<Option<String>>) -> anyhow::Result<()> {
+pub fn ask(
+    options: &Options,
+    loss: impl FnOnce() -> anyhow::Result<Option<String>>,
+) -> anyhow::Result<()> {
     if options.yes || !is_interactive() {
         return Ok(());
     }
@@ -28,7 +32,8 @@ pub fn ask(options: &Options, loss: impl FnOnce() -> anyhow::Result<Option<Strin
     Ok(())
 }
 
-/// Whether somebody would see a question, and could answer it. The kernel stops a job in the background that reads from its terminal.
+/// Whether somebody would see a question, and could answer it. The kernel stops a job in the
+/// background that reads from its terminal.
 fn is_interactive() -> bool {
     // SAFETY: two system calls without preconditions.
     let (foreground, own) = unsafe { (libc::tcgetpgrp(libc::STDIN_FILENO), libc::getpgrp()) };
@@ -44,7 +49,8 @@ pub fn shorter_history(whom: &str, old: u64, new: u64) -> Option<String> {
     }
     let (old, new) = (duration::in_words(old), duration::in_words(new));
     Some(format!(
-        "This shortens the history of {whom} from {old} to {new}. Older moments are deleted for good: they cannot be read or restored."
+        "This shortens the history of {whom} from {old} to {new}. Older moments are deleted for \
+         good: they cannot be read or restored."
     ))
 }
 

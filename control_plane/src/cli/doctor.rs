@@ -74,12 +74,22 @@ pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
 
 /// What `varve up` would find on this machine.
 fn check_before_first_start(report: &mut impl FnMut(&str, Outcome)) {
-    let postgres = match settings::user_ids(POSTGRES_USER).and_then(|user| postgres::find(user, None)) {
+    let postgres = match settings::user_ids(POSTGRES_USER)
+        .and_then(|user| postgres::find(user, None))
+    {
         Ok(found) => Outcome::Ok(format!("{} in {}", found.version.printed, found.dir.display())),
         Err(error) => Outcome::Trouble(format!("{error:#}")),
     };
     report("Postgres", postgres);
-    report("FUSE", assess_fuse(compute_ctl::fuse_available(), Path::new("/dev/fuse").exists(), "auto", Deployment::OneMachine));
+    report(
+        "FUSE",
+        assess_fuse(
+            compute_ctl::fuse_available(),
+            Path::new("/dev/fuse").exists(),
+            "auto",
+            Deployment::OneMachine,
+        ),
+    );
 }
 
 fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
@@ -92,7 +102,11 @@ fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
     }
 
     report("disk", check_disk(&cluster.dir));
-    if let Some(folder) = cluster.settings.object_folder().filter(|folder| folder.exists() && !is_same_disk(folder, &cluster.dir)) {
+    if let Some(folder) = cluster
+        .settings
+        .object_folder()
+        .filter(|folder| folder.exists() && !is_same_disk(folder, &cluster.dir))
+    {
         report("disk of the object store", check_disk(folder));
     }
     if let Ok(dir) = local_dirs::reachable_by_postgres(cluster, "doctor")
@@ -103,15 +117,26 @@ fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
     }
 }
 
-/// Reports the cluster's problems, or, if the control plane does not answer, what can be told without it.
+/// Reports the cluster's problems, or, if the control plane does not answer, what can be told
+/// without it.
 fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
     let query = [("check_store", "true".to_owned())];
-    let status =
-        Session::connect(options).and_then(|session| Ok(session.block_on(session.api.get::<ClusterStatus>("/v1/status", &query))?));
+    let status = Session::connect(options).and_then(|session| {
+        Ok(session.block_on(session.api.get::<ClusterStatus>("/v1/status", &query))?)
+    });
     let error = match status {
         Ok(status) => {
-            report("processes", Outcome::Ok(format!("{} running", status.processes.iter().filter(|process| process.running).count())));
-            status.problems.into_iter().for_each(|problem| report("cluster state", Outcome::Trouble(problem)));
+            report(
+                "processes",
+                Outcome::Ok(format!(
+                    "{} running",
+                    status.processes.iter().filter(|process| process.running).count()
+                )),
+            );
+            status
+                .problems
+                .into_iter()
+                .for_each(|problem| report("cluster state", Outcome::Trouble(problem)));
             return;
         }
         Err(error) => error,
@@ -123,39 +148,52 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
 
     let processes = Processes::new(&cluster.dir);
     if processes.is_stopped(CLUSTER) && cluster.deployment() == Deployment::OneMachine {
-        return report("processes", Outcome::Trouble("the cluster is stopped: start it with 'varve up'".into()));
+        return report(
+            "processes",
+            Outcome::Trouble("the cluster is stopped: start it with 'varve up'".into()),
+        );
     }
     report("management API", Outcome::Trouble(format!("{error:#}")));
     for process in processes.list() {
         let failures = processes.failures(&process.record.id);
-        if let Some(problem) = restarts::problem(process.running, &failures, jiff::Timestamp::now()) {
+        if let Some(problem) = restarts::problem(process.running, &failures, jiff::Timestamp::now())
+        {
             report(&process.record.id, Outcome::Trouble(problem));
         }
     }
 }
 
 fn check_postgres(cluster: &Cluster) -> Outcome {
-    let version = postgres::check(&cluster.settings.postgres_dir, Some(cluster.settings.postgres_version));
+    let version =
+        postgres::check(&cluster.settings.postgres_dir, Some(cluster.settings.postgres_version));
     match version.and_then(|found| cluster.postgres_ids().map(|_| found.version.printed)) {
         Ok(version) => Outcome::Ok(version),
-        Err(error) => Outcome::Trouble(format!("{error:#}. {}", cluster.deployment().change_postgres())),
+        Err(error) => {
+            Outcome::Trouble(format!("{error:#}. {}", cluster.deployment().change_postgres()))
+        }
     }
 }
 
 /// What `varve up --postgres-version` can choose from.
 fn describe_installed(cluster: &Cluster) -> String {
     let (usable, unfit) = postgres::installed(cluster.postgres_ids().ok().flatten());
-    let usable = usable.iter().map(|found| format!("PostgreSQL {} in {}", found.version.major, found.dir.display()));
+    let usable = usable
+        .iter()
+        .map(|found| format!("PostgreSQL {} in {}", found.version.major, found.dir.display()));
     let all: Vec<String> = usable.chain(unfit).collect();
     if all.is_empty() { "no PostgreSQL in the usual places".into() } else { all.join("; ") }
 }
 
-/// Whether a superuser of one branch can reach more than that branch. It is no trouble if so: that depends on who is made a superuser.
+/// Whether a superuser of one branch can reach more than that branch. It is no trouble if so: that
+/// depends on who is made a superuser.
 fn check_isolation(cluster: &Cluster) -> Outcome {
     match compute_ctl::check_isolation(&cluster.dir, &cluster.settings.postgres_dir) {
-        Ok(()) => Outcome::Ok("a superuser of one branch reaches neither the others nor the cluster's keys".into()),
+        Ok(()) => Outcome::Ok(
+            "a superuser of one branch reaches neither the others nor the cluster's keys".into(),
+        ),
         Err(reason) => Outcome::Note(format!(
-            "a superuser of any branch can read all of this cluster: not started as root, and namespaces for users are forbidden here ({reason})"
+            "a superuser of any branch can read all of this cluster: not started as root, and \
+             namespaces for users are forbidden here ({reason})"
         )),
     }
 }
@@ -165,27 +203,53 @@ fn check_fuse(cluster: &Cluster) -> Outcome {
         return Outcome::Ok("not needed: computes fetch all pages before they start".into());
     }
     let mounted = compute_ctl::fuse_available().and_then(|()| {
-        let directory = local_dirs::reachable_by_postgres(cluster, "doctor").map_err(|error| format!("{error:#}"))?;
+        let directory = local_dirs::reachable_by_postgres(cluster, "doctor")
+            .map_err(|error| format!("{error:#}"))?;
         let mounted = compute_ctl::try_fuse_mount(&directory);
         let _ = std::fs::remove_dir(&directory);
         mounted
     });
-    assess_fuse(mounted, Path::new("/dev/fuse").exists(), &cluster.settings.hydrate, cluster.deployment())
+    assess_fuse(
+        mounted,
+        Path::new("/dev/fuse").exists(),
+        &cluster.settings.hydrate,
+        cluster.deployment(),
+    )
 }
 
-/// FUSE that is there and refused is trouble. A machine that has none is what `hydrate = "auto"` is for.
-fn assess_fuse(mounted: Result<(), String>, has_device: bool, hydrate: &str, deployment: Deployment) -> Outcome {
-    let Err(reason) = mounted else { return Outcome::Ok("available: computes fetch pages when they need them".into()) };
+/// FUSE that is there and refused is trouble. A machine that has none is what `hydrate = "auto"` is
+/// for.
+fn assess_fuse(
+    mounted: Result<(), String>,
+    has_device: bool,
+    hydrate: &str,
+    deployment: Deployment,
+) -> Outcome {
+    let Err(reason) = mounted else {
+        return Outcome::Ok("available: computes fetch pages when they need them".into());
+    };
 
-    let effect = if hydrate == "auto" { "Every start copies the whole database first" } else { "No endpoint starts" };
+    let effect = if hydrate == "auto" {
+        "Every start copies the whole database first"
+    } else {
+        "No endpoint starts"
+    };
     let cure = if has_device {
-        "let this user open /dev/fuse and mount (with the package fuse3; AppArmor confines fusermount3 on some systems)"
+        "let this user open /dev/fuse and mount (with the package fuse3; AppArmor confines \
+         fusermount3 on some systems)"
     } else {
         "load the kernel's fuse module, or give the container /dev/fuse"
     };
-    let message = format!("{reason}. {effect}: {cure}, or set hydrate = \"eager\" in {}", deployment.settings_file());
+    let message = format!(
+        "{reason}. {effect}: {cure}, or set hydrate = \"eager\" in {}",
+        deployment.settings_file()
+    );
 
-    if hydrate == "auto" && !has_device { Outcome::Note(message) } else { Outcome::Trouble(message) }
+    if hydrate == "auto" && !has_device {
+        Outcome::Note(message)
+    } else {
+        Outcome::Trouble(message)
+    }
 }
 
 fn is_same_disk(one: &Path, other: &Path) -> bool {
@@ -196,8 +260,14 @@ fn is_same_disk(one: &Path, other: &Path) -> bool {
 fn check_disk(dir: &Path) -> Outcome {
     match rustix::fs::statvfs(dir) {
         // Some file systems have no fixed number of inodes, and say 0.
-        Ok(disk) => assess_disk(dir, disk.f_bavail.saturating_mul(disk.f_frsize), (disk.f_files > 0).then_some(disk.f_favail)),
-        Err(error) => Outcome::Trouble(format!("the free space of {} cannot be told: {error}", dir.display())),
+        Ok(disk) => assess_disk(
+            dir,
+            disk.f_bavail.saturating_mul(disk.f_frsize),
+            (disk.f_files > 0).then_some(disk.f_favail),
+        ),
+        Err(error) => {
+            Outcome::Trouble(format!("the free space of {} cannot be told: {error}", dir.display()))
+        }
     }
 }
 
@@ -210,7 +280,9 @@ fn assess_disk(dir: &Path, free_bytes: u64, free_files: Option<u64>) -> Outcome 
         ));
     }
     match free_files {
-        Some(files) if files < FREE_FILES_MIN => Outcome::Trouble(format!("only {files} inodes are free in {dir}: delete files there")),
+        Some(files) if files < FREE_FILES_MIN => {
+            Outcome::Trouble(format!("only {files} inodes are free in {dir}: delete files there"))
+        }
         _ => Outcome::Ok(format!("{} GiB free", free_bytes >> 30)),
     }
 }
@@ -221,8 +293,12 @@ mod tests {
 
     #[test]
     fn fuse_that_cannot_be_used_is_never_ok() {
-        let assess = |has_device, hydrate| assess_fuse(Err("denied".into()), has_device, hydrate, Deployment::Node);
-        assert!(matches!(assess(true, "auto"), Outcome::Trouble(message) if message.contains("node.toml")));
+        let assess = |has_device, hydrate| {
+            assess_fuse(Err("denied".into()), has_device, hydrate, Deployment::Node)
+        };
+        assert!(
+            matches!(assess(true, "auto"), Outcome::Trouble(message) if message.contains("node.toml"))
+        );
         assert!(matches!(assess(false, "auto"), Outcome::Note(_)));
         assert!(matches!(assess(false, "lazy"), Outcome::Trouble(_)));
         assert!(matches!(assess_fuse(Ok(()), true, "lazy", Deployment::Node), Outcome::Ok(_)));

@@ -20,11 +20,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Options of `varve down`.
 #[derive(Args)]
 pub struct Down {
-    /// Stop only these, as 'varve status' names them, for example to work on a safekeeper's disk: 'varve up' starts them again [default:
-    /// all]
+    /// Stop only these, as 'varve status' names them, for example to work on a safekeeper's disk:
+    /// 'varve up' starts them again [default: all]
     #[arg(value_name = "PROCESS", conflicts_with = "delete")]
     processes: Vec<String>,
-    /// Delete the cluster afterwards, with all its data, for good. An object store outside of its directory is left as it is.
+    /// Delete the cluster afterwards, with all its data, for good. An object store outside of its
+    /// directory is left as it is.
     #[arg(long)]
     delete: bool,
 }
@@ -57,12 +58,20 @@ impl Down {
         print_stopped(&cluster.dir, options)
     }
 
-    /// Stopping needs only the records of the processes. So it works even without a good copy of the settings, which earlier versions did
-    /// not keep.
-    fn run_without_settings(&self, mistake: &anyhow::Error, options: &Options) -> anyhow::Result<()> {
+    /// Stopping needs only the records of the processes. So it works even without a good copy of
+    /// the settings, which earlier versions did not keep.
+    fn run_without_settings(
+        &self,
+        mistake: &anyhow::Error,
+        options: &Options,
+    ) -> anyhow::Result<()> {
         warn(format_args!("{mistake:#}"));
         let dir = options.dir.canonicalize()?;
-        ensure!(!dir.join(NODE_KEY_FILE).exists(), "{} belongs to a node: SIGTERM stops it", dir.display());
+        ensure!(
+            !dir.join(NODE_KEY_FILE).exists(),
+            "{} belongs to a node: SIGTERM stops it",
+            dir.display()
+        );
 
         let processes = Processes::new(&dir);
         if !self.processes.is_empty() {
@@ -83,41 +92,56 @@ fn print_stopped(dir: &Path, options: &Options) -> anyhow::Result<()> {
 fn loss_by_deletion(cluster: &Cluster) -> String {
     let dir = cluster.dir.display();
     if cluster.settings.object_folder() == Some(&cluster.dir.join(OBJECTS_DIR)) {
-        return format!("This deletes the cluster in {dir} with all its branches and their history, for good.");
+        return format!(
+            "This deletes the cluster in {dir} with all its branches and their history, for good."
+        );
     }
     let store = &cluster.settings.object_store;
     format!(
-        "This deletes the cluster in {dir} for good: its settings, its keys, and commits that are not in {store} yet. What is there stays."
+        "This deletes the cluster in {dir} for good: its settings, its keys, and commits that are \
+         not in {store} yet. What is there stays."
     )
 }
 
 fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
     cluster.delete_copies()?;
     for place in cluster_deletion::delete(cluster)? {
-        warn(format_args!("only the link to {} is deleted: see whether you still need what is there", place.display()));
+        warn(format_args!(
+            "only the link to {} is deleted: see whether you still need what is there",
+            place.display()
+        ));
     }
     let settings = &cluster.settings;
-    let object_store_left = cluster_deletion::may_have_objects(cluster).then_some(&settings.object_store);
+    let object_store_left =
+        cluster_deletion::may_have_objects(cluster).then_some(&settings.object_store);
     if json {
-        return print_json(&json!({ "dir": cluster.dir, "deleted": true, "object_store": object_store_left }));
+        return print_json(
+            &json!({ "dir": cluster.dir, "deleted": true, "object_store": object_store_left }),
+        );
     }
     print(format_args!("Varve is down, and the cluster in {} is deleted.", cluster.dir.display()))?;
     match object_store_left {
-        Some(url) => print(format_args!("What it kept in {url} is still there, below {}.", settings.tenant_id)),
+        Some(url) => print(format_args!(
+            "What it kept in {url} is still there, below {}.",
+            settings.tenant_id
+        )),
         None => Ok(()),
     }
 }
 
 /// Stops computes first, so that their last WAL finds its quorum, and the quorum last.
 ///
-/// From the first step on nobody starts anything: neither the control plane nor the storage roles that watch it. Dying in the middle leaves
-/// some processes running, and a repetition stops them.
+/// From the first step on nobody starts anything: neither the control plane nor the storage roles
+/// that watch it. Dying in the middle leaves some processes running, and a repetition stops them.
 fn stop_all(processes: &Processes) -> anyhow::Result<()> {
     processes.keep_stopped(CLUSTER)?;
     processes.await_deleted_records();
     processes.stop(CONTROL_PLANE, TIMEOUT)?;
     for role in [Role::Compute, Role::Pageserver, Role::Safekeeper] {
-        let running = processes.list().into_iter().filter(|process| process.running && process.record.role == role);
+        let running = processes
+            .list()
+            .into_iter()
+            .filter(|process| process.running && process.record.role == role);
         let running: Vec<String> = running.map(|process| process.record.id).collect();
         stop_together(processes, &running)?;
     }
@@ -134,13 +158,17 @@ fn stop_some(processes: &Processes, ids: &[String], json: bool) -> anyhow::Resul
         return print_json(&json!({ "stopped": ids }));
     }
     let is_endpoint = ids.iter().any(|id| EndpointKind::of_process(id).is_some());
-    let way_back = if is_endpoint { "'varve up' (endpoints: 'varve endpoint start')" } else { "'varve up'" };
+    let way_back =
+        if is_endpoint { "'varve up' (endpoints: 'varve endpoint start')" } else { "'varve up'" };
     print(format_args!("Stopped until {way_back}: {}.", ids.join(", ")))
 }
 
 fn stop_together(processes: &Processes, ids: &[String]) -> anyhow::Result<()> {
     std::thread::scope(|scope| {
-        let stops: Vec<_> = ids.iter().map(|id| scope.spawn(|| processes.stop(id, TIMEOUT))).collect();
-        stops.into_iter().try_for_each(|stop| stop.join().unwrap_or_else(|_| bail!("stopping a process failed")))
+        let stops: Vec<_> =
+            ids.iter().map(|id| scope.spawn(|| processes.stop(id, TIMEOUT))).collect();
+        stops
+            .into_iter()
+            .try_for_each(|stop| stop.join().unwrap_or_else(|_| bail!("stopping a process failed")))
     })
 }

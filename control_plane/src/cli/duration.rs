@@ -13,7 +13,8 @@ const MONTH_DAYS: i64 = 30;
 const YEAR_DAYS: i64 = 365;
 const NANOS: i128 = 1_000_000_000;
 
-const ADVICE: &str = "give between one second and a hundred years: for example 90s, 15min, 12h, 30d, 2w, 6mo, 1y or \"1 day 12:00:00\"";
+const ADVICE: &str = "give between one second and a hundred years: for example 90s, 15min, 12h, \
+                      30d, 2w, 6mo, 1y or \"1 day 12:00:00\"";
 
 /// A length of time in seconds, or the word for none.
 #[derive(Clone, Copy)]
@@ -25,7 +26,11 @@ pub fn seconds(text: &str) -> Result<u64, String> {
 
     let months = 12 * i64::from(span.get_years()) + i64::from(span.get_months());
     let days = months / 12 * YEAR_DAYS + months % 12 * MONTH_DAYS;
-    let rest = span.years(0).months(0).to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| ADVICE)?;
+    let rest = span
+        .years(0)
+        .months(0)
+        .to_duration(SpanRelativeTo::days_are_24_hours())
+        .map_err(|_| ADVICE)?;
 
     match u64::try_from(days * DAY.cast_signed() + rest.as_secs()) {
         Ok(seconds @ 1..=SECONDS_MAX) => Ok(seconds),
@@ -39,11 +44,14 @@ pub fn seconds_or(word: &'static str) -> impl Fn(&str) -> Result<Choice, String>
         if text.trim().eq_ignore_ascii_case(word) {
             return Ok(Choice(None));
         }
-        seconds(text).map(|seconds| Choice(Some(seconds))).map_err(|advice| format!("{advice}; or '{word}'"))
+        seconds(text)
+            .map(|seconds| Choice(Some(seconds)))
+            .map_err(|advice| format!("{advice}; or '{word}'"))
     }
 }
 
-/// Reads a length of time, and keeps months and days apart from hours: a calendar may give them other lengths. It is negative after `ago`.
+/// Reads a length of time, and keeps months and days apart from hours: a calendar may give them
+/// other lengths. It is negative after `ago`.
 pub fn span(text: &str) -> Result<Span, String> {
     // ISO 8601, which is also Postgres's style `iso_8601`, and jiff's own spellings.
     if let Ok(span) = text.trim().parse() {
@@ -56,12 +64,19 @@ pub fn span(text: &str) -> Result<Span, String> {
     Ok(if is_past { span.negate() } else { span })
 }
 
-/// Splits at blanks and commas, and between digits and letters. Leaves out what has no meaning, like the `@` of `postgres_verbose`.
+/// Splits at blanks and commas, and between digits and letters. Leaves out what has no meaning,
+/// like the `@` of `postgres_verbose`.
 fn words(text: &str) -> Vec<&str> {
     let mut words = Vec::new();
-    for mut rest in text.trim().trim_start_matches('@').split(|letter: char| letter.is_whitespace() || letter == ',') {
+    for mut rest in text
+        .trim()
+        .trim_start_matches('@')
+        .split(|letter: char| letter.is_whitespace() || letter == ',')
+    {
         while let Some(first) = rest.chars().next() {
-            let end = rest.find(|letter: char| letter.is_alphabetic() != first.is_alphabetic()).unwrap_or(rest.len());
+            let end = rest
+                .find(|letter: char| letter.is_alphabetic() != first.is_alphabetic())
+                .unwrap_or(rest.len());
             words.push(rest[..end].trim_start_matches('+'));
             rest = &rest[end..];
         }
@@ -100,7 +115,9 @@ impl Interval {
         let nanos = self.seconds + days % NANOS * i128::from(DAY);
 
         let whole = |billionths: i128| i64::try_from(billionths / NANOS).ok();
-        let span = Span::try_from(SignedDuration::new(whole(nanos)?, i32::try_from(nanos % NANOS).ok()?)).ok()?;
+        let span =
+            Span::try_from(SignedDuration::new(whole(nanos)?, i32::try_from(nanos % NANOS).ok()?))
+                .ok()?;
         span.try_months(whole(self.months)?).ok()?.try_days(whole(days)?).ok()
     }
 }
@@ -125,7 +142,9 @@ fn read_interval(mut words: &[&str]) -> Result<Interval, String> {
                 // The same style: `3 4:05:06` begins with days.
                 [clock, ..] if clock.contains(':') => interval.days += amount,
                 ["M", ..] if !has_hours => {
-                    return Err("'M' means minutes to some programs and months to others: write 'min' or 'mo'".into());
+                    return Err("'M' means minutes to some programs and months to others: write \
+                                'min' or 'mo'"
+                        .into());
                 }
                 [unit, rest @ ..] => {
                     interval.add(amount, unit)?;
@@ -142,8 +161,12 @@ fn read_interval(mut words: &[&str]) -> Result<Interval, String> {
 fn read_clock(word: &str) -> Result<i128, String> {
     let parts: Vec<i128> = word.split(':').map(read_amount).collect::<Result<_, _>>()?;
     match parts[..] {
-        [hours, minutes, seconds] if minutes < 60 * NANOS && seconds < 60 * NANOS => Ok((hours * 60 + minutes) * 60 + seconds),
-        [_, _] => Err("that may be hours and minutes, or minutes and seconds: write units, as in 1h 30m".into()),
+        [hours, minutes, seconds] if minutes < 60 * NANOS && seconds < 60 * NANOS => {
+            Ok((hours * 60 + minutes) * 60 + seconds)
+        }
+        [_, _] => Err("that may be hours and minutes, or minutes and seconds: write units, as in \
+                       1h 30m"
+            .into()),
         _ => Err(ADVICE.into()),
     }
 }
@@ -156,10 +179,13 @@ fn read_amount(word: &str) -> Result<i128, String> {
     billionths(word).ok_or_else(|| ADVICE.into())
 }
 
-/// A decimal number without a sign, times a billion. It has at most twelve digits before the point, so that no sum of them overflows.
+/// A decimal number without a sign, times a billion. It has at most twelve digits before the point,
+/// so that no sum of them overflows.
 pub fn billionths(number: &str) -> Option<i128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let has_digits = |digits: &str, most: usize| (1..=most).contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_digit());
+    let has_digits = |digits: &str, most: usize| {
+        (1..=most).contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_digit())
+    };
     if !has_digits(whole, 12) || !has_digits(fraction, 9) {
         return None;
     }
@@ -168,8 +194,12 @@ pub fn billionths(number: &str) -> Option<i128> {
 
 /// `1 minute`, `30 days`, `1 day 12 hours`.
 pub fn in_words(seconds: u64) -> String {
-    let counts =
-        [(seconds / DAY, "day"), (seconds % DAY / HOUR, "hour"), (seconds % HOUR / MINUTE, "minute"), (seconds % MINUTE, "second")];
+    let counts = [
+        (seconds / DAY, "day"),
+        (seconds % DAY / HOUR, "hour"),
+        (seconds % HOUR / MINUTE, "minute"),
+        (seconds % MINUTE, "second"),
+    ];
 
     let mut parts = Vec::new();
     for (count, unit) in counts {
@@ -184,7 +214,9 @@ pub fn in_words(seconds: u64) -> String {
 
 /// In the largest unit that gives a whole number: `36h`.
 pub fn abbreviated(seconds: u64) -> String {
-    let unit = [(DAY, 'd'), (HOUR, 'h'), (MINUTE, 'm')].into_iter().find(|(length, _)| seconds.is_multiple_of(*length));
+    let unit = [(DAY, 'd'), (HOUR, 'h'), (MINUTE, 'm')]
+        .into_iter()
+        .find(|(length, _)| seconds.is_multiple_of(*length));
     let (length, letter) = unit.unwrap_or((1, 's'));
     format!("{}{letter}", seconds / length)
 }
@@ -220,9 +252,22 @@ mod tests {
 
     #[test]
     fn what_is_no_length_or_has_two_meanings_is_refused() {
-        for text in
-            ["", "@", "7", "0s", "5ms", "-1d", "1D ago", "1 day -01:00:00", "99999d", "101y", "never", "1,5 Days", "2026-12-31", "d"]
-        {
+        for text in [
+            "",
+            "@",
+            "7",
+            "0s",
+            "5ms",
+            "-1d",
+            "1D ago",
+            "1 day -01:00:00",
+            "99999d",
+            "101y",
+            "never",
+            "1,5 Days",
+            "2026-12-31",
+            "d",
+        ] {
             assert!(seconds(text).is_err(), "{text}");
         }
         assert!(seconds("1M").unwrap_err().contains("'min' or 'mo'"));

@@ -13,8 +13,8 @@ use crate::cli::{Options, Session, print, print_json, print_table, warn};
 use crate::endpoints::Endpoint as EndpointRecord;
 use crate::roles::EndpointKind;
 
-/// Longest that `varve connection-string` tries to log in. A Postgres that waits for pages or for a quorum answers later, and its address
-/// is good all the same.
+/// Longest that `varve connection-string` tries to log in. A Postgres that waits for pages or for a
+/// quorum answers later, and its address is good all the same.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Names one endpoint.
@@ -58,7 +58,11 @@ impl Endpoint {
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let call = |name: &EndpointName, verb: &str| {
-            let which = if name.standby { "standby=true".into() } else { format!("replica={}", name.replica) };
+            let which = if name.standby {
+                "standby=true".into()
+            } else {
+                format!("replica={}", name.replica)
+            };
             let path = format!("/v1/endpoints/{}/{verb}?{which}", in_url(&name.branch)?);
             session.wait(session.api.post::<EndpointRecord>(&path, &()))
         };
@@ -84,11 +88,15 @@ impl Endpoint {
             "endpoint"
         };
         let address = endpoint.connection_string.unwrap_or_default();
-        print(format!("The {kind} of '{}' is {}. {address}", endpoint.branch, endpoint.state).trim_end())
+        print(
+            format!("The {kind} of '{}' is {}. {address}", endpoint.branch, endpoint.state)
+                .trim_end(),
+        )
     }
 }
 
-/// What is wrong with `endpoint`, if it runs. The start has succeeded, so a failure to find out is only a warning.
+/// What is wrong with `endpoint`, if it runs. The start has succeeded, so a failure to find out is
+/// only a warning.
 fn problems_of(session: &Session, endpoint: &EndpointRecord) -> Vec<Problem> {
     if endpoint.connection_string.is_none() {
         return Vec::new();
@@ -99,7 +107,10 @@ fn problems_of(session: &Session, endpoint: &EndpointRecord) -> Vec<Problem> {
         session.wait(session.api.get(&path, &[("replica", endpoint.replica.to_string())]))
     };
     ask().unwrap_or_else(|error| {
-        warn(format!("'varve status' tells whether the start left out a setting. Asking for that failed: {error:#}"));
+        warn(format!(
+            "'varve status' tells whether the start left out a setting. Asking for that failed: \
+             {error:#}"
+        ));
         Vec::new()
     })
 }
@@ -128,11 +139,21 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
 }
 
 /// Starts a branch's endpoint if needed, and tells how to connect, and which node has it.
-pub fn start(session: &Session, branch: &str, kind: EndpointKind) -> anyhow::Result<(String, Option<String>)> {
-    let path = format!("/v1/endpoints/{}/start?replica={}", in_url(branch)?, kind == EndpointKind::Replica);
+pub fn start(
+    session: &Session,
+    branch: &str,
+    kind: EndpointKind,
+) -> anyhow::Result<(String, Option<String>)> {
+    let path = format!(
+        "/v1/endpoints/{}/start?replica={}",
+        in_url(branch)?,
+        kind == EndpointKind::Replica
+    );
     let endpoint: EndpointRecord = session.wait(session.api.post(&path, &()))?;
-    let url =
-        endpoint.connection_string.context("the endpoint stopped again right after its start: 'varve status' shows its log's directory")?;
+    let url = endpoint.connection_string.context(
+        "the endpoint stopped again right after its start: 'varve status' shows its log's \
+         directory",
+    )?;
     Ok((url, endpoint.node))
 }
 
@@ -154,25 +175,39 @@ impl ConnectionString {
         let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
         let (mut url, node) = start(&session, &self.branch, kind)?;
         if node.is_none() && session.block_on(is_password_wrong(&url)) {
-            warn("somebody changed the password that Varve had made: put the new one behind 'postgres:'");
+            warn(
+                "somebody changed the password that Varve had made: put the new one behind \
+                 'postgres:'",
+            );
             url = without_password(&url);
         }
-        if options.json { print_json(&json!({ "branch": self.branch, "connection_string": url })) } else { print(url) }
+        if options.json {
+            print_json(&json!({ "branch": self.branch, "connection_string": url }))
+        } else {
+            print(url)
+        }
     }
 }
 
-/// Whether the server refuses the password in `url`. Any other error will be seen by whoever connects.
+/// Whether the server refuses the password in `url`. Any other error will be seen by whoever
+/// connects.
 async fn is_password_wrong(url: &str) -> bool {
-    let connecting = tokio::time::timeout(LOGIN_TIMEOUT, tokio_postgres::connect(url, tokio_postgres::NoTls));
+    let connecting =
+        tokio::time::timeout(LOGIN_TIMEOUT, tokio_postgres::connect(url, tokio_postgres::NoTls));
     let Ok(Err(error)) = connecting.await else { return false };
     error.code() == Some(&tokio_postgres::error::SqlState::INVALID_PASSWORD)
 }
 
 /// `postgresql://user:password@...` with nothing between `:` and `@`.
 fn without_password(url: &str) -> String {
-    let parts = url.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.split_once('@')?)));
-    let parts = parts.and_then(|(scheme, (login, address))| Some((scheme, login.split_once(':')?.0, address)));
-    parts.map_or_else(|| url.to_owned(), |(scheme, user, address)| format!("{scheme}://{user}:@{address}"))
+    let parts =
+        url.split_once("://").and_then(|(scheme, rest)| Some((scheme, rest.split_once('@')?)));
+    let parts = parts
+        .and_then(|(scheme, (login, address))| Some((scheme, login.split_once(':')?.0, address)));
+    parts.map_or_else(
+        || url.to_owned(),
+        |(scheme, user, address)| format!("{scheme}://{user}:@{address}"),
+    )
 }
 
 #[cfg(test)]
@@ -181,7 +216,10 @@ mod tests {
 
     #[test]
     fn a_url_without_its_password() {
-        assert_eq!(without_password("postgresql://postgres:a%40b@127.0.0.1:1/postgres"), "postgresql://postgres:@127.0.0.1:1/postgres");
+        assert_eq!(
+            without_password("postgresql://postgres:a%40b@127.0.0.1:1/postgres"),
+            "postgresql://postgres:@127.0.0.1:1/postgres"
+        );
         assert_eq!(without_password("nonsense"), "nonsense");
     }
 }

@@ -21,7 +21,9 @@ impl History {
 
         let period: Period = match self.seconds {
             Some(seconds) => {
-                confirm::ask(options, || Ok(confirm::shorter_cluster_history(present()?.seconds, seconds)))?;
+                confirm::ask(options, || {
+                    Ok(confirm::shorter_cluster_history(present()?.seconds, seconds))
+                })?;
                 session.wait(session.api.put("/v1/history", &Period { seconds }))?
             }
             None => present()?,
@@ -32,7 +34,10 @@ impl History {
 
         // Standard output has only the value, for scripts.
         if self.seconds.is_some() {
-            warn(format_args!("branches without a window of their own keep {} of history", duration::in_words(period.seconds)));
+            warn(format_args!(
+                "branches without a window of their own keep {} of history",
+                duration::in_words(period.seconds)
+            ));
         }
         print(duration::abbreviated(period.seconds))
     }

@@ -17,10 +17,12 @@ use crate::hosts::roster_store::RosterStore;
 /// Options of `varve init`.
 #[derive(Args)]
 pub struct Init {
-    /// Where the cluster keeps everything for the long term: s3://BUCKET/PREFIX, or a folder that all nodes share.
+    /// Where the cluster keeps everything for the long term: s3://BUCKET/PREFIX, or a folder that
+    /// all nodes share.
     #[arg(value_name = "s3://...|DIR")]
     object_store: String,
-    /// How far back branches without a window of their own can be read and restored: 12h, 30d [default: 7d]
+    /// How far back branches without a window of their own can be read and restored: 12h, 30d
+    /// [default: 7d]
     #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
     history: Option<u64>,
 }
@@ -31,24 +33,36 @@ impl Init {
         let url = object_store_url(&self.object_store)?;
         let password = new_password();
         let verifier = postgres_protocol::password::scram_sha_256(password.as_bytes());
-        let roster = Roster::new(TenantId(rand::random()), verifier, self.history.unwrap_or(HISTORY_SECONDS_DEFAULT));
+        let roster = Roster::new(
+            TenantId(rand::random()),
+            verifier,
+            self.history.unwrap_or(HISTORY_SECONDS_DEFAULT),
+        );
         block_on(async {
             let bucket = bucket::open(&url).await?;
             bucket::probe(&*bucket).await?;
             RosterStore::create(&*bucket, &roster).await
         })?;
         if let Some(folder) = url.strip_prefix("file://") {
-            std::fs::set_permissions(Path::new(folder).join(roster.tenant_id.to_string()), std::fs::Permissions::from_mode(0o750))?;
+            std::fs::set_permissions(
+                Path::new(folder).join(roster.tenant_id.to_string()),
+                std::fs::Permissions::from_mode(0o750),
+            )?;
         }
         if options.json {
-            return print_json(&json!({ "object_store": url, "tenant_id": roster.tenant_id, "user": "postgres", "password": password }));
+            return print_json(
+                &json!({ "object_store": url, "tenant_id": roster.tenant_id, "user": "postgres", "password": password }),
+            );
         }
         print(format_args!(
-            "The cluster is made in {url}, and keeps {} of history.\n\
-             Keep the password of its user postgres: it is shown only now.\n\n  {password}\n",
+            "The cluster is made in {url}, and keeps {} of history.\nKeep the password of its \
+             user postgres: it is shown only now.\n\n  {password}\n",
             duration::in_words(roster.history_seconds)
         ))?;
         print(format_args!("Give it {SAFEKEEPERS_MIN} nodes or more, one on each host:"))?;
-        print(format_args!("  varve node add NAME --object-store {url} --address HOST >node.toml\n  varve node --config node.toml"))
+        print(format_args!(
+            "  varve node add NAME --object-store {url} --address HOST >node.toml\n  varve node \
+             --config node.toml"
+        ))
     }
 }

@@ -16,7 +16,8 @@ use crate::hosts::roster::Roster;
 use crate::hosts::roster_store::RosterStore;
 use crate::tokens;
 
-/// A node that has no new key after this time is taken to be down. It makes one before anything else when it starts.
+/// A node that has no new key after this time is taken to be down. It makes one before anything
+/// else when it starts.
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 /// For the Postgres of a replica to get its new token, and for nodes to hear that a key is retired.
 const SPREAD_TIME: Duration = Duration::from_secs(2);
@@ -24,7 +25,8 @@ const SPREAD_TIME: Duration = Duration::from_secs(2);
 /// Subcommands of `varve key`.
 #[derive(Subcommand)]
 pub enum Key {
-    /// Exchange the keys that sign tokens while everything runs. Tokens that 'varve token' has printed stop working.
+    /// Exchange the keys that sign tokens while everything runs. Tokens that 'varve token' has
+    /// printed stop working.
     Rotate {
         /// Let them work until 'varve key retire', so that standbys can get new ones first.
         #[arg(long)]
@@ -43,12 +45,15 @@ impl Key {
             Key::Rotate { keep_old, store } => (store, true, !keep_old),
             Key::Retire(store) => (store, false, true),
         };
-        let cluster = store.object_store.is_none().then(|| Cluster::open(&options.dir)).transpose()?;
+        let cluster =
+            store.object_store.is_none().then(|| Cluster::open(&options.dir)).transpose()?;
         if let Some(cluster) = cluster.filter(|cluster| cluster.settings.node.is_none()) {
             rotates.then(|| tokens::rotate(&cluster)).transpose()?;
             retires.then(|| tokens::retire(&cluster)).transpose()?;
         } else {
-            block_on(async { change_on_nodes(&store.open(options).await?, rotates, retires).await })?;
+            block_on(async {
+                change_on_nodes(&store.open(options).await?, rotates, retires).await
+            })?;
         }
         if options.json {
             return print_json(&json!({ "rotated": rotates, "retired": retires }));
@@ -68,16 +73,22 @@ async fn change_on_nodes(store: &RosterStore, rotates: bool, retires: bool) -> a
     };
     let generation = store.update(begin).await?;
     let behind = |roster: &Roster| {
-        let behind = roster.nodes.iter().filter(|node| node.key.is_some() && node.signs_with < generation);
-        Some(behind.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ")).filter(|names| !names.is_empty())
+        let behind =
+            roster.nodes.iter().filter(|node| node.key.is_some() && node.signs_with < generation);
+        Some(behind.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", "))
+            .filter(|names| !names.is_empty())
     };
     let begun = Instant::now();
     let waiting = async || {
-        Ok(behind(&*store.refresh().await?).filter(|_| begun.elapsed() < NODE_TIMEOUT).map(|names| format!("waiting for {names}")))
+        Ok(behind(&*store.refresh().await?)
+            .filter(|_| begun.elapsed() < NODE_TIMEOUT)
+            .map(|names| format!("waiting for {names}")))
     };
     await_nodes(waiting).await?;
     if let Some(names) = behind(&store.get()) {
-        warn(format_args!("no new key from {names}: a node that is down makes one when it comes back"));
+        warn(format_args!(
+            "no new key from {names}: a node that is down makes one when it comes back"
+        ));
     }
     if retires {
         let retire = |roster: &mut Roster| {
@@ -122,10 +133,24 @@ impl Token {
             let name = self.branch.as_deref().unwrap_or(crate::catalog::MAIN);
             let branch: Branch = session.wait(session.api.get(&branch::path_of(name)?, &[]))?;
             let seconds = self.valid.unwrap_or(365 * 24 * 3600);
-            cluster.issuer()?.issue(&format!("standby-{name}"), Scope::Replica, tenant_id, Some(branch.timeline_id), seconds)
+            cluster.issuer()?.issue(
+                &format!("standby-{name}"),
+                Scope::Replica,
+                tenant_id,
+                Some(branch.timeline_id),
+                seconds,
+            )
         } else {
-            self.branch.is_none().then_some(()).context("an administrator's token opens all branches: for one, say --for replica")?;
-            cluster.issuer()?.issue("varve", Scope::Admin, tenant_id, None, self.valid.unwrap_or(3600))
+            self.branch.is_none().then_some(()).context(
+                "an administrator's token opens all branches: for one, say --for replica",
+            )?;
+            cluster.issuer()?.issue(
+                "varve",
+                Scope::Admin,
+                tenant_id,
+                None,
+                self.valid.unwrap_or(3600),
+            )
         };
 
         if let Some(seconds) = self.valid

@@ -68,7 +68,10 @@ pub enum NotRunning {
     #[error("the cluster in {0} is not running: start it with 'varve up'")]
     Cluster(String),
     /// On one of several hosts.
-    #[error("the node '{0}' is not running: start it with 'varve node --config FILE', or use another host")]
+    #[error(
+        "the node '{0}' is not running: start it with 'varve node --config FILE', or use another \
+         host"
+    )]
     Node(String),
 }
 
@@ -105,7 +108,9 @@ impl Session {
             if is_late || processes.is_stopped(CONTROL_PLANE) || !is_watched {
                 // 'varve up' tells why it does not start.
                 let node = session.cluster.settings.node.map(NotRunning::Node);
-                return Err(node.unwrap_or_else(|| NotRunning::Cluster(options.dir.display().to_string())).into());
+                return Err(node
+                    .unwrap_or_else(|| NotRunning::Cluster(options.dir.display().to_string()))
+                    .into());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -116,12 +121,18 @@ impl Session {
         // A key that cannot be used is said here, and not as a refusal of the API.
         cluster.issuer()?;
         let api = ApiClient::of_control_plane(&cluster, TIMEOUT);
-        Ok(Session { cluster, api, runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()? })
+        Ok(Session {
+            cluster,
+            api,
+            runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
+        })
     }
 
     /// Whether the API answers soon. The call that follows may take longer.
     fn has_answer(&self) -> bool {
-        let look = async { tokio::time::timeout(HEALTH_CHECK_TIMEOUT, self.api.get_bytes("/healthz", &[])).await };
+        let look = async {
+            tokio::time::timeout(HEALTH_CHECK_TIMEOUT, self.api.get_bytes("/healthz", &[])).await
+        };
         self.block_on(look).is_ok_and(|answer| answer.is_ok())
     }
 
@@ -130,7 +141,8 @@ impl Session {
         self.runtime.block_on(work)
     }
 
-    /// Waits for a call of the API. If that takes long, a person at a terminal is told what is wrong in the cluster.
+    /// Waits for a call of the API. If that takes long, a person at a terminal is told what is
+    /// wrong in the cluster.
     pub fn wait<T>(&self, call: impl Future<Output = Result<T, CallError>>) -> anyhow::Result<T> {
         if std::io::stderr().is_terminal() {
             return Ok(self.block_on(waiting::with_reports(&self.api, |line| warn(line), call))?);
@@ -164,10 +176,17 @@ pub fn print_json(value: &impl Serialize) -> anyhow::Result<()> {
 
 /// Prints rows in columns as wide as they need.
 pub fn print_table(header: &[&str], rows: &[Vec<String>]) -> anyhow::Result<()> {
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).chain([header[column].len()]).max().unwrap_or(0);
+    let width = |column: usize| {
+        rows.iter()
+            .map(|row| row[column].chars().count())
+            .chain([header[column].len()])
+            .max()
+            .unwrap_or(0)
+    };
     let widths: Vec<usize> = (0..header.len()).map(width).collect();
     let line = |cells: Vec<&str>| {
-        let padded: Vec<String> = cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        let padded: Vec<String> =
+            cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
         print(padded.join("  ").trim_end())
     };
     line(header.to_vec())?;
@@ -180,7 +199,10 @@ pub fn exit_with(outcome: anyhow::Result<ExitCode>) -> ExitCode {
         Ok(code) => return code,
         Err(error) => error,
     };
-    if error.downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == ErrorKind::BrokenPipe) {
+    if error
+        .downcast_ref::<std::io::Error>()
+        .is_some_and(|error| error.kind() == ErrorKind::BrokenPipe)
+    {
         return ExitCode::from(EXIT_CLOSED_PIPE);
     }
     warn(format_args!("{error:#}"));

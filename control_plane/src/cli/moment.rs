@@ -1,4 +1,5 @@
-//! What `--at`, `--expires` and `--valid` take, by the clock and in the time zone of the machine on which they are typed.
+//! What `--at`, `--expires` and `--valid` take, by the clock and in the time zone of the machine on
+//! which they are typed.
 
 use std::fmt;
 use std::io::IsTerminal as _;
@@ -15,7 +16,8 @@ use crate::retention_settings::SECONDS_MAX;
 /// A moment of a branch's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum At {
-    /// The end of its WAL. No time is sent for it, since another host's clock may be behind this one.
+    /// The end of its WAL. No time is sent for it, since another host's clock may be behind this
+    /// one.
     Now,
     /// A position in its WAL.
     Lsn(Lsn),
@@ -37,12 +39,14 @@ impl At {
             Ok(time) => Ok(At::Time(time)),
             Err(Refusal::Advice(advice)) => bail!("the time '{text}' cannot be used: {advice}"),
             Err(Refusal::NoTime) => bail!(
-                "'{text}' is neither an LSN like 0/16B3748 nor a time like \"2026-11-22 10:00:00+01\", \"yesterday 17:30\" or \"5 minutes ago\""
+                "'{text}' is neither an LSN like 0/16B3748 nor a time like \"2026-11-22 \
+                 10:00:00+01\", \"yesterday 17:30\" or \"5 minutes ago\""
             ),
         }
     }
 
-    /// As [`At::read`], for commands whose output has no place to say what was understood: a terminal gets that on standard error.
+    /// As [`At::read`], for commands whose output has no place to say what was understood: a
+    /// terminal gets that on standard error.
     pub fn read_and_tell(text: Option<&str>) -> anyhow::Result<At> {
         let at = At::read(text)?;
         if matches!(at, At::Time(_)) && std::io::stderr().is_terminal() {
@@ -66,7 +70,9 @@ impl fmt::Display for At {
         match self {
             At::Now => write!(output, "now"),
             At::Lsn(lsn) => write!(output, "{lsn}"),
-            At::Time(time) => write!(output, "{}", time.to_zoned(TimeZone::system()).strftime("%F %T%.f%:z")),
+            At::Time(time) => {
+                write!(output, "{}", time.to_zoned(TimeZone::system()).strftime("%F %T%.f%:z"))
+            }
         }
     }
 }
@@ -86,7 +92,9 @@ pub fn expiry(text: &str) -> Result<duration::Choice, String> {
     if ["never", "infinity"].contains(&text.trim().to_ascii_lowercase().as_str()) {
         return Ok(duration::Choice(None));
     }
-    seconds_until(text).map(|seconds| duration::Choice(Some(seconds))).map_err(|advice| format!("{advice}; or 'never'"))
+    seconds_until(text)
+        .map(|seconds| duration::Choice(Some(seconds)))
+        .map_err(|advice| format!("{advice}; or 'never'"))
 }
 
 fn seconds_from(text: &str, now: &Zoned) -> Result<u64, String> {
@@ -96,7 +104,9 @@ fn seconds_from(text: &str, now: &Zoned) -> Result<u64, String> {
         Err(advice) => advice,
     };
     // `12` lacks a unit, and `1:30` may be a length. Neither is taken for a time of today.
-    if text.trim().len() <= 6 && text.trim().chars().all(|letter| letter.is_ascii_digit() || letter == ':') {
+    if text.trim().len() <= 6
+        && text.trim().chars().all(|letter| letter.is_ascii_digit() || letter == ':')
+    {
         return Err(format!("{advice}; or a time like \"today 17:30\""));
     }
 
@@ -122,17 +132,37 @@ mod tests {
     #[test]
     fn an_end_is_a_length_or_a_time_to_come() {
         let now: Zoned = "2026-12-30T12:00:00.25+01:00[+01:00]".parse().unwrap();
-        for (text, seconds) in [("90m", 5400), ("10:30:00", 37_800), ("2026-12-31", 43_200), ("today 13:00", 3600), ("in 2 hours", 7200)] {
+        for (text, seconds) in [
+            ("90m", 5400),
+            ("10:30:00", 37_800),
+            ("2026-12-31", 43_200),
+            ("today 13:00", 3600),
+            ("in 2 hours", 7200),
+        ] {
             assert_eq!(seconds_from(text, &now), Ok(seconds), "{text}");
         }
-        for text in ["13", "13:30", "2027", "2026-12-30", "now", "1d ago", "2300-01-01", "01/02/2027", "soon"] {
+        for text in [
+            "13",
+            "13:30",
+            "2027",
+            "2026-12-30",
+            "now",
+            "1d ago",
+            "2300-01-01",
+            "01/02/2027",
+            "soon",
+        ] {
             assert!(seconds_from(text, &now).is_err(), "{text}");
         }
     }
 
     #[test]
     fn a_moment_is_read_as_it_is_printed() {
-        for at in [At::Now, At::Lsn(Lsn(0x16B_3748)), At::Time("2026-11-22T10:00:00.123Z".parse().unwrap())] {
+        for at in [
+            At::Now,
+            At::Lsn(Lsn(0x16B_3748)),
+            At::Time("2026-11-22T10:00:00.123Z".parse().unwrap()),
+        ] {
             assert_eq!(At::read(Some(&at.to_string())).unwrap(), at);
         }
     }

@@ -1,4 +1,5 @@
-//! `varve node`: runs one host's node, and changes which nodes there are. It needs only the object store for that.
+//! `varve node`: runs one host's node, and changes which nodes there are. It needs only the object
+//! store for that.
 
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
@@ -12,7 +13,9 @@ use serde::Serialize;
 use types::NodeId;
 
 use crate::catalog_store::CatalogStore;
-use crate::cli::{DEFAULT_DIR, Options, block_on, exit_with, print, print_json, print_table, role, warn};
+use crate::cli::{
+    DEFAULT_DIR, Options, block_on, exit_with, print, print_json, print_table, role, warn,
+};
 use crate::cluster::{Cluster, object_store_url};
 use crate::hosts::config::ticket_hash;
 use crate::hosts::roster::{NewNode, NodeRole, NodeState};
@@ -37,11 +40,13 @@ pub struct Node {
 
 #[derive(Subcommand)]
 enum Change {
-    /// Add a node, and print the file for its host. --dir is its folder there [default: /var/lib/varve/NAME]
+    /// Add a node, and print the file for its host. --dir is its folder there [default:
+    /// /var/lib/varve/NAME]
     Add(Add),
     /// List all nodes. 'varve status' shows how they are.
     List(Store),
-    /// Move endpoints and the pageserver away from a node, before work on its host. Its safekeeper stays a member.
+    /// Move endpoints and the pageserver away from a node, before work on its host. Its safekeeper
+    /// stays a member.
     Drain(Named),
     /// Let a drained node take endpoints and the pageserver again.
     Resume(Named),
@@ -78,7 +83,8 @@ struct Add {
     /// What it does, with commas between [default: all]
     #[arg(long, value_delimiter = ',')]
     roles: Vec<NodeRole>,
-    /// Hosts that may fail together are in one zone: a rack, a building, the machine that they are guests of.
+    /// Hosts that may fail together are in one zone: a rack, a building, the machine that they are
+    /// guests of.
     #[arg(long)]
     zone: Option<String>,
     /// Add it even if a safekeeper is on that host or in that zone already.
@@ -103,8 +109,13 @@ impl Store {
     pub async fn open(&self, options: &Options) -> anyhow::Result<RosterStore> {
         let url = match &self.object_store {
             Some(given) => object_store_url(given)?,
-            None if Cluster::exists(&options.dir) => Cluster::open(&options.dir)?.settings.object_store,
-            None => bail!("name the cluster: with --object-store, or on one of its hosts with the node's --dir"),
+            None if Cluster::exists(&options.dir) => {
+                Cluster::open(&options.dir)?.settings.object_store
+            }
+            None => bail!(
+                "name the cluster: with --object-store, or on one of its hosts with the node's \
+                 --dir"
+            ),
         };
         find_roster(&url).await
     }
@@ -112,18 +123,26 @@ impl Store {
 
 async fn find_roster(url: &str) -> anyhow::Result<RosterStore> {
     // Opening a folder would make it.
-    if let Some(folder) = url.strip_prefix("file://").filter(|folder| !std::path::Path::new(folder).exists()) {
+    if let Some(folder) =
+        url.strip_prefix("file://").filter(|folder| !std::path::Path::new(folder).exists())
+    {
         bail!("there is no folder {folder}: name the one that 'varve init' was given");
     }
     Ok(RosterStore::find(bucket::open(url).await?).await?.announcing())
 }
 
-/// Looks again and again until `left` finds nothing that is still to be done, and shows what it finds meanwhile.
-pub async fn await_nodes(mut left: impl AsyncFnMut() -> anyhow::Result<Option<String>>) -> anyhow::Result<()> {
+/// Looks again and again until `left` finds nothing that is still to be done, and shows what it
+/// finds meanwhile.
+pub async fn await_nodes(
+    mut left: impl AsyncFnMut() -> anyhow::Result<Option<String>>,
+) -> anyhow::Result<()> {
     let (spinner, begun) = (ProgressBar::new_spinner(), Instant::now());
     while let Some(left) = left().await? {
         if begun.elapsed() > TIMEOUT {
-            bail!("{left}. The nodes go on with it: 'varve status' on one of them shows what they wait for");
+            bail!(
+                "{left}. The nodes go on with it: 'varve status' on one of them shows what they \
+                 wait for"
+            );
         }
         spinner.set_message(left);
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -152,12 +171,28 @@ impl Add {
         let Add { name, address, zone, force, replace, .. } = self;
         let object_store = object_store_url(&self.object_store)?;
         let is_default = options.dir.as_os_str() == DEFAULT_DIR;
-        let dir = if is_default { PathBuf::from("/var/lib/varve").join(&name) } else { std::path::absolute(&options.dir)? };
+        let dir = if is_default {
+            PathBuf::from("/var/lib/varve").join(&name)
+        } else {
+            std::path::absolute(&options.dir)?
+        };
         let ticket = format!("{:032x}", rand::random::<u128>());
-        let roles = if self.roles.is_empty() { NodeRole::value_variants() } else { &self.roles }.iter().copied().collect();
-        let new = NewNode { name: name.clone(), address, zone, roles, ticket_hash: ticket_hash(&ticket), force, replace };
+        let roles = if self.roles.is_empty() { NodeRole::value_variants() } else { &self.roles }
+            .iter()
+            .copied()
+            .collect();
+        let new = NewNode {
+            name: name.clone(),
+            address,
+            zone,
+            roles,
+            ticket_hash: ticket_hash(&ticket),
+            force,
+            replace,
+        };
         let file = NodeFile { name, object_store, dir, ticket };
-        let text = toml::to_string(&file).context("the node's folder has a name that is not UTF-8")?;
+        let text =
+            toml::to_string(&file).context("the node's folder has a name that is not UTF-8")?;
         let store = find_roster(&file.object_store).await?;
         let node = store.update(|roster| roster.add(&new)).await?;
         if node.roles != new.roles {
@@ -172,7 +207,10 @@ impl Add {
             return print_json(&serde_json::json!({ "node": NodeInfo::of(&node), "config": text }));
         }
         let (address, roles) = (&node.address, names(&NodeInfo::of(&node)));
-        print(format_args!("# The node at {address}, as {roles}. Run it there: varve node --config FILE\n{}", text.trim_end()))
+        print(format_args!(
+            "# The node at {address}, as {roles}. Run it there: varve node --config FILE\n{}",
+            text.trim_end()
+        ))
     }
 }
 
@@ -181,15 +219,29 @@ fn names(node: &NodeInfo) -> String {
 }
 
 async fn list(store: &Store, options: &Options) -> anyhow::Result<()> {
-    let nodes: Vec<NodeInfo> = store.open(options).await?.get().nodes.iter().map(NodeInfo::of).collect();
+    let nodes: Vec<NodeInfo> =
+        store.open(options).await?.get().nodes.iter().map(NodeInfo::of).collect();
     if options.json {
         return print_json(&nodes);
     }
     let rows = nodes.iter().map(|node| {
-        let (zone, version) = (node.zone.clone().unwrap_or_default(), node.version.clone().unwrap_or_else(|| "never started".into()));
-        vec![node.name.clone(), node.address.clone(), zone, names(node), format!("{:?}", node.state).to_lowercase(), version]
+        let (zone, version) = (
+            node.zone.clone().unwrap_or_default(),
+            node.version.clone().unwrap_or_else(|| "never started".into()),
+        );
+        vec![
+            node.name.clone(),
+            node.address.clone(),
+            zone,
+            names(node),
+            format!("{:?}", node.state).to_lowercase(),
+            version,
+        ]
     });
-    print_table(&["NODE", "ADDRESS", "ZONE", "ROLES", "STATE", "VERSION"], &rows.collect::<Vec<_>>())
+    print_table(
+        &["NODE", "ADDRESS", "ZONE", "ROLES", "STATE", "VERSION"],
+        &rows.collect::<Vec<_>>(),
+    )
 }
 
 impl Named {
@@ -198,35 +250,55 @@ impl Named {
         let (name, store) = (&self.name, self.store.open(options).await?);
         let id = store.update(|roster| roster.set_state(name, state)).await?;
         let scratch = tempfile::tempdir()?;
-        let catalog = CatalogStore::unread(store.bucket().clone(), store.get().tenant_id, scratch.path().join("version"));
+        let catalog = CatalogStore::unread(
+            store.bucket().clone(),
+            store.get().tenant_id,
+            scratch.path().join("version"),
+        );
         let outcome = match state {
             NodeState::Active => "takes endpoints and the pageserver again",
             NodeState::Drained => {
-                await_nodes(async || Ok(work_left(&store, &catalog, id).await?.map(|work| format!("{work} has not left '{name}' yet"))))
-                    .await?;
+                await_nodes(async || {
+                    Ok(work_left(&store, &catalog, id)
+                        .await?
+                        .map(|work| format!("{work} has not left '{name}' yet")))
+                })
+                .await?;
                 "is drained: its host can be stopped. 'varve node resume' takes that back"
             }
             NodeState::Leaving => {
                 let left = format!("'{name}' has not handed over its work and its vote yet");
-                await_nodes(async || Ok(store.refresh().await?.node(id).map(|_| left.clone()))).await?;
+                await_nodes(async || Ok(store.refresh().await?.node(id).map(|_| left.clone())))
+                    .await?;
                 "is removed: its folder can be deleted"
             }
         };
         if options.json {
-            return print_json(&serde_json::json!({ "name": name, "node": store.get().node(id).map(NodeInfo::of) }));
+            return print_json(
+                &serde_json::json!({ "name": name, "node": store.get().node(id).map(NodeInfo::of) }),
+            );
         }
         print(format_args!("The node '{name}' {outcome}."))
     }
 }
 
 /// Something that still is on a node, or between two nodes.
-async fn work_left(store: &RosterStore, catalog: &CatalogStore, id: NodeId) -> anyhow::Result<Option<String>> {
+async fn work_left(
+    store: &RosterStore,
+    catalog: &CatalogStore,
+    id: NodeId,
+) -> anyhow::Result<Option<String>> {
     if store.refresh().await?.pageserver == Some(id) {
         return Ok(Some("the pageserver".into()));
     }
     catalog.catch_up().await?;
     let Ok(catalog) = catalog.get().await else { return Ok(None) };
-    let mut endpoints = catalog.branches.watched().flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind, branch.placement(kind))));
-    let left = endpoints.find(|(_, _, placement)| placement.should_run && placement.node_id.is_none_or(|node_id| node_id == id));
+    let mut endpoints = catalog
+        .branches
+        .watched()
+        .flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind, branch.placement(kind))));
+    let left = endpoints.find(|(_, _, placement)| {
+        placement.should_run && placement.node_id.is_none_or(|node_id| node_id == id)
+    });
     Ok(left.map(|(branch, kind, _)| kind.process_id(&branch.name)))
 }

@@ -46,7 +46,8 @@ pub struct Psql {
     /// Connect to its read replica, which is started if needed.
     #[arg(long, conflicts_with = "at")]
     replica: bool,
-    /// Arguments for psql. Its options may also stand without the -- before them: varve psql dev -c "SELECT 1"
+    /// Arguments for psql. Its options may also stand without the -- before them: varve psql dev -c
+    /// "SELECT 1"
     #[arg(last = true)]
     arguments: Vec<String>,
 }
@@ -56,7 +57,8 @@ pub struct Psql {
 struct Way {
     /// The directory of Postgres's socket, if psql reaches it over this process's descriptor.
     _socket_dir: Option<OwnedFd>,
-    /// If the endpoint is on another host: what carries the connection there, and the directory of its socket.
+    /// If the endpoint is on another host: what carries the connection there, and the directory of
+    /// its socket.
     relay: Option<(tokio::runtime::Runtime, tempfile::TempDir)>,
 }
 
@@ -64,12 +66,19 @@ impl Psql {
     /// Runs psql and returns its exit code.
     pub fn run(self, options: &Options) -> anyhow::Result<ExitCode> {
         if options.json {
-            bail!("psql prints what it is told to: leave --json out, or let Postgres make JSON with row_to_json()");
+            bail!(
+                "psql prints what it is told to: leave --json out, or let Postgres make JSON with \
+                 row_to_json()"
+            );
         }
         let session = Session::open(options)?;
         let postgres_dir = &session.cluster.settings.postgres_dir;
         // A node that runs no endpoints may have a client only.
-        let mut command = Command::new(if postgres_dir.as_os_str().is_empty() { "psql".into() } else { postgres_dir.join("bin/psql") });
+        let mut command = Command::new(if postgres_dir.as_os_str().is_empty() {
+            "psql".into()
+        } else {
+            postgres_dir.join("bin/psql")
+        });
         command.args(self.arguments);
         let Some(at) = self.at else {
             let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
@@ -90,7 +99,8 @@ impl Psql {
         session.wait(session.api.post::<Branch>("/v1/branches", &new))?;
         let renewing = keep_renewing(session.cluster.clone(), &name);
         // If this process does not live to delete the branch, that expires.
-        let outcome = prepare_connection(&session, &name, EndpointKind::Primary, &mut command).and_then(|_way| run_beside(&mut command));
+        let outcome = prepare_connection(&session, &name, EndpointKind::Primary, &mut command)
+            .and_then(|_way| run_beside(&mut command));
         drop(renewing);
         // The first token may have run out by now.
         let session = Session::connect(options)?;
@@ -101,7 +111,8 @@ impl Psql {
 
 /// Runs psql while this process goes on, and returns its exit code. An interrupt is for psql alone.
 fn run_beside(command: &mut Command) -> anyhow::Result<ExitCode> {
-    // SAFETY: ignoring a signal has no preconditions; the child gets the default back before it runs.
+    // SAFETY: ignoring a signal has no preconditions; the child gets the default back before it
+    // runs.
     unsafe {
         libc::signal(libc::SIGINT, libc::SIG_IGN);
         command.pre_exec(|| {
@@ -110,7 +121,10 @@ fn run_beside(command: &mut Command) -> anyhow::Result<ExitCode> {
         });
     }
     let status = command.status().context("cannot run psql")?;
-    Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
+    Ok(status
+        .code()
+        .and_then(|code| u8::try_from(code).ok())
+        .map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
 /// Renews an ephemeral branch until what this returns is dropped.
@@ -119,8 +133,11 @@ fn keep_renewing(cluster: Cluster, branch: &str) -> mpsc::Sender<()> {
     let (sender, end) = mpsc::channel();
     std::thread::spawn(move || {
         loop {
-            // Each time with a new token. A control plane that is away counts no time, and the terminal is psql's: so nothing is said.
-            let _ = Session::new(cluster.clone()).and_then(|session| Ok(session.block_on(session.api.post::<Branch>(&path, &LEASE))?));
+            // Each time with a new token. A control plane that is away counts no time, and the
+            // terminal is psql's: so nothing is said.
+            let _ = Session::new(cluster.clone()).and_then(|session| {
+                Ok(session.block_on(session.api.post::<Branch>(&path, &LEASE))?)
+            });
             if end.recv_timeout(RENEWAL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 break;
             }
@@ -131,48 +148,87 @@ fn keep_renewing(cluster: Cluster, branch: &str) -> mpsc::Sender<()> {
 
 /// Starts the branch's endpoint if needed, and puts into psql's environment how to connect.
 ///
-/// psql connects through the socket that only the user who runs the cluster can reach: so it works after the password was changed, and
-/// nobody sees a secret in a list of processes.
-fn prepare_connection(session: &Session, branch: &str, kind: EndpointKind, command: &mut Command) -> anyhow::Result<Way> {
+/// psql connects through the socket that only the user who runs the cluster can reach: so it works
+/// after the password was changed, and nobody sees a secret in a list of processes.
+fn prepare_connection(
+    session: &Session,
+    branch: &str,
+    kind: EndpointKind,
+    command: &mut Command,
+) -> anyhow::Result<Way> {
     let (_, node) = endpoint::start(session, branch, kind)?;
     let id = kind.process_id(branch);
     let mut way = Way::default();
-    let socket = if let Some(node) = node.filter(|node| Some(node) != session.cluster.settings.node.as_ref()) {
-        let (runtime, dir) = way
-            .relay
-            .insert((tokio::runtime::Runtime::new()?, tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?));
+    let socket = if let Some(node) =
+        node.filter(|node| Some(node) != session.cluster.settings.node.as_ref())
+    {
+        let (runtime, dir) = way.relay.insert((
+            tokio::runtime::Runtime::new()?,
+            tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?,
+        ));
         let socket = dir.path().join(".s.PGSQL.5432");
         runtime.block_on(relay_to(&session.cluster.dir, &node, &id, &socket))?;
         socket
     } else {
         let process = Processes::new(&session.cluster.dir).find(&id);
-        process.context("the endpoint stopped again right after its start: 'varve status' tells why")?.record.socket()
+        process
+            .context("the endpoint stopped again right after its start: 'varve status' tells why")?
+            .record
+            .socket()
     };
-    let (run, port) = socket.parent().zip(socket.extension()).context("an endpoint without a socket")?;
+    let (run, port) =
+        socket.parent().zip(socket.extension()).context("an endpoint without a socket")?;
     let is_short = socket.as_os_str().len() <= SOCKET_PATH_MAX;
     let host;
-    (host, way._socket_dir) = if is_short { (run.display().to_string(), None) } else { short_path(run)? };
-    for unwanted in ["PGHOSTADDR", "PGSERVICE", "PGPASSWORD", "PGSSLMODE", "PGREQUIREAUTH", "PGCHANNELBINDING", "PGTARGETSESSIONATTRS"] {
+    (host, way._socket_dir) =
+        if is_short { (run.display().to_string(), None) } else { short_path(run)? };
+    for unwanted in [
+        "PGHOSTADDR",
+        "PGSERVICE",
+        "PGPASSWORD",
+        "PGSSLMODE",
+        "PGREQUIREAUTH",
+        "PGCHANNELBINDING",
+        "PGTARGETSESSIONATTRS",
+    ] {
         command.env_remove(unwanted);
     }
-    command.env("PGHOST", host).env("PGPORT", port).env("PGUSER", "postgres").env("PGDATABASE", "postgres");
+    command
+        .env("PGHOST", host)
+        .env("PGPORT", port)
+        .env("PGUSER", "postgres")
+        .env("PGDATABASE", "postgres");
     Ok(way)
 }
 
-/// Makes `socket` lead to that of the endpoint `id` on another node, with the key of the node in `dir`.
+/// Makes `socket` lead to that of the endpoint `id` on another node, with the key of the node in
+/// `dir`.
 async fn relay_to(dir: &Path, node: &str, id: &str, socket: &Path) -> anyhow::Result<()> {
     let roster = roster_store::read_copy(dir)?.context("this node has not started yet")?;
-    let peer = roster.named(node)?.peer().context("the endpoint's node is not known here yet: try again")?;
-    let relay = Relay::new(Identity::from_secret(&wire::text_file::read(&dir.join(NODE_KEY_FILE))?)?);
+    let peer = roster
+        .named(node)?
+        .peer()
+        .context("the endpoint's node is not known here yet: try again")?;
+    let relay =
+        Relay::new(Identity::from_secret(&wire::text_file::read(&dir.join(NODE_KEY_FILE))?)?);
     let service = socket_service(id);
-    relay.set_routes(Routes { services: [(service.clone(), Target::Remote(peer).into())].into(), ..Routes::default() });
-    tokio::spawn(relay.forward_socket(tokio::net::UnixListener::bind(socket)?, service, RELAY_TIMEOUT));
+    relay.set_routes(Routes {
+        services: [(service.clone(), Target::Remote(peer).into())].into(),
+        ..Routes::default()
+    });
+    tokio::spawn(relay.forward_socket(
+        tokio::net::UnixListener::bind(socket)?,
+        service,
+        RELAY_TIMEOUT,
+    ));
     Ok(())
 }
 
-/// Another path to a directory, which is short, and valid for this process and its children while the descriptor is open.
+/// Another path to a directory, which is short, and valid for this process and its children while
+/// the descriptor is open.
 fn short_path(dir: &Path) -> anyhow::Result<(String, Option<OwnedFd>)> {
-    let open = std::fs::File::open(dir).with_context(|| format!("cannot open {}", dir.display()))?;
+    let open =
+        std::fs::File::open(dir).with_context(|| format!("cannot open {}", dir.display()))?;
     let fd = OwnedFd::from(open);
     // SAFETY: a plain system call on a descriptor that we own: psql inherits it.
     if unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_SETFD, 0) } != 0 {

@@ -51,14 +51,17 @@ pub struct RoleArguments {
     id: Option<String>,
 }
 
-/// The program's arguments, with those of earlier versions as they are written now: `varve safekeeper --config FILE` and the like were the
-/// same with `role`.
+/// The program's arguments, with those of earlier versions as they are written now:
+/// `varve safekeeper --config FILE` and the like were the same with `role`.
 pub fn with_current_spelling(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     // The command is the first argument that is neither an option nor the value of --dir.
-    let is_command = |at: &usize| !arguments[*at].as_encoded_bytes().starts_with(b"-") && arguments[at - 1] != "--dir";
+    let is_command = |at: &usize| {
+        !arguments[*at].as_encoded_bytes().starts_with(b"-") && arguments[at - 1] != "--dir"
+    };
     let Some(at) = (1..arguments.len()).find(is_command) else { return arguments };
-    let has_config = arguments[at..].iter().any(|argument| argument.as_encoded_bytes().starts_with(b"--config"));
+    let has_config =
+        arguments[at..].iter().any(|argument| argument.as_encoded_bytes().starts_with(b"--config"));
     let is_role = match arguments[at].to_str() {
         Some("pageserver" | "compute" | "control-plane") => true,
         // Without a configuration it is about the members of the quorum.
@@ -85,7 +88,8 @@ impl RunRole {
     pub fn run(&self, options: &Options) -> ExitCode {
         start_logging();
         let role = self.role();
-        // Roles are started as /proc/self/exe, and `top` would call each of them "exe". Linux keeps 15 letters of the name.
+        // Roles are started as /proc/self/exe, and `top` would call each of them "exe". Linux keeps
+        // 15 letters of the name.
         let _ = std::fs::write("/proc/self/comm", format!("varve-{}", role.name()));
 
         let outcome = match self {
@@ -102,14 +106,22 @@ impl RunRole {
 }
 
 fn start_logging() {
-    let filter = tracing_subscriber::EnvFilter::try_from_env("VARVE_LOG").unwrap_or_else(|_| "info,fuser=warn".into());
-    tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr).init();
+    let filter = tracing_subscriber::EnvFilter::try_from_env("VARVE_LOG")
+        .unwrap_or_else(|_| "info,fuser=warn".into());
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_ansi(false)
+        .with_writer(std::io::stderr)
+        .init();
 }
 
 fn raise_open_files() -> std::io::Result<()> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(OPEN_FILES, |limit| limit.min(OPEN_FILES));
-    Ok(setrlimit(Resource::Nofile, Rlimit { current: current.map(|current| current.max(wanted)), maximum })?)
+    Ok(setrlimit(
+        Resource::Nofile,
+        Rlimit { current: current.map(|current| current.max(wanted)), maximum },
+    )?)
 }
 
 /// Runs the node that `config_file` describes.
@@ -119,16 +131,26 @@ pub fn run_node(config_file: &Path) -> ExitCode {
         let (config, toml) = NodeConfig::read(config_file)?;
         // Each client takes two descriptors here, and the usual limit is 1024.
         raise_open_files()?;
-        std::fs::create_dir_all(&config.dir).with_context(|| format!("cannot make {}", config.dir.display()))?;
+        std::fs::create_dir_all(&config.dir)
+            .with_context(|| format!("cannot make {}", config.dir.display()))?;
         let dir = config.dir.canonicalize()?;
-        let is_foreign = Cluster::exists(&dir) && settings::read(&dir)?.node.as_ref() != Some(&config.name);
-        ensure!(!is_foreign, "{} belongs to another node or cluster: give this node a folder of its own", dir.display());
+        let is_foreign =
+            Cluster::exists(&dir) && settings::read(&dir)?.node.as_ref() != Some(&config.name);
+        ensure!(
+            !is_foreign,
+            "{} belongs to another node or cluster: give this node a folder of its own",
+            dir.display()
+        );
         let processes = Processes::new(&dir);
         processes.allow_start(CLUSTER)?;
-        let registration = register(&dir, ProcessRecord::own(CONTROL_PLANE, Role::ControlPlane, "", "", &dir));
-        let registration = registration.with_context(|| format!("the node in {} cannot start", dir.display()))?;
+        let registration =
+            register(&dir, ProcessRecord::own(CONTROL_PLANE, Role::ControlPlane, "", "", &dir));
+        let registration =
+            registration.with_context(|| format!("the node in {} cannot start", dir.display()))?;
         keep_good_copy(&toml, &dir)?;
-        let outcome = run_in_runtime(Role::ControlPlane, CancellationToken::new(), |shutdown| Box::pin(agent::run(config, &dir, shutdown)));
+        let outcome = run_in_runtime(Role::ControlPlane, CancellationToken::new(), |shutdown| {
+            Box::pin(agent::run(config, &dir, shutdown))
+        });
         registration.end(exit_code(&outcome));
         outcome
     };
@@ -137,16 +159,24 @@ pub fn run_node(config_file: &Path) -> ExitCode {
 
 /// Makes this process known to the cluster in `dir`.
 fn register(dir: &Path, record: ProcessRecord) -> anyhow::Result<Registration> {
-    Processes::new(dir).register(ProcessRecord { socket_dir: Some(dir.join(SOCKETS_DIR)), ..record })
+    Processes::new(dir)
+        .register(ProcessRecord { socket_dir: Some(dir.join(SOCKETS_DIR)), ..record })
 }
 
 fn run_control_plane(dir: &Path) -> anyhow::Result<()> {
     let cluster = Cluster::open(dir)?;
     cluster.check_local()?;
-    let record = ProcessRecord::own(CONTROL_PLANE, Role::ControlPlane, "", &cluster.settings.api, &cluster.dir);
+    let record = ProcessRecord::own(
+        CONTROL_PLANE,
+        Role::ControlPlane,
+        "",
+        &cluster.settings.api,
+        &cluster.dir,
+    );
     let registration = register(&cluster.dir, record)?;
     role_log::keep_rotating(control_plane_process::log_file(&cluster.dir))?;
-    let Ended { outcome, .. } = run_until_signalled(Role::ControlPlane, |shutdown| server::run(cluster, shutdown));
+    let Ended { outcome, .. } =
+        run_until_signalled(Role::ControlPlane, |shutdown| server::run(cluster, shutdown));
     registration.end(exit_code(&outcome));
     outcome
 }
@@ -154,7 +184,8 @@ fn run_control_plane(dir: &Path) -> anyhow::Result<()> {
 impl RoleArguments {
     fn run_safekeeper(&self) -> anyhow::Result<()> {
         let config: safekeeper::Config = self.read_config()?;
-        let record = self.record(Role::Safekeeper, &config.listen_pg, &config.listen_http, &config.data_dir);
+        let record =
+            self.record(Role::Safekeeper, &config.listen_pg, &config.listen_http, &config.data_dir);
         self.run(record, config.token_file.clone(), |shutdown| safekeeper::run(config, shutdown))
     }
 
@@ -162,13 +193,15 @@ impl RoleArguments {
         // It keeps each layer open that waits for the object store.
         raise_open_files()?;
         let config: pageserver::Config = self.read_config()?;
-        let record = self.record(Role::Pageserver, &config.listen_pg, &config.listen_http, &config.data_dir);
+        let record =
+            self.record(Role::Pageserver, &config.listen_pg, &config.listen_http, &config.data_dir);
         self.run(record, config.token_file.clone(), |shutdown| pageserver::run(config, shutdown))
     }
 
     fn run_compute(&self) -> anyhow::Result<()> {
         let config: compute_ctl::Config = self.read_config()?;
-        let record = self.record(Role::Compute, &config.listen_pg, &config.listen_http, &config.local_dir);
+        let record =
+            self.record(Role::Compute, &config.listen_pg, &config.listen_http, &config.local_dir);
         self.run(record, config.token_file.clone(), |shutdown| compute_ctl::run(config, shutdown))
     }
 
@@ -176,17 +209,36 @@ impl RoleArguments {
         Toml::read(&self.config)?.parse().context("the file is no configuration of this role")
     }
 
-    fn record(&self, role: Role, listen_pg: &str, listen_http: &str, local_dir: &Path) -> ProcessRecord {
-        ProcessRecord::own(self.id.as_deref().unwrap_or_default(), role, listen_pg, listen_http, local_dir)
+    fn record(
+        &self,
+        role: Role,
+        listen_pg: &str,
+        listen_http: &str,
+        local_dir: &Path,
+    ) -> ProcessRecord {
+        ProcessRecord::own(
+            self.id.as_deref().unwrap_or_default(),
+            role,
+            listen_pg,
+            listen_http,
+            local_dir,
+        )
     }
 
     /// Runs a role, and registers it as a process of its cluster if it has one.
-    fn run<F>(&self, record: ProcessRecord, token_file: PathBuf, start: impl FnOnce(CancellationToken) -> F) -> anyhow::Result<()>
+    fn run<F>(
+        &self,
+        record: ProcessRecord,
+        token_file: PathBuf,
+        start: impl FnOnce(CancellationToken) -> F,
+    ) -> anyhow::Result<()>
     where
         F: Future<Output = anyhow::Result<()>>,
     {
         let role = record.role;
-        let Some(cluster_dir) = &self.cluster else { return run_until_signalled(role, start).outcome };
+        let Some(cluster_dir) = &self.cluster else {
+            return run_until_signalled(role, start).outcome;
+        };
         let id = record.id.clone();
         let processes = Processes::new(cluster_dir);
         let registration = register(cluster_dir, record)?;
@@ -199,7 +251,8 @@ impl RoleArguments {
         }
         let Ended { outcome, was_signalled } = run_until_signalled(role, start);
         if role == Role::Compute && outcome.is_ok() && !was_signalled {
-            // Somebody stopped this Postgres by hand, or over the compute's own API: so it shall stay.
+            // Somebody stopped this Postgres by hand, or over the compute's own API: so it shall
+            // stay.
             processes.keep_stopped(&id)?;
         }
         registration.end(exit_code(&outcome));
@@ -214,7 +267,8 @@ struct Ended {
     was_signalled: bool,
 }
 
-/// 0, or what tells why it failed. A compute that was fenced has a code of its own: it must not be started again as it was.
+/// 0, or what tells why it failed. A compute that was fenced has a code of its own: it must not be
+/// started again as it was.
 fn exit_code(outcome: &anyhow::Result<()>) -> u8 {
     outcome.as_ref().err().map_or(0, compute_ctl::exit_code)
 }
@@ -228,23 +282,34 @@ where
     let was_signalled = shutdown.is_cancelled();
     // Only a Postgres can be stopped in other ways.
     let is_expected = was_signalled || role == Role::Compute;
-    let outcome = outcome.and_then(|()| if is_expected { Ok(()) } else { Err(anyhow!("it ended though nobody had asked it to")) });
+    let outcome = outcome.and_then(|()| {
+        if is_expected { Ok(()) } else { Err(anyhow!("it ended though nobody had asked it to")) }
+    });
     Ended { outcome, was_signalled }
 }
 
 /// Cancels `shutdown` at SIGTERM or SIGINT.
-fn run_in_runtime<F>(role: Role, shutdown: CancellationToken, start: impl FnOnce(CancellationToken) -> F) -> anyhow::Result<()>
+fn run_in_runtime<F>(
+    role: Role,
+    shutdown: CancellationToken,
+    start: impl FnOnce(CancellationToken) -> F,
+) -> anyhow::Result<()>
 where
     F: Future<Output = anyhow::Result<()>>,
 {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let workers = match role {
         Role::Safekeeper => cores.max(safekeeper::WORKERS_MIN),
-        // A page that Postgres waits for passes through several tasks, and each of them would wake a second thread for nothing.
+        // A page that Postgres waits for passes through several tasks, and each of them would wake
+        // a second thread for nothing.
         Role::Compute => 1,
         Role::ControlPlane | Role::Pageserver => cores,
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers).thread_name(role.name()).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(workers)
+        .thread_name(role.name())
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -278,27 +343,44 @@ mod tests {
     fn api_descriptions_are_checked_in() {
         for role in Role::value_variants() {
             let name = role.name();
-            let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/openapi/{name}.json"));
+            let file =
+                Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/openapi/{name}.json"));
             let checked_in = std::fs::read_to_string(&file).unwrap_or_default();
-            assert!(checked_in.trim_end() == openapi(*role).trim_end(), "an API changed: varve openapi {name} > docs/openapi/{name}.json");
+            assert!(
+                checked_in.trim_end() == openapi(*role).trim_end(),
+                "an API changed: varve openapi {name} > docs/openapi/{name}.json"
+            );
         }
     }
 
     #[test]
     fn earlier_versions_commands_run_roles() {
         for (earlier, today) in [
-            ("varve safekeeper --config f --cluster d --id x", "varve role safekeeper --config f --cluster d --id x"),
-            ("varve --dir compute safekeeper --config=f", "varve --dir compute role safekeeper --config=f"),
+            (
+                "varve safekeeper --config f --cluster d --id x",
+                "varve role safekeeper --config f --cluster d --id x",
+            ),
+            (
+                "varve --dir compute safekeeper --config=f",
+                "varve --dir compute role safekeeper --config=f",
+            ),
             ("varve pageserver --config f", "varve role pageserver --config f"),
             ("varve compute --config f", "varve role compute --config f"),
             ("varve control-plane --dir d", "varve role control-plane --dir d"),
             ("varve role compute --config f", "varve role compute --config f"),
             ("varve safekeeper --json list", "varve safekeeper --json list"),
-            ("varve --json --dir d branch create compute", "varve --json --dir d branch create compute"),
+            (
+                "varve --json --dir d branch create compute",
+                "varve --json --dir d branch create compute",
+            ),
             ("varve", "varve"),
         ] {
             let spelling = with_current_spelling(earlier.split(' ').map(OsString::from));
-            assert_eq!(spelling, today.split(' ').map(OsString::from).collect::<Vec<_>>(), "{earlier}");
+            assert_eq!(
+                spelling,
+                today.split(' ').map(OsString::from).collect::<Vec<_>>(),
+                "{earlier}"
+            );
         }
     }
 }

@@ -14,15 +14,17 @@ pub enum Safekeeper {
     List,
     /// Start one more safekeeper and admit it to the quorum. Branches can be written all the time.
     Add,
-    /// Go on without a safekeeper, dead or alive, and delete what it has. Branches can be written all the time.
+    /// Go on without a safekeeper, dead or alive, and delete what it has. Branches can be written
+    /// all the time.
     Remove {
         /// Its number.
         node_id: u32,
     },
-    /// Go on after a majority of the safekeepers' disks was lost for good, with what the object store, old copies and the pageserver have.
-    /// Commits that only the lost disks had are gone.
+    /// Go on after a majority of the safekeepers' disks was lost for good, with what the object
+    /// store, old copies and the pageserver have. Commits that only the lost disks had are gone.
     Recover,
-    /// Admit a safekeeper's new disk in place of the one that it lost. Branches can be written all the time.
+    /// Admit a safekeeper's new disk in place of the one that it lost. Branches can be written all
+    /// the time.
     Replace {
         /// Its number.
         node_id: u32,
@@ -33,36 +35,45 @@ impl Safekeeper {
     /// Runs the subcommand.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
-        let list = || session.wait(session.api.get::<Vec<SafekeeperRecord>>("/v1/safekeepers", &[]));
+        let list =
+            || session.wait(session.api.get::<Vec<SafekeeperRecord>>("/v1/safekeepers", &[]));
         match self {
             Safekeeper::List => print_all(&list()?, None, options.json),
             Safekeeper::Add => {
-                let all: Vec<SafekeeperRecord> = session.wait(session.api.post("/v1/safekeepers", &()))?;
+                let all: Vec<SafekeeperRecord> =
+                    session.wait(session.api.post("/v1/safekeepers", &()))?;
                 print_all(&all, Some(describe_strength(&all)), options.json)
             }
             Safekeeper::Remove { node_id } => {
-                let loss =
-                    format!("This takes safekeeper {node_id} out of the quorum, and deletes its copy of the WAL. The others keep theirs.");
+                let loss = format!(
+                    "This takes safekeeper {node_id} out of the quorum, and deletes its copy of \
+                     the WAL. The others keep theirs."
+                );
                 confirm::ask(options, || {
                     // Nobody is asked about what the API refuses.
                     let all = list()?;
                     let exists = all.iter().any(|safekeeper| safekeeper.node_id == NodeId(node_id));
-                    let is_possible = exists && all.len() > MEMBERS_MIN && session.cluster.settings.node.is_none();
+                    let is_possible = exists
+                        && all.len() > MEMBERS_MIN
+                        && session.cluster.settings.node.is_none();
                     Ok(is_possible.then_some(loss))
                 })?;
-                session.wait(session.api.delete(&format!("/v1/safekeepers/{}", NodeId(node_id))))?;
+                session
+                    .wait(session.api.delete(&format!("/v1/safekeepers/{}", NodeId(node_id))))?;
                 let all = list()?;
                 print_all(&all, Some(describe_strength(&all)), options.json)
             }
             Safekeeper::Recover => {
-                let loss = "This gives up the commits that only the lost disks had, for good, even if those disks come back.";
+                let loss = "This gives up the commits that only the lost disks had, for good, \
+                            even if those disks come back.";
                 confirm::ask(options, || Ok(Some(loss.into())))?;
                 recover(&session, options.json)
             }
             Safekeeper::Replace { node_id } => {
                 let path = format!("/v1/safekeepers/{}/replace", NodeId(node_id));
                 let all: Vec<SafekeeperRecord> = session.wait(session.api.post(&path, &()))?;
-                let outcome = format!("Safekeeper {node_id} belongs to the quorum again, with its new disk.");
+                let outcome =
+                    format!("Safekeeper {node_id} belongs to the quorum again, with its new disk.");
                 print_all(&all, Some(outcome), options.json)
             }
         }
@@ -70,13 +81,19 @@ impl Safekeeper {
 }
 
 fn recover(session: &Session, json: bool) -> anyhow::Result<()> {
-    let branches: Vec<Recovered> = session.wait(session.api.post("/v1/safekeepers/recover", &()))?;
+    let branches: Vec<Recovered> =
+        session.wait(session.api.post("/v1/safekeepers/recover", &()))?;
     if json {
         return print_json(&branches);
     }
-    let rows = branches.into_iter().map(|recovered| vec![recovered.branch, recovered.lsn.to_string()]);
+    let rows =
+        branches.into_iter().map(|recovered| vec![recovered.branch, recovered.lsn.to_string()]);
     print_table(&["BRANCH", "GOES ON AT"], &rows.collect::<Vec<_>>())?;
-    let start = if session.cluster.settings.node.is_some() { "'varve endpoint start'" } else { "'varve up'" };
+    let start = if session.cluster.settings.node.is_some() {
+        "'varve endpoint start'"
+    } else {
+        "'varve up'"
+    };
     print(format_args!("What was committed later is lost. {start} starts the branch main."))
 }
 
@@ -87,7 +104,9 @@ fn print_all(all: &[SafekeeperRecord], outcome: Option<String>, json: bool) -> a
     }
     outcome.map_or(Ok(()), print)?;
     let rows = all.iter().map(|safekeeper| {
-        let incarnation = safekeeper.incarnation.map_or_else(|| "-".into(), |incarnation| incarnation.to_string());
+        let incarnation = safekeeper
+            .incarnation
+            .map_or_else(|| "-".into(), |incarnation| incarnation.to_string());
         vec![safekeeper.node_id.to_string(), safekeeper.state.clone(), incarnation]
     });
     print_table(&["SAFEKEEPER", "STATE", "DISK"], &rows.collect::<Vec<_>>())
@@ -95,5 +114,9 @@ fn print_all(all: &[SafekeeperRecord], outcome: Option<String>, json: bool) -> a
 
 /// An even number of members survives the loss of no more than one less would.
 fn describe_strength(all: &[SafekeeperRecord]) -> String {
-    format!("The quorum has {} safekeepers and survives the loss of {}.", all.len(), all.len().saturating_sub(1) / 2)
+    format!(
+        "The quorum has {} safekeepers and survives the loss of {}.",
+        all.len(),
+        all.len().saturating_sub(1) / 2
+    )
 }

@@ -15,8 +15,19 @@ pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<
     if json {
         return print_json(&branches);
     }
-    let header =
-        ["BRANCH", "DATABASES", "STORED", "PRESENT", "HISTORY", "FOR BRANCHES", "TO BE FREED", "WAL", "METADATA", "WINDOW", "BACK TO"];
+    let header = [
+        "BRANCH",
+        "DATABASES",
+        "STORED",
+        "PRESENT",
+        "HISTORY",
+        "FOR BRANCHES",
+        "TO BE FREED",
+        "WAL",
+        "METADATA",
+        "WINDOW",
+        "BACK TO",
+    ];
     print_table(&header, &branches.iter().map(row).collect::<Vec<_>>())?;
     match branches.iter().find_map(|branch| branch.cluster) {
         Some(cluster) => print_cluster(&cluster)?,
@@ -29,9 +40,15 @@ pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<
     for branch in &branches {
         let name = short_name(branch);
         if branch.deleted {
-            print(format_args!("{name} was deleted or replaced. What is left of it stays for: {}.", branch.kept_for.join(", ")))?;
+            print(format_args!(
+                "{name} was deleted or replaced. What is left of it stays for: {}.",
+                branch.kept_for.join(", ")
+            ))?;
         } else if !branch.kept_for.is_empty() {
-            print(format_args!("{name} also holds data of: {}. That stays if it is deleted.", branch.kept_for.join(", ")))?;
+            print(format_args!(
+                "{name} also holds data of: {}. That stays if it is deleted.",
+                branch.kept_for.join(", ")
+            ))?;
         }
         for reason in branch.space.iter().flat_map(|space| &space.held_by) {
             print(format_args!("{name} keeps more than its window: {reason}"))?;
@@ -57,10 +74,16 @@ fn print_cluster(cluster: &ClusterBytes) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A branch's objects. A control plane of an earlier version knows only what the pageserver has counted.
+/// A branch's objects. A control plane of an earlier version knows only what the pageserver has
+/// counted.
 fn stored(branch: &BranchSpace) -> StoredBytes {
     let Space { layer_bytes, wal_bytes, .. } = branch.space.clone().unwrap_or_default();
-    branch.stored.unwrap_or(StoredBytes { total_bytes: layer_bytes + wal_bytes, layer_bytes, wal_bytes, ..StoredBytes::default() })
+    branch.stored.unwrap_or(StoredBytes {
+        total_bytes: layer_bytes + wal_bytes,
+        layer_bytes,
+        wal_bytes,
+        ..StoredBytes::default()
+    })
 }
 
 /// Of the timeline in a deleted branch's name, the beginning is enough for people.
@@ -73,7 +96,9 @@ fn row(branch: &BranchSpace) -> Vec<String> {
     let space = branch.space.clone().unwrap_or_default();
     let stored = stored(branch);
     let replaced_layers = stored.layer_bytes.saturating_sub(space.layer_bytes);
-    let size = |bytes: u64, is_known: bool| if is_known { BinaryBytes(bytes).to_string() } else { "?".to_owned() };
+    let size = |bytes: u64, is_known: bool| {
+        if is_known { BinaryBytes(bytes).to_string() } else { "?".to_owned() }
+    };
     let has_pages = branch.space.is_some();
     let has_objects = has_pages || branch.stored.is_some();
 
@@ -88,13 +113,21 @@ fn row(branch: &BranchSpace) -> Vec<String> {
         size(stored.wal_bytes, has_objects),
         size(stored.manifest_bytes + stored.slot_bytes, branch.stored.is_some()),
     ];
-    row.extend(branch.history.as_ref().map(|history| [duration::in_words(history.seconds), oldest_moment(history)]).unwrap_or_default());
+    row.extend(
+        branch
+            .history
+            .as_ref()
+            .map(|history| [duration::in_words(history.seconds), oldest_moment(history)])
+            .unwrap_or_default(),
+    );
     row
 }
 
 /// The oldest moment as `--at` takes it. A time is rounded up to a whole second.
 pub fn oldest_moment(history: &History) -> String {
     let time = history.oldest_time.as_ref().and_then(|time| time.parse::<Timestamp>().ok());
-    let time = time.and_then(|time| Timestamp::from_second(time.as_second() + i64::from(time.subsec_nanosecond() > 0)).ok());
+    let time = time.and_then(|time| {
+        Timestamp::from_second(time.as_second() + i64::from(time.subsec_nanosecond() > 0)).ok()
+    });
     time.map_or_else(|| history.oldest_lsn.to_string(), |time| time.to_string())
 }

@@ -1,6 +1,8 @@
-//! Rewrites other spellings of a command into the one that its definition has, before clap reads it. No IO.
+//! Rewrites other spellings of a command into the one that its definition has, before clap reads
+//! it. No IO.
 //!
-//! - `--branch NAME` stands for the branch's name in every command that takes one as its first argument.
+//! - `--branch NAME` stands for the branch's name in every command that takes one as its first
+//!   argument.
 //! - psql's own options need no `--` before them.
 
 use std::ffi::OsString;
@@ -27,7 +29,8 @@ const PSQL_LONG_WITH_VALUE: [&str; 14] = [
     "username",
 ];
 
-/// `arguments`, which begin with the program's name, as `root` defines them. What is wrong stays as it is, for clap to explain.
+/// `arguments`, which begin with the program's name, as `root` defines them. What is wrong stays as
+/// it is, for clap to explain.
 pub fn normalize(mut root: Command, arguments: Vec<OsString>) -> Vec<OsString> {
     root.build();
     let mut command = &root;
@@ -56,10 +59,14 @@ pub fn normalize(mut root: Command, arguments: Vec<OsString>) -> Vec<OsString> {
             own.push(argument);
             own.extend(arguments.by_ref().take(takes_value.into()));
         } else if text.split('=').next() == Some("--branch") && begins_with_branch(command) {
-            let name = text.split_once('=').map(|(_, name)| name.into()).or_else(|| arguments.next());
+            let name =
+                text.split_once('=').map(|(_, name)| name.into()).or_else(|| arguments.next());
             // Without a name the option stays, and is refused: the default must not take its place.
             let place = *first_positional.get_or_insert(own.len());
-            own.insert(place, name.filter(|name| !name.as_encoded_bytes().starts_with(b"-")).unwrap_or(argument));
+            own.insert(
+                place,
+                name.filter(|name| !name.as_encoded_bytes().starts_with(b"-")).unwrap_or(argument),
+            );
         } else if is_psql {
             for_psql.push(argument);
             for_psql.extend(arguments.by_ref().take(psql_takes_value(&text).into()));
@@ -86,10 +93,14 @@ fn own_option(command: &Command, text: &str) -> Option<bool> {
 }
 
 fn begins_with_branch(command: &Command) -> bool {
-    command.get_positionals().next().is_some_and(|first| first.get_value_names().is_some_and(|names| names[0] == "BRANCH"))
+    command
+        .get_positionals()
+        .next()
+        .is_some_and(|first| first.get_value_names().is_some_and(|names| names[0] == "BRANCH"))
 }
 
-/// Whether the argument after psql's option `text` is its value: as after `-Atc` and `--command`, but not after `-dshop`.
+/// Whether the argument after psql's option `text` is its value: as after `-Atc` and `--command`,
+/// but not after `-dshop`.
 fn psql_takes_value(text: &str) -> bool {
     match text.strip_prefix("--") {
         // psql also takes the beginning of a long name.

@@ -15,20 +15,36 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         return print_json(&status);
     }
     if !status.nodes.is_empty() {
-        print_table(&["NODE", "ADDRESS", "STATE"], &status.nodes.iter().map(node_row).collect::<Vec<_>>())?;
+        print_table(
+            &["NODE", "ADDRESS", "STATE"],
+            &status.nodes.iter().map(node_row).collect::<Vec<_>>(),
+        )?;
         print("")?;
     }
     let processes = status.processes.iter().map(|process| {
         let record = &process.record;
         let state = if process.running { "running" } else { "stopped" };
-        let name = process.node.as_ref().map_or_else(|| record.id.clone(), |node| format!("{} on {node}", record.id));
+        let name = process
+            .node
+            .as_ref()
+            .map_or_else(|| record.id.clone(), |node| format!("{} on {node}", record.id));
         let pid = if process.running { record.pid.to_string() } else { "-".into() };
         vec![name, state.into(), pid, record.listen_pg.clone(), record.listen_http.clone()]
     });
-    print_table(&["PROCESS", "STATE", "PID", "POSTGRES PROTOCOL", "HTTP"], &processes.collect::<Vec<_>>())?;
+    print_table(
+        &["PROCESS", "STATE", "PID", "POSTGRES PROTOCOL", "HTTP"],
+        &processes.collect::<Vec<_>>(),
+    )?;
     print("")?;
     print_table(
-        &["BRANCH", "COMMIT", "FLUSH (EACH SAFEKEEPER)", "INGEST", "IN LOCAL LAYERS", "IN OBJECT STORE"],
+        &[
+            "BRANCH",
+            "COMMIT",
+            "FLUSH (EACH SAFEKEEPER)",
+            "INGEST",
+            "IN LOCAL LAYERS",
+            "IN OBJECT STORE",
+        ],
         &status.timelines.iter().map(timeline_row).collect::<Vec<_>>(),
     )?;
     status.problems.iter().try_for_each(|problem| print(format_args!("\n! {problem}")))
@@ -47,12 +63,17 @@ fn node_row(status: &NodeStatus) -> Vec<String> {
         (status.node.state == NodeState::Leaving).then_some("leaving"),
         status.in_control.then_some("in control"),
     ];
-    vec![status.node.name.clone(), status.node.address.clone(), state.into_iter().flatten().collect::<Vec<_>>().join(", ")]
+    vec![
+        status.node.name.clone(),
+        status.node.address.clone(),
+        state.into_iter().flatten().collect::<Vec<_>>().join(", "),
+    ]
 }
 
 fn timeline_row(timeline: &BranchStatus) -> Vec<String> {
     let text = |lsn: Option<Lsn>| lsn.map_or_else(|| "?".into(), |lsn| lsn.to_string());
-    let flushed: Vec<String> = timeline.safekeepers.iter().map(|member| member.flush_lsn.to_string()).collect();
+    let flushed: Vec<String> =
+        timeline.safekeepers.iter().map(|member| member.flush_lsn.to_string()).collect();
     let pages = timeline.positions();
     let of_pages = |lsn| if timeline.asleep { "asleep".into() } else { text(lsn) };
     vec![

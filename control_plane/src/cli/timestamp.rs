@@ -1,4 +1,5 @@
-//! Points in time as Postgres, `date` and people write them. No clock: the caller says what time it is, and in which zone.
+//! Points in time as Postgres, `date` and people write them. No clock: the caller says what time it
+//! is, and in which zone.
 //!
 //! A text with two possible meanings is refused (hazard H-N65).
 
@@ -8,9 +9,22 @@ use jiff::{Timestamp, Zoned};
 
 use crate::cli::duration;
 
-const MONTHS: [&str; 12] =
-    ["january", "february", "march", "april", "may", "june", "july", "august", "september", "october", "november", "december"];
-const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+const MONTHS: [&str; 12] = [
+    "january",
+    "february",
+    "march",
+    "april",
+    "may",
+    "june",
+    "july",
+    "august",
+    "september",
+    "october",
+    "november",
+    "december",
+];
+const WEEKDAYS: [&str; 7] =
+    ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
 /// Why a text gives no time.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,11 +49,14 @@ pub fn parse(text: &str, now: &Zoned) -> Result<Timestamp, Refusal> {
         return Ok(now.timestamp());
     }
     if lower.ends_with("ago") || lower.starts_with("in ") {
-        let span = duration::span(if lower.starts_with("in ") { &text[3..] } else { text }).map_err(Advice)?;
+        let span = duration::span(if lower.starts_with("in ") { &text[3..] } else { text })
+            .map_err(Advice)?;
         return Ok(now.checked_add(span).map_err(|_| NoTime)?.timestamp());
     }
     if let Some(seconds) = text.strip_prefix('@') {
-        return duration::billionths(seconds).and_then(|nanos| Timestamp::from_nanosecond(nanos).ok()).ok_or(NoTime);
+        return duration::billionths(seconds)
+            .and_then(|nanos| Timestamp::from_nanosecond(nanos).ok())
+            .ok_or(NoTime);
     }
 
     match Fields::read(text).and_then(|fields| fields.resolve(now)) {
@@ -50,7 +67,10 @@ pub fn parse(text: &str, now: &Zoned) -> Result<Timestamp, Refusal> {
 
 /// The forms of ISO 8601 that [`Fields`] does not know: `20261122T1000`, `2026-11-22 10`, `T10:30`.
 fn parse_compact(text: &str, now: &Zoned) -> Option<Timestamp> {
-    let local = text.parse::<DateTime>().or_else(|_| text.parse().map(|time| now.date().to_datetime(time))).ok()?;
+    let local = text
+        .parse::<DateTime>()
+        .or_else(|_| text.parse().map(|time| now.date().to_datetime(time)))
+        .ok()?;
     now.time_zone().to_timestamp(local).ok()
 }
 
@@ -86,17 +106,23 @@ fn number<T: std::str::FromStr>(digits: &str) -> Result<T, Refusal> {
 
 /// The place in `names` of the name that begins with `word`, which has at least three letters.
 fn place_in(names: &[&str], word: &str) -> Option<i8> {
-    (0..).zip(names).find(|(_, name)| word.len() >= 3 && name.starts_with(word)).map(|(place, _)| place)
+    (0..)
+        .zip(names)
+        .find(|(_, name)| word.len() >= 3 && name.starts_with(word))
+        .map(|(place, _)| place)
 }
 
 impl<'a> Fields<'a> {
     fn read(text: &'a str) -> Result<Fields<'a>, Refusal> {
         let words = text.split(|letter: char| letter.is_whitespace() || "()[]".contains(letter));
-        let mut words = words.map(|word| word.trim_end_matches(',')).filter(|word| !word.is_empty()).peekable();
+        let mut words =
+            words.map(|word| word.trim_end_matches(',')).filter(|word| !word.is_empty()).peekable();
 
         let mut fields = Fields::default();
         while let Some(word) = words.next() {
-            let is_hour = words.peek().is_some_and(|next| next.eq_ignore_ascii_case("am") || next.eq_ignore_ascii_case("pm"));
+            let is_hour = words.peek().is_some_and(|next| {
+                next.eq_ignore_ascii_case("am") || next.eq_ignore_ascii_case("pm")
+            });
             if word.starts_with(['+', '-']) {
                 set(&mut fields.offset, read_offset(word)?)?;
             } else if !word.starts_with(|letter: char| letter.is_ascii_digit()) {
@@ -132,14 +158,18 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Adds a word that begins with a digit: a date, a time, both with a `T` between, a year, or a day.
+    /// Adds a word that begins with a digit: a date, a time, both with a `T` between, a year, or a
+    /// day.
     fn add_digits(&mut self, word: &'a str) -> Result<(), Refusal> {
-        let (digits, rest) = word.split_at(word.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(word.len()));
+        let (digits, rest) =
+            word.split_at(word.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(word.len()));
         match rest.chars().next() {
             None if digits.len() == 4 => set(&mut self.year, number(digits)?),
             None => set(&mut self.day, number(digits)?),
             Some(separator @ ('-' | '/' | '.')) => match word.split_once(['T', 't']) {
-                Some((date, time)) => self.add_date(date, separator).and_then(|()| self.add_time(time)),
+                Some((date, time)) => {
+                    self.add_date(date, separator).and_then(|()| self.add_time(time))
+                }
                 None => self.add_date(word, separator),
             },
             Some(_) => self.add_time(word),
@@ -147,19 +177,24 @@ impl<'a> Fields<'a> {
     }
 
     fn add_date(&mut self, word: &str, separator: char) -> Result<(), Refusal> {
-        let [first, second, third] = word.split(separator).collect::<Vec<_>>()[..] else { return Err(NoTime) };
+        let [first, second, third] = word.split(separator).collect::<Vec<_>>()[..] else {
+            return Err(NoTime);
+        };
 
         let (year, month, day) = if first.len() == 4 {
             (number(first)?, number(second)?, number(third)?)
         } else if third.len() == 4 {
-            let (year, first, second): (i16, i8, i8) = (number(third)?, number(first)?, number(second)?);
-            // Postgres's style `German` has dots, and always the day first. Its other styles have either order.
+            let (year, first, second): (i16, i8, i8) =
+                (number(third)?, number(first)?, number(second)?);
+            // Postgres's style `German` has dots, and always the day first. Its other styles have
+            // either order.
             if separator == '.' || first > 12 || first == second {
                 (year, second, first)
             } else if second > 12 {
                 (year, first, second)
             } else {
-                let choices = format!("{year}-{first:02}-{second:02} or {year}-{second:02}-{first:02}");
+                let choices =
+                    format!("{year}-{first:02}-{second:02} or {year}-{second:02}-{first:02}");
                 return Err(Advice(format!("day and month cannot be told apart: write {choices}")));
             }
         } else {
@@ -173,18 +208,27 @@ impl<'a> Fields<'a> {
 
     /// Adds `10:30:15.123`, and what follows it without a blank: an offset, a zone, `pm`.
     fn add_time(&mut self, word: &'a str) -> Result<(), Refusal> {
-        let (clock, rest) =
-            word.split_at(word.find(|letter: char| !letter.is_ascii_digit() && !":.,".contains(letter)).unwrap_or(word.len()));
+        let (clock, rest) = word.split_at(
+            word.find(|letter: char| !letter.is_ascii_digit() && !":.,".contains(letter))
+                .unwrap_or(word.len()),
+        );
 
         let has_one_digit = clock.split(':').next().is_some_and(|hour| hour.len() == 1);
-        let time = format!("{}{clock}", if has_one_digit { "0" } else { "" }).parse().map_err(|_| NoTime)?;
+        let time = format!("{}{clock}", if has_one_digit { "0" } else { "" })
+            .parse()
+            .map_err(|_| NoTime)?;
         set(&mut self.time, time)?;
 
         match rest.chars().next() {
             None => Ok(()),
             Some('+' | '-') => set(&mut self.offset, read_offset(rest)?),
             // `5d` and `10min` are lengths, not times in a zone.
-            Some(_) if !clock.contains(':') && !["am", "pm"].contains(&rest.to_ascii_lowercase().as_str()) => Err(NoTime),
+            Some(_)
+                if !clock.contains(':')
+                    && !["am", "pm"].contains(&rest.to_ascii_lowercase().as_str()) =>
+            {
+                Err(NoTime)
+            }
             Some(_) => self.add_name(rest),
         }
     }
@@ -192,23 +236,33 @@ impl<'a> Fields<'a> {
     fn resolve(&self, now: &Zoned) -> Result<Timestamp, Refusal> {
         let named_zone = self.offset.map(TimeZone::fixed).or_else(|| find_zone(self.zone?));
         let zone = named_zone.clone().unwrap_or_else(|| now.time_zone().clone());
-        let local = self.date(now.with_time_zone(zone.clone()).date())?.to_datetime(self.time_of_day()?);
+        let local =
+            self.date(now.with_time_zone(zone.clone()).date())?.to_datetime(self.time_of_day()?);
 
         match self.zone {
             Some(abbreviation) if named_zone.is_none() => in_own_zone(local, abbreviation, &zone),
             // `UTC +2` has the same two meanings as `UTC+2`.
-            Some(name) if is_utc(name) && self.offset.is_some_and(|offset| !offset.is_zero()) => Err(unclear_zone(name)),
+            Some(name) if is_utc(name) && self.offset.is_some_and(|offset| !offset.is_zero()) => {
+                Err(unclear_zone(name))
+            }
             _ => zone.to_timestamp(local).map_err(|_| NoTime),
         }
     }
 
     fn date(&self, today: Date) -> Result<Date, Refusal> {
-        let has_date = self.year.is_some() || self.month.is_some() || self.day.is_some() || self.days_from_today.is_some();
+        let has_date = self.year.is_some()
+            || self.month.is_some()
+            || self.day.is_some()
+            || self.days_from_today.is_some();
         match (self.weekday, self.direction, has_date) {
             (Some(weekday), Some(direction), false) => {
-                return Weekday::from_monday_zero_offset(weekday).and_then(|day| today.nth_weekday(direction, day)).map_err(|_| NoTime);
+                return Weekday::from_monday_zero_offset(weekday)
+                    .and_then(|day| today.nth_weekday(direction, day))
+                    .map_err(|_| NoTime);
             }
-            (Some(_), None, false) => return Err(Advice("write 'last' or 'next' before the day of the week".into())),
+            (Some(_), None, false) => {
+                return Err(Advice("write 'last' or 'next' before the day of the week".into()));
+            }
             (_, Some(_), _) => return Err(NoTime),
             _ => {}
         }
@@ -218,7 +272,9 @@ impl<'a> Fields<'a> {
                 Date::new(year, month, day).map_err(|_| Advice("there is no such date".into()))?
             }
             (None, Some(_), Some(_), None) => return Err(Advice("the year is missing".into())),
-            (None, None, None, Some(days)) => today.checked_add(jiff::Span::new().days(days)).map_err(|_| NoTime)?,
+            (None, None, None, Some(days)) => {
+                today.checked_add(jiff::Span::new().days(days)).map_err(|_| NoTime)?
+            }
             (None, None, None, None) if self.time.is_some() => today,
             _ => return Err(NoTime),
         };
@@ -233,9 +289,11 @@ impl<'a> Fields<'a> {
     fn time_of_day(&self) -> Result<Time, Refusal> {
         match (self.time, self.is_afternoon) {
             (time, None) => Ok(time.unwrap_or_default()),
-            (Some(time), Some(is_afternoon)) if (1..=12).contains(&time.hour()) => {
-                time.with().hour(time.hour() % 12 + if is_afternoon { 12 } else { 0 }).build().map_err(|_| NoTime)
-            }
+            (Some(time), Some(is_afternoon)) if (1..=12).contains(&time.hour()) => time
+                .with()
+                .hour(time.hour() % 12 + if is_afternoon { 12 } else { 0 })
+                .build()
+                .map_err(|_| NoTime),
             _ => Err(NoTime),
         }
     }
@@ -244,10 +302,16 @@ impl<'a> Fields<'a> {
 /// `+01`, `-0800`, `+05:30`, `+00:53:28`.
 fn read_offset(word: &str) -> Result<Offset, Refusal> {
     let (sign, digits) = word.split_at(1);
-    let digits = if digits.len() == 1 || digits.find(':') == Some(1) { format!("0{digits}") } else { digits.to_owned() };
+    let digits = if digits.len() == 1 || digits.find(':') == Some(1) {
+        format!("0{digits}")
+    } else {
+        digits.to_owned()
+    };
 
-    // An offset is written like a time of day. Without the `T`, `0315` could also be a day in March.
-    let length = format!("T{digits}").parse::<Time>().map_err(|_| NoTime)?.duration_since(Time::midnight());
+    // An offset is written like a time of day. Without the `T`, `0315` could also be a day in
+    // March.
+    let length =
+        format!("T{digits}").parse::<Time>().map_err(|_| NoTime)?.duration_since(Time::midnight());
     Offset::try_from(if sign == "-" { -length } else { length }).map_err(|_| NoTime)
 }
 
@@ -255,7 +319,8 @@ fn is_utc(name: &str) -> bool {
     ["utc", "ut", "gmt", "z"].contains(&name.to_ascii_lowercase().as_str())
 }
 
-/// A zone whose name has one meaning. The zone database also has `CET` and `EST`, but people mean other things by those.
+/// A zone whose name has one meaning. The zone database also has `CET` and `EST`, but people mean
+/// other things by those.
 fn find_zone(name: &str) -> Option<TimeZone> {
     if is_utc(name) {
         return Some(TimeZone::UTC);
@@ -263,17 +328,23 @@ fn find_zone(name: &str) -> Option<TimeZone> {
     if name.contains('/') { TimeZone::get(name).ok() } else { None }
 }
 
-/// `local` in this machine's `zone`, if that had this abbreviation then: `date` prints such times. In the hour that comes twice when
-/// summer time ends, the abbreviation tells which one is meant.
+/// `local` in this machine's `zone`, if that had this abbreviation then: `date` prints such times.
+/// In the hour that comes twice when summer time ends, the abbreviation tells which one is meant.
 fn in_own_zone(local: DateTime, abbreviation: &str, zone: &TimeZone) -> Result<Timestamp, Refusal> {
-    let candidates = [zone.to_ambiguous_timestamp(local).earlier(), zone.to_ambiguous_timestamp(local).later()];
-    let fits =
-        |time: &Timestamp| zone.to_datetime(*time) == local && zone.to_offset_info(*time).abbreviation().eq_ignore_ascii_case(abbreviation);
+    let candidates =
+        [zone.to_ambiguous_timestamp(local).earlier(), zone.to_ambiguous_timestamp(local).later()];
+    let fits = |time: &Timestamp| {
+        zone.to_datetime(*time) == local
+            && zone.to_offset_info(*time).abbreviation().eq_ignore_ascii_case(abbreviation)
+    };
     candidates.into_iter().flatten().find(fits).ok_or_else(|| unclear_zone(abbreviation))
 }
 
 fn unclear_zone(name: &str) -> Refusal {
-    Advice(format!("'{name}' does not name one time zone for certain: write an offset like +01:00, UTC, or a name like Europe/Berlin"))
+    Advice(format!(
+        "'{name}' does not name one time zone for certain: write an offset like +01:00, UTC, or a \
+         name like Europe/Berlin"
+    ))
 }
 
 #[cfg(test)]
@@ -340,16 +411,33 @@ mod tests {
             ("1M ago", "'min' or 'mo'"),
         ] {
             let outcome = parse(text, &now());
-            assert!(matches!(&outcome, Err(Advice(given)) if given.contains(advice)), "{text}: {outcome:?}");
+            assert!(
+                matches!(&outcome, Err(Advice(given)) if given.contains(advice)),
+                "{text}: {outcome:?}"
+            );
         }
-        for text in ["", "soon", "5 minutes", "5d", "last", "last today", "22/11/26", "13:00 pm", "10:00 11:00", "25:00", "@", "UTC"] {
+        for text in [
+            "",
+            "soon",
+            "5 minutes",
+            "5d",
+            "last",
+            "last today",
+            "22/11/26",
+            "13:00 pm",
+            "10:00 11:00",
+            "25:00",
+            "@",
+            "UTC",
+        ] {
             assert_eq!(parse(text, &now()), Err(NoTime), "{text}");
         }
     }
 
     /// Between 2001 and 2096, in microseconds as Postgres has them.
     fn any_time() -> impl Strategy<Value = Timestamp> {
-        (1_000_000_000_000_000..4_000_000_000_000_000_i64).prop_map(|micros| Timestamp::from_microsecond(micros).unwrap())
+        (1_000_000_000_000_000..4_000_000_000_000_000_i64)
+            .prop_map(|micros| Timestamp::from_microsecond(micros).unwrap())
     }
 
     proptest! {

@@ -25,23 +25,27 @@ const PARALLEL: usize = 8;
 /// Options of `varve up`.
 #[derive(Args)]
 pub struct Up {
-    /// Where a new cluster keeps its data for the long term: a folder or s3://BUCKET/PREFIX [default: DIR/objects]
+    /// Where a new cluster keeps its data for the long term: a folder or s3://BUCKET/PREFIX
+    /// [default: DIR/objects]
     #[arg(long, value_name = "DIR|s3://...")]
     object_store: Option<String>,
-    /// Installation directory of PostgreSQL; endpoints of an existing cluster use it from their next start [default: VARVE_POSTGRES, or
-    /// what is found]
+    /// Installation directory of PostgreSQL; endpoints of an existing cluster use it from their
+    /// next start [default: VARVE_POSTGRES, or what is found]
     #[arg(long, value_name = "DIR")]
     postgres_dir: Option<PathBuf>,
-    /// The major of PostgreSQL for a new cluster, from 15 to 19 [default: that of --postgres-dir or VARVE_POSTGRES, or the newest installed]
+    /// The major of PostgreSQL for a new cluster, from 15 to 19 [default: that of --postgres-dir or
+    /// VARVE_POSTGRES, or the newest installed]
     #[arg(long, value_name = "N")]
     postgres_version: Option<Major>,
     /// Gives a new cluster checksums in its pages, which Postgres checks at each read
     #[arg(long)]
     data_checksums: bool,
-    /// How computes get their pages, from their next start: lazy (FUSE), eager (all before the start), or auto
+    /// How computes get their pages, from their next start: lazy (FUSE), eager (all before the
+    /// start), or auto
     #[arg(long, value_name = "HOW", value_parser = ["auto", "lazy", "eager"])]
     hydrate: Option<String>,
-    /// How far back branches without a window of their own can be read and restored: 12h, 30d [default: as it is; 7d at first]
+    /// How far back branches without a window of their own can be read and restored: 12h, 30d
+    /// [default: as it is; 7d at first]
     #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
     history: Option<u64>,
 }
@@ -55,7 +59,8 @@ struct Ready {
 }
 
 impl Up {
-    /// Returns once `main` accepts connections, and every other endpoint that ran before was started or failed to start.
+    /// Returns once `main` accepts connections, and every other endpoint that ran before was
+    /// started or failed to start.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let cluster = self.open_or_create(options)?;
         let spinner = ProgressBar::new_spinner();
@@ -69,22 +74,42 @@ impl Up {
 
         // Also without a terminal: a start that hangs in CI should leave its reason in the log.
         let report = |line: &str| spinner.suspend(|| warn(line));
-        let status: ClusterStatus = session.block_on(waiting::with_reports(&session.api, report, session.api.post("/v1/up", &())))?;
-        let dead_safekeepers = status.processes.iter().filter(|process| !process.running && process.record.role == Role::Safekeeper);
+        let status: ClusterStatus = session.block_on(waiting::with_reports(
+            &session.api,
+            report,
+            session.api.post("/v1/up", &()),
+        ))?;
+        let dead_safekeepers = status
+            .processes
+            .iter()
+            .filter(|process| !process.running && process.record.role == Role::Safekeeper);
         for process in dead_safekeepers {
-            warn(format_args!("{} does not start, and the cluster goes on without it: 'varve status' tells why", process.record.id));
+            warn(format_args!(
+                "{} does not start, and the cluster goes on without it: 'varve status' tells why",
+                process.record.id
+            ));
         }
         spinner.set_message("starting Postgres");
-        let main = session.block_on(waiting::with_reports(&session.api, report, start_endpoints(&session)))?;
+        let main = session.block_on(waiting::with_reports(
+            &session.api,
+            report,
+            start_endpoints(&session),
+        ))?;
         spinner.finish_and_clear();
-        let ready = Ready { api: session.cluster.api_url(), connection_string: main.connection_string, dir: session.cluster.dir.clone() };
+        let ready = Ready {
+            api: session.cluster.api_url(),
+            connection_string: main.connection_string,
+            dir: session.cluster.dir.clone(),
+        };
         if options.json {
             return print_json(&ready);
         }
         print(format_args!("Varve is up in {}.", ready.dir.display()))?;
         print(format_args!("  Postgres  {}", ready.connection_string.unwrap_or_default()))?;
         print(format_args!("  API       {}", ready.api))?;
-        self.history.map_or(Ok(()), |seconds| print(format_args!("  History   {}", duration::in_words(seconds))))
+        self.history.map_or(Ok(()), |seconds| {
+            print(format_args!("  History   {}", duration::in_words(seconds)))
+        })
     }
 
     fn open_or_create(&self, options: &Options) -> anyhow::Result<Cluster> {
@@ -104,37 +129,54 @@ impl Up {
         if self.object_store.is_some() {
             let present = &cluster.settings.object_store;
             bail!(
-                "the cluster in {} exists and keeps its data in {present}: leave --object-store out, or name another --dir for a new cluster",
+                "the cluster in {} exists and keeps its data in {present}: leave --object-store \
+                 out, or name another --dir for a new cluster",
                 dir.display()
             );
         }
-        let (present, advice) = (cluster.settings.postgres_version, "name another --dir for a new cluster, and move the data with pg_dump");
+        let (present, advice) = (
+            cluster.settings.postgres_version,
+            "name another --dir for a new cluster, and move the data with pg_dump",
+        );
         if let Some(other) = self.postgres_version.filter(|major| *major != present) {
-            bail!("the cluster in {} is of PostgreSQL {present}, and cannot become {other}: {advice}", dir.display());
+            bail!(
+                "the cluster in {} is of PostgreSQL {present}, and cannot become {other}: {advice}",
+                dir.display()
+            );
         }
         if self.data_checksums && !cluster.settings.data_checksums {
-            bail!("the cluster in {} was made without data checksums, and cannot get them: {advice}", dir.display());
+            bail!(
+                "the cluster in {} was made without data checksums, and cannot get them: {advice}",
+                dir.display()
+            );
         }
         confirm::ask(options, || self.loss_of_history(&cluster))?;
         self.change_settings(&cluster)?;
         Cluster::adopt_edits(dir)
     }
 
-    /// The window may get shorter by `--history`, or by an edit of `cluster.toml` since the pageserver's last start.
+    /// The window may get shorter by `--history`, or by an edit of `cluster.toml` since the
+    /// pageserver's last start.
     fn loss_of_history(&self, cluster: &Cluster) -> anyhow::Result<Option<String>> {
         let in_file = history_in(&cluster.settings.configuration.pageserver);
-        let old = process_start::last_configuration(cluster, PAGESERVER)?.map_or(in_file, |last| history_in(&last));
+        let old = process_start::last_configuration(cluster, PAGESERVER)?
+            .map_or(in_file, |last| history_in(&last));
         Ok(confirm::shorter_cluster_history(old, self.history.unwrap_or(in_file)))
     }
 
     /// Puts the given Postgres and way to get pages into `cluster.toml`.
     fn change_settings(&self, cluster: &Cluster) -> anyhow::Result<()> {
         let postgres_dir = self.choose_postgres(cluster)?;
-        let postgres_dir = postgres_dir.to_str().context("a directory with a name that is not UTF-8")?;
+        let postgres_dir =
+            postgres_dir.to_str().context("a directory with a name that is not UTF-8")?;
         let hydrate = self.hydrate.as_ref().unwrap_or(&cluster.settings.hydrate);
         let mut changed = false;
         for (name, value, old) in [
-            ("postgres_dir", postgres_dir, cluster.settings.postgres_dir.to_str().unwrap_or_default()),
+            (
+                "postgres_dir",
+                postgres_dir,
+                cluster.settings.postgres_dir.to_str().unwrap_or_default(),
+            ),
             ("hydrate", hydrate, &cluster.settings.hydrate),
         ] {
             if value != old {
@@ -142,7 +184,8 @@ impl Up {
                 changed = true;
             }
         }
-        let is_running_compute = |process: &Process| process.running && process.record.role == Role::Compute;
+        let is_running_compute =
+            |process: &Process| process.running && process.record.role == Role::Compute;
         if changed && Processes::new(&cluster.dir).list().iter().any(is_running_compute) {
             warn("endpoints that run stay as they are until 'varve endpoint restart'");
         }
@@ -157,26 +200,31 @@ impl Up {
         }
         let present = &cluster.settings.postgres_dir;
         let Err(reason) = postgres::check(present, major) else { return Ok(present.clone()) };
-        let found = postgres::find(cluster.postgres_ids()?, major).with_context(|| format!("{reason:#}"))?.dir;
+        let found = postgres::find(cluster.postgres_ids()?, major)
+            .with_context(|| format!("{reason:#}"))?
+            .dir;
         warn(format_args!("{reason:#}. Going on with the one in {}", found.display()));
         Ok(found)
     }
 }
 
-/// Starts `main`, and whatever else ran before 'varve down'. Only `main` must succeed; what is wrong with another one stays a problem of
-/// the cluster.
+/// Starts `main`, and whatever else ran before 'varve down'. Only `main` must succeed; what is
+/// wrong with another one stays a problem of the cluster.
 async fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
     let start = async |branch: &str, replica: bool| {
         let path = format!("/v1/endpoints/{}/start?replica={replica}", branch_name::encode(branch));
         session.api.post::<Endpoint>(&path, &()).await
     };
     let endpoints: Vec<Endpoint> = session.api.get("/v1/endpoints", &[]).await?;
-    let others = endpoints.iter().filter(|endpoint| endpoint.should_run && (endpoint.replica || endpoint.branch != MAIN));
-    let starting_others = futures::stream::iter(others).for_each_concurrent(PARALLEL, async |endpoint| {
-        if let Err(error) = start(&endpoint.branch, endpoint.replica).await {
-            warn(format_args!("{error}"));
-        }
-    });
+    let others = endpoints
+        .iter()
+        .filter(|endpoint| endpoint.should_run && (endpoint.replica || endpoint.branch != MAIN));
+    let starting_others =
+        futures::stream::iter(others).for_each_concurrent(PARALLEL, async |endpoint| {
+            if let Err(error) = start(&endpoint.branch, endpoint.replica).await {
+                warn(format_args!("{error}"));
+            }
+        });
     let (main, ()) = tokio::join!(start(MAIN, false), starting_others);
     Ok(main?)
 }

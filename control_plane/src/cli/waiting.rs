@@ -11,7 +11,11 @@ use crate::status::ClusterStatus;
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Waits for `work`. If that takes long, `report` gets each problem of the cluster once.
-pub async fn with_reports<T>(api: &ApiClient, report: impl Fn(&str), work: impl Future<Output = T>) -> T {
+pub async fn with_reports<T>(
+    api: &ApiClient,
+    report: impl Fn(&str),
+    work: impl Future<Output = T>,
+) -> T {
     tokio::select! {
         outcome = work => outcome,
         never = keep_reporting(api, report) => match never {},
@@ -26,7 +30,8 @@ async fn keep_reporting(api: &ApiClient, report: impl Fn(&str)) -> Infallible {
         let Ok(status) = api.get::<ClusterStatus>("/v1/status", &[]).await else { continue };
 
         for found in status.problem_details {
-            // Messages count seconds and bytes, so they differ each time. All safekeepers tend to say the same.
+            // Messages count seconds and bytes, so they differ each time. All safekeepers tend to
+            // say the same.
             if reported.insert((found.problem.code, found.problem.subject)) {
                 report(&format!("still waiting. {}: {}", found.process, found.problem.message));
             }

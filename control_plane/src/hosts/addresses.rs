@@ -38,7 +38,8 @@ pub fn http_service(id: &str) -> String {
     format!("{id}/http")
 }
 
-/// The socket of an endpoint's Postgres, which asks Varve's own user for no password. No port leads there (hazard H-N5).
+/// The socket of an endpoint's Postgres, which asks Varve's own user for no password. No port leads
+/// there (hazard H-N5).
 pub fn socket_service(id: &str) -> String {
     format!("{id}/socket")
 }
@@ -57,10 +58,16 @@ pub fn with_port(host: &str, port: u16) -> String {
 pub fn check_host(text: &str) -> anyhow::Result<String> {
     let text = text.trim();
     if let Ok(address) = text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
-        ensure!(!address.is_unspecified(), "{address} is no host: give the address at which the other nodes reach this one");
+        ensure!(
+            !address.is_unspecified(),
+            "{address} is no host: give the address at which the other nodes reach this one"
+        );
         return Ok(address.to_string());
     }
-    let is_label = |label: &str| !label.is_empty() && label.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter));
+    let is_label = |label: &str| {
+        !label.is_empty()
+            && label.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter))
+    };
     let name = text.trim_end_matches('.');
     let is_number = name.chars().all(|letter| letter.is_ascii_digit() || letter == '.');
     ensure!(
@@ -70,7 +77,8 @@ pub fn check_host(text: &str) -> anyhow::Result<String> {
     Ok(name.to_ascii_lowercase())
 }
 
-/// What listens on a node's loopback address. Each node has one of its own, so that several on one machine can use the same ports.
+/// What listens on a node's loopback address. Each node has one of its own, so that several on one
+/// machine can use the same ports.
 #[derive(Clone, Copy, Debug)]
 pub struct Loopback {
     address: Ipv4Addr,
@@ -125,10 +133,15 @@ mod tests {
 
     #[test]
     fn hosts_have_one_spelling_and_no_port() {
-        for (typed, host) in [(" Db1.Example.org. ", "db1.example.org"), ("[FD00:0::1]", "fd00::1"), ("127.0.0.2", "127.0.0.2")] {
+        for (typed, host) in [
+            (" Db1.Example.org. ", "db1.example.org"),
+            ("[FD00:0::1]", "fd00::1"),
+            ("127.0.0.2", "127.0.0.2"),
+        ] {
             assert_eq!(check_host(typed).unwrap(), host);
         }
-        for wrong in ["", "0.0.0.0", "db:5432", "127.0.0.2:5432", "127.0.0.256", "a b", "http://db"] {
+        for wrong in ["", "0.0.0.0", "db:5432", "127.0.0.2:5432", "127.0.0.256", "a b", "http://db"]
+        {
             assert!(check_host(wrong).is_err(), "{wrong}");
         }
         assert_eq!(with_port("fd00::1", 5), "[fd00::1]:5");

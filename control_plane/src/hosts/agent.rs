@@ -1,7 +1,7 @@
 //! `varve node`: the control plane of one host among several, from its start to its end.
 //!
-//! Its roles reach other hosts only through it, so they end with it. That makes a killed node the same as a lost host, and one start
-//! enough to bring all of it to a new version.
+//! Its roles reach other hosts only through it, so they end with it. That makes a killed node the
+//! same as a lost host, and one start enough to bring all of it to a new version.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,14 +34,27 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Nodes that are asked to end together get their signals within this time.
 const SIGNAL_SPREAD: Duration = Duration::from_millis(500);
 
-/// Runs a node in `dir` until `shutdown`, or until it is removed from the cluster. No other process uses that directory.
-pub async fn run(config: NodeConfig, dir: &Path, shutdown: CancellationToken) -> anyhow::Result<()> {
+/// Runs a node in `dir` until `shutdown`, or until it is removed from the cluster. No other process
+/// uses that directory.
+pub async fn run(
+    config: NodeConfig,
+    dir: &Path,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
     forget_processes(&Processes::new(dir))?;
-    let Some(joined) = shutdown.run_until_cancelled(Box::pin(joining::join(&config, dir))).await else { return Ok(()) };
+    let Some(joined) = shutdown.run_until_cancelled(Box::pin(joining::join(&config, dir))).await
+    else {
+        return Ok(());
+    };
     let Joined { node, cluster, listener, numbers } = joined?;
     let node = Arc::new(node);
     // Without the object store the old key has to do, if there is one.
-    let exchanged = bucket::within(&**node.roster.bucket(), STORE_TIMEOUT, signing_keys::exchange(&cluster, &node)).await;
+    let exchanged = bucket::within(
+        &**node.roster.bucket(),
+        STORE_TIMEOUT,
+        signing_keys::exchange(&cluster, &node),
+    )
+    .await;
     let exchanged = exchanged.map_err(anyhow::Error::from).flatten();
     exchanged.or_else(|error| cluster.admin_token().map(drop).map_err(|_| error))?;
     let state = Arc::new(SharedState::open(cluster, Some(node.clone())).await?);
@@ -58,8 +71,12 @@ pub async fn run(config: NodeConfig, dir: &Path, shutdown: CancellationToken) ->
     tasks.spawn(readiness::run(state.clone(), node.clone()));
     tasks.spawn(control(state.clone(), node.clone()));
     let living = async {
-        let is_removed =
-            node.until(|view| view.roster.node(view.own_id).is_none_or(|now| now.ticket_hash != node.entry.ticket_hash).then_some(()));
+        let is_removed = node.until(|view| {
+            view.roster
+                .node(view.own_id)
+                .is_none_or(|now| now.ticket_hash != node.entry.ticket_hash)
+                .then_some(())
+        });
         if shutdown.run_until_cancelled(is_removed).await.is_some() {
             tracing::info!("this node was removed from the cluster, or replaced");
         }
@@ -73,7 +90,8 @@ pub async fn run(config: NodeConfig, dir: &Path, shutdown: CancellationToken) ->
     }
 }
 
-/// Ends what is left of the last start. Its ends were the node's, and are no reason to wait before a role is started.
+/// Ends what is left of the last start. Its ends were the node's, and are no reason to wait before
+/// a role is started.
 fn forget_processes(processes: &Processes) -> anyhow::Result<()> {
     for process in processes.list().iter().filter(|process| process.record.id != CONTROL_PLANE) {
         processes.stop(&process.record.id, Duration::ZERO)?;
@@ -82,7 +100,8 @@ fn forget_processes(processes: &Processes) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Does the work of the whole cluster whenever this node is in control. To lose control in the middle of a step is like a crash there.
+/// Does the work of the whole cluster whenever this node is in control. To lose control in the
+/// middle of a step is like a crash there.
 async fn control(state: Arc<SharedState>, node: Arc<Node>) {
     loop {
         node.until(|view| view.is_in_control().then_some(())).await;
@@ -99,15 +118,21 @@ async fn control(state: Arc<SharedState>, node: Arc<Node>) {
     }
 }
 
-/// Renews the node's registration, again and again. Returns when a copy of this node has taken a number (hazard H-N2).
-async fn keep_taking_numbers(node: &Node, (numbers, verdict): (Registration, Verdict)) -> anyhow::Result<()> {
+/// Renews the node's registration, again and again. Returns when a copy of this node has taken a
+/// number (hazard H-N2).
+async fn keep_taking_numbers(
+    node: &Node,
+    (numbers, verdict): (Registration, Verdict),
+) -> anyhow::Result<()> {
     let mut is_registered = !matches!(verdict, Verdict::Unknown(_));
-    // When the last number was begun, by both clocks: only the wall clock counts the time in which a machine was suspended.
+    // When the last number was begun, by both clocks: only the wall clock counts the time in which
+    // a machine was suspended.
     let mut last: Option<(Instant, SystemTime)> = None;
     let mut unlisted = 0;
     loop {
         let begun = (Instant::now(), SystemTime::now());
-        let last_age = last.map(|(instant, time)| instant.elapsed().max(time.elapsed().unwrap_or(Duration::MAX)));
+        let last_age = last
+            .map(|(instant, time)| instant.elapsed().max(time.elapsed().unwrap_or(Duration::MAX)));
         let lists = must_list_numbers(last_age, unlisted, node.view().is_degraded());
         let taking = async {
             match (is_registered, lists) {
@@ -119,7 +144,9 @@ async fn keep_taking_numbers(node: &Node, (numbers, verdict): (Registration, Ver
 
         // A failure is counted, which makes the node read the store and report what is wrong.
         match bucket::within(&**node.roster.bucket(), STORE_TIMEOUT, taking).await.ok().flatten() {
-            Some(Verdict::Superseded { newest }) => bail!("another copy of this node has taken start number {newest}: this one ends"),
+            Some(Verdict::Superseded { newest }) => {
+                bail!("another copy of this node has taken start number {newest}: this one ends")
+            }
             Some(Verdict::Unknown(_)) | None => {
                 last = None;
                 sleep(SHORT_INTERVAL).await;
@@ -133,14 +160,21 @@ async fn keep_taking_numbers(node: &Node, (numbers, verdict): (Registration, Ver
     }
 }
 
-/// Stops computes first, so that their last WAL finds its quorum, and the safekeeper last (hazard H-N21).
+/// Stops computes first, so that their last WAL finds its quorum, and the safekeeper last (hazard
+/// H-N21).
 async fn stop(state: &SharedState, node: &Node) -> anyhow::Result<()> {
     node.report(|report| (report.is_stopping, report.is_ready) = (true, false));
     // Also those of other nodes that stop at the same time: they need this one's safekeeper.
     sleep(SIGNAL_SPREAD).await;
-    let have_stopped = |view: &View| view.reports.values().all(|report| !report.is_stopping || report.endpoints.is_empty()).then_some(());
+    let have_stopped = |view: &View| {
+        view.reports
+            .values()
+            .all(|report| !report.is_stopping || report.endpoints.is_empty())
+            .then_some(())
+    };
     let _ = timeout(ENDPOINTS_TIMEOUT, node.until(have_stopped)).await;
-    let (processes, ids) = (state.processes.clone(), [PAGESERVER.to_owned(), safekeeper_id(node.id())]);
+    let (processes, ids) =
+        (state.processes.clone(), [PAGESERVER.to_owned(), safekeeper_id(node.id())]);
     let stop = move || {
         processes.keep_stopped(CLUSTER)?;
         ids.iter().try_for_each(|id| processes.stop(id, STORAGE_TIMEOUT))

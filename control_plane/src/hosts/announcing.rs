@@ -1,7 +1,8 @@
 //! Tells the nodes that a command has changed the roster, so that they need not poll for it.
 //!
-//! A command has no key that nodes know, and needs none: a node reads the roster whenever it turns a caller away, since that may be a new
-//! node. It believes only the object store, and asks that at most once a second.
+//! A command has no key that nodes know, and needs none: a node reads the roster whenever it turns
+//! a caller away, since that may be a new node. It believes only the object store, and asks that at
+//! most once a second.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -22,24 +23,32 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Tells the nodes that the roster `before` has become `after`.
 ///
-/// If none can be reached, they find the change with their next poll. A change of keys waits for that, because its command goes on as
-/// if the nodes knew: it retires the old keys, or says that they are void.
+/// If none can be reached, they find the change with their next poll. A change of keys waits for
+/// that, because its command goes on as if the nodes knew: it retires the old keys, or says that
+/// they are void.
 pub async fn announce(before: &Roster, after: &Roster) {
     let keys = |roster: &Roster| (roster.key_generation, roster.key_generation_min);
     let has_nodes = after.nodes.iter().any(|node| node.key.is_some());
     if !call_nodes(after).await && has_nodes && keys(before) != keys(after) {
-        // Only commands announce, and they have no log. If this cannot be written, there is nowhere else to say it.
+        // Only commands announce, and they have no log. If this cannot be written, there is nowhere
+        // else to say it.
         let seconds = ROSTER_INTERVAL.as_secs();
-        let _ =
-            writeln!(std::io::stderr(), "varve: no node can be reached from here: waiting {seconds} s, until they have polled the store");
+        let _ = writeln!(
+            std::io::stderr(),
+            "varve: no node can be reached from here: waiting {seconds} s, until they have polled \
+             the store"
+        );
         sleep(ROSTER_INTERVAL).await;
     }
 }
 
 /// Calls all nodes that have ever started, and returns whether one was reached.
 async fn call_nodes(roster: &Roster) -> bool {
-    let call = async |address: String| TcpStream::connect(address).await?.write_all(b"the roster has changed\n").await;
-    let mut calls: FuturesUnordered<_> = roster.nodes.iter().filter_map(|node| Some(call(node.peer()?.address))).collect();
+    let call = async |address: String| {
+        TcpStream::connect(address).await?.write_all(b"the roster has changed\n").await
+    };
+    let mut calls: FuturesUnordered<_> =
+        roster.nodes.iter().filter_map(|node| Some(call(node.peer()?.address))).collect();
 
     let mut deadline = Instant::now() + CONNECT_TIMEOUT;
     let mut has_reached = false;

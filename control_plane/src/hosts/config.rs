@@ -25,13 +25,15 @@ pub struct NodeConfig {
     pub object_store: String,
     /// Its own folder.
     pub dir: PathBuf,
-    /// Shows that this file was made for that entry of the roster. It opens nothing without the right to write to the object store.
+    /// Shows that this file was made for that entry of the roster. It opens nothing without the
+    /// right to write to the object store.
     pub ticket: String,
     /// The IP address to listen at, if the node's address is not one of this host's own.
     pub listen: Option<String>,
     /// Installation directory of Postgres; what is found if absent.
     pub postgres_dir: Option<PathBuf>,
-    /// The major of Postgres to look for; the newest installed if absent. The first node's becomes that of the cluster.
+    /// The major of Postgres to look for; the newest installed if absent. The first node's becomes
+    /// that of the cluster.
     pub postgres_version: Option<Major>,
     /// The user that runs Postgres if root runs the node; `postgres` if absent.
     pub postgres_user: Option<String>,
@@ -43,16 +45,21 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
-    /// Reads the file for a start of its node, and shuts others out from it (hazard H-N14). Returns its text too, for [`keep_good_copy`].
+    /// Reads the file for a start of its node, and shuts others out from it (hazard H-N14). Returns
+    /// its text too, for [`keep_good_copy`].
     ///
-    /// If the file has a mistake, its good copy counts: a service manager may be restarting the node long after the edit (hazard H-N66).
+    /// If the file has a mistake, its good copy counts: a service manager may be restarting the
+    /// node long after the edit (hazard H-N66).
     pub fn read(file: &Path) -> anyhow::Result<(NodeConfig, Toml)> {
         let toml = Toml::read(file)?;
         let (config, text) = match NodeConfig::parse(&toml) {
             Ok(config) => (config, toml.text),
             Err(mistake) => {
                 let Some((config, copy)) = read_good_copy(&toml) else { return Err(mistake) };
-                tracing::error!("{mistake:#}. Going on with the last good version: {}", copy.file.display());
+                tracing::error!(
+                    "{mistake:#}. Going on with the last good version: {}",
+                    copy.file.display()
+                );
                 (config, copy.text)
             }
         };
@@ -60,8 +67,14 @@ impl NodeConfig {
         let metadata = std::fs::metadata(file)?;
         let mode = metadata.permissions().mode();
         if metadata.is_file() && mode & 0o007 != 0 {
-            let closed = std::fs::set_permissions(file, std::fs::Permissions::from_mode(mode & 0o770));
-            closed.with_context(|| format!("everybody can read {}: take that right away with chmod 600", file.display()))?;
+            let closed =
+                std::fs::set_permissions(file, std::fs::Permissions::from_mode(mode & 0o770));
+            closed.with_context(|| {
+                format!(
+                    "everybody can read {}: take that right away with chmod 600",
+                    file.display()
+                )
+            })?;
         }
         Ok((config, Toml { file: file.to_owned(), text }))
     }
@@ -74,7 +87,8 @@ impl NodeConfig {
     fn parse(toml: &Toml) -> anyhow::Result<NodeConfig> {
         let config: NodeConfig = config_file::parse(toml)?;
         if config.configuration.pageserver.contains_key(HISTORY_KEY) {
-            let reason = "the window of history belongs to the whole cluster: 'varve history' sets it";
+            let reason =
+                "the window of history belongs to the whole cluster: 'varve history' sets it";
             return Err(toml.mistake(toml.text.find(HISTORY_KEY), reason).into());
         }
         if let Some(dir) = &config.postgres_dir
@@ -86,10 +100,14 @@ impl NodeConfig {
     }
 }
 
-/// The good copy of a file that has a mistake. It is found if the lines with `dir` and `ticket` are sound: a file with another ticket is
-/// meant for another node.
+/// The good copy of a file that has a mistake. It is found if the lines with `dir` and `ticket` are
+/// sound: a file with another ticket is meant for another node.
 fn read_good_copy(toml: &Toml) -> Option<(NodeConfig, Toml)> {
-    let value = |key: &str| toml.text.lines().find_map(|line| Some(line.parse::<toml::Table>().ok()?.get(key)?.as_str()?.to_owned()));
+    let value = |key: &str| {
+        toml.text
+            .lines()
+            .find_map(|line| Some(line.parse::<toml::Table>().ok()?.get(key)?.as_str()?.to_owned()))
+    };
 
     let copy = Toml::read(&good_copy_in(Path::new(&value("dir")?))).ok()?;
     let config: NodeConfig = copy.parse().ok()?;
@@ -101,10 +119,14 @@ pub fn good_copy_in(dir: &Path) -> PathBuf {
     dir.join("node.toml.good")
 }
 
-/// Keeps the text with which the node in `dir` starts, and where its file is. After a crash in between, the next start does it again.
+/// Keeps the text with which the node in `dir` starts, and where its file is. After a crash in
+/// between, the next start does it again.
 pub fn keep_good_copy(toml: &Toml, dir: &Path) -> anyhow::Result<()> {
     config_file::update(&good_copy_in(dir), &toml.text)?;
-    config_file::update(&dir.join(PATH_FILE), &toml.file.canonicalize().unwrap_or_default().to_string_lossy())
+    config_file::update(
+        &dir.join(PATH_FILE),
+        &toml.file.canonicalize().unwrap_or_default().to_string_lossy(),
+    )
 }
 
 /// The file with which the node in `dir` has started last, unless that was a pipe or is gone.
@@ -125,11 +147,17 @@ mod tests {
     fn a_node_starts_with_the_good_copy_of_its_own_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("given.toml");
-        let good = format!("name = 'n'\nobject_store = 'o'\ndir = '{}'\nticket = 'one'\nhydrate = 'eager'\n", dir.path().display());
+        let good = format!(
+            "name = 'n'\nobject_store = 'o'\ndir = '{}'\nticket = 'one'\nhydrate = 'eager'\n",
+            dir.path().display()
+        );
         let bad = format!("{good}[configuration.safekeeper]\nidle_second = 1\n");
 
         std::fs::write(&file, &bad).unwrap();
-        assert!(NodeConfig::read(&file).is_err_and(|error| error.to_string().contains("line 7")), "there is no copy yet");
+        assert!(
+            NodeConfig::read(&file).is_err_and(|error| error.to_string().contains("line 7")),
+            "there is no copy yet"
+        );
 
         std::fs::write(&file, &good).unwrap();
         keep_good_copy(&NodeConfig::read(&file).unwrap().1, dir.path()).unwrap();

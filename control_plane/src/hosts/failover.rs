@@ -1,7 +1,8 @@
-//! Gives the pageserver and the endpoints another node when theirs is lost, drained or failing. The node that is in control does it.
+//! Gives the pageserver and the endpoints another node when theirs is lost, drained or failing. The
+//! node that is in control does it.
 //!
-//! A move is one conditional put, and copies nothing. It is safe at any time, also if the old node lives: the next compute has a higher
-//! term, and the next pageserver a higher writer epoch.
+//! A move is one conditional put, and copies nothing. It is safe at any time, also if the old node
+//! lives: the next compute has a higher term, and the next pageserver a higher writer epoch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,12 +24,14 @@ use crate::state::SharedState;
 
 /// Between two looks while nothing changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After a move, the same thing stays where it is for so long. That doubles with each further move, up to [`DELAY_MAX`].
+/// After a move, the same thing stays where it is for so long. That doubles with each further move,
+/// up to [`DELAY_MAX`].
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 /// After so long without a move the doubling begins anew.
 const CALM: Duration = Duration::from_secs(60);
-/// After a majority has found together, those who were alone still miss the others for a moment. Nobody counts as lost for so long.
+/// After a majority has found together, those who were alone still miss the others for a moment.
+/// Nobody counts as lost for so long.
 const REUNION: Duration = Duration::from_secs(3);
 
 /// The last move of one thing.
@@ -49,10 +52,13 @@ struct MoveBackoff {
 }
 
 impl MoveBackoff {
-    /// Forgets moves that were long ago, and those that proved right: the node has come back as a new process.
+    /// Forgets moves that were long ago, and those that proved right: the node has come back as a
+    /// new process.
     fn observe(&mut self, view: &View, now: Instant) {
         self.boot_ids.extend(view.reports.iter().map(|(id, report)| (*id, report.boot_id)));
-        let had_died = |(id, boot_id): (NodeId, u64)| self.boot_ids.get(&id).is_some_and(|now| *now != boot_id);
+        let had_died = |(id, boot_id): (NodeId, u64)| {
+            self.boot_ids.get(&id).is_some_and(|now| *now != boot_id)
+        };
         self.moves.retain(|_, last| now - last.at < CALM && !had_died(last.origin));
     }
 
@@ -90,17 +96,36 @@ fn due(view: &View) -> Vec<Due> {
         Some(id) => Some(Some((id, view.reason_to_leave(id, is_failing)?))),
     };
     let owner = view.roster.pageserver;
-    let is_failing = owner.and_then(|id| view.reports.get(&id)).is_some_and(|report| report.is_pageserver_failing);
-    let pageserver =
-        origin(owner, is_failing).map(|origin| Due { id: PAGESERVER.into(), endpoint: None, origin, target: view.node_for_pageserver() });
+    let is_failing = owner
+        .and_then(|id| view.reports.get(&id))
+        .is_some_and(|report| report.is_pageserver_failing);
+    let pageserver = origin(owner, is_failing).map(|origin| Due {
+        id: PAGESERVER.into(),
+        endpoint: None,
+        origin,
+        target: view.node_for_pageserver(),
+    });
     let endpoints = view.wanted_endpoints().filter_map(|(branch, kind)| {
-        let (node_id, target) = (branch.placement(kind).node_id, || view.node_for_endpoint(branch, kind));
+        let (node_id, target) =
+            (branch.placement(kind).node_id, || view.node_for_endpoint(branch, kind));
         // Beside its primary a standby protects nothing. It has given its pages once that serves.
-        let is_spent = kind == EndpointKind::Replica && branch.has_standby && node_id == branch.placement.node_id;
-        let spent = || node_id.filter(|_| is_spent && view.is_serving(branch, EndpointKind::Primary) && target().is_some());
+        let is_spent = kind == EndpointKind::Replica
+            && branch.has_standby
+            && node_id == branch.placement.node_id;
+        let spent = || {
+            node_id.filter(|_| {
+                is_spent && view.is_serving(branch, EndpointKind::Primary) && target().is_some()
+            })
+        };
         let is_failing = view.endpoint(branch, kind).is_some_and(|report| report.is_failing);
-        let origin = origin(node_id, is_failing).or_else(|| Some(Some((spent()?, Reason::Asked))))?;
-        Some(Due { id: kind.process_id(&branch.name), endpoint: Some((branch.clone(), kind)), origin, target: target() })
+        let origin =
+            origin(node_id, is_failing).or_else(|| Some(Some((spent()?, Reason::Asked))))?;
+        Some(Due {
+            id: kind.process_id(&branch.name),
+            endpoint: Some((branch.clone(), kind)),
+            origin,
+            target: target(),
+        })
     });
     pageserver.into_iter().chain(endpoints).collect()
 }
@@ -109,11 +134,15 @@ fn due(view: &View) -> Vec<Due> {
 pub fn stranded(view: &View) -> Vec<(String, String)> {
     let stranded = due(view).into_iter().filter(|due| due.target.is_none());
     let describe = |Due { id, origin, .. }| {
-        let place = origin.map_or_else(|| "has no node".into(), |(node_id, _)| format!("has to leave {}", view.roster.name_of(node_id)));
+        let place = origin.map_or_else(
+            || "has no node".into(),
+            |(node_id, _)| format!("has to leave {}", view.roster.name_of(node_id)),
+        );
         (
             id,
             format!(
-                "it {place}, and no other node can take it. One needs the role, a majority, the object store, and FUSE if any node has it"
+                "it {place}, and no other node can take it. One needs the role, a majority, the \
+                 object store, and FUSE if any node has it"
             ),
         )
     };
@@ -134,14 +163,21 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
         let view = changes.borrow_and_update().clone();
         backoff.observe(&view, Instant::now());
         let is_settled = view.majority_since.is_some_and(|since| since.elapsed() > REUNION);
-        let is_certain = |due: &Due| is_settled || due.origin.is_none_or(|(_, reason)| reason != Reason::Lost);
+        let is_certain =
+            |due: &Due| is_settled || due.origin.is_none_or(|(_, reason)| reason != Reason::Lost);
         for due in due(&view).into_iter().filter(|due| due.target.is_some() && is_certain(due)) {
             let unasked = due.origin.filter(|(_, reason)| *reason != Reason::Asked);
-            if moving.contains_key(&due.id) || unasked.is_some_and(|(origin, _)| !backoff.allow(&due.id, origin, Instant::now())) {
+            if moving.contains_key(&due.id)
+                || unasked
+                    .is_some_and(|(origin, _)| !backoff.allow(&due.id, origin, Instant::now()))
+            {
                 continue;
             }
             let (state, node) = (state.clone(), node.clone());
-            moving.insert(due.id.clone(), tasks.spawn(async move { attempt(&state, &node, &due).await }).id());
+            moving.insert(
+                due.id.clone(),
+                tasks.spawn(async move { attempt(&state, &node, &due).await }).id(),
+            );
         }
         let _ = timeout(POLL_INTERVAL, changes.changed()).await;
     }
@@ -158,7 +194,11 @@ async fn attempt(state: &SharedState, node: &Node, due: &Due) {
             tracing::warn!("{} is not moved: {error}", due.id);
             // Then somebody else has moved it.
             if error.code != "branch_changed" {
-                state.problems.set("move-failed", &due.id, format!("{} cannot be moved, and that is tried again: {error}", due.id));
+                state.problems.set(
+                    "move-failed",
+                    &due.id,
+                    format!("{} cannot be moved, and that is tried again: {error}", due.id),
+                );
             }
             tokio::time::sleep(DELAY_MIN).await;
         }
@@ -167,18 +207,25 @@ async fn attempt(state: &SharedState, node: &Node, due: &Due) {
 
 fn log_move(node: &Node, id: &str, origin: Option<(NodeId, Reason)>, target: NodeId) {
     let roster = node.roster.get();
-    let origin = origin.map(|(origin, reason)| format!(" from {} ({reason:?})", roster.name_of(origin))).unwrap_or_default();
+    let origin = origin
+        .map(|(origin, reason)| format!(" from {} ({reason:?})", roster.name_of(origin)))
+        .unwrap_or_default();
     tracing::info!("{id} goes{origin} to {}", roster.name_of(target));
 }
 
 async fn move_pageserver(node: &Node, due: &Due) -> Result<(), ApiError> {
     let origin = due.origin.map(|(id, _)| id);
     let change = node.roster.update(|roster| {
-        let target = due.target.filter(|target| roster.pageserver == origin && roster.node(*target).is_some());
+        let target = due
+            .target
+            .filter(|target| roster.pageserver == origin && roster.node(*target).is_some());
         roster.pageserver = target.or(roster.pageserver);
         Ok(target)
     });
-    change.await.map_err(internal)?.inspect(|target| log_move(node, PAGESERVER, due.origin, *target));
+    change
+        .await
+        .map_err(internal)?
+        .inspect(|target| log_move(node, PAGESERVER, due.origin, *target));
     Ok(())
 }
 
@@ -192,7 +239,12 @@ async fn move_endpoint(
     let _placing = placement::lock(state, &seen.name, kind).await;
     // Whoever had the lock may have placed, renamed or restored it.
     let catalog = state.catalog.get().await?;
-    let Some(mut branch) = catalog.same_branch(seen).ok().filter(|now| now.placement(kind) == seen.placement(kind)).cloned() else {
+    let Some(mut branch) = catalog
+        .same_branch(seen)
+        .ok()
+        .filter(|now| now.placement(kind) == seen.placement(kind))
+        .cloned()
+    else {
         return Ok(());
     };
     if origin.is_some_and(|(_, reason)| reason == Reason::Asked) {
@@ -200,7 +252,11 @@ async fn move_endpoint(
         branch = placement::stop(state, node, &branch, kind, true).await?;
     }
     // Chosen only now, with the loads after all earlier moves.
-    let view = View { catalog: Some(state.catalog.get().await?), roster: node.roster.get(), ..node.view() };
+    let view = View {
+        catalog: Some(state.catalog.get().await?),
+        roster: node.roster.get(),
+        ..node.view()
+    };
     let Some(target) = view.node_for_endpoint(seen, kind) else { return Ok(()) };
     placement::place(state, &branch, kind, true, Some(target)).await?;
     log_move(node, &kind.process_id(&seen.name), origin, target);
@@ -215,7 +271,8 @@ mod tests {
     /// Hazard H-N9.
     #[test]
     fn pauses_double_while_hosts_only_stand_still() {
-        let (mut backoff, mut view, start) = (MoveBackoff::default(), view(1, 3, &[]), Instant::now());
+        let (mut backoff, mut view, start) =
+            (MoveBackoff::default(), view(1, 3, &[]), Instant::now());
         let mut may_move = |view: &View, second: u64| {
             let now = start + Duration::from_secs(second);
             backoff.observe(view, now);

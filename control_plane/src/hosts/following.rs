@@ -1,4 +1,5 @@
-//! Keeps a node's view as new as the object store. Nodes tell each other which versions they have, so the store itself is seldom asked.
+//! Keeps a node's view as new as the object store. Nodes tell each other which versions they have,
+//! so the store itself is seldom asked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,9 @@ async fn own_versions(state: &SharedState, node: &Node) -> [u64; 2] {
 
 /// Whether some node has read a newer roster or catalog than these.
 fn is_behind(view: &View, [roster, catalog]: [u64; 2]) -> bool {
-    view.reports.values().any(|report| report.roster_version > roster || report.catalog_version > catalog)
+    view.reports
+        .values()
+        .any(|report| report.roster_version > roster || report.catalog_version > catalog)
 }
 
 async fn situation(state: &SharedState, node: &Node, view: &View) -> Situation {
@@ -62,13 +65,16 @@ pub async fn keep_reading(state: Arc<SharedState>, node: Arc<Node>) {
     }
 }
 
-/// Reads, tells the other nodes and people how that went, and returns whether it succeeded. `view` is from before.
+/// Reads, tells the other nodes and people how that went, and returns whether it succeeded. `view`
+/// is from before.
 async fn read_and_report(state: &SharedState, node: &Node, view: &View, what: Read) -> bool {
     let mut outcome = read(state, node, what).await;
     if outcome.is_ok() && is_behind(view, own_versions(state, node).await) {
         // A node with a new disk remembers nothing that would show this (hazard H-N4).
-        outcome =
-            Err(anyhow!("the object store lacks what other nodes have read there, so it is another one, or was restored from a copy"));
+        outcome = Err(anyhow!(
+            "the object store lacks what other nodes have read there, so it is another one, or \
+             was restored from a copy"
+        ));
     }
 
     node.report(|report| report.reaches_store = outcome.is_ok());
@@ -86,7 +92,9 @@ async fn read_and_report(state: &SharedState, node: &Node, view: &View, what: Re
 async fn read(state: &SharedState, node: &Node, what: Read) -> anyhow::Result<()> {
     let store = &**node.roster.bucket();
     let is_poll = matches!(what, Read::RosterVersion | Read::BothVersions);
-    let reading_roster = async { if is_poll { node.roster.refresh_if_changed().await } else { node.roster.refresh().await } };
+    let reading_roster = async {
+        if is_poll { node.roster.refresh_if_changed().await } else { node.roster.refresh().await }
+    };
     let reading_catalog = async {
         if state.catalog.trouble().await.is_some() {
             up::refresh_catalog(state).await?;
@@ -100,7 +108,11 @@ async fn read(state: &SharedState, node: &Node, what: Read) -> anyhow::Result<()
         }
         anyhow::Ok(())
     };
-    tokio::try_join!(async { bucket::within(store, STORE_TIMEOUT, reading_roster).await? }, reading_catalog).map(drop)
+    tokio::try_join!(
+        async { bucket::within(store, STORE_TIMEOUT, reading_roster).await? },
+        reading_catalog
+    )
+    .map(drop)
 }
 
 /// Puts each roster and catalog that this node reads or writes into its view. Never returns.
@@ -113,7 +125,11 @@ pub async fn keep_viewing(state: Arc<SharedState>, node: Arc<Node>) {
         let accepted = tokens::accept_keys(&state.cluster, &roster.token_keys());
         node.change_view(|view| (view.roster, view.catalog) = (roster.clone(), catalog));
         if let Err(error) = accepted {
-            node.problems.set("keys-outdated", "", format!("its roles do not hear of new and retired keys: {error:#}"));
+            node.problems.set(
+                "keys-outdated",
+                "",
+                format!("its roles do not hear of new and retired keys: {error:#}"),
+            );
             sleep(SHORT_INTERVAL).await;
             continue;
         }

@@ -1,7 +1,7 @@
 //! Runs the endpoints that the catalog places on this node, and no others.
 //!
-//! Nothing here is durable. A node that comes back starts only what the newest catalog still gives it, since each start is a change of the
-//! catalog (hazard H-N10).
+//! Nothing here is durable. A node that comes back starts only what the newest catalog still gives
+//! it, since each start is a change of the catalog (hazard H-N10).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
 /// A compute that has left so many of them unanswered in a row hangs, and is killed.
 const UNANSWERED_MAX: u32 = 5;
-/// A pageserver that this node has missed at so many of them is not lost, or it would have moved: the network between the two is broken.
+/// A pageserver that this node has missed at so many of them is not lost, or it would have moved:
+/// the network between the two is broken.
 const WITHOUT_PAGES_MAX: u32 = 3;
 /// After so many short lives or failed starts in a row, another node may try.
 const FAILURES_MAX: u32 = 3;
@@ -49,10 +50,22 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     loop {
         let view = changes.borrow_and_update().clone();
         tasks.retain(|id, _| view.own().endpoints.contains_key(id));
-        let here = view.wanted_endpoints().filter(|(branch, kind)| branch.placement(*kind).node_id == Some(node.id()));
+        let here = view
+            .wanted_endpoints()
+            .filter(|(branch, kind)| branch.placement(*kind).node_id == Some(node.id()));
         let here = here.filter(|_| !view.own().is_stopping).map(|(branch, kind)| {
             let (id, placed_at) = (kind.process_id(&branch.name), branch.placement(kind).placed_at);
-            (id.clone(), Hosted { state: state.clone(), node: node.clone(), branch: branch.name.clone(), kind, id, placed_at })
+            (
+                id.clone(),
+                Hosted {
+                    state: state.clone(),
+                    node: node.clone(),
+                    branch: branch.name.clone(),
+                    kind,
+                    id,
+                    placed_at,
+                },
+            )
         });
         let wanted: BTreeMap<String, Hosted> = here.collect();
         for (id, (placed_at, stop)) in &tasks {
@@ -69,7 +82,9 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
                 (placed_at, stop)
             });
         }
-        node.report(|report| report.catalog_version = view.catalog.as_ref().map_or(0, |catalog| catalog.version));
+        node.report(|report| {
+            report.catalog_version = view.catalog.as_ref().map_or(0, |catalog| catalog.version)
+        });
         // The sender lives as long as the node.
         let _ = changes.changed().await;
     }
@@ -86,8 +101,11 @@ impl Hosted {
         self.report(|report| report.boot_id = None);
         // A clean stop needs the quorum, and the term that this compute has.
         let is_hopeless = |view: &View| {
-            let branch = view.catalog.as_ref().and_then(|catalog| catalog.branch(&self.branch).ok());
-            let has_moved = branch.and_then(|branch| branch.placement(self.kind).node_id).is_some_and(|id| id != view.own_id);
+            let branch =
+                view.catalog.as_ref().and_then(|catalog| catalog.branch(&self.branch).ok());
+            let has_moved = branch
+                .and_then(|branch| branch.placement(self.kind).node_id)
+                .is_some_and(|id| id != view.own_id);
             (has_moved || !view.has_majority()).then_some(())
         };
         let stopped = tokio::select! {
@@ -105,16 +123,26 @@ impl Hosted {
         let mut failures = 0;
         loop {
             let begun = Instant::now();
-            let started = computes::start_placed(&self.state, &self.branch, self.kind, self.placed_at).await;
+            let started =
+                computes::start_placed(&self.state, &self.branch, self.kind, self.placed_at).await;
             if let Err(error) = started {
                 tracing::error!("{} does not start: {error}", self.id);
-                self.node.problems.set("start-failed", &self.id, format!("{} does not start, and is tried again: {error}", self.id));
+                self.node.problems.set(
+                    "start-failed",
+                    &self.id,
+                    format!("{} does not start, and is tried again: {error}", self.id),
+                );
                 self.report(|report| report.failure = Some(error.message));
             } else {
                 tracing::info!("{} accepts connections", self.id);
                 self.node.problems.clear("start-failed", &self.id);
                 self.report(|report| {
-                    *report = EndpointReport { boot_id: Some(rand::random()), failure: None, is_failing: false, ..*report }
+                    *report = EndpointReport {
+                        boot_id: Some(rand::random()),
+                        failure: None,
+                        is_failing: false,
+                        ..*report
+                    }
                 });
                 self.watch().await;
                 self.report(|report| report.boot_id = None);
@@ -137,9 +165,14 @@ impl Hosted {
             let (mut unanswered, mut without_pages) = (0, 0);
             while unanswered < UNANSWERED_MAX {
                 sleep(QUESTION_INTERVAL).await;
-                without_pages = if self.node.view().cannot_reach_pageserver(self.node.id()) { without_pages + 1 } else { 0 };
+                without_pages = if self.node.view().cannot_reach_pageserver(self.node.id()) {
+                    without_pages + 1
+                } else {
+                    0
+                };
                 self.report(|report| report.is_failing = without_pages > WITHOUT_PAGES_MAX);
-                unanswered = if computes::answers(&self.state, &self.id).await { 0 } else { unanswered + 1 };
+                unanswered =
+                    if computes::answers(&self.state, &self.id).await { 0 } else { unanswered + 1 };
             }
             tracing::error!("{} does not answer, and is killed", self.id);
             // If it cannot be killed, the next start says so.
@@ -147,18 +180,23 @@ impl Hosted {
         };
         tokio::select! { () = ending => {}, () = hanging => {} }
         if let Some(process) = self.state.processes.find(&self.id) {
-            self.state.processes.note_failure(&process.record, &self.state.cluster.process_log(&self.id));
+            self.state
+                .processes
+                .note_failure(&process.record, &self.state.cluster.process_log(&self.id));
         }
     }
 }
 
-/// Deletes the pages of endpoints that are not here any more, and their logs once their branches are gone. Never returns.
+/// Deletes the pages of endpoints that are not here any more, and their logs once their branches
+/// are gone. Never returns.
 pub async fn keep_sweeping(state: Arc<SharedState>, node: Arc<Node>) {
     loop {
         sleep(SWEEP_INTERVAL).await;
         let Ok(catalog) = state.catalog.get().await else { continue };
         let entries = std::fs::read_dir(&state.cluster.dir).into_iter().flatten().flatten();
-        for id in entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<Vec<_>>() {
+        for id in
+            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<Vec<_>>()
+        {
             let Some((_, branch)) = EndpointKind::of_process(&id) else { continue };
             let _starting = state.process_lock(&id).lock_owned().await;
             if node.view().own().endpoints.contains_key(&id) || state.processes.is_running(&id) {
@@ -166,7 +204,8 @@ pub async fn keep_sweeping(state: Arc<SharedState>, node: Arc<Node>) {
             }
             state.processes.forget(&id);
             let (cluster, id) = (state.cluster.clone(), id.clone());
-            let mut swept = blocking::run(move || local_dirs::delete_of_compute(&cluster, &id)).await;
+            let mut swept =
+                blocking::run(move || local_dirs::delete_of_compute(&cluster, &id)).await;
             if catalog.branch(&branch).is_err() {
                 swept = swept.and(endpoint_files::delete(&state, &branch).await);
             }

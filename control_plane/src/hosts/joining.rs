@@ -1,12 +1,15 @@
-//! The start of a node, before anything runs: it finds its entry, makes sure that no copy of it is running, and registers its key.
+//! The start of a node, before anything runs: it finds its entry, makes sure that no copy of it is
+//! running, and registers its key.
 //!
 //! # Start numbers (hazard H-N2)
-//! A node takes the next number of `TENANT/nodes/node-ID/` at its start and then every 18 seconds, as its safekeeper does for its own
-//! disk. A folder that lacks the newest number, or lies elsewhere than at its last start, is a copy or a new one. Before it writes
-//! anything it watches the numbers for longer than that: if they move, the original lives, and the copy ends.
+//! A node takes the next number of `TENANT/nodes/node-ID/` at its start and then every 18 seconds,
+//! as its safekeeper does for its own disk. A folder that lacks the newest number, or lies
+//! elsewhere than at its last start, is a copy or a new one. Before it writes anything it watches
+//! the numbers for longer than that: if they move, the original lives, and the copy ends.
 //!
 //! # Crash story
-//! A key is on the disk before the roster names it. After a crash in between, the next start registers the same key.
+//! A key is on the disk before the roster names it. After a crash in between, the next start
+//! registers the same key.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -55,14 +58,24 @@ pub struct Joined {
 pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
     let (store, has_store) = open_roster(config, dir).await?;
     let roster = store.get();
-    let entry = roster.named(&config.name).ok().filter(|entry| entry.ticket_hash == ticket_hash(&config.ticket));
+    let entry = roster
+        .named(&config.name)
+        .ok()
+        .filter(|entry| entry.ticket_hash == ticket_hash(&config.ticket));
     let entry = entry.with_context(|| {
-        format!("this file is that of no node: '{}' was removed or replaced. 'varve node add' makes a new one", config.name)
+        format!(
+            "this file is that of no node: '{}' was removed or replaced. 'varve node add' makes a \
+             new one",
+            config.name
+        )
     })?;
     let listen = config.listen.clone().unwrap_or_else(|| entry.address.clone());
     let address = with_port(&listen, entry.port);
     let listener = TcpListener::bind(&address).await.with_context(|| {
-        format!("cannot listen on {address}; if that address is not this host's own, set listen = \"0.0.0.0\" in the node's file")
+        format!(
+            "cannot listen on {address}; if that address is not this host's own, set listen = \
+             \"0.0.0.0\" in the node's file"
+        )
     })?;
     let numbers = Registration::of_node(&config.object_store, roster.tenant_id, entry.node_id, dir);
     probe_once(&**store.bucket(), config, dir).await?;
@@ -71,7 +84,8 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
     let cluster = prepare_dir(config, dir, &node, &roster)?;
     if has_store {
         let has_fuse = has_fuse(&cluster)?;
-        let (key, version) = (Some(node.relay.public_key().clone()), Some(env!("CARGO_PKG_VERSION").to_owned()));
+        let (key, version) =
+            (Some(node.relay.public_key().clone()), Some(env!("CARGO_PKG_VERSION").to_owned()));
         let register = |entry: &mut NodeEntry| {
             (entry.key, entry.version, entry.has_fuse) = (key.clone(), version.clone(), has_fuse);
             entry.encodes_names = true;
@@ -81,19 +95,31 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
     Ok(Joined { node, cluster, listener, numbers: (numbers, verdict) })
 }
 
-/// The roster, and whether it is the object store's newest. Without an answer from there it is the copy of the last start.
+/// The roster, and whether it is the object store's newest. Without an answer from there it is the
+/// copy of the last start.
 async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterStore, bool)> {
     let bucket = bucket::open(&config.object_store).await?;
     if let Some(copy) = roster_store::read_copy(dir)? {
         let store = RosterStore::resume(bucket, copy, Some(dir));
-        let refreshed = bucket::within(&**store.bucket(), STORE_TIMEOUT, store.refresh()).await.map_err(Into::into).flatten();
-        let refreshed = refreshed.inspect_err(|error| tracing::warn!("going on with the nodes known before: {error:#}"));
+        let refreshed = bucket::within(&**store.bucket(), STORE_TIMEOUT, store.refresh())
+            .await
+            .map_err(Into::into)
+            .flatten();
+        let refreshed = refreshed
+            .inspect_err(|error| tracing::warn!("going on with the nodes known before: {error:#}"));
         return Ok((store, refreshed.is_ok()));
     }
     loop {
         match RosterStore::find(bucket.clone()).await {
-            Ok(found) => return Ok((RosterStore::resume(bucket, Roster::clone(&found.get()), Some(dir)), true)),
-            Err(error) if matches!(error.downcast_ref(), Some(BucketError::Unavailable(_))) => tracing::warn!("waiting: {error:#}"),
+            Ok(found) => {
+                return Ok((
+                    RosterStore::resume(bucket, Roster::clone(&found.get()), Some(dir)),
+                    true,
+                ));
+            }
+            Err(error) if matches!(error.downcast_ref(), Some(BucketError::Unavailable(_))) => {
+                tracing::warn!("waiting: {error:#}")
+            }
             Err(error) => return Err(error),
         }
         sleep(STORE_TIMEOUT).await;
@@ -102,14 +128,18 @@ async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterS
 
 /// Tells one folder on one machine from a copy of it.
 fn place_of(dir: &Path) -> std::io::Result<String> {
-    let machine = ["/etc/machine-id", "/sys/class/dmi/id/product_uuid"].map(|file| std::fs::read_to_string(file).unwrap_or_default());
+    let machine = ["/etc/machine-id", "/sys/class/dmi/id/product_uuid"]
+        .map(|file| std::fs::read_to_string(file).unwrap_or_default());
     Ok(format!("{}{} {}\n", machine.concat(), dir.display(), std::fs::metadata(dir)?.ino()))
 }
 
-/// Refuses an object store that does not honour conditional puts (hazard H-D11). That is tried whenever the way to it is new.
+/// Refuses an object store that does not honour conditional puts (hazard H-D11). That is tried
+/// whenever the way to it is new.
 async fn probe_once(bucket: &dyn Bucket, config: &NodeConfig, dir: &Path) -> anyhow::Result<()> {
-    let endpoints = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_PROFILE"].map(|name| std::env::var(name).unwrap_or_default());
-    let (file, way) = (dir.join(PROBED_FILE), format!("{} {}\n", config.object_store, endpoints.join(" ")));
+    let endpoints = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_PROFILE"]
+        .map(|name| std::env::var(name).unwrap_or_default());
+    let (file, way) =
+        (dir.join(PROBED_FILE), format!("{} {}\n", config.object_store, endpoints.join(" ")));
     if std::fs::read_to_string(&file).is_ok_and(|probed| probed == way) {
         return Ok(());
     }
@@ -119,7 +149,8 @@ async fn probe_once(bucket: &dyn Bucket, config: &NodeConfig, dir: &Path) -> any
 
 async fn take_number(numbers: &Registration, dir: &Path, name: &str) -> anyhow::Result<Verdict> {
     let place = place_of(dir)?;
-    let has_moved = std::fs::read_to_string(dir.join(PLACE_FILE)).map_or(true, |last| last != place);
+    let has_moved =
+        std::fs::read_to_string(dir.join(PLACE_FILE)).map_or(true, |last| last != place);
     if has_moved {
         await_silence(numbers, name).await?;
     }
@@ -130,7 +161,10 @@ async fn take_number(numbers: &Registration, dir: &Path, name: &str) -> anyhow::
         }
         verdict = numbers.begin_after(newest).await?;
     }
-    ensure!(!matches!(verdict, Verdict::Superseded { .. }), "another copy of the node '{name}' has just started: this one ends");
+    ensure!(
+        !matches!(verdict, Verdict::Superseded { .. }),
+        "another copy of the node '{name}' has just started: this one ends"
+    );
     write_private(&dir.join(PLACE_FILE), &place)?;
     Ok(verdict)
 }
@@ -139,11 +173,16 @@ async fn take_number(numbers: &Registration, dir: &Path, name: &str) -> anyhow::
 async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()> {
     let Some(newest) = numbers.newest_number().await? else { return Ok(()) };
     let timeout = WATCH_TIME.as_secs();
-    tracing::warn!("this folder is new, or a copy: looking for {timeout} s whether '{name}' runs elsewhere");
+    tracing::warn!(
+        "this folder is new, or a copy: looking for {timeout} s whether '{name}' runs elsewhere"
+    );
     for _ in 0..timeout {
         sleep(Duration::from_secs(1)).await;
         if numbers.newest_number().await? != Some(newest) {
-            bail!("the node '{name}' is running elsewhere, and this is a copy of it: stop that one first, or use 'varve node add'");
+            bail!(
+                "the node '{name}' is running elsewhere, and this is a copy of it: stop that one \
+                 first, or use 'varve node add'"
+            );
         }
     }
     Ok(())
@@ -163,17 +202,37 @@ fn open_identity(dir: &Path) -> anyhow::Result<Identity> {
         sync_dir(dir)?;
     }
     let identity = wire::text_file::read(&file).and_then(|secret| Identity::from_secret(&secret));
-    identity.with_context(|| format!("{} cannot be used: delete it, and the node makes a new key", file.display()))
+    identity.with_context(|| {
+        format!("{} cannot be used: delete it, and the node makes a new key", file.display())
+    })
 }
 
-/// Writes the files from which roles and commands learn where they are. They are made anew at each start.
-fn prepare_dir(config: &NodeConfig, dir: &Path, node: &Node, roster: &Roster) -> anyhow::Result<Cluster> {
-    let postgres_user = config.postgres_user.as_deref().unwrap_or(cluster::POSTGRES_USER).to_owned();
+/// Writes the files from which roles and commands learn where they are. They are made anew at each
+/// start.
+fn prepare_dir(
+    config: &NodeConfig,
+    dir: &Path,
+    node: &Node,
+    roster: &Roster,
+) -> anyhow::Result<Cluster> {
+    let postgres_user =
+        config.postgres_user.as_deref().unwrap_or(cluster::POSTGRES_USER).to_owned();
     // Whoever is in control makes the first data.
-    let needs_postgres = config.postgres_dir.is_some() || node.entry.is(NodeRole::Compute) || node.entry.is(NodeRole::Control);
-    let choose = || postgres::choose(config.postgres_dir.as_deref(), user_ids(&postgres_user)?, config.postgres_version);
-    let (postgres_dir, postgres_version) =
-        needs_postgres.then(choose).transpose()?.map(|found| (found.dir, found.version.major)).unwrap_or_default();
+    let needs_postgres = config.postgres_dir.is_some()
+        || node.entry.is(NodeRole::Compute)
+        || node.entry.is(NodeRole::Control);
+    let choose = || {
+        postgres::choose(
+            config.postgres_dir.as_deref(),
+            user_ids(&postgres_user)?,
+            config.postgres_version,
+        )
+    };
+    let (postgres_dir, postgres_version) = needs_postgres
+        .then(choose)
+        .transpose()?
+        .map(|found| (found.dir, found.version.major))
+        .unwrap_or_default();
     let hydrate = config.hydrate.clone().unwrap_or_else(|| "auto".into());
     let settings = Settings {
         tenant_id: roster.tenant_id,
@@ -189,6 +248,12 @@ fn prepare_dir(config: &NodeConfig, dir: &Path, node: &Node, roster: &Roster) ->
         configuration: config.configuration.clone(),
     };
     write_private(&dir.join(SAFEKEEPERS_FILE), &wire::nodes::Nodes::to_toml(&[]))?;
-    write_private(&dir.join(SETTINGS_FILE), &format!("# Made anew from the node's file at each start.\n{}", toml::to_string(&settings)?))?;
+    write_private(
+        &dir.join(SETTINGS_FILE),
+        &format!(
+            "# Made anew from the node's file at each start.\n{}",
+            toml::to_string(&settings)?
+        ),
+    )?;
     Cluster::adopt_edits(dir)
 }

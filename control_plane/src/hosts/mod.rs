@@ -1,13 +1,18 @@
-//! A cluster of several hosts: one bucket, and one `varve node` on each host (`docs/rfcs/0007-hosts.md`).
+//! A cluster of several hosts: one bucket, and one `varve node` on each host
+//! (`docs/rfcs/0007-hosts.md`).
 //!
-//! A node is the control plane of `varve up` with what it takes to have neighbours. Its roles are the same, and still know only loopback:
-//! the node's relay carries their connections to other hosts.
+//! A node is the control plane of `varve up` with what it takes to have neighbours. Its roles are
+//! the same, and still know only loopback: the node's relay carries their connections to other
+//! hosts.
 //!
 //! # A host is lost
 //! 1. Its reports stay away, and the other nodes say so in theirs (`reports`).
-//! 2. When a majority misses it (`view`), the node in control gives its endpoints and its pageserver to others (`failover`).
-//! 3. Those read that in the catalog and the roster (`following`), and start them (`hosting`, `pages`).
-//! 4. Every node's ports lead to the new places (`routing`). Clients that connected meanwhile were held, and go on.
+//! 2. When a majority misses it (`view`), the node in control gives its endpoints and its
+//!    pageserver to others (`failover`).
+//! 3. Those read that in the catalog and the roster (`following`), and start them (`hosting`,
+//!    `pages`).
+//! 4. Every node's ports lead to the new places (`routing`). Clients that connected meanwhile were
+//!    held, and go on.
 //!
 //! # Files, from the bottom up
 //! ```text

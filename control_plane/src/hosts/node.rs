@@ -36,7 +36,13 @@ impl Node {
     pub fn new(entry: NodeEntry, listen: String, roster: RosterStore, relay: Relay) -> Node {
         let own_id = entry.node_id;
         let reports = [(own_id, Report { boot_id: rand::random(), ..Report::default() })].into();
-        let view = watch::Sender::new(View { own_id, roster: roster.get(), catalog: None, reports, majority_since: None });
+        let view = watch::Sender::new(View {
+            own_id,
+            roster: roster.get(),
+            catalog: None,
+            reports,
+            majority_since: None,
+        });
         Node {
             loopback: Loopback::of(roster.get().tenant_id, own_id),
             entry,
@@ -85,12 +91,15 @@ impl Node {
 
     /// Changes what it knows, and wakes whoever waits if that is news.
     pub fn change_view(&self, change: impl FnOnce(&mut View)) {
-        let versions = |view: &View| (view.roster.version, view.catalog.as_ref().map(|catalog| catalog.version));
+        let versions = |view: &View| {
+            (view.roster.version, view.catalog.as_ref().map(|catalog| catalog.version))
+        };
         self.view.send_if_modified(|view| {
             let before = (versions(view), view.reports.clone());
             change(view);
             let has_majority = view.has_majority();
-            view.majority_since = has_majority.then(|| view.majority_since.unwrap_or_else(tokio::time::Instant::now));
+            view.majority_since =
+                has_majority.then(|| view.majority_since.unwrap_or_else(tokio::time::Instant::now));
             view.reports.entry(view.own_id).or_default().has_majority = has_majority;
             before.0 != versions(view) || before.1 != view.reports
         });

@@ -1,7 +1,8 @@
 //! Runs the pageserver while the roster gives it to this node, and kills it when it does not.
 //!
-//! Its writer epochs fence the one before it. If that one was only cut off, it may open a timeline once more before it hears of the move,
-//! and so fence the right one: that is then started anew. Nothing here is durable.
+//! Its writer epochs fence the one before it. If that one was only cut off, it may open a timeline
+//! once more before it hears of the move, and so fence the right one: that is then started anew.
+//! Nothing here is durable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use crate::storage_roles::{self, StorageRole};
 
 /// Between two looks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A pageserver that has not answered for so long, or has been without the object store, may do better on another node.
+/// A pageserver that has not answered for so long, or has been without the object store, may do
+/// better on another node.
 const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// For a clean stop, after which there is less WAL to read again.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,15 +33,26 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     let mut was_ours = false;
     loop {
         let is_ours = storage_roles::has_pageserver(&node.view());
-        let is_moved = node.until(|view| (storage_roles::has_pageserver(view) != is_ours).then_some(()));
+        let is_moved =
+            node.until(|view| (storage_roles::has_pageserver(view) != is_ours).then_some(()));
         let looking = async {
-            let outcome = if is_ours { supervise(&state, &node, was_ours).await } else { give_up(&state, &node).await.map(|()| None) };
-            let history_seconds = outcome.inspect_err(|error| tracing::warn!("the pageserver: {error}")).ok().flatten();
+            let outcome = if is_ours {
+                supervise(&state, &node, was_ours).await
+            } else {
+                give_up(&state, &node).await.map(|()| None)
+            };
+            let history_seconds = outcome
+                .inspect_err(|error| tracing::warn!("the pageserver: {error}"))
+                .ok()
+                .flatten();
             if history_seconds.is_some() || node.roster.get().pageserver != Some(node.id()) {
                 answered_at = Instant::now();
             }
             let is_failing = answered_at.elapsed() > SILENCE_MAX;
-            node.report(|report| (report.history_seconds, report.is_pageserver_failing) = (history_seconds, is_failing));
+            node.report(|report| {
+                (report.history_seconds, report.is_pageserver_failing) =
+                    (history_seconds, is_failing)
+            });
         };
         looking.await;
         was_ours = is_ours;
@@ -48,14 +61,21 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
 }
 
 /// Returns the window of history of a pageserver that answers and need not be started anew.
-async fn supervise(state: &SharedState, node: &Node, was_ours: bool) -> Result<Option<u64>, ApiError> {
+async fn supervise(
+    state: &SharedState,
+    node: &Node,
+    was_ours: bool,
+) -> Result<Option<u64>, ApiError> {
     if !was_ours {
         tracing::info!("the pageserver is to run here");
         // Supervision would do so too, a little later.
-        storage_roles::start(state, &StorageRole::Pageserver(node.loopback.pageserver())).await.map_err(internal)?;
+        storage_roles::start(state, &StorageRole::Pageserver(node.loopback.pageserver()))
+            .await
+            .map_err(internal)?;
     }
     let Ok(report) = state.storage.pageserver_report().await else { return Ok(None) };
-    let configuration = process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
+    let configuration =
+        process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
     let history_seconds = history_in(&configuration.unwrap_or_default());
     let is_fenced = report.timelines.values().any(|timeline| timeline.state == State::Moved);
     if !is_fenced && history_seconds == node.roster.get().history_seconds {
@@ -76,7 +96,8 @@ async fn give_up(state: &SharedState, node: &Node) -> Result<(), ApiError> {
         return Ok(());
     }
     let _stopping = state.process_lock(PAGESERVER).lock_owned().await;
-    let (processes, data) = (state.processes.clone(), state.cluster.process_dir(PAGESERVER).join("data"));
+    let (processes, data) =
+        (state.processes.clone(), state.cluster.process_dir(PAGESERVER).join("data"));
     let end = move || {
         processes.stop(PAGESERVER, Duration::ZERO)?;
         processes.forget(PAGESERVER);

@@ -1,9 +1,11 @@
-//! Starts and stops endpoints on other hosts: it writes into the catalog where they are to run, and waits until their nodes report so.
+//! Starts and stops endpoints on other hosts: it writes into the catalog where they are to run, and
+//! waits until their nodes report so.
 //!
 //! # Crash story
-//! Each step is one change of the catalog, which nodes follow by themselves (`hosting`). An endpoint that should run and has no node gets
-//! one from whoever is in control next (`failover`). Two that decide at the same time cannot both succeed: a change counts only if the
-//! placement still is what its author saw.
+//! Each step is one change of the catalog, which nodes follow by themselves (`hosting`). An
+//! endpoint that should run and has no node gets one from whoever is in control next (`failover`).
+//! Two that decide at the same time cannot both succeed: a change counts only if the placement
+//! still is what its author saw.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,20 +34,34 @@ pub async fn lock(state: &SharedState, branch: &str, kind: EndpointKind) -> Owne
     state.process_lock(&format!("placing {}", kind.process_id(branch))).lock_owned().await
 }
 
-/// How clients reach an endpoint: through any node that leads there. Nobody here knows the password.
+/// How clients reach an endpoint: through any node that leads there. Nobody here knows the
+/// password.
 pub fn connection_string(roster: &Roster, port: u16) -> String {
-    let proxies = roster.nodes.iter().filter(|node| node.is(NodeRole::Proxy) && node.key.is_some() && node.state != NodeState::Leaving);
+    let proxies = roster.nodes.iter().filter(|node| {
+        node.is(NodeRole::Proxy) && node.key.is_some() && node.state != NodeState::Leaving
+    });
     let hosts: Vec<String> = proxies.map(|node| with_port(&node.address, port)).collect();
     format!("postgresql://postgres@{}/postgres?connect_timeout=5", hosts.join(","))
 }
 
 /// Gives an endpoint a node unless it has one, and returns once it accepts connections.
-pub async fn start(state: &SharedState, node: &Node, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
+pub async fn start(
+    state: &SharedState,
+    node: &Node,
+    name: &str,
+    kind: EndpointKind,
+) -> Result<(), ApiError> {
     let placing = lock(state, name, kind).await;
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
     if branch.placement(kind).node_id.is_none() {
         let target = node.view().node_for_endpoint(&branch, kind).ok_or_else(|| {
-            ApiError::unavailable("no_node", format!("no node can run the endpoint of '{name}' now: 'varve status' shows what they lack"))
+            ApiError::unavailable(
+                "no_node",
+                format!(
+                    "no node can run the endpoint of '{name}' now: 'varve status' shows what they \
+                     lack"
+                ),
+            )
         })?;
         place(state, &branch, kind, true, Some(target)).await?;
     }
@@ -53,22 +69,35 @@ pub async fn start(state: &SharedState, node: &Node, name: &str, kind: EndpointK
     let version = state.catalog.get().await?.version;
     let outcome = |view: &View| {
         let catalog = view.catalog.as_ref().filter(|catalog| catalog.version >= version)?;
-        let Some(branch) = catalog.same_branch(&branch).ok().filter(|branch| branch.placement(kind).should_run) else {
+        let Some(branch) =
+            catalog.same_branch(&branch).ok().filter(|branch| branch.placement(kind).should_run)
+        else {
             return Some(Err(format!("the endpoint of '{name}' was stopped while it started")));
         };
         let report = view.endpoint(branch, kind)?;
         if report.boot_id.is_some() { Some(Ok(())) } else { report.failure.clone().map(Err) }
     };
     let outcome = timeout(TIMEOUT, node.until(outcome)).await;
-    let outcome = outcome.unwrap_or_else(|_| Err(format!("the endpoint of '{name}' does not start: 'varve status' tells why")));
+    let outcome = outcome.unwrap_or_else(|_| {
+        Err(format!("the endpoint of '{name}' does not start: 'varve status' tells why"))
+    });
     outcome.map_err(|reason| ApiError::unavailable("endpoint_start_failed", reason))?;
-    let has_spread = |view: &View| view.reports.values().all(|report| report.catalog_version >= version).then_some(());
+    let has_spread = |view: &View| {
+        view.reports.values().all(|report| report.catalog_version >= version).then_some(())
+    };
     let _ = timeout(SPREAD_TIMEOUT, node.until(has_spread)).await;
     Ok(())
 }
 
-/// Takes an endpoint from its node, and returns once that has stopped it or is not heard. Needs the [`lock`].
-pub async fn stop(state: &SharedState, node: &Node, branch: &Branch, kind: EndpointKind, should_run: bool) -> Result<Branch, ApiError> {
+/// Takes an endpoint from its node, and returns once that has stopped it or is not heard. Needs the
+/// [`lock`].
+pub async fn stop(
+    state: &SharedState,
+    node: &Node,
+    branch: &Branch,
+    kind: EndpointKind,
+    should_run: bool,
+) -> Result<Branch, ApiError> {
     let before = branch.placement(kind);
     if before.node_id.is_none() && before.should_run == should_run {
         return Ok(branch.clone());
@@ -78,16 +107,24 @@ pub async fn stop(state: &SharedState, node: &Node, branch: &Branch, kind: Endpo
     let (id, version) = (kind.process_id(&branch.name), branch.placement(kind).placed_at);
     let has_stopped = |view: &View| {
         let report = view.reports.get(&node_id);
-        report.is_none_or(|report| report.catalog_version >= version && !report.endpoints.contains_key(&id)).then_some(())
+        report
+            .is_none_or(|report| {
+                report.catalog_version >= version && !report.endpoints.contains_key(&id)
+            })
+            .then_some(())
     };
     timeout(TIMEOUT, node.until(has_stopped)).await.map_err(|_| {
-        let message = format!("{} has not stopped {id} yet: 'varve status' tells why", node.roster.get().name_of(node_id));
+        let message = format!(
+            "{} has not stopped {id} yet: 'varve status' tells why",
+            node.roster.get().name_of(node_id)
+        );
         ApiError::unavailable("endpoint_stop_failed", message)
     })?;
     Ok(branch)
 }
 
-/// Says where an endpoint is to run, unless somebody else has done so since it was `seen`. Needs the [`lock`].
+/// Says where an endpoint is to run, unless somebody else has done so since it was `seen`. Needs
+/// the [`lock`].
 pub async fn place(
     state: &SharedState,
     seen: &Branch,
@@ -96,12 +133,22 @@ pub async fn place(
     node_id: Option<NodeId>,
 ) -> Result<Branch, ApiError> {
     let change = |catalog: &mut Catalog| {
-        let branch = catalog.branches.get(seen.timeline_id).filter(|branch| branch.placement(kind) == seen.placement(kind));
-        let mut branch =
-            branch.filter(|branch| !(branch.deleting && should_run)).ok_or_else(|| CatalogError::Changed(seen.name.clone()))?.clone();
-        branch.set_placement(kind, Placement { should_run, node_id, placed_at: catalog.version + 1 });
+        let branch = catalog
+            .branches
+            .get(seen.timeline_id)
+            .filter(|branch| branch.placement(kind) == seen.placement(kind));
+        let mut branch = branch
+            .filter(|branch| !(branch.deleting && should_run))
+            .ok_or_else(|| CatalogError::Changed(seen.name.clone()))?
+            .clone();
+        branch
+            .set_placement(kind, Placement { should_run, node_id, placed_at: catalog.version + 1 });
         if should_run && branch.port_of(kind) == 0 {
-            let port = if branch.name == MAIN && kind == EndpointKind::Primary { POSTGRES_PORT } else { free_port(catalog)? };
+            let port = if branch.name == MAIN && kind == EndpointKind::Primary {
+                POSTGRES_PORT
+            } else {
+                free_port(catalog)?
+            };
             branch.set_port_of(kind, port);
         }
         catalog.branches.put(branch.clone());
@@ -112,7 +159,10 @@ pub async fn place(
 
 /// The lowest port that no endpoint has, below those that Linux gives to outgoing connections.
 fn free_port(catalog: &Catalog) -> Result<u16, ApiError> {
-    let taken: BTreeSet<u16> = catalog.live_branches().flat_map(|branch| [branch.port, branch.replica_port]).collect();
+    let taken: BTreeSet<u16> =
+        catalog.live_branches().flat_map(|branch| [branch.port, branch.replica_port]).collect();
     let free = (FIRST_BRANCH_PORT..32_768).find(|port| !taken.contains(port));
-    free.ok_or_else(|| ApiError::conflict("no_port", "all ports for endpoints belong to branches: delete some"))
+    free.ok_or_else(|| {
+        ApiError::conflict("no_port", "all ports for endpoints belong to branches: delete some")
+    })
 }

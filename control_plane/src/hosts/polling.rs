@@ -1,29 +1,33 @@
 //! When a node asks the object store, which charges for each request. No IO.
 //!
-//! Nodes tell each other which versions they have read, and a command that changes the roster calls them. So in a healthy cluster polls
-//! only catch what those two have missed, and can be rare. `docs/object-store.md` has the sums.
+//! Nodes tell each other which versions they have read, and a command that changes the roster calls
+//! them. So in a healthy cluster polls only catch what those two have missed, and can be rare.
+//! `docs/object-store.md` has the sums.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Least time between two reads that no newer version has asked for, and so the interval while something is wrong.
+/// Least time between two reads that no newer version has asked for, and so the interval while
+/// something is wrong.
 pub const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval when a node has been missed for [`RECENT`]: it may stay away for days.
 const DEGRADED_INTERVAL: Duration = Duration::from_secs(10);
 const RECENT: Duration = Duration::from_secs(60);
-/// Between two listings of the roster by the node in control, for commands that could not call any node. Those of earlier versions never
-/// do, and wait 30 seconds for new keys.
+/// Between two listings of the roster by the node in control, for commands that could not call any
+/// node. Those of earlier versions never do, and wait 30 seconds for new keys.
 pub const ROSTER_INTERVAL: Duration = Duration::from_secs(25);
-/// Between two checks by the node in control that the store still has the known catalog. Nothing else shows an idle cluster that its
-/// store was restored from a copy (hazard H-N4).
+/// Between two checks by the node in control that the store still has the known catalog. Nothing
+/// else shows an idle cluster that its store was restored from a copy (hazard H-N4).
 const CATALOG_CHECK_INTERVAL: Duration = Duration::from_secs(200);
 /// Between two reads of everything by every node.
 const FULL_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A copy of a node watches the node's numbers for so long before it starts (hazard H-N2). Earlier versions do too, so this cannot grow.
+/// A copy of a node watches the node's numbers for so long before it starts (hazard H-N2). Earlier
+/// versions do too, so this cannot grow.
 pub const WATCH_TIME: Duration = Duration::from_secs(22);
-/// From the beginning of one number to that of the next. The rest of [`WATCH_TIME`] is for a slow put, or a second attempt.
+/// From the beginning of one number to that of the next. The rest of [`WATCH_TIME`] is for a slow
+/// put, or a second attempt.
 pub const NUMBER_INTERVAL: Duration = Duration::from_secs(18);
 /// A copy that has taken the next number leaves it in the store for at least this long.
 const NUMBER_LIFETIME: Duration = Duration::from_secs(20);
@@ -43,7 +47,8 @@ pub struct Situation {
     pub is_in_control: bool,
     /// A change of the catalog that it has put has an unknown outcome.
     pub has_unsettled_change: bool,
-    /// Counts the callers without a listed key: new nodes, and commands that have changed the roster.
+    /// Counts the callers without a listed key: new nodes, and commands that have changed the
+    /// roster.
     pub unknown_callers: u64,
     /// Counts the failed requests of this process to the store.
     pub failures: u64,
@@ -89,7 +94,8 @@ impl Polls {
 
     /// What is to be read now, if anything.
     pub fn due(&mut self, now: Instant, situation: Situation) -> Option<Read> {
-        self.degraded_since = if situation.is_degraded { self.degraded_since.or(Some(now)) } else { None };
+        self.degraded_since =
+            if situation.is_degraded { self.degraded_since.or(Some(now)) } else { None };
         let roster_age = now - self.roster_read_at;
         let Some(catalog_age) = self.catalog_read_at.map(|read_at| now - read_at) else {
             return (roster_age >= SHORT_INTERVAL).then_some(Read::Everything);
@@ -102,17 +108,24 @@ impl Polls {
         }
 
         let has_failed = situation.failures != self.last.failures || situation.has_unsettled_change;
-        let catalog_interval = if situation.is_degraded { DEGRADED_INTERVAL } else { FULL_INTERVAL };
+        let catalog_interval =
+            if situation.is_degraded { DEGRADED_INTERVAL } else { FULL_INTERVAL };
         if has_failed || !situation.has_majority || catalog_age >= catalog_interval {
             return Some(Read::Everything);
         }
-        if situation.unknown_callers != self.last.unknown_callers || self.degraded_since.is_some_and(|since| now - since < RECENT) {
+        if situation.unknown_callers != self.last.unknown_callers
+            || self.degraded_since.is_some_and(|since| now - since < RECENT)
+        {
             return Some(Read::Roster);
         }
         if !situation.is_in_control || roster_age < ROSTER_INTERVAL {
             return None;
         }
-        Some(if now - self.catalog_seen_at >= CATALOG_CHECK_INTERVAL { Read::BothVersions } else { Read::RosterVersion })
+        Some(if now - self.catalog_seen_at >= CATALOG_CHECK_INTERVAL {
+            Read::BothVersions
+        } else {
+            Read::RosterVersion
+        })
     }
 
     /// Notes a read that began in `situation`, and has ended `now`.
@@ -128,13 +141,16 @@ impl Polls {
     }
 }
 
-/// Whether a node must list the numbers after it has put its next one. Without that it finds only a copy whose number is still there
-/// (hazard H-N73).
+/// Whether a node must list the numbers after it has put its next one. Without that it finds only a
+/// copy whose number is still there (hazard H-N73).
 ///
-/// `last_age` is the time since the beginning of its last number, `None` if that failed. `unlisted` numbers were taken since a listing. A
-/// machine that was resumed from a snapshot may have seen no time pass, but it misses the other nodes.
+/// `last_age` is the time since the beginning of its last number, `None` if that failed. `unlisted`
+/// numbers were taken since a listing. A machine that was resumed from a snapshot may have seen no
+/// time pass, but it misses the other nodes.
 pub fn must_list_numbers(last_age: Option<Duration>, unlisted: u32, is_degraded: bool) -> bool {
-    last_age.is_none_or(|age| age >= NUMBER_LIFETIME) || unlisted >= NUMBERS_PER_LISTING || is_degraded
+    last_age.is_none_or(|age| age >= NUMBER_LIFETIME)
+        || unlisted >= NUMBERS_PER_LISTING
+        || is_degraded
 }
 
 #[cfg(test)]
@@ -147,7 +163,8 @@ mod tests {
         Situation { has_majority: true, ..Situation::default() }
     }
 
-    /// The reads of a node that was calm and is in `situation` for `seconds`, with the seconds at which they begin.
+    /// The reads of a node that was calm and is in `situation` for `seconds`, with the seconds at
+    /// which they begin.
     fn reads(situation: Situation, seconds: u64) -> Vec<(u64, Read)> {
         let start = Instant::now();
         let mut polls = Polls::new(start, calm(), true);
@@ -175,7 +192,8 @@ mod tests {
         let (mut numbers, mut unlisted) = (0, 0);
         for _ in 0..DAY / NUMBER_INTERVAL.as_secs() {
             let lists = must_list_numbers(Some(NUMBER_INTERVAL + TICK), unlisted, false);
-            (numbers, unlisted) = if lists { (numbers + 3, 0) } else { (numbers + 1, unlisted + 1) };
+            (numbers, unlisted) =
+                if lists { (numbers + 3, 0) } else { (numbers + 1, unlisted + 1) };
         }
         // The rest is for the safekeepers and the pageserver, as with `varve up`.
         let month = 30 * (requests(true) + 2 * requests(false) + 3 * numbers);
@@ -187,7 +205,8 @@ mod tests {
         assert_eq!(reads(Situation { is_behind: true, ..calm() }, 1)[0], (0, Read::Everything));
         assert_eq!(reads(Situation { unknown_callers: 500, ..calm() }, 600), [(1, Read::Roster)]);
         assert_eq!(reads(Situation { failures: 1, ..calm() }, 600), [(1, Read::Everything)]);
-        for situation in [Situation::default(), Situation { has_unsettled_change: true, ..calm() }] {
+        for situation in [Situation::default(), Situation { has_unsettled_change: true, ..calm() }]
+        {
             assert_eq!(reads(situation, 2), [(1, Read::Everything), (2, Read::Everything)]);
         }
 

@@ -1,5 +1,5 @@
-//! Makes the quorum what the roster says: the first one, new and leaving nodes, and disks that were lost or went back in time. The node that
-//! is in control does it.
+//! Makes the quorum what the roster says: the first one, new and leaving nodes, and disks that were
+//! lost or went back in time. The node that is in control does it.
 //!
 //! Each step is one that `membership` can repeat after a crash, on any node.
 
@@ -32,7 +32,13 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
             Ok(()) => state.problems.clear(PROBLEM, ""),
             Err(error) => {
                 tracing::warn!("the quorum is not what it should be: {error}");
-                state.problems.set(PROBLEM, "", format!("the quorum is not what it should be, and that is tried again: {error}"));
+                state.problems.set(
+                    PROBLEM,
+                    "",
+                    format!(
+                        "the quorum is not what it should be, and that is tried again: {error}"
+                    ),
+                );
                 sleep(ERROR_DELAY).await;
             }
         }
@@ -40,13 +46,21 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     }
 }
 
-/// `repaired_with` are the disks that answered when storage was last brought in line with the catalog.
-async fn step(state: &SharedState, node: &Node, repaired_with: &mut Option<Vec<Member>>) -> Result<(), ApiError> {
+/// `repaired_with` are the disks that answered when storage was last brought in line with the
+/// catalog.
+async fn step(
+    state: &SharedState,
+    node: &Node,
+    repaired_with: &mut Option<Vec<Member>>,
+) -> Result<(), ApiError> {
     let disks = state.storage.answering_members().await;
     let roster = node.roster.get();
-    let Ok(catalog) = state.catalog.get().await else { return begin(state, node, wanted_members(&roster, &[], &disks)).await };
+    let Ok(catalog) = state.catalog.get().await else {
+        return begin(state, node, wanted_members(&roster, &[], &disks)).await;
+    };
     // One that comes back may have missed branches, or a change of the quorum.
-    let has_returned = repaired_with.as_ref().is_none_or(|before| disks.iter().any(|disk| !before.contains(disk)));
+    let has_returned =
+        repaired_with.as_ref().is_none_or(|before| disks.iter().any(|disk| !before.contains(disk)));
     let wanted = wanted_members(&roster, &catalog.quorum.members, &disks);
     let is_due = wanted.len() >= SAFEKEEPERS_MIN && !has_same(&wanted, &catalog.quorum.members);
     if has_returned || is_due || !catalog.quorum.successors.is_empty() {
@@ -67,16 +81,27 @@ fn has_same(some: &[Member], others: &[Member]) -> bool {
     some.len() == others.len() && some.iter().all(|member| others.contains(member))
 }
 
-/// One member for each node that should vote: the disk that answers there, or else the one that is a member now.
+/// One member for each node that should vote: the disk that answers there, or else the one that is
+/// a member now.
 fn wanted_members(roster: &Roster, members: &[Member], disks: &[Member]) -> Vec<Member> {
-    let known: BTreeMap<NodeId, Member> = members.iter().chain(disks).map(|member| (member.node_id, *member)).collect();
-    roster.nodes.iter().filter(|node| node.should_vote()).filter_map(|node| known.get(&node.node_id).copied()).collect()
+    let known: BTreeMap<NodeId, Member> =
+        members.iter().chain(disks).map(|member| (member.node_id, *member)).collect();
+    roster
+        .nodes
+        .iter()
+        .filter(|node| node.should_vote())
+        .filter_map(|node| known.get(&node.node_id).copied())
+        .collect()
 }
 
 /// Makes the first data, once there are enough safekeepers and a pageserver.
 async fn begin(state: &SharedState, node: &Node, members: Vec<Member>) -> Result<(), ApiError> {
-    let is_new = state.catalog.trouble().await.is_none() && node.view().reports.values().all(|report| report.catalog_version == 0);
-    if !is_new || members.len() < SAFEKEEPERS_MIN || state.storage.pageserver_report().await.is_err() {
+    let is_new = state.catalog.trouble().await.is_none()
+        && node.view().reports.values().all(|report| report.catalog_version == 0);
+    if !is_new
+        || members.len() < SAFEKEEPERS_MIN
+        || state.storage.pageserver_report().await.is_err()
+    {
         return Ok(());
     }
     let _changing = state.change_lock.lock().await;
@@ -88,17 +113,24 @@ async fn begin(state: &SharedState, node: &Node, members: Vec<Member>) -> Result
     Ok(())
 }
 
-/// Takes nodes off the roster that were to leave, and have nothing any more. From then on no node accepts their keys.
+/// Takes nodes off the roster that were to leave, and have nothing any more. From then on no node
+/// accepts their keys.
 async fn forget_leavers(state: &SharedState, node: &Node) -> Result<(), ApiError> {
     let view = node.view();
     let voters = state.catalog.get().await?.quorum.voters();
     let is_needed = |id: NodeId| {
         voters.iter().any(|member| member.node_id == id)
-            || view.wanted_endpoints().any(|(branch, kind)| branch.placement(kind).node_id == Some(id))
+            || view
+                .wanted_endpoints()
+                .any(|(branch, kind)| branch.placement(kind).node_id == Some(id))
     };
     let forget = |roster: &mut Roster| {
         let pageserver = roster.pageserver;
-        roster.nodes.retain(|node| node.state != NodeState::Leaving || is_needed(node.node_id) || pageserver == Some(node.node_id));
+        roster.nodes.retain(|node| {
+            node.state != NodeState::Leaving
+                || is_needed(node.node_id)
+                || pageserver == Some(node.node_id)
+        });
         Ok(())
     };
     if view.roster.nodes.iter().any(|node| node.state == NodeState::Leaving) {
@@ -125,6 +157,9 @@ mod tests {
         roster.set_state("n3", NodeState::Leaving).unwrap();
         let members = [member(1, 1), member(2, 1), member(3, 1), member(4, 1)];
         let disks = [member(2, 2), member(3, 1), member(4, 1), member(5, 1)];
-        assert_eq!(wanted_members(&roster, &members, &disks), [member(1, 1), member(2, 2), member(4, 1), member(5, 1)]);
+        assert_eq!(
+            wanted_members(&roster, &members, &disks),
+            [member(1, 1), member(2, 2), member(4, 1), member(5, 1)]
+        );
     }
 }

@@ -1,7 +1,8 @@
-//! How nodes hear of each other: each asks each other one for its [`Report`], again and again, over one connection.
+//! How nodes hear of each other: each asks each other one for its [`Report`], again and again, over
+//! one connection.
 //!
-//! The question is one byte, and the answer a line of JSON. It comes as soon as there is news, and after [`ANSWER_DELAY`] without any. So
-//! an answer shows that packets pass in both directions.
+//! The question is one byte, and the answer a line of JSON. It comes as soon as there is news, and
+//! after [`ANSWER_DELAY`] without any. So an answer shows that packets pass in both directions.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,8 +21,8 @@ use crate::hosts::view::Report;
 
 /// Longest pause before an answer.
 const ANSWER_DELAY: Duration = Duration::from_millis(250);
-/// A node that has not answered for so long is missed. It is most of the time that a failover takes; with less, a busy host would lose its
-/// endpoints.
+/// A node that has not answered for so long is missed. It is most of the time that a failover
+/// takes; with less, a busy host would lose its endpoints.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Between two attempts to connect.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -40,7 +41,8 @@ async fn answer(node: &Node, mut connection: Connection) -> io::Result<()> {
     let mut last = None;
     loop {
         timeout(2 * SILENCE_MAX, connection.read_u8()).await??;
-        let news = node.until(|view| (Some(view.own()) != last.as_ref()).then(|| view.own().clone()));
+        let news =
+            node.until(|view| (Some(view.own()) != last.as_ref()).then(|| view.own().clone()));
         last = timeout(ANSWER_DELAY, news).await.ok().or(last);
         let mut line = serde_json::to_vec(&last)?;
         line.push(b'\n');
@@ -56,12 +58,16 @@ pub async fn keep_asking(node: Arc<Node>) {
     loop {
         let roster = rosters.borrow_and_update().clone();
         let others = roster.nodes.iter().filter(|other| other.node_id != node.id());
-        let peers: BTreeMap<NodeId, Peer> = others.filter_map(|other| Some((other.node_id, other.peer()?))).collect();
+        let peers: BTreeMap<NodeId, Peer> =
+            others.filter_map(|other| Some((other.node_id, other.peer()?))).collect();
         tasks.retain(|id, (peer, _)| peers.get(id) == Some(peer));
-        node.change_view(|view| view.reports.retain(|id, _| *id == node.id() || tasks.contains_key(id)));
+        node.change_view(|view| {
+            view.reports.retain(|id, _| *id == node.id() || tasks.contains_key(id))
+        });
         node.report(|report| report.unreachable.retain(|id| peers.contains_key(id)));
         for (id, peer) in peers {
-            let follow = || AbortOnDropHandle::new(tokio::spawn(follow(node.clone(), id, peer.clone())));
+            let follow =
+                || AbortOnDropHandle::new(tokio::spawn(follow(node.clone(), id, peer.clone())));
             tasks.entry(id).or_insert_with(|| (peer.clone(), follow()));
         }
         // The sender lives as long as the node.
@@ -75,14 +81,21 @@ async fn follow(node: Arc<Node>, id: NodeId, peer: Peer) {
     loop {
         let Err(error) = ask(&node, id, &peer, &mut deadline, &mut is_unreachable).await;
         // Its last words may be those of a process that is over.
-        node.change_view(|view| _ = view.reports.get_mut(&id).map(|report| report.is_ready = false));
+        node.change_view(|view| {
+            _ = view.reports.get_mut(&id).map(|report| report.is_ready = false)
+        });
         let now = Instant::now();
         if now > deadline + ANSWER_DELAY && !is_unreachable {
-            // This process stood still itself: the other one gets a little time to show that it has not.
+            // This process stood still itself: the other one gets a little time to show that it has
+            // not.
             deadline = now + SILENCE_MAX / 2;
         } else if now >= deadline {
             if !std::mem::replace(&mut is_unreachable, true) {
-                tracing::warn!("{} does not answer at {}: {error}", node.roster.get().name_of(id), peer.address);
+                tracing::warn!(
+                    "{} does not answer at {}: {error}",
+                    node.roster.get().name_of(id),
+                    peer.address
+                );
                 node.change_view(|view| drop(view.reports.remove(&id)));
                 node.report(|report| _ = report.unreachable.insert(id));
             }
@@ -100,7 +113,8 @@ async fn ask(
     deadline: &mut Instant,
     is_unreachable: &mut bool,
 ) -> io::Result<std::convert::Infallible> {
-    let mut connection = BufReader::new(timeout_at(*deadline, node.relay.call(peer, REPORTS)).await??);
+    let mut connection =
+        BufReader::new(timeout_at(*deadline, node.relay.call(peer, REPORTS)).await??);
     let mut line = Vec::new();
     loop {
         line.clear();

@@ -18,7 +18,19 @@ pub const SAFEKEEPERS_MIN: usize = 3;
 const NODES_MAX: usize = 100;
 
 /// Something that a node does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum, utoipa::ToSchema)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    clap::ValueEnum,
+    utoipa::ToSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeRole {
     /// It is a member of the WAL quorum.
@@ -35,7 +47,9 @@ pub enum NodeRole {
 }
 
 /// What its owner wants of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeState {
     /// It does all that its roles say.
@@ -69,7 +83,8 @@ pub struct NodeEntry {
     pub key: Option<PublicKey>,
     /// Whether its computes can use FUSE, as of its last start.
     pub has_fuse: bool,
-    /// Whether it can serve branches whose names must be encoded, like `feature/x`. Earlier versions cannot.
+    /// Whether it can serve branches whose names must be encoded, like `feature/x`. Earlier
+    /// versions cannot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encodes_names: bool,
     /// The version of Varve that it started last.
@@ -91,7 +106,10 @@ impl NodeEntry {
 
     /// How to call it, once it has started.
     pub fn peer(&self) -> Option<Peer> {
-        Some(Peer { address: addresses::with_port(&self.address, self.port), key: self.key.clone()? })
+        Some(Peer {
+            address: addresses::with_port(&self.address, self.port),
+            key: self.key.clone()?,
+        })
     }
 
     /// Whether it is to be a member of the quorum.
@@ -115,7 +133,8 @@ pub struct NewNode {
     pub ticket_hash: String,
     /// Whether it may share its host or zone with another member of the quorum.
     pub force: bool,
-    /// Whether it takes the place of the node with its name: another host, or the same with another file.
+    /// Whether it takes the place of the node with its name: another host, or the same with another
+    /// file.
     pub replace: bool,
 }
 
@@ -136,7 +155,8 @@ pub struct Roster {
     pub nodes: Vec<NodeEntry>,
     /// The highest number that a node ever got.
     pub node_id_last: NodeId,
-    /// The node whose pageserver serves the branches. They all descend from `main`, and a tree has one owner.
+    /// The node whose pageserver serves the branches. They all descend from `main`, and a tree has
+    /// one owner.
     pub pageserver: Option<NodeId>,
     /// The generation of keys with which all nodes are to sign tokens.
     pub key_generation: u32,
@@ -172,12 +192,18 @@ impl Roster {
 
     /// The same, to be changed.
     pub fn node_mut(&mut self, id: NodeId) -> anyhow::Result<&mut NodeEntry> {
-        self.nodes.iter_mut().find(|node| node.node_id == id).context("the node was removed from the cluster")
+        self.nodes
+            .iter_mut()
+            .find(|node| node.node_id == id)
+            .context("the node was removed from the cluster")
     }
 
     /// The node with this name.
     pub fn named(&self, name: &str) -> anyhow::Result<&NodeEntry> {
-        self.nodes.iter().find(|node| node.name == name).with_context(|| format!("there is no node '{name}': 'varve node list' shows all"))
+        self.nodes
+            .iter()
+            .find(|node| node.name == name)
+            .with_context(|| format!("there is no node '{name}': 'varve node list' shows all"))
     }
 
     /// What people call the node with this number.
@@ -195,28 +221,46 @@ impl Roster {
 
     /// The public keys whose tokens count.
     pub fn token_keys(&self) -> Vec<String> {
-        self.nodes.iter().flat_map(|node| node.token_keys.range(self.key_generation_min..)).map(|(_, key)| key.clone()).collect()
+        self.nodes
+            .iter()
+            .flat_map(|node| node.token_keys.range(self.key_generation_min..))
+            .map(|(_, key)| key.clone())
+            .collect()
     }
 
-    /// Adds a node that has not started yet. One that replaces another gets its number, and so its seat in the quorum, but none of its keys.
+    /// Adds a node that has not started yet. One that replaces another gets its number, and so its
+    /// seat in the quorum, but none of its keys.
     pub fn add(&mut self, new: &NewNode) -> anyhow::Result<NodeEntry> {
         let NewNode { name, address, zone, mut roles, ticket_hash, force, replace } = new.clone();
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
         ensure!(
-            name.starts_with(|letter: char| letter.is_ascii_alphanumeric()) && name.len() <= 63 && name.chars().all(is_plain),
-            "'{name}' cannot be a node's name: use up to 63 letters, digits, '-', '_' and '.', beginning with a letter or digit"
+            name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+                && name.len() <= 63
+                && name.chars().all(is_plain),
+            "'{name}' cannot be a node's name: use up to 63 letters, digits, '-', '_' and '.', \
+             beginning with a letter or digit"
         );
         let former = if replace { Some(self.named(&name)?.clone()) } else { None };
         if let Some(former) = &former {
-            let keeps_vote = former.is(NodeRole::Safekeeper) == roles.contains(&NodeRole::Safekeeper);
-            ensure!(keeps_vote, "a node with a safekeeper is replaced by one with a safekeeper, and one without by one without");
+            let keeps_vote =
+                former.is(NodeRole::Safekeeper) == roles.contains(&NodeRole::Safekeeper);
+            ensure!(
+                keeps_vote,
+                "a node with a safekeeper is replaced by one with a safekeeper, and one without \
+                 by one without"
+            );
             self.nodes.retain(|node| node.name != name);
         }
-        ensure!(self.named(&name).is_err(), "there is a node '{name}' already: to give it another file or host, say --replace");
+        ensure!(
+            self.named(&name).is_err(),
+            "there is a node '{name}' already: to give it another file or host, say --replace"
+        );
         ensure!(self.nodes.len() < NODES_MAX, "a cluster has at most {NODES_MAX} nodes");
         let address = addresses::check_host(&address)?;
-        let neighbours: Vec<&NodeEntry> = self.nodes.iter().filter(|node| node.address == address).collect();
-        let is_full = self.nodes.iter().filter(|node| node.should_vote()).count() >= consensus::MEMBERS_MAX;
+        let neighbours: Vec<&NodeEntry> =
+            self.nodes.iter().filter(|node| node.address == address).collect();
+        let is_full =
+            self.nodes.iter().filter(|node| node.should_vote()).count() >= consensus::MEMBERS_MAX;
         ensure!(
             !is_full || !roles.contains(&NodeRole::Safekeeper),
             "the quorum has all the members that it can have: leave the safekeeper out of --roles"
@@ -228,8 +272,11 @@ impl Roster {
         if neighbours.iter().any(|node| node.is(NodeRole::Proxy)) {
             roles.remove(&NodeRole::Proxy);
         }
-        let mut ports = (NODE_PORT..FIRST_BRANCH_PORT - PORTS_PER_NODE).step_by(PORTS_PER_NODE.into());
-        let port = ports.find(|port| neighbours.iter().all(|node| node.port != *port)).context("that host has too many nodes")?;
+        let mut ports =
+            (NODE_PORT..FIRST_BRANCH_PORT - PORTS_PER_NODE).step_by(PORTS_PER_NODE.into());
+        let port = ports
+            .find(|port| neighbours.iter().all(|node| node.port != *port))
+            .context("that host has too many nodes")?;
         self.node_id_last = NodeId(self.node_id_last.0 + u32::from(former.is_none()));
         let node = NodeEntry {
             node_id: former.as_ref().map_or(self.node_id_last, |former| former.node_id),
@@ -258,12 +305,14 @@ impl Roster {
         for other in self.nodes.iter().filter(|node| node.should_vote()) {
             let place = match zone {
                 _ if other.address == address => format!("on the host {address}"),
-                Some(zone) if other.zone.as_deref() == Some(zone) => format!("in the zone '{zone}'"),
+                Some(zone) if other.zone.as_deref() == Some(zone) => {
+                    format!("in the zone '{zone}'")
+                }
                 _ => continue,
             };
             bail!(
-                "the safekeeper of '{}' is {place} already, and two votes would be lost together. Choose another place, leave the \
-                 safekeeper out of --roles, or say --force",
+                "the safekeeper of '{}' is {place} already, and two votes would be lost together. \
+                 Choose another place, leave the safekeeper out of --roles, or say --force",
                 other.name
             );
         }
@@ -273,7 +322,9 @@ impl Roster {
     /// Says what is wanted of a node. Refused if the others could not do its work.
     pub fn set_state(&mut self, name: &str, state: NodeState) -> anyhow::Result<NodeId> {
         let node = self.named(name)?.clone();
-        let others = || self.nodes.iter().filter(|other| other.node_id != node.node_id && other.key.is_some());
+        let others = || {
+            self.nodes.iter().filter(|other| other.node_id != node.node_id && other.key.is_some())
+        };
         let has_started = node.version.is_some();
         let needed: &[NodeRole] = match state {
             NodeState::Active => &[],
@@ -291,8 +342,9 @@ impl Roster {
             let left = others().filter(|other| other.should_vote()).count();
             ensure!(
                 left >= SAFEKEEPERS_MIN,
-                "without '{name}' the quorum would have {left} members and stop with the next that fails: add a node and start it first. \
-                 To shut out a stolen host at once, give its name to another one with 'varve node add {name} --replace'"
+                "without '{name}' the quorum would have {left} members and stop with the next \
+                 that fails: add a node and start it first. To shut out a stolen host at once, \
+                 give its name to another one with 'varve node add {name} --replace'"
             );
         }
         self.node_mut(node.node_id)?.state = state;
@@ -310,7 +362,15 @@ pub mod tests {
 
     pub fn new_node(name: &str, address: &str) -> NewNode {
         let roles = NodeRole::value_variants().iter().copied().collect();
-        NewNode { name: name.into(), address: address.into(), zone: None, roles, ticket_hash: String::new(), force: false, replace: false }
+        NewNode {
+            name: name.into(),
+            address: address.into(),
+            zone: None,
+            roles,
+            ticket_hash: String::new(),
+            force: false,
+            replace: false,
+        }
     }
 
     /// Nodes `n1`, `n2`... with all roles, which have started.
@@ -328,7 +388,13 @@ pub mod tests {
     #[test]
     fn two_votes_in_one_place_need_force() {
         let mut roster = roster_of(1);
-        assert!(roster.add(&new_node("b", "HOST1")).unwrap_err().to_string().contains("on the host host1"));
+        assert!(
+            roster
+                .add(&new_node("b", "HOST1"))
+                .unwrap_err()
+                .to_string()
+                .contains("on the host host1")
+        );
         let forced = roster.add(&NewNode { force: true, ..new_node("b", "host1") }).unwrap();
         assert!(forced.port != NODE_PORT && !forced.is(NodeRole::Proxy));
         let in_zone = |name: &str| NewNode { zone: Some("rack".into()), ..new_node(name, name) };
@@ -341,9 +407,14 @@ pub mod tests {
     fn a_replacement_has_the_number_and_none_of_the_keys() {
         let mut roster = roster_of(3);
         roster.nodes[1].token_keys.insert(1, "old".into());
-        assert!(roster.add(&new_node("n2", "host2")).unwrap_err().to_string().contains("--replace"));
+        assert!(
+            roster.add(&new_node("n2", "host2")).unwrap_err().to_string().contains("--replace")
+        );
         let new = roster.add(&NewNode { replace: true, ..new_node("n2", "host2") }).unwrap();
-        assert_eq!((new.node_id, new.key, roster.token_keys().len(), roster.nodes.len()), (NodeId(2), None, 0, 3));
+        assert_eq!(
+            (new.node_id, new.key, roster.token_keys().len(), roster.nodes.len()),
+            (NodeId(2), None, 0, 3)
+        );
     }
 
     #[test]
@@ -362,10 +433,22 @@ pub mod tests {
     fn a_node_leaves_only_if_the_others_can_do_without_it() {
         let mut roster = roster_of(4);
         roster.set_state("n1", NodeState::Leaving).unwrap();
-        assert!(roster.set_state("n2", NodeState::Leaving).unwrap_err().to_string().contains("2 members"));
+        assert!(
+            roster
+                .set_state("n2", NodeState::Leaving)
+                .unwrap_err()
+                .to_string()
+                .contains("2 members")
+        );
         roster.set_state("n2", NodeState::Drained).unwrap();
         roster.set_state("n3", NodeState::Drained).unwrap();
-        assert!(roster.set_state("n4", NodeState::Drained).unwrap_err().to_string().contains("no other node"));
+        assert!(
+            roster
+                .set_state("n4", NodeState::Drained)
+                .unwrap_err()
+                .to_string()
+                .contains("no other node")
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Tells the relay where everything is, and keeps the ports open that lead there.
 //!
-//! Nothing here is durable: the ports that the kernel chooses are new at each start, and so are all roles that use them.
+//! Nothing here is durable: the ports that the kernel chooses are new at each start, and so are all
+//! roles that use them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +16,9 @@ use wire::listener::Listener;
 use wire::sockets::Sockets;
 
 use crate::catalog::MAIN;
-use crate::hosts::addresses::{API, Loopback, POSTGRES_PORT, api_service, http_service, pg_service, socket_service, with_port};
+use crate::hosts::addresses::{
+    API, Loopback, POSTGRES_PORT, api_service, http_service, pg_service, socket_service, with_port,
+};
 use crate::hosts::node::Node;
 use crate::hosts::roster::NodeRole;
 use crate::hosts::view::View;
@@ -25,23 +28,36 @@ use crate::state::SharedState;
 
 /// How long a client is held while its endpoint starts or moves.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a role is held while the pageserver starts or moves. A safekeeper that is away is waited for by nobody.
+/// How long a role is held while the pageserver starts or moves. A safekeeper that is away is
+/// waited for by nobody.
 const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node without a majority ends the sessions of its endpoints after this time: they may be reading the past (hazard H-N19).
+/// A node without a majority ends the sessions of its endpoints after this time: they may be
+/// reading the past (hazard H-N19).
 const ALONE_MAX: Duration = Duration::from_secs(10);
 /// Between two attempts to get a port that another program has.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const PORT_TAKEN: &str = "port-taken";
 
 /// Where all services are. `computes` has the records of this node's endpoints that may be used.
-fn routes(view: &View, loopback: Loopback, sockets: &Sockets, computes: impl Fn(&str) -> Option<ProcessRecord>) -> Routes {
+fn routes(
+    view: &View,
+    loopback: Loopback,
+    sockets: &Sockets,
+    computes: impl Fn(&str) -> Option<ProcessRecord>,
+) -> Routes {
     let listener = |address: &str| match sockets.address(address) {
         Address::Tcp(address) => Some(Target::Tcp(address)),
         Address::Unix(path) => Some(Target::Unix(path)),
     };
     let mut routes = Routes::default();
     let mut add = |service: String, node_id: NodeId, boot_id: u64, local: Option<Target>| {
-        let remote = || view.roster.node(node_id).filter(|_| view.reports.contains_key(&node_id))?.peer().map(Target::Remote);
+        let remote = || {
+            view.roster
+                .node(node_id)
+                .filter(|_| view.reports.contains_key(&node_id))?
+                .peer()
+                .map(Target::Remote)
+        };
         let target = if node_id == view.own_id { local } else { remote() };
         routes.services.extend(target.map(|target| (service, Route { target, boot_id })));
     };
@@ -60,16 +76,24 @@ fn routes(view: &View, loopback: Loopback, sockets: &Sockets, computes: impl Fn(
     }
     for (branch, kind) in view.wanted_endpoints() {
         let boot_id = view.endpoint(branch, kind).and_then(|report| report.boot_id);
-        let (Some(node_id), Some(boot_id)) = (branch.placement(kind).node_id, boot_id) else { continue };
+        let (Some(node_id), Some(boot_id)) = (branch.placement(kind).node_id, boot_id) else {
+            continue;
+        };
         let id = kind.process_id(&branch.name);
         let record = if node_id == view.own_id { computes(&id) } else { None };
-        add(socket_service(&id), node_id, boot_id, record.as_ref().map(|record| Target::Unix(record.socket())));
+        add(
+            socket_service(&id),
+            node_id,
+            boot_id,
+            record.as_ref().map(|record| Target::Unix(record.socket())),
+        );
         add(pg_service(&id), node_id, boot_id, record.map(|record| Target::Tcp(record.listen_pg)));
     }
     // Without anybody in control this node answers itself, so that people can see why.
     routes.aliases.insert(API.into(), api_service(view.controller().unwrap_or(view.own_id)));
     routes.trusted = view.roster.nodes.iter().filter_map(|node| node.key.clone()).collect();
-    routes.lost = view.own().unreachable.iter().filter_map(|id| view.roster.node(*id)?.key.clone()).collect();
+    routes.lost =
+        view.own().unreachable.iter().filter_map(|id| view.roster.node(*id)?.key.clone()).collect();
     routes
 }
 
@@ -92,24 +116,48 @@ fn inner_way(node: &Node, service: String) -> Way {
 fn ways(node: &Node, view: &View) -> BTreeSet<Way> {
     let pageserver = node.loopback.way_to_pageserver();
     let mut ways = BTreeSet::from([
-        Way { address: node.loopback.way_to_api(), service: API.into(), time_limit: CLIENT_TIMEOUT, is_for_roles: true },
-        Way { address: pageserver.listen_pg, service: pg_service(PAGESERVER), time_limit: PAGESERVER_TIMEOUT, is_for_roles: true },
-        Way { address: pageserver.listen_http, service: http_service(PAGESERVER), time_limit: PAGESERVER_TIMEOUT, is_for_roles: true },
+        Way {
+            address: node.loopback.way_to_api(),
+            service: API.into(),
+            time_limit: CLIENT_TIMEOUT,
+            is_for_roles: true,
+        },
+        Way {
+            address: pageserver.listen_pg,
+            service: pg_service(PAGESERVER),
+            time_limit: PAGESERVER_TIMEOUT,
+            is_for_roles: true,
+        },
+        Way {
+            address: pageserver.listen_http,
+            service: http_service(PAGESERVER),
+            time_limit: PAGESERVER_TIMEOUT,
+            is_for_roles: true,
+        },
     ]);
-    for other in view.roster.nodes.iter().filter(|other| other.node_id != node.id() && other.key.is_some()) {
+    for other in
+        view.roster.nodes.iter().filter(|other| other.node_id != node.id() && other.key.is_some())
+    {
         ways.insert(inner_way(node, api_service(other.node_id)));
         let id = safekeeper_id(other.node_id);
         ways.extend([pg_service(&id), http_service(&id)].map(|service| inner_way(node, service)));
     }
     let mut open = |port: u16, id: &str, time_limit| {
-        ways.insert(Way { address: with_port(&node.listen, port), service: pg_service(id), time_limit, is_for_roles: false })
+        ways.insert(Way {
+            address: with_port(&node.listen, port),
+            service: pg_service(id),
+            time_limit,
+            is_for_roles: false,
+        })
     };
     if node.entry.is(NodeRole::Safekeeper) {
         open(node.entry.port + 1, &safekeeper_id(node.id()), Duration::ZERO);
     }
     if node.entry.is(NodeRole::Proxy) {
         open(POSTGRES_PORT, &EndpointKind::Primary.process_id(MAIN), CLIENT_TIMEOUT);
-        for (branch, kind) in view.wanted_endpoints().filter(|(branch, kind)| branch.port_of(*kind) != 0) {
+        for (branch, kind) in
+            view.wanted_endpoints().filter(|(branch, kind)| branch.port_of(*kind) != 0)
+        {
             open(branch.port_of(kind), &kind.process_id(&branch.name), CLIENT_TIMEOUT);
         }
     }
@@ -130,7 +178,13 @@ pub struct Routing {
 impl Routing {
     /// Opens the ports that roles need from their start on.
     pub async fn start(state: Arc<SharedState>, node: Arc<Node>) -> anyhow::Result<Routing> {
-        let mut routing = Routing { state, node, open: BTreeMap::new(), taken: BTreeSet::new(), majority_seen_at: Instant::now() };
+        let mut routing = Routing {
+            state,
+            node,
+            open: BTreeMap::new(),
+            taken: BTreeSet::new(),
+            majority_seen_at: Instant::now(),
+        };
         routing.follow(&routing.node.view()).await?;
         Ok(routing)
     }
@@ -142,7 +196,13 @@ impl Routing {
             let view = changes.borrow_and_update().clone();
             match self.follow(&view).await {
                 Ok(()) => self.node.problems.clear("routes-outdated", ""),
-                Err(error) => _ = self.node.problems.set("routes-outdated", "", format!("its roles do not hear of new nodes: {error:#}")),
+                Err(error) => {
+                    _ = self.node.problems.set(
+                        "routes-outdated",
+                        "",
+                        format!("its roles do not hear of new nodes: {error:#}"),
+                    )
+                }
             }
             let _ = timeout(RETRY_DELAY, changes.changed()).await;
         }
@@ -153,14 +213,23 @@ impl Routing {
             self.majority_seen_at = Instant::now();
         }
         let is_alone = self.majority_seen_at.elapsed() > ALONE_MAX;
-        let computes = |id: &str| self.state.processes.find(id).filter(|_| !is_alone).map(|process| process.record);
-        self.node.relay.set_routes(routes(view, self.node.loopback, &self.state.cluster.sockets(), computes));
+        let computes = |id: &str| {
+            self.state.processes.find(id).filter(|_| !is_alone).map(|process| process.record)
+        };
+        self.node.relay.set_routes(routes(
+            view,
+            self.node.loopback,
+            &self.state.cluster.sockets(),
+            computes,
+        ));
         self.open_ports(ways(&self.node, view)).await;
         self.publish_ports(view)
     }
 
     async fn open_ports(&mut self, wanted: BTreeSet<Way>) {
-        for (_, (_, task)) in self.open.extract_if(.., |way, _| !wanted.contains(way)).collect::<Vec<_>>() {
+        for (_, (_, task)) in
+            self.open.extract_if(.., |way, _| !wanted.contains(way)).collect::<Vec<_>>()
+        {
             // Awaited, since the port may be wanted for another service: the branch was renamed.
             task.abort();
             let _ = task.await;
@@ -170,43 +239,65 @@ impl Routing {
             if self.open.contains_key(&way) {
                 continue;
             }
-            let sockets = if way.is_for_roles { self.state.cluster.sockets() } else { Sockets::default() };
+            let sockets =
+                if way.is_for_roles { self.state.cluster.sockets() } else { Sockets::default() };
             match Listener::bind(&way.address, &sockets).await {
                 Ok(listener) => {
                     let address = listener.address().to_owned();
-                    let task = tokio::spawn(self.node.relay.clone().forward(listener, way.service.clone(), way.time_limit));
+                    let task = tokio::spawn(self.node.relay.clone().forward(
+                        listener,
+                        way.service.clone(),
+                        way.time_limit,
+                    ));
                     self.open.insert(way, (address, AbortOnDropHandle::new(task)));
                 }
                 Err(error) => {
-                    let message = format!("it {error}. End the program that has the port, which is for {}", way.service);
+                    let message = format!(
+                        "it {error}. End the program that has the port, which is for {}",
+                        way.service
+                    );
                     self.node.problems.set(PORT_TAKEN, &way.address, message);
                     self.taken.insert(way.address);
                 }
             }
         }
-        was_taken.difference(&self.taken).for_each(|address| self.node.problems.clear(PORT_TAKEN, address));
+        was_taken
+            .difference(&self.taken)
+            .for_each(|address| self.node.problems.clear(PORT_TAKEN, address));
     }
 
-    /// Tells the node's roles which ports lead to the other safekeepers, and the node itself which lead to the other nodes.
+    /// Tells the node's roles which ports lead to the other safekeepers, and the node itself which
+    /// lead to the other nodes.
     fn publish_ports(&self, view: &View) -> anyhow::Result<()> {
         let address = |service| Some(self.open.get(&inner_way(&self.node, service))?.0.clone());
-        let apis = view.roster.nodes.iter().filter_map(|other| Some((other.node_id, address(api_service(other.node_id))?)));
+        let apis = view
+            .roster
+            .nodes
+            .iter()
+            .filter_map(|other| Some((other.node_id, address(api_service(other.node_id))?)));
         *self.node.ways_to_apis() = apis.collect();
-        let safekeepers = view.roster.nodes.iter().filter(|node| node.is(NodeRole::Safekeeper)).filter_map(|other| {
-            if other.node_id == view.own_id {
-                return Some(self.node.loopback.safekeeper());
-            }
-            let id = safekeeper_id(other.node_id);
-            Some(wire::nodes::Node {
-                node_id: other.node_id,
-                listen_pg: address(pg_service(&id))?,
-                listen_http: address(http_service(&id))?,
-            })
-        });
+        let safekeepers =
+            view.roster.nodes.iter().filter(|node| node.is(NodeRole::Safekeeper)).filter_map(
+                |other| {
+                    if other.node_id == view.own_id {
+                        return Some(self.node.loopback.safekeeper());
+                    }
+                    let id = safekeeper_id(other.node_id);
+                    Some(wire::nodes::Node {
+                        node_id: other.node_id,
+                        listen_pg: address(pg_service(&id))?,
+                        listen_http: address(http_service(&id))?,
+                    })
+                },
+            );
         // Its own first: whoever asks one after the other then waits for no network.
         let mut safekeepers: Vec<wire::nodes::Node> = safekeepers.collect();
         safekeepers.sort_by_key(|safekeeper| safekeeper.node_id != view.own_id);
         let cluster = &self.state.cluster;
-        if cluster.safekeepers.all() == safekeepers { Ok(()) } else { cluster.set_safekeepers(&safekeepers) }
+        if cluster.safekeepers.all() == safekeepers {
+            Ok(())
+        } else {
+            cluster.set_safekeepers(&safekeepers)
+        }
     }
 }

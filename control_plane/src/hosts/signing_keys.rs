@@ -1,15 +1,17 @@
 //! Exchanges the key with which this node signs tokens, when the roster asks for a new generation.
 //!
-//! Each node has keys of its own, and the roster has their public halves. So no secret travels, and a node that is removed takes the worth
-//! of its keys with it (hazard H-N14).
+//! Each node has keys of its own, and the roster has their public halves. So no secret travels, and
+//! a node that is removed takes the worth of its keys with it (hazard H-N14).
 //!
 //! # Crash story
 //! 1. The new key is written to `auth.next`.
 //! 2. Its public half goes into the roster. Both keys are valid from here on.
-//! 3. Once all nodes that are heard accept it, it becomes `auth.key`, and all tokens are signed anew.
+//! 3. Once all nodes that are heard accept it, it becomes `auth.key`, and all tokens are signed
+//!    anew.
 //! 4. The roster is told, so that whoever waits can retire the old generation.
 //!
-//! Each look begins with what the files and the roster say. A disk that went back in time makes a new key, as does a new one.
+//! Each look begins with what the files and the roster say. A disk that went back in time makes a
+//! new key, as does a new one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +26,8 @@ use crate::state::SharedState;
 use crate::tokens;
 
 const NEXT_KEY_FILE: &str = "auth.next";
-/// Longest to wait for the other nodes to accept a new key. One that is later refuses this node's tokens until it has read the roster.
+/// Longest to wait for the other nodes to accept a new key. One that is later refuses this node's
+/// tokens until it has read the roster.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
 const ERROR_DELAY: Duration = Duration::from_secs(2);
 
@@ -34,7 +37,11 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     loop {
         rosters.mark_unchanged();
         if let Err(error) = exchange(&state.cluster, &node).await {
-            node.problems.set("key-not-exchanged", "", format!("its signing key is not exchanged, and that is tried again: {error:#}"));
+            node.problems.set(
+                "key-not-exchanged",
+                "",
+                format!("its signing key is not exchanged, and that is tried again: {error:#}"),
+            );
             tokio::time::sleep(ERROR_DELAY).await;
             continue;
         }
@@ -47,9 +54,18 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
 /// Does nothing if this node signs with a key of the wanted generation.
 pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     let roster = node.roster.get();
-    let (Some(entry), generation) = (roster.node(node.id()), roster.key_generation) else { return Ok(()) };
-    let public_key = |file: &str| Some(Issuer::from_hex(&std::fs::read_to_string(cluster.dir.join(file)).ok()?).ok()?.public_key());
-    let is_published = |file| public_key(file).is_some_and(|key| entry.token_keys.get(&generation) == Some(&key));
+    let (Some(entry), generation) = (roster.node(node.id()), roster.key_generation) else {
+        return Ok(());
+    };
+    let public_key = |file: &str| {
+        Some(
+            Issuer::from_hex(&std::fs::read_to_string(cluster.dir.join(file)).ok()?)
+                .ok()?
+                .public_key(),
+        )
+    };
+    let is_published =
+        |file| public_key(file).is_some_and(|key| entry.token_keys.get(&generation) == Some(&key));
     if !is_published(KEY_FILE) {
         if !is_published(NEXT_KEY_FILE) {
             let next = Issuer::generate();
@@ -66,7 +82,10 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
         let roster = node.roster.get();
         tokens::accept_keys(cluster, &roster.token_keys())?;
         let is_accepted = node.until(|view| {
-            view.reports.iter().all(|(id, report)| *id == node.id() || report.roster_version >= roster.version).then_some(())
+            view.reports
+                .iter()
+                .all(|(id, report)| *id == node.id() || report.roster_version >= roster.version)
+                .then_some(())
         });
         let _ = timeout(SPREAD_TIMEOUT, is_accepted).await;
         std::fs::rename(cluster.dir.join(NEXT_KEY_FILE), cluster.dir.join(KEY_FILE))?;
@@ -74,7 +93,9 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     }
     if entry.signs_with != generation {
         tokens::renew(cluster)?;
-        node.roster.update(|roster| node.own_entry(roster).map(|entry| entry.signs_with = generation)).await?;
+        node.roster
+            .update(|roster| node.own_entry(roster).map(|entry| entry.signs_with = generation))
+            .await?;
     }
     Ok(())
 }

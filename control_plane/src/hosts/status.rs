@@ -58,9 +58,15 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
         let name = &node.name;
         let Some(report) = view.reports.get(&node.node_id) else {
             let message = match node.peer() {
-                None => "it has never started: run 'varve node --config FILE' on its host".to_owned(),
+                None => {
+                    "it has never started: run 'varve node --config FILE' on its host".to_owned()
+                }
                 Some(peer) => {
-                    format!("it does not answer at {}: start it, or if it is gone for good, 'varve node remove {name}'", peer.address)
+                    format!(
+                        "it does not answer at {}: start it, or if it is gone for good, 'varve \
+                         node remove {name}'",
+                        peer.address
+                    )
                 }
             };
             findings.add(name, "node-missing", "", message);
@@ -72,22 +78,35 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
                 name,
                 "node-cut-off",
                 &other,
-                format!("it does not reach {other}, which is running: look at the network between them"),
+                format!(
+                    "it does not reach {other}, which is running: look at the network between them"
+                ),
             );
         }
         if node.state == NodeState::Leaving {
-            findings.add(name, "node-leaving", "", "it is being removed: its work goes to the others first");
+            findings.add(
+                name,
+                "node-leaving",
+                "",
+                "it is being removed: its work goes to the others first",
+            );
         }
     }
     if view.controller().is_none() {
-        let message = "no node with the role control has a majority and the object store: nothing is moved until one has";
+        let message = "no node with the role control has a majority and the object store: nothing \
+                       is moved until one has";
         findings.add("nodes", "no-control", "", message);
     } else {
-        failover::stranded(view).into_iter().for_each(|(id, message)| findings.add(&id, "no-node", "", message));
+        failover::stranded(view)
+            .into_iter()
+            .for_each(|(id, message)| findings.add(&id, "no-node", "", message));
     }
     let describe = |entry: &NodeEntry| {
         let report = view.reports.get(&entry.node_id);
-        let (ready, in_control) = (report.is_some_and(|report| report.is_ready), view.controller() == Some(entry.node_id));
+        let (ready, in_control) = (
+            report.is_some_and(|report| report.is_ready),
+            view.controller() == Some(entry.node_id),
+        );
         NodeStatus { node: NodeInfo::of(entry), running: report.is_some(), ready, in_control }
     };
     view.roster.nodes.iter().map(describe).collect()

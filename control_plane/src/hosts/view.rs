@@ -1,8 +1,8 @@
-//! What one node knows of the whole cluster, and all that follows from it: who is lost, who is in control, where something should go. No
-//! IO.
+//! What one node knows of the whole cluster, and all that follows from it: who is lost, who is in
+//! control, where something should go. No IO.
 //!
-//! Two nodes may see different things, and either may be wrong. That costs time and never data: terms, writer epochs and conditional puts
-//! decide who may write.
+//! Two nodes may see different things, and either may be wrong. That costs time and never data:
+//! terms, writer epochs and conditional puts decide who may write.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,8 @@ use crate::catalog::Catalog;
 use crate::hosts::roster::{NodeEntry, NodeRole, NodeState, Roster};
 use crate::roles::EndpointKind;
 
-/// What a node tells the others about itself. Fields that are unknown or missing are passed over (hazard H-N18).
+/// What a node tells the others about itself. Fields that are unknown or missing are passed over
+/// (hazard H-N18).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
@@ -94,12 +95,14 @@ impl View {
         &self.reports[&self.own_id]
     }
 
-    /// Whether `holds` is true of a majority of the quorum's nodes. Without a catalog those are all that have a safekeeper.
+    /// Whether `holds` is true of a majority of the quorum's nodes. Without a catalog those are all
+    /// that have a safekeeper.
     fn is_majority(&self, holds: impl Fn(NodeId) -> bool) -> bool {
         if let Some(catalog) = &self.catalog {
             return catalog.quorum.has_majority(|member| holds(member.node_id));
         }
-        let voters = || self.roster.nodes.iter().filter(|node| node.should_vote() && node.key.is_some());
+        let voters =
+            || self.roster.nodes.iter().filter(|node| node.should_vote() && node.key.is_some());
         2 * voters().filter(|node| holds(node.node_id)).count() > voters().count()
     }
 
@@ -112,7 +115,8 @@ impl View {
         self.reports.get(&witness).is_some_and(|report| report.unreachable.contains(&target))
     }
 
-    /// Whether a node and a majority miss each other. One that is cut off itself misses everybody, and is no majority (hazard H-N9).
+    /// Whether a node and a majority miss each other. One that is cut off itself misses everybody,
+    /// and is no majority (hazard H-N9).
     pub fn is_lost(&self, id: NodeId) -> bool {
         self.is_majority(|other| self.cannot_reach(other, id) || self.cannot_reach(id, other))
     }
@@ -124,13 +128,18 @@ impl View {
 
     /// The nodes with this role that could take on work now.
     fn able(&self, role: NodeRole) -> impl Iterator<Item = &NodeEntry> {
-        let is_able = |report: &Report| report.has_majority && report.reaches_store && !report.is_stopping;
-        self.roster.nodes.iter().filter(move |node| node.is(role) && self.reports.get(&node.node_id).is_some_and(is_able))
+        let is_able =
+            |report: &Report| report.has_majority && report.reaches_store && !report.is_stopping;
+        self.roster.nodes.iter().filter(move |node| {
+            node.is(role) && self.reports.get(&node.node_id).is_some_and(is_able)
+        })
     }
 
     /// The node that is in control: the first that can be.
     pub fn controller(&self) -> Option<NodeId> {
-        self.able(NodeRole::Control).min_by_key(|node| (node.state, node.node_id)).map(|node| node.node_id)
+        self.able(NodeRole::Control)
+            .min_by_key(|node| (node.state, node.node_id))
+            .map(|node| node.node_id)
     }
 
     /// Whether that is this node.
@@ -145,14 +154,21 @@ impl View {
 
     /// The endpoints that should run.
     pub fn wanted_endpoints(&self) -> impl Iterator<Item = (&Branch, EndpointKind)> {
-        let branches = self.catalog.iter().flat_map(|catalog| catalog.branches.watched()).filter(|branch| !branch.deleting);
-        branches.flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind))).filter(|(branch, kind)| branch.placement(*kind).should_run)
+        let branches = self
+            .catalog
+            .iter()
+            .flat_map(|catalog| catalog.branches.watched())
+            .filter(|branch| !branch.deleting);
+        branches
+            .flat_map(|branch| EndpointKind::ALL.map(|kind| (branch, kind)))
+            .filter(|(branch, kind)| branch.placement(*kind).should_run)
     }
 
     /// What an endpoint's node says about it, if that node is heard and knows that it is to run it.
     pub fn endpoint(&self, branch: &Branch, kind: EndpointKind) -> Option<&EndpointReport> {
         let placement = branch.placement(kind);
-        let report = self.reports.get(&placement.node_id?)?.endpoints.get(&kind.process_id(&branch.name))?;
+        let report =
+            self.reports.get(&placement.node_id?)?.endpoints.get(&kind.process_id(&branch.name))?;
         (report.placed_at == placement.placed_at).then_some(report)
     }
 
@@ -163,22 +179,38 @@ impl View {
 
     /// Why something cannot stay on a node, if it cannot.
     pub fn reason_to_leave(&self, id: NodeId, is_failing: bool) -> Option<Reason> {
-        let Some(node) = self.roster.node(id).filter(|node| node.key.is_some() && !self.is_lost(id)) else { return Some(Reason::Lost) };
-        if node.state != NodeState::Active || self.reports.get(&id).is_some_and(|report| report.is_stopping) {
+        let Some(node) =
+            self.roster.node(id).filter(|node| node.key.is_some() && !self.is_lost(id))
+        else {
+            return Some(Reason::Lost);
+        };
+        if node.state != NodeState::Active
+            || self.reports.get(&id).is_some_and(|report| report.is_stopping)
+        {
             return Some(Reason::Asked);
         }
         is_failing.then_some(Reason::Failing)
     }
 
-    /// The nodes with this role to which something may go from `origin`. A drained one takes only what would not run otherwise.
-    fn candidates(&self, role: NodeRole, origin: Option<NodeId>) -> impl Iterator<Item = &NodeEntry> {
-        let is_served = origin.and_then(|id| self.reports.get(&id)).is_some_and(|report| !report.is_stopping);
-        self.able(role).filter(move |node| Some(node.node_id) != origin && (node.state == NodeState::Active || !is_served))
+    /// The nodes with this role to which something may go from `origin`. A drained one takes only
+    /// what would not run otherwise.
+    fn candidates(
+        &self,
+        role: NodeRole,
+        origin: Option<NodeId>,
+    ) -> impl Iterator<Item = &NodeEntry> {
+        let is_served =
+            origin.and_then(|id| self.reports.get(&id)).is_some_and(|report| !report.is_stopping);
+        self.able(role).filter(move |node| {
+            Some(node.node_id) != origin && (node.state == NodeState::Active || !is_served)
+        })
     }
 
     /// How many endpoints and pageservers a node has.
     fn load(&self, id: NodeId) -> usize {
-        let endpoints = self.wanted_endpoints().filter(|(branch, kind)| branch.placement(*kind).node_id == Some(id));
+        let endpoints = self
+            .wanted_endpoints()
+            .filter(|(branch, kind)| branch.placement(*kind).node_id == Some(id));
         endpoints.count() + usize::from(self.roster.pageserver == Some(id))
     }
 
@@ -186,21 +218,38 @@ impl View {
     pub fn node_for_pageserver(&self) -> Option<NodeId> {
         let candidates = self.candidates(NodeRole::Pageserver, self.roster.pageserver);
         // The last node, since the first is in control: a lost host then takes less with it.
-        candidates.min_by_key(|node| (node.state, self.load(node.node_id), Reverse(node.node_id))).map(|node| node.node_id)
+        candidates
+            .min_by_key(|node| (node.state, self.load(node.node_id), Reverse(node.node_id)))
+            .map(|node| node.node_id)
     }
 
-    /// Where an endpoint should go, if it cannot stay: near the pageserver; to its standby, or else away from the branch's other
-    /// endpoint; to the least load.
+    /// Where an endpoint should go, if it cannot stay: near the pageserver; to its standby, or else
+    /// away from the branch's other endpoint; to the least load.
     ///
-    /// A compute without FUSE would forget replication slots at its first crash. So where any node has FUSE, only those run endpoints
-    /// (hazard H-N15).
+    /// A compute without FUSE would forget replication slots at its first crash. So where any node
+    /// has FUSE, only those run endpoints (hazard H-N15).
     pub fn node_for_endpoint(&self, branch: &Branch, kind: EndpointKind) -> Option<NodeId> {
-        let needs_fuse = self.roster.nodes.iter().any(|node| node.is(NodeRole::Compute) && node.has_fuse);
-        let has_branch = |id| EndpointKind::ALL.into_iter().any(|kind| branch.placement(kind).node_id == Some(id));
-        let candidates = self.candidates(NodeRole::Compute, branch.placement(kind).node_id).filter(|node| node.has_fuse || !needs_fuse);
-        let is_warm = branch.has_standby && kind == EndpointKind::Primary && self.is_serving(branch, EndpointKind::Replica);
+        let needs_fuse =
+            self.roster.nodes.iter().any(|node| node.is(NodeRole::Compute) && node.has_fuse);
+        let has_branch = |id| {
+            EndpointKind::ALL.into_iter().any(|kind| branch.placement(kind).node_id == Some(id))
+        };
+        let candidates = self
+            .candidates(NodeRole::Compute, branch.placement(kind).node_id)
+            .filter(|node| node.has_fuse || !needs_fuse);
+        let is_warm = branch.has_standby
+            && kind == EndpointKind::Primary
+            && self.is_serving(branch, EndpointKind::Replica);
         let standby = branch.replica_placement.node_id.filter(|_| is_warm);
-        let rank = |id| (self.cannot_reach_pageserver(id), Some(id) != standby, has_branch(id), self.load(id), Reverse(id));
+        let rank = |id| {
+            (
+                self.cannot_reach_pageserver(id),
+                Some(id) != standby,
+                has_branch(id),
+                self.load(id),
+                Reverse(id),
+            )
+        };
         candidates.min_by_key(|node| (node.state, rank(node.node_id))).map(|node| node.node_id)
     }
 }
@@ -215,26 +264,49 @@ pub mod tests {
     pub fn view(own: u32, count: u32, cuts: &[(u32, u32)]) -> View {
         let is_cut = |one, other| cuts.contains(&(one, other)) || cuts.contains(&(other, one));
         let report = |id: u32| {
-            let unreachable: BTreeSet<NodeId> = (1..=count).filter(|other| is_cut(id, *other)).map(NodeId).collect();
+            let unreachable: BTreeSet<NodeId> =
+                (1..=count).filter(|other| is_cut(id, *other)).map(NodeId).collect();
             let has_majority = 2 * (count - unreachable.len() as u32) > count;
-            (NodeId(id), Report { unreachable, has_majority, reaches_store: true, ..Report::default() })
+            (
+                NodeId(id),
+                Report { unreachable, has_majority, reaches_store: true, ..Report::default() },
+            )
         };
         let reports = (1..=count).filter(|id| !is_cut(own, *id)).map(report).collect();
-        View { own_id: NodeId(own), roster: Arc::new(roster_of(count)), catalog: None, reports, majority_since: None }
+        View {
+            own_id: NodeId(own),
+            roster: Arc::new(roster_of(count)),
+            catalog: None,
+            reports,
+            majority_since: None,
+        }
     }
 
     /// Hazard H-N9, for every way in which five nodes can be cut from each other.
     #[test]
     fn a_node_that_hears_a_majority_is_lost_to_nobody_and_only_such_a_one_is_in_control() {
-        let pairs: Vec<(u32, u32)> = (1..=5).flat_map(|one| (one + 1..=5).map(move |other| (one, other))).collect();
+        let pairs: Vec<(u32, u32)> =
+            (1..=5).flat_map(|one| (one + 1..=5).map(move |other| (one, other))).collect();
         for choice in 0..1_u32 << pairs.len() {
-            let cuts: Vec<(u32, u32)> = pairs.iter().enumerate().filter(|(bit, _)| choice >> bit & 1 == 1).map(|(_, pair)| *pair).collect();
+            let cuts: Vec<(u32, u32)> = pairs
+                .iter()
+                .enumerate()
+                .filter(|(bit, _)| choice >> bit & 1 == 1)
+                .map(|(_, pair)| *pair)
+                .collect();
             let views: Vec<View> = (1..=5).map(|own| view(own, 5, &cuts)).collect();
             for seen in &views {
                 assert!(seen.has_majority() || !seen.is_in_control(), "{cuts:?}");
-                assert!(!seen.has_majority() || views.iter().all(|other| !other.is_lost(seen.own_id)), "{cuts:?}");
+                assert!(
+                    !seen.has_majority() || views.iter().all(|other| !other.is_lost(seen.own_id)),
+                    "{cuts:?}"
+                );
             }
-            assert_eq!(views.iter().any(View::has_majority), views.iter().any(View::is_in_control), "{cuts:?}");
+            assert_eq!(
+                views.iter().any(View::has_majority),
+                views.iter().any(View::is_in_control),
+                "{cuts:?}"
+            );
         }
     }
 

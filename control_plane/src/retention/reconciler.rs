@@ -1,13 +1,15 @@
 //! Makes the pageserver keep what [`super`] computes. Callers hold the change lock.
 //!
-//! The catalog notes each timeline's retention once the pageserver has it, so timelines that are right cost no request and stay asleep.
+//! The catalog notes each timeline's retention once the pageserver has it, so timelines that are
+//! right cost no request and stay asleep.
 //!
 //! # Crash story
-//! An update has three steps: the catalog says that the retention is unknown, the pageserver gets it, the catalog notes it. After a crash
-//! in between it is unknown, and is sent again.
+//! An update has three steps: the catalog says that the retention is unknown, the pageserver gets
+//! it, the catalog notes it. After a crash in between it is unknown, and is sent again.
 //!
-//! A window becomes longer on the pageserver before the catalog promises it, and shorter only after the catalog has given it up (hazard
-//! H-S56). A crash therefore leaves too much history, never too little, and the next [`reconcile`] ends that.
+//! A window becomes longer on the pageserver before the catalog promises it, and shorter only after
+//! the catalog has given it up (hazard H-S56). A crash therefore leaves too much history, never too
+//! little, and the next [`reconcile`] ends that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,9 +45,18 @@ pub trait Backend {
     /// Reads what other control planes have written.
     async fn refresh_catalog(&self) -> Result<(), ApiError>;
     /// Changes the catalog durably. `change` may be called again on a newer catalog.
-    async fn update_catalog<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError>;
-    /// Gives the pageserver a timeline's retention, durably, unless it has one from a newer catalog.
-    async fn set_retention(&self, id: TimelineId, retention: Retention, catalog_version: u64) -> Result<(), ApiError>;
+    async fn update_catalog<T>(
+        &self,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError>;
+    /// Gives the pageserver a timeline's retention, durably, unless it has one from a newer
+    /// catalog.
+    async fn set_retention(
+        &self,
+        id: TimelineId,
+        retention: Retention,
+        catalog_version: u64,
+    ) -> Result<(), ApiError>;
 }
 
 impl Backend for SharedState {
@@ -58,11 +69,19 @@ impl Backend for SharedState {
         read.map_err(|error| ApiError::unavailable("object_store", error.to_string()))?
     }
 
-    async fn update_catalog<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError> {
+    async fn update_catalog<T>(
+        &self,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
         self.catalog.update(change).await
     }
 
-    async fn set_retention(&self, id: TimelineId, retention: Retention, catalog_version: u64) -> Result<(), ApiError> {
+    async fn set_retention(
+        &self,
+        id: TimelineId,
+        retention: Retention,
+        catalog_version: u64,
+    ) -> Result<(), ApiError> {
         let outcome = self.storage.set_history(id, retention.seconds, Some(catalog_version)).await;
         if !outcome.as_ref().is_err_and(|error| error.code == "old_catalog") {
             return outcome;
@@ -78,7 +97,8 @@ impl Backend for SharedState {
     }
 }
 
-/// The cluster's window, in seconds. While `cluster.toml` has another one than the running pageserver, the longer of the two counts.
+/// The cluster's window, in seconds. While `cluster.toml` has another one than the running
+/// pageserver, the longer of the two counts.
 pub fn cluster_seconds(state: &SharedState) -> Result<u64, ApiError> {
     let configured = state.history_seconds().map_err(internal);
     if state.node.is_some() {
@@ -95,11 +115,18 @@ pub async fn reconcile(backend: &impl Backend, cluster_seconds: u64) -> Result<F
     apply(backend, |catalog| super::updates(catalog, cluster_seconds)).await
 }
 
-/// Sets the window of the branch `name`, and returns once it counts. Trouble with timelines on which the branch does not stand is no error.
-pub async fn set_period(backend: &impl Backend, name: &str, seconds: Option<u64>, cluster_seconds: u64) -> Result<(), ApiError> {
+/// Sets the window of the branch `name`, and returns once it counts. Trouble with timelines on
+/// which the branch does not stand is no error.
+pub async fn set_period(
+    backend: &impl Backend,
+    name: &str,
+    seconds: Option<u64>,
+    cluster_seconds: u64,
+) -> Result<(), ApiError> {
     let catalog = backend.catalog().await?;
     let branch = catalog.live_branch(name)?;
-    let lineage: BTreeSet<TimelineId> = catalog.branches.lineage(branch).map(|timeline| timeline.timeline_id).collect();
+    let lineage: BTreeSet<TimelineId> =
+        catalog.branches.lineage(branch).map(|timeline| timeline.timeline_id).collect();
     let in_lineage = |mut updates: Updates| {
         updates.retain(|id, _| lineage.contains(id));
         updates
@@ -113,8 +140,9 @@ pub async fn set_period(backend: &impl Backend, name: &str, seconds: Option<u64>
     let extended: Vec<TimelineId> = extensions(&catalog).into_keys().collect();
     all_done(apply(backend, extensions).await).map_err(not_changed)?;
 
-    // Requests for the old window may still be on their way, also from other control planes. So what was extended is sent once more, with
-    // the version that has the promise, and the pageserver refuses all older ones from then on (hazard H-S81).
+    // Requests for the old window may still be on their way, also from other control planes. So
+    // what was extended is sent once more, with the version that has the promise, and the
+    // pageserver refuses all older ones from then on (hazard H-S81).
     let promise = |catalog: &mut Catalog| {
         for id in &extended {
             catalog.branches.change(*id, |timeline| timeline.note_retention(None));
@@ -123,30 +151,46 @@ pub async fn set_period(backend: &impl Backend, name: &str, seconds: Option<u64>
     };
     backend.update_catalog(promise).await?;
 
-    all_done(apply(backend, |catalog| in_lineage(super::updates(catalog, cluster_seconds))).await).map_err(only_noted)
+    all_done(apply(backend, |catalog| in_lineage(super::updates(catalog, cluster_seconds))).await)
+        .map_err(only_noted)
 }
 
-/// The first step of changing the cluster's window: timelines that have it as a number get the longer of the two.
-pub async fn extend_for_cluster(backend: &impl Backend, seconds_now: u64, seconds_next: u64) -> Result<(), ApiError> {
+/// The first step of changing the cluster's window: timelines that have it as a number get the
+/// longer of the two.
+pub async fn extend_for_cluster(
+    backend: &impl Backend,
+    seconds_now: u64,
+    seconds_next: u64,
+) -> Result<(), ApiError> {
     let longer = seconds_now.max(seconds_next);
-    let failures = apply(backend, |catalog| super::extensions(catalog, catalog, longer)).await.map_err(not_changed)?;
+    let failures = apply(backend, |catalog| super::extensions(catalog, catalog, longer))
+        .await
+        .map_err(not_changed)?;
     if let Some(error) = failures.values().find(|error| error.code == UNREACHABLE) {
         return Err(not_changed(error.clone()));
     }
 
-    // A timeline that follows only the cluster's window needs nothing for a shorter one. If it is damaged, it must not keep a full
-    // store from being relieved.
+    // A timeline that follows only the cluster's window needs nothing for a shorter one. If it is
+    // damaged, it must not keep a full store from being relieved.
     let catalog = backend.catalog().await?;
     let needed = super::extensions(&catalog, &catalog, longer);
-    let is_harmless = |id: &TimelineId| seconds_next <= seconds_now && needed.get(id).is_none_or(|wanted| wanted.seconds.is_none());
-    let Some((id, error)) = failures.into_iter().find(|(id, _)| !is_harmless(id)) else { return Ok(()) };
+    let is_harmless = |id: &TimelineId| {
+        seconds_next <= seconds_now && needed.get(id).is_none_or(|wanted| wanted.seconds.is_none())
+    };
+    let Some((id, error)) = failures.into_iter().find(|(id, _)| !is_harmless(id)) else {
+        return Ok(());
+    };
 
     let name = catalog.branches.get(id).map_or("", |timeline| timeline.name_for_users());
-    let message = format!("the branch '{name}' cannot be prepared for the new one, and has to be repaired or deleted first: {error}");
+    let message = format!(
+        "the branch '{name}' cannot be prepared for the new one, and has to be repaired or \
+         deleted first: {error}"
+    );
     Err(not_changed(ApiError { message, ..error }))
 }
 
-/// The last step of changing the cluster's window. A timeline that the pageserver refuses is only a problem: it keeps too much.
+/// The last step of changing the cluster's window. A timeline that the pageserver refuses is only a
+/// problem: it keeps too much.
 pub async fn finish_for_cluster(state: &SharedState) -> Result<(), ApiError> {
     match reconcile_and_report(state).await {
         Err(error) if error.code == UNREACHABLE => Err(only_noted(error)),
@@ -161,8 +205,12 @@ pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
 
     let mut names = BTreeSet::new();
     for (id, error) in &failures {
-        let Some(name) = catalog.branches.get(*id).map(|timeline| timeline.name_for_users()) else { continue };
-        let message = format!("the new window of history of '{name}' does not count yet. It is tried again: {error}");
+        let Some(name) = catalog.branches.get(*id).map(|timeline| timeline.name_for_users()) else {
+            continue;
+        };
+        let message = format!(
+            "the new window of history of '{name}' does not count yet. It is tried again: {error}"
+        );
         if state.problems.set(PROBLEM, name, &message) {
             tracing::warn!("{message}");
         }
@@ -176,23 +224,34 @@ pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
     all_done(Ok(failures))
 }
 
-/// As [`reconcile_and_report`], for a caller without the change lock. It takes that lock only if there is something to do.
+/// As [`reconcile_and_report`], for a caller without the change lock. It takes that lock only if
+/// there is something to do.
 pub async fn reconcile_in_background(state: &SharedState) -> Result<(), ApiError> {
     let has_problem = state.problems.list().iter().any(|problem| problem.code == PROBLEM);
-    if !has_problem && super::updates(&*state.catalog.get().await?, cluster_seconds(state)?).is_empty() {
+    if !has_problem
+        && super::updates(&*state.catalog.get().await?, cluster_seconds(state)?).is_empty()
+    {
         return Ok(());
     }
     let _changing = state.change_lock.lock().await;
     reconcile_and_report(state).await
 }
 
-/// Makes the catalog say that the retention is unknown wherever `plan` has an update, and returns these updates with its version.
+/// Makes the catalog say that the retention is unknown wherever `plan` has an update, and returns
+/// these updates with its version.
 ///
-/// They come from the newest catalog: an outdated one could shorten what another control plane has promised since.
-async fn begin(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Result<(Updates, u64), ApiError> {
+/// They come from the newest catalog: an outdated one could shorten what another control plane has
+/// promised since.
+async fn begin(
+    backend: &impl Backend,
+    plan: impl Fn(&Catalog) -> Updates,
+) -> Result<(Updates, u64), ApiError> {
     let marked_updates = |catalog: &Catalog| {
         let updates = plan(catalog);
-        let is_marked = updates.keys().filter_map(|id| catalog.branches.get(*id)).all(|timeline| timeline.history_pending);
+        let is_marked = updates
+            .keys()
+            .filter_map(|id| catalog.branches.get(*id))
+            .all(|timeline| timeline.history_pending);
         is_marked.then_some((updates, catalog.version))
     };
 
@@ -214,8 +273,12 @@ async fn begin(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Re
     backend.update_catalog(mark).await
 }
 
-/// Does the updates that `plan` finds in the catalog. One that the pageserver refuses does not stop the others.
-async fn apply(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Result<Failures, ApiError> {
+/// Does the updates that `plan` finds in the catalog. One that the pageserver refuses does not stop
+/// the others.
+async fn apply(
+    backend: &impl Backend,
+    plan: impl Fn(&Catalog) -> Updates,
+) -> Result<Failures, ApiError> {
     if plan(&*backend.catalog().await?).is_empty() {
         return Ok(Failures::new());
     }
@@ -224,9 +287,12 @@ async fn apply(backend: &impl Backend, plan: impl Fn(&Catalog) -> Updates) -> Re
     let catalog = backend.catalog().await?;
     let mut failures = Failures::new();
     for (id, retention) in &updates {
-        let Err(error) = backend.set_retention(*id, *retention, catalog_version).await else { continue };
+        let Err(error) = backend.set_retention(*id, *retention, catalog_version).await else {
+            continue;
+        };
         if error.code == UNREACHABLE {
-            // Each further request would wait as long, and all commands with it: the caller holds the change lock.
+            // Each further request would wait as long, and all commands with it: the caller holds
+            // the change lock.
             failures.extend(updates.range(*id..).map(|(id, _)| (*id, error.clone())));
             break;
         }
@@ -260,7 +326,13 @@ fn not_changed(error: ApiError) -> ApiError {
     ApiError { message: format!("the window stays as it was: {error}"), ..error }
 }
 
-/// Adds to an error that the catalog, or the cluster's configuration, has the new window all the same.
+/// Adds to an error that the catalog, or the cluster's configuration, has the new window all the
+/// same.
 fn only_noted(error: ApiError) -> ApiError {
-    ApiError { message: format!("the new window is noted, and counts only once the pageserver has it: {error}"), ..error }
+    ApiError {
+        message: format!(
+            "the new window is noted, and counts only once the pageserver has it: {error}"
+        ),
+        ..error
+    }
 }

@@ -1,4 +1,5 @@
-//! Random operations on the real catalog and the real reconciler, with crashes, against a model that knows only what users were told.
+//! Random operations on the real catalog and the real reconciler, with crashes, against a model
+//! that knows only what users were told.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,12 +61,20 @@ impl Backend for World {
         self.step()
     }
 
-    async fn update_catalog<T>(&self, change: impl Fn(&mut Catalog) -> Result<T, ApiError>) -> Result<T, ApiError> {
+    async fn update_catalog<T>(
+        &self,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
         let stored = |catalog: &mut Catalog| change(catalog).inspect(|_| catalog.version += 1);
         self.request(|| self.edit(stored))?
     }
 
-    async fn set_retention(&self, id: TimelineId, retention: Retention, catalog_version: u64) -> Result<(), ApiError> {
+    async fn set_retention(
+        &self,
+        id: TimelineId,
+        retention: Retention,
+        catalog_version: u64,
+    ) -> Result<(), ApiError> {
         if self.damaged == Some(id) {
             return Err(ApiError::internal("its manifest is damaged"));
         }
@@ -77,7 +86,12 @@ impl Backend for World {
             return Err(ApiError::conflict("old_catalog", "too late"));
         }
         self.versions.borrow_mut().insert(id, catalog_version);
-        self.request(|| assert!(self.pageserver.borrow_mut().insert(id, retention).is_some(), "{id} is not stored"))
+        self.request(|| {
+            assert!(
+                self.pageserver.borrow_mut().insert(id, retention).is_some(),
+                "{id} is not stored"
+            )
+        })
     }
 }
 
@@ -91,7 +105,11 @@ impl World {
         catalog.branches.remove(TimelineId([3; 16]));
         catalog.branches.remove(TimelineId([2; 16]));
         let main = catalog.branch(MAIN).unwrap().clone();
-        let model = ModelBranch { id: main.branch_id, lineage: vec![main.timeline_id], own: [main.timeline_id].into() };
+        let model = ModelBranch {
+            id: main.branch_id,
+            lineage: vec![main.timeline_id],
+            own: [main.timeline_id].into(),
+        };
         World {
             catalog: RefCell::new(Arc::new(catalog)),
             pageserver: RefCell::new([(main.timeline_id, Retention { seconds: None })].into()),
@@ -119,11 +137,14 @@ impl World {
     }
 
     fn step(&self) -> Result<(), ApiError> {
-        self.steps_left.set(self.steps_left.get().checked_sub(1).ok_or_else(|| ApiError::internal("crashed"))?);
+        self.steps_left.set(
+            self.steps_left.get().checked_sub(1).ok_or_else(|| ApiError::internal("crashed"))?,
+        );
         Ok(())
     }
 
-    /// A durable change that a crash can prevent, or whose answer it can lose. Promises hold after each one.
+    /// A durable change that a crash can prevent, or whose answer it can lose. Promises hold after
+    /// each one.
     fn request<T>(&self, change: impl FnOnce() -> T) -> Result<T, ApiError> {
         self.step()?;
         self.requests.set(self.requests.get() + 1);
@@ -134,7 +155,12 @@ impl World {
 
     /// The window that `varve branch list` shows.
     fn period(&self, branch: &ModelBranch) -> u64 {
-        self.get().branches.live(branch.id).unwrap().history_seconds.unwrap_or(self.cluster_seconds.get())
+        self.get()
+            .branches
+            .live(branch.id)
+            .unwrap()
+            .history_seconds
+            .unwrap_or(self.cluster_seconds.get())
     }
 
     fn kept(&self, id: TimelineId) -> u64 {
@@ -172,11 +198,13 @@ impl World {
         readable
     }
 
-    /// After the reconciler has run, storage has exactly what can be read, and the next run asks nobody.
+    /// After the reconciler has run, storage has exactly what can be read, and the next run asks
+    /// nobody.
     fn check_settled(&self) {
         self.steps_left.set(usize::MAX);
         assert!(run(reconciler::reconcile(self, self.cluster_seconds.get())).unwrap().is_empty());
-        let stored: BTreeMap<TimelineId, u64> = self.pageserver.borrow().keys().map(|id| (*id, self.kept(*id))).collect();
+        let stored: BTreeMap<TimelineId, u64> =
+            self.pageserver.borrow().keys().map(|id| (*id, self.kept(*id))).collect();
         assert_eq!(stored, self.readable());
 
         let requests = self.requests.get();
@@ -199,45 +227,69 @@ impl World {
     }
 
     /// A timeline that leaves `ancestor` at `lsn`, with its storage.
-    fn new_timeline(&self, name: &str, ancestor: TimelineId, lsn: Lsn, seconds: Option<u64>) -> Branch {
+    fn new_timeline(
+        &self,
+        name: &str,
+        ancestor: TimelineId,
+        lsn: Lsn,
+        seconds: Option<u64>,
+    ) -> Branch {
         let id = TimelineId((u128::from(self.get().pg_timeline_id_last.0) + 1).to_be_bytes());
         self.pageserver.borrow_mut().insert(id, Retention { seconds });
         let start = Boundary { lsn, prev_record_lsn: Lsn(0) };
-        let timeline = self.edit(|catalog| catalog.next_branch(name, id, ancestor, start, Timestamp::UNIX_EPOCH));
+        let timeline = self
+            .edit(|catalog| catalog.next_branch(name, id, ancestor, start, Timestamp::UNIX_EPOCH));
         Branch { history_seconds: seconds, stage: Stage::Complete, ..timeline }
     }
 
     /// The history of `source` up to the ancestor of a new `timeline`, and then that one.
     fn lineage_of(&self, source: &str, timeline: &Branch) -> Vec<TimelineId> {
         let lineage = &self.model[source].lineage;
-        let ancestor = lineage.iter().position(|id| *id == timeline.ancestor.unwrap().timeline_id).unwrap();
+        let ancestor =
+            lineage.iter().position(|id| *id == timeline.ancestor.unwrap().timeline_id).unwrap();
         [&lineage[..=ancestor], &[timeline.timeline_id]].concat()
     }
 
     fn create(&mut self, name: &str, from: &str, lsn: Lsn, seconds: Option<u64>) {
         let parent = self.branch(from);
-        let timeline = self.new_timeline(name, self.get().branches.owner_of(&parent, lsn), lsn, seconds);
-        let model = ModelBranch { id: timeline.branch_id, lineage: self.lineage_of(from, &timeline), own: [timeline.timeline_id].into() };
-        self.edit(|catalog| catalog.branches.put(Branch { parent_id: Some(parent.branch_id), ..timeline }));
+        let timeline =
+            self.new_timeline(name, self.get().branches.owner_of(&parent, lsn), lsn, seconds);
+        let model = ModelBranch {
+            id: timeline.branch_id,
+            lineage: self.lineage_of(from, &timeline),
+            own: [timeline.timeline_id].into(),
+        };
+        self.edit(|catalog| {
+            catalog.branches.put(Branch { parent_id: Some(parent.branch_id), ..timeline })
+        });
         self.model.insert(name.into(), model);
     }
 
     /// A restore, or a reset if `source` is the parent.
     fn switch(&mut self, name: &str, source: &str, lsn: Lsn, keep_as: Option<&str>) {
         let branch = self.branch(name);
-        let at = Position { timeline_id: self.get().branches.owner_of(&self.branch(source), lsn), lsn };
+        let at =
+            Position { timeline_id: self.get().branches.owner_of(&self.branch(source), lsn), lsn };
         let ancestor = self.get().branches.ancestors_for_switch(&branch, at)[0];
-        let mut draft = Branch { stage: Stage::Draft, ..self.new_timeline(name, ancestor, lsn, branch.history_seconds) };
+        let mut draft = Branch {
+            stage: Stage::Draft,
+            ..self.new_timeline(name, ancestor, lsn, branch.history_seconds)
+        };
         draft.hide();
         self.edit(|catalog| catalog.branches.put(draft.clone()));
         self.edit(|catalog| catalog.switch_timeline(&branch, draft.timeline_id, keep_as)).unwrap();
 
         let before = self.model[name].clone();
         let lineage = self.lineage_of(source, &draft);
-        let own = lineage.iter().copied().filter(|id| before.own.contains(id) || *id == draft.timeline_id).collect();
+        let own = lineage
+            .iter()
+            .copied()
+            .filter(|id| before.own.contains(id) || *id == draft.timeline_id)
+            .collect();
         self.model.insert(name.into(), ModelBranch { id: before.id, lineage, own });
         if let Some(kept) = keep_as {
-            self.model.insert(kept.into(), ModelBranch { id: self.branch(kept).branch_id, ..before });
+            self.model
+                .insert(kept.into(), ModelBranch { id: self.branch(kept).branch_id, ..before });
         }
         self.collect_garbage();
     }
@@ -251,8 +303,13 @@ impl World {
     }
 
     fn collect_garbage(&self) {
-        let unneeded =
-            |catalog: &Catalog| catalog.branches.all().find(|branch| !catalog.is_needed(branch)).map(|branch| branch.timeline_id);
+        let unneeded = |catalog: &Catalog| {
+            catalog
+                .branches
+                .all()
+                .find(|branch| !catalog.is_needed(branch))
+                .map(|branch| branch.timeline_id)
+        };
         while let Some(id) = unneeded(&self.get()) {
             self.edit(|catalog| catalog.branches.remove(id));
             self.pageserver.borrow_mut().remove(&id);
@@ -277,9 +334,14 @@ impl World {
         let period = random.random_bool(0.7).then_some(seconds);
         let keep_as = random.random_bool(0.5).then_some(new_name);
         let lsn = self.moment(&name, random);
-        let parent = self.get().branches.parent(&self.branch(&name)).map(|parent| parent.name.clone());
+        let parent =
+            self.get().branches.parent(&self.branch(&name)).map(|parent| parent.name.clone());
 
-        self.steps_left.set(if random.random_bool(0.4) { random.random_range(0..12) } else { usize::MAX });
+        self.steps_left.set(if random.random_bool(0.4) {
+            random.random_range(0..12)
+        } else {
+            usize::MAX
+        });
         match (random.random_range(0..12), parent) {
             (0 | 1, _) => self.create(new_name, &name, lsn, period),
             (2..=4, _) => self.switch(&name, &name, lsn, keep_as),
@@ -313,7 +375,8 @@ fn timelines_keep_what_branches_can_read_and_no_more() {
     }
 }
 
-/// H-S55. The state that earlier versions left: `audit` has a long window, and the timeline before its own got the short one of `main`.
+/// H-S55. The state that earlier versions left: `audit` has a long window, and the timeline before
+/// its own got the short one of `main`.
 #[test]
 fn retention_that_an_earlier_version_got_wrong_is_repaired() {
     let mut world = World::new();
@@ -324,7 +387,9 @@ fn retention_that_an_earlier_version_got_wrong_is_repaired() {
     }
     let [main, audit] = [MAIN, "audit"].map(|name| world.branch(name).timeline_id);
     for (id, seconds) in [(first, 1), (audit, 10_000), (main, 1)] {
-        world.edit(|catalog| catalog.branches.change(id, |timeline| timeline.history_seconds = Some(seconds)));
+        world.edit(|catalog| {
+            catalog.branches.change(id, |timeline| timeline.history_seconds = Some(seconds))
+        });
         world.pageserver.borrow_mut().insert(id, Retention { seconds: Some(seconds) });
     }
 
@@ -353,7 +418,8 @@ fn without_a_pageserver_each_attempt_waits_once_and_only_the_first_writes_the_ca
 }
 
 #[test]
-fn a_damaged_branch_allows_a_shorter_window_of_the_cluster_and_is_named_when_it_prevents_a_longer_one() {
+fn a_damaged_branch_allows_a_shorter_window_of_the_cluster_and_is_named_when_it_prevents_a_longer_one()
+ {
     let mut world = World::new();
     let now = world.now();
     world.create("dev", MAIN, now, None);
@@ -367,7 +433,8 @@ fn a_damaged_branch_allows_a_shorter_window_of_the_cluster_and_is_named_when_it_
     world.check_settled();
 }
 
-/// H-S81. The first request has timed out, so the catalog does not change before the longer window is sent.
+/// H-S81. The first request has timed out, so the catalog does not change before the longer window
+/// is sent.
 #[test]
 fn a_short_window_that_arrives_after_a_long_one_is_refused() {
     let world = World::new();
@@ -379,7 +446,11 @@ fn a_short_window_that_arrives_after_a_long_one_is_refused() {
     world.unanswered.set(None);
     run(reconciler::set_period(&world, MAIN, Some(1000), 1)).unwrap();
 
-    let late = world.set_retention(world.branch(MAIN).timeline_id, Retention { seconds: Some(1) }, late_version);
+    let late = world.set_retention(
+        world.branch(MAIN).timeline_id,
+        Retention { seconds: Some(1) },
+        late_version,
+    );
     assert_eq!(run(late).unwrap_err().code, "old_catalog");
 }
 

@@ -1,4 +1,5 @@
-//! Sorts the objects in a cluster's folder by what they are for, so that each byte is counted once. No IO.
+//! Sorts the objects in a cluster's folder by what they are for, so that each byte is counted once.
+//! No IO.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,8 @@ const OTHER_FOLDERS: [&str; 5] = ["age", "agenda", "format", "nodes", "roster"];
 pub struct StoredBytes {
     /// The sum of the others.
     pub total_bytes: u64,
-    /// Its layers: with those that a merge has replaced and that wait for deletion, without those that are not uploaded yet.
+    /// Its layers: with those that a merge has replaced and that wait for deletion, without those
+    /// that are not uploaded yet.
     pub layer_bytes: u64,
     /// Its archived WAL.
     pub wal_bytes: u64,
@@ -55,12 +57,18 @@ impl Usage {
         let parts: Vec<&str> = path.split('/').collect();
         let id = parts.get(1).and_then(|id| id.parse::<TimelineId>().ok());
         match (parts.as_slice(), id) {
-            (["timelines", _, "layers", _], Some(id)) => self.add_to(id, bytes).layer_bytes += bytes,
-            (["timelines", _, "manifests", _], Some(id)) => self.add_to(id, bytes).manifest_bytes += bytes,
+            (["timelines", _, "layers", _], Some(id)) => {
+                self.add_to(id, bytes).layer_bytes += bytes
+            }
+            (["timelines", _, "manifests", _], Some(id)) => {
+                self.add_to(id, bytes).manifest_bytes += bytes
+            }
             (["wal", _, _, ..], Some(id)) => self.add_to(id, bytes).wal_bytes += bytes,
             (["slots", _, _], Some(id)) => self.add_to(id, bytes).slot_bytes += bytes,
             (["catalog", _], _) => self.rest.catalog_bytes += bytes,
-            ([folder, _, ..], _) if OTHER_FOLDERS.contains(folder) => self.rest.other_bytes += bytes,
+            ([folder, _, ..], _) if OTHER_FOLDERS.contains(folder) => {
+                self.rest.other_bytes += bytes
+            }
             _ => self.rest.unowned_bytes += bytes,
         }
     }
@@ -77,8 +85,13 @@ impl Usage {
         self.timelines.get(&id).copied().unwrap_or_default()
     }
 
-    /// The sums. `is_shown` says whether a timeline has an entry of its own, and `has_data` whether the catalog counts on its data.
-    pub fn of_cluster(&self, is_shown: impl Fn(TimelineId) -> bool, has_data: impl Fn(TimelineId) -> bool) -> ClusterBytes {
+    /// The sums. `is_shown` says whether a timeline has an entry of its own, and `has_data` whether
+    /// the catalog counts on its data.
+    pub fn of_cluster(
+        &self,
+        is_shown: impl Fn(TimelineId) -> bool,
+        has_data: impl Fn(TimelineId) -> bool,
+    ) -> ClusterBytes {
         let mut cluster = self.rest;
         for (id, stored) in &self.timelines {
             if is_shown(*id) {
@@ -120,7 +133,13 @@ mod tests {
 
         assert_eq!(
             usage.of_timeline(shown),
-            StoredBytes { total_bytes: 15, layer_bytes: 1, wal_bytes: 2, manifest_bytes: 4, slot_bytes: 8 }
+            StoredBytes {
+                total_bytes: 15,
+                layer_bytes: 1,
+                wal_bytes: 2,
+                manifest_bytes: 4,
+                slot_bytes: 8
+            }
         );
         let expected = ClusterBytes {
             total_bytes: 2047,

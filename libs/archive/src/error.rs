@@ -9,7 +9,8 @@ pub enum ArchiveError {
     /// The object store failed or refused, or there is no such segment.
     #[error(transparent)]
     Bucket(#[from] BucketError),
-    /// The archived segment is not the same as the local one, although both are committed WAL: one of them is damaged.
+    /// The archived segment is not the same as the local one, although both are committed WAL: one
+    /// of them is damaged.
     #[error("segment {name} in the archive is not the one that is here: a copy is damaged")]
     Differs {
         /// The segment's file name.
@@ -24,7 +25,10 @@ pub enum ArchiveError {
         what: String,
     },
     /// The WAL is older than the branch's history, and was removed on purpose.
-    #[error("requested WAL segment {name} has already been removed: it is older than the branch's history")]
+    #[error(
+        "requested WAL segment {name} has already been removed: it is older than the branch's \
+         history"
+    )]
     Expired {
         /// The segment's file name.
         name: String,

@@ -8,7 +8,8 @@ use types::{Lsn, TenantId, Term, TimelineId};
 
 use crate::error::ArchiveError;
 
-/// How many objects are listed and deleted at a time, so that a large archive does not fill the memory.
+/// How many objects are listed and deleted at a time, so that a large archive does not fill the
+/// memory.
 const DELETE_STEP: usize = 20_000;
 
 /// The archived WAL of all timelines of one tenant.
@@ -29,25 +30,35 @@ impl Archive {
         format!("{}/wal/{id}/", self.tenant_id)
     }
 
-    /// Notes that the leader of `term` wrote the WAL from `start_lsn` on, before any of that is archived. Repeating it changes nothing.
-    pub async fn put_term(&self, id: TimelineId, term: Term, start_lsn: Lsn) -> Result<(), ArchiveError> {
+    /// Notes that the leader of `term` wrote the WAL from `start_lsn` on, before any of that is
+    /// archived. Repeating it changes nothing.
+    pub async fn put_term(
+        &self,
+        id: TimelineId,
+        term: Term,
+        start_lsn: Lsn,
+    ) -> Result<(), ArchiveError> {
         let key = format!("{}terms/{:016X}.{:016X}", self.folder(id), term.0, start_lsn.0);
         self.bucket.put_if_absent(&key, Bytes::new()).await?;
         Ok(())
     }
 
-    /// Which terms' leaders wrote the archived WAL, and from where on, oldest first. Empty if only the first release archived it, which did
-    /// not note them.
+    /// Which terms' leaders wrote the archived WAL, and from where on, oldest first. Empty if only
+    /// the first release archived it, which did not note them.
     pub async fn terms(&self, id: TimelineId) -> Result<Vec<(Term, Lsn)>, ArchiveError> {
         let prefix = format!("{}terms/", self.folder(id));
         let parse = |key: &String| {
             let (term, start) = key.strip_prefix(&prefix)?.split_once('.')?;
-            Some((Term(u64::from_str_radix(term, 16).ok()?), Lsn(u64::from_str_radix(start, 16).ok()?)))
+            Some((
+                Term(u64::from_str_radix(term, 16).ok()?),
+                Lsn(u64::from_str_radix(start, 16).ok()?),
+            ))
         };
         Ok(self.bucket.list(&prefix, usize::MAX).await?.iter().filter_map(parse).collect())
     }
 
-    /// Removes everything of a timeline. Repeating it is harmless, and removes what an interrupted call has left.
+    /// Removes everything of a timeline. Repeating it is harmless, and removes what an interrupted
+    /// call has left.
     pub async fn delete(&self, id: TimelineId) -> Result<(), ArchiveError> {
         loop {
             let keys = self.bucket.list(&self.folder(id), DELETE_STEP).await?;

@@ -67,7 +67,8 @@ pub struct Object {
     pub key: String,
     /// File name of the segment that the WAL belongs to.
     pub segment_name: String,
-    /// CRC-32C of the segment up to this object's end; `None` for beginnings that the first release archived.
+    /// CRC-32C of the segment up to this object's end; `None` for beginnings that the first release
+    /// archived.
     pub checksum: Option<u32>,
     /// Its length; `None` if it is not compressed.
     pub compressed_bytes: Option<u64>,
@@ -83,26 +84,51 @@ impl Object {
     pub fn compressed(key: &str) -> Option<Object> {
         let [name, .., checksum, bytes, _random, "zst"] = name_parts(key)[..] else { return None };
         let checksum = Some(u32::from_str_radix(checksum, 16).ok()?);
-        Some(Object { key: key.into(), segment_name: name.into(), checksum, compressed_bytes: Some(bytes.parse().ok()?) })
+        Some(Object {
+            key: key.into(),
+            segment_name: name.into(),
+            checksum,
+            compressed_bytes: Some(bytes.parse().ok()?),
+        })
     }
 
-    /// Compresses `wal`, and puts it under a key that begins with `stem` and that nobody else uses (hazard H-S16).
-    pub async fn put(bucket: &dyn Bucket, stem: &str, checksum: u32, wal: Bytes) -> Result<Object, ArchiveError> {
+    /// Compresses `wal`, and puts it under a key that begins with `stem` and that nobody else uses
+    /// (hazard H-S16).
+    pub async fn put(
+        bucket: &dyn Bucket,
+        stem: &str,
+        checksum: u32,
+        wal: Bytes,
+    ) -> Result<Object, ArchiveError> {
         let compressed = in_thread(move || {
             let mut compressor = zstd::bulk::Compressor::new(LEVEL)?;
             // For those who unpack it with the zstd program.
             compressor.include_checksum(true)?;
             compressor.compress(&wal)
         });
-        let compressed = compressed.await?.map_err(|error| BucketError::Unavailable(format!("cannot compress WAL: {error}")))?;
-        let key = format!("{stem}.{checksum:08x}.{}.{:016x}.zst", compressed.len(), rand::random::<u64>());
+        let compressed = compressed
+            .await?
+            .map_err(|error| BucketError::Unavailable(format!("cannot compress WAL: {error}")))?;
+        let key = format!(
+            "{stem}.{checksum:08x}.{}.{:016x}.zst",
+            compressed.len(),
+            rand::random::<u64>()
+        );
         bucket.put_if_absent(&key, compressed.into()).await?;
         Ok(Object::compressed(&key).unwrap_or_else(|| unreachable!("{key} names compressed WAL")))
     }
 
     /// Its WAL, which must have `len` bytes and follow the bytes `before` in the segment.
-    pub async fn get(&self, bucket: &dyn Bucket, before: &[u8], len: usize) -> Result<Bytes, ArchiveError> {
-        let damaged = |what: String| ArchiveError::Damaged { name: self.segment_name.clone(), what: format!("{what} in {}", self.key) };
+    pub async fn get(
+        &self,
+        bucket: &dyn Bucket,
+        before: &[u8],
+        len: usize,
+    ) -> Result<Bytes, ArchiveError> {
+        let damaged = |what: String| ArchiveError::Damaged {
+            name: self.segment_name.clone(),
+            what: format!("{what} in {}", self.key),
+        };
         let mut wal = bucket.get(&self.key).await?;
         if self.compressed_bytes.is_some() {
             let plain = in_thread(move || zstd::bulk::decompress(&wal, len)).await?;
@@ -111,14 +137,22 @@ impl Object {
         if wal.len() != len {
             return Err(damaged(format!("{} bytes instead of {len}", wal.len())));
         }
-        if self.checksum.is_some_and(|checksum| checksum != crc32c::crc32c_append(crc32c::crc32c(before), &wal)) {
+        if self
+            .checksum
+            .is_some_and(|checksum| checksum != crc32c::crc32c_append(crc32c::crc32c(before), &wal))
+        {
             return Err(damaged("wrong checksum".into()));
         }
         Ok(wal)
     }
 }
 
-/// Does work that takes too long for a thread that runs tasks. The outer error says nothing about the WAL: the process may be ending.
-async fn in_thread(work: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static) -> Result<io::Result<Vec<u8>>, BucketError> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| BucketError::Unavailable(error.to_string()))
+/// Does work that takes too long for a thread that runs tasks. The outer error says nothing about
+/// the WAL: the process may be ending.
+async fn in_thread(
+    work: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static,
+) -> Result<io::Result<Vec<u8>>, BucketError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| BucketError::Unavailable(error.to_string()))
 }

@@ -1,11 +1,12 @@
-//! The beginning of a segment that is not finished, in pieces: each upload brings only what is new (hazard H-S23).
+//! The beginning of a segment that is not finished, in pieces: each upload brings only what is new
+//! (hazard H-S23).
 //!
-//! Pieces may overlap, because members do not agree on who uploads what. A piece's checksum covers the segment from its start, so it also
-//! proves that the pieces before it belong to the same WAL.
+//! Pieces may overlap, because members do not agree on who uploads what. A piece's checksum covers
+//! the segment from its start, so it also proves that the pieces before it belong to the same WAL.
 //!
 //! # Crash story
-//! A piece is removed only after a longer one that covers it, or the whole segment, was put and read back. A crash in
-//! between leaves both.
+//! A piece is removed only after a longer one that covers it, or the whole segment, was put and
+//! read back. A crash in between leaves both.
 
 use std::cmp::Reverse;
 
@@ -17,8 +18,8 @@ use crate::error::ArchiveError;
 use crate::folder::Archive;
 use crate::object::{Object, Segment, name_parts};
 
-/// From so many pieces on, a new one takes in the small ones before it: a reader needs a request for each. Those that stay halve in
-/// length from one to the next, so there are at most 30 more.
+/// From so many pieces on, a new one takes in the small ones before it: a reader needs a request
+/// for each. Those that stay halve in length from one to the next, so there are at most 30 more.
 const PIECES_BEFORE_MERGE: usize = 16;
 
 /// Archived WAL of a segment that was not finished.
@@ -31,9 +32,11 @@ pub struct Piece {
     pub(crate) object: Object,
 }
 
-/// The pieces of one segment as an uploader knows them: those that it has listed, and those that it has put since.
+/// The pieces of one segment as an uploader knows them: those that it has listed, and those that it
+/// has put since.
 ///
-/// This may be outdated and still right: a piece is removed only when another object covers it, or when it has expired.
+/// This may be outdated and still right: a piece is removed only when another object covers it, or
+/// when it has expired.
 #[derive(Clone, Debug)]
 pub struct Beginning {
     segment: Segment,
@@ -60,15 +63,19 @@ fn parse_lsn(digits: &str) -> Option<Lsn> {
 }
 
 impl Piece {
-    /// Whether [`Archive::terms`] names the writers of all of it. That is not sure for what the first release archived, which did not note
-    /// them.
+    /// Whether [`Archive::terms`] names the writers of all of it. That is not sure for what the
+    /// first release archived, which did not note them.
     pub fn has_known_writer(&self) -> bool {
         self.object.checksum.is_some()
     }
 
     fn compressed(key: &str) -> Option<Piece> {
         let (from, to) = name_parts(key).get(1)?.split_once('-')?;
-        Some(Piece { start_lsn: parse_lsn(from)?, end_lsn: parse_lsn(to)?, object: Object::compressed(key)? })
+        Some(Piece {
+            start_lsn: parse_lsn(from)?,
+            end_lsn: parse_lsn(to)?,
+            object: Object::compressed(key)?,
+        })
     }
 
     fn plain(key: &str) -> Option<Piece> {
@@ -77,7 +84,8 @@ impl Piece {
             [name, to, checksum] => (name, to, Some(u32::from_str_radix(checksum, 16).ok()?)),
             _ => return None,
         };
-        let object = Object { key: key.into(), segment_name: name.into(), checksum, compressed_bytes: None };
+        let object =
+            Object { key: key.into(), segment_name: name.into(), checksum, compressed_bytes: None };
         Some(Piece { start_lsn: Lsn::INVALID, end_lsn: parse_lsn(to)?, object })
     }
 
@@ -95,9 +103,15 @@ impl Piece {
 impl Archive {
     /// All pieces of a timeline, those that reach farthest first.
     pub async fn pieces(&self, id: TimelineId) -> Result<Vec<Piece>, ArchiveError> {
-        let (compressed, plain) = (format!("{}pieces/", self.folder(id)), format!("{}partial/", self.folder(id)));
-        let (compressed, plain) = try_join(self.bucket.list(&compressed, usize::MAX), self.bucket.list(&plain, usize::MAX)).await?;
-        let mut pieces: Vec<Piece> = compressed.iter().filter_map(|key| Piece::compressed(key)).collect();
+        let (compressed, plain) =
+            (format!("{}pieces/", self.folder(id)), format!("{}partial/", self.folder(id)));
+        let (compressed, plain) = try_join(
+            self.bucket.list(&compressed, usize::MAX),
+            self.bucket.list(&plain, usize::MAX),
+        )
+        .await?;
+        let mut pieces: Vec<Piece> =
+            compressed.iter().filter_map(|key| Piece::compressed(key)).collect();
         pieces.extend(plain.iter().filter_map(|key| Piece::plain(key)));
         pieces.sort_by_key(|piece| Reverse(piece.end_lsn));
         Ok(pieces)
@@ -108,12 +122,16 @@ impl Archive {
         Ok(Beginning::of(segment, self.pieces(segment.timeline_id).await?).pieces)
     }
 
-    /// Archives what is missing of `wal`, the committed beginning of a segment. Repeating it changes nothing.
+    /// Archives what is missing of `wal`, the committed beginning of a segment. Repeating it
+    /// changes nothing.
     pub async fn extend_beginning(&self, segment: Segment, wal: Bytes) -> Result<(), ArchiveError> {
-        self.extend(Beginning::of(segment, self.pieces(segment.timeline_id).await?), wal).await.map(drop)
+        self.extend(Beginning::of(segment, self.pieces(segment.timeline_id).await?), wal)
+            .await
+            .map(drop)
     }
 
-    /// As [`Archive::extend_beginning`], without a listing. Returns what is known afterwards, for the next call.
+    /// As [`Archive::extend_beginning`], without a listing. Returns what is known afterwards, for
+    /// the next call.
     pub async fn extend(&self, known: Beginning, wal: Bytes) -> Result<Beginning, ArchiveError> {
         let Beginning { segment, pieces } = known;
         // Where the fewest pieces begin that cover the segment without a gap, and where they end.
@@ -129,26 +147,45 @@ impl Archive {
             // After the loss of a quorum, WAL may begin anew in the middle of a segment.
             from = 0;
         } else if starts.len() >= PIECES_BEFORE_MERGE {
-            while let Some(start) = starts.pop().filter(|start| from.saturating_sub(*start) <= 2 * (wal.len() - from)) {
+            while let Some(start) =
+                starts.pop().filter(|start| from.saturating_sub(*start) <= 2 * (wal.len() - from))
+            {
                 from = start;
             }
         }
         self.put_piece(segment, wal, from, pieces).await
     }
 
-    /// Archives all of `wal`, the committed beginning of a segment, because pieces of it are damaged.
+    /// Archives all of `wal`, the committed beginning of a segment, because pieces of it are
+    /// damaged.
     pub async fn repair_beginning(&self, segment: Segment, wal: Bytes) -> Result<(), ArchiveError> {
         self.put_piece(segment, wal, 0, self.pieces_of(segment).await?).await.map(drop)
     }
 
-    /// Puts `wal` from the offset `from` on, then removes those of the `older` pieces that it covers. They were known before, so two
-    /// members cannot remove each other's.
-    async fn put_piece(&self, segment: Segment, wal: Bytes, from: usize, older: Vec<Piece>) -> Result<Beginning, ArchiveError> {
+    /// Puts `wal` from the offset `from` on, then removes those of the `older` pieces that it
+    /// covers. They were known before, so two members cannot remove each other's.
+    async fn put_piece(
+        &self,
+        segment: Segment,
+        wal: Bytes,
+        from: usize,
+        older: Vec<Piece>,
+    ) -> Result<Beginning, ArchiveError> {
         let lsn = |offset: usize| segment.start().0 + offset as u64;
-        let stem = format!("{}pieces/{}.{:016X}-{:016X}", self.folder(segment.timeline_id), segment.name(), lsn(from), lsn(wal.len()));
-        let object = Object::put(&*self.bucket, &stem, crc32c::crc32c(&wal), wal.slice(from..)).await?;
-        let is_covered = |piece: &Piece| from <= piece.offsets(segment).0 && piece.offsets(segment).1 <= wal.len();
-        let (covered, mut pieces): (Vec<Piece>, Vec<Piece>) = older.into_iter().partition(is_covered);
+        let stem = format!(
+            "{}pieces/{}.{:016X}-{:016X}",
+            self.folder(segment.timeline_id),
+            segment.name(),
+            lsn(from),
+            lsn(wal.len())
+        );
+        let object =
+            Object::put(&*self.bucket, &stem, crc32c::crc32c(&wal), wal.slice(from..)).await?;
+        let is_covered = |piece: &Piece| {
+            from <= piece.offsets(segment).0 && piece.offsets(segment).1 <= wal.len()
+        };
+        let (covered, mut pieces): (Vec<Piece>, Vec<Piece>) =
+            older.into_iter().partition(is_covered);
         if !covered.is_empty() {
             object.get(&*self.bucket, &wal[..from], wal.len() - from).await?;
         }
@@ -166,8 +203,14 @@ impl Archive {
         let mut wal = Vec::with_capacity(len);
         let mut failure = None;
         while wal.len() < len {
-            let Some(index) = pieces.iter().position(|piece| piece.holds(segment, wal.len())) else {
-                return Err(failure.unwrap_or_else(|| segment.damaged(format!("the piece after its first {} bytes is missing", wal.len()))));
+            let Some(index) = pieces.iter().position(|piece| piece.holds(segment, wal.len()))
+            else {
+                return Err(failure.unwrap_or_else(|| {
+                    segment.damaged(format!(
+                        "the piece after its first {} bytes is missing",
+                        wal.len()
+                    ))
+                }));
             };
             let piece = pieces.remove(index);
             let (from, to) = piece.offsets(segment);
@@ -183,7 +226,8 @@ impl Archive {
         Ok(wal.into())
     }
 
-    /// Removes pieces. To be called when their whole segment has been read back, or has expired: nobody else may have their WAL.
+    /// Removes pieces. To be called when their whole segment has been read back, or has expired:
+    /// nobody else may have their WAL.
     pub async fn remove_pieces(&self, pieces: Vec<Piece>) -> Result<(), ArchiveError> {
         let keys: Vec<String> = pieces.into_iter().map(|piece| piece.object.key).collect();
         Ok(self.bucket.delete_all(&keys).await?)

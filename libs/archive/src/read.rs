@@ -7,36 +7,47 @@ use crate::error::ArchiveError;
 use crate::folder::Archive;
 use crate::object::Segment;
 
-/// How often a segment is looked for. Its pieces may be merged during the first attempt, and give way to the whole during the second.
+/// How often a segment is looked for. Its pieces may be merged during the first attempt, and give
+/// way to the whole during the second.
 const ATTEMPTS: usize = 3;
 
 impl Archive {
     /// The segments of which anything is archived and which have not expired, in order.
-    pub async fn segments(&self, id: TimelineId, segment_size: u32) -> Result<Vec<Segment>, ArchiveError> {
+    pub async fn segments(
+        &self,
+        id: TimelineId,
+        segment_size: u32,
+    ) -> Result<Vec<Segment>, ArchiveError> {
         // In the order in which WAL moves, so that none is missed on its way.
         let pieces = self.pieces(id).await?;
         let copies = self.copies(id, "").await?;
         let begin_lsn = self.begin_lsn(id).await?;
         let objects = pieces.into_iter().map(|piece| piece.object).chain(copies);
-        let mut segments: Vec<Segment> = objects.filter_map(|object| Segment::named(id, &object.segment_name, segment_size)).collect();
+        let mut segments: Vec<Segment> = objects
+            .filter_map(|object| Segment::named(id, &object.segment_name, segment_size))
+            .collect();
         segments.retain(|segment| segment.start() >= begin_lsn);
         segments.sort_by_key(|segment| segment.number);
         segments.dedup();
         Ok(segments)
     }
 
-    /// As [`Archive::read`], for those who know where the WAL ends and need the byte at `offset`: if no whole copy is right, pieces may do.
+    /// As [`Archive::read`], for those who know where the WAL ends and need the byte at `offset`:
+    /// if no whole copy is right, pieces may do.
     pub async fn read_past(&self, segment: Segment, offset: usize) -> Result<Bytes, ArchiveError> {
         match self.read(segment).await {
-            Err(damaged @ ArchiveError::Damaged { .. }) => match self.get_beginning(segment).await {
-                Err(error) if !error.needs_another_copy() => Err(error),
-                beginning => beginning.ok().filter(|wal| wal.len() > offset).ok_or(damaged),
-            },
+            Err(damaged @ ArchiveError::Damaged { .. }) => {
+                match self.get_beginning(segment).await {
+                    Err(error) if !error.needs_another_copy() => Err(error),
+                    beginning => beginning.ok().filter(|wal| wal.len() > offset).ok_or(damaged),
+                }
+            }
             outcome => outcome,
         }
     }
 
-    /// As much of a segment as is archived: all of it, or its beginning. Its checksum has been compared.
+    /// As much of a segment as is archived: all of it, or its beginning. Its checksum has been
+    /// compared.
     pub async fn read(&self, segment: Segment) -> Result<Bytes, ArchiveError> {
         let mut outcome = Err(segment.not_found());
         for _ in 0..ATTEMPTS {

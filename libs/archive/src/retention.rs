@@ -1,8 +1,10 @@
-//! Where a timeline's archive begins, how older WAL is removed, and how much is left. `slots` has the readers that hold it back.
+//! Where a timeline's archive begins, how older WAL is removed, and how much is left. `slots` has
+//! the readers that hold it back.
 //!
 //! # Crash story
-//! The mark of the new beginning is put first. From then on readers call the WAL before it expired, never lost, and safekeepers do not
-//! archive it again. What a crash leaves of that WAL, and what an upload that was under way adds, is removed by the next call.
+//! The mark of the new beginning is put first. From then on readers call the WAL before it expired,
+//! never lost, and safekeepers do not archive it again. What a crash leaves of that WAL, and what
+//! an upload that was under way adds, is removed by the next call.
 
 mod slots;
 
@@ -24,7 +26,10 @@ impl Archive {
     async fn marks(&self, id: TimelineId) -> Result<Vec<Lsn>, ArchiveError> {
         let prefix = format!("{}begin/", self.folder(id));
         let keys = self.bucket.list(&prefix, usize::MAX).await?;
-        Ok(keys.iter().filter_map(|key| u64::from_str_radix(key.strip_prefix(&prefix)?, 16).ok().map(Lsn)).collect())
+        Ok(keys
+            .iter()
+            .filter_map(|key| u64::from_str_radix(key.strip_prefix(&prefix)?, 16).ok().map(Lsn))
+            .collect())
     }
 
     /// WAL before this position, a segment's start, has expired; zero if none has. It never falls.
@@ -32,19 +37,31 @@ impl Archive {
         Ok(self.marks(id).await?.into_iter().max().unwrap_or_default())
     }
 
-    /// Removes the segments before the one that holds `keep_from`, the start of the oldest record that anybody needs. They need not be
-    /// archived yet. Only for the owner of the timeline's pages. Repeating it is harmless, also with an earlier position.
-    pub async fn trim(&self, id: TimelineId, keep_from: Lsn, segment_size: u32) -> Result<(), ArchiveError> {
+    /// Removes the segments before the one that holds `keep_from`, the start of the oldest record
+    /// that anybody needs. They need not be archived yet. Only for the owner of the timeline's
+    /// pages. Repeating it is harmless, also with an earlier position.
+    pub async fn trim(
+        &self,
+        id: TimelineId,
+        keep_from: Lsn,
+        segment_size: u32,
+    ) -> Result<(), ArchiveError> {
         let folder = self.folder(id);
         let mark_key = |lsn: Lsn| format!("{folder}begin/{:016X}", lsn.0);
         let marks = self.marks(id).await?;
-        let begin_lsn = marks.iter().copied().fold(segment::start(keep_from.segment_number(segment_size), segment_size), Lsn::max);
+        let begin_lsn = marks
+            .iter()
+            .copied()
+            .fold(segment::start(keep_from.segment_number(segment_size), segment_size), Lsn::max);
         if !begin_lsn.is_valid() {
             return Ok(());
         }
         // Also if it is listed: whoever put it may have died before it was durable.
         self.bucket.put_if_absent(&mark_key(begin_lsn), Bytes::new()).await?;
-        let is_expired = |key: &String| Segment::named(id, name_parts(key)[0], segment_size).is_some_and(|old| old.start() < begin_lsn);
+        let is_expired = |key: &String| {
+            Segment::named(id, name_parts(key)[0], segment_size)
+                .is_some_and(|old| old.start() < begin_lsn)
+        };
         // Names of plain segments begin with a zero, and those of folders do not.
         for place in ["segments/", "checksums/", "0"] {
             loop {
@@ -59,7 +76,8 @@ impl Archive {
         let mut pieces = self.pieces(id).await?;
         pieces.retain(|piece| piece.end_lsn <= begin_lsn);
         self.remove_pieces(pieces).await?;
-        let older: Vec<String> = marks.into_iter().filter(|mark| *mark < begin_lsn).map(mark_key).collect();
+        let older: Vec<String> =
+            marks.into_iter().filter(|mark| *mark < begin_lsn).map(mark_key).collect();
         Ok(self.bucket.delete_all(&older).await?)
     }
 
@@ -67,12 +85,19 @@ impl Archive {
     pub async fn bytes(&self, id: TimelineId) -> Result<u64, ArchiveError> {
         let (copies, pieces) = try_join(self.copies(id, ""), self.pieces(id)).await?;
         let mut bytes: u64 = copies.iter().filter_map(|copy| copy.compressed_bytes).sum();
-        // Names of plain objects do not tell their length. One that is not found has just been removed.
-        let or_gone =
-            |error: bucket::BucketError| if matches!(error, bucket::BucketError::NotFound(_)) { Ok(Bytes::new()) } else { Err(error) };
+        // Names of plain objects do not tell their length. One that is not found has just been
+        // removed.
+        let or_gone = |error: bucket::BucketError| {
+            if matches!(error, bucket::BucketError::NotFound(_)) {
+                Ok(Bytes::new())
+            } else {
+                Err(error)
+            }
+        };
         let plain: Vec<_> = copies.iter().filter(|copy| copy.compressed_bytes.is_none()).collect();
         if let Some(newest) = plain.last() {
-            let mut field = self.bucket.get_range(&newest.key, SEGMENT_SIZE_FIELD).await.or_else(or_gone)?;
+            let mut field =
+                self.bucket.get_range(&newest.key, SEGMENT_SIZE_FIELD).await.or_else(or_gone)?;
             bytes += plain.len() as u64 * u64::from(field.try_get_u32_le().unwrap_or_default());
         }
         for piece in pieces {

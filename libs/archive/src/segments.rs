@@ -1,7 +1,9 @@
-//! Whole segments. Several copies of one may lie side by side, and readers take the first that proves right (hazard H-S16).
+//! Whole segments. Several copies of one may lie side by side, and readers take the first that
+//! proves right (hazard H-S16).
 //!
-//! A plain copy is never removed in favour of a compressed one. A safekeeper of an earlier version does not see compressed copies, so it
-//! archives plain ones before it deletes its own, and relies on them.
+//! A plain copy is never removed in favour of a compressed one. A safekeeper of an earlier version
+//! does not see compressed copies, so it archives plain ones before it deletes its own, and relies
+//! on them.
 //!
 //! # Crash story
 //! A copy is one object, which is there whole or not at all. A put that is repeated leaves two.
@@ -16,19 +18,34 @@ use crate::object::{Object, Segment, name_parts};
 
 impl Archive {
     /// All copies of the segments whose names begin with `prefix`, the compressed ones first.
-    pub(crate) async fn copies(&self, id: TimelineId, prefix: &str) -> Result<Vec<Object>, ArchiveError> {
+    pub(crate) async fn copies(
+        &self,
+        id: TimelineId,
+        prefix: &str,
+    ) -> Result<Vec<Object>, ArchiveError> {
         let folder = self.folder(id);
-        let (compressed, plain) = (format!("{folder}segments/{prefix}"), format!("{folder}checksums/{prefix}"));
-        let (compressed, plain) = try_join(self.bucket.list(&compressed, usize::MAX), self.bucket.list(&plain, usize::MAX)).await?;
+        let (compressed, plain) =
+            (format!("{folder}segments/{prefix}"), format!("{folder}checksums/{prefix}"));
+        let (compressed, plain) = try_join(
+            self.bucket.list(&compressed, usize::MAX),
+            self.bucket.list(&plain, usize::MAX),
+        )
+        .await?;
         let plain = plain.iter().filter_map(|key| {
             let [name, checksum] = name_parts(key)[..] else { return None };
             let checksum = Some(u32::from_str_radix(checksum, 16).ok()?);
-            Some(Object { key: format!("{folder}{name}"), segment_name: name.into(), checksum, compressed_bytes: None })
+            Some(Object {
+                key: format!("{folder}{name}"),
+                segment_name: name.into(),
+                checksum,
+                compressed_bytes: None,
+            })
         });
         Ok(compressed.iter().filter_map(|key| Object::compressed(key)).chain(plain).collect())
     }
 
-    /// All copies of one segment. If they were made from different WAL, nobody can tell which to take.
+    /// All copies of one segment. If they were made from different WAL, nobody can tell which to
+    /// take.
     async fn equal_copies(&self, segment: Segment) -> Result<Vec<Object>, ArchiveError> {
         let copies = self.copies(segment.timeline_id, &segment.name()).await?;
         if copies.iter().any(|copy| copy.checksum != copies[0].checksum) {
@@ -60,8 +77,8 @@ impl Archive {
         Err(failure)
     }
 
-    /// Removes a whole segment, because its last record was lost with its quorum and other WAL will be written there. Repeating it is
-    /// harmless.
+    /// Removes a whole segment, because its last record was lost with its quorum and other WAL will
+    /// be written there. Repeating it is harmless.
     pub async fn forget(&self, segment: Segment) -> Result<(), ArchiveError> {
         for place in ["segments/", "checksums/", ""] {
             let prefix = format!("{}{place}{}", self.folder(segment.timeline_id), segment.name());

@@ -18,7 +18,12 @@ fn segment(number: u64) -> Segment {
 /// Segments 1 to 4 and the beginning of the fifth: 15 records.
 fn wal() -> Vec<Bytes> {
     let mut writer = WalWriter::new(
-        WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(1), segment_size: SIZE },
+        WalIdentity {
+            major: types::Major::V17,
+            system_id: 7,
+            timeline: PgTimelineId(1),
+            segment_size: SIZE,
+        },
         segment(1).start(),
         Lsn(8),
     );
@@ -36,7 +41,13 @@ struct Store {
 impl Store {
     async fn new() -> Store {
         let dir = tempfile::tempdir().unwrap();
-        Store { archive: Archive::new(bucket::open(dir.path().to_str().unwrap()).await.unwrap(), TenantId([1; 16])), dir }
+        Store {
+            archive: Archive::new(
+                bucket::open(dir.path().to_str().unwrap()).await.unwrap(),
+                TenantId([1; 16]),
+            ),
+            dir,
+        }
     }
 
     /// With all of [`wal`], the first two segments as earlier versions archived them.
@@ -54,11 +65,23 @@ impl Store {
     }
 
     async fn put(&self, name: &str, content: &[u8]) {
-        self.archive.bucket.put_if_absent(&format!("{}{name}", self.archive.folder(ID)), Bytes::copy_from_slice(content)).await.unwrap();
+        self.archive
+            .bucket
+            .put_if_absent(
+                &format!("{}{name}", self.archive.folder(ID)),
+                Bytes::copy_from_slice(content),
+            )
+            .await
+            .unwrap();
     }
 
     async fn files(&self, prefix: &str) -> Vec<PathBuf> {
-        let keys = self.archive.bucket.list(&format!("{}{prefix}", self.archive.folder(ID)), usize::MAX).await.unwrap();
+        let keys = self
+            .archive
+            .bucket
+            .list(&format!("{}{prefix}", self.archive.folder(ID)), usize::MAX)
+            .await
+            .unwrap();
         keys.iter().map(|key| self.dir.path().join(key)).collect()
     }
 
@@ -70,7 +93,8 @@ impl Store {
     }
 
     async fn assert_bytes_are_exact(&self) {
-        let on_disk: u64 = self.files("").await.iter().map(|file| file.metadata().unwrap().len()).sum();
+        let on_disk: u64 =
+            self.files("").await.iter().map(|file| file.metadata().unwrap().len()).sum();
         assert_eq!(self.archive.bytes(ID).await.unwrap(), on_disk);
     }
 
@@ -83,13 +107,26 @@ impl Store {
 async fn copies_lie_side_by_side_and_the_first_right_one_counts() {
     let (store, wal) = (Store::new().await, wal().remove(0));
     let other = zstd::encode_all(&wal[..], 9).unwrap();
-    store.put(&format!("segments/{}.{:08x}.0{}.0.zst", segment(1).name(), crc32c::crc32c(&wal), other.len()), &other).await;
+    store
+        .put(
+            &format!(
+                "segments/{}.{:08x}.0{}.0.zst",
+                segment(1).name(),
+                crc32c::crc32c(&wal),
+                other.len()
+            ),
+            &other,
+        )
+        .await;
     assert!(store.archive.read(segment(1)).await.unwrap() == wal, "another encoder's");
     store.flip_a_byte("segments/").await;
     assert!(matches!(store.archive.read(segment(1)).await, Err(ArchiveError::Damaged { .. })));
     store.archive.put(segment(1), wal.clone()).await.unwrap();
     assert!(store.archive.read(segment(1)).await.unwrap() == wal);
-    assert!(zstd::decode_all(std::fs::File::open(&store.files("").await[1]).unwrap()).unwrap() == wal, "a standard frame");
+    assert!(
+        zstd::decode_all(std::fs::File::open(&store.files("").await[1]).unwrap()).unwrap() == wal,
+        "a standard frame"
+    );
 
     store.archive.put(segment(1), vec![0; SIZE as usize].into()).await.unwrap();
     assert!(matches!(store.archive.read(segment(1)).await, Err(ArchiveError::Differs { .. })));
@@ -111,8 +148,11 @@ async fn uploaders_with_outdated_listings_leave_no_gap() {
         // Each merges and removes pieces that the others still know.
         let (known, len) = &mut members[chance.random_range(0..3)];
         *len += chance.random_range(1..600);
-        *known =
-            if chance.random_ratio(1, 20) { Beginning::of(segment(1), store.archive.pieces(ID).await.unwrap()) } else { known.clone() };
+        *known = if chance.random_ratio(1, 20) {
+            Beginning::of(segment(1), store.archive.pieces(ID).await.unwrap())
+        } else {
+            known.clone()
+        };
         *known = store.archive.extend(known.clone(), wal.slice(..*len)).await.unwrap();
 
         archived = archived.max(*len);
@@ -132,7 +172,10 @@ async fn a_beginning_grows_by_pieces_that_stay_few() {
         sent.extend(files.into_iter().map(|file| (file.clone(), file.metadata().unwrap().len())));
     }
     let sent: u64 = sent.values().sum();
-    assert!(sent < 5 * wal.len() as u64, "{sent} bytes; whole beginnings would be 80 times the WAL");
+    assert!(
+        sent < 5 * wal.len() as u64,
+        "{sent} bytes; whole beginnings would be 80 times the WAL"
+    );
     assert!(store.archive.read(segment(1)).await.unwrap() == wal);
 }
 
@@ -149,8 +192,11 @@ async fn pieces_are_checked_and_can_be_repaired() {
     }
     assert_eq!(store.files("").await.len(), 2);
     // Two members at once.
-    tokio::try_join!(archive.extend_beginning(segment(1), wal.slice(..300)), archive.extend_beginning(segment(1), wal.slice(..400)))
-        .unwrap();
+    tokio::try_join!(
+        archive.extend_beginning(segment(1), wal.slice(..300)),
+        archive.extend_beginning(segment(1), wal.slice(..400))
+    )
+    .unwrap();
     assert_eq!(archive.read(segment(1)).await.unwrap(), wal[..400]);
     store.flip_a_byte("pieces/").await;
     assert!(matches!(archive.read(segment(1)).await, Err(ArchiveError::Damaged { .. })));
@@ -170,7 +216,10 @@ async fn trimmed_wal_is_expired_and_missing_wal_is_not() {
     assert_eq!((all.segments, all.records), (4, 15));
     store.assert_bytes_are_exact().await;
     store.archive.trim(ID, Lsn(segment(2).end().0 - 8), SIZE).await.unwrap();
-    assert_eq!(store.verify().await.unwrap(), Findings { start_lsn: segment(2).start(), segments: 3, records: 11, ..all });
+    assert_eq!(
+        store.verify().await.unwrap(),
+        Findings { start_lsn: segment(2).start(), segments: 3, records: 11, ..all }
+    );
 
     // A crash right after the mark, then a call with an earlier position.
     store.put("begin/0000000000400000", &[]).await;
@@ -192,23 +241,48 @@ async fn trimmed_wal_is_expired_and_missing_wal_is_not() {
 async fn a_branch_is_restored_through_its_ancestors() {
     let (store, wal) = (Store::filled().await, wal());
     let fork = Lsn(segment(3).start().0 + 1000);
-    let stretch = |id: u8, pg, start_lsn| Stretch { timeline_id: TimelineId([id; 16]), pg_timeline_id: PgTimelineId(pg), start_lsn };
+    let stretch = |id: u8, pg, start_lsn| Stretch {
+        timeline_id: TimelineId([id; 16]),
+        pg_timeline_id: PgTimelineId(pg),
+        start_lsn,
+    };
     // The one in the middle has written nothing.
-    let lineage =
-        Lineage { stretches: vec![stretch(2, 1, segment(1).start()), stretch(3, 4, fork), stretch(4, 7, fork)], segment_size: SIZE };
-    let own = Segment { timeline_id: TimelineId([4; 16]), pg_timeline_id: PgTimelineId(7), ..segment(3) };
+    let lineage = Lineage {
+        stretches: vec![
+            stretch(2, 1, segment(1).start()),
+            stretch(3, 4, fork),
+            stretch(4, 7, fork),
+        ],
+        segment_size: SIZE,
+    };
+    let own =
+        Segment { timeline_id: TimelineId([4; 16]), pg_timeline_id: PgTimelineId(7), ..segment(3) };
     let fetch = async |segment: Segment| lineage.segment(&store.archive, &segment.name()).await;
-    assert_eq!(lineage.history("00000007.history").unwrap(), "1\t0/3003E8\tbranch\n4\t0/3003E8\tbranch\n");
-    assert_eq!((lineage.history("00000001.history"), lineage.history("00000002.history")), (None, None));
+    assert_eq!(
+        lineage.history("00000007.history").unwrap(),
+        "1\t0/3003E8\tbranch\n4\t0/3003E8\tbranch\n"
+    );
+    assert_eq!(
+        (lineage.history("00000001.history"), lineage.history("00000002.history")),
+        (None, None)
+    );
     assert!(fetch(own).await.unwrap().is_none() && fetch(segment(4)).await.unwrap().is_none());
     let parents = fetch(segment(3)).await.unwrap().unwrap();
-    assert!(parents.is_whole && parents.content == [&wal[2][..1000], &vec![0; SIZE as usize - 1000]].concat());
+    assert!(
+        parents.is_whole
+            && parents.content == [&wal[2][..1000], &vec![0; SIZE as usize - 1000]].concat()
+    );
 
     store.archive.extend_beginning(own, vec![99; 1500].into()).await.unwrap();
     let first = fetch(own).await.unwrap().unwrap();
-    assert!(!first.is_whole && first.content[..1501] == [&wal[2][..1000], &[99; 500], &[0]].concat());
+    assert!(
+        !first.is_whole && first.content[..1501] == [&wal[2][..1000], &[99; 500], &[0]].concat()
+    );
     store.archive.forget(segment(2)).await.unwrap();
-    assert!(matches!(fetch(segment(2)).await, Err(ArchiveError::Damaged { .. })), "a gap is not the end");
+    assert!(
+        matches!(fetch(segment(2)).await, Err(ArchiveError::Damaged { .. })),
+        "a gap is not the end"
+    );
     store.archive.trim(ID, segment(4).start(), SIZE).await.unwrap();
     assert!(matches!(fetch(segment(2)).await, Err(ArchiveError::Expired { .. })));
     assert_eq!(fetch(own).await.unwrap().unwrap().missing_before, Some(fork));

@@ -21,8 +21,9 @@ pub struct Findings {
     pub end_lsn: Lsn,
 }
 
-/// Reads the archive of a timeline whose first record was at `start_lsn`, as far as it has not expired. Calls `progress` after each
-/// segment with the number of segments read and of all segments.
+/// Reads the archive of a timeline whose first record was at `start_lsn`, as far as it has not
+/// expired. Calls `progress` after each segment with the number of segments read and of all
+/// segments.
 pub async fn verify(
     archive: &Archive,
     id: TimelineId,
@@ -36,7 +37,14 @@ pub async fn verify(
         } else {
             StreamDecoder::new(start_lsn, segment_size)
         };
-        (Findings { start_lsn: decoder.position(), end_lsn: decoder.position(), ..Findings::default() }, decoder)
+        (
+            Findings {
+                start_lsn: decoder.position(),
+                end_lsn: decoder.position(),
+                ..Findings::default()
+            },
+            decoder,
+        )
     };
     let segments = archive.segments(id, segment_size).await?;
     let (mut findings, mut decoder) = begin_at(archive.begin_lsn(id).await?);
@@ -44,7 +52,9 @@ pub async fn verify(
         if segment.end() > findings.start_lsn {
             match archive.read(*segment).await {
                 // The beginning has overtaken this reader.
-                Err(ArchiveError::Expired { begin_lsn, .. }) => (findings, decoder) = begin_at(begin_lsn),
+                Err(ArchiveError::Expired { begin_lsn, .. }) => {
+                    (findings, decoder) = begin_at(begin_lsn)
+                }
                 wal => check_segment(&mut decoder, *segment, &wal?, &mut findings)?,
             }
         }
@@ -54,12 +64,22 @@ pub async fn verify(
 }
 
 /// Checks the records in a segment that follows what `decoder` has read.
-fn check_segment(decoder: &mut StreamDecoder, segment: Segment, wal: &Bytes, findings: &mut Findings) -> Result<(), ArchiveError> {
+fn check_segment(
+    decoder: &mut StreamDecoder,
+    segment: Segment,
+    wal: &Bytes,
+    findings: &mut Findings,
+) -> Result<(), ArchiveError> {
     let position = decoder.position();
-    // The first segment begins with WAL of another timeline, or with none: the first record is somewhere in its middle.
+    // The first segment begins with WAL of another timeline, or with none: the first record is
+    // somewhere in its middle.
     let offset = position.checked_sub(segment.start()).filter(|offset| *offset <= wal.len() as u64);
-    let offset = offset.ok_or_else(|| segment.damaged(format!("the segment that holds {position} is missing before it")))?;
-    decoder.feed_bytes(position, wal.slice(offset as usize..)).map_err(|error| segment.damaged(error))?;
+    let offset = offset.ok_or_else(|| {
+        segment.damaged(format!("the segment that holds {position} is missing before it"))
+    })?;
+    decoder
+        .feed_bytes(position, wal.slice(offset as usize..))
+        .map_err(|error| segment.damaged(error))?;
     while let Some(record) = decoder.next().map_err(|error| segment.damaged(error))? {
         findings.records += 1;
         findings.end_lsn = record.end;

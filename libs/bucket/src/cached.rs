@@ -1,4 +1,5 @@
-//! Reads that need no other thread, because the kernel has their bytes in memory. Handing a small read over and back takes longer than it.
+//! Reads that need no other thread, because the kernel has their bytes in memory. Handing a small
+//! read over and back takes longer than it.
 
 use std::fs::File;
 use std::io::IoSliceMut;
@@ -13,18 +14,22 @@ const LEN_MAX: u64 = 256 << 10;
 /// What `statfs` calls ext4, XFS, Btrfs, F2FS and tmpfs (linux/magic.h).
 const LOCAL_FILE_SYSTEMS: [u32; 5] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010, 0x0102_1994];
 
-/// Whether files in `dir` can be opened without asking another machine or process, which might never answer.
+/// Whether files in `dir` can be opened without asking another machine or process, which might
+/// never answer.
 pub fn is_on_local_disk(dir: &Path) -> bool {
     rustix::fs::statfs(dir).is_ok_and(|status| LOCAL_FILE_SYSTEMS.contains(&(status.f_type as u32)))
 }
 
-/// A part of a file that [is on a local disk](is_on_local_disk). `None` if that would have to wait for the disk, or if anything is wrong:
-/// an ordinary read tells what.
+/// A part of a file that [is on a local disk](is_on_local_disk). `None` if that would have to wait
+/// for the disk, or if anything is wrong: an ordinary read tells what.
 pub fn read(path: &Path, range: &Range<u64>) -> Option<Bytes> {
-    let len = range.end.checked_sub(range.start).filter(|len| (1..=LEN_MAX).contains(len))? as usize;
+    let len =
+        range.end.checked_sub(range.start).filter(|len| (1..=LEN_MAX).contains(len))? as usize;
     let file = File::open(path).ok()?;
     let mut bytes = vec![0; len];
-    let count = preadv2(&file, &mut [IoSliceMut::new(&mut bytes)], range.start, ReadWriteFlags::NOWAIT).ok()?;
+    let count =
+        preadv2(&file, &mut [IoSliceMut::new(&mut bytes)], range.start, ReadWriteFlags::NOWAIT)
+            .ok()?;
     (count == len).then(|| bytes.into())
 }
 

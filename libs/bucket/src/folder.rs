@@ -1,9 +1,10 @@
 //! A folder as an object store: the default, on one machine.
 //!
-//! An object is written to `.tmp/`, synced, and then gets its name by link(2), which refuses an existing one; then the directory is synced.
-//! Dying or failing before the link leaves a temporary file, which a later put of any process removes; dying after it leaves the whole
-//! object. A torn object cannot hold a name (hazard H-D10). If the name is taken, the directory is synced as well, so that "exists" stays
-//! true after a power cut.
+//! An object is written to `.tmp/`, synced, and then gets its name by link(2), which refuses an
+//! existing one; then the directory is synced. Dying or failing before the link leaves a temporary
+//! file, which a later put of any process removes; dying after it leaves the whole object. A torn
+//! object cannot hold a name (hazard H-D10). If the name is taken, the directory is synced as well,
+//! so that "exists" stays true after a power cut.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -22,11 +23,13 @@ use crate::outage::Cause;
 use crate::requests::{self, Kind};
 use crate::{Bucket, BucketError, Put, cached};
 
-/// A temporary file that is older than this and that no writer has locked is left over. Puts look for such files as often.
+/// A temporary file that is older than this and that no writer has locked is left over. Puts look
+/// for such files as often.
 const ABANDONED: Duration = Duration::from_secs(5);
 /// The same where the file system has no locks. Nothing writes one object for this long.
 const ABANDONED_WITHOUT_LOCKS: Duration = Duration::from_secs(24 * 3600);
-/// Most directories that are remembered as durable. Deleted timelines would fill the memory with theirs.
+/// Most directories that are remembered as durable. Deleted timelines would fill the memory with
+/// theirs.
 const DURABLE_DIRS_MAX: usize = 50_000;
 const TEMPORARY: &str = ".tmp";
 
@@ -48,17 +51,29 @@ struct Shared {
 /// Every part of a key must be a plain name, so that no key leads out of the folder or into `.tmp`.
 fn check_key(key: &str) -> Result<(), BucketError> {
     let plain = |part: &str| {
-        !part.is_empty() && !part.starts_with('.') && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        !part.is_empty()
+            && !part.starts_with('.')
+            && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
     };
-    if key.len() <= 1000 && key.split('/').all(plain) { Ok(()) } else { Err(BucketError::Refused(format!("'{key}' is no valid key"))) }
+    if key.len() <= 1000 && key.split('/').all(plain) {
+        Ok(())
+    } else {
+        Err(BucketError::Refused(format!("'{key}' is no valid key")))
+    }
 }
 
 impl Folder {
     /// Opens the folder and makes it if needed.
     pub async fn open(root: &Path) -> Result<Folder, BucketError> {
-        let shared = Arc::new(Shared { root: root.into(), durable_dirs: Mutex::default(), swept_at: Mutex::default() });
+        let shared = Arc::new(Shared {
+            root: root.into(),
+            durable_dirs: Mutex::default(),
+            swept_at: Mutex::default(),
+        });
         let mut folder = Folder { shared, is_on_local_disk: false };
-        folder.is_on_local_disk = folder.run("", |shared, _| shared.prepare().map(|()| cached::is_on_local_disk(&shared.root))).await?;
+        folder.is_on_local_disk = folder
+            .run("", |shared, _| shared.prepare().map(|()| cached::is_on_local_disk(&shared.root)))
+            .await?;
         Ok(folder)
     }
 
@@ -69,7 +84,9 @@ impl Folder {
     ) -> Result<T, BucketError> {
         let shared = self.shared.clone();
         let key = key.to_owned();
-        let task = tokio::task::spawn_blocking(move || work(&shared, &key).map_err(|error| shared.bucket_error(&key, &error).counted()));
+        let task = tokio::task::spawn_blocking(move || {
+            work(&shared, &key).map_err(|error| shared.bucket_error(&key, &error).counted())
+        });
         task.await.map_err(|error| BucketError::Unavailable(error.to_string()))?
     }
 }
@@ -85,19 +102,27 @@ impl Shared {
         match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory if self.is_gone() => self.gone(),
             ErrorKind::NotFound => BucketError::NotFound(key.into()),
-            ErrorKind::PermissionDenied => BucketError::Refused(Cause::FolderDenied.sentence(&address, key)),
-            ErrorKind::ReadOnlyFilesystem => BucketError::Refused(Cause::FolderReadOnly.sentence(&address, "")),
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => BucketError::Unavailable(Cause::Full.sentence(&address, "")),
-            // These concern one object.
-            ErrorKind::UnexpectedEof | ErrorKind::IsADirectory => {
-                BucketError::Unavailable(format!("'{key}' cannot be read from the object store {address}: {error}"))
+            ErrorKind::PermissionDenied => {
+                BucketError::Refused(Cause::FolderDenied.sentence(&address, key))
             }
-            _ => BucketError::Unavailable(Cause::FolderFailed.sentence(&address, format!("{error} {key}").trim_end())),
+            ErrorKind::ReadOnlyFilesystem => {
+                BucketError::Refused(Cause::FolderReadOnly.sentence(&address, ""))
+            }
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+                BucketError::Unavailable(Cause::Full.sentence(&address, ""))
+            }
+            // These concern one object.
+            ErrorKind::UnexpectedEof | ErrorKind::IsADirectory => BucketError::Unavailable(
+                format!("'{key}' cannot be read from the object store {address}: {error}"),
+            ),
+            _ => BucketError::Unavailable(
+                Cause::FolderFailed.sentence(&address, format!("{error} {key}").trim_end()),
+            ),
         }
     }
 
-    /// Whether the folder was moved away, or is a bare mount point: an open one holds at least the folder for temporary files. Then "no
-    /// such object" would be a lie.
+    /// Whether the folder was moved away, or is a bare mount point: an open one holds at least the
+    /// folder for temporary files. Then "no such object" would be a lie.
     fn is_gone(&self) -> bool {
         !fs::read_dir(&self.root).is_ok_and(|mut entries| entries.next().is_some())
     }
@@ -110,8 +135,8 @@ impl Shared {
     fn prepare(&self) -> io::Result<()> {
         let temporary = self.root.join(TEMPORARY);
         fs::create_dir_all(&temporary)?;
-        // An object's readers are decided by the folders above it, and temporary files lie in none of those. Where others may write, they
-        // share the folder on purpose.
+        // An object's readers are decided by the folders above it, and temporary files lie in none
+        // of those. Where others may write, they share the folder on purpose.
         let mode = fs::metadata(&temporary)?.permissions().mode();
         if mode & 0o022 == 0 && mode & 0o077 != 0 {
             // Another user's folder is that user's to guard.
@@ -120,7 +145,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Removes the temporary files of puts that died or failed. Removing one too many is harmless: its put fails, and is repeated.
+    /// Removes the temporary files of puts that died or failed. Removing one too many is harmless:
+    /// its put fails, and is repeated.
     fn sweep(&self) {
         let mut swept_at = self.swept_at.lock();
         if swept_at.is_some_and(|swept_at| swept_at.elapsed() < ABANDONED) {
@@ -128,15 +154,22 @@ impl Shared {
         }
         *swept_at = Some(Instant::now());
         drop(swept_at);
-        // Errors do not count: another process may finish and remove its file at any moment, and the next sweep tries again.
-        for path in fs::read_dir(self.root.join(TEMPORARY)).into_iter().flatten().flatten().map(|entry| entry.path()) {
+        // Errors do not count: another process may finish and remove its file at any moment, and
+        // the next sweep tries again.
+        for path in fs::read_dir(self.root.join(TEMPORARY))
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+        {
             if is_abandoned(&path).unwrap_or(false) {
                 let _ = fs::remove_file(path);
             }
         }
     }
 
-    /// Makes `path` below the root with all its parents, each name durable in the directory above it.
+    /// Makes `path` below the root with all its parents, each name durable in the directory above
+    /// it.
     fn make_dir(&self, path: &Path) -> io::Result<()> {
         let is_durable = |path: &Path| self.durable_dirs.lock().contains(path);
         if path == self.root || is_durable(path) {
@@ -152,11 +185,14 @@ impl Shared {
         Ok(())
     }
 
-    /// Forgets which directories are durable, if another process has removed `path` or there are too many.
+    /// Forgets which directories are durable, if another process has removed `path` or there are
+    /// too many.
     fn check_durable_dirs(&self, path: &Path) {
         let mut dirs = self.durable_dirs.lock();
-        // Without the folder for temporary files the whole store is away, and nothing must be made in its place.
-        let was_removed = dirs.contains(path) && !path.is_dir() && self.root.join(TEMPORARY).is_dir();
+        // Without the folder for temporary files the whole store is away, and nothing must be made
+        // in its place.
+        let was_removed =
+            dirs.contains(path) && !path.is_dir() && self.root.join(TEMPORARY).is_dir();
         if was_removed || dirs.len() > DURABLE_DIRS_MAX {
             dirs.clear();
         }
@@ -172,10 +208,12 @@ impl Shared {
             return sync_dir(parent).map(|()| Put::Exists);
         }
         let temporary = self.root.join(TEMPORARY).join(format!("{:032x}", rand::random::<u128>()));
-        let written = write_new(&temporary, bytes).and_then(|_locked| match fs::hard_link(&temporary, &path) {
-            Ok(()) => Ok(Put::Created),
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(Put::Exists),
-            Err(error) => Err(error),
+        let written = write_new(&temporary, bytes).and_then(|_locked| {
+            match fs::hard_link(&temporary, &path) {
+                Ok(()) => Ok(Put::Created),
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(Put::Exists),
+                Err(error) => Err(error),
+            }
         });
         let removed = fs::remove_file(&temporary);
         let put = written?;
@@ -184,8 +222,15 @@ impl Shared {
         Ok(put)
     }
 
-    /// Adds the keys below `folder` whose next part starts with `start`, in the order of their bytes.
-    fn walk(&self, folder: &str, start: &str, limit: usize, keys: &mut Vec<String>) -> io::Result<()> {
+    /// Adds the keys below `folder` whose next part starts with `start`, in the order of their
+    /// bytes.
+    fn walk(
+        &self,
+        folder: &str,
+        start: &str,
+        limit: usize,
+        keys: &mut Vec<String>,
+    ) -> io::Result<()> {
         for name in self.names(folder)? {
             if keys.len() >= limit {
                 break;
@@ -218,7 +263,11 @@ impl Shared {
             self.remove_empty_folders(&format!("{folder}{name}"))?;
         }
         match fs::remove_dir(self.root.join(folder)) {
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::DirectoryNotEmpty) => Ok(()),
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::DirectoryNotEmpty) =>
+            {
+                Ok(())
+            }
             outcome => outcome,
         }
     }
@@ -226,7 +275,9 @@ impl Shared {
     /// What lies directly in `folder`; folders end in `/`, so that the names sort as whole keys do.
     fn names(&self, folder: &str) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(self.root.join(folder)) {
-            Err(error) if error.kind() == ErrorKind::NotFound && !self.is_gone() => return Ok(Vec::new()),
+            Err(error) if error.kind() == ErrorKind::NotFound && !self.is_gone() => {
+                return Ok(Vec::new());
+            }
             entries => entries?,
         };
         let mut names = Vec::new();
@@ -269,7 +320,8 @@ impl Bucket for Folder {
         check_key(key)?;
         requests::count(Kind::Put);
         // "Not found" here means that the folder itself went away.
-        self.run(key, move |shared, key| shared.put(key, &bytes)).await.map_err(|error| match error {
+        self.run(key, move |shared, key| shared.put(key, &bytes)).await.map_err(|error| match error
+        {
             BucketError::NotFound(_) => self.shared.gone().counted(),
             error => error,
         })
@@ -292,9 +344,13 @@ impl Bucket for Folder {
         self.run(key, move |shared, key| {
             let file = File::open(shared.root.join(key))?;
             if range.start > range.end || range.end > file.metadata()?.len() {
-                return Err(io::Error::new(ErrorKind::UnexpectedEof, format!("bytes {}..{} are not there", range.start, range.end)));
+                return Err(io::Error::new(
+                    ErrorKind::UnexpectedEof,
+                    format!("bytes {}..{} are not there", range.start, range.end),
+                ));
             }
-            let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
+            let mut bytes =
+                vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
             file.read_exact_at(&mut bytes, range.start)?;
             Ok(Bytes::from(bytes))
         })

@@ -1,10 +1,13 @@
-//! One mark for all that a cluster has in the object store: the format that a program must know to work there.
+//! One mark for all that a cluster has in the object store: the format that a program must know to
+//! work there.
 //!
-//! The mark is the highest number among the names `TENANT/format/NUMBER`; without any, the format is 1. Every role looks at it when it
-//! starts, so an older program stops before it has misunderstood or deleted anything. It is no fence against a program that runs already:
-//! for that, catalog and manifests carry formats of their own (hazard H-S6).
+//! The mark is the highest number among the names `TENANT/format/NUMBER`; without any, the format
+//! is 1. Every role looks at it when it starts, so an older program stops before it has
+//! misunderstood or deleted anything. It is no fence against a program that runs already: for that,
+//! catalog and manifests carry formats of their own (hazard H-S6).
 //!
-//! Marks are never deleted. A crash before one is put leaves the older one, and the next start puts it; putting it twice changes nothing.
+//! Marks are never deleted. A crash before one is put leaves the older one, and the next start puts
+//! it; putting it twice changes nothing.
 
 use std::time::Duration;
 
@@ -20,7 +23,8 @@ pub async fn check(bucket: &dyn Bucket, tenant: &str) -> Result<(), BucketError>
     refuse_newer(read(bucket, tenant).await?)
 }
 
-/// As [`check`], for a role that can work without the object store at `url`: one that cannot be asked is no error.
+/// As [`check`], for a role that can work without the object store at `url`: one that cannot be
+/// asked is no error.
 pub async fn check_if_reachable(url: &str, tenant: &str) -> Result<(), BucketError> {
     let reading = async { read(&*crate::open(url).await?, tenant).await };
     match tokio::time::timeout(TIMEOUT, reading).await {
@@ -46,7 +50,8 @@ fn refuse_newer(format: u64) -> Result<(), BucketError> {
         return Ok(());
     }
     Err(BucketError::Refused(format!(
-        "a newer Varve has written to the object store: its format is {format}, and this program knows up to {FORMAT}. Use the newer one"
+        "a newer Varve has written to the object store: its format is {format}, and this program \
+         knows up to {FORMAT}. Use the newer one"
     )))
 }
 

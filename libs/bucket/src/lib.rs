@@ -1,9 +1,11 @@
 //! The object store seam: immutable objects, created once, in a local folder or in S3.
 //!
-//! Nothing here knows what the objects mean. Varve never overwrites an object: the only write is [`Bucket::put_if_absent`], and who owns a
-//! sequence of objects is decided by whose put wins. So an object store that lets two of them win is refused at start ([`probe()`]).
+//! Nothing here knows what the objects mean. Varve never overwrites an object: the only write is
+//! [`Bucket::put_if_absent`], and who owns a sequence of objects is decided by whose put wins. So
+//! an object store that lets two of them win is refused at start ([`probe()`]).
 //!
-//! Crash story: an object is there whole or not at all. A put whose answer was lost is asked again until it is resolved ([`put_once`]).
+//! Crash story: an object is there whole or not at all. A put whose answer was lost is asked again
+//! until it is resolved ([`put_once`]).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,8 +30,9 @@ pub use probe::probe;
 #[cfg(feature = "s3")]
 pub use s3::S3;
 
-/// Why the object store did not do what it was asked. The kind says what the caller can do; the text is a whole sentence for people,
-/// which for a failure of the store as a whole is that of [`outage`].
+/// Why the object store did not do what it was asked. The kind says what the caller can do; the
+/// text is a whole sentence for people, which for a failure of the store as a whole is that of
+/// [`outage`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BucketError {
     /// No such object. Asking again does not help.
@@ -44,7 +47,8 @@ pub enum BucketError {
 }
 
 impl BucketError {
-    /// Counts this error among the process's [failures](requests::failures), unless it is an answer.
+    /// Counts this error among the process's [failures](requests::failures), unless it is an
+    /// answer.
     fn counted(self) -> BucketError {
         if !matches!(self, BucketError::NotFound(_)) {
             requests::count_failure();
@@ -62,19 +66,22 @@ pub enum Put {
     Exists,
 }
 
-/// A place that keeps immutable objects under keys like `a/b/c`: letters, digits, `-`, `_`, `.` and `/`, no part starting with a dot.
+/// A place that keeps immutable objects under keys like `a/b/c`: letters, digits, `-`, `_`, `.` and
+/// `/`, no part starting with a dot.
 #[async_trait]
 pub trait Bucket: Send + Sync {
-    /// Stores `bytes` under `key` if nothing is there. One of any number of concurrent callers gets [`Put::Created`].
+    /// Stores `bytes` under `key` if nothing is there. One of any number of concurrent callers gets
+    /// [`Put::Created`].
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError>;
     /// The whole object.
     async fn get(&self, key: &str) -> Result<Bytes, BucketError>;
     /// The bytes in `range`, which must lie inside the object.
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError>;
-    /// The first `limit` keys that start with `prefix`. Those in one folder come in the order of their bytes; about the order of folders
-    /// stores disagree (`a-b/` and `a/`).
+    /// The first `limit` keys that start with `prefix`. Those in one folder come in the order of
+    /// their bytes; about the order of folders stores disagree (`a-b/` and `a/`).
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError>;
-    /// The names directly below `folder` (which ends in `/`, or is empty) that have objects below them.
+    /// The names directly below `folder` (which ends in `/`, or is empty) that have objects below
+    /// them.
     async fn folders(&self, folder: &str) -> Result<Vec<String>, BucketError>;
     /// All keys below `folder` (which ends in `/`), each with its object's length.
     async fn sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, BucketError> {
@@ -88,22 +95,23 @@ pub trait Bucket: Send + Sync {
         }
         Ok(sizes)
     }
-    /// Removes `folder` (which ends in `/`) and the folders below it, as far as they hold no object. S3 has no such folders. A put into
-    /// one of them at the same moment may fail.
+    /// Removes `folder` (which ends in `/`) and the folders below it, as far as they hold no
+    /// object. S3 has no such folders. A put into one of them at the same moment may fail.
     async fn remove_empty_folders(&self, _folder: &str) -> Result<(), BucketError> {
         Ok(())
     }
     /// Removes the object; it is no error if there is none.
     async fn delete(&self, key: &str) -> Result<(), BucketError>;
-    /// Removes all these objects, in as few requests as the store needs; it is no error if some are not there. After an error some may be
-    /// gone.
+    /// Removes all these objects, in as few requests as the store needs; it is no error if some are
+    /// not there. After an error some may be gone.
     async fn delete_all(&self, keys: &[String]) -> Result<(), BucketError> {
         for key in keys {
             self.delete(key).await?;
         }
         Ok(())
     }
-    /// Whether reading here costs what reading a local file costs, so that a local copy gains nothing.
+    /// Whether reading here costs what reading a local file costs, so that a local copy gains
+    /// nothing.
     fn is_local(&self) -> bool;
     /// Where the store is, for messages.
     fn address(&self) -> String {
@@ -111,8 +119,8 @@ pub trait Bucket: Send + Sync {
     }
 }
 
-/// Opens the object store at `url`: a folder (a path or `file://`), or `s3://BUCKET[/PREFIX]` with credentials and settings from where
-/// Amazon's own tools take them.
+/// Opens the object store at `url`: a folder (a path or `file://`), or `s3://BUCKET[/PREFIX]` with
+/// credentials and settings from where Amazon's own tools take them.
 pub async fn open(url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
     #[cfg(feature = "s3")]
     if let Some(place) = url.strip_prefix("s3://") {
@@ -121,13 +129,19 @@ pub async fn open(url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
     }
     let path = url.strip_prefix("file://").unwrap_or(url);
     if path.is_empty() || path.contains("://") {
-        return Err(BucketError::Refused(format!("the object store '{url}' is neither a folder nor s3://BUCKET/PREFIX")));
+        return Err(BucketError::Refused(format!(
+            "the object store '{url}' is neither a folder nor s3://BUCKET/PREFIX"
+        )));
     }
     Ok(Arc::new(Folder::open(path.as_ref()).await?))
 }
 
 /// Gives up on `work`, which waits for `bucket`, after `timeout`. A put may still land after that.
-pub async fn within<T>(bucket: &dyn Bucket, timeout: Duration, work: impl Future<Output = T>) -> Result<T, BucketError> {
+pub async fn within<T>(
+    bucket: &dyn Bucket,
+    timeout: Duration,
+    work: impl Future<Output = T>,
+) -> Result<T, BucketError> {
     tokio::time::timeout(timeout, work).await.map_err(|_| {
         requests::count_failure();
         BucketError::Unavailable(outage::no_answer(&bucket.address(), timeout))
@@ -136,19 +150,21 @@ pub async fn within<T>(bucket: &dyn Bucket, timeout: Duration, work: impl Future
 
 /// Stores an object and says whether the one that is there now is ours (hazard H-D10).
 ///
-/// "Exists" does not mean that somebody else was first: the answer to our own first attempt may have been lost, and clients of S3 repeat
-/// requests by themselves. So what is there is compared with `bytes`, which must hold something that nobody else writes: a random nonce.
+/// "Exists" does not mean that somebody else was first: the answer to our own first attempt may
+/// have been lost, and clients of S3 repeat requests by themselves. So what is there is compared
+/// with `bytes`, which must hold something that nobody else writes: a random nonce.
 ///
-/// After [`BucketError::Unavailable`] the outcome is unknown and the put may still land later. The caller repeats the same call until it is
-/// resolved, and until then puts nothing that depends on it and deletes nothing that the object may name.
+/// After [`BucketError::Unavailable`] the outcome is unknown and the put may still land later. The
+/// caller repeats the same call until it is resolved, and until then puts nothing that depends on
+/// it and deletes nothing that the object may name.
 pub async fn put_once(bucket: &dyn Bucket, key: &str, bytes: Bytes) -> Result<bool, BucketError> {
     match bucket.put_if_absent(key, bytes.clone()).await? {
         Put::Created => Ok(true),
         Put::Exists => match bucket.get(key).await {
             Ok(found) => Ok(found == bytes),
-            Err(BucketError::NotFound(key)) => {
-                Err(BucketError::Unavailable(format!("the object store says that '{key}' exists, and does not have it")))
-            }
+            Err(BucketError::NotFound(key)) => Err(BucketError::Unavailable(format!(
+                "the object store says that '{key}' exists, and does not have it"
+            ))),
             Err(error) => Err(error),
         },
     }

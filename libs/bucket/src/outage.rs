@@ -1,7 +1,8 @@
-//! The one sentence that says why the object store as a whole cannot be used: the address that was tried, the cause, and the next step.
+//! The one sentence that says why the object store as a whole cannot be used: the address that was
+//! tried, the cause, and the next step.
 //!
-//! Errors travel between processes as text, inside other messages. [`find`] gets the sentence out again, so that `varve status` can name
-//! one outage once, however many jobs it stops.
+//! Errors travel between processes as text, inside other messages. [`find`] gets the sentence out
+//! again, so that `varve status` can name one outage once, however many jobs it stops.
 
 use std::time::Duration;
 
@@ -57,10 +58,12 @@ causes! {
 }
 
 impl Cause {
-    /// The sentence for the store at `address`. `detail` is what the server or the system said, and may be empty.
+    /// The sentence for the store at `address`. `detail` is what the server or the system said, and
+    /// may be empty.
     pub fn sentence(self, address: &str, detail: &str) -> String {
         let (what, next_step) = self.words();
-        let detail = if detail.is_empty() { String::new() } else { format!(" ({})", quote(detail)) };
+        let detail =
+            if detail.is_empty() { String::new() } else { format!(" ({})", quote(detail)) };
         format!("{BEGINNING}{address}{VERB}{what}{detail}; {next_step}")
     }
 }
@@ -72,8 +75,10 @@ pub fn no_answer(address: &str, waited: Duration) -> String {
 
 /// Somebody else's words on one line of bounded length.
 pub(crate) fn quote(text: &str) -> String {
-    let words: Vec<&str> =
-        text.split(|letter: char| letter.is_whitespace() || letter.is_control()).filter(|word| !word.is_empty()).collect();
+    let words: Vec<&str> = text
+        .split(|letter: char| letter.is_whitespace() || letter.is_control())
+        .filter(|word| !word.is_empty())
+        .collect();
     let line = words.join(" ");
     match line.char_indices().nth(QUOTE_CHARS_MAX) {
         Some((end, _)) => format!("{}...", &line[..end]),
@@ -103,10 +108,18 @@ mod tests {
         for cause in Cause::ALL {
             let sentence = cause.sentence("s3://b/p at http://host:9000", "a; b\n\u{1b}é.");
             assert!(sentence.contains("(a; b é)"), "{sentence}");
-            let message = format!("x cannot be used: the object store does not keep it ({sentence}): commits go on");
+            let message = format!(
+                "x cannot be used: the object store does not keep it ({sentence}): commits go on"
+            );
             assert_eq!(find(&message), Some((*cause, sentence.as_str())));
         }
-        assert_eq!(find("the object store has lost 'a', and the list of nodes cannot be used: it is damaged"), None);
+        assert_eq!(
+            find(
+                "the object store has lost 'a', and the list of nodes cannot be used: it is \
+                 damaged"
+            ),
+            None
+        );
     }
 
     #[test]

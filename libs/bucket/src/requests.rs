@@ -1,6 +1,7 @@
 //! Counts this process's requests to the object store, by the kinds for which stores charge.
 //!
-//! S3 counts every attempt. A folder counts one for each operation, as S3 would for up to a thousand objects.
+//! S3 counts every attempt. A folder counts one for each operation, as S3 would for up to a
+//! thousand objects.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,7 +29,8 @@ pub(crate) fn count_failure() {
     FAILURES.fetch_add(1, Ordering::Relaxed);
 }
 
-/// How many operations have failed since the process began. A missing object is an answer, not a failure.
+/// How many operations have failed since the process began. A missing object is an answer, not a
+/// failure.
 pub fn failures() -> u64 {
     FAILURES.load(Ordering::Relaxed)
 }
@@ -36,15 +38,20 @@ pub fn failures() -> u64 {
 /// The counts in Prometheus's text format, to be appended to other metrics.
 pub fn metrics() -> String {
     let mut text = String::from(
-        "# HELP varve_object_store_requests_total Requests of this process to the object store\n\
-         # TYPE varve_object_store_requests_total counter\n",
+        "# HELP varve_object_store_requests_total Requests of this process to the object store\n# \
+         TYPE varve_object_store_requests_total counter\n",
     );
     for (label, requests) in LABELS.iter().zip(&REQUESTS) {
         // Writing into a string cannot fail.
-        let _ = writeln!(text, "varve_object_store_requests_total{{kind=\"{label}\"}} {}", requests.load(Ordering::Relaxed));
+        let _ = writeln!(
+            text,
+            "varve_object_store_requests_total{{kind=\"{label}\"}} {}",
+            requests.load(Ordering::Relaxed)
+        );
     }
 
-    text += "# HELP varve_object_store_failures_total Operations on the object store that failed after all their attempts\n";
+    text += "# HELP varve_object_store_failures_total Operations on the object store that failed \
+             after all their attempts\n";
     text += "# TYPE varve_object_store_failures_total counter\n";
     let _ = writeln!(text, "varve_object_store_failures_total {}", failures());
     text

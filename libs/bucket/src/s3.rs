@@ -1,7 +1,7 @@
 //! S3 and what speaks its protocol.
 //!
-//! The client repeats failed requests by itself, so "exists" may be the answer to its own earlier attempt: [`crate::put_once`] sorts that
-//! out.
+//! The client repeats failed requests by itself, so "exists" may be the answer to its own earlier
+//! attempt: [`crate::put_once`] sorts that out.
 
 mod errors;
 pub(crate) mod http;
@@ -34,10 +34,11 @@ use crate::{Bucket, BucketError, Put};
 const KEYS_PER_DELETE: usize = 1000;
 /// Requests under way at a time while much is deleted.
 const DELETES_AT_ONCE: usize = 8;
-/// Some stores take one write a second for each key (Cloudflare R2), and answer 429 to more. A write waits this long, and up to half as
-/// long again so that contenders part.
+/// Some stores take one write a second for each key (Cloudflare R2), and answer 429 to more. A
+/// write waits this long, and up to half as long again so that contenders part.
 const THROTTLED_DELAY: Duration = Duration::from_secs(1);
-/// How often a write waits so. Enough for the nodes of a cluster, or the probe's writers, to have a second each.
+/// How often a write waits so. Enough for the nodes of a cluster, or the probe's writers, to have a
+/// second each.
 const THROTTLED_RETRIES: usize = 10;
 
 /// The objects of one S3 bucket below a prefix.
@@ -50,17 +51,27 @@ pub struct S3 {
 }
 
 impl S3 {
-    /// Takes settings and credentials from where Amazon's own tools do: environment variables, profiles, then what the machine or container
-    /// is given. Temporary credentials are renewed before they end.
+    /// Takes settings and credentials from where Amazon's own tools do: environment variables,
+    /// profiles, then what the machine or container is given. Temporary credentials are renewed
+    /// before they end.
     pub async fn from_environment(place: &str) -> Result<S3, BucketError> {
-        // The cloud is not asked for the machine's region: where none is set, the server is most likely not Amazon's, and any region will
-        // do.
+        // The cloud is not asked for the machine's region: where none is set, the server is most
+        // likely not Amazon's, and any region will do.
         let region = RegionProviderChain::first_try(EnvironmentVariableRegionProvider::new());
-        let region = region.or_else(ProfileFileRegionProvider::new()).or_else(Region::new("us-east-1"));
-        let settings = aws_config::from_env().http_client(http::client(http::TIMEOUT)).region(region).load().await;
-        // Asked for now, so that "none" is an answer to whoever starts Varve and not a failure of its first request.
+        let region =
+            region.or_else(ProfileFileRegionProvider::new()).or_else(Region::new("us-east-1"));
+        let settings = aws_config::from_env()
+            .http_client(http::client(http::TIMEOUT))
+            .region(region)
+            .load()
+            .await;
+        // Asked for now, so that "none" is an answer to whoever starts Varve and not a failure of
+        // its first request.
         if let Some(credentials) = settings.credentials_provider() {
-            credentials.provide_credentials().await.map_err(|error| errors::of_credentials(&format!("s3://{place}"), &error))?;
+            credentials
+                .provide_credentials()
+                .await
+                .map_err(|error| errors::of_credentials(&format!("s3://{place}"), &error))?;
         }
         S3::new(place, &settings)
     }
@@ -75,9 +86,11 @@ impl S3 {
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         // Uploads are watched by `http`.
         let downloads = StalledStreamProtectionConfig::enabled().upload_enabled(false).build();
-        let config = aws_sdk_s3::config::Builder::from(settings).stalled_stream_protection(downloads);
+        let config =
+            aws_sdk_s3::config::Builder::from(settings).stalled_stream_protection(downloads);
         let observer = Observer::default();
-        let config = config.force_path_style(has_own_server(settings)).interceptor(observer.clone()).build();
+        let config =
+            config.force_path_style(has_own_server(settings)).interceptor(observer.clone()).build();
         Ok(S3 { client: Client::from_conf(config), bucket: bucket.into(), prefix, observer })
     }
 
@@ -98,7 +111,10 @@ impl S3 {
         E: std::error::Error + ProvideErrorMetadata + 'static,
     {
         match self.error(key, error) {
-            BucketError::NotFound(_) => BucketError::Refused(Cause::NoBucket.sentence(&self.address(), "HTTP 404")).counted(),
+            BucketError::NotFound(_) => {
+                BucketError::Refused(Cause::NoBucket.sentence(&self.address(), "HTTP 404"))
+                    .counted()
+            }
             error => error,
         }
     }
@@ -106,7 +122,8 @@ impl S3 {
     /// One object's part of an answer to many deletions.
     fn not_deleted(&self, error: &KeyError) -> Option<BucketError> {
         let code = error.code().unwrap_or_default();
-        // The answer has no status for each object: these are the ones that a single deletion would get.
+        // The answer has no status for each object: these are the ones that a single deletion would
+        // get.
         let status = match code {
             "NoSuchKey" => return None,
             "AccessDenied" => 403,
@@ -117,21 +134,33 @@ impl S3 {
     }
 
     async fn read(&self, key: &str, range: Option<String>) -> Result<Bytes, BucketError> {
-        let request = self.client.get_object().bucket(&self.bucket).key(self.key(key)).set_range(range);
+        let request =
+            self.client.get_object().bucket(&self.bucket).key(self.key(key)).set_range(range);
         let object = request.send().await.map_err(|error| self.error(key, &error))?;
-        let body = object.body.collect().await.map_err(|error| errors::of_transport(&self.address(), &error).counted())?;
+        let body = object
+            .body
+            .collect()
+            .await
+            .map_err(|error| errors::of_transport(&self.address(), &error).counted())?;
         Ok(body.into_bytes())
     }
 
-    /// Deletes up to a thousand objects in one request, or one after the other where the server knows no such request.
+    /// Deletes up to a thousand objects in one request, or one after the other where the server
+    /// knows no such request.
     async fn delete_some(&self, keys: &[String]) -> Result<(), BucketError> {
         let name = |key: &String| ObjectIdentifier::builder().key(self.key(key)).build();
         let names: Result<Vec<ObjectIdentifier>, _> = keys.iter().map(name).collect();
-        let names = names.and_then(|names| Delete::builder().set_objects(Some(names)).quiet(true).build());
+        let names =
+            names.and_then(|names| Delete::builder().set_objects(Some(names)).quiet(true).build());
         let names = names.map_err(|error| BucketError::Refused(error.to_string()))?;
-        let answer = outlast_throttling(|| self.client.delete_objects().bucket(&self.bucket).delete(names.clone()).send()).await;
+        let answer = outlast_throttling(|| {
+            self.client.delete_objects().bucket(&self.bucket).delete(names.clone()).send()
+        })
+        .await;
         match answer.map_err(|error| errors::of_request(&self.address(), &self.prefix, &error)) {
-            Ok(answer) => answer.errors().iter().find_map(|error| self.not_deleted(error)).map_or(Ok(()), Err),
+            Ok(answer) => {
+                answer.errors().iter().find_map(|error| self.not_deleted(error)).map_or(Ok(()), Err)
+            }
             Err(BucketError::Refused(_)) => {
                 let requests: Vec<_> = keys.iter().map(|key| self.delete(key)).collect();
                 stream::iter(requests).buffer_unordered(DELETES_AT_ONCE).try_collect().await
@@ -140,39 +169,70 @@ impl S3 {
         }
     }
 
-    /// Pages through a listing until `enough`. With `delimiter`, only the names up to the next `/` come back.
-    async fn names(&self, prefix: &str, limit: usize, delimiter: Option<&str>) -> Result<Vec<String>, BucketError> {
+    /// Pages through a listing until `enough`. With `delimiter`, only the names up to the next `/`
+    /// come back.
+    async fn names(
+        &self,
+        prefix: &str,
+        limit: usize,
+        delimiter: Option<&str>,
+    ) -> Result<Vec<String>, BucketError> {
         let mut names: Vec<String> = Vec::new();
         let mut token = None;
         while names.len() < limit {
-            let request = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.key(prefix));
+            let request =
+                self.client.list_objects_v2().bucket(&self.bucket).prefix(self.key(prefix));
             let wanted = i32::try_from(limit - names.len()).unwrap_or(1000).min(1000);
-            let request = request.max_keys(wanted).set_delimiter(delimiter.map(Into::into)).set_continuation_token(token);
-            let page = request.send().await.map_err(|error| self.error_of_bucket(prefix, &error))?;
+            let request = request
+                .max_keys(wanted)
+                .set_delimiter(delimiter.map(Into::into))
+                .set_continuation_token(token);
+            let page =
+                request.send().await.map_err(|error| self.error_of_bucket(prefix, &error))?;
             token = page.next_continuation_token.clone();
             if delimiter.is_some() {
-                names.extend(page.common_prefixes.unwrap_or_default().into_iter().filter_map(|found| found.prefix));
+                names.extend(
+                    page.common_prefixes
+                        .unwrap_or_default()
+                        .into_iter()
+                        .filter_map(|found| found.prefix),
+                );
             } else {
-                names.extend(page.contents.unwrap_or_default().into_iter().filter_map(|found| found.key));
+                names.extend(
+                    page.contents.unwrap_or_default().into_iter().filter_map(|found| found.key),
+                );
             }
             if token.is_none() || page.is_truncated != Some(true) {
                 break;
             }
         }
-        // S3 Express lists in no order; then the first of a listing would not be the newest (hazard H-D28).
+        // S3 Express lists in no order; then the first of a listing would not be the newest (hazard
+        // H-D28).
         let folder = |name: &str| name.rfind('/').map_or(0, |slash| slash + 1);
         let is_in_order = |a: &String, b: &String| a[..folder(a)] != b[..folder(b)] || a < b;
         if !names.is_sorted_by(is_in_order) {
-            return Err(BucketError::Refused("the object store lists objects in no order: S3 Express and the like cannot be used".into()));
+            return Err(BucketError::Refused(
+                "the object store lists objects in no order: S3 Express and the like cannot be \
+                 used"
+                    .into(),
+            ));
         }
         names.truncate(limit);
-        Ok(names.into_iter().filter_map(|name| name.strip_prefix(&self.prefix).map(str::to_owned)).collect())
+        Ok(names
+            .into_iter()
+            .filter_map(|name| name.strip_prefix(&self.prefix).map(str::to_owned))
+            .collect())
     }
 }
 
 /// Whether the server is not Amazon's: then it has no host name for each bucket.
 fn has_own_server(settings: &SdkConfig) -> bool {
-    let key = ServiceConfigKey::builder().service_id("S3").env("AWS_ENDPOINT_URL").profile("endpoint_url").build().ok();
+    let key = ServiceConfigKey::builder()
+        .service_id("S3")
+        .env("AWS_ENDPOINT_URL")
+        .profile("endpoint_url")
+        .build()
+        .ok();
     let named = key.and_then(|key| settings.service_config()?.load_config(key));
     named.is_some() || settings.endpoint_url().is_some()
 }
@@ -181,8 +241,11 @@ fn has_status<E>(error: &SdkError<E, HttpResponse>, status: u16) -> bool {
     error.raw_response().is_some_and(|response| response.status().as_u16() == status)
 }
 
-/// Sends a write again while the store answers "too many requests". The client's own attempts may all fall into one second.
-async fn outlast_throttling<T, E, Sent>(send: impl Fn() -> Sent) -> Result<T, SdkError<E, HttpResponse>>
+/// Sends a write again while the store answers "too many requests". The client's own attempts may
+/// all fall into one second.
+async fn outlast_throttling<T, E, Sent>(
+    send: impl Fn() -> Sent,
+) -> Result<T, SdkError<E, HttpResponse>>
 where
     Sent: Future<Output = Result<T, SdkError<E, HttpResponse>>>,
 {
@@ -199,7 +262,8 @@ where
 #[async_trait]
 impl Bucket for S3 {
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError> {
-        let request = || self.client.put_object().bucket(&self.bucket).key(self.key(key)).if_none_match("*");
+        let request =
+            || self.client.put_object().bucket(&self.bucket).key(self.key(key)).if_none_match("*");
         match outlast_throttling(|| request().body(ByteStream::from(bytes.clone())).send()).await {
             Ok(_) => Ok(Put::Created),
             Err(error) if has_status(&error, 412) => Ok(Put::Exists),
@@ -215,11 +279,17 @@ impl Bucket for S3 {
         if range.is_empty() {
             return Ok(Bytes::new());
         }
-        let bytes = self.read(key, Some(format!("bytes={}-{}", range.start, range.end - 1))).await?;
+        let bytes =
+            self.read(key, Some(format!("bytes={}-{}", range.start, range.end - 1))).await?;
         if bytes.len() as u64 == range.end - range.start {
             return Ok(bytes);
         }
-        Err(BucketError::Unavailable(format!("the object store gave {} bytes for {}..{} of '{key}'", bytes.len(), range.start, range.end)))
+        Err(BucketError::Unavailable(format!(
+            "the object store gave {} bytes for {}..{} of '{key}'",
+            bytes.len(),
+            range.start,
+            range.end
+        )))
     }
 
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError> {
@@ -228,15 +298,27 @@ impl Bucket for S3 {
 
     async fn folders(&self, folder: &str) -> Result<Vec<String>, BucketError> {
         let names = self.names(folder, usize::MAX, Some("/")).await?;
-        Ok(names.iter().filter_map(|name| name.strip_prefix(folder)?.strip_suffix('/')).map(str::to_owned).collect())
+        Ok(names
+            .iter()
+            .filter_map(|name| name.strip_prefix(folder)?.strip_suffix('/'))
+            .map(str::to_owned)
+            .collect())
     }
 
     async fn sizes(&self, folder: &str) -> Result<Vec<(String, u64)>, BucketError> {
-        let mut pages = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.key(folder)).into_paginator().send();
+        let mut pages = self
+            .client
+            .list_objects_v2()
+            .bucket(&self.bucket)
+            .prefix(self.key(folder))
+            .into_paginator()
+            .send();
         let mut sizes = Vec::new();
         while let Some(page) = pages.next().await {
             for object in page.map_err(|error| self.error_of_bucket(folder, &error))?.contents() {
-                let Some(key) = object.key().and_then(|key| key.strip_prefix(&self.prefix)) else { continue };
+                let Some(key) = object.key().and_then(|key| key.strip_prefix(&self.prefix)) else {
+                    continue;
+                };
                 sizes.push((key.to_owned(), object.size().unwrap_or_default().unsigned_abs()));
             }
         }
@@ -252,7 +334,8 @@ impl Bucket for S3 {
     }
 
     async fn delete_all(&self, keys: &[String]) -> Result<(), BucketError> {
-        let requests: Vec<_> = keys.chunks(KEYS_PER_DELETE).map(|keys| self.delete_some(keys)).collect();
+        let requests: Vec<_> =
+            keys.chunks(KEYS_PER_DELETE).map(|keys| self.delete_some(keys)).collect();
         stream::iter(requests).buffer_unordered(DELETES_AT_ONCE).try_collect().await
     }
 

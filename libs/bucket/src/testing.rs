@@ -1,4 +1,5 @@
-//! A real S3 server for tests: SeaweedFS, whose program the environment variable `VARVE_TEST_WEED` names (`./test` sets it).
+//! A real S3 server for tests: SeaweedFS, whose program the environment variable `VARVE_TEST_WEED`
+//! names (`./test` sets it).
 
 use std::env;
 use std::net::TcpListener;
@@ -31,9 +32,11 @@ impl Drop for Weed {
     }
 }
 
-/// Different free ports. Each is free when it is chosen; another process may take it before the server does, so starting is tried again.
+/// Different free ports. Each is free when it is chosen; another process may take it before the
+/// server does, so starting is tried again.
 fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
-    let listeners: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
+    let listeners: Vec<TcpListener> =
+        (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
@@ -46,10 +49,15 @@ impl Weed {
     /// As [`Weed::start`], at another address of this machine.
     pub async fn start_at(ip: &str) -> Weed {
         let program = env::var_os("VARVE_TEST_WEED");
-        let program = program
-            .unwrap_or_else(|| panic!("VARVE_TEST_WEED is not set: run ./test, or set it to what 'vendor/seaweedfs/install' prints"));
+        let program = program.unwrap_or_else(|| {
+            panic!(
+                "VARVE_TEST_WEED is not set: run ./test, or set it to what \
+                 'vendor/seaweedfs/install' prints"
+            )
+        });
         for _ in 0..3 {
-            let mut weed = Weed::spawn(&program, ip).unwrap_or_else(|error| panic!("{} does not start: {error}", program.display()));
+            let mut weed = Weed::spawn(&program, ip)
+                .unwrap_or_else(|error| panic!("{} does not start: {error}", program.display()));
             let deadline = Instant::now() + Duration::from_secs(30);
             while Instant::now() < deadline && matches!(weed.child.try_wait(), Ok(None)) {
                 if weed.bucket("ready").list("", 1).await.is_ok() {
@@ -78,16 +86,31 @@ impl Weed {
         ];
         let ports = free_ports(PORTS.len())?;
         let mut command = Command::new(program);
-        command.arg("mini").arg(format!("-dir={}", dir.path().display())).arg(format!("-bucket={BUCKET}"));
-        command.args([&format!("-ip={ip}"), &format!("-ip.bind={ip}"), "-master.telemetry=false", "-admin.ui=false", "-webdav=false"]);
+        command
+            .arg("mini")
+            .arg(format!("-dir={}", dir.path().display()))
+            .arg(format!("-bucket={BUCKET}"));
+        command.args([
+            &format!("-ip={ip}"),
+            &format!("-ip.bind={ip}"),
+            "-master.telemetry=false",
+            "-admin.ui=false",
+            "-webdav=false",
+        ]);
         command.args(["-s3.port.iceberg=0", "-s3.port.lance=0"]);
         command.args(PORTS.iter().zip(&ports).map(|(name, port)| format!("-{name}={port}")));
         command.env("AWS_ACCESS_KEY_ID", KEY).env("AWS_SECRET_ACCESS_KEY", SECRET);
-        let child = command.current_dir(dir.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let child = command
+            .current_dir(dir.path())
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()?;
         Ok(Weed { child, address: format!("{ip}:{}", ports[0]), _dir: dir })
     }
 
-    /// The environment with which [`crate::open`] reaches this server at `s3://varve/PREFIX`, and asks nobody else for credentials.
+    /// The environment with which [`crate::open`] reaches this server at `s3://varve/PREFIX`, and
+    /// asks nobody else for credentials.
     pub fn environment(&self) -> [(&'static str, String); 4] {
         [
             ("AWS_ENDPOINT_URL", format!("http://{}", self.address)),
@@ -103,10 +126,18 @@ impl Weed {
     }
 }
 
-/// The objects below `prefix` in [`BUCKET`] of the S3 server at `url`, which is given up when nothing moves for `timeout`.
+/// The objects below `prefix` in [`BUCKET`] of the S3 server at `url`, which is given up when
+/// nothing moves for `timeout`.
 pub fn server_at(url: &str, prefix: &str, timeout: Duration) -> S3 {
-    let credentials = SharedCredentialsProvider::new(Credentials::new(KEY, SECRET, None, None, "test"));
-    let settings = SdkConfig::builder().behavior_version(BehaviorVersion::latest()).region(Region::new("us-east-1")).endpoint_url(url);
-    let settings = settings.credentials_provider(credentials).http_client(crate::s3::http::client(timeout)).build();
+    let credentials =
+        SharedCredentialsProvider::new(Credentials::new(KEY, SECRET, None, None, "test"));
+    let settings = SdkConfig::builder()
+        .behavior_version(BehaviorVersion::latest())
+        .region(Region::new("us-east-1"))
+        .endpoint_url(url);
+    let settings = settings
+        .credentials_provider(credentials)
+        .http_client(crate::s3::http::client(timeout))
+        .build();
     S3::new(&format!("{BUCKET}/{prefix}"), &settings).unwrap_or_else(|error| panic!("{error}"))
 }

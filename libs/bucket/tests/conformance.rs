@@ -20,11 +20,17 @@ async fn conforms(bucket: Arc<dyn Bucket>) {
     assert_eq!(put("t/m-x/1", "a folder that some sort before t/m/").await, Ok(Put::Created));
     assert_eq!(put("u/1", "").await, Ok(Put::Created));
     assert_eq!(put("t/m/1", "other").await, Ok(Put::Exists));
-    assert_eq!(bucket.get("t/m/1").await, Ok(Bytes::from_static(b"one")), "an object never changes");
+    assert_eq!(
+        bucket.get("t/m/1").await,
+        Ok(Bytes::from_static(b"one")),
+        "an object never changes"
+    );
     assert_eq!(bucket.get("u/1").await, Ok(Bytes::new()));
     assert_eq!(bucket.get_range("t/m/2", 1..3).await, Ok(Bytes::from_static(b"wo")));
     assert!(bucket.get_range("t/m/2", 1..4).await.is_err(), "never fewer bytes than asked for");
-    for missing in [bucket.get("t/m/3").await, bucket.get("t").await, bucket.get_range("t/m/3", 0..1).await] {
+    for missing in
+        [bucket.get("t/m/3").await, bucket.get("t").await, bucket.get_range("t/m/3", 0..1).await]
+    {
         assert!(missing.is_err());
     }
     assert_eq!(bucket.get("t/m/3").await, Err(BucketError::NotFound("t/m/3".into())));
@@ -39,10 +45,17 @@ async fn conforms(bucket: Arc<dyn Bucket>) {
     folders.sort();
     assert_eq!(folders, ["m", "m-x"]);
     assert_eq!(bucket.folders("").await.unwrap(), ["t", "u"]);
-    assert_eq!(bucket.sizes("t/m/").await.unwrap(), [("t/m/1".to_owned(), 3), ("t/m/2".to_owned(), 3)]);
+    assert_eq!(
+        bucket.sizes("t/m/").await.unwrap(),
+        [("t/m/1".to_owned(), 3), ("t/m/2".to_owned(), 3)]
+    );
 
     for _ in 0..2 {
-        assert_eq!(put("t/gone/deep/1", "").await, Ok(Put::Created), "also where a folder was removed");
+        assert_eq!(
+            put("t/gone/deep/1", "").await,
+            Ok(Put::Created),
+            "also where a folder was removed"
+        );
         bucket.delete("t/gone/deep/1").await.unwrap();
         bucket.remove_empty_folders("t/").await.unwrap();
         assert!(!bucket.is_local() || bucket.folders("t/").await.unwrap().len() == 2);
@@ -51,16 +64,28 @@ async fn conforms(bucket: Arc<dyn Bucket>) {
     bucket.delete("t/m/1").await.unwrap();
     bucket.delete("t/m/1").await.unwrap();
     assert_eq!(bucket.list("t/m/", 10).await.unwrap(), ["t/m/2"]);
-    assert_eq!(put("t/m/1", "again").await, Ok(Put::Created), "a free name can be taken: who relies on names must not free them");
+    assert_eq!(
+        put("t/m/1", "again").await,
+        Ok(Put::Created),
+        "a free name can be taken: who relies on names must not free them"
+    );
 
     let large: Bytes = (0..3_000_000_u32).flat_map(u32::to_le_bytes).collect::<Vec<u8>>().into();
     assert_eq!(bucket.put_if_absent("large", large.clone()).await, Ok(Put::Created));
-    assert_eq!(bucket.get_range("large", 8_000_000..8_000_100).await, Ok(large.slice(8_000_000..8_000_100)));
+    assert_eq!(
+        bucket.get_range("large", 8_000_000..8_000_100).await,
+        Ok(large.slice(8_000_000..8_000_100))
+    );
     assert!(bucket.get("large").await.unwrap() == large);
 
     let many: Vec<String> = (0..1100).map(|number| format!("many/{number:04}")).collect();
     for some in many.chunks(50) {
-        assert!(join_all(some.iter().map(|key| bucket.put_if_absent(key, Bytes::new()))).await.iter().all(|put| *put == Ok(Put::Created)));
+        assert!(
+            join_all(some.iter().map(|key| bucket.put_if_absent(key, Bytes::new())))
+                .await
+                .iter()
+                .all(|put| *put == Ok(Put::Created))
+        );
     }
     assert_eq!(bucket.list("many/", usize::MAX).await.unwrap(), many);
     assert_eq!(bucket.sizes("many/").await.unwrap().len(), many.len());
@@ -69,7 +94,11 @@ async fn conforms(bucket: Arc<dyn Bucket>) {
     bucket.delete_all(&[]).await.unwrap();
 
     assert_eq!(put_once(&*bucket, "nonce", Bytes::from_static(b"mine")).await, Ok(true));
-    assert_eq!(put_once(&*bucket, "nonce", Bytes::from_static(b"mine")).await, Ok(true), "a repeated put knows its own object");
+    assert_eq!(
+        put_once(&*bucket, "nonce", Bytes::from_static(b"mine")).await,
+        Ok(true),
+        "a repeated put knows its own object"
+    );
     assert_eq!(put_once(&*bucket, "nonce", Bytes::from_static(b"yours")).await, Ok(false));
     probe(&*bucket).await.unwrap();
 }
@@ -91,14 +120,20 @@ async fn no_key_leads_out_of_the_folder() {
     let dir = tempfile::tempdir().unwrap();
     let folder = Folder::open(&dir.path().join("inner")).await.unwrap();
     std::fs::write(dir.path().join("secret"), "x").unwrap();
-    for key in ["../secret", "a/../../secret", "/etc/passwd", "a//b", "", "a/", ".tmp/x", "a\0b", "a/.."] {
+    for key in
+        ["../secret", "a/../../secret", "/etc/passwd", "a//b", "", "a/", ".tmp/x", "a\0b", "a/.."]
+    {
         assert!(matches!(folder.get(key).await, Err(BucketError::Refused(_))), "{key:?}");
-        assert!(matches!(folder.put_if_absent(key, Bytes::new()).await, Err(BucketError::Refused(_))), "{key:?}");
+        assert!(
+            matches!(folder.put_if_absent(key, Bytes::new()).await, Err(BucketError::Refused(_))),
+            "{key:?}"
+        );
     }
     assert!(matches!(folder.list("../", 1).await, Err(BucketError::Refused(_))));
 }
 
-/// "No such object" would make a pageserver call its layers lost, and an empty listing looks like a new cluster.
+/// "No such object" would make a pageserver call its layers lost, and an empty listing looks like a
+/// new cluster.
 #[tokio::test]
 async fn a_folder_that_is_gone_is_an_outage_and_not_an_empty_store() {
     let dir = tempfile::tempdir().unwrap();
@@ -107,7 +142,9 @@ async fn a_folder_that_is_gone_is_an_outage_and_not_an_empty_store() {
     folder.put_if_absent("a/b", Bytes::new()).await.unwrap();
     std::fs::rename(&root, dir.path().join("away")).unwrap();
 
-    let gone = Some(BucketError::Unavailable(bucket::outage::Cause::FolderGone.sentence(root.to_str().unwrap(), "")));
+    let gone = Some(BucketError::Unavailable(
+        bucket::outage::Cause::FolderGone.sentence(root.to_str().unwrap(), ""),
+    ));
     for is_mount_point in [false, true] {
         if is_mount_point {
             std::fs::create_dir(&root).unwrap();
@@ -119,7 +156,8 @@ async fn a_folder_that_is_gone_is_an_outage_and_not_an_empty_store() {
     }
 }
 
-/// A store that breaks its promise, as some did (hazard H-D11): always, or in each so-manieth object that several want at once.
+/// A store that breaks its promise, as some did (hazard H-D11): always, or in each so-manieth
+/// object that several want at once.
 struct Careless {
     store: Folder,
     one_in: usize,
@@ -145,7 +183,11 @@ impl Bucket for Careless {
     async fn get(&self, key: &str) -> Result<Bytes, BucketError> {
         self.store.get(key).await
     }
-    async fn get_range(&self, key: &str, range: std::ops::Range<u64>) -> Result<Bytes, BucketError> {
+    async fn get_range(
+        &self,
+        key: &str,
+        range: std::ops::Range<u64>,
+    ) -> Result<Bytes, BucketError> {
         self.store.get_range(key, range).await
     }
     async fn list(&self, prefix: &str, limit: usize) -> Result<Vec<String>, BucketError> {
@@ -166,9 +208,16 @@ impl Bucket for Careless {
 async fn a_store_without_conditional_puts_is_refused() {
     for (one_in, finding) in [(1, "a second writer replaced"), (8, "concurrent writers won")] {
         let dir = tempfile::tempdir().unwrap();
-        let store = Careless { store: Folder::open(dir.path()).await.unwrap(), one_in, contended: std::sync::Mutex::default() };
+        let store = Careless {
+            store: Folder::open(dir.path()).await.unwrap(),
+            one_in,
+            contended: std::sync::Mutex::default(),
+        };
         let outcome = probe(&store).await;
-        assert!(matches!(&outcome, Err(BucketError::Refused(reason)) if reason.contains(finding)), "{outcome:?}");
+        assert!(
+            matches!(&outcome, Err(BucketError::Refused(reason)) if reason.contains(finding)),
+            "{outcome:?}"
+        );
         assert_eq!(store.list("", 10).await, Ok(vec![]), "nothing of it stays");
     }
 }
@@ -179,10 +228,16 @@ async fn one_of_many_writers_wins_a_folder() {
     let folder = Folder::open(dir.path()).await.unwrap();
     for round in 0..20 {
         let key = format!("race/{round}");
-        let puts = join_all((0..8).map(|writer| folder.put_if_absent(&key, vec![writer; 100].into()))).await;
+        let puts =
+            join_all((0..8).map(|writer| folder.put_if_absent(&key, vec![writer; 100].into())))
+                .await;
         assert_eq!(puts.iter().filter(|put| **put == Ok(Put::Created)).count(), 1, "{puts:?}");
     }
-    assert_eq!(std::fs::read_dir(dir.path().join(".tmp")).unwrap().count(), 0, "no temporary files stay");
+    assert_eq!(
+        std::fs::read_dir(dir.path().join(".tmp")).unwrap().count(),
+        0,
+        "no temporary files stay"
+    );
 }
 
 #[tokio::test]

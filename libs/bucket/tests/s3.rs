@@ -1,7 +1,9 @@
-//! How the S3 client deals with lines that are slow, stall or break, what it says when a server refuses, and where it takes its credentials from.
+//! How the S3 client deals with lines that are slow, stall or break, what it says when a server
+//! refuses, and where it takes its credentials from.
 //!
-//! Everybody it talks to is a small server of this file on loopback. Nobody else is ever asked: the service that cloud machines have is
-//! switched off, and whatever a test does not name is a port of loopback where nobody listens.
+//! Everybody it talks to is a small server of this file on loopback. Nobody else is ever asked: the
+//! service that cloud machines have is switched off, and whatever a test does not name is a port of
+//! loopback where nobody listens.
 
 #![expect(clippy::unwrap_used, reason = "tests: the lint's own exception does not reach helpers")]
 
@@ -32,9 +34,12 @@ const FAST: Line = Line { bytes_per_second: 1 << 30, breaks_at: usize::MAX, brea
 /// One request: its first line with all headers, in small letters.
 type Heads = Arc<Mutex<Vec<String>>>;
 
-/// Starts a server that answers each request with the body, or whole [`response`], that `answer` makes of its head. Returns its address and the heads of all requests that
-/// it has answered.
-async fn serve(line: Line, answer: impl Fn(&str) -> String + Send + Sync + 'static) -> (String, Heads) {
+/// Starts a server that answers each request with the body, or whole [`response`], that `answer`
+/// makes of its head. Returns its address and the heads of all requests that it has answered.
+async fn serve(
+    line: Line,
+    answer: impl Fn(&str) -> String + Send + Sync + 'static,
+) -> (String, Heads) {
     let socket = TcpSocket::new_v4().unwrap();
     // What waits here would look as if it had arrived.
     socket.set_recv_buffer_size(64 << 10).unwrap();
@@ -65,7 +70,10 @@ async fn serve(line: Line, answer: impl Fn(&str) -> String + Send + Sync + 'stat
 }
 
 fn response(status: u16, body: &str) -> String {
-    format!("HTTP/1.1 {status} -\r\nx-amz-bucket-region: eu-west-3\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+    format!(
+        "HTTP/1.1 {status} -\r\nx-amz-bucket-region: eu-west-3\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    )
 }
 
 fn refusal(status: u16, code: &str) -> String {
@@ -73,7 +81,11 @@ fn refusal(status: u16, code: &str) -> String {
 }
 
 /// The head of the next request, when all of its body has arrived; `None` when the connection ends.
-async fn receive(stream: &mut BufReader<TcpStream>, line: Line, broken: &Mutex<usize>) -> Option<String> {
+async fn receive(
+    stream: &mut BufReader<TcpStream>,
+    line: Line,
+    broken: &Mutex<usize>,
+) -> Option<String> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if stream.read_line(&mut head).await.ok()? == 0 {
@@ -81,7 +93,11 @@ async fn receive(stream: &mut BufReader<TcpStream>, line: Line, broken: &Mutex<u
         }
     }
     let head = head.to_lowercase();
-    let length = head.split("\r\ncontent-length: ").nth(1).and_then(|rest| rest.lines().next()?.parse().ok()).unwrap_or(0);
+    let length = head
+        .split("\r\ncontent-length: ")
+        .nth(1)
+        .and_then(|rest| rest.lines().next()?.parse().ok())
+        .unwrap_or(0);
     if head.contains("expect: 100-continue") {
         stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").await.ok()?;
     }
@@ -113,7 +129,8 @@ async fn an_upload_may_take_as_long_as_it_moves() {
     let (url, heads) = serve(Line { bytes_per_second: 2 << 20, ..FAST }, |_| String::new()).await;
     let timeout = Duration::from_millis(1500);
     let begun = Instant::now();
-    let put = server_at(&url, "slow", timeout).put_if_absent("layer", vec![7; 12 << 20].into()).await;
+    let put =
+        server_at(&url, "slow", timeout).put_if_absent("layer", vec![7; 12 << 20].into()).await;
     assert_eq!(put, Ok(Put::Created));
     assert!(begun.elapsed() > 3 * timeout, "it was too fast to show anything");
     assert_eq!(heads.lock().len(), 1, "at the first attempt");
@@ -123,22 +140,40 @@ async fn an_upload_may_take_as_long_as_it_moves() {
 async fn an_upload_that_stands_still_ends() {
     let (url, _) = serve(Line { breaks_at: 1 << 20, ..FAST }, |_| String::new()).await;
     let store = server_at(&url, "stalled", Duration::from_millis(500));
-    let put = tokio::time::timeout(Duration::from_secs(60), store.put_if_absent("layer", vec![7; 12 << 20].into())).await.expect("it ends");
-    assert!(matches!(&put, Err(BucketError::Unavailable(reason)) if reason.contains("nothing moved")), "{put:?}");
+    let put = tokio::time::timeout(
+        Duration::from_secs(60),
+        store.put_if_absent("layer", vec![7; 12 << 20].into()),
+    )
+    .await
+    .expect("it ends");
+    assert!(
+        matches!(&put, Err(BucketError::Unavailable(reason)) if reason.contains("nothing moved")),
+        "{put:?}"
+    );
 }
 
 #[tokio::test]
 async fn an_upload_that_is_cut_off_is_repeated() {
-    let (url, heads) = serve(Line { breaks_at: 1 << 20, breaks: Some(2), ..FAST }, |_| String::new()).await;
-    let put = server_at(&url, "cut", Duration::from_secs(30)).put_if_absent("layer", vec![7; 12 << 20].into()).await;
+    let (url, heads) =
+        serve(Line { breaks_at: 1 << 20, breaks: Some(2), ..FAST }, |_| String::new()).await;
+    let put = server_at(&url, "cut", Duration::from_secs(30))
+        .put_if_absent("layer", vec![7; 12 << 20].into())
+        .await;
     assert_eq!((put, heads.lock().len()), (Ok(Put::Created), 1));
 }
 
-/// Lists the store at `url`, and checks that the error is one short sentence with the address and the `expected` cause.
+/// Lists the store at `url`, and checks that the error is one short sentence with the address and
+/// the `expected` cause.
 async fn assert_outage(url: String, expected: Cause) {
-    let text = server_at(&url, "p", Duration::from_secs(5)).list("", 1).await.unwrap_err().to_string();
+    let text =
+        server_at(&url, "p", Duration::from_secs(5)).list("", 1).await.unwrap_err().to_string();
     assert_eq!(outage::find(&text), Some((expected, text.as_str())), "{text}");
-    assert!(text.contains(&format!("s3://varve/p at {url} ")) && text.len() < 300 && !text.contains(['{', '\n']), "{text}");
+    assert!(
+        text.contains(&format!("s3://varve/p at {url} "))
+            && text.len() < 300
+            && !text.contains(['{', '\n']),
+        "{text}"
+    );
     assert!(expected != Cause::WrongRegion || text.contains("eu-west-3"), "{text}");
 }
 
@@ -157,7 +192,9 @@ async fn each_refusal_is_one_sentence_with_address_and_cause() {
         (response(502, "<html>\nBad Gateway\n</html>"), Cause::ServerError),
         (response(200, "<html>Welcome</html>"), Cause::NotS3),
     ];
-    let check = async |(answer, cause): (String, Cause)| assert_outage(serve(FAST, move |_| answer.clone()).await.0, cause).await;
+    let check = async |(answer, cause): (String, Cause)| {
+        assert_outage(serve(FAST, move |_| answer.clone()).await.0, cause).await
+    };
     futures::future::join_all(cases.map(check)).await;
 }
 
@@ -177,7 +214,10 @@ async fn a_connection_that_fails_is_one_sentence_with_address_and_cause() {
     });
 
     let refused = format!("http://{}", closed.local_addr().unwrap());
-    tokio::join!(assert_outage(refused, Cause::ConnectionRefused), assert_outage(without_tls, Cause::Tls));
+    tokio::join!(
+        assert_outage(refused, Cause::ConnectionRefused),
+        assert_outage(without_tls, Cause::Tls)
+    );
 }
 
 /// Cloudflare R2 takes one write a second for each key.
@@ -227,14 +267,20 @@ async fn two_objects() {
 /// RFC 3339, so many seconds from now.
 fn in_seconds(seconds: u64) -> String {
     let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + seconds;
-    let output = Command::new("date").args(["-u", "-d", &format!("@{time}"), "+%Y-%m-%dT%H:%M:%SZ"]).output().unwrap();
+    let output = Command::new("date")
+        .args(["-u", "-d", &format!("@{time}"), "+%Y-%m-%dT%H:%M:%SZ"])
+        .output()
+        .unwrap();
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
 /// Whose signature each request to S3 had.
 fn signers(heads: &Heads) -> Vec<String> {
     let heads = heads.lock();
-    heads.iter().filter_map(|head| Some(head.split("credential=").nth(1)?.split('/').next()?.to_owned())).collect()
+    heads
+        .iter()
+        .filter_map(|head| Some(head.split("credential=").nth(1)?.split('/').next()?.to_owned()))
+        .collect()
 }
 
 /// Temporary credentials: the first are over in two seconds.
@@ -254,7 +300,11 @@ async fn a_containers_credentials_are_renewed() {
     })
     .await;
     let credentials = format!("{container}/credentials");
-    let output = put_two(vec![("AWS_ENDPOINT_URL_S3", s3), ("AWS_CONTAINER_CREDENTIALS_FULL_URI", credentials)]).await;
+    let output = put_two(vec![
+        ("AWS_ENDPOINT_URL_S3", s3),
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", credentials),
+    ])
+    .await;
     assert!(output.status.success(), "{output:?}");
     let signers = signers(&heads);
     assert!(signers.len() == 2 && signers[1] != "key1", "{signers:?}");
@@ -290,19 +340,31 @@ async fn a_web_identity_takes_its_role_again() {
 async fn a_profile_has_keys() {
     let (s3, heads) = serve(FAST, |_| String::new()).await;
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), "[profile store]\naws_access_key_id = FILE\naws_secret_access_key = s\n").unwrap();
-    let profile = vec![("AWS_CONFIG_FILE", file.path().display().to_string()), ("AWS_PROFILE", "store".into()), ("AWS_ENDPOINT_URL", s3)];
+    std::fs::write(
+        file.path(),
+        "[profile store]\naws_access_key_id = FILE\naws_secret_access_key = s\n",
+    )
+    .unwrap();
+    let profile = vec![
+        ("AWS_CONFIG_FILE", file.path().display().to_string()),
+        ("AWS_PROFILE", "store".into()),
+        ("AWS_ENDPOINT_URL", s3),
+    ];
     let output = put_two(profile).await;
     assert!(output.status.success(), "{output:?}");
     assert_eq!(signers(&heads), ["file", "file"]);
-    assert!(heads.lock()[0].starts_with("put /varve/roles/1"), "a server of one's own has no host name for each bucket");
+    assert!(
+        heads.lock()[0].starts_with("put /varve/roles/1"),
+        "a server of one's own has no host name for each bucket"
+    );
 }
 
 #[tokio::test]
 async fn without_credentials_nothing_starts() {
     let (url, heads) = serve(FAST, |_| String::new()).await;
     let output = put_two(vec![("AWS_ENDPOINT_URL", url)]).await;
-    let text = String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
+    let text = String::from_utf8_lossy(&output.stderr).into_owned()
+        + &String::from_utf8_lossy(&output.stdout);
     assert!(!output.status.success() && text.contains("AWS_ACCESS_KEY_ID"), "{text}");
     assert_eq!(heads.lock().len(), 0);
 }

@@ -1,21 +1,27 @@
 //! One member's side of the protocol: what it promises, what it keeps, what it throws away.
 //!
-//! An acceptor holds two states: `saved`, which a restart would find on the disk, and `next`, which will be there once every write issued
-//! so far has settled. Replies tell of `next` and wait for the newest write, so that a promise never leaves out WAL that is still on its
-//! way to the disk (hazard H-D3). What readers and other members get (`commit_lsn`, [`Acceptor::peer_state`]) comes from `saved`.
+//! An acceptor holds two states: `saved`, which a restart would find on the disk, and `next`, which
+//! will be there once every write issued so far has settled. Replies tell of `next` and wait for
+//! the newest write, so that a promise never leaves out WAL that is still on its way to the disk
+//! (hazard H-D3). What readers and other members get (`commit_lsn`, [`Acceptor::peer_state`]) comes
+//! from `saved`.
 
 use std::collections::VecDeque;
 
 use types::{Lsn, Term};
 
-use crate::{Configuration, History, Member, PeerState, Refusal, Reply, Request, Standing, State, commit_lsn_without_leader};
+use crate::{
+    Configuration, History, Member, PeerState, Refusal, Reply, Request, Standing, State,
+    commit_lsn_without_leader,
+};
 
-/// Farthest that one message may raise either half of a term (hazard H-D15). To refuse an honest proposer, a member would have to miss a
-/// million starts of the endpoint, or a million elections within one start.
+/// Farthest that one message may raise either half of a term (hazard H-D15). To refuse an honest
+/// proposer, a member would have to miss a million starts of the endpoint, or a million elections
+/// within one start.
 const TERM_JUMP_MAX: u32 = 1 << 20;
 
-/// Whether `asked` is too far past `ours`, in either half: the generation of the endpoint's start, or the number of the election within
-/// that start.
+/// Whether `asked` is too far past `ours`, in either half: the generation of the endpoint's start,
+/// or the number of the election within that start.
 fn is_term_jump(ours: Term, asked: Term) -> bool {
     let our_generation = ours.generation().0;
     let asked_generation = asked.generation().0;
@@ -48,15 +54,16 @@ pub struct Saved {
 /// One thing to be made durable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Change {
-    /// WAL in `from..to`, where `from` is the log's end. A crash may keep any whole records from its beginning.
+    /// WAL in `from..to`, where `from` is the log's end. A crash may keep any whole records from
+    /// its beginning.
     Append {
         /// End of the log before.
         from: Lsn,
         /// End of the log after.
         to: Lsn,
     },
-    /// Nothing may be left past `to`: what a later scan could take for WAL is overwritten with zeros before this counts as done (hazard
-    /// H-D4).
+    /// Nothing may be left past `to`: what a later scan could take for WAL is overwritten with
+    /// zeros before this counts as done (hazard H-D4).
     Truncate {
         /// End of the log after.
         to: Lsn,
@@ -98,9 +105,11 @@ pub enum Event {
     Received(Request),
     /// All writes up to this one are on disk.
     Persisted(WriteId),
-    /// What other members said of themselves, while there is no proposer. Each state was durable at some time.
+    /// What other members said of themselves, while there is no proposer. Each state was durable at
+    /// some time.
     Peers(Vec<PeerState>),
-    /// A change of the quorum's members was decided. The answer is a greeting in the new generation.
+    /// A change of the quorum's members was decided. The answer is a greeting in the new
+    /// generation.
     Reconfigure {
         /// The decided configuration.
         configuration: Configuration,
@@ -109,17 +118,19 @@ pub enum Event {
     },
     /// The driver wants `commit_lsn` on disk, so that a restart knows it.
     Checkpoint,
-    /// The object store, which could not be asked when the process began, knows of no newer disk of this member.
+    /// The object store, which could not be asked when the process began, knows of no newer disk of
+    /// this member.
     RegistrationConfirmed,
-    /// A majority was lost for good, and people have decided to go on with this log. Nobody can tell any more how much of it was committed,
-    /// so all of it is.
+    /// A majority was lost for good, and people have decided to go on with this log. Nobody can
+    /// tell any more how much of it was committed, so all of it is.
     WholeLogCommitted,
 }
 
 /// What an acceptor wants done.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
-    /// Make this durable, after all earlier writes, then report [`Event::Persisted`]. If it fails, the process ends.
+    /// Make this durable, after all earlier writes, then report [`Event::Persisted`]. If it fails,
+    /// the process ends.
     Write {
         /// Its number.
         id: WriteId,
@@ -145,19 +156,25 @@ pub struct Acceptor {
     next: Saved,
     /// Writes that were issued and not yet reported as durable, oldest first.
     unsettled: VecDeque<(WriteId, Change)>,
-    /// How far our log is committed, as the present leader or members with the same log said. It may be past what is on disk, never past
-    /// what was written.
+    /// How far our log is committed, as the present leader or members with the same log said. It
+    /// may be past what is on disk, never past what was written.
     heard_commit_lsn: Lsn,
     /// Whether the disk may have forgotten something.
     standing: Standing,
-    /// The last term that was promised since the process began. Kept only while the standing is unknown.
+    /// The last term that was promised since the process began. Kept only while the standing is
+    /// unknown.
     promised_since_start: Option<Term>,
 }
 
 impl Acceptor {
-    /// Goes on from what the disk holds, after a start. `standing` is what the object store could say about that disk.
+    /// Goes on from what the disk holds, after a start. `standing` is what the object store could
+    /// say about that disk.
     pub fn new(member: Member, saved: Saved, standing: Standing) -> Acceptor {
-        assert!(saved.configuration.contains(member), "{member:?} is not in {:?}", saved.configuration);
+        assert!(
+            saved.configuration.contains(member),
+            "{member:?} is not in {:?}",
+            saved.configuration
+        );
         Acceptor {
             member,
             next: saved.clone(),
@@ -179,7 +196,8 @@ impl Acceptor {
         &self.saved
     }
 
-    /// How far the log is committed *and* durable here. Readers get WAL up to this position, which never falls.
+    /// How far the log is committed *and* durable here. Readers get WAL up to this position, which
+    /// never falls.
     pub fn commit_lsn(&self) -> Lsn {
         self.saved.commit_lsn.max(self.heard_commit_lsn.min(self.saved.flush_lsn))
     }
@@ -212,7 +230,9 @@ impl Acceptor {
         match event {
             Event::Connected => vec![self.greeting()],
             Event::Reconfigure { configuration, term } => self.on_reconfigure(configuration, term),
-            Event::Received(request) => self.on_request(request).unwrap_or_else(|refusal| vec![self.reply(Reply::Refused(refusal))]),
+            Event::Received(request) => self
+                .on_request(request)
+                .unwrap_or_else(|refusal| vec![self.reply(Reply::Refused(refusal))]),
             Event::Persisted(id) => {
                 self.on_persisted(id);
                 vec![]
@@ -236,8 +256,9 @@ impl Acceptor {
     }
 
     fn on_request(&mut self, request: Request) -> Result<Vec<Effect>, Refusal> {
-        let (Request::Vote { generation, term } | Request::Elected { generation, term, .. } | Request::Append { generation, term, .. }) =
-            request;
+        let (Request::Vote { generation, term }
+        | Request::Elected { generation, term, .. }
+        | Request::Append { generation, term, .. }) = request;
         let ours = &self.next;
         if generation != ours.configuration.generation {
             return Ok(vec![self.greeting()]);
@@ -252,13 +273,16 @@ impl Acceptor {
         match request {
             Request::Vote { .. } => Ok(self.vote(term)),
             Request::Elected { history, .. } => self.on_elected(term, history),
-            Request::Append { from, to, commit_lsn, .. } => self.on_append(term, from, to, commit_lsn),
+            Request::Append { from, to, commit_lsn, .. } => {
+                self.on_append(term, from, to, commit_lsn)
+            }
         }
     }
 
     /// Promises to take nothing from lower terms.
     fn vote(&mut self, term: Term) -> Vec<Effect> {
-        let write = self.write_control(self.next.configuration.clone(), term, self.next.history.clone());
+        let write =
+            self.write_control(self.next.configuration.clone(), term, self.next.history.clone());
         self.promised_since_start = (self.standing == Standing::Unknown).then_some(term);
         let generation = self.next.configuration.generation;
         vec![write, self.reply(Reply::Vote { generation, term, state: self.next_state() })]
@@ -266,16 +290,19 @@ impl Acceptor {
 
     /// Makes our log a beginning of the leader's.
     ///
-    /// First the WAL that the leader does not have is cut off, then its history takes the place of ours, then its WAL may come. A crash
-    /// after the first step leaves a shorter log with the old history, and that is a true account of it, too.
+    /// First the WAL that the leader does not have is cut off, then its history takes the place of
+    /// ours, then its WAL may come. A crash after the first step leaves a shorter log with the old
+    /// history, and that is a true account of it, too.
     fn on_elected(&mut self, term: Term, history: History) -> Result<Vec<Effect>, Refusal> {
         if history.newest().term != term {
             return Err(Refusal::Malformed("a leader's newest reign is its own"));
         }
         let mut effects = Vec::new();
         if self.next.history.newest().term != term {
-            let commit_lsn = self.next.commit_lsn.max(self.heard_commit_lsn.min(self.next.flush_lsn));
-            let common_lsn = self.next.history.common_end(self.next.flush_lsn, &history).unwrap_or(commit_lsn);
+            let commit_lsn =
+                self.next.commit_lsn.max(self.heard_commit_lsn.min(self.next.flush_lsn));
+            let common_lsn =
+                self.next.history.common_end(self.next.flush_lsn, &history).unwrap_or(commit_lsn);
             if common_lsn < commit_lsn {
                 return Err(Refusal::WouldLoseCommitted { commit_lsn, common_lsn });
             }
@@ -290,17 +317,24 @@ impl Acceptor {
         Ok(effects)
     }
 
-    /// Leaves the old generation for good. Whatever was acknowledged in it is on disk before the answer leaves, and part of the log that
-    /// the answer shows.
+    /// Leaves the old generation for good. Whatever was acknowledged in it is on disk before the
+    /// answer leaves, and part of the log that the answer shows.
     fn on_reconfigure(&mut self, configuration: Configuration, term: Term) -> Vec<Effect> {
         if configuration.generation <= self.next.configuration.generation {
             return vec![self.greeting()];
         }
-        let write = self.write_control(configuration, term.max(self.next.term), self.next.history.clone());
+        let write =
+            self.write_control(configuration, term.max(self.next.term), self.next.history.clone());
         vec![write, self.greeting()]
     }
 
-    fn on_append(&mut self, term: Term, from: Lsn, to: Lsn, commit_lsn: Lsn) -> Result<Vec<Effect>, Refusal> {
+    fn on_append(
+        &mut self,
+        term: Term,
+        from: Lsn,
+        to: Lsn,
+        commit_lsn: Lsn,
+    ) -> Result<Vec<Effect>, Refusal> {
         if to < from {
             return Err(Refusal::Malformed("WAL that ends before it begins"));
         }
@@ -311,23 +345,25 @@ impl Acceptor {
         if to > self.next.flush_lsn {
             effects.push(self.write(Change::Append { from: self.next.flush_lsn, to }));
         }
-        // Believed only for WAL that came with this message or before. Readers are given whatever counts as committed, and the WAL behind
-        // `to` may still turn out to be another leader's.
+        // Believed only for WAL that came with this message or before. Readers are given whatever
+        // counts as committed, and the WAL behind `to` may still turn out to be another leader's.
         self.heard_commit_lsn = self.heard_commit_lsn.max(commit_lsn.min(to));
         self.improve_standing(term, commit_lsn);
         effects.push(self.flushed(term));
         Ok(effects)
     }
 
-    /// Called when the leader of `term` has called everything up to `commit_lsn` committed. If all of that is here, this disk lacks nothing
-    /// that it once had.
+    /// Called when the leader of `term` has called everything up to `commit_lsn` committed. If all
+    /// of that is here, this disk lacks nothing that it once had.
     ///
-    /// That holds only for the newest leader: a deposed one does not know what its successor has committed. A disk that may have forgotten
-    /// more than a minute may have forgotten the promise to that successor, so it trusts only a leader for which it has voted since its
-    /// process began.
+    /// That holds only for the newest leader: a deposed one does not know what its successor has
+    /// committed. A disk that may have forgotten more than a minute may have forgotten the promise
+    /// to that successor, so it trusts only a leader for which it has voted since its process
+    /// began.
     fn improve_standing(&mut self, term: Term, commit_lsn: Lsn) {
         let own_wal_of_leader = self.next.history.newest().start_lsn..=self.next.flush_lsn;
-        let is_newest_leader = self.standing == Standing::Listed || self.promised_since_start == Some(term);
+        let is_newest_leader =
+            self.standing == Standing::Listed || self.promised_since_start == Some(term);
         if is_newest_leader && own_wal_of_leader.contains(&commit_lsn) {
             self.standing = Standing::InStep;
             self.promised_since_start = None;
@@ -347,22 +383,31 @@ impl Acceptor {
         );
     }
 
-    /// Finds out what is committed while nobody leads: what other members know to be committed, and what [`commit_lsn_without_leader`]
-    /// makes of all states.
+    /// Finds out what is committed while nobody leads: what other members know to be committed, and
+    /// what [`commit_lsn_without_leader`] makes of all states.
     ///
-    /// What another member knows counts only if both logs end in the same term, for then one is a beginning of the other (hazard H-D17).
+    /// What another member knows counts only if both logs end in the same term, for then one is a
+    /// beginning of the other (hazard H-D17).
     fn on_peers(&mut self, peers: &[PeerState]) {
         let ours = self.peer_state();
         let others = peers.iter().filter(|state| state.member != ours.member);
         let states: Vec<PeerState> = std::iter::once(&ours).chain(others).copied().collect();
         let configuration = &self.saved.configuration;
         let has_same_log = |state: &&PeerState| {
-            let is_member = configuration.contains(state.member) && state.generation == configuration.generation;
+            let is_member = configuration.contains(state.member)
+                && state.generation == configuration.generation;
             is_member && state.last_log_term == ours.last_log_term
         };
-        let known_to_members = states.iter().filter(has_same_log).map(|state| state.commit_lsn).max().unwrap_or_default();
-        let on_majority = commit_lsn_without_leader(configuration, ours.last_log_term, &states).unwrap_or_default();
-        self.heard_commit_lsn = self.heard_commit_lsn.max(known_to_members.max(on_majority).min(ours.flush_lsn));
+        let known_to_members = states
+            .iter()
+            .filter(has_same_log)
+            .map(|state| state.commit_lsn)
+            .max()
+            .unwrap_or_default();
+        let on_majority = commit_lsn_without_leader(configuration, ours.last_log_term, &states)
+            .unwrap_or_default();
+        self.heard_commit_lsn =
+            self.heard_commit_lsn.max(known_to_members.max(on_majority).min(ours.flush_lsn));
     }
 
     fn next_state(&self) -> State {
@@ -371,7 +416,8 @@ impl Acceptor {
     }
 
     fn write(&mut self, change: Change) -> Effect {
-        // Numbers start again when nothing is under way: nobody can hold an old one, and equal states stay equal for a model checker.
+        // Numbers start again when nothing is under way: nobody can hold an old one, and equal
+        // states stay equal for a model checker.
         let id = WriteId(self.unsettled.back().map_or(1, |(last, _)| last.0 + 1));
         self.next.apply(&change);
         self.unsettled.push_back((id, change.clone()));
@@ -380,21 +426,41 @@ impl Acceptor {
 
     /// Saves what is known to be committed, with nothing else changed.
     fn write_commit_lsn(&mut self) -> Effect {
-        self.write_control(self.next.configuration.clone(), self.next.term, self.next.history.clone())
+        self.write_control(
+            self.next.configuration.clone(),
+            self.next.term,
+            self.next.history.clone(),
+        )
     }
 
-    fn write_control(&mut self, configuration: Configuration, term: Term, history: History) -> Effect {
-        assert!(term >= self.next.term && history.newest().term <= term, "term {term} after {}, with {history:?}", self.next.term);
+    fn write_control(
+        &mut self,
+        configuration: Configuration,
+        term: Term,
+        history: History,
+    ) -> Effect {
+        assert!(
+            term >= self.next.term && history.newest().term <= term,
+            "term {term} after {}, with {history:?}",
+            self.next.term
+        );
         let commit_lsn = self.commit_lsn();
         self.write(Change::Control { configuration, term, history, commit_lsn })
     }
 
     fn greeting(&self) -> Effect {
-        self.reply(Reply::Greeting { configuration: self.next.configuration.clone(), state: self.next_state() })
+        self.reply(Reply::Greeting {
+            configuration: self.next.configuration.clone(),
+            state: self.next_state(),
+        })
     }
 
     fn flushed(&self, term: Term) -> Effect {
-        self.reply(Reply::Flushed { generation: self.next.configuration.generation, term, flush_lsn: self.next.flush_lsn })
+        self.reply(Reply::Flushed {
+            generation: self.next.configuration.generation,
+            term,
+            flush_lsn: self.next.flush_lsn,
+        })
     }
 
     fn reply(&self, reply: Reply) -> Effect {

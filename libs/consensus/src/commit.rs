@@ -1,38 +1,55 @@
 //! Which WAL is committed: what a majority of the quorum has on disk under one term.
 //!
-//! A leader finds out by the acknowledgements that it gets ([`commit_lsn_of_leader`]). If it died before it could say how far it had got,
-//! what its members have on disk still shows it ([`commit_lsn_without_leader`]); safekeepers and the control plane ask that. `specs/check`
+//! A leader finds out by the acknowledgements that it gets ([`commit_lsn_of_leader`]). If it died
+//! before it could say how far it had got, what its members have on disk still shows it
+//! ([`commit_lsn_without_leader`]); safekeepers and the control plane ask that. `specs/check`
 //! explores both.
 
 use types::{Lsn, Term};
 
 use crate::{Configuration, Member, PeerState, Standing};
 
-/// How far the log of a term's leader is committed; `None` if that is not known yet. `flushed` says how much of it each member has on disk,
-/// by what that member acknowledged in this term.
+/// How far the log of a term's leader is committed; `None` if that is not known yet. `flushed` says
+/// how much of it each member has on disk, by what that member acknowledged in this term.
 ///
-/// Nothing counts before a majority has reached `term_start_lsn`, where the leader's own WAL begins. Until then that majority has only WAL of
-/// an older leader, and a log whose last term is newer than that could still win an election and replace it.
-pub fn commit_lsn_of_leader(configuration: &Configuration, term_start_lsn: Lsn, flushed: impl Fn(Member) -> Option<Lsn>) -> Option<Lsn> {
+/// Nothing counts before a majority has reached `term_start_lsn`, where the leader's own WAL
+/// begins. Until then that majority has only WAL of an older leader, and a log whose last term is
+/// newer than that could still win an election and replace it.
+pub fn commit_lsn_of_leader(
+    configuration: &Configuration,
+    term_start_lsn: Lsn,
+    flushed: impl Fn(Member) -> Option<Lsn>,
+) -> Option<Lsn> {
     configuration.reached_by_majority(flushed).filter(|reached| *reached >= term_start_lsn)
 }
 
-/// How far the log that ended in `term` is committed, although nobody leads who could say so (hazard H-D18); `None` if that cannot be told.
-/// `states` is what members said of themselves, at whatever time: each of them acknowledged to the leader of `term` what it has on disk, or
-/// would have.
+/// How far the log that ended in `term` is committed, although nobody leads who could say so
+/// (hazard H-D18); `None` if that cannot be told. `states` is what members said of themselves, at
+/// whatever time: each of them acknowledged to the leader of `term` what it has on disk, or would
+/// have.
 ///
 /// Members do not count if they
-/// - accepted the history of a later leader: their WAL may come from that one, and the leader of `term` never counted it;
+/// - accepted the history of a later leader: their WAL may come from that one, and the leader of
+///   `term` never counted it;
 /// - may have forgotten which leader they followed: their WAL may come from a deposed one;
 /// - know another configuration.
-pub fn commit_lsn_without_leader(configuration: &Configuration, term: Term, states: &[PeerState]) -> Option<Lsn> {
+pub fn commit_lsn_without_leader(
+    configuration: &Configuration,
+    term: Term,
+    states: &[PeerState],
+) -> Option<Lsn> {
     let is_counted = |state: &PeerState| {
         state.generation == configuration.generation
             && state.last_log_term == term
             && state.history_term == term
             && state.standing > Standing::Unknown
     };
-    let flushed = |member| states.iter().find(|state| state.member == member && is_counted(state)).map(|state| state.flush_lsn);
+    let flushed = |member| {
+        states
+            .iter()
+            .find(|state| state.member == member && is_counted(state))
+            .map(|state| state.flush_lsn)
+    };
     configuration.reached_by_majority(flushed)
 }
 
@@ -65,14 +82,17 @@ mod tests {
 
     #[test]
     fn a_leader_commits_from_its_own_wal_on() {
-        let flushed = |member: Member| [Some(Lsn(50)), Some(Lsn(40)), None][member.node_id.0 as usize - 1];
+        let flushed =
+            |member: Member| [Some(Lsn(50)), Some(Lsn(40)), None][member.node_id.0 as usize - 1];
         assert_eq!(commit_lsn_of_leader(&three(), Lsn(40), flushed), Some(Lsn(40)));
         assert_eq!(commit_lsn_of_leader(&three(), Lsn(41), flushed), None);
     }
 
     #[test]
     fn what_a_majority_has_of_a_dead_leader_counts() {
-        let commit_lsn = |term, states: &[PeerState]| commit_lsn_without_leader(&three(), Term(term), states).map(|lsn| lsn.0);
+        let commit_lsn = |term, states: &[PeerState]| {
+            commit_lsn_without_leader(&three(), Term(term), states).map(|lsn| lsn.0)
+        };
         assert_eq!(commit_lsn(2, &[state(1, 2, 50), state(2, 2, 50), state(3, 2, 45)]), Some(50));
         assert_eq!(commit_lsn(2, &[state(1, 2, 50), state(2, 2, 45)]), Some(45));
         assert_eq!(commit_lsn(2, &[state(1, 2, 50)]), None);
@@ -89,7 +109,11 @@ mod tests {
             PeerState { generation: Generation(2), ..state(2, 2, 50) },
         ];
         for other in others {
-            assert_eq!(commit_lsn_without_leader(&three(), Term(2), &[good, other]), None, "{other:?}");
+            assert_eq!(
+                commit_lsn_without_leader(&three(), Term(2), &[good, other]),
+                None,
+                "{other:?}"
+            );
         }
     }
 }

@@ -1,14 +1,16 @@
-//! Which term wrote which part of a log. Each term has one leader, so two logs with a reign in common are equal up to where one of them
-//! leaves it.
+//! Which term wrote which part of a log. Each term has one leader, so two logs with a reign in
+//! common are equal up to where one of them leaves it.
 
 use serde::{Deserialize, Serialize};
 use types::{Lsn, Term};
 
-/// Most reigns that a history names: 16 bytes each, written once per election. A leader drops the oldest beyond that. A member whose
-/// history has no reign in common with the leader's keeps only the WAL that it knows to be committed.
+/// Most reigns that a history names: 16 bytes each, written once per election. A leader drops the
+/// oldest beyond that. A member whose history has no reign in common with the leader's keeps only
+/// the WAL that it knows to be committed.
 pub const HISTORY_LEN_MAX: usize = 1024;
 
-/// The part of a log that one term wrote: from `start_lsn` to the start of the next, or to the log's end.
+/// The part of a log that one term wrote: from `start_lsn` to the start of the next, or to the
+/// log's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TermStart {
     /// The term that wrote it.
@@ -28,7 +30,8 @@ pub struct Committed {
 
 /// The reigns of one log, oldest first: terms ascend, starts do not descend. There is always one.
 ///
-/// A member's history may name reigns past the end of its WAL: it has accepted a leader's log whose bytes are still to come.
+/// A member's history may name reigns past the end of its WAL: it has accepted a leader's log whose
+/// bytes are still to come.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct History(Vec<TermStart>);
 
@@ -54,7 +57,10 @@ impl History {
         if !(1..=HISTORY_LEN_MAX).contains(&term_starts.len()) {
             return Err(HistoryError::Length(term_starts.len()));
         }
-        match term_starts.windows(2).position(|pair| pair[0].term >= pair[1].term || pair[0].start_lsn > pair[1].start_lsn) {
+        match term_starts
+            .windows(2)
+            .position(|pair| pair[0].term >= pair[1].term || pair[0].start_lsn > pair[1].start_lsn)
+        {
             Some(at) => Err(HistoryError::Order(at)),
             None => Ok(History(term_starts)),
         }
@@ -70,36 +76,52 @@ impl History {
         self.0.last().copied().unwrap_or_else(|| unreachable!("a history has a reign"))
     }
 
-    /// The term of the newest WAL in a log that ends at `flush_lsn`. A reign that begins right there counts: its leader's log is complete
-    /// up to its own beginning. Zero if the history begins later.
+    /// The term of the newest WAL in a log that ends at `flush_lsn`. A reign that begins right
+    /// there counts: its leader's log is complete up to its own beginning. Zero if the history
+    /// begins later.
     pub fn last_log_term(&self, flush_lsn: Lsn) -> Term {
-        self.0.iter().rev().find(|term_start| term_start.start_lsn <= flush_lsn).map_or(Term(0), |term_start| term_start.term)
+        self.0
+            .iter()
+            .rev()
+            .find(|term_start| term_start.start_lsn <= flush_lsn)
+            .map_or(Term(0), |term_start| term_start.term)
     }
 
-    /// Whether the log that ends at `end` holds what is known to be committed. Its length alone says nothing: a deposed leader may have
-    /// written a longer one (hazard H-N3).
+    /// Whether the log that ends at `end` holds what is known to be committed. Its length alone
+    /// says nothing: a deposed leader may have written a longer one (hazard H-N3).
     pub fn contains_committed(&self, end: Lsn, committed: Committed) -> bool {
         // The oldest reigns may have been dropped; whoever has the newer ones has those, too.
-        let last_term_start = self.0.iter().rev().find(|term_start| term_start.start_lsn < committed.lsn);
-        committed.lsn <= end && last_term_start.is_none_or(|term_start| term_start.term == committed.term)
+        let last_term_start =
+            self.0.iter().rev().find(|term_start| term_start.start_lsn < committed.lsn);
+        committed.lsn <= end
+            && last_term_start.is_none_or(|term_start| term_start.term == committed.term)
     }
 
     /// The history of a new leader whose log is ours up to `end`.
     pub fn succeeded_by(&self, term: Term, end: Lsn) -> History {
-        let mut term_starts: Vec<TermStart> = self.0.iter().copied().filter(|term_start| term_start.start_lsn <= end).collect();
-        assert!(term_starts.last().is_none_or(|term_start| term_start.term < term), "term {term} after {term_starts:?}");
+        let mut term_starts: Vec<TermStart> =
+            self.0.iter().copied().filter(|term_start| term_start.start_lsn <= end).collect();
+        assert!(
+            term_starts.last().is_none_or(|term_start| term_start.term < term),
+            "term {term} after {term_starts:?}"
+        );
         term_starts.push(TermStart { term, start_lsn: end });
         let surplus = term_starts.len().saturating_sub(HISTORY_LEN_MAX);
         History(term_starts.split_off(surplus))
     }
 
-    /// How far our log, which ends at `flush_lsn`, is also `leader`'s; `None` if the histories share no reign.
+    /// How far our log, which ends at `flush_lsn`, is also `leader`'s; `None` if the histories
+    /// share no reign.
     pub fn common_end(&self, flush_lsn: Lsn, leader: &History) -> Option<Lsn> {
-        let end_of = |history: &History, index: usize| history.0.get(index + 1).map_or(Lsn::MAX, |next| next.start_lsn);
-        let newest_common_term = self.0.iter().enumerate().rev().find_map(|(our_index, term_start)| {
-            let their_index = leader.0.binary_search_by_key(&term_start.term, |other| other.term).ok()?;
-            (leader.0[their_index] == *term_start).then_some((our_index, their_index))
-        });
+        let end_of = |history: &History, index: usize| {
+            history.0.get(index + 1).map_or(Lsn::MAX, |next| next.start_lsn)
+        };
+        let newest_common_term =
+            self.0.iter().enumerate().rev().find_map(|(our_index, term_start)| {
+                let their_index =
+                    leader.0.binary_search_by_key(&term_start.term, |other| other.term).ok()?;
+                (leader.0[their_index] == *term_start).then_some((our_index, their_index))
+            });
         let (our_index, their_index) = newest_common_term?;
         Some(flush_lsn.min(end_of(self, our_index)).min(end_of(leader, their_index)))
     }
@@ -110,17 +132,36 @@ mod tests {
     use super::*;
 
     fn history(term_starts: &[(u64, u64)]) -> History {
-        History::from_term_starts(term_starts.iter().map(|(term, start)| TermStart { term: Term(*term), start_lsn: Lsn(*start) }).collect())
-            .unwrap()
+        History::from_term_starts(
+            term_starts
+                .iter()
+                .map(|(term, start)| TermStart { term: Term(*term), start_lsn: Lsn(*start) })
+                .collect(),
+        )
+        .unwrap()
     }
 
     #[test]
     fn logs_are_equal_until_one_leaves_the_common_reign() {
         let ours = history(&[(0, 10), (1, 10), (3, 50)]);
-        let end = |leader: &[(u64, u64)], flush: u64| ours.common_end(Lsn(flush), &history(leader)).map(|lsn| lsn.0);
-        assert_eq!(end(&[(0, 10), (1, 10), (3, 50), (4, 90)], 80), Some(80), "the leader has all of it");
-        assert_eq!(end(&[(0, 10), (1, 10), (3, 50), (4, 70)], 80), Some(70), "term 3 wrote on after the leader's copy ended");
-        assert_eq!(end(&[(0, 10), (1, 10), (4, 60)], 80), Some(50), "the leader has nothing of term 3");
+        let end = |leader: &[(u64, u64)], flush: u64| {
+            ours.common_end(Lsn(flush), &history(leader)).map(|lsn| lsn.0)
+        };
+        assert_eq!(
+            end(&[(0, 10), (1, 10), (3, 50), (4, 90)], 80),
+            Some(80),
+            "the leader has all of it"
+        );
+        assert_eq!(
+            end(&[(0, 10), (1, 10), (3, 50), (4, 70)], 80),
+            Some(70),
+            "term 3 wrote on after the leader's copy ended"
+        );
+        assert_eq!(
+            end(&[(0, 10), (1, 10), (4, 60)], 80),
+            Some(50),
+            "the leader has nothing of term 3"
+        );
         assert_eq!(end(&[(0, 10), (1, 10), (4, 40)], 80), Some(40), "nor the end of term 1");
         assert_eq!(end(&[(0, 10), (1, 10), (4, 40)], 30), Some(30), "we have less than both");
         assert_eq!(end(&[(7, 100), (8, 120)], 80), None);
@@ -137,13 +178,20 @@ mod tests {
 
     #[test]
     fn longer_is_not_newer() {
-        // Term 2 wrote up to 400 on a member that was cut off; term 3 committed 120 to 250 on the others.
+        // Term 2 wrote up to 400 on a member that was cut off; term 3 committed 120 to 250 on the
+        // others.
         let stale = history(&[(0, 10), (1, 10), (2, 100)]);
         let newest = history(&[(0, 10), (1, 10), (2, 100), (3, 120)]);
         let committed = |lsn, term| Committed { lsn: Lsn(lsn), term: Term(term) };
         assert!(!stale.contains_committed(Lsn(400), committed(250, 3)));
-        assert!(newest.contains_committed(Lsn(250), committed(250, 3)) && !newest.contains_committed(Lsn(249), committed(250, 3)));
-        assert!(stale.contains_committed(Lsn(400), committed(120, 2)) && stale.contains_committed(Lsn(400), committed(10, 0)));
+        assert!(
+            newest.contains_committed(Lsn(250), committed(250, 3))
+                && !newest.contains_committed(Lsn(249), committed(250, 3))
+        );
+        assert!(
+            stale.contains_committed(Lsn(400), committed(120, 2))
+                && stale.contains_committed(Lsn(400), committed(10, 0))
+        );
     }
 
     #[test]
@@ -160,7 +208,13 @@ mod tests {
     fn disorder_is_refused() {
         let term_start = |term, start| TermStart { term: Term(term), start_lsn: Lsn(start) };
         assert_eq!(History::from_term_starts(vec![]), Err(HistoryError::Length(0)));
-        assert_eq!(History::from_term_starts(vec![term_start(1, 8), term_start(1, 9)]), Err(HistoryError::Order(0)));
-        assert_eq!(History::from_term_starts(vec![term_start(1, 8), term_start(2, 16), term_start(3, 8)]), Err(HistoryError::Order(1)));
+        assert_eq!(
+            History::from_term_starts(vec![term_start(1, 8), term_start(1, 9)]),
+            Err(HistoryError::Order(0))
+        );
+        assert_eq!(
+            History::from_term_starts(vec![term_start(1, 8), term_start(2, 16), term_start(3, 8)]),
+            Err(HistoryError::Order(1))
+        );
     }
 }

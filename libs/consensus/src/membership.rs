@@ -1,5 +1,5 @@
-//! Who belongs to the quorum, and how it changes: by a joint configuration, in which both the old and the new members decide
-//! (`docs/rfcs/0002-membership.md`).
+//! Who belongs to the quorum, and how it changes: by a joint configuration, in which both the old
+//! and the new members decide (`docs/rfcs/0002-membership.md`).
 
 use serde::{Deserialize, Serialize};
 use types::{Generation, Incarnation, Lsn, NodeId, Term};
@@ -23,7 +23,8 @@ pub struct Configuration {
     pub generation: Generation,
     /// In ascending order, each node once.
     pub members: Vec<Member>,
-    /// While the members change: the new list, in the same order, and every decision needs a majority of both lists. Otherwise empty.
+    /// While the members change: the new list, in the same order, and every decision needs a
+    /// majority of both lists. Otherwise empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub successors: Vec<Member>,
 }
@@ -56,13 +57,18 @@ fn checked_members(mut members: Vec<Member>) -> Result<Vec<Member>, Configuratio
 
 impl Configuration {
     /// A settled configuration of `members`, in any order.
-    pub fn new(generation: Generation, members: Vec<Member>) -> Result<Configuration, ConfigurationError> {
+    pub fn new(
+        generation: Generation,
+        members: Vec<Member>,
+    ) -> Result<Configuration, ConfigurationError> {
         Ok(Configuration { generation, members: checked_members(members)?, successors: vec![] })
     }
 
-    /// This configuration with its lists in order, for one that came from outside; an error if a list cannot be a quorum.
+    /// This configuration with its lists in order, for one that came from outside; an error if a
+    /// list cannot be a quorum.
     pub fn checked(self) -> Result<Configuration, ConfigurationError> {
-        let successors = if self.successors.is_empty() { vec![] } else { checked_members(self.successors)? };
+        let successors =
+            if self.successors.is_empty() { vec![] } else { checked_members(self.successors)? };
         Ok(Configuration { successors, ..Configuration::new(self.generation, self.members)? })
     }
 
@@ -72,7 +78,11 @@ impl Configuration {
             return Err(ConfigurationError::Changing);
         }
         let generation = Generation(self.generation.0 + 1);
-        Ok(Configuration { generation, members: self.members.clone(), successors: checked_members(successors)? })
+        Ok(Configuration {
+            generation,
+            members: self.members.clone(),
+            successors: checked_members(successors)?,
+        })
     }
 
     /// The next generation, in which the successors decide alone; the same if nothing changes.
@@ -80,7 +90,11 @@ impl Configuration {
         if self.successors.is_empty() {
             return self.clone();
         }
-        Configuration { generation: Generation(self.generation.0 + 1), members: self.successors.clone(), successors: vec![] }
+        Configuration {
+            generation: Generation(self.generation.0 + 1),
+            members: self.successors.clone(),
+            successors: vec![],
+        }
     }
 
     /// Whether `member` has a vote.
@@ -94,21 +108,27 @@ impl Configuration {
         self.members.iter().chain(joining).copied().collect()
     }
 
-    /// Whether the members for which `is_present` holds are a majority; while the members change, one of both lists.
+    /// Whether the members for which `is_present` holds are a majority; while the members change,
+    /// one of both lists.
     pub fn has_majority(&self, is_present: impl Fn(Member) -> bool) -> bool {
         self.reached_by_majority(|member| is_present(member).then_some(())).is_some()
     }
 
-    /// The highest value that a majority has reached; while the members change, a majority of both lists. `value_of` gives each member's
-    /// value, if that is known. `None` if too few are.
+    /// The highest value that a majority has reached; while the members change, a majority of both
+    /// lists. `value_of` gives each member's value, if that is known. `None` if too few are.
     pub fn reached_by_majority<T: Ord>(&self, value_of: impl Fn(Member) -> Option<T>) -> Option<T> {
         let reached_by = |members: &[Member]| {
-            let mut values: Vec<T> = members.iter().filter_map(|member| value_of(*member)).collect();
+            let mut values: Vec<T> =
+                members.iter().filter_map(|member| value_of(*member)).collect();
             values.sort_unstable_by(|a, b| b.cmp(a));
             values.into_iter().nth(members.len() / 2)
         };
         let by_members = reached_by(&self.members)?;
-        if self.successors.is_empty() { Some(by_members) } else { Some(by_members.min(reached_by(&self.successors)?)) }
+        if self.successors.is_empty() {
+            Some(by_members)
+        } else {
+            Some(by_members.min(reached_by(&self.successors)?))
+        }
     }
 }
 
@@ -128,7 +148,8 @@ pub struct Report {
 /// What a change of members waits for.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotYet {
-    /// Too few of the old members have answered, and only a majority of them knows all that was committed.
+    /// Too few of the old members have answered, and only a majority of them knows all that was
+    /// committed.
     #[error("a majority of the old safekeepers must answer")]
     OldMajority,
     /// Too few of the successors have all that may be committed. A leader brings them the rest.
@@ -139,17 +160,27 @@ pub enum NotYet {
     },
 }
 
-/// Whether the successors of a joint configuration can go on alone. The caller must have asked for all `reports` itself, after the joint
-/// configuration was decided (hazard H-D16). Returns the term that the settled configuration must come with.
+/// Whether the successors of a joint configuration can go on alone. The caller must have asked for
+/// all `reports` itself, after the joint configuration was decided (hazard H-D16). Returns the term
+/// that the settled configuration must come with.
 pub fn check_handover(joint: &Configuration, reports: &[Report]) -> Result<Term, NotYet> {
-    let report_of = |member: &Member| reports.iter().find(|report| report.member == *member && report.generation == joint.generation);
+    let report_of = |member: &Member| {
+        reports
+            .iter()
+            .find(|report| report.member == *member && report.generation == joint.generation)
+    };
     let majority = |members: &[Member]| members.len() / 2 + 1;
     let old_reports: Vec<&Report> = joint.members.iter().filter_map(report_of).collect();
     if old_reports.len() < majority(&joint.members) {
         return Err(NotYet::OldMajority);
     }
     let newest_log = old_reports.iter().map(|report| report.log_position).max().unwrap_or_default();
-    let ready = joint.successors.iter().filter_map(report_of).filter(|report| report.log_position >= newest_log).count();
+    let ready = joint
+        .successors
+        .iter()
+        .filter_map(report_of)
+        .filter(|report| report.log_position >= newest_log)
+        .count();
     if ready < majority(&joint.successors) {
         let (_, lsn) = newest_log;
         return Err(NotYet::Successors { lsn });
@@ -171,18 +202,22 @@ mod tests {
 
     #[test]
     fn a_node_has_one_vote() {
-        let twice = Configuration::new(Generation(1), vec![member(1, 1), member(2, 2), member(1, 3)]);
+        let twice =
+            Configuration::new(Generation(1), vec![member(1, 1), member(2, 2), member(1, 3)]);
         assert_eq!(twice, Err(ConfigurationError::Twice(NodeId(1))));
         assert_eq!(Configuration::new(Generation(1), vec![]), Err(ConfigurationError::Size(0)));
     }
 
     #[test]
     fn a_majority_reaches_the_middle_value() {
-        let reached = |values: &[u64]| three().reached_by_majority(|member| values.get(member.node_id.0 as usize - 1).copied());
+        let reached = |values: &[u64]| {
+            three().reached_by_majority(|member| values.get(member.node_id.0 as usize - 1).copied())
+        };
         assert_eq!(reached(&[5, 9, 7]), Some(7));
         assert_eq!(reached(&[5, 9]), Some(5));
         assert_eq!(reached(&[9]), None);
-        let two = Configuration::new(Generation(1), (1..=2).map(|node| member(node, 0)).collect()).unwrap();
+        let two = Configuration::new(Generation(1), (1..=2).map(|node| member(node, 0)).collect())
+            .unwrap();
         assert_eq!(two.reached_by_majority(|member| Some(member.node_id.0)), Some(1));
     }
 
@@ -190,11 +225,16 @@ mod tests {
     fn both_majorities_decide_while_members_change() {
         let joint = three().joint(vec![member(4, 0), member(5, 0), member(3, 0)]).unwrap();
         assert_eq!((joint.generation, joint.voters().len()), (Generation(2), 5));
-        let decides = |nodes: &[u32]| joint.has_majority(|member| nodes.contains(&member.node_id.0));
+        let decides =
+            |nodes: &[u32]| joint.has_majority(|member| nodes.contains(&member.node_id.0));
         assert!(decides(&[1, 3, 4]) && decides(&[1, 2, 4, 5]));
         assert!(!decides(&[1, 2, 3]) && !decides(&[3, 4, 5]));
         assert_eq!(joint.joint(vec![member(1, 0)]), Err(ConfigurationError::Changing));
-        assert_eq!(joint.settled(), Configuration::new(Generation(3), vec![member(3, 0), member(4, 0), member(5, 0)]).unwrap());
+        assert_eq!(
+            joint.settled(),
+            Configuration::new(Generation(3), vec![member(3, 0), member(4, 0), member(5, 0)])
+                .unwrap()
+        );
         assert_eq!(joint.settled().settled(), joint.settled());
     }
 
@@ -210,13 +250,25 @@ mod tests {
         let one = member(1, 0);
         let two = member(2, 0);
         let new = member(3, 9);
-        assert_eq!(check_handover(&joint, &[report(one, 2, 1, 50), report(new, 2, 1, 50)]), Err(NotYet::OldMajority));
         assert_eq!(
-            check_handover(&joint, &[report(one, 2, 1, 50), report(two, 1, 1, 50), report(new, 2, 1, 50)]),
+            check_handover(&joint, &[report(one, 2, 1, 50), report(new, 2, 1, 50)]),
+            Err(NotYet::OldMajority)
+        );
+        assert_eq!(
+            check_handover(
+                &joint,
+                &[report(one, 2, 1, 50), report(two, 1, 1, 50), report(new, 2, 1, 50)]
+            ),
             Err(NotYet::OldMajority)
         );
         let behind = [report(one, 2, 4, 50), report(two, 2, 1, 40), report(new, 2, 1, 40)];
         assert_eq!(check_handover(&joint, &behind), Err(NotYet::Successors { lsn: Lsn(50) }));
-        assert_eq!(check_handover(&joint, &[report(one, 2, 4, 50), report(two, 2, 1, 40), report(new, 2, 1, 50)]), Ok(Term(4)));
+        assert_eq!(
+            check_handover(
+                &joint,
+                &[report(one, 2, 4, 50), report(two, 2, 1, 40), report(new, 2, 1, 50)]
+            ),
+            Ok(Term(4))
+        );
     }
 }

@@ -1,18 +1,21 @@
-//! What proposers, acceptors and peers tell each other. How that looks as bytes is in `libs/wire/src/proposer.rs`.
+//! What proposers, acceptors and peers tell each other. How that looks as bytes is in
+//! `libs/wire/src/proposer.rs`.
 
 use serde::{Deserialize, Serialize};
 use types::{Generation, Lsn, Term};
 
 use crate::{Configuration, History, Member};
 
-/// How sure it is that a member's disk has not returned to an earlier state, in which it would have forgotten promises and commits (hazards
-/// H-N1 and H-N13).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// How sure it is that a member's disk has not returned to an earlier state, in which it would have
+/// forgotten promises and commits (hazards H-N1 and H-N13).
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub enum Standing {
     /// The object store has not answered since the member's process began, so nobody can tell.
     Unknown,
-    /// The member's process began with the newest disk that the object store knows of. What happened in the last minute before may be
-    /// missing.
+    /// The member's process began with the newest disk that the object store knows of. What
+    /// happened in the last minute before may be missing.
     Listed,
     /// Since its process began, the member has had everything that a leader called committed.
     #[default]
@@ -42,7 +45,8 @@ impl State {
     }
 }
 
-/// From a proposer to an acceptor. It counts only in the generation of the quorum's configuration that it names.
+/// From a proposer to an acceptor. It counts only in the generation of the quorum's configuration
+/// that it names.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Request {
     /// "Promise to take nothing from terms below this one."
@@ -79,7 +83,8 @@ pub enum Request {
 /// From an acceptor to a proposer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Reply {
-    /// The first message on every connection, and the answer to a request that names another generation than the acceptor's.
+    /// The first message on every connection, and the answer to a request that names another
+    /// generation than the acceptor's.
     Greeting {
         /// The quorum that the acceptor belongs to.
         configuration: Configuration,
@@ -117,18 +122,23 @@ pub enum Refusal {
         /// The term that was promised.
         term: Term,
     },
-    /// The leader's history has not been accepted here, or there is a gap before the WAL: the leader must send its history again.
+    /// The leader's history has not been accepted here, or there is a gap before the WAL: the
+    /// leader must send its history again.
     #[error("the leader's log has not been accepted here")]
     NotJoined,
     /// A term so high that a few more such jumps would use up all terms (hazard H-D15).
-    #[error("a jump from term {term} to {asked}: if this safekeeper is of an older version than the compute, restart it")]
+    #[error(
+        "a jump from term {term} to {asked}: if this safekeeper is of an older version than the \
+         compute, restart it"
+    )]
     TermJump {
         /// The acceptor's term.
         term: Term,
         /// The proposer's term.
         asked: Term,
     },
-    /// Obeying would destroy committed WAL: either the quorum has lost data, or this is no honest leader (hazard H-D15).
+    /// Obeying would destroy committed WAL: either the quorum has lost data, or this is no honest
+    /// leader (hazard H-D15).
     #[error("WAL up to {commit_lsn} is committed, and the leader's log leaves it at {common_lsn}")]
     WouldLoseCommitted {
         /// How far the acceptor's log is committed.
@@ -140,11 +150,17 @@ pub enum Refusal {
     #[error("a malformed request: {0}")]
     Malformed(&'static str),
     /// The disk is nearly full (decided by the driver, not by the state machine).
-    #[error("no disk space for more WAL: make room on its disk, or lower the safekeepers' disk_reserve_bytes")]
-    DiskFull,
-    /// This timeline's WAL takes too much of the disk for what is left to all others (decided by the driver as well).
     #[error(
-        "the WAL of this branch takes {local_bytes} bytes of the disk, too much for the {spare_bytes} that are left for all branches. It can go on once WAL is archived or the disk has more room"
+        "no disk space for more WAL: make room on its disk, or lower the safekeepers' \
+         disk_reserve_bytes"
+    )]
+    DiskFull,
+    /// This timeline's WAL takes too much of the disk for what is left to all others (decided by
+    /// the driver as well).
+    #[error(
+        "the WAL of this branch takes {local_bytes} bytes of the disk, too much for the \
+         {spare_bytes} that are left for all branches. It can go on once WAL is archived or the \
+         disk has more room"
     )]
     DiskShareUsed {
         /// Bytes that this timeline's WAL takes.

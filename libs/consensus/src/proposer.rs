@@ -1,11 +1,14 @@
-//! The writer's side of the protocol: wins a term, brings a majority up to the end of the newest log, then spreads its own WAL.
+//! The writer's side of the protocol: wins a term, brings a majority up to the end of the newest
+//! log, then spreads its own WAL.
 //!
-//! This file says what a proposer hears ([`Event`]), what it wants done ([`Effect`]) and what it knows. `election.rs` decides when it
-//! leads, `replication.rs` what it sends as a leader and how far that is committed.
+//! This file says what a proposer hears ([`Event`]), what it wants done ([`Effect`]) and what it
+//! knows. `election.rs` decides when it leads, `replication.rs` what it sends as a leader and how
+//! far that is committed.
 //!
-//! It keeps no WAL. To a member that is up to date it sends every extension at once; for one that is behind it asks the driver to
-//! [`Fetch`](Effect::Fetch) what is missing there, from the driver's memory or from a [donor](Proposer::donors). One slow member never
-//! holds up another. Nothing here survives a crash: a proposer that restarts campaigns anew, in a higher term.
+//! It keeps no WAL. To a member that is up to date it sends every extension at once; for one that
+//! is behind it asks the driver to [`Fetch`](Effect::Fetch) what is missing there, from the
+//! driver's memory or from a [donor](Proposer::donors). One slow member never holds up another.
+//! Nothing here survives a crash: a proposer that restarts campaigns anew, in a higher term.
 
 mod election;
 mod replication;
@@ -19,7 +22,8 @@ use crate::{Committed, Configuration, History, Member, Refusal, Reply, Request, 
 /// What happens to a proposer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// Time to ask for votes in a new term. Nothing happens before a majority has greeted us: the driver tries again later.
+    /// Time to ask for votes in a new term. Nothing happens before a majority has greeted us: the
+    /// driver tries again later.
     Campaign,
     /// A member answered.
     Received {
@@ -43,7 +47,8 @@ pub enum Event {
     },
     /// Time to tell members what is committed, and that the leader lives.
     Announce,
-    /// What pageserver and archive know to be committed, as [`Effect::FindCommitted`] asked; `None` if they cannot tell.
+    /// What pageserver and archive know to be committed, as [`Effect::FindCommitted`] asked; `None`
+    /// if they cannot tell.
     FoundCommitted(Option<Vec<Committed>>),
 }
 
@@ -64,7 +69,8 @@ pub enum Effect {
         /// Where the WAL must begin: the end of the member's log.
         from: Lsn,
     },
-    /// Some voters may have forgotten commits: ask pageserver and archive what they know to be committed, then report [`Event::FoundCommitted`].
+    /// Some voters may have forgotten commits: ask pageserver and archive what they know to be
+    /// committed, then report [`Event::FoundCommitted`].
     FindCommitted,
     /// The first election is won. The compute may write, and its WAL begins here.
     Won {
@@ -73,10 +79,11 @@ pub enum Effect {
     },
     /// Everything up to here is committed.
     Committed(Lsn),
-    /// Another compute was promised this term. A candidate may campaign again. A leader is deposed for good, and so is a candidate whose
-    /// endpoint has been started again since.
+    /// Another compute was promised this term. A candidate may campaign again. A leader is deposed
+    /// for good, and so is a candidate whose endpoint has been started again since.
     Superseded(Term),
-    /// The newest log that a majority has lacks something that was committed: it must not be built upon (hazards H-D2 and H-N3).
+    /// The newest log that a majority has lacks something that was committed: it must not be built
+    /// upon (hazards H-D2 and H-N3).
     LostData {
         /// Where the newest log ends, or where it leaves the committed one.
         end_lsn: Lsn,
@@ -95,13 +102,15 @@ pub enum Effect {
 /// How far a proposer has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Phase {
-    /// Waiting for greetings of a majority, or for the next campaign. A proposer that has led before still takes WAL.
+    /// Waiting for greetings of a majority, or for the next campaign. A proposer that has led
+    /// before still takes WAL.
     Waiting,
     /// Waiting for votes.
     Candidate,
     /// It takes WAL and spreads it to the members.
     Leader,
-    /// Superseded after it led or by a later start of the endpoint, or stopped by lost data: the end.
+    /// Superseded after it led or by a later start of the endpoint, or stopped by lost data: the
+    /// end.
     Deposed,
 }
 
@@ -134,8 +143,8 @@ struct Follower {
     flush_lsn: Option<Lsn>,
     /// The newest `commit_lsn` that it was sent.
     announced_lsn: Lsn,
-    /// Whether its acknowledgements count for commits: it still knows whom it promised to follow, or has voted for us since it may have
-    /// forgotten that.
+    /// Whether its acknowledgements count for commits: it still knows whom it promised to follow,
+    /// or has voted for us since it may have forgotten that.
     is_counted: bool,
 }
 
@@ -168,7 +177,8 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// A proposer that knows nobody yet. `generation` is that of the endpoint's start, and no other proposer's.
+    /// A proposer that knows nobody yet. `generation` is that of the endpoint's start, and no other
+    /// proposer's.
     pub fn new(generation: Generation) -> Proposer {
         Proposer {
             phase: Phase::Waiting,
@@ -215,7 +225,11 @@ impl Proposer {
 
     /// Members that have greeted us and can still be reached.
     pub fn present_members(&self) -> Vec<Member> {
-        self.followers.iter().filter(|(_, follower)| follower.stage != Stage::Away).map(|(member, _)| *member).collect()
+        self.followers
+            .iter()
+            .filter(|(_, follower)| follower.stage != Stage::Away)
+            .map(|(member, _)| *member)
+            .collect()
     }
 
     /// Takes one event and returns what is to be done.
@@ -236,9 +250,15 @@ impl Proposer {
 
     fn on_reply(&mut self, from: Member, reply: Reply) -> Vec<Effect> {
         match reply {
-            Reply::Greeting { configuration, state } => self.on_greeting(from, configuration, state),
-            Reply::Vote { generation, term, state } if self.is_current(generation, term) => self.on_vote(from, state),
-            Reply::Flushed { generation, term, flush_lsn } if self.is_current(generation, term) => self.on_flushed(from, flush_lsn),
+            Reply::Greeting { configuration, state } => {
+                self.on_greeting(from, configuration, state)
+            }
+            Reply::Vote { generation, term, state } if self.is_current(generation, term) => {
+                self.on_vote(from, state)
+            }
+            Reply::Flushed { generation, term, flush_lsn } if self.is_current(generation, term) => {
+                self.on_flushed(from, flush_lsn)
+            }
             // Late answers to earlier terms or generations count for nothing (hazard H-D3).
             Reply::Vote { .. } | Reply::Flushed { .. } => vec![],
             Reply::Refused(Refusal::StaleTerm { term }) => self.on_stale_term(from, term),
@@ -253,7 +273,9 @@ impl Proposer {
     }
 
     fn on_disconnected(&mut self, node_id: NodeId) -> Vec<Effect> {
-        for (_, follower) in self.followers.iter_mut().filter(|(member, _)| member.node_id == node_id) {
+        for (_, follower) in
+            self.followers.iter_mut().filter(|(member, _)| member.node_id == node_id)
+        {
             follower.stage = Stage::Away;
             follower.flush_lsn = None;
         }
@@ -261,23 +283,36 @@ impl Proposer {
     }
 
     fn is_current(&self, generation: Generation, term: Term) -> bool {
-        self.configuration.as_ref().is_some_and(|configuration| configuration.generation == generation) && self.term == term
+        self.configuration
+            .as_ref()
+            .is_some_and(|configuration| configuration.generation == generation)
+            && self.term == term
     }
 
     fn generation(&self) -> Generation {
-        self.configuration.as_ref().map(|configuration| configuration.generation).unwrap_or_default()
+        self.configuration
+            .as_ref()
+            .map(|configuration| configuration.generation)
+            .unwrap_or_default()
     }
 
     /// Whether `member` can be reached and knows this very configuration.
     fn is_present(&self, member: Member, configuration: &Configuration) -> bool {
         let follower = self.followers.get(&member);
-        follower.is_some_and(|follower| follower.stage != Stage::Away && follower.configuration.generation == configuration.generation)
+        follower.is_some_and(|follower| {
+            follower.stage != Stage::Away
+                && follower.configuration.generation == configuration.generation
+        })
     }
 
     /// Members with a vote in our configuration that can be reached and know it.
     fn present_voters(&self) -> Vec<Member> {
         let Some(configuration) = &self.configuration else { return vec![] };
-        configuration.voters().into_iter().filter(|member| self.is_present(*member, configuration)).collect()
+        configuration
+            .voters()
+            .into_iter()
+            .filter(|member| self.is_present(*member, configuration))
+            .collect()
     }
 }
 

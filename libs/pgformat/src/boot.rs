@@ -1,5 +1,5 @@
-//! What a stock Postgres needs to start at any record boundary as after a clean shutdown: a genuine shutdown checkpoint there, and segment
-//! files whose missing beginning does not disturb it.
+//! What a stock Postgres needs to start at any record boundary as after a clean shutdown: a genuine
+//! shutdown checkpoint there, and segment files whose missing beginning does not disturb it.
 
 use types::Lsn;
 
@@ -22,13 +22,30 @@ pub struct ShutdownCheckPoint {
     pub end: Lsn,
 }
 
-/// Writes an `XLOG_CHECKPOINT_SHUTDOWN` at the record boundary `at`, behind the record that starts at `prev`. Counters come from
-/// `counters`; `redo` and the timelines are set here (`prev_timeline` stays, for the first record of a branch).
-pub fn shutdown_checkpoint(identity: WalIdentity, at: Lsn, prev: Lsn, counters: &CheckPoint) -> Result<ShutdownCheckPoint, WalError> {
+/// Writes an `XLOG_CHECKPOINT_SHUTDOWN` at the record boundary `at`, behind the record that starts
+/// at `prev`. Counters come from `counters`; `redo` and the timelines are set here (`prev_timeline`
+/// stays, for the first record of a branch).
+pub fn shutdown_checkpoint(
+    identity: WalIdentity,
+    at: Lsn,
+    prev: Lsn,
+    counters: &CheckPoint,
+) -> Result<ShutdownCheckPoint, WalError> {
     let mut writer = WalWriter::new(identity, at, prev);
-    let check_point = CheckPoint { redo: writer.next_start(), timeline: identity.timeline, oldest_active_xid: 0, ..counters.clone() };
+    let check_point = CheckPoint {
+        redo: writer.next_start(),
+        timeline: identity.timeline,
+        oldest_active_xid: 0,
+        ..counters.clone()
+    };
     let main = check_point.encode(identity.major);
-    let lsn = writer.append(&NewRecord { xid: 0, rmid: rmgr::XLOG, info: xlog::CHECKPOINT_SHUTDOWN, main, images: Vec::new() })?;
+    let lsn = writer.append(&NewRecord {
+        xid: 0,
+        rmid: rmgr::XLOG,
+        info: xlog::CHECKPOINT_SHUTDOWN,
+        main,
+        images: Vec::new(),
+    })?;
     let end = writer.end();
     Ok(ShutdownCheckPoint { lsn, check_point, bytes: writer.into_bytes(), end })
 }
@@ -46,9 +63,10 @@ pub struct SegmentPiece {
 
 /// Segment files that hold `stream` from `at` on, although WAL before `at` is absent.
 ///
-/// Postgres reads the long header of a segment's first page and the header of the page that it needs. The latter says that the page begins
-/// with the rest of an earlier record, up to `at`: `pg_waldump`, `pg_walinspect` and walreceivers skip that and find the first real record.
-/// These made-up headers lie before `at` and must never reach a safekeeper.
+/// Postgres reads the long header of a segment's first page and the header of the page that it
+/// needs. The latter says that the page begins with the rest of an earlier record, up to `at`:
+/// `pg_waldump`, `pg_walinspect` and walreceivers skip that and find the first real record. These
+/// made-up headers lie before `at` and must never reach a safekeeper.
 pub fn segment_pieces(identity: WalIdentity, at: Lsn, stream: &[u8]) -> Vec<SegmentPiece> {
     let size = identity.segment_size;
     let page = Lsn(at.0 - at.0 % PAGE_SIZE as u64);
@@ -56,14 +74,21 @@ pub fn segment_pieces(identity: WalIdentity, at: Lsn, stream: &[u8]) -> Vec<Segm
     let header = |page: Lsn, remaining: u64| {
         let mut bytes = Vec::new();
         page_header(&identity, page, remaining as u32).encode(&mut bytes);
-        SegmentPiece { segment: page.segment_number(size), offset: page.segment_offset(size), bytes }
+        SegmentPiece {
+            segment: page.segment_number(size),
+            offset: page.segment_offset(size),
+            bytes,
+        }
     };
     let mut pieces = Vec::new();
     if page != at {
         if segment_start != page {
             pieces.push(header(segment_start, 0));
         }
-        pieces.push(header(page, at.0.saturating_sub(page.0 + PageHeader::size_at(page, size) as u64)));
+        pieces.push(header(
+            page,
+            at.0.saturating_sub(page.0 + PageHeader::size_at(page, size) as u64),
+        ));
     } else if segment_start != at {
         pieces.push(header(segment_start, 0));
     }
@@ -71,7 +96,11 @@ pub fn segment_pieces(identity: WalIdentity, at: Lsn, stream: &[u8]) -> Vec<Segm
     while !rest.is_empty() {
         let room = segment::round_up(Lsn(at.0 + 1), size).0 - at.0;
         let (here, later) = rest.split_at(rest.len().min(room as usize));
-        pieces.push(SegmentPiece { segment: at.segment_number(size), offset: at.segment_offset(size), bytes: here.to_vec() });
+        pieces.push(SegmentPiece {
+            segment: at.segment_number(size),
+            offset: at.segment_offset(size),
+            bytes: here.to_vec(),
+        });
         at.0 += here.len() as u64;
         rest = later;
     }

@@ -1,7 +1,8 @@
 //! Data checksums of pages (storage/checksum_impl.h), the same in all majors.
 //!
-//! The page, with its checksum taken as zero, is read as rows of 32 numbers. Each column is hashed by itself; the 32 results and the page's
-//! number are folded into 16 bits. Postgres computes this when it writes a page, so neither WAL nor redo ever has the right one.
+//! The page, with its checksum taken as zero, is read as rows of 32 numbers. Each column is hashed
+//! by itself; the 32 results and the page's number are folded into 16 bits. Postgres computes this
+//! when it writes a page, so neither WAL nor redo ever has the right one.
 
 use types::BlockNumber;
 
@@ -29,7 +30,8 @@ fn add_row(sums: &mut [u32; COLUMNS], row: &[u8; ROW_SIZE]) {
     }
 }
 
-/// The checksum that belongs to `page` as block `block` of its fork. `None` for a page that was never initialised: it has none.
+/// The checksum that belongs to `page` as block `block` of its fork. `None` for a page that was
+/// never initialised: it has none.
 fn compute(page: &Page, block: BlockNumber) -> Option<[u8; 2]> {
     if page::is_new(page) {
         return None;

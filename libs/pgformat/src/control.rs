@@ -11,7 +11,10 @@ pub enum ControlError {
     #[error("pg_control ends too early")]
     Short,
     /// Versions of the control file and of the catalogs that no known major has.
-    #[error("pg_control has version {0} and catalog version {1}, which no release of PostgreSQL 15 to 19 that Varve knows has")]
+    #[error(
+        "pg_control has version {0} and catalog version {1}, which no release of PostgreSQL 15 to \
+         19 that Varve knows has"
+    )]
     Version(u32, u32),
     /// Bits changed since Postgres wrote it.
     #[error("pg_control has a wrong checksum")]
@@ -30,15 +33,16 @@ impl From<Short> for ControlError {
     }
 }
 
-/// The content of a checkpoint record (`CheckPoint`, catalog/pg_control.h): the cluster's counters at that point.
+/// The content of a checkpoint record (`CheckPoint`, catalog/pg_control.h): the cluster's counters
+/// at that point.
 ///
 /// ```text
 /// 0 redo u64 | 8 timeline | 12 previous timeline | 16 full page writes u8, pad | 20 wal_level | 24 next xid u64 | 32 next oid
 /// 36 next multixact | 40 next multixact offset | 44 oldest xid | 48 its database | 52 oldest multixact | 56 its database | 60 pad
 /// 64 time i64 | 72 oldest, 76 newest xid with a commit timestamp | 80 oldest active xid | 84 pad
 /// ```
-/// 15 and 16 have zeros for `wal_level`. 19 has eight bytes more: at 24 whether logical decoding is on, u8 and pad; and the multixact offset
-/// is a u64, which makes up for the pad before the time.
+/// 15 and 16 have zeros for `wal_level`. 19 has eight bytes more: at 24 whether logical decoding is
+/// on, u8 and pad; and the multixact offset is a u64, which makes up for the pad before the time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckPoint {
     /// Where replay starts.
@@ -51,7 +55,8 @@ pub struct CheckPoint {
     pub full_page_writes: bool,
     /// `wal_level`: 0 minimal, 1 replica, 2 logical.
     pub wal_level: i32,
-    /// From 19: WAL is fit for logical decoding, which a slot can bring about whatever `wal_level` is.
+    /// From 19: WAL is fit for logical decoding, which a slot can bring about whatever `wal_level`
+    /// is.
     pub logical_decoding: bool,
     /// Next transaction id, with its epoch in the high half.
     pub next_xid: u64,
@@ -93,15 +98,22 @@ impl CheckPoint {
         let prev_timeline = PgTimelineId(fields.u32()?);
         let full_page_writes = fields.u8()? != 0;
         fields.take(3)?;
-        let mut check_point =
-            CheckPoint { redo, timeline, prev_timeline, full_page_writes, wal_level: fields.i32()?, ..CheckPoint::default() };
+        let mut check_point = CheckPoint {
+            redo,
+            timeline,
+            prev_timeline,
+            full_page_writes,
+            wal_level: fields.i32()?,
+            ..CheckPoint::default()
+        };
         if major >= Major::V19 {
             check_point.logical_decoding = fields.take(8)?[0] != 0;
         }
         check_point.next_xid = fields.u64()?;
         check_point.next_oid = fields.u32()?;
         check_point.next_multi = fields.u32()?;
-        check_point.next_multi_offset = if layout.has_long_multixact_offsets { fields.u64()? } else { fields.u32()?.into() };
+        check_point.next_multi_offset =
+            if layout.has_long_multixact_offsets { fields.u64()? } else { fields.u32()?.into() };
         check_point.oldest_xid = fields.u32()?;
         check_point.oldest_xid_db = fields.u32()?;
         check_point.oldest_multi = fields.u32()?;
@@ -131,16 +143,24 @@ impl CheckPoint {
         out.put(&self.next_xid.to_le_bytes());
         out.u32(self.next_oid);
         out.u32(self.next_multi);
-        out.put(&self.next_multi_offset.to_le_bytes()[..if layout.has_long_multixact_offsets { 8 } else { 4 }]);
-        [self.oldest_xid, self.oldest_xid_db, self.oldest_multi, self.oldest_multi_db].into_iter().for_each(|number| out.u32(number));
+        out.put(
+            &self.next_multi_offset.to_le_bytes()
+                [..if layout.has_long_multixact_offsets { 8 } else { 4 }],
+        );
+        [self.oldest_xid, self.oldest_xid_db, self.oldest_multi, self.oldest_multi_db]
+            .into_iter()
+            .for_each(|number| out.u32(number));
         out.at = out.at.next_multiple_of(8);
         out.put(&self.time.to_le_bytes());
-        [self.oldest_commit_ts_xid, self.newest_commit_ts_xid, self.oldest_active_xid].into_iter().for_each(|xid| out.u32(xid));
+        [self.oldest_commit_ts_xid, self.newest_commit_ts_xid, self.oldest_active_xid]
+            .into_iter()
+            .for_each(|xid| out.u32(xid));
         out.bytes[..layout.check_point_size].to_vec()
     }
 }
 
-/// Settings whose last values Postgres keeps in `pg_control` and reports in `XLOG_PARAMETER_CHANGE` records.
+/// Settings whose last values Postgres keeps in `pg_control` and reports in `XLOG_PARAMETER_CHANGE`
+/// records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// `wal_level`: 0 minimal, 1 replica, 2 logical.
@@ -180,7 +200,12 @@ impl Settings {
     /// The main data of an `XLOG_PARAMETER_CHANGE` record.
     pub fn encode(&self) -> [u8; 28] {
         let mut out = Fields { bytes: [0; 28], at: 0 };
-        let counts = [self.max_connections, self.max_worker_processes, self.max_wal_senders, self.max_prepared_transactions];
+        let counts = [
+            self.max_connections,
+            self.max_worker_processes,
+            self.max_wal_senders,
+            self.max_prepared_transactions,
+        ];
         let numbers = counts.into_iter().chain([self.max_locks_per_transaction, self.wal_level]);
         numbers.for_each(|number| out.put(&number.to_le_bytes()));
         out.put(&[u8::from(self.wal_log_hints), u8::from(self.track_commit_timestamp)]);
@@ -208,8 +233,9 @@ pub enum DbState {
     InProduction = 6,
 }
 
-/// The control file (`ControlFileData`), then a CRC-32C of it, then zeros up to 8192. Places are those of 15 to 17: later majors have more
-/// facts of the build, and in 19 all that follows the checkpoint lies 8 bytes later.
+/// The control file (`ControlFileData`), then a CRC-32C of it, then zeros up to 8192. Places are
+/// those of 15 to 17: later majors have more facts of the build, and in 19 all that follows the
+/// checkpoint lies 8 bytes later.
 ///
 /// ```text
 /// 0 system id u64 | 8 version | 12 catalog version | 16 state | 24 time i64 | 32 checkpoint u64 | 40 its copy (88) | 128 unlogged LSN u64
@@ -251,13 +277,16 @@ pub struct ControlFile {
 }
 
 impl ControlFile {
-    /// Reads a control file. Refuses clusters of builds with other sizes than usual: nothing in Varve could read their pages.
+    /// Reads a control file. Refuses clusters of builds with other sizes than usual: nothing in
+    /// Varve could read their pages.
     pub fn decode(bytes: &[u8]) -> Result<ControlFile, ControlError> {
         let mut fields = Cursor::new(bytes);
         let system_id = fields.u64()?;
         let version = fields.u32()?;
         let catalog_version = fields.u32()?;
-        let major = Layout::find(|layout| (layout.control_version, layout.catalog_version) == (version, catalog_version));
+        let major = Layout::find(|layout| {
+            (layout.control_version, layout.catalog_version) == (version, catalog_version)
+        });
         let major = major.ok_or(ControlError::Version(version, catalog_version))?;
         let layout = Layout::of(major);
         let content = bytes.get(..layout.control_crc_at).ok_or(ControlError::Short)?;
@@ -275,7 +304,8 @@ impl ControlFile {
         fields.take(4)?;
         let backup_start = Lsn(fields.u64()?);
         let backup_end = Lsn(fields.u64()?);
-        let mut flag = |pad: usize| fields.u8().and_then(|flag| fields.take(pad).map(|_| flag != 0));
+        let mut flag =
+            |pad: usize| fields.u8().and_then(|flag| fields.take(pad).map(|_| flag != 0));
         let backup_end_required = flag(3)?;
         let mut settings = Settings { wal_level: fields.i32()?, ..Settings::default() };
         settings.wal_log_hints = fields.u32()? & 0xFF != 0;
@@ -315,18 +345,31 @@ impl ControlFile {
             (start + 16, 131_072, "relation file size"),
             (layout.control_wal_block_size_at, block_size, "WAL block size"),
         ];
-        usual.extend((self.major >= Major::V19).then_some((start + 20, types::SLRU_PAGES_PER_SEGMENT, "SLRU file size")));
+        usual.extend((self.major >= Major::V19).then_some((
+            start + 20,
+            types::SLRU_PAGES_PER_SEGMENT,
+            "SLRU file size",
+        )));
         for (offset, expected, name) in usual {
             if self.build_number(offset) != expected {
                 return Err(ControlError::Build(name));
             }
         }
-        if segment::is_valid_size(self.segment_size()) { Ok(()) } else { Err(ControlError::Value("WAL segment size")) }
+        if segment::is_valid_size(self.segment_size()) {
+            Ok(())
+        } else {
+            Err(ControlError::Value("WAL segment size"))
+        }
     }
 
     fn build_number(&self, offset: usize) -> u32 {
         let at = offset + self.build.len() - Layout::of(self.major).control_crc_at;
-        u32::from_le_bytes([self.build[at], self.build[at + 1], self.build[at + 2], self.build[at + 3]])
+        u32::from_le_bytes([
+            self.build[at],
+            self.build[at + 1],
+            self.build[at + 2],
+            self.build[at + 3],
+        ])
     }
 
     /// Bytes of a WAL segment.
@@ -344,7 +387,9 @@ impl ControlFile {
         let mut out = Fields { bytes: [0; BLOCK_SIZE], at: 0 };
         out.put(&self.system_id.to_le_bytes());
         let layout = Layout::of(self.major);
-        [layout.control_version, layout.catalog_version, self.state as u32, 0].into_iter().for_each(|number| out.u32(number));
+        [layout.control_version, layout.catalog_version, self.state as u32, 0]
+            .into_iter()
+            .for_each(|number| out.u32(number));
         out.put(&self.time.to_le_bytes());
         out.put(&self.check_point_lsn.0.to_le_bytes());
         out.put(&self.check_point.encode(self.major));
@@ -357,8 +402,11 @@ impl ControlFile {
         let settings = &self.settings;
         out.put(&settings.wal_level.to_le_bytes());
         out.u32(u32::from(settings.wal_log_hints));
-        let counts = [settings.max_connections, settings.max_worker_processes, settings.max_wal_senders];
-        let counts = counts.into_iter().chain([settings.max_prepared_transactions, settings.max_locks_per_transaction]);
+        let counts =
+            [settings.max_connections, settings.max_worker_processes, settings.max_wal_senders];
+        let counts = counts
+            .into_iter()
+            .chain([settings.max_prepared_transactions, settings.max_locks_per_transaction]);
         counts.for_each(|count| out.put(&count.to_le_bytes()));
         out.u32(u32::from(settings.track_commit_timestamp));
         out.put(&self.build);
@@ -369,8 +417,19 @@ impl ControlFile {
 }
 
 fn state(number: i32) -> Result<DbState, ControlError> {
-    use DbState::{InArchiveRecovery, InCrashRecovery, InProduction, ShutDown, ShutDownInRecovery, ShuttingDown, Startup};
-    let all = [Startup, ShutDown, ShutDownInRecovery, ShuttingDown, InCrashRecovery, InArchiveRecovery, InProduction];
+    use DbState::{
+        InArchiveRecovery, InCrashRecovery, InProduction, ShutDown, ShutDownInRecovery,
+        ShuttingDown, Startup,
+    };
+    let all = [
+        Startup,
+        ShutDown,
+        ShutDownInRecovery,
+        ShuttingDown,
+        InCrashRecovery,
+        InArchiveRecovery,
+        InProduction,
+    ];
     all.into_iter().find(|state| *state as i32 == number).ok_or(ControlError::Value("state"))
 }
 

@@ -5,7 +5,8 @@
 #[error("the data ends too early")]
 pub struct Short;
 
-/// A position in borrowed bytes. Fields are little-endian, as Postgres writes them on every machine that we run on.
+/// A position in borrowed bytes. Fields are little-endian, as Postgres writes them on every machine
+/// that we run on.
 #[derive(Clone, Copy, Debug)]
 pub struct Cursor<'a> {
     rest: &'a [u8],

@@ -1,13 +1,17 @@
-//! Writes WAL as Postgres would: records of our own, placed at an LSN with page headers around them.
+//! Writes WAL as Postgres would: records of our own, placed at an LSN with page headers around
+//! them.
 //!
-//! What comes out is the raw stream from the place where writing began, exactly as a walsender would send it, so it goes to safekeepers
-//! and into segment files like any other WAL.
+//! What comes out is the raw stream from the place where writing began, exactly as a walsender
+//! would send it, so it goes to safekeepers and into segment files like any other WAL.
 
 use types::{BlockNumber, FileTag, Lsn, Major, Oid, PgTimelineId, Xid};
 
 use crate::records::{XACT_HAS_INFO, dbase, logical_message, rmgr, xact, xlog};
 use crate::segment;
-use crate::wal::{BlockImage, LogicalMessage, LongHeader, PAGE_SIZE, PageHeader, RECORD_HEADER_SIZE, RECORD_SIZE_MAX, WalError};
+use crate::wal::{
+    BlockImage, LogicalMessage, LongHeader, PAGE_SIZE, PageHeader, RECORD_HEADER_SIZE,
+    RECORD_SIZE_MAX, WalError,
+};
 
 /// Which cluster's WAL is written, and how it is cut into files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +26,8 @@ pub struct WalIdentity {
     pub segment_size: u32,
 }
 
-/// A record to be written. What else is in its header, its predecessor and the checksum, depends on its place.
+/// A record to be written. What else is in its header, its predecessor and the checksum, depends on
+/// its place.
 #[derive(Clone, Debug)]
 pub struct NewRecord {
     /// The transaction that writes it, or zero.
@@ -38,11 +43,22 @@ pub struct NewRecord {
 }
 
 impl NewRecord {
-    /// A message to ourselves that no consumer of logical decoding sees: database zero, no transaction (hazards H-D5, H-P21).
+    /// A message to ourselves that no consumer of logical decoding sees: database zero, no
+    /// transaction (hazards H-D5, H-P21).
     pub fn message(prefix: &str, content: &[u8]) -> NewRecord {
-        let message =
-            LogicalMessage { database: 0, transactional: false, prefix: prefix.into(), content: bytes::Bytes::copy_from_slice(content) };
-        NewRecord { xid: 0, rmid: rmgr::LOGICAL_MESSAGE, info: logical_message::MESSAGE, main: message.encode(), images: Vec::new() }
+        let message = LogicalMessage {
+            database: 0,
+            transactional: false,
+            prefix: prefix.into(),
+            content: bytes::Bytes::copy_from_slice(content),
+        };
+        NewRecord {
+            xid: 0,
+            rmid: rmgr::LOGICAL_MESSAGE,
+            info: logical_message::MESSAGE,
+            main: message.encode(),
+            images: Vec::new(),
+        }
     }
 
     /// Whole pages, with no other meaning (`XLOG_FPI`).
@@ -50,7 +66,8 @@ impl NewRecord {
         NewRecord { xid: 0, rmid: rmgr::XLOG, info: xlog::FPI, main: Vec::new(), images }
     }
 
-    /// The rollback of a transaction or subtransaction at `unix_seconds`, which deletes all forks of `relations` (`xl_xact_abort`).
+    /// The rollback of a transaction or subtransaction at `unix_seconds`, which deletes all forks
+    /// of `relations` (`xl_xact_abort`).
     pub fn abort(xid: Xid, unix_seconds: i64, relations: &[FileTag]) -> NewRecord {
         /// Seconds from 1970 to 2000, where Postgres's timestamps start.
         const POSTGRES_EPOCH: i64 = 946_684_800;
@@ -60,8 +77,15 @@ impl NewRecord {
         let time = unix_seconds.saturating_sub(POSTGRES_EPOCH).saturating_mul(1_000_000);
         let locators = relations.iter().flat_map(|file| [file.spc, file.db, file.rel]);
         let numbers = [HAS_RELATIONS, relations.len() as u32].into_iter().chain(locators);
-        let main = time.to_le_bytes().into_iter().chain(numbers.flat_map(u32::to_le_bytes)).collect();
-        NewRecord { xid, rmid: rmgr::XACT, info: xact::ABORT | XACT_HAS_INFO, main, images: Vec::new() }
+        let main =
+            time.to_le_bytes().into_iter().chain(numbers.flat_map(u32::to_le_bytes)).collect();
+        NewRecord {
+            xid,
+            rmid: rmgr::XACT,
+            info: xact::ABORT | XACT_HAS_INFO,
+            main,
+            images: Vec::new(),
+        }
     }
 
     /// The deletion of a database's directory in one tablespace (`xl_dbase_drop_rec`).
@@ -70,7 +94,8 @@ impl NewRecord {
         NewRecord { xid: 0, rmid: rmgr::DBASE, info: dbase::DROP, main, images: Vec::new() }
     }
 
-    /// The record's bytes, without page headers, for a place behind the record that starts at `prev`.
+    /// The record's bytes, without page headers, for a place behind the record that starts at
+    /// `prev`.
     pub fn encode(&self, prev: Lsn) -> Result<Vec<u8>, WalError> {
         if self.images.len() > 33 {
             return Err(WalError::Malformed("more than 33 pages in one record"));
@@ -79,7 +104,9 @@ impl NewRecord {
         for (id, (file, block, image)) in self.images.iter().enumerate() {
             out.extend_from_slice(&[id as u8, file.fork as u8 | 0x10, 0, 0]);
             image.encode_wal_header(&mut out);
-            [file.spc, file.db, file.rel, *block].iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
+            [file.spc, file.db, file.rel, *block]
+                .iter()
+                .for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
         }
         match (self.main.len(), u8::try_from(self.main.len()), u32::try_from(self.main.len())) {
             (0, ..) => {}
@@ -105,7 +132,8 @@ impl NewRecord {
     }
 }
 
-/// The checksum that belongs into a record's header: CRC-32C over the content first, then the header up to the checksum.
+/// The checksum that belongs into a record's header: CRC-32C over the content first, then the
+/// header up to the checksum.
 fn record_checksum(record: &[u8]) -> u32 {
     let (header, content) = record.split_at(RECORD_HEADER_SIZE);
     crc32c::crc32c_append(crc32c::crc32c(content), &header[..20])
@@ -136,10 +164,15 @@ impl WalWriter {
         self.prev
     }
 
-    /// Where the next record will start: [`WalWriter::end`], behind a page header if one is due there.
+    /// Where the next record will start: [`WalWriter::end`], behind a page header if one is due
+    /// there.
     pub const fn next_start(&self) -> Lsn {
         let end = self.end();
-        if end.0.is_multiple_of(PAGE_SIZE as u64) { Lsn(end.0 + PageHeader::size_at(end, self.identity.segment_size) as u64) } else { end }
+        if end.0.is_multiple_of(PAGE_SIZE as u64) {
+            Lsn(end.0 + PageHeader::size_at(end, self.identity.segment_size) as u64)
+        } else {
+            end
+        }
     }
 
     /// The stream from the place where writing began.
@@ -166,7 +199,8 @@ impl WalWriter {
         Ok(start)
     }
 
-    /// Fills the segment up with empty pages, as behind an `XLOG_SWITCH` record. Does nothing at a segment's start.
+    /// Fills the segment up with empty pages, as behind an `XLOG_SWITCH` record. Does nothing at a
+    /// segment's start.
     pub fn fill_segment(&mut self) {
         let end = segment::round_up(self.end(), self.identity.segment_size);
         while self.end() < end {

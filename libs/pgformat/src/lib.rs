@@ -1,8 +1,10 @@
-//! Postgres's own formats: WAL pages and records, `pg_control`, relation maps, page headers, and the encoder for the records that we write.
+//! Postgres's own formats: WAL pages and records, `pg_control`, relation maps, page headers, and
+//! the encoder for the records that we write.
 //!
-//! No IO, no clock, and no state but that of one WAL stream. Every input is taken as hostile: a wrong byte gives an error value, and no
-//! length field makes us allocate more than has arrived. Numbers that differ between major versions of Postgres stand in one module per
-//! major ([`layout`]), and the rest of the crate takes them from there.
+//! No IO, no clock, and no state but that of one WAL stream. Every input is taken as hostile: a
+//! wrong byte gives an error value, and no length field makes us allocate more than has arrived.
+//! Numbers that differ between major versions of Postgres stand in one module per major
+//! ([`layout`]), and the rest of the crate takes them from there.
 
 pub mod boot;
 pub mod checksum;

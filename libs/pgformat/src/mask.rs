@@ -1,8 +1,8 @@
-//! Hides from a comparison of two pages what Postgres changes without WAL. These are the rules of `wal_consistency_checking`
-//! (access/common/bufmask.c and the access methods' `*_mask` functions).
+//! Hides from a comparison of two pages what Postgres changes without WAL. These are the rules of
+//! `wal_consistency_checking` (access/common/bufmask.c and the access methods' `*_mask` functions).
 //!
-//! They hide too much in places (hazard H-P18). Nothing is left of a visibility map's page under the heap's rules, so compare those after
-//! [`lsn_and_checksum`] alone.
+//! They hide too much in places (hazard H-P18). Nothing is left of a visibility map's page under
+//! the heap's rules, so compare those after [`lsn_and_checksum`] alone.
 
 use types::{BLOCK_SIZE, BlockNumber};
 
@@ -101,7 +101,8 @@ fn heap(page: &mut Page, block: BlockNumber) -> Result<(), WalError> {
             return Err(WalError::Malformed("a line pointer leads off its page"));
         }
         if flags == 1 {
-            // t_infomask: visibility bits, or xmax hints alone once xmin is frozen; t_cid; the token of a speculative insertion in t_ctid.
+            // t_infomask: visibility bits, or xmax hints alone once xmin is frozen; t_cid; the
+            // token of a speculative insertion in t_ctid.
             let infomask = u16_at(page, start + 20);
             let hidden = if infomask & 0x0300 == 0x0300 { 0x0C00 } else { 0xFFF0 };
             put_u16(page, start + 20, infomask & !hidden);
@@ -120,7 +121,11 @@ fn heap(page: &mut Page, block: BlockNumber) -> Result<(), WalError> {
 /// Start of the access method's own space, if it has room for `size` bytes.
 fn special(page: &Page, size: usize) -> Result<usize, WalError> {
     let special = page::special(page);
-    if special + size <= BLOCK_SIZE { Ok(special) } else { Err(WalError::Malformed("a page without its special space")) }
+    if special + size <= BLOCK_SIZE {
+        Ok(special)
+    } else {
+        Err(WalError::Malformed("a page without its special space"))
+    }
 }
 
 fn unused_space(page: &mut Page) -> Result<(), WalError> {
@@ -187,7 +192,10 @@ mod tests {
         let mut changed = plain;
         changed[8160 + 24] = 8;
         assert!(!equal(plain, changed));
-        assert!(!equal(heap_page(0x0302), heap_page(0x1302)), "of a frozen tuple only xmax hints are hidden");
+        assert!(
+            !equal(heap_page(0x0302), heap_page(0x1302)),
+            "of a frozen tuple only xmax hints are hidden"
+        );
     }
 
     #[test]

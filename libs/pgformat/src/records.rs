@@ -1,4 +1,5 @@
-//! Resource managers and their kinds of records (access/rmgrlist.h and the headers of the access methods), of all majors.
+//! Resource managers and their kinds of records (access/rmgrlist.h and the headers of the access
+//! methods), of all majors.
 
 use types::Major;
 
@@ -130,7 +131,10 @@ mod tests {
     fn names_are_those_of_pg_waldump() {
         assert_eq!(record_name(Major::V17, rmgr::HEAP, 0x80), "Heap/INSERT+INIT");
         assert_eq!(record_name(Major::V17, rmgr::XACT, 0x80), "Transaction/COMMIT");
-        assert_eq!(record_name(Major::V17, rmgr::GIN, gin::VACUUM_DATA_LEAF_PAGE | 0x02), "Gin/VACUUM_DATA_LEAF_PAGE");
+        assert_eq!(
+            record_name(Major::V17, rmgr::GIN, gin::VACUUM_DATA_LEAF_PAGE | 0x02),
+            "Gin/VACUUM_DATA_LEAF_PAGE"
+        );
         assert_eq!(record_name(Major::V17, rmgr::LOGICAL_MESSAGE, 0), "LogicalMessage/MESSAGE");
         assert_eq!(record_name(Major::V17, 130, 0x10), "custom_rmgr_130/10");
         assert_eq!(record_name(Major::V17, 40, 0), "rmgr_40/00");

@@ -1,4 +1,5 @@
-//! `pg_filenode.map`: which files the catalogs are in that `pg_class` cannot tell about (`RelMapFile`, utils/cache/relmapper.c).
+//! `pg_filenode.map`: which files the catalogs are in that `pg_class` cannot tell about
+//! (`RelMapFile`, utils/cache/relmapper.c).
 //!
 //! ```text
 //! 0 magic 0x592717 | 4 number of pairs | 8 64 pairs of u32: catalog's oid, relfilenumber | 520 CRC-32C of all before
@@ -31,7 +32,10 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<(Oid, Oid)>, NotARelationMap> {
     let mut fields = Cursor::new(bytes);
     let magic = fields.u32().map_err(error)?;
     let count = fields.u32().map_err(error)? as usize;
-    if magic != MAGIC || count > pairs_max || Cursor::new(checksum).u32() != Ok(crc32c::crc32c(content)) {
+    if magic != MAGIC
+        || count > pairs_max
+        || Cursor::new(checksum).u32() != Ok(crc32c::crc32c(content))
+    {
         return Err(NotARelationMap);
     }
     (0..count).map(|_| Ok((fields.u32().map_err(error)?, fields.u32().map_err(error)?))).collect()

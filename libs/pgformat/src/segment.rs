@@ -2,12 +2,14 @@
 
 use types::{Lsn, PgTimelineId};
 
-/// Whether Postgres allows WAL segments of this size: a power of two from 1 MiB to 1 GiB (`IsValidWalSegSize`).
+/// Whether Postgres allows WAL segments of this size: a power of two from 1 MiB to 1 GiB
+/// (`IsValidWalSegSize`).
 pub const fn is_valid_size(segment_size: u32) -> bool {
     segment_size.is_power_of_two() && segment_size >= 1 << 20 && segment_size <= 1 << 30
 }
 
-/// File name of segment `number`: `TTTTTTTTXXXXXXXXYYYYYYYY`, the timeline and the segment's number in two parts (`XLogFileName`).
+/// File name of segment `number`: `TTTTTTTTXXXXXXXXYYYYYYYY`, the timeline and the segment's number
+/// in two parts (`XLogFileName`).
 pub fn file_name(timeline: PgTimelineId, number: u64, segment_size: u32) -> String {
     let per_id = (1 << 32) / u64::from(segment_size);
     format!("{:08X}{:08X}{:08X}", timeline.0, number / per_id, number % per_id)
@@ -41,9 +43,15 @@ pub fn history_file_name(timeline: PgTimelineId) -> String {
     format!("{:08X}.history", timeline.0)
 }
 
-/// Content of a history file: for each ancestor, oldest first, where the next one left it. Postgres ignores `reason`.
+/// Content of a history file: for each ancestor, oldest first, where the next one left it. Postgres
+/// ignores `reason`.
 pub fn history(ancestors: &[(PgTimelineId, Lsn)], reason: &str) -> String {
-    ancestors.iter().map(|(timeline, switch)| format!("{}\t{switch}\t{}\n", timeline.0, reason.replace(['\n', '\r'], " "))).collect()
+    ancestors
+        .iter()
+        .map(|(timeline, switch)| {
+            format!("{}\t{switch}\t{}\n", timeline.0, reason.replace(['\n', '\r'], " "))
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -53,12 +61,30 @@ mod tests {
     #[test]
     fn names_are_postgres_own() {
         let name = file_name(PgTimelineId(1), 0x1_0000_00AB_CDEF_u64 >> 12, 16 << 20);
-        assert_eq!(parse_file_name(&name, 16 << 20), Some((PgTimelineId(1), 0x1_0000_00AB_CDEF >> 12)));
-        assert_eq!(file_name(PgTimelineId(7), Lsn(0x16_B374_8800).segment_number(16 << 20), 16 << 20), "0000000700000016000000B3");
-        assert_eq!(file_name(PgTimelineId(1), Lsn(0x1_0010_0000).segment_number(1 << 20), 1 << 20), "000000010000000100000001");
-        for name in ["", "000000010000000100000100", "00000001000000010000000g", "00000001000000010000000a", "00000001.history"] {
+        assert_eq!(
+            parse_file_name(&name, 16 << 20),
+            Some((PgTimelineId(1), 0x1_0000_00AB_CDEF >> 12))
+        );
+        assert_eq!(
+            file_name(PgTimelineId(7), Lsn(0x16_B374_8800).segment_number(16 << 20), 16 << 20),
+            "0000000700000016000000B3"
+        );
+        assert_eq!(
+            file_name(PgTimelineId(1), Lsn(0x1_0010_0000).segment_number(1 << 20), 1 << 20),
+            "000000010000000100000001"
+        );
+        for name in [
+            "",
+            "000000010000000100000100",
+            "00000001000000010000000g",
+            "00000001000000010000000a",
+            "00000001.history",
+        ] {
             assert_eq!(parse_file_name(name, 16 << 20), None, "{name}");
         }
-        assert_eq!(history(&[(PgTimelineId(1), Lsn(0x16B_3748))], "branch\n2"), "1\t0/16B3748\tbranch 2\n");
+        assert_eq!(
+            history(&[(PgTimelineId(1), Lsn(0x16B_3748))], "branch\n2"),
+            "1\t0/16B3748\tbranch 2\n"
+        );
     }
 }

@@ -5,7 +5,8 @@
 //!  16  name 64 | database u32 | persistency u32 | xmin u32 | catalog_xmin u32 | restart_lsn u64 | invalidated u32 | padding 4
 //! 112  confirmed_flush u64 | two_phase_at u64 | two_phase u8 | plugin 64 | synced u8 | failover u8 | padding 5
 //! ```
-//! Source: `ReplicationSlotOnDisk` (replication/slot.c) and `ReplicationSlotPersistentData` (replication/slot.h), little-endian.
+//! Source: `ReplicationSlotOnDisk` (replication/slot.c) and `ReplicationSlotPersistentData`
+//! (replication/slot.h), little-endian.
 
 use types::{Lsn, Oid};
 
@@ -34,7 +35,8 @@ pub struct Slot {
     pub is_invalidated: bool,
     /// The consumer has confirmed everything before.
     pub confirmed_flush_lsn: Lsn,
-    /// Postgres sends the consumer only what the standbys named in `synchronized_standby_slots` have.
+    /// Postgres sends the consumer only what the standbys named in `synchronized_standby_slots`
+    /// have.
     pub failover: bool,
 }
 

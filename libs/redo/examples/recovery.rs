@@ -1,7 +1,12 @@
-//! The same WAL replayed by stock Postgres after a crash and by `redo`, on one core each with all pages in memory:
-//! `VARVE_TEST_POSTGRES=$(vendor/postgres/build --tests) cargo run --release -p redo --example recovery`
+//! The same WAL replayed by stock Postgres after a crash and by `redo`, on one core each with all
+//! pages in memory: `VARVE_TEST_POSTGRES=$(vendor/postgres/build --tests) cargo run --release -p
+//! redo --example recovery`
 
-#![expect(clippy::disallowed_types, clippy::unwrap_used, reason = "a benchmark needs a clock, and fails by panicking")]
+#![expect(
+    clippy::disallowed_types,
+    clippy::unwrap_used,
+    reason = "a benchmark needs a clock, and fails by panicking"
+)]
 
 #[path = "../tests/server/mod.rs"]
 mod server;
@@ -26,8 +31,10 @@ const SETTINGS: &[&str] = &[
 ];
 
 /// Tables that the WAL itself creates, so that no page from before is needed.
-const WORKLOAD: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, filler text); CREATE INDEX ON t (a);
-    INSERT INTO t SELECT g, hashint4(g), repeat('x', 40) FROM generate_series(1, 600000) g; UPDATE t SET filler = 'y' WHERE id % 3 = 0; DELETE FROM t WHERE id % 7 = 0";
+const WORKLOAD: &str = "CREATE TABLE t (id int PRIMARY KEY, a int, filler text); CREATE INDEX ON \
+                        t (a);
+    INSERT INTO t SELECT g, hashint4(g), repeat('x', 40) FROM generate_series(1, 600000) g; UPDATE \
+                        t SET filler = 'y' WHERE id % 3 = 0; DELETE FROM t WHERE id % 7 = 0";
 
 /// What `redo` did.
 #[derive(Default)]
@@ -41,10 +48,11 @@ struct Replayed {
 impl Replayed {
     /// The place for a page, as cheap to find as Postgres's own buffers.
     fn page(&mut self, file: FileTag, block: BlockNumber) -> &mut Option<Box<Page>> {
-        let mut index = self.files.iter().position(|(other, _)| *other == file).unwrap_or_else(|| {
-            self.files.push((file, vec![]));
-            self.files.len() - 1
-        });
+        let mut index =
+            self.files.iter().position(|(other, _)| *other == file).unwrap_or_else(|| {
+                self.files.push((file, vec![]));
+                self.files.len() - 1
+            });
         if index > 0 {
             self.files.swap(index, index - 1);
             index -= 1;
@@ -91,12 +99,17 @@ fn replay(wal: &std::path::Path, from: Lsn) -> Replayed {
 
 /// Seconds that recovery took, from the line that Postgres writes about it.
 fn recovery_seconds(log: &str) -> f64 {
-    let line = log.lines().find(|line| line.contains("redo done at")).unwrap_or_else(|| panic!("no recovery:\n{log}"));
+    let line = log
+        .lines()
+        .find(|line| line.contains("redo done at"))
+        .unwrap_or_else(|| panic!("no recovery:\n{log}"));
     line.rsplit("elapsed: ").next().unwrap().split(' ').next().unwrap().parse().unwrap()
 }
 
 fn main() {
-    let postgres = PathBuf::from(std::env::var_os("VARVE_TEST_POSTGRES").expect("VARVE_TEST_POSTGRES names a PostgreSQL 17"));
+    let postgres = PathBuf::from(
+        std::env::var_os("VARVE_TEST_POSTGRES").expect("VARVE_TEST_POSTGRES names a PostgreSQL 17"),
+    );
     let server = Server::new(&postgres, SETTINGS);
     let from = server.check_point_lsn();
     server.start("");
@@ -116,9 +129,14 @@ fn main() {
     let stock = recovery_seconds(&std::fs::read_to_string(server.path("log")).unwrap());
     let ours = time.as_secs_f64();
     let pages: usize = replayed.files.iter().map(|(_, pages)| pages.iter().flatten().count()).sum();
-    println!("{} records, {} MB of WAL, {pages} pages", replayed.records, replayed.bytes / 1_000_000);
+    println!(
+        "{} records, {} MB of WAL, {pages} pages",
+        replayed.records,
+        replayed.bytes / 1_000_000
+    );
     for (name, seconds) in [("stock recovery", stock), ("redo", ours)] {
-        let (each, rate) = (seconds * 1e6 / replayed.records as f64, replayed.bytes as f64 / seconds / 1e6);
+        let (each, rate) =
+            (seconds * 1e6 / replayed.records as f64, replayed.bytes as f64 / seconds / 1e6);
         println!("  {name:14} {seconds:6.2} s  {each:.2} µs a record  {rate:4.0} MB/s");
     }
     println!("  redo is {:.1} times as fast", stock / ours);

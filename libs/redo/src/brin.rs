@@ -1,9 +1,12 @@
-//! BRIN indexes (Postgres's `brin_xlog.c`): summaries of block ranges, and the revmap that says where each range's summary lies.
+//! BRIN indexes (Postgres's `brin_xlog.c`): summaries of block ranges, and the revmap that says
+//! where each range's summary lies.
 //!
 //! A page's special space: `4 flags u16 | 6 type of page u16`.
 
 use pgformat::records::INIT_PAGE;
-use pgformat::records::brin::{CREATE_INDEX, DESUMMARIZE, INSERT, REVMAP_EXTEND, SAMEPAGE_UPDATE, UPDATE};
+use pgformat::records::brin::{
+    CREATE_INDEX, DESUMMARIZE, INSERT, REVMAP_EXTEND, SAMEPAGE_UPDATE, UPDATE,
+};
 use pgformat::{Cursor, Page};
 use types::BlockNumber;
 
@@ -71,13 +74,19 @@ fn create(main: &mut Cursor<'_>, page: &mut Page) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Blocks: 0 the page that gets the summary, 1 the revmap's page. `heap block u32 | pages per range u32 | offset u16`
+/// Blocks: 0 the page that gets the summary, 1 the revmap's page.
+/// `heap block u32 | pages per range u32 | offset u16`
 fn insert(target: &Target<'_>, page: &mut Page, mut main: Cursor<'_>, id: u8) -> Result<(), Fault> {
     let heap_block = main.u32()?;
     let pages_per_range = main.u32()?;
     let number = main.u16()?;
     if id == 1 {
-        return set_revmap_entry(page, heap_block, pages_per_range, tid(target.block_number(0)?, number));
+        return set_revmap_entry(
+            page,
+            heap_block,
+            pages_per_range,
+            tid(target.block_number(0)?, number),
+        );
     }
     if target.kind() & INIT_PAGE != 0 {
         init(page, REGULAR_PAGE)?;
@@ -86,7 +95,14 @@ fn insert(target: &Target<'_>, page: &mut Page, mut main: Cursor<'_>, id: u8) ->
 }
 
 /// Lets the revmap point at a range's summary.
-fn set_revmap_entry(page: &mut Page, heap_block: BlockNumber, pages_per_range: u32, summary: [u8; TID_SIZE]) -> Result<(), Fault> {
-    let range = heap_block.checked_div(pages_per_range).ok_or(Fault::Other("block ranges without blocks"))?;
+fn set_revmap_entry(
+    page: &mut Page,
+    heap_block: BlockNumber,
+    pages_per_range: u32,
+    summary: [u8; TID_SIZE],
+) -> Result<(), Fault> {
+    let range = heap_block
+        .checked_div(pages_per_range)
+        .ok_or(Fault::Other("block ranges without blocks"))?;
     page.put(HEADER_SIZE + (range % RANGES_PER_PAGE) as usize * TID_SIZE, &summary)
 }

@@ -1,13 +1,13 @@
 //! B-tree indexes (Postgres's `nbtxlog.c`).
 //!
-//! A page's special space: `0 left sibling u32 | 4 right sibling u32 | 8 level u32 | 12 flags u16 | 14 cycle id u16`. Item 1 is the high
-//! key, unless the page is the rightmost of its level.
+//! A page's special space: `0 left sibling u32 | 4 right sibling u32 | 8 level u32 | 12 flags u16 |
+//! 14 cycle id u16`. Item 1 is the high key, unless the page is the rightmost of its level.
 
 mod posting;
 
 use pgformat::records::btree::{
-    DEDUP, DELETE, INSERT_LEAF, INSERT_META, INSERT_POST, INSERT_UPPER, MARK_PAGE_HALFDEAD, META_CLEANUP, NEWROOT, SPLIT_L, SPLIT_R,
-    UNLINK_PAGE, UNLINK_PAGE_META, VACUUM,
+    DEDUP, DELETE, INSERT_LEAF, INSERT_META, INSERT_POST, INSERT_UPPER, MARK_PAGE_HALFDEAD,
+    META_CLEANUP, NEWROOT, SPLIT_L, SPLIT_R, UNLINK_PAGE, UNLINK_PAGE_META, VACUUM,
 };
 use pgformat::{Cursor, Page};
 use types::BlockNumber;
@@ -44,8 +44,12 @@ pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     match (target.kind(), target.block.id) {
         (INSERT_LEAF | INSERT_UPPER | INSERT_META, 0) => insert(target, page),
         (INSERT_POST, 0) => insert_into_posting(target, page),
-        (INSERT_UPPER | INSERT_META, 1) | (SPLIT_L | SPLIT_R, 3) | (NEWROOT, 1) => clear_incomplete_split(page),
-        (INSERT_META | NEWROOT, 2) | (UNLINK_PAGE_META, 4) | (META_CLEANUP, 0) => init_meta(target, page),
+        (INSERT_UPPER | INSERT_META, 1) | (SPLIT_L | SPLIT_R, 3) | (NEWROOT, 1) => {
+            clear_incomplete_split(page)
+        }
+        (INSERT_META | NEWROOT, 2) | (UNLINK_PAGE_META, 4) | (META_CLEANUP, 0) => {
+            init_meta(target, page)
+        }
         (SPLIT_L | SPLIT_R, 0) => split_left(target, page),
         (SPLIT_L | SPLIT_R, 1) => split_right(target, page),
         (SPLIT_L | SPLIT_R, 2) => relink(page, PREV, target.block_number(1)?),
@@ -78,7 +82,8 @@ fn insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     Ok(Change::Stamp)
 }
 
-/// As [`insert`], but the new tuple id lies within the posting list before it; the block's data starts with the place in that list.
+/// As [`insert`], but the new tuple id lies within the posting list before it; the block's data
+/// starts with the place in that list.
 fn insert_into_posting(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let number = usize::from(target.main().u16()?);
     let mut data = target.data();
@@ -102,7 +107,13 @@ fn relink(page: &mut Page, link: usize, block: BlockNumber) -> Result<Change, Fa
 }
 
 /// An empty page between two siblings.
-fn init(page: &mut Page, prev: BlockNumber, next: BlockNumber, level: u32, flags: u16) -> Result<(), Fault> {
+fn init(
+    page: &mut Page,
+    prev: BlockNumber,
+    next: BlockNumber,
+    level: u32,
+    flags: u16,
+) -> Result<(), Fault> {
     page::init(page, SPECIAL_SIZE);
     let special = page::special(page, SPECIAL_SIZE)?;
     page.put_u32(special + PREV, prev)?;
@@ -115,8 +126,10 @@ const fn leaf_flag(level: u32) -> u16 {
     if level == 0 { LEAF } else { 0 }
 }
 
-/// The metapage. The block's data: `version | root | level | fast root | fast level | deleted pages at last cleanup` (u32 each), and
-/// whether equal keys are equal images (u8). The page has them behind a magic number, with an unused f64 before the last.
+/// The metapage. The block's data:
+/// `version | root | level | fast root | fast level | deleted pages at last
+/// cleanup` (u32 each), and whether equal keys are equal images (u8). The page has them behind a
+/// magic number, with an unused f64 before the last.
 fn init_meta(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let mut data = target.data();
     init(page, 0, 0, 0, META)?;
@@ -128,7 +141,8 @@ fn init_meta(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     Ok(Change::Stamp)
 }
 
-/// Fills an empty page with items that were copied from another one as they lay there: the last item in `items` becomes number 1.
+/// Fills an empty page with items that were copied from another one as they lay there: the last
+/// item in `items` becomes number 1.
 fn restore_items(page: &mut Page, items: &[u8]) -> Result<(), Fault> {
     let bounds = page::bounds(page)?;
     let upper = bounds.upper.checked_sub(items.len()).ok_or(Fault::NoRoom(items.len()))?;
@@ -148,7 +162,8 @@ fn restore_items(page: &mut Page, items: &[u8]) -> Result<(), Fault> {
     ids.iter().rev().enumerate().try_for_each(|(index, id)| page::set_item_id(page, index + 1, *id))
 }
 
-/// `level u32 | first offset that went right u16 | offset of the new item u16 | its place in a posting list u16`
+/// `level u32 | first offset that went right u16 | offset of the new item u16 | its place in a
+/// posting list u16`
 struct Split {
     level: u32,
     first_right: usize,
@@ -159,7 +174,12 @@ struct Split {
 impl Split {
     fn read(target: &Target<'_>) -> Result<Split, Fault> {
         let mut main = target.main();
-        Ok(Split { level: main.u32()?, first_right: main.u16()?.into(), new_item: main.u16()?.into(), position: main.u16()?.into() })
+        Ok(Split {
+            level: main.u32()?,
+            first_right: main.u16()?.into(),
+            new_item: main.u16()?.into(),
+            position: main.u16()?.into(),
+        })
     }
 }
 
@@ -171,8 +191,9 @@ fn split_right(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     Ok(Change::Stamp)
 }
 
-/// The left page keeps its items below the split point, maybe with the new one among them, and gets a new high key. The block's data: the
-/// new item, if it is on this page or changes a posting list here; then the high key.
+/// The left page keeps its items below the split point, maybe with the new one among them, and gets
+/// a new high key. The block's data: the new item, if it is on this page or changes a posting list
+/// here; then the high key.
 fn split_left(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let split = Split::read(target)?;
     let on_left = target.kind() == SPLIT_L;
@@ -193,7 +214,8 @@ fn split_left(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let special = page::special(page, SPECIAL_SIZE)?;
     let rightmost = page.u32_at(special + NEXT)? == 0;
     let old = page::reinit(page)?;
-    let mut add = |item: &[u8]| page::add_item(page, page::item_count(page) + 1, item, Place::Insert);
+    let mut add =
+        |item: &[u8]| page::add_item(page, page::item_count(page) + 1, item, Place::Insert);
     add(high_key)?;
     let first = if rightmost { 1 } else { 2 };
     for number in first..split.first_right {
@@ -215,8 +237,9 @@ fn split_left(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     Ok(Change::Stamp)
 }
 
-/// Main data, behind `skip` bytes: `deleted items u16 | items with shortened posting lists u16`. The block's data: offset numbers of both,
-/// then for each shortened list how many tuple ids go (u16), and their places.
+/// Main data, behind `skip` bytes: `deleted items u16 | items with shortened posting lists u16`.
+/// The block's data: offset numbers of both, then for each shortened list how many tuple ids go
+/// (u16), and their places.
 fn delete(target: &Target<'_>, page: &mut Page, skip: usize) -> Result<Change, Fault> {
     let mut main = target.main();
     main.take(skip)?;
@@ -239,8 +262,14 @@ fn delete(target: &Target<'_>, page: &mut Page, skip: usize) -> Result<Change, F
     Ok(Change::Stamp)
 }
 
-/// A leaf page without items whose parent no longer knows it. Its high key only holds the top of the branch that is being deleted.
-fn half_dead(page: &mut Page, prev: BlockNumber, next: BlockNumber, top_parent: BlockNumber) -> Result<Change, Fault> {
+/// A leaf page without items whose parent no longer knows it. Its high key only holds the top of
+/// the branch that is being deleted.
+fn half_dead(
+    page: &mut Page,
+    prev: BlockNumber,
+    next: BlockNumber,
+    top_parent: BlockNumber,
+) -> Result<Change, Fault> {
     init(page, prev, next, 0, HALF_DEAD | LEAF)?;
     let mut tuple = [0; 8];
     tuple.put(0, &block_id(top_parent))?;
@@ -249,7 +278,8 @@ fn half_dead(page: &mut Page, prev: BlockNumber, next: BlockNumber, top_parent: 
     Ok(Change::Stamp)
 }
 
-/// `offset in the parent u16 | pad | leaf u32 | left sibling u32 | right sibling u32 | top parent u32`
+/// `offset in the parent u16 | pad | leaf u32 | left sibling u32 | right sibling u32 | top parent
+/// u32`
 fn init_half_dead(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let mut main = target.main();
     main.take(8)?;
@@ -265,9 +295,11 @@ fn remove_downlink(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault
     Ok(Change::Stamp)
 }
 
-/// Blocks: 0 the deleted page, 1 and 2 its siblings, 3 the leaf at the bottom of the branch, 4 the metapage.
+/// Blocks: 0 the deleted page, 1 and 2 its siblings, 3 the leaf at the bottom of the branch, 4 the
+/// metapage.
 ///
-/// `left u32 | right u32 | level u32 | pad | safe xid u64 | leaf's left u32 | leaf's right u32 | leaf's top parent u32`
+/// `left u32 | right u32 | level u32 | pad | safe xid u64 | leaf's left u32 | leaf's right u32 |
+/// leaf's top parent u32`
 fn unlink(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> {
     let mut main = target.main();
     let left = main.u32()?;

@@ -1,6 +1,8 @@
-//! Little-endian fields at computed places, and the two small structures that Postgres puts everywhere: block ids and tuple ids.
+//! Little-endian fields at computed places, and the two small structures that Postgres puts
+//! everywhere: block ids and tuple ids.
 //!
-//! Every access is checked: a place outside the bytes is a [`Fault`], since offsets come from pages and records.
+//! Every access is checked: a place outside the bytes is a [`Fault`], since offsets come from pages
+//! and records.
 
 use types::BlockNumber;
 
@@ -8,7 +10,8 @@ use crate::Fault;
 
 /// Postgres's `InvalidBlockNumber`.
 pub const NO_BLOCK: BlockNumber = u32::MAX;
-/// Bytes of a tuple id (`ItemPointerData`): block number as two halves, high first, then the offset number.
+/// Bytes of a tuple id (`ItemPointerData`): block number as two halves, high first, then the offset
+/// number.
 pub const TID_SIZE: usize = 6;
 
 /// Rounds up to eight bytes (`MAXALIGN`).

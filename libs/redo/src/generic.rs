@@ -1,4 +1,5 @@
-//! Generic records (Postgres's `generic_xlog.c`), which extensions such as bloom use: byte ranges that replace what is there.
+//! Generic records (Postgres's `generic_xlog.c`), which extensions such as bloom use: byte ranges
+//! that replace what is there.
 
 use pgformat::Page;
 

@@ -1,12 +1,15 @@
-//! GIN indexes (Postgres's `ginxlog.c`): a tree of keys, for frequent keys a posting tree of tuple ids, and a list of pending entries.
+//! GIN indexes (Postgres's `ginxlog.c`): a tree of keys, for frequent keys a posting tree of tuple
+//! ids, and a list of pending entries.
 //!
-//! A page's special space: `0 right link u32 | 4 items u16 | 6 flags u16`. Pages of posting trees keep, behind the header and eight bytes
-//! for their right bound, either downlinks (`child 4 | tuple id 6`) or compressed posting lists.
+//! A page's special space: `0 right link u32 | 4 items u16 | 6 flags u16`. Pages of posting trees
+//! keep, behind the header and eight bytes for their right bound, either downlinks
+//! (`child 4 | tuple id 6`) or compressed posting lists.
 
 mod posting;
 
 use pgformat::records::gin::{
-    CREATE_PTREE, DELETE_LISTPAGE, DELETE_PAGE, INSERT, INSERT_LISTPAGE, SPLIT, UPDATE_META_PAGE, VACUUM_DATA_LEAF_PAGE, VACUUM_PAGE,
+    CREATE_PTREE, DELETE_LISTPAGE, DELETE_PAGE, INSERT, INSERT_LISTPAGE, SPLIT, UPDATE_META_PAGE,
+    VACUUM_DATA_LEAF_PAGE, VACUUM_PAGE,
 };
 use pgformat::{Cursor, Page};
 use types::BlockNumber;
@@ -49,7 +52,9 @@ pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
         }
         (INSERT, 0) => insert(target, page)?,
         (INSERT, 1) | (SPLIT, 3) => change_flags(page, INCOMPLETE_SPLIT, 0)?,
-        (SPLIT, 0..=2) | (VACUUM_PAGE, 0) => return Err(Fault::Other("the record lacks its full-page image")),
+        (SPLIT, 0..=2) | (VACUUM_PAGE, 0) => {
+            return Err(Fault::Other("the record lacks its full-page image"));
+        }
         (VACUUM_DATA_LEAF_PAGE, 0) => posting::recompress(page, target.data())?,
         (DELETE_PAGE, id @ 0..=2) => delete_page(target, page, id)?,
         (UPDATE_META_PAGE, id @ 0..=1) => update_meta(target, page, id)?,
@@ -89,10 +94,12 @@ fn set_items(page: &mut Page, items: &[u8]) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Main data: `flags u16`, and for an inner page `left child 4 | right child 4`, the halves of the page whose split this completes.
+/// Main data: `flags u16`, and for an inner page `left child 4 | right child 4`, the halves of the
+/// page whose split this completes.
 fn insert(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     let mut main = target.main();
-    let flags = known_flags(main.u16()?.try_into().unwrap_or(u8::MAX), INSERT_IS_DATA | INSERT_IS_LEAF)?;
+    let flags =
+        known_flags(main.u16()?.try_into().unwrap_or(u8::MAX), INSERT_IS_DATA | INSERT_IS_LEAF)?;
     let mut right_child = None;
     if flags & INSERT_IS_LEAF == 0 {
         main.u32()?;
@@ -105,8 +112,13 @@ fn insert(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     }
 }
 
-/// Into the tree of keys: `offset u16 | the item there goes u8 | pad | index tuple`. The old item there now leads to the right child.
-fn insert_entry(page: &mut Page, mut data: Cursor<'_>, right_child: Option<[u8; 4]>) -> Result<(), Fault> {
+/// Into the tree of keys: `offset u16 | the item there goes u8 | pad | index tuple`. The old item
+/// there now leads to the right child.
+fn insert_entry(
+    page: &mut Page,
+    mut data: Cursor<'_>,
+    right_child: Option<[u8; 4]>,
+) -> Result<(), Fault> {
     let number = usize::from(data.u16()?);
     let replace = data.u8()? != 0;
     data.u8()?;
@@ -121,7 +133,8 @@ fn insert_entry(page: &mut Page, mut data: Cursor<'_>, right_child: Option<[u8; 
     page::add_item(page, number, data.take(tuple_size(data.rest())?)?, Place::Insert)
 }
 
-/// Items of an inner page of a posting tree. Their number counts; before Postgres 9.4 `pd_lower` did not.
+/// Items of an inner page of a posting tree. Their number counts; before Postgres 9.4 `pd_lower`
+/// did not.
 fn downlinks(page: &Page) -> Result<&[u8], Fault> {
     let special = page::special(page, SPECIAL_SIZE)?;
     page.part(ITEMS, usize::from(page.u16_at(special + COUNT)?) * DOWNLINK_SIZE)
@@ -133,8 +146,13 @@ fn set_downlinks(page: &mut Page, items: &[u8]) -> Result<(), Fault> {
     page.put_u16(special + COUNT, (items.len() / DOWNLINK_SIZE) as u16)
 }
 
-/// Into an inner page of a posting tree: `offset u16 | downlink 10`. The old item there now leads to the right child.
-fn insert_downlink(page: &mut Page, mut data: Cursor<'_>, right_child: [u8; 4]) -> Result<(), Fault> {
+/// Into an inner page of a posting tree: `offset u16 | downlink 10`. The old item there now leads
+/// to the right child.
+fn insert_downlink(
+    page: &mut Page,
+    mut data: Cursor<'_>,
+    right_child: [u8; 4],
+) -> Result<(), Fault> {
     let number = usize::from(data.u16()?);
     let new = data.take(DOWNLINK_SIZE)?;
     let mut items = downlinks(page)?.to_vec();
@@ -178,9 +196,11 @@ fn init_meta(page: &mut Page, content: &[u8]) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Blocks: 0 the metapage, 1 the end of the pending list, which gets either more entries or a right link.
+/// Blocks: 0 the metapage, 1 the end of the pending list, which gets either more entries or a right
+/// link.
 ///
-/// `relation 12 | pad | content of the metapage 56 | previous end of the list u32 | its right link u32 | entries i32`
+/// `relation 12 | pad | content of the metapage 56 | previous end of the list u32 | its right link
+/// u32 | entries i32`
 fn update_meta(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
     let mut main = target.main();
     main.take(16)?;

@@ -1,6 +1,8 @@
 //! GiST indexes (Postgres's `gistxlog.c`).
 //!
-//! A page's special space: `0 node sequence number (an LSN, high half first) | 8 right link u32 | 12 flags u16 | 14 page id u16`.
+//! A page's special space:
+//! `0 node sequence number (an LSN, high half first) | 8 right link u32 | 12 flags u16 | 14 page id
+//! u16`.
 
 use pgformat::Page;
 use pgformat::records::gist::{DELETE, PAGE_DELETE, PAGE_SPLIT, PAGE_UPDATE};
@@ -48,7 +50,8 @@ pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     }
 }
 
-/// The child whose downlink was inserted gets the record's LSN as its sequence number, which no image can hold.
+/// The child whose downlink was inserted gets the record's LSN as its sequence number, which no
+/// image can hold.
 pub fn finish_image(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     match (target.kind(), target.block.id) {
         (PAGE_UPDATE, 1) | (PAGE_SPLIT, 0) => clear_follow_right(target, page).map(|_| ()),
@@ -84,7 +87,8 @@ fn add_items(page: &mut Page, mut data: &[u8]) -> Result<usize, Fault> {
     Ok(count)
 }
 
-/// `items to delete u16 | items to insert u16`; the block's data: offset numbers, then index tuples.
+/// `items to delete u16 | items to insert u16`; the block's data: offset numbers, then index
+/// tuples.
 fn update(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let mut main = target.main();
     let deleted = main.u16()?;
@@ -102,7 +106,11 @@ fn update(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
             change_flags(page, 0, tuples_deleted(target))?;
         }
     }
-    if add_items(page, data.rest())? == inserted.into() { Ok(Change::Stamp) } else { Err(Fault::Other("wrong number of items")) }
+    if add_items(page, data.rest())? == inserted.into() {
+        Ok(Change::Stamp)
+    } else {
+        Err(Fault::Other("wrong number of items"))
+    }
 }
 
 /// The flag that a leaf gets when it loses tuples. Nothing reads it, and from 19 nothing sets it.
@@ -123,11 +131,11 @@ fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     Ok(Change::Stamp)
 }
 
-/// Blocks: 0 the child whose split this completes, 1 and up the pages that the items are spread over. If the first of them is the root, the
-/// others are its new children.
+/// Blocks: 0 the child whose split this completes, 1 and up the pages that the items are spread
+/// over. If the first of them is the root, the others are its new children.
 ///
-/// `right link of the old page u32 | pad | its sequence number u64 | it was a leaf u8 | pad | pages u16 | mark all but the last u8`; a
-/// block's data: number of items u32, then index tuples.
+/// `right link of the old page u32 | pad | its sequence number u64 | it was a leaf u8 | pad | pages
+/// u16 | mark all but the last u8`; a block's data: number of items u32, then index tuples.
 fn split(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> {
     let mut main = target.main();
     let right = main.u32()?;
@@ -157,5 +165,9 @@ fn split(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> 
 
     let mut data = target.data();
     let count = data.u32()? as usize;
-    if add_items(page, data.rest())? == count { Ok(Change::Stamp) } else { Err(Fault::Other("wrong number of items")) }
+    if add_items(page, data.rest())? == count {
+        Ok(Change::Stamp)
+    } else {
+        Err(Fault::Other("wrong number of items"))
+    }
 }

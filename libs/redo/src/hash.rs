@@ -1,12 +1,13 @@
 //! Hash indexes (Postgres's `hash_xlog.c`).
 //!
-//! A page's special space: `0 previous page u32 (for a bucket's first page: highest bucket when it was last split) | 4 next page u32 |
-//! 8 bucket u32 | 12 flags u16 | 14 page id u16`.
+//! A page's special space: `0 previous page u32 (for a bucket's first page: highest bucket when it
+//! was last split) | 4 next page u32 | 8 bucket u32 | 12 flags u16 | 14 page id u16`.
 
 use pgformat::Page;
 use pgformat::records::hash::{
-    ADD_OVFL_PAGE, DELETE, INIT_BITMAP_PAGE, INIT_META_PAGE, INSERT, MOVE_PAGE_CONTENTS, SPLIT_ALLOCATE_PAGE, SPLIT_CLEANUP,
-    SPLIT_COMPLETE, SPLIT_PAGE, SQUEEZE_PAGE, UPDATE_META_PAGE, VACUUM_ONE_PAGE,
+    ADD_OVFL_PAGE, DELETE, INIT_BITMAP_PAGE, INIT_META_PAGE, INSERT, MOVE_PAGE_CONTENTS,
+    SPLIT_ALLOCATE_PAGE, SPLIT_CLEANUP, SPLIT_COMPLETE, SPLIT_PAGE, SQUEEZE_PAGE, UPDATE_META_PAGE,
+    VACUUM_ONE_PAGE,
 };
 use types::BlockNumber;
 
@@ -53,7 +54,9 @@ mod meta {
 pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     match (target.kind(), target.block.id) {
         (INIT_META_PAGE, 0) => init_meta(target, page),
-        (INIT_BITMAP_PAGE, 0) | (ADD_OVFL_PAGE, 3) => init_bitmap(page, target.main().u16()?.into()),
+        (INIT_BITMAP_PAGE, 0) | (ADD_OVFL_PAGE, 3) => {
+            init_bitmap(page, target.main().u16()?.into())
+        }
         (INIT_BITMAP_PAGE, 1) => {
             let buckets = page.u32_at(meta::MAXBUCKET)?.wrapping_add(1);
             add_map(page, buckets.wrapping_add(1))
@@ -116,8 +119,8 @@ fn init(page: &mut Page, prev: BlockNumber, bucket: u32, flags: u16) -> Result<C
     Ok(Change::Stamp)
 }
 
-/// Buckets are added in groups that double the index; from the tenth on a group comes in four phases. Which phase the bucket count is in
-/// (`_hash_spareindex`).
+/// Buckets are added in groups that double the index; from the tenth on a group comes in four
+/// phases. Which phase the bucket count is in (`_hash_spareindex`).
 fn spare_index(buckets: u32) -> u32 {
     let group = if buckets < 2 { 0 } else { (buckets - 1).ilog2() + 1 };
     if group < 10 { group } else { 10 + (group - 10) * 4 + ((buckets - 1) >> (group - 3) & 3) }
@@ -213,7 +216,8 @@ fn change_bit(target: &Target<'_>, page: &mut Page, set: bool) -> Result<Change,
     Ok(Change::Stamp)
 }
 
-/// Blocks: 0 the new overflow page, 1 the page before it, 2 the bitmap page, 3 a new bitmap page, 4 the metapage.
+/// Blocks: 0 the new overflow page, 1 the page before it, 2 the bitmap page, 3 a new bitmap page, 4
+/// the metapage.
 ///
 /// `size of a bitmap u16 | a free page was found in the bitmap u8`
 fn add_overflow_page(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> {
@@ -229,7 +233,8 @@ fn add_overflow_page(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Cha
             if !found {
                 let new_map = target.record.block(3).map(|block| block.block);
                 let spares = spares_at(page.u32_at(meta::OVFLPOINT)?)?;
-                let pages = page.u32_at(spares)?.wrapping_add(if new_map.is_some() { 2 } else { 1 });
+                let pages =
+                    page.u32_at(spares)?.wrapping_add(if new_map.is_some() { 2 } else { 1 });
                 page.put_u32(spares, pages)?;
                 if let Some(block) = new_map {
                     add_map(page, block)?;
@@ -243,7 +248,8 @@ fn add_overflow_page(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Cha
 
 /// Blocks: 0 the bucket that is split, 1 the new bucket, 2 the metapage.
 ///
-/// `new bucket u32 | old bucket's flags u16 | new bucket's flags u16 | what the metapage's data holds u8`
+/// `new bucket u32 | old bucket's flags u16 | new bucket's flags u16 | what the metapage's data
+/// holds u8`
 fn allocate_bucket(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> {
     let mut main = target.main();
     let bucket = main.u32()?;
@@ -296,10 +302,15 @@ fn add_moved_items(target: &Target<'_>, page: &mut Page, count: u16) -> Result<C
     for number in numbers(data.take(usize::from(count) * 2)?) {
         page::add_item(page, number.into(), take_tuple(&mut data)?, Place::Insert)?;
     }
-    if data.rest().is_empty() { Ok(Change::Stamp) } else { Err(Fault::Other("the record has data left over")) }
+    if data.rest().is_empty() {
+        Ok(Change::Stamp)
+    } else {
+        Err(Fault::Other("the record has data left over"))
+    }
 }
 
-/// The block's data: offset numbers of the items to delete. `DELETE`'s main data starts with whether dead items are gone now (u8).
+/// The block's data: offset numbers of the items to delete. `DELETE`'s main data starts with
+/// whether dead items are gone now (u8).
 fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     page::delete_items(page, numbers(target.data().rest()))?;
     if target.kind() == DELETE && target.main().u8()? != 0 {
@@ -308,9 +319,11 @@ fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     Ok(Change::Stamp)
 }
 
-/// Frees an overflow page. Blocks: 1 the page that gets its items, 2 the freed page, 3 and 4 its neighbours, 5 the bitmap, 6 the metapage.
+/// Frees an overflow page. Blocks: 1 the page that gets its items, 2 the freed page, 3 and 4 its
+/// neighbours, 5 the bitmap, 6 the metapage.
 ///
-/// `previous page u32 | next page u32 | items u16 | block 1 is the bucket's first page u8 | block 1 is the previous page u8`
+/// `previous page u32 | next page u32 | items u16 | block 1 is the bucket's first page u8 | block 1
+/// is the previous page u8`
 fn squeeze(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> {
     let mut main = target.main();
     let prev = main.u32()?;
@@ -326,7 +339,11 @@ fn squeeze(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault
             if written_is_prev {
                 relink(page, NEXT, next)?;
             }
-            Ok(if items > 0 || written_is_prev || target.major() < types::Major::V17 { Change::Stamp } else { Change::Keep })
+            Ok(if items > 0 || written_is_prev || target.major() < types::Major::V17 {
+                Change::Stamp
+            } else {
+                Change::Keep
+            })
         }
         2 => init(page, NO_BLOCK, u32::MAX, UNUSED_PAGE),
         3 => relink(page, NEXT, next),
@@ -340,7 +357,8 @@ fn squeeze(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault
     }
 }
 
-/// Blocks: 0 a bucket's page, 1 the metapage. `conflict horizon u32 | items u16 | of a catalog u8 | pad | offset numbers`
+/// Blocks: 0 a bucket's page, 1 the metapage.
+/// `conflict horizon u32 | items u16 | of a catalog u8 | pad | offset numbers`
 fn vacuum_page(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> {
     let mut main = target.main();
     main.u32()?;
@@ -363,10 +381,22 @@ mod tests {
 
     #[test]
     fn bucket_phases() {
-        for (buckets, phase) in [(1, 0), (2, 1), (3, 2), (512, 9), (513, 10), (640, 10), (641, 11), (1024, 13), (1025, 14), (1 << 30, 93)] {
+        for (buckets, phase) in [
+            (1, 0),
+            (2, 1),
+            (3, 2),
+            (512, 9),
+            (513, 10),
+            (640, 10),
+            (641, 11),
+            (1024, 13),
+            (1025, 14),
+            (1 << 30, 93),
+        ] {
             assert_eq!(spare_index(buckets), phase, "{buckets}");
         }
-        for (phase, buckets) in [(0, 1), (9, 512), (10, 640), (13, 1024), (14, 1280), (93, 1 << 30)] {
+        for (phase, buckets) in [(0, 1), (9, 512), (10, 640), (13, 1024), (14, 1280), (93, 1 << 30)]
+        {
             assert_eq!(total_buckets(phase), buckets, "{phase}");
         }
     }

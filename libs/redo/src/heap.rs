@@ -1,7 +1,8 @@
 //! Heap tuples (Postgres's `heapam.c`): insert, delete, update, lock.
 //!
-//! A tuple's header: `0 xmin | 4 xmax | 8 command id or xvac | 12 ctid (6 bytes) | 18 infomask2 u16 | 20 infomask u16 | 22 hoff u8`, then
-//! the null bitmap, padding up to `hoff`, and the attributes.
+//! A tuple's header: `0 xmin | 4 xmax | 8 command id or xvac | 12 ctid (6 bytes) | 18 infomask2
+//! u16 | 20 infomask u16 | 22 hoff
+//! u8`, then the null bitmap, padding up to `hoff`, and the attributes.
 
 use std::ops::Range;
 
@@ -32,12 +33,13 @@ const XMAX_LOCK_ONLY: u16 = 0x0080;
 const XMIN_FROZEN: u16 = 0x0300;
 const XMAX_IS_MULTI: u16 = 0x1000;
 /// Everything about `xmax`, hints included, and the two bits of old `VACUUM FULL`.
-const XMAX_BITS: u16 = 0xC000 | 0x0C00 | XMAX_KEYSHR_LOCK | XMAX_EXCL_LOCK | XMAX_LOCK_ONLY | XMAX_IS_MULTI;
+const XMAX_BITS: u16 =
+    0xC000 | 0x0C00 | XMAX_KEYSHR_LOCK | XMAX_EXCL_LOCK | XMAX_LOCK_ONLY | XMAX_IS_MULTI;
 const KEYS_UPDATED: u16 = 0x2000;
 const HOT_UPDATED: u16 = 0x4000;
 
-/// Flag of insert, delete, lock, and of update for its old tuple: the page (or for locks, its frozen bit) lost its mark in the visibility
-/// map.
+/// Flag of insert, delete, lock, and of update for its old tuple: the page (or for locks, its
+/// frozen bit) lost its mark in the visibility map.
 const VM_CLEARED: u8 = 0x01;
 /// The same for the page of an update's new tuple.
 const NEW_VM_CLEARED: u8 = 0x02;
@@ -61,19 +63,26 @@ pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     }
 }
 
-/// Clears the bits of the heap page that is the record's block 0. The map's LSN moves only if a bit was set.
+/// Clears the bits of the heap page that is the record's block 0. The map's LSN moves only if a bit
+/// was set.
 pub fn clear_visibility(target: &Target<'_>, page: &mut Page, bits: u8) -> Result<Change, Fault> {
     clear_bits(target, page, target.block_number(0)?, bits)
 }
 
-fn clear_bits(target: &Target<'_>, page: &mut Page, heap_block: BlockNumber, bits: u8) -> Result<Change, Fault> {
+fn clear_bits(
+    target: &Target<'_>,
+    page: &mut Page,
+    heap_block: BlockNumber,
+    bits: u8,
+) -> Result<Change, Fault> {
     if vm::map_block(heap_block) != target.block.block {
         return Err(Fault::Other("the page of the visibility map does not cover the heap page"));
     }
     Ok(if vm::clear(page, heap_block, bits) { Change::Stamp } else { Change::Keep })
 }
 
-/// What records keep of a new tuple's header (`xl_heap_header`): `infomask2 u16 | infomask u16 | hoff u8`.
+/// What records keep of a new tuple's header (`xl_heap_header`):
+/// `infomask2 u16 | infomask u16 | hoff u8`.
 pub struct TupleHeader {
     infomask2: u16,
     infomask: u16,
@@ -129,7 +138,14 @@ fn insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     }
     let mut data = target.data();
     let header = TupleHeader::read(&mut data)?;
-    let body = add_tuple(page, number, &header, (target.record.xid, 0), target.block.block, data.rest().len())?;
+    let body = add_tuple(
+        page,
+        number,
+        &header,
+        (target.record.xid, 0),
+        target.block.block,
+        data.rest().len(),
+    )?;
     page[body].copy_from_slice(data.rest());
     if header.infomask & XMIN_FROZEN != XMIN_FROZEN {
         note_new_tuple(target, page);
@@ -148,11 +164,15 @@ fn note_new_tuple(target: &Target<'_>, page: &mut Page) {
     }
 }
 
-/// Sets a tuple's `xmax` with the five bits that records keep of its meaning (`fix_infomask_from_infobits`).
+/// Sets a tuple's `xmax` with the five bits that records keep of its meaning
+/// (`fix_infomask_from_infobits`).
 fn set_xmax(tuple: &mut [u8], xmax: Xid, infobits: u8) -> Result<(), Fault> {
     known_flags(infobits, 0x1F)?;
     let bit = |number: u8, mask: u16| if infobits >> number & 1 != 0 { mask } else { 0 };
-    let set = bit(0, XMAX_IS_MULTI) | bit(1, XMAX_LOCK_ONLY) | bit(2, XMAX_EXCL_LOCK) | bit(3, XMAX_KEYSHR_LOCK);
+    let set = bit(0, XMAX_IS_MULTI)
+        | bit(1, XMAX_LOCK_ONLY)
+        | bit(2, XMAX_EXCL_LOCK)
+        | bit(3, XMAX_KEYSHR_LOCK);
     tuple.change_u16(INFOMASK, XMAX_BITS, set)?;
     tuple.change_u16(INFOMASK2, KEYS_UPDATED, bit(4, KEYS_UPDATED))?;
     tuple.put_u32(XMAX, xmax)
@@ -184,7 +204,8 @@ fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     tuple.change_u16(INFOMASK2, HOT_UPDATED, 0)?;
     clear_command_id(tuple)?;
     let moved = flags & DELETE_IS_PARTITION_MOVE != 0;
-    tuple.put(CTID, &if moved { tid(NO_BLOCK, 0xFFFD) } else { tid(target.block.block, number) })?;
+    tuple
+        .put(CTID, &if moved { tid(NO_BLOCK, 0xFFFD) } else { tid(target.block.block, number) })?;
     page::set_prunable(page, target.record.xid);
     if flags & VM_CLEARED != 0 {
         page::change_flags(page, page::ALL_VISIBLE, 0);
@@ -201,9 +222,11 @@ struct Update {
     new_number: u16,
 }
 
-/// Blocks: 0 the new tuple's page; 1 the old tuple's, if another; 2 and 3 their pages of the visibility map.
+/// Blocks: 0 the new tuple's page; 1 the old tuple's, if another; 2 and 3 their pages of the
+/// visibility map.
 ///
-/// `old xmax u32 | old offset u16 | old infobits u8 | flags u8 | new xmax u32 | new offset u16`, then the old tuple for logical decoding
+/// `old xmax u32 | old offset u16 | old infobits u8 | flags u8 | new xmax u32 | new offset
+/// u16`, then the old tuple for logical decoding
 fn update(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> {
     let mut main = target.main();
     let record = Update {
@@ -233,7 +256,9 @@ fn update(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault>
         2 => {
             let mut change = clear_bits(target, page, new_block, vm::ALL_BITS)?;
             // This page of the map stands for the old tuple's heap page too, if it covers it.
-            if record.flags & VM_CLEARED != 0 && vm::map_block(old_block) == target.block.block && vm::clear(page, old_block, vm::ALL_BITS)
+            if record.flags & VM_CLEARED != 0
+                && vm::map_block(old_block) == target.block.block
+                && vm::clear(page, old_block, vm::ALL_BITS)
             {
                 change = Change::Stamp;
             }
@@ -244,7 +269,12 @@ fn update(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault>
     }
 }
 
-fn update_old(target: &Target<'_>, page: &mut Page, record: &Update, new_block: BlockNumber) -> Result<Change, Fault> {
+fn update_old(
+    target: &Target<'_>,
+    page: &mut Page,
+    record: &Update,
+    new_block: BlockNumber,
+) -> Result<Change, Fault> {
     let tuple = tuple_mut(page, record.old_number)?;
     set_xmax(tuple, record.old_xmax, record.old_infobits)?;
     let hot = if target.kind() & !INIT_PAGE == HOT_UPDATE { HOT_UPDATED } else { 0 };
@@ -258,14 +288,24 @@ fn update_old(target: &Target<'_>, page: &mut Page, record: &Update, new_block: 
     Ok(Change::Stamp)
 }
 
-/// The block's data: length of the prefix and of the suffix that the new tuple shares with the old one (each u16, if flagged), the header,
-/// bitmap and padding up to `hoff`, and the attributes between prefix and suffix.
-fn update_new(target: &Target<'_>, page: &mut Page, record: &Update, old: Option<Range<usize>>) -> Result<Change, Fault> {
+/// The block's data: length of the prefix and of the suffix that the new tuple shares with the old
+/// one (each u16, if flagged), the header, bitmap and padding up to `hoff`, and the attributes
+/// between prefix and suffix.
+fn update_new(
+    target: &Target<'_>,
+    page: &mut Page,
+    record: &Update,
+    old: Option<Range<usize>>,
+) -> Result<Change, Fault> {
     let mut data = target.data();
     let prefix = if record.flags & UPDATE_PREFIX_FROM_OLD != 0 { data.u16()?.into() } else { 0 };
     let suffix = if record.flags & UPDATE_SUFFIX_FROM_OLD != 0 { data.u16()?.into() } else { 0 };
     let header = TupleHeader::read(&mut data)?;
-    let bitmap = if prefix == 0 { &[] } else { data.take(usize::from(header.hoff).saturating_sub(TUPLE_HEADER_SIZE))? };
+    let bitmap = if prefix == 0 {
+        &[]
+    } else {
+        data.take(usize::from(header.hoff).saturating_sub(TUPLE_HEADER_SIZE))?
+    };
     let size = bitmap.len() + prefix + data.rest().len() + suffix;
     let xids = (target.record.xid, record.new_xmax);
     let body = add_tuple(page, record.new_number, &header, xids, target.block.block, size)?;
@@ -275,7 +315,8 @@ fn update_new(target: &Target<'_>, page: &mut Page, record: &Update, old: Option
     page.put(body.start, bitmap)?;
     page.put(prefix_at + prefix, data.rest())?;
     if prefix + suffix > 0 {
-        let old = old.ok_or(Fault::Other("an update to another page shares bytes with the old tuple"))?;
+        let old =
+            old.ok_or(Fault::Other("an update to another page shares bytes with the old tuple"))?;
         let old_hoff = usize::from(page[old.start + HOFF]);
         if old_hoff + prefix > old.len() || suffix > old.len() {
             return Err(Fault::Short);
@@ -290,14 +331,16 @@ fn update_new(target: &Target<'_>, page: &mut Page, record: &Update, old: Option
     Ok(Change::Stamp)
 }
 
-/// `offset u16`: a speculative insertion succeeded, so the tuple's `ctid` no longer holds its token.
+/// `offset u16`: a speculative insertion succeeded, so the tuple's `ctid` no longer holds its
+/// token.
 fn confirm(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let number = target.main().u16()?;
     tuple_mut(page, number)?.put(CTID, &tid(target.block.block, number))?;
     Ok(Change::Stamp)
 }
 
-/// `xmax u32 | offset u16 | infobits u8 | flags u8`. Locking an updated version of a row (`newest` is false) changes nothing but `xmax`.
+/// `xmax u32 | offset u16 | infobits u8 | flags u8`. Locking an updated version of a row (`newest`
+/// is false) changes nothing but `xmax`.
 pub fn lock(target: &Target<'_>, page: &mut Page, newest: bool) -> Result<Change, Fault> {
     let mut main = target.main();
     let xmax = main.u32()?;
@@ -330,8 +373,15 @@ fn inplace(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     Ok(Change::Stamp)
 }
 
-/// Freezes a tuple: sets `xmax` and both masks as planned, and the old `VACUUM FULL`'s transaction id if the plan says so.
-pub fn freeze(tuple: &mut [u8], xmax: Xid, infomask2: u16, infomask: u16, xvac: Option<Xid>) -> Result<(), Fault> {
+/// Freezes a tuple: sets `xmax` and both masks as planned, and the old `VACUUM FULL`'s transaction
+/// id if the plan says so.
+pub fn freeze(
+    tuple: &mut [u8],
+    xmax: Xid,
+    infomask2: u16,
+    infomask: u16,
+    xvac: Option<Xid>,
+) -> Result<(), Fault> {
     tuple.put_u32(XMAX, xmax)?;
     if let Some(xvac) = xvac {
         tuple.put_u32(COMMAND_ID, xvac)?;

@@ -1,8 +1,11 @@
-//! The heap's second resource manager: bulk insertion and the visibility map. Pruning and freezing are in `prune`.
+//! The heap's second resource manager: bulk insertion and the visibility map. Pruning and freezing
+//! are in `prune`.
 
 use pgformat::Page;
 use pgformat::records::INIT_PAGE;
-use pgformat::records::heap2::{LOCK_UPDATED, MULTI_INSERT, PRUNE_ON_ACCESS, PRUNE_VACUUM_CLEANUP, PRUNE_VACUUM_SCAN, VISIBLE};
+use pgformat::records::heap2::{
+    LOCK_UPDATED, MULTI_INSERT, PRUNE_ON_ACCESS, PRUNE_VACUUM_CLEANUP, PRUNE_VACUUM_SCAN, VISIBLE,
+};
 use pgformat::records::{old_heap2, rmgr};
 use pgformat::wal::Record;
 use types::{BlockNumber, Major};
@@ -22,11 +25,18 @@ pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
         (old_heap2::PRUNE, 0) if prunes_apart => prune::old_prune(target, page),
         (old_heap2::VACUUM, 0) if prunes_apart => prune::old_vacuum(target, page),
         (old_heap2::FREEZE_PAGE, 0) if prunes_apart => prune::old_freeze(target, page),
-        (PRUNE_ON_ACCESS | PRUNE_VACUUM_SCAN | PRUNE_VACUUM_CLEANUP, 0) => prune::prune_and_freeze(target, page),
+        (PRUNE_ON_ACCESS | PRUNE_VACUUM_SCAN | PRUNE_VACUUM_CLEANUP, 0) => {
+            prune::prune_and_freeze(target, page)
+        }
         (PRUNE_ON_ACCESS | PRUNE_VACUUM_SCAN | PRUNE_VACUUM_CLEANUP, 1) if sets_bits_itself => {
             set_visibility(target, page, target.block_number(0)?, prune::visibility(target)?)
         }
-        (VISIBLE, 0) if !sets_bits_itself => set_visibility(target, page, target.block_number(1)?, visible_flags(target)? & vm::ALL_BITS),
+        (VISIBLE, 0) if !sets_bits_itself => set_visibility(
+            target,
+            page,
+            target.block_number(1)?,
+            visible_flags(target)? & vm::ALL_BITS,
+        ),
         (VISIBLE, 1) if !sets_bits_itself => mark_all_visible(target, page),
         (MULTI_INSERT, 0) => multi_insert(target, page),
         (MULTI_INSERT, 1) if sets_bits_itself && target.main().u8()? & INSERT_ALL_FROZEN != 0 => {
@@ -39,14 +49,20 @@ pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     }
 }
 
-/// The record as it must be applied in a cluster with data checksums or `wal_log_hints`, if that is otherwise than in others.
+/// The record as it must be applied in a cluster with data checksums or `wal_log_hints`, if that is
+/// otherwise than in others.
 ///
-/// There, marking a heap page all-visible moves its LSN. The record does not say which kind of cluster wrote it (hazards H-P1, H-P20e), so
-/// whoever knows the settings at its LSN notes that in an unused bit of its flags.
+/// There, marking a heap page all-visible moves its LSN. The record does not say which kind of
+/// cluster wrote it (hazards H-P1, H-P20e), so whoever knows the settings at its LSN notes that in
+/// an unused bit of its flags.
 pub fn with_logged_hints(record: &Record) -> Option<Record> {
     let flags_at = match (record.rmid, record.kind()) {
         (rmgr::HEAP2, VISIBLE) if record.major < Major::V19 => 4,
-        (rmgr::HEAP2, PRUNE_ON_ACCESS | PRUNE_VACUUM_SCAN | PRUNE_VACUUM_CLEANUP) if record.major >= Major::V19 => 1,
+        (rmgr::HEAP2, PRUNE_ON_ACCESS | PRUNE_VACUUM_SCAN | PRUNE_VACUUM_CLEANUP)
+            if record.major >= Major::V19 =>
+        {
+            1
+        }
         _ => return None,
     };
     let mut main = record.main.to_vec();
@@ -61,7 +77,12 @@ fn visible_flags(target: &Target<'_>) -> Result<u8, Fault> {
     known_flags(main.u8()?, vm::ALL_BITS | 0x04 | vm::STAMPS_HEAP_PAGE)
 }
 
-fn set_visibility(target: &Target<'_>, page: &mut Page, heap_block: BlockNumber, bits: u8) -> Result<Change, Fault> {
+fn set_visibility(
+    target: &Target<'_>,
+    page: &mut Page,
+    heap_block: BlockNumber,
+    bits: u8,
+) -> Result<Change, Fault> {
     if vm::map_block(heap_block) != target.block.block {
         return Err(Fault::Other("the page of the visibility map does not cover the heap page"));
     }
@@ -79,8 +100,9 @@ fn mark_all_visible(target: &Target<'_>, page: &mut Page) -> Result<Change, Faul
     Ok(if flags & vm::STAMPS_HEAP_PAGE != 0 { Change::Stamp } else { Change::Keep })
 }
 
-/// Main data: `flags u8 | pad | tuples u16`, then an offset number each, unless the page is initialised. The block's data holds for each
-/// tuple, two-byte aligned: `size u16`, header, `size` bytes.
+/// Main data: `flags u8 | pad | tuples u16`, then an offset number each, unless the page is
+/// initialised. The block's data holds for each tuple, two-byte aligned: `size u16`, header, `size`
+/// bytes.
 fn multi_insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let mut main = target.main();
     let flags = known_flags(main.u8()?, 0x3F)?;
@@ -99,7 +121,14 @@ fn multi_insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
         }
         let length = data.u16()?.into();
         let header = TupleHeader::read(&mut data)?;
-        let body = heap::add_tuple(page, number, &header, (target.record.xid, 0), target.block.block, length)?;
+        let body = heap::add_tuple(
+            page,
+            number,
+            &header,
+            (target.record.xid, 0),
+            target.block.block,
+            length,
+        )?;
         page[body].copy_from_slice(data.take(length)?);
     }
     if !data.rest().is_empty() {
@@ -112,7 +141,11 @@ fn multi_insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
         page::change_flags(page, 0, page::ALL_VISIBLE);
     }
     if target.major() >= Major::V19 {
-        if flags & INSERT_ALL_FROZEN != 0 { page::set_prune_xid(page, 0) } else { page::set_prunable(page, target.record.xid) }
+        if flags & INSERT_ALL_FROZEN != 0 {
+            page::set_prune_xid(page, 0)
+        } else {
+            page::set_prunable(page, target.record.xid)
+        }
     }
     Ok(Change::Stamp)
 }

@@ -1,15 +1,19 @@
-//! CORE: WAL record + page -> page, as the recovery of the record's major of PostgreSQL would leave it.
+//! CORE: WAL record + page -> page, as the recovery of the record's major of PostgreSQL would leave
+//! it.
 //!
-//! [`apply`] brings one page of one record up to date. It never needs another page, nor another block's data, so pages can be rebuilt one
-//! by one, in any order, anywhere. It knows pages of relations only. SLRUs, relation sizes, the free space map, and the bits of the
-//! visibility map that records clear without naming the map's page are the business of `pageserver/keyspace` (for the last it uses
-//! [`visibility_map`]).
+//! [`apply`] brings one page of one record up to date. It never needs another page, nor another
+//! block's data, so pages can be rebuilt one by one, in any order, anywhere. It knows pages of
+//! relations only. SLRUs, relation sizes, the free space map, and the bits of the visibility map
+//! that records clear without naming the map's page are the business of `pageserver/keyspace` (for
+//! the last it uses [`visibility_map`]).
 //!
-//! Each access method has a file of its own, named as Postgres's source names it. They share [`page`] (line pointers and items) and
-//! [`bytes`] (fields). Postgres asserts what it believes of a record; here every such belief is checked, since records and pages may be
-//! damaged or forged: the answer is then an error, never a panic and never a guess.
+//! Each access method has a file of its own, named as Postgres's source names it. They share
+//! [`page`] (line pointers and items) and [`bytes`] (fields). Postgres asserts what it believes of
+//! a record; here every such belief is checked, since records and pages may be damaged or forged:
+//! the answer is then an error, never a panic and never a guess.
 //!
-//! No state, no IO: after a crash the caller applies the same records to the same base again and gets the same page.
+//! No state, no IO: after a crash the caller applies the same records to the same base again and
+//! gets the same page.
 
 #![forbid(unsafe_code)]
 
@@ -40,8 +44,8 @@ use types::{BlockNumber, Lsn, Major};
 /// Why a page could not be brought up to date. Its content is then undefined: throw it away.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RedoError {
-    /// Its major has no such record, or no such block in it: a newer release wrote it, or an extension with a resource manager of its
-    /// own.
+    /// Its major has no such record, or no such block in it: a newer release wrote it, or an
+    /// extension with a resource manager of its own.
     #[error("redo of block {block_id} of WAL record {record} is not supported")]
     Unsupported {
         /// Resource manager and kind, `Gin/INSERT`.
@@ -111,7 +115,8 @@ impl From<Short> for Fault {
 enum Change {
     /// The page gets the record's LSN.
     Stamp,
-    /// `pd_lsn` stays as it is: nothing changed, or recovery does not count the change (hazard H-P1).
+    /// `pd_lsn` stays as it is: nothing changed, or recovery does not count the change (hazard
+    /// H-P1).
     Keep,
 }
 
@@ -157,15 +162,21 @@ fn known_flags(flags: u8, known: u8) -> Result<u8, Fault> {
     if flags & !known == 0 { Ok(flags) } else { Err(Fault::UnknownFlags(flags.into())) }
 }
 
-/// Brings `page`, the block reference `block_id` of `record`, to the state after the record, whose end is `end_lsn`.
+/// Brings `page`, the block reference `block_id` of `record`, to the state after the record, whose
+/// end is `end_lsn`.
 ///
-/// * `page` is the page before the record; for a block that the record initialises its content does not matter. All zeros is a page that
-///   was never written.
+/// * `page` is the page before the record; for a block that the record initialises its content does
+///   not matter. All zeros is a page that was never written.
 /// * `pd_lsn` becomes what recovery makes of it: mostly `end_lsn`, but not always (hazard H-P1).
-/// * A page that already has the record's LSN or a later one is left alone, as by recovery: pages of a base backup are newer than the WAL
-///   that is applied to them (hazard H-P20a).
+/// * A page that already has the record's LSN or a later one is left alone, as by recovery: pages
+///   of a base backup are newer than the WAL that is applied to them (hazard H-P20a).
 /// * `record` may be the compact form, which holds the data of this one block only.
-pub fn apply(record: &Record, block_id: u8, end_lsn: Lsn, page: &mut Page) -> Result<(), RedoError> {
+pub fn apply(
+    record: &Record,
+    block_id: u8,
+    end_lsn: Lsn,
+    page: &mut Page,
+) -> Result<(), RedoError> {
     change(record, block_id, end_lsn, page).map_err(|fault| match fault {
         Fault::Unsupported => RedoError::Unsupported { record: record.name(), block_id },
         fault => RedoError::Inconsistent { record: record.name(), block_id, fault },

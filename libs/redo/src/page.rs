@@ -1,12 +1,14 @@
-//! The slotted page (Postgres's `bufpage.c`): a header, line pointers growing up from it, items growing down from the special space.
+//! The slotted page (Postgres's `bufpage.c`): a header, line pointers growing up from it, items
+//! growing down from the special space.
 //!
 //! ```text
 //! 0 pd_lsn (high half first) | 8 checksum u16 | 10 flags u16 | 12 lower u16 | 14 upper u16 | 16 special u16 | 18 size and version u16
 //! 20 prune xid u32 | 24 line pointers, four bytes each: offset (15 bits) | state (2) | length (15)
 //! ```
 //!
-//! Items end up at the same bytes as with Postgres, whose choices depend on the order of the line pointers and on how many items go at
-//! once. The unused part between `lower` and `upper` is not meaningful and may differ from Postgres's.
+//! Items end up at the same bytes as with Postgres, whose choices depend on the order of the line
+//! pointers and on how many items go at once. The unused part between `lower` and `upper` is not
+//! meaningful and may differ from Postgres's.
 
 use std::ops::Range;
 
@@ -155,14 +157,23 @@ pub fn bounds(page: &Page) -> Result<Bounds, Fault> {
     let lower = pgformat::page::lower(page);
     let upper = pgformat::page::upper(page);
     let special = pgformat::page::special(page);
-    let ordered = HEADER_SIZE <= lower && lower <= upper && upper <= special && special <= BLOCK_SIZE;
-    if ordered && special.is_multiple_of(8) { Ok(Bounds { lower, upper, special }) } else { Err(Fault::Header { lower, upper, special }) }
+    let ordered =
+        HEADER_SIZE <= lower && lower <= upper && upper <= special && special <= BLOCK_SIZE;
+    if ordered && special.is_multiple_of(8) {
+        Ok(Bounds { lower, upper, special })
+    } else {
+        Err(Fault::Header { lower, upper, special })
+    }
 }
 
 /// Start of the special space, which must have `size` bytes.
 pub fn special(page: &Page, size: usize) -> Result<usize, Fault> {
     let special = bounds(page)?.special;
-    if special + align(size) == BLOCK_SIZE { Ok(special) } else { Err(Fault::Other("the page belongs to another access method")) }
+    if special + align(size) == BLOCK_SIZE {
+        Ok(special)
+    } else {
+        Err(Fault::Other("the page belongs to another access method"))
+    }
 }
 
 const fn item_id_at(number: usize) -> usize {
@@ -206,8 +217,14 @@ pub fn item_mut(page: &mut Page, number: usize) -> Result<&mut [u8], Fault> {
     Ok(&mut page[range])
 }
 
-/// Makes room for an item of `size` bytes as number `number`, and says where its bytes go. They are zero, as is the padding behind them.
-pub fn reserve_item(page: &mut Page, number: usize, size: usize, place: Place) -> Result<Range<usize>, Fault> {
+/// Makes room for an item of `size` bytes as number `number`, and says where its bytes go. They are
+/// zero, as is the padding behind them.
+pub fn reserve_item(
+    page: &mut Page,
+    number: usize,
+    size: usize,
+    place: Place,
+) -> Result<Range<usize>, Fault> {
     let bounds = bounds(page)?;
     let next = item_count(page) + 1;
     if number == 0 || number > next {
@@ -221,9 +238,14 @@ pub fn reserve_item(page: &mut Page, number: usize, size: usize, place: Place) -
         }
     }
     let lower = if reused { bounds.lower } else { bounds.lower + ITEM_ID_SIZE };
-    let upper = bounds.upper.checked_sub(align(size)).filter(|upper| lower <= *upper).ok_or(Fault::NoRoom(size))?;
+    let upper = bounds
+        .upper
+        .checked_sub(align(size))
+        .filter(|upper| lower <= *upper)
+        .ok_or(Fault::NoRoom(size))?;
     if !reused {
-        // The line pointers behind the new one move up; `lower` need not be a whole number of them on a damaged page.
+        // The line pointers behind the new one move up; `lower` need not be a whole number of them
+        // on a damaged page.
         page.copy_within(item_id_at(number)..item_id_at(next), item_id_at(number + 1));
     }
     set_header(page, LOWER, lower);
@@ -240,9 +262,14 @@ pub fn add_item(page: &mut Page, number: usize, item: &[u8], place: Place) -> Re
     Ok(())
 }
 
-/// Moves the items below `offset` up by `size` bytes (down if negative), over an item that goes, and corrects the line pointers.
+/// Moves the items below `offset` up by `size` bytes (down if negative), over an item that goes,
+/// and corrects the line pointers.
 fn shift_items(page: &mut Page, bounds: Bounds, offset: usize, size: isize) -> Result<(), Fault> {
-    let upper = bounds.upper.checked_add_signed(size).filter(|upper| *upper >= bounds.lower).ok_or(Fault::Short)?;
+    let upper = bounds
+        .upper
+        .checked_add_signed(size)
+        .filter(|upper| *upper >= bounds.lower)
+        .ok_or(Fault::Short)?;
     page.copy_within(bounds.upper..offset, upper);
     set_header(page, UPPER, upper);
     for number in 1..=item_count(page) {
@@ -271,7 +298,8 @@ pub fn delete_item(page: &mut Page, number: usize) -> Result<(), Fault> {
     shift_items(page, bounds, id.offset, align(id.length) as isize)
 }
 
-/// Removes an item; others keep their numbers, unless it was the last (`PageIndexTupleDeleteNoCompact`).
+/// Removes an item; others keep their numbers, unless it was the last
+/// (`PageIndexTupleDeleteNoCompact`).
 pub fn free_item(page: &mut Page, number: usize) -> Result<(), Fault> {
     let bounds = bounds(page)?;
     let id = index_item(page, number, bounds)?;
@@ -284,10 +312,16 @@ pub fn free_item(page: &mut Page, number: usize) -> Result<(), Fault> {
 }
 
 /// Removes several items, given in ascending order (`PageIndexMultiDelete`).
-pub fn delete_items(page: &mut Page, numbers: impl ExactSizeIterator<Item = u16> + Clone) -> Result<(), Fault> {
+pub fn delete_items(
+    page: &mut Page,
+    numbers: impl ExactSizeIterator<Item = u16> + Clone,
+) -> Result<(), Fault> {
     if numbers.len() <= 2 {
         let [first, second] = [numbers.clone().next(), numbers.clone().nth(1)];
-        return [second, first].into_iter().flatten().try_for_each(|number| delete_item(page, number.into()));
+        return [second, first]
+            .into_iter()
+            .flatten()
+            .try_for_each(|number| delete_item(page, number.into()));
     }
     let bounds = bounds(page)?;
     let mut doomed = numbers.map(usize::from).peekable();
@@ -333,7 +367,10 @@ fn pack(page: &mut Page, bounds: Bounds, items: &[(usize, ItemId)]) -> Result<()
         if id.offset < bounds.upper || id.offset + size > bounds.special {
             return Err(Fault::Item(number));
         }
-        upper = upper.checked_sub(size).filter(|upper| *upper >= bounds.lower).ok_or(Fault::NoRoom(size))?;
+        upper = upper
+            .checked_sub(size)
+            .filter(|upper| *upper >= bounds.lower)
+            .ok_or(Fault::NoRoom(size))?;
         page[upper..upper + size].copy_from_slice(&old[id.offset..id.offset + size]);
         set_item_id(page, number, ItemId { offset: upper, ..id })?;
     }
@@ -341,7 +378,8 @@ fn pack(page: &mut Page, bounds: Bounds, items: &[(usize, ItemId)]) -> Result<()
     Ok(())
 }
 
-/// Closes the gaps that pruning left among a heap page's tuples, and drops unused line pointers at the end (`PageRepairFragmentation`).
+/// Closes the gaps that pruning left among a heap page's tuples, and drops unused line pointers at
+/// the end (`PageRepairFragmentation`).
 pub fn repair_fragmentation(page: &mut Page) -> Result<(), Fault> {
     let bounds = bounds(page)?;
     let mut stored = Vec::with_capacity(item_count(page));

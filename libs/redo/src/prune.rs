@@ -1,4 +1,5 @@
-//! Pruning and freezing of heap pages: three records in 15 and 16, one from 17, which from 19 also marks pages all-visible.
+//! Pruning and freezing of heap pages: three records in 15 and 16, one from 17, which from 19 also
+//! marks pages all-visible.
 
 use pgformat::{Cursor, Page};
 use types::{Major, Xid};
@@ -24,7 +25,8 @@ struct Freeze {
 }
 
 impl Freeze {
-    /// Reads what follows `xmax`: `infomask2 u16 | infomask u16 | flags u8 | pad`. The pad may hold anything.
+    /// Reads what follows `xmax`: `infomask2 u16 | infomask u16 | flags u8 | pad`. The pad may hold
+    /// anything.
     fn read(xmax: Xid, data: &mut Cursor<'_>) -> Result<Freeze, Fault> {
         let (infomask2, infomask) = (data.u16()?, data.u16()?);
         let flags = known_flags(data.u8()?, 0x06)?;
@@ -44,7 +46,11 @@ fn read_plans(count: u16, data: &mut Cursor<'_>) -> Result<Vec<(Freeze, u16)>, F
 }
 
 /// Freezes the tuples whose numbers are the rest of `data`, plan by plan.
-fn follow_plans(plans: &[(Freeze, u16)], mut data: Cursor<'_>, page: &mut Page) -> Result<(), Fault> {
+fn follow_plans(
+    plans: &[(Freeze, u16)],
+    mut data: Cursor<'_>,
+    page: &mut Page,
+) -> Result<(), Fault> {
     for (freeze, tuples) in plans {
         (0..*tuples).try_for_each(|_| freeze.apply(page, data.u16()?))?;
     }
@@ -60,15 +66,20 @@ fn set_items(page: &mut Page, redirected: &[u8], dead: &[u8], unused: &[u8]) -> 
     for pair in redirected.chunks_exact(4) {
         let mut pair = numbers(pair).map(usize::from);
         if let (Some(from), Some(to)) = (pair.next(), pair.next()) {
-            page::set_item_id(page, from, ItemId { offset: to, state: ItemState::Redirect, length: 0 })?;
+            page::set_item_id(
+                page,
+                from,
+                ItemId { offset: to, state: ItemState::Redirect, length: 0 },
+            )?;
         }
     }
     numbers(dead).try_for_each(|number| page::set_item_id(page, number.into(), ItemId::DEAD))?;
     numbers(unused).try_for_each(|number| page::set_item_id(page, number.into(), ItemId::UNUSED))
 }
 
-/// The flags of a record of 17 or later, and those for the visibility map. Its main data: `reason u8 | flags u8`, and in 19
-/// `flags u8 | those for the map u8`; then the conflict horizon for standbys.
+/// The flags of a record of 17 or later, and those for the visibility map. Its main data:
+/// `reason u8 | flags u8`, and in 19 `flags u8 | those for the map u8`; then the conflict horizon
+/// for standbys.
 fn flags(target: &Target<'_>) -> Result<(u8, u8), Fault> {
     let [first, second] = target.main().array()?;
     let (flags, for_map) = if target.major() >= Major::V19 { (first, second) } else { (second, 0) };
@@ -80,8 +91,8 @@ pub fn visibility(target: &Target<'_>) -> Result<u8, Fault> {
     Some(flags(target)?.1 & vm::ALL_BITS).filter(|bits| *bits != 0).ok_or(Fault::Unsupported)
 }
 
-/// From 17. The block's data: as flagged, freeze plans, redirections, dead items, unused items, each list behind its length; at the end
-/// the items that the plans freeze.
+/// From 17. The block's data: as flagged, freeze plans, redirections, dead items, unused items,
+/// each list behind its length; at the end the items that the plans freeze.
 pub fn prune_and_freeze(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let (flags, for_map) = flags(target)?;
     let mut data = target.data();
@@ -103,7 +114,11 @@ pub fn prune_and_freeze(target: &Target<'_>, page: &mut Page) -> Result<Change, 
     let prunes = !(redirected.is_empty() && dead.is_empty() && unused.is_empty());
     if prunes {
         // Without a cleanup lock tuples must stay where they are.
-        if flags & CLEANUP_LOCK != 0 { page::repair_fragmentation(page)? } else { page::truncate_item_ids(page)? }
+        if flags & CLEANUP_LOCK != 0 {
+            page::repair_fragmentation(page)?
+        } else {
+            page::truncate_item_ids(page)?
+        }
     }
     follow_plans(&plans, data, page)?;
     if for_map & vm::ALL_BITS == 0 {
@@ -112,10 +127,15 @@ pub fn prune_and_freeze(target: &Target<'_>, page: &mut Page) -> Result<Change, 
     page::bounds(page)?;
     page::change_flags(page, 0, page::ALL_VISIBLE);
     page::set_prune_xid(page, 0);
-    Ok(if prunes || !plans.is_empty() || for_map & vm::STAMPS_HEAP_PAGE != 0 { Change::Stamp } else { Change::Keep })
+    Ok(if prunes || !plans.is_empty() || for_map & vm::STAMPS_HEAP_PAGE != 0 {
+        Change::Stamp
+    } else {
+        Change::Keep
+    })
 }
 
-/// 15 and 16. Main data: `conflict horizon u32 | redirections u16 | dead items u16`. The block's data: those, and the rest are unused items.
+/// 15 and 16. Main data: `conflict horizon u32 | redirections u16 | dead items u16`. The block's
+/// data: those, and the rest are unused items.
 pub fn old_prune(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let (mut main, mut data) = (target.main(), target.data());
     main.u32()?;
@@ -128,7 +148,8 @@ pub fn old_prune(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> 
     Ok(Change::Stamp)
 }
 
-/// 15 and 16. Main data: `unused items u16`; the block's data has their numbers. Tuples stay where they are.
+/// 15 and 16. Main data: `unused items u16`; the block's data has their numbers. Tuples stay where
+/// they are.
 pub fn old_vacuum(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let mut data = target.data();
     let unused = data.take(usize::from(target.main().u16()?) * 2)?;
@@ -138,8 +159,9 @@ pub fn old_vacuum(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault>
     Ok(Change::Stamp)
 }
 
-/// 15 and 16. Main data: `conflict horizon u32 | count u16`. The block's data has in 16 that many plans, then their items; in 15 that many
-/// tuples, each a [`Freeze`] with the item's number behind `xmax`.
+/// 15 and 16. Main data: `conflict horizon u32 | count u16`. The block's data has in 16 that many
+/// plans, then their items; in 15 that many tuples, each a [`Freeze`] with the item's number behind
+/// `xmax`.
 pub fn old_freeze(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let (mut main, mut data) = (target.main(), target.data());
     main.u32()?;

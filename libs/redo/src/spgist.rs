@@ -1,7 +1,8 @@
 //! SP-GiST indexes (Postgres's `spgxlog.c`).
 //!
-//! A page's special space: `0 flags u16 | 2 redirections u16 | 4 placeholders u16 | 6 page id u16`. Items are never renumbered: one that
-//! goes leaves a dead tuple of 16 bytes. All tuples start with a word whose two lowest bits are their state:
+//! A page's special space: `0 flags u16 | 2 redirections u16 | 4 placeholders u16 | 6 page id u16`.
+//! Items are never renumbered: one that goes leaves a dead tuple of 16 bytes. All tuples start with
+//! a word whose two lowest bits are their state:
 //!
 //! ```text
 //! inner  state 2 bits, all-the-same 1, nodes 13, prefix size 16 | 4 size u16 | 8 prefix, then nodes (index tuples)
@@ -9,7 +10,10 @@
 //! dead   state 2 bits, size 30 | 4 u16 | 6 where the tuple went | 12 xid u32
 //! ```
 
-use pgformat::records::spgist::{ADD_LEAF, ADD_NODE, MOVE_LEAFS, PICKSPLIT, SPLIT_TUPLE, VACUUM_LEAF, VACUUM_REDIRECT, VACUUM_ROOT};
+use pgformat::records::spgist::{
+    ADD_LEAF, ADD_NODE, MOVE_LEAFS, PICKSPLIT, SPLIT_TUPLE, VACUUM_LEAF, VACUUM_REDIRECT,
+    VACUUM_ROOT,
+};
 use pgformat::{Cursor, Page};
 use types::{BlockNumber, Xid};
 
@@ -75,7 +79,8 @@ fn init(page: &mut Page, leaf: bool, nulls: bool) -> Result<(), Fault> {
 /// Changes one of the page's two counts of dead tuples.
 fn change_count(page: &mut Page, which: usize, change: i32) -> Result<(), Fault> {
     let at = page::special(page, SPECIAL_SIZE)? + which;
-    let new = u16::try_from(i32::from(page.u16_at(at)?) + change).map_err(|_| Fault::Other("the page has fewer dead tuples than go"))?;
+    let new = u16::try_from(i32::from(page.u16_at(at)?) + change)
+        .map_err(|_| Fault::Other("the page has fewer dead tuples than go"))?;
     page.put_u16(at, new)
 }
 
@@ -116,7 +121,12 @@ fn replace(page: &mut Page, number: u16, tuple: &[u8]) -> Result<(), Fault> {
 }
 
 /// Lets node `node` of an inner tuple lead to another place (`spgUpdateNodeLink`).
-fn set_node_link(page: &mut Page, number: u16, node: u16, (block, offset): Location) -> Result<(), Fault> {
+fn set_node_link(
+    page: &mut Page,
+    number: u16,
+    node: u16,
+    (block, offset): Location,
+) -> Result<(), Fault> {
     let tuple = page::item_mut(page, number.into())?;
     let header = tuple.u32_at(0)?;
     if u32::from(node) >= header >> 3 & 0x1FFF {
@@ -139,7 +149,8 @@ fn dead_tuple(state: DeadState, (block, offset): Location, xid: Xid) -> Result<[
     Ok(tuple)
 }
 
-/// What a record says about all tuples that it removes (`spgxlogState`): `xid u32 | the index is being built u8 | pad`.
+/// What a record says about all tuples that it removes (`spgxlogState`):
+/// `xid u32 | the index is being built u8 | pad`.
 struct Removal {
     xid: Xid,
     is_build: bool,
@@ -152,15 +163,23 @@ impl Removal {
         Ok(removal)
     }
 
-    /// What a tuple that moved leaves behind. During a build no scan can be on its way to the old place, so nothing has to lead it on.
+    /// What a tuple that moved leaves behind. During a build no scan can be on its way to the old
+    /// place, so nothing has to lead it on.
     const fn state_of_moved(&self) -> DeadState {
         if self.is_build { DeadState::Placeholder } else { DeadState::Redirect }
     }
 }
 
-/// Replaces items by dead tuples: the first one listed by one in the state `first`, which may lead to `to`, the others by ones in the state
-/// `others` (`spgPageIndexMultiDelete`).
-fn replace_by_dead(page: &mut Page, items: &[u8], first: DeadState, others: DeadState, to: Location, xid: Xid) -> Result<(), Fault> {
+/// Replaces items by dead tuples: the first one listed by one in the state `first`, which may lead
+/// to `to`, the others by ones in the state `others` (`spgPageIndexMultiDelete`).
+fn replace_by_dead(
+    page: &mut Page,
+    items: &[u8],
+    first: DeadState,
+    others: DeadState,
+    to: Location,
+    xid: Xid,
+) -> Result<(), Fault> {
     let Some(first_item) = numbers(items).next() else { return Ok(()) };
     let mut sorted: Vec<u16> = numbers(items).collect();
     sorted.sort_unstable();
@@ -179,7 +198,8 @@ fn replace_by_dead(page: &mut Page, items: &[u8], first: DeadState, others: Dead
 
 /// Blocks: 0 the leaf page, 1 the parent, if its link changes.
 ///
-/// `new page u8 | nulls u8 | offset of the leaf u16 | of the head of its chain u16 | of the parent u16 | node u16`, then the leaf tuple
+/// `new page u8 | nulls u8 | offset of the leaf u16 | of the head of its chain u16 | of the parent
+/// u16 | node u16`, then the leaf tuple
 fn add_leaf(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
     let mut main = target.main();
     let new_page = main.u8()? != 0;
@@ -199,7 +219,11 @@ fn add_leaf(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
             }
             add(page, leaf, tuple)?;
             if head != 0 {
-                page::item_mut(page, head.into())?.change_u16(TUPLE_INFO, NEXT_MASK, leaf & NEXT_MASK)?;
+                page::item_mut(page, head.into())?.change_u16(
+                    TUPLE_INFO,
+                    NEXT_MASK,
+                    leaf & NEXT_MASK,
+                )?;
             }
             Ok(())
         }
@@ -210,8 +234,9 @@ fn add_leaf(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
 
 /// Blocks: 0 the page that the leaf tuples leave, 1 the one that gets them, 2 the parent.
 ///
-/// `moves u16 | new page u8 | replaces a dead tuple u8 | nulls u8 | pad | offset of the parent u16 | node u16 | pad | Removal`, then the
-/// offset numbers to delete and to insert, and the leaf tuples
+/// `moves u16 | new page u8 | replaces a dead tuple u8 | nulls u8 | pad | offset of the parent
+/// u16 | node u16 | pad | Removal`, then the offset numbers to delete and to insert, and the leaf
+/// tuples
 fn move_leafs(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
     let mut main = target.main();
     let moves = usize::from(main.u16()?);
@@ -227,7 +252,14 @@ fn move_leafs(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault>
     let inserted = numbers(main.take(if replaces_dead { 1 } else { moves + 1 } * 2)?);
     let to = (target.block_number(1)?, inserted.clone().last().unwrap_or(0));
     match id {
-        0 => replace_by_dead(page, deleted, removal.state_of_moved(), DeadState::Placeholder, to, removal.xid),
+        0 => replace_by_dead(
+            page,
+            deleted,
+            removal.state_of_moved(),
+            DeadState::Placeholder,
+            to,
+            removal.xid,
+        ),
         1 => {
             if new_page {
                 init(page, true, nulls)?;
@@ -239,10 +271,11 @@ fn move_leafs(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault>
     }
 }
 
-/// An inner tuple got a node. Blocks: 0 its page; 1 the page that it moves to, if there was no room; 2 the parent, if on neither.
+/// An inner tuple got a node. Blocks: 0 its page; 1 the page that it moves to, if there was no
+/// room; 2 the parent, if on neither.
 ///
-/// `offset u16 | new offset u16 | new page u8 | block of the parent i8 | offset of the parent u16 | node u16 | pad | Removal`, then the
-/// tuple
+/// `offset u16 | new offset u16 | new page u8 | block of the parent i8 | offset of the parent u16 |
+/// node u16 | pad | Removal`, then the tuple
 fn add_node(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
     let mut main = target.main();
     let old = main.u16()?;
@@ -275,9 +308,11 @@ fn add_node(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
     if parent_block == id { set_node_link(page, parent, node, to) } else { Ok(()) }
 }
 
-/// An inner tuple's prefix was split into two tuples. Blocks: 0 the page of the upper one, 1 that of the lower one, if another.
+/// An inner tuple's prefix was split into two tuples. Blocks: 0 the page of the upper one, 1 that
+/// of the lower one, if another.
 ///
-/// `offset of the upper tuple u16 | of the lower one u16 | new page u8 | both on the same page u8`, then both tuples
+/// `offset of the upper tuple u16 | of the lower one u16 | new page u8 | both on the same page
+/// u8`, then both tuples
 fn split_tuple(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
     let mut main = target.main();
     let upper = main.u16()?;
@@ -301,12 +336,14 @@ fn split_tuple(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault
     }
 }
 
-/// A full leaf page's tuples are spread below a new inner tuple. Blocks: 0 the page that was full, 1 another leaf page, 2 the page of the
-/// new inner tuple, 3 the parent, if not there.
+/// A full leaf page's tuples are spread below a new inner tuple. Blocks: 0 the page that was full,
+/// 1 another leaf page, 2 the page of the new inner tuple, 3 the parent, if not there.
 ///
-/// `split of the root u8 | pad | deletes u16 | inserts u16 | new source page u8 | new destination page u8 | offset of the inner tuple u16 |
-/// new inner page u8 | nulls u8 | the parent is on the inner page u8 | pad | offset of the parent u16 | node u16 | pad | Removal`, then the
-/// offset numbers to delete and to insert, for each insert 1 if it goes to block 1, the inner tuple, and the leaf tuples
+/// `split of the root u8 | pad | deletes u16 | inserts u16 | new source page u8 | new destination
+/// page u8 | offset of the inner tuple u16 | new inner page u8 | nulls u8 | the parent is on the
+/// inner page u8 | pad | offset of the parent u16 | node u16 | pad |
+/// Removal`, then the offset numbers to delete and to insert, for each insert 1 if it goes to block
+/// 1, the inner tuple, and the leaf tuples
 fn pick_split(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
     let mut main = target.main();
     main.u16()?;
@@ -332,7 +369,14 @@ fn pick_split(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault>
             if init_leaf[usize::from(id)] {
                 init(page, true, nulls)?;
             } else if id == 0 {
-                replace_by_dead(page, deleted, removal.state_of_moved(), DeadState::Placeholder, to, removal.xid)?;
+                replace_by_dead(
+                    page,
+                    deleted,
+                    removal.state_of_moved(),
+                    DeadState::Placeholder,
+                    to,
+                    removal.xid,
+                )?;
             }
             for (number, on_page) in inserted.zip(pages) {
                 let tuple = take_leaf(&mut main)?;
@@ -354,8 +398,9 @@ fn pick_split(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault>
     }
 }
 
-/// `to dead u16 | to placeholder u16 | moves u16 | chain changes u16 | Removal`, then offset numbers: those that die, those that become
-/// placeholders, sources and destinations of moves, tuples whose chain link changes, and their new links
+/// `to dead u16 | to placeholder u16 | moves u16 | chain changes u16 | Removal`, then offset
+/// numbers: those that die, those that become placeholders, sources and destinations of moves,
+/// tuples whose chain link changes, and their new links
 fn vacuum_leaf(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     let mut main = target.main();
     let mut lists = [0; 4];
@@ -366,7 +411,14 @@ fn vacuum_leaf(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     let [dead, placeholders, moves, chains] = lists;
     let nowhere = (NO_BLOCK, 0);
     replace_by_dead(page, main.take(dead)?, DeadState::Dead, DeadState::Dead, nowhere, 0)?;
-    replace_by_dead(page, main.take(placeholders)?, DeadState::Placeholder, DeadState::Placeholder, nowhere, 0)?;
+    replace_by_dead(
+        page,
+        main.take(placeholders)?,
+        DeadState::Placeholder,
+        DeadState::Placeholder,
+        nowhere,
+        0,
+    )?;
     let from = main.take(moves)?;
     let to = main.take(moves)?;
     for (from, to) in numbers(from).zip(numbers(to)) {
@@ -386,8 +438,8 @@ fn vacuum_leaf(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     Ok(())
 }
 
-/// `redirections that end u16 | first placeholder at the page's end that goes u16 | conflict horizon u32 | of a catalog u8 | pad |
-/// offset numbers`
+/// `redirections that end u16 | first placeholder at the page's end that goes u16 | conflict
+/// horizon u32 | of a catalog u8 | pad | offset numbers`
 fn vacuum_redirect(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     let mut main = target.main();
     let redirections = main.u16()?;

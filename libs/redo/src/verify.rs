@@ -1,20 +1,23 @@
 //! Compares redo with Postgres itself.
 //!
-//! With `wal_consistency_checking=all` Postgres logs, beside each change of a page, an image of the page after the change. The judge
-//! rebuilds every page from the records alone and compares. Postgres's own rules for such comparisons ([`pgformat::mask`]) hide too much in
-//! places (hazard H-P18). The judge compares more where the WAL shows it:
+//! With `wal_consistency_checking=all` Postgres logs, beside each change of a page, an image of the
+//! page after the change. The judge rebuilds every page from the records alone and compares.
+//! Postgres's own rules for such comparisons ([`pgformat::mask`]) hide too much in places (hazard
+//! H-P18). The judge compares more where the WAL shows it:
 //!
 //! * `pd_lsn`: an image shows it as the last record before left it.
 //! * Heap tuples: all of `infomask` but true hint bits, so that a lock is not taken for a deletion.
 //! * The visibility map: every bit.
 //!
-//! For some pages it also checks that another way to the same version gives the same page: from the whole record instead of the compact
-//! form that the pageserver stores, and from an earlier image instead of from the start.
+//! For some pages it also checks that another way to the same version gives the same page: from the
+//! whole record instead of the compact form that the pageserver stores, and from an earlier image
+//! instead of from the start.
 //!
-//! [`Verifier::compare_with`] compares the pages with those that Postgres's own recovery left, byte by byte.
+//! [`Verifier::compare_with`] compares the pages with those that Postgres's own recovery left, byte
+//! by byte.
 //!
-//! If the WAL does not show how a page began, Postgres's first image of it is taken as its beginning ("adopted"), and nothing is judged by
-//! that image.
+//! If the WAL does not show how a page began, Postgres's first image of it is taken as its
+//! beginning ("adopted"), and nothing is judged by that image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -56,19 +59,26 @@ struct Entry {
     page: Box<Page>,
     /// The same page, rebuilt from an earlier image; only for some pages.
     from_image: Option<Box<Page>>,
-    /// Name and end of the last record that changed the page. `None` if the page or its LSN comes from an image that is only for
-    /// comparison.
+    /// Name and end of the last record that changed the page. `None` if the page or its LSN comes
+    /// from an image that is only for comparison.
     last_record: Option<(String, Lsn)>,
     /// End of the last record that did not need the page's old content.
     built_lsn: Lsn,
-    /// Whether the page came from an image that lacks what Postgres has: `CREATE DATABASE` logs pages of the visibility map as if they were
-    /// empty. Recovery goes on without the bits, which is safe, but the images after later records show them.
+    /// Whether the page came from an image that lacks what Postgres has: `CREATE DATABASE` logs
+    /// pages of the visibility map as if they were empty. Recovery goes on without the bits, which
+    /// is safe, but the images after later records show them.
     lacks_bits: bool,
 }
 
 impl Entry {
     fn new(page: Box<Page>) -> Entry {
-        Entry { page, from_image: None, last_record: None, built_lsn: Lsn::INVALID, lacks_bits: false }
+        Entry {
+            page,
+            from_image: None,
+            last_record: None,
+            built_lsn: Lsn::INVALID,
+            lacks_bits: false,
+        }
     }
 }
 
@@ -76,7 +86,8 @@ impl Entry {
 pub struct Verifier {
     decoder: StreamDecoder,
     pages: BTreeMap<(FileTag, BlockNumber), Entry>,
-    /// Relations whose creation is in the WAL: pages of theirs that no record has shown yet are empty.
+    /// Relations whose creation is in the WAL: pages of theirs that no record has shown yet are
+    /// empty.
     created: BTreeSet<FileTag>,
     /// Whether the server has `wal_log_hints` or data checksums.
     log_hints: bool,
@@ -87,7 +98,13 @@ impl Verifier {
     /// Starts at the first byte of a WAL segment.
     pub fn new(start: Lsn, segment_size: u32) -> Verifier {
         let decoder = StreamDecoder::from_page(start, segment_size);
-        Verifier { decoder, pages: BTreeMap::new(), created: BTreeSet::new(), log_hints: false, tallies: BTreeMap::new() }
+        Verifier {
+            decoder,
+            pages: BTreeMap::new(),
+            created: BTreeSet::new(),
+            log_hints: false,
+            tallies: BTreeMap::new(),
+        }
     }
 
     /// What was found, by record type.
@@ -100,13 +117,17 @@ impl Verifier {
         self.tallies.values().map(|tally| tally.wrong).sum()
     }
 
-    /// Judges the records in the next bytes of the WAL. Says whether more may follow: false at the zeros behind the last record.
+    /// Judges the records in the next bytes of the WAL. Says whether more may follow: false at the
+    /// zeros behind the last record.
     pub fn read(&mut self, at: Lsn, bytes: &[u8]) -> Result<bool, WalError> {
         self.decoder.feed(at, bytes)?;
         loop {
             match self.decoder.next() {
                 Ok(Some(raw)) => {
-                    let major = self.decoder.major().ok_or(WalError::Malformed("it lies before the first page header"))?;
+                    let major = self
+                        .decoder
+                        .major()
+                        .ok_or(WalError::Malformed("it lies before the first page header"))?;
                     self.verify(Record::decode(raw.bytes, major)?, raw.end);
                 }
                 Ok(None) => return Ok(true),
@@ -116,16 +137,25 @@ impl Verifier {
         }
     }
 
-    /// Compares with files that Postgres's own recovery made of the WAL since `start`. Nothing is hidden but gaps between items: not
-    /// `pd_lsn`, not the bits that no after-image shows. Leaves out pages with content from before `start`, since that may hold hints which
-    /// are not in the WAL, and the free space map, which recovery keeps up without records. `read` gives a page if the file still has it.
-    pub fn compare_with(&mut self, start: Lsn, mut read: impl FnMut(FileTag, BlockNumber) -> Option<Box<Page>>) {
+    /// Compares with files that Postgres's own recovery made of the WAL since `start`. Nothing is
+    /// hidden but gaps between items: not `pd_lsn`, not the bits that no after-image shows. Leaves
+    /// out pages with content from before `start`, since that may hold hints which are not in the
+    /// WAL, and the free space map, which recovery keeps up without records. `read` gives a page if
+    /// the file still has it.
+    pub fn compare_with(
+        &mut self,
+        start: Lsn,
+        mut read: impl FnMut(FileTag, BlockNumber) -> Option<Box<Page>>,
+    ) {
         let tally = self.tallies.entry("(files after recovery)".into()).or_default();
         for ((file, block), entry) in &self.pages {
             let is_in_wal = start < entry.built_lsn && file.fork != Fork::Fsm;
-            let Some((name, end)) = entry.last_record.as_ref().filter(|_| is_in_wal) else { continue };
+            let Some((name, end)) = entry.last_record.as_ref().filter(|_| is_in_wal) else {
+                continue;
+            };
             let Some(truth) = read(*file, *block) else { continue };
-            let hide = |page: &Page| if file.fork == Fork::Main { without_gaps(page) } else { *page };
+            let hide =
+                |page: &Page| if file.fork == Fork::Main { without_gaps(page) } else { *page };
             let ours = hide(&entry.page);
             let truth = hide(&truth);
             if ours == truth {
@@ -135,7 +165,9 @@ impl Verifier {
             tally.wrong += 1;
             if tally.wrong <= DESCRIBED_MAX {
                 let difference = describe(&ours, &truth);
-                tally.described.push(format!("page {block} of {file}, last changed by {name} ending at {end}: {difference}"));
+                tally.described.push(format!(
+                    "page {block} of {file}, last changed by {name} ending at {end}: {difference}"
+                ));
             }
         }
     }
@@ -145,7 +177,8 @@ impl Verifier {
             // Such records that are too short say nothing.
             (rmgr::SMGR, _) => drop(self.change_storage(&record)),
             (rmgr::XLOG, xlog::PARAMETER_CHANGE) => {
-                self.log_hints = Settings::decode(&record.main).is_ok_and(|settings| settings.wal_log_hints)
+                self.log_hints =
+                    Settings::decode(&record.main).is_ok_and(|settings| settings.wal_log_hints)
             }
             // No record tells of checksums, but this one is written only if hints are logged.
             (rmgr::XLOG, xlog::FPI_FOR_HINT) => self.log_hints = true,
@@ -153,7 +186,9 @@ impl Verifier {
             _ => {}
         }
         for clear in visibility_map::implied_clears(&record).into_iter().flatten().flatten() {
-            if let Some(entry) = self.pages.get_mut(&(clear.map, visibility_map::map_block(clear.heap_block))) {
+            if let Some(entry) =
+                self.pages.get_mut(&(clear.map, visibility_map::map_block(clear.heap_block)))
+            {
                 for page in [&mut entry.page].into_iter().chain(&mut entry.from_image) {
                     visibility_map::clear(page, clear.heap_block, clear.bits);
                 }
@@ -175,7 +210,10 @@ impl Verifier {
                 Err(difference) => {
                     tally.wrong += 1;
                     if tally.wrong <= DESCRIBED_MAX {
-                        let place = format!("ending at {end}, block {} = page {} of {}", block.id, block.block, block.file);
+                        let place = format!(
+                            "ending at {end}, block {} = page {} of {}",
+                            block.id, block.block, block.file
+                        );
                         tally.described.push(format!("{place}: {difference}"));
                     }
                 }
@@ -213,10 +251,22 @@ impl Verifier {
         keys.iter().for_each(|key| drop(self.pages.remove(key)));
     }
 
-    /// Rebuilds one page of a record, and compares it with `truth`, Postgres's image of the page after the record, if there is one.
-    fn verify_block(&mut self, record: &Record, block: &BlockRef, end: Lsn, name: &str) -> Result<Verdict, String> {
+    /// Rebuilds one page of a record, and compares it with `truth`, Postgres's image of the page
+    /// after the record, if there is one.
+    fn verify_block(
+        &mut self,
+        record: &Record,
+        block: &BlockRef,
+        end: Lsn,
+        name: &str,
+    ) -> Result<Verdict, String> {
         let key = (block.file, block.block);
-        let truth = block.image.as_ref().filter(|image| !image.apply).map(|image| image.restore()).transpose();
+        let truth = block
+            .image
+            .as_ref()
+            .filter(|image| !image.apply)
+            .map(|image| image.restore())
+            .transpose();
         let truth = truth.map_err(|error| error.to_string())?;
         let has_image = block.image.as_ref().is_some_and(|image| image.apply);
         let is_created = self.created.contains(&block.file.with_fork(Fork::Main));
@@ -242,11 +292,17 @@ impl Verifier {
             return result.map(|()| if has_image { Verdict::Image } else { Verdict::NotShown });
         };
         let result = result.and_then(|()| {
-            // Zero if Postgres emptied the page itself before it logged that. 1 is what it leaves in a GiST index that it has just built.
+            // Zero if Postgres emptied the page itself before it logged that. 1 is what it leaves
+            // in a GiST index that it has just built.
             let true_lsn = page::lsn(&truth);
             let our_lsn = page::lsn(&before);
-            if let Some((name, end)) = entry.last_record.as_ref().filter(|_| true_lsn != our_lsn && true_lsn > Lsn(1)) {
-                return Err(format!("before it pd_lsn was {true_lsn}, not {our_lsn} (last changed by {name} ending at {end})"));
+            if let Some((name, end)) =
+                entry.last_record.as_ref().filter(|_| true_lsn != our_lsn && true_lsn > Lsn(1))
+            {
+                return Err(format!(
+                    "before it pd_lsn was {true_lsn}, not {our_lsn} (last changed by {name} \
+                     ending at {end})"
+                ));
             }
             compare(record.rmid, block, &entry.page, &truth)
         });
@@ -267,12 +323,15 @@ impl Verifier {
     }
 }
 
-/// Hides the unused bytes of a page: between line pointers and items, and up to seven behind each item.
+/// Hides the unused bytes of a page: between line pointers and items, and up to seven behind each
+/// item.
 fn without_gaps(page: &Page) -> Page {
     let mut copy = *page;
     let Ok(bounds) = page::bounds(page) else { return copy };
     copy[bounds.lower..bounds.upper].fill(0);
-    for range in (1..=page::item_count(page)).filter_map(|number| page::item_range(page, number).ok()) {
+    for range in
+        (1..=page::item_count(page)).filter_map(|number| page::item_range(page, number).ok())
+    {
         copy[range.end..range.end.next_multiple_of(8)].fill(0);
     }
     copy
@@ -290,26 +349,37 @@ enum Verdict {
     NotShown,
 }
 
-/// Brings an entry's page up to date by the compact form of the record, and checks the other ways to the same page.
+/// Brings an entry's page up to date by the compact form of the record, and checks the other ways
+/// to the same page.
 fn rebuild(record: &Record, block: &BlockRef, end: Lsn, entry: &mut Entry) -> Result<(), String> {
     let stored = record.encode_for_block(block.id).ok_or("the record has lost its block")?;
-    let (compact, id) = Record::decode_stored(&stored, record.major, block.file, block.block).map_err(|error| error.to_string())?;
+    let (compact, id) = Record::decode_stored(&stored, record.major, block.file, block.block)
+        .map_err(|error| error.to_string())?;
     let mut again = (block.block.is_multiple_of(SAMPLE)).then(|| entry.page.clone());
     apply(&compact, id, end, &mut entry.page).map_err(|error| error.to_string())?;
     if let Some(again) = &mut again {
-        apply(record, block.id, end, again).map_err(|error| format!("with the whole record: {error}"))?;
+        apply(record, block.id, end, again)
+            .map_err(|error| format!("with the whole record: {error}"))?;
         if *again != entry.page {
-            return Err(format!("the whole record gives another page: {}", describe(again, &entry.page)));
+            return Err(format!(
+                "the whole record gives another page: {}",
+                describe(again, &entry.page)
+            ));
         }
     }
     if let Some(other) = &mut entry.from_image {
         let result = apply(&compact, id, end, other).map_err(|error| error.to_string());
-        // A hint without an image changes nothing, and does not say which kind of page has hints where.
+        // A hint without an image changes nothing, and does not say which kind of page has hints
+        // where.
         let is_bare_hint = record.rmid == rmgr::XLOG && block.image.is_none();
-        let result = result.and_then(|()| if is_bare_hint { Ok(()) } else { compare(record.rmid, block, &entry.page, other) });
+        let result = result.and_then(|()| {
+            if is_bare_hint { Ok(()) } else { compare(record.rmid, block, &entry.page, other) }
+        });
         let lsn = page::lsn(other);
         let expected_lsn = page::lsn(&entry.page);
-        let difference = result.err().or_else(|| (lsn != expected_lsn).then(|| format!("pd_lsn {lsn} and {expected_lsn}")));
+        let difference = result
+            .err()
+            .or_else(|| (lsn != expected_lsn).then(|| format!("pd_lsn {lsn} and {expected_lsn}")));
         if let Some(difference) = difference {
             entry.from_image = None;
             return Err(format!("rebuilt from an earlier image: {difference}"));
@@ -359,7 +429,9 @@ fn compare_infomasks(ours: &Page, truth: &Page) -> Result<(), String> {
 /// Where two pages differ first, in words, and how many bytes do.
 fn describe(ours: &Page, truth: &Page) -> String {
     let different = ours.iter().zip(truth).filter(|(ours, truth)| ours != truth).count();
-    let Some(at) = ours.iter().zip(truth).position(|(ours, truth)| ours != truth) else { return "nothing differs".into() };
+    let Some(at) = ours.iter().zip(truth).position(|(ours, truth)| ours != truth) else {
+        return "nothing differs".into();
+    };
     let items = page::item_count(truth);
     let item = (1..=items).find_map(|number| {
         let range = page::item_range(truth, number).ok()?;
@@ -368,22 +440,37 @@ fn describe(ours: &Page, truth: &Page) -> String {
     let special = pgformat::page::special(truth);
     let place = match item {
         _ if at < HEADER_SIZE => "header".into(),
-        _ if at < pgformat::page::lower(truth) => format!("line pointer {} of {items}", (at - HEADER_SIZE) / 4 + 1),
+        _ if at < pgformat::page::lower(truth) => {
+            format!("line pointer {} of {items}", (at - HEADER_SIZE) / 4 + 1)
+        }
         Some(item) => item,
         None if at >= special => format!("special space, byte {}", at - special),
         None => "between the items".into(),
     };
-    let hex = |page: &Page| page[at..].iter().take(16).map(|byte| format!("{byte:02x}")).collect::<String>();
-    format!("{different} bytes differ, first {at} ({place}): ours {}, Postgres {}", hex(ours), hex(truth))
+    let hex = |page: &Page| {
+        page[at..].iter().take(16).map(|byte| format!("{byte:02x}")).collect::<String>()
+    };
+    format!(
+        "{different} bytes differ, first {at} ({place}): ours {}, Postgres {}",
+        hex(ours),
+        hex(truth)
+    )
 }
 
 /// A table of all record types, then the differences in words.
 impl fmt::Display for Verifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{:32}{:>10}{:>10}{:>10}{:>10}{:>10}", "record type", "records", "judged", "images", "adopted", "wrong")?;
+        writeln!(
+            f,
+            "{:32}{:>10}{:>10}{:>10}{:>10}{:>10}",
+            "record type", "records", "judged", "images", "adopted", "wrong"
+        )?;
         for (name, tally) in &self.tallies {
             let Tally { records, verified, images, adopted, wrong, .. } = tally;
-            writeln!(f, "{name:32}{records:>10}{verified:>10}{images:>10}{adopted:>10}{wrong:>10}")?;
+            writeln!(
+                f,
+                "{name:32}{records:>10}{verified:>10}{images:>10}{adopted:>10}{wrong:>10}"
+            )?;
         }
         for (name, tally) in &self.tallies {
             tally.described.iter().try_for_each(|difference| writeln!(f, "{name} {difference}"))?;
@@ -392,8 +479,8 @@ impl fmt::Display for Verifier {
     }
 }
 
-/// Start of the WAL segment with this file name and content, and the size of segments; `None` if it holds no WAL of its own, like the files
-/// that Postgres prepares in advance.
+/// Start of the WAL segment with this file name and content, and the size of segments; `None` if it
+/// holds no WAL of its own, like the files that Postgres prepares in advance.
 pub fn segment_start(name: &str, content: &[u8]) -> Option<(Lsn, u32)> {
     let size = content.u32_at(32).ok().filter(|size| segment::is_valid_size(*size))?;
     let start = segment::start(segment::parse_file_name(name, size)?.1, size);
@@ -416,12 +503,21 @@ mod tests {
         let infomask = page::item_range(&locked, 1).unwrap().start + 20;
         locked.put_u16(infomask, 0x0080).unwrap();
         let file = FileTag::new(1663, 5, 16384, Fork::Main);
-        let block = BlockRef { id: 0, file, block: 0, will_init: false, data: Bytes::new(), image: None };
-        assert!(compare(rmgr::HEAP, &block, &deleted, &locked).unwrap_err().contains("infomask 0x0000, Postgres 0x0080"));
+        let block =
+            BlockRef { id: 0, file, block: 0, will_init: false, data: Bytes::new(), image: None };
+        assert!(
+            compare(rmgr::HEAP, &block, &deleted, &locked)
+                .unwrap_err()
+                .contains("infomask 0x0000, Postgres 0x0080")
+        );
 
         locked.put_u16(infomask, 0x0900).unwrap();
         assert_eq!(compare(rmgr::HEAP, &block, &deleted, &locked), Ok(()), "hints may differ");
         locked.put(infomask + 3, &[7]).unwrap();
-        assert!(compare(rmgr::HEAP, &block, &deleted, &locked).unwrap_err().contains("item 1 of 1, byte 23"));
+        assert!(
+            compare(rmgr::HEAP, &block, &deleted, &locked)
+                .unwrap_err()
+                .contains("item 1 of 1, byte 23")
+        );
     }
 }

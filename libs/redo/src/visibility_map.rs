@@ -1,8 +1,10 @@
-//! Pages of the visibility map (Postgres's `visibilitymap.c`): two bits for each heap page, from byte 24 on, lowest bits first.
+//! Pages of the visibility map (Postgres's `visibilitymap.c`): two bits for each heap page, from
+//! byte 24 on, lowest bits first.
 //!
-//! Records clear bits in three ways: with a reference to the map's page (from 17.11 and 18.6), without one (older releases, and when the bits
-//! were clear already), and as a side effect of truncation. Only the first reaches [`crate::apply`]; `pageserver/keyspace` does the others with these
-//! functions.
+//! Records clear bits in three ways: with a reference to the map's page (from 17.11 and 18.6),
+//! without one (older releases, and when the bits were clear already), and as a side effect of
+//! truncation. Only the first reaches [`crate::apply`]; `pageserver/keyspace` does the others with
+//! these functions.
 
 use pgformat::records::{INIT_PAGE, heap, heap2, rmgr};
 use pgformat::wal::Record;
@@ -55,8 +57,8 @@ pub fn clear(page: &mut Page, heap_block: BlockNumber, bits: u8) -> bool {
     changed
 }
 
-/// Clears everything from `heap_blocks` on: what truncating the heap to that many blocks does to the last page that its map keeps, without
-/// any record that says so (hazard H-P3). Changes no LSN.
+/// Clears everything from `heap_blocks` on: what truncating the heap to that many blocks does to
+/// the last page that its map keeps, without any record that says so (hazard H-P3). Changes no LSN.
 pub fn truncate(page: &mut Page, heap_blocks: BlockNumber) {
     let (byte, shift) = place(heap_blocks);
     page[byte] &= (1u8 << shift) - 1;
@@ -74,8 +76,9 @@ pub struct ImpliedClear {
     pub bits: u8,
 }
 
-/// What a heap record clears by a flag alone (`heap_xlog_vm_clear`, `heap_xlog_update`): for an update the bits of the old tuple's page
-/// first. In 19 a record that names no page of the map clears nothing.
+/// What a heap record clears by a flag alone (`heap_xlog_vm_clear`, `heap_xlog_update`): for an
+/// update the bits of the old tuple's page first. In 19 a record that names no page of the map
+/// clears nothing.
 pub fn implied_clears(record: &Record) -> Result<[Option<ImpliedClear>; 2], Short> {
     let flags = |at: usize| record.main.get(at).copied().ok_or(Short);
     let kind = record.kind() & !INIT_PAGE;
@@ -86,14 +89,21 @@ pub fn implied_clears(record: &Record) -> Result<[Option<ImpliedClear>; 2], Shor
         (rmgr::HEAP2, heap2::MULTI_INSERT) => (flags(0)?, ALL_BITS),
         _ => return Ok([None; 2]),
     };
-    // An update names the new page first and then the old one, if that is another. It has one flag for the old page and one for the new.
+    // An update names the new page first and then the old one, if that is another. It has one flag
+    // for the old page and one for the new.
     let is_update = record.rmid == rmgr::HEAP && matches!(kind, heap::UPDATE | heap::HOT_UPDATE);
     let clears_first = flags & if is_update { 0x02 } else { 0x01 } != 0;
     let clears_old = is_update && flags & 0x01 != 0;
-    if !(clears_first || clears_old) || record.major >= Major::V19 || record.blocks.iter().any(|block| block.file.fork == Fork::Vm) {
+    if !(clears_first || clears_old)
+        || record.major >= Major::V19
+        || record.blocks.iter().any(|block| block.file.fork == Fork::Vm)
+    {
         return Ok([None; 2]);
     }
     let first = record.block(0).ok_or(Short)?;
     let of = |heap_block| ImpliedClear { map: first.file.with_fork(Fork::Vm), heap_block, bits };
-    Ok([clears_old.then(|| of(record.block(1).unwrap_or(first).block)), clears_first.then(|| of(first.block))])
+    Ok([
+        clears_old.then(|| of(record.block(1).unwrap_or(first).block)),
+        clears_first.then(|| of(first.block)),
+    ])
 }

@@ -1,10 +1,16 @@
-//! Postgres judges redo: a server runs `workload.sql` with `wal_consistency_checking=all`, then every page is rebuilt and compared. A copy
-//! of the server from before the workload recovers from the same WAL and is compared too.
+//! Postgres judges redo: a server runs `workload.sql` with `wal_consistency_checking=all`, then
+//! every page is rebuilt and compared. A copy of the server from before the workload recovers from
+//! the same WAL and is compared too.
 //!
-//! `VARVE_TEST_POSTGRES` names the installation directory of a stock PostgreSQL (`vendor/postgres/build --tests` prints it). For one
-//! that lacks Postgres's own tests, `VARVE_TEST_SUITES` names another whose tests it shall run.
+//! `VARVE_TEST_POSTGRES` names the installation directory of a stock PostgreSQL
+//! (`vendor/postgres/build --tests` prints it). For one that lacks Postgres's own tests,
+//! `VARVE_TEST_SUITES` names another whose tests it shall run.
 
-#![expect(clippy::disallowed_types, clippy::unwrap_used, reason = "a test may do IO, and fails by panicking")]
+#![expect(
+    clippy::disallowed_types,
+    clippy::unwrap_used,
+    reason = "a test may do IO, and fails by panicking"
+)]
 
 mod hostile;
 mod server;
@@ -116,16 +122,29 @@ const RECORD_TYPES: &[&str] = &[
 /// The types for pruning, freezing and visibility.
 const fn heap2_types(major: Major) -> &'static [&'static str] {
     match major {
-        Major::V15 | Major::V16 => &["Heap2/PRUNE", "Heap2/VACUUM", "Heap2/FREEZE_PAGE", "Heap2/VISIBLE"],
-        Major::V17 | Major::V18 => &["Heap2/PRUNE_ON_ACCESS", "Heap2/PRUNE_VACUUM_CLEANUP", "Heap2/PRUNE_VACUUM_SCAN", "Heap2/VISIBLE"],
-        Major::V19 => &["Heap2/PRUNE_ON_ACCESS", "Heap2/PRUNE_VACUUM_CLEANUP", "Heap2/PRUNE_VACUUM_SCAN"],
+        Major::V15 | Major::V16 => {
+            &["Heap2/PRUNE", "Heap2/VACUUM", "Heap2/FREEZE_PAGE", "Heap2/VISIBLE"]
+        }
+        Major::V17 | Major::V18 => &[
+            "Heap2/PRUNE_ON_ACCESS",
+            "Heap2/PRUNE_VACUUM_CLEANUP",
+            "Heap2/PRUNE_VACUUM_SCAN",
+            "Heap2/VISIBLE",
+        ],
+        Major::V19 => {
+            &["Heap2/PRUNE_ON_ACCESS", "Heap2/PRUNE_VACUUM_CLEANUP", "Heap2/PRUNE_VACUUM_SCAN"]
+        }
     }
 }
 
 /// Runs a script of this directory.
 fn psql(server: &Server, script: &str) {
     let other = format!("other=host={} user=postgres dbname=postgres", server.dir.path().display());
-    std::fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(script), server.path(script)).unwrap();
+    std::fs::copy(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(script),
+        server.path(script),
+    )
+    .unwrap();
     server.run("psql", &["-X", "-q", "-v", "ON_ERROR_STOP=1", "-v", &other, "-f", script]);
 }
 
@@ -136,8 +155,11 @@ fn recover(server: &Server, end: Lsn) -> Child {
     std::fs::write(server.path("replica/recovery.signal"), "").unwrap();
     let mut command = server.command("postgres");
     let target = format!("recovery_target_lsn={end}");
-    let settings = ["hot_standby=off", "restore_command=false", "recovery_target_action=shutdown", &target];
-    command.args(["-D", "replica", "-k", "."]).args(settings.iter().flat_map(|setting| ["-c", setting]));
+    let settings =
+        ["hot_standby=off", "restore_command=false", "recovery_target_action=shutdown", &target];
+    command
+        .args(["-D", "replica", "-k", "."])
+        .args(settings.iter().flat_map(|setting| ["-c", setting]));
     command.stderr(std::fs::File::create(server.path("replica.log")).unwrap()).spawn().unwrap()
 }
 
@@ -146,7 +168,8 @@ fn verify(wal: &Path, mut verifier: Option<Verifier>, from: Lsn, to: Lsn) -> Ver
     for_each_segment(wal, |start, size, content| {
         let offset = |lsn: Lsn| lsn.bytes_since(start).min(size.into()) as usize;
         let verifier = verifier.get_or_insert_with(|| Verifier::new(start, size));
-        offset(from) >= offset(to) || verifier.read(start.max(from), &content[offset(from)..offset(to)]).unwrap()
+        offset(from) >= offset(to)
+            || verifier.read(start.max(from), &content[offset(from)..offset(to)]).unwrap()
     });
     verifier.unwrap()
 }
@@ -162,27 +185,50 @@ fn read_page(data: &Path, file: FileTag, block: BlockNumber) -> Option<Box<Page>
         0 => String::new(),
         number => format!(".{number}"),
     };
-    let content = std::fs::File::open(data.join(dir).join(format!("{}{}{segment}", file.rel, file.fork.suffix()))).ok()?;
+    let content = std::fs::File::open(data.join(dir).join(format!(
+        "{}{}{segment}",
+        file.rel,
+        file.fork.suffix()
+    )))
+    .ok()?;
     let mut page = Box::new([0; BLOCK_SIZE]);
-    content.read_exact_at(&mut page[..], u64::from(block % BLOCKS_PER_SEGMENT) * BLOCK_SIZE as u64).ok()?;
+    content
+        .read_exact_at(&mut page[..], u64::from(block % BLOCKS_PER_SEGMENT) * BLOCK_SIZE as u64)
+        .ok()?;
     Some(page)
 }
 
-/// Runs `workload` on a new server and compares all pages with the server's own images, and with those of a copy that recovers.
+/// Runs `workload` on a new server and compares all pages with the server's own images, and with
+/// those of a copy that recovers.
 fn verify_workload(workload: impl FnOnce(&Server, &Path)) -> (Server, Verifier, Lsn) {
     let postgres = std::env::var_os("VARVE_TEST_POSTGRES").map(PathBuf::from);
-    let postgres = postgres.expect("VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build --tests' prints");
+    let postgres = postgres.expect(
+        "VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build \
+         --tests' prints",
+    );
     let server = Server::new(&postgres, SETTINGS);
     let start = server.check_point_lsn();
     // Not every build has the faster one.
-    let has_lz4 = server.command("postgres").args(["-D", "data", "-C", "wal_compression", "-c", "wal_compression=lz4"]).output().unwrap();
-    server.start(if has_lz4.status.success() { "-c wal_compression=lz4" } else { "-c wal_compression=pglz" });
+    let has_lz4 = server
+        .command("postgres")
+        .args(["-D", "data", "-C", "wal_compression", "-c", "wal_compression=lz4"])
+        .output()
+        .unwrap();
+    server.start(if has_lz4.status.success() {
+        "-c wal_compression=lz4"
+    } else {
+        "-c wal_compression=pglz"
+    });
     workload(&server, &std::env::var_os("VARVE_TEST_SUITES").map_or(postgres, PathBuf::from));
     server.stop("fast");
     let end = server.check_point_lsn();
     let mut replica = recover(&server, end);
     let mut verdict = verify(&server.path("data/pg_wal"), None, Lsn::INVALID, end);
-    assert!(replica.wait().unwrap().success(), "{}", std::fs::read_to_string(server.path("replica.log")).unwrap());
+    assert!(
+        replica.wait().unwrap().success(),
+        "{}",
+        std::fs::read_to_string(server.path("replica.log")).unwrap()
+    );
     verdict.compare_with(start, |file, block| read_page(&server.path("replica"), file, block));
     (server, verdict, end)
 }
@@ -203,22 +249,53 @@ fn postgres_agrees_with_every_page() {
     hostile::mutate(&wal, 1);
 }
 
-/// Runs a driver of Postgres's own tests. Tests may fail under these settings; what counts is the WAL that they write.
-fn suite(server: &Server, postgres: &Path, program: &str, inputs: &Path, option: &str, tests: &[String]) {
+/// Runs a driver of Postgres's own tests. Tests may fail under these settings; what counts is the
+/// WAL that they write.
+fn suite(
+    server: &Server,
+    postgres: &Path,
+    program: &str,
+    inputs: &Path,
+    option: &str,
+    tests: &[String],
+) {
     let driver = if program == "pg_regress" { "test/regress" } else { "test/isolation" };
     let argument = |name: &str, path: &Path| format!("--{name}={}", path.display());
     let mut command = server.command(postgres.join(driver).join(program).to_str().unwrap());
-    command.args([argument("inputdir", inputs), argument("dlpath", &postgres.join(driver)), option.to_owned()]);
-    command.args([argument("bindir", &server.bin), argument("outputdir", server.dir.path()), argument("host", server.dir.path())]);
+    command.args([
+        argument("inputdir", inputs),
+        argument("dlpath", &postgres.join(driver)),
+        option.to_owned(),
+    ]);
+    command.args([
+        argument("bindir", &server.bin),
+        argument("outputdir", server.dir.path()),
+        argument("host", server.dir.path()),
+    ]);
     // Some load files from there.
-    println!("{}", command.args(["--user=postgres", "--max-connections=8"]).args(tests).current_dir(inputs).status().unwrap());
+    println!(
+        "{}",
+        command
+            .args(["--user=postgres", "--max-connections=8"])
+            .args(tests)
+            .current_dir(inputs)
+            .status()
+            .unwrap()
+    );
 }
 
 /// Judges the WAL of one of Postgres's own test suites.
 fn verify_suite(name: &str, program: &str, schedule: &str) {
     let run = |server: &Server, postgres: &Path| {
         let inputs = postgres.join("test").join(name);
-        suite(server, postgres, program, &inputs, &format!("--schedule={}", inputs.join(schedule).display()), &[]);
+        suite(
+            server,
+            postgres,
+            program,
+            &inputs,
+            &format!("--schedule={}", inputs.join(schedule).display()),
+            &[],
+        );
     };
     let (_server, verdict, _) = verify_workload(run);
     println!("{verdict}");
@@ -238,7 +315,8 @@ fn postgres_agrees_after_its_isolation_suite() {
 }
 
 /// Modules with index methods, operator classes or generic WAL of their own.
-const MODULES: &[&str] = &["bloom", "btree_gin", "btree_gist", "cube", "hstore", "intarray", "ltree", "pg_trgm", "seg"];
+const MODULES: &[&str] =
+    &["bloom", "btree_gin", "btree_gist", "cube", "hstore", "intarray", "ltree", "pg_trgm", "seg"];
 
 #[test]
 fn postgres_agrees_after_the_tests_of_its_modules() {
@@ -247,11 +325,20 @@ fn postgres_agrees_after_the_tests_of_its_modules() {
             let inputs = postgres.join("test/contrib").join(module);
             let mut tests: Vec<String> = std::fs::read_dir(inputs.join("sql"))
                 .unwrap()
-                .map(|entry| entry.unwrap().path().file_stem().unwrap().to_str().unwrap().to_owned())
+                .map(|entry| {
+                    entry.unwrap().path().file_stem().unwrap().to_str().unwrap().to_owned()
+                })
                 .collect();
             // Some make tables for the others.
             tests.sort_by_key(|name| (name != "init", name.clone()));
-            suite(server, postgres, "pg_regress", &inputs, &format!("--load-extension={module}"), &tests);
+            suite(
+                server,
+                postgres,
+                "pg_regress",
+                &inputs,
+                &format!("--load-extension={module}"),
+                &tests,
+            );
         }
     };
     let (_server, verdict, _) = verify_workload(run);

@@ -1,4 +1,5 @@
--- Makes Postgres write every type of record that changes pages. Run by judge.rs; :other is a connection string for second sessions.
+-- Makes Postgres write every type of record that changes pages. Run by judge.rs; :other is a
+-- connection string for second sessions.
 \set ON_ERROR_STOP on
 \set QUIET on
 \o /dev/null
@@ -55,7 +56,8 @@ select dblink_exec('one', 'commit');
 update h set c = 101 where a in (1, 10);
 vacuum (freeze) h;
 
--- Speculative insertion; the second time the index function itself inserts the same key at the worst moment.
+-- Speculative insertion; the second time the index function itself inserts the same key at the
+-- worst moment.
 create table spec (a int);
 create function insert_again(int) returns void language plpgsql as $$ begin insert into spec values ($1); end $$;
 create function key_of(int) returns int language plpgsql immutable as $$
@@ -84,7 +86,8 @@ insert into b select i, null, i % 5 from generate_series(1, 4000) i;
 do $$ begin for i in 1..800 loop insert into b values (-i, null, i % 5); end loop; end $$;
 delete from b where same = 1 and a % 2 = 0;
 vacuum b;
--- Deletes rows and lets an index scan find them dead, so that the next insertions remove them from the index.
+-- Deletes rows and lets an index scan find them dead, so that the next insertions remove them from
+-- the index.
 delete from b where a between 100 and 1500;
 set enable_seqscan = off; set enable_bitmapscan = off;
 select count(*) from (select a from b where a between 50 and 1600 order by a) t;

@@ -1,17 +1,21 @@
-//! Carries connections to services on other hosts. It knows names of services, and nothing of what is said to them.
+//! Carries connections to services on other hosts. It knows names of services, and nothing of what
+//! is said to them.
 //!
-//! Roles connect only within their machine. For a service that may be elsewhere, they connect to a socket of their own node:
+//! Roles connect only within their machine. For a service that may be elsewhere, they connect to a
+//! socket of their own node:
 //!
 //! ```text
 //! compute ─► Unix socket for "safekeeper-2" ──► TLS ─► the other node's port ─► its safekeeper
 //!            Relay::forward                            Relay::accept_peers
 //! ```
-//! A connection lasts as long as its [`Route`]. So when a host is lost or a service moves, everybody who was connected to it hears so at
-//! once, and connects again to the same socket (hazard H-N19).
+//! A connection lasts as long as its [`Route`]. So when a host is lost or a service moves,
+//! everybody who was connected to it hears so at once, and connects again to the same socket
+//! (hazard H-N19).
 //!
 //! # Between two nodes
-//! TLS 1.3, in which both sides show a raw public key (RFC 7250) that the other one must know. Then the caller sends the name of a service
-//! and a line feed, and the other node answers `+` and relays, or closes the connection.
+//! TLS 1.3, in which both sides show a raw public key (RFC 7250) that the other one must know. Then
+//! the caller sends the name of a service and a line feed, and the other node answers `+` and
+//! relays, or closes the connection.
 
 mod routes;
 mod tls;
@@ -34,17 +38,21 @@ use wire::tcp::make_relayed;
 pub use routes::{Peer, Route, Routes, Target};
 pub use tls::{Identity, PublicKey};
 
-/// Longest that connecting to another node may take, and that a caller may take to show its key and name a service.
+/// Longest that connecting to another node may take, and that a caller may take to show its key and
+/// name a service.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Callers whose key is not known yet. Further ones wait in the kernel's queue, so that strangers take no more than some 10 MB.
+/// Callers whose key is not known yet. Further ones wait in the kernel's queue, so that strangers
+/// take no more than some 10 MB.
 const HANDSHAKES_MAX: usize = 256;
-/// Connections of one port: more than any Postgres takes, and few enough to leave descriptors for the other ports.
+/// Connections of one port: more than any Postgres takes, and few enough to leave descriptors for
+/// the other ports.
 const CLIENTS_MAX: usize = 10_000;
 /// Longest name of a service.
 const NAME_LEN_MAX: usize = 255;
 /// What is copied in one go in each direction: two records of TLS.
 const BUFFER_BYTES: usize = 32 << 10;
-/// Before a service that did not take a connection is tried again, and after a listener ran out of file descriptors.
+/// Before a service that did not take a connection is tried again, and after a listener ran out of
+/// file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const ACCEPTED: u8 = b'+';
 
@@ -65,11 +73,15 @@ pub struct Relay {
 impl Relay {
     /// Without routes, and trusting nobody.
     pub fn new(identity: Identity) -> Relay {
-        Relay { identity: Arc::new(identity), routes: watch::Sender::default(), unknown_callers: Arc::default() }
+        Relay {
+            identity: Arc::new(identity),
+            routes: watch::Sender::default(),
+            unknown_callers: Arc::default(),
+        }
     }
 
-    /// How many callers have spoken without showing a trusted key. Such a one may know of newer routes. One that only connects, as a
-    /// health check does, is not counted.
+    /// How many callers have spoken without showing a trusted key. Such a one may know of newer
+    /// routes. One that only connects, as a health check does, is not counted.
     pub fn unknown_callers(&self) -> u64 {
         self.unknown_callers.load(Ordering::Relaxed)
     }
@@ -79,7 +91,8 @@ impl Relay {
         self.identity.public_key()
     }
 
-    /// Says where services are from now on. Connections end whose route has changed, or whose caller is not trusted any more.
+    /// Says where services are from now on. Connections end whose route has changed, or whose
+    /// caller is not trusted any more.
     pub fn set_routes(&self, routes: Routes) {
         self.routes.send_if_modified(|old| {
             let is_new = *old != routes;
@@ -91,7 +104,8 @@ impl Relay {
     /// Connects to a service of another node, whatever the routes say.
     pub async fn call(&self, peer: &Peer, service: &str) -> io::Result<Connection> {
         let calling = async {
-            let mut stream = self.identity.connect(connect_tcp(&peer.address).await?, peer.key.clone()).await?;
+            let mut stream =
+                self.identity.connect(connect_tcp(&peer.address).await?, peer.key.clone()).await?;
             stream.write_all(format!("{service}\n").as_bytes()).await?;
             stream.flush().await?;
             match stream.read_u8().await? {
@@ -116,8 +130,8 @@ impl Relay {
         let _ = self.routes.subscribe().wait_for(|routes| !holds(routes)).await;
     }
 
-    /// Leads every connection of `listener` to a service. While that has no route, or does not answer, a client is held for `time_limit`.
-    /// Never returns.
+    /// Leads every connection of `listener` to a service. While that has no route, or does not
+    /// answer, a client is held for `time_limit`. Never returns.
     pub async fn forward(self, listener: Listener, service: String, time_limit: Duration) {
         let mut listener = listener.for_relay();
         let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
@@ -131,13 +145,19 @@ impl Relay {
     }
 
     /// As [`Relay::forward`], for clients on this machine. Returns when the listener fails.
-    pub async fn forward_socket(self, listener: UnixListener, service: String, time_limit: Duration) {
+    pub async fn forward_socket(
+        self,
+        listener: UnixListener,
+        service: String,
+        time_limit: Duration,
+    ) {
         while let Ok((client, _)) = listener.accept().await {
             tokio::spawn(self.clone().carry(Box::new(client), service.clone(), time_limit));
         }
     }
 
-    /// Nothing is read from the client before the service has taken the connection: so another attempt repeats no byte.
+    /// Nothing is read from the client before the service has taken the connection: so another
+    /// attempt repeats no byte.
     async fn carry(self, client: Connection, service: String, time_limit: Duration) {
         let deadline = Instant::now() + time_limit;
         loop {
@@ -150,7 +170,9 @@ impl Relay {
                     () = self.as_long_as(is_current) => continue,
                 };
                 match opened {
-                    Ok(server) => return copy_until(client, server, self.as_long_as(is_current)).await,
+                    Ok(server) => {
+                        return copy_until(client, server, self.as_long_as(is_current)).await;
+                    }
                     Err(error) => tracing::debug!(service, %error, "not reached"),
                 }
                 sleep(RETRY_DELAY.min(time_limit)).await;
@@ -163,18 +185,29 @@ impl Relay {
         }
     }
 
-    /// Takes the connections of other nodes. Those that ask for `own_service` go to `handler`. Never returns.
-    pub async fn accept_peers(self, listener: TcpListener, own_service: &'static str, handler: Handler) {
+    /// Takes the connections of other nodes. Those that ask for `own_service` go to `handler`.
+    /// Never returns.
+    pub async fn accept_peers(
+        self,
+        listener: TcpListener,
+        own_service: &'static str,
+        handler: Handler,
+    ) {
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         // The semaphore is never closed.
         while let Ok(turn) = handshakes.clone().acquire_owned().await {
             let stream = accept(&listener).await;
             let (relay, handler) = (self.clone(), handler.clone());
             tokio::spawn(async move {
-                let greeted = timeout(HANDSHAKE_TIMEOUT, relay.greet(stream)).await.map_err(io::Error::from).flatten();
+                let greeted = timeout(HANDSHAKE_TIMEOUT, relay.greet(stream))
+                    .await
+                    .map_err(io::Error::from)
+                    .flatten();
                 drop(turn);
                 let served = match greeted {
-                    Ok((caller, key, service)) if service == own_service => relay.serve_own(caller, &key, &handler).await,
+                    Ok((caller, key, service)) if service == own_service => {
+                        relay.serve_own(caller, &key, &handler).await
+                    }
                     Ok((caller, key, service)) => relay.serve(caller, &key, &service).await,
                     Err(error) => Err(error),
                 };
@@ -197,14 +230,25 @@ impl Relay {
         let mut name = Vec::new();
         while name.len() <= NAME_LEN_MAX {
             match stream.read_u8().await? {
-                b'\n' => return Ok((Box::new(stream), key, String::from_utf8_lossy(&name).into_owned())),
+                b'\n' => {
+                    return Ok((
+                        Box::new(stream),
+                        key,
+                        String::from_utf8_lossy(&name).into_owned(),
+                    ));
+                }
                 byte => name.push(byte),
             }
         }
         Err(io::Error::other("no service has so long a name"))
     }
 
-    async fn serve_own(&self, mut caller: Connection, key: &PublicKey, handler: &Handler) -> io::Result<()> {
+    async fn serve_own(
+        &self,
+        mut caller: Connection,
+        key: &PublicKey,
+        handler: &Handler,
+    ) -> io::Result<()> {
         confirm(&mut caller).await?;
         tokio::select! {
             () = handler(caller) => Ok(()),
@@ -212,13 +256,29 @@ impl Relay {
         }
     }
 
-    async fn serve(&self, mut caller: Connection, key: &PublicKey, service: &str) -> io::Result<()> {
-        // Never on to a third node: two that disagree about a service would send its callers in a circle.
-        let route = self.routes.borrow().services.get(service).filter(|route| !matches!(route.target, Target::Remote(_))).cloned();
+    async fn serve(
+        &self,
+        mut caller: Connection,
+        key: &PublicKey,
+        service: &str,
+    ) -> io::Result<()> {
+        // Never on to a third node: two that disagree about a service would send its callers in a
+        // circle.
+        let route = self
+            .routes
+            .borrow()
+            .services
+            .get(service)
+            .filter(|route| !matches!(route.target, Target::Remote(_)))
+            .cloned();
         let route = route.ok_or_else(|| io::Error::other(format!("'{service}' is not here")))?;
-        let is_wanted =
-            |routes: &Routes| routes.services.get(service) == Some(&route) && routes.trusted.contains(key) && !routes.lost.contains(key);
-        // Refused, the caller holds its client and tries again. Confirmed and then closed, that client would get an error.
+        let is_wanted = |routes: &Routes| {
+            routes.services.get(service) == Some(&route)
+                && routes.trusted.contains(key)
+                && !routes.lost.contains(key)
+        };
+        // Refused, the caller holds its client and tries again. Confirmed and then closed, that
+        // client would get an error.
         if !is_wanted(&self.routes.borrow()) {
             return Err(io::Error::other("this node still misses the caller"));
         }
@@ -234,7 +294,8 @@ async fn confirm(caller: &mut Connection) -> io::Result<()> {
     caller.flush().await
 }
 
-/// Copies in both directions until both are at their end, one fails, or `end` comes. Each side learns of it by its connection.
+/// Copies in both directions until both are at their end, one fails, or `end` comes. Each side
+/// learns of it by its connection.
 async fn copy_until(mut one: Connection, mut other: Connection, end: impl Future<Output = ()>) {
     tokio::select! {
         _ = copy_bidirectional_with_sizes(&mut one, &mut other, BUFFER_BYTES, BUFFER_BYTES) => {}
@@ -250,7 +311,8 @@ async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
 
 async fn accept(listener: &TcpListener) -> TcpStream {
     loop {
-        match listener.accept().await.and_then(|(stream, _)| make_relayed(&stream).map(|()| stream)) {
+        match listener.accept().await.and_then(|(stream, _)| make_relayed(&stream).map(|()| stream))
+        {
             Ok(stream) => return stream,
             Err(error) => tracing::warn!(%error, "cannot accept a connection"),
         }

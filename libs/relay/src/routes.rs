@@ -30,7 +30,8 @@ pub enum Target {
 pub struct Route {
     /// Where it listens.
     pub target: Target,
-    /// Tells one life of the service from the next at the same place: connections to the earlier one end.
+    /// Tells one life of the service from the next at the same place: connections to the earlier
+    /// one end.
     pub boot_id: u64,
 }
 
@@ -45,7 +46,8 @@ impl From<Target> for Route {
 pub struct Routes {
     /// The services that can be reached now, by name.
     pub services: BTreeMap<String, Route>,
-    /// Other names for services. When one changes its meaning, connections that were made through it stay.
+    /// Other names for services. When one changes its meaning, connections that were made through
+    /// it stay.
     pub aliases: BTreeMap<String, String>,
     /// The keys of the nodes that may call.
     pub trusted: BTreeSet<PublicKey>,

@@ -35,7 +35,10 @@ async fn server_for(caller: &Relay) -> (Relay, Routes, Peer) {
         }
     });
     let (relay, (listener, address)) = (new_relay(), listen().await);
-    let routes = Routes { trusted: [caller.public_key().clone()].into(), ..routes_to(Target::Tcp(echo_address).into()) };
+    let routes = Routes {
+        trusted: [caller.public_key().clone()].into(),
+        ..routes_to(Target::Tcp(echo_address).into())
+    };
     relay.set_routes(routes.clone());
     tokio::spawn(relay.clone().accept_peers(listener, "own", Arc::new(|_| Box::pin(async {}))));
     let peer = Peer { address, key: relay.public_key().clone() };
@@ -54,7 +57,9 @@ async fn is_echoed(client: &mut TcpStream) -> bool {
 }
 
 async fn ends(mut client: TcpStream) -> bool {
-    tokio::time::timeout(Duration::from_secs(20), client.read_u8()).await.is_ok_and(|read| read.is_err())
+    tokio::time::timeout(Duration::from_secs(20), client.read_u8())
+        .await
+        .is_ok_and(|read| read.is_err())
 }
 
 #[tokio::test]
@@ -81,7 +86,12 @@ async fn both_sides_must_have_the_registered_key() {
     assert!(caller.call(&peer, SERVICE).await.is_ok());
     assert!(stranger.call(&peer, SERVICE).await.is_err());
     assert!(stranger.call(&peer, "own").await.is_err());
-    assert!(caller.call(&Peer { key: stranger.public_key().clone(), ..peer.clone() }, SERVICE).await.is_err());
+    assert!(
+        caller
+            .call(&Peer { key: stranger.public_key().clone(), ..peer.clone() }, SERVICE)
+            .await
+            .is_err()
+    );
     assert!(caller.call(&peer, "another").await.is_err());
 }
 

@@ -63,7 +63,8 @@ id16! {
     TimelineId
 }
 id16! {
-    /// One formatting of one disk. A safekeeper that lost its disk comes back as another incarnation and has no vote (hazard H-D2).
+    /// One formatting of one disk. A safekeeper that lost its disk comes back as another
+    /// incarnation and has no vote (hazard H-D2).
     Incarnation
 }
 
@@ -83,12 +84,14 @@ macro_rules! counter {
 }
 
 counter! {
-    /// Number of a reign in the WAL quorum: at most one proposer writes in each. The upper half is the generation of the endpoint's start,
-    /// so that an older compute can never depose a newer one (hazard H-N10). In clusters of the first release it is zero.
+    /// Number of a reign in the WAL quorum: at most one proposer writes in each. The upper half is
+    /// the generation of the endpoint's start, so that an older compute can never depose a newer
+    /// one (hazard H-N10). In clusters of the first release it is zero.
     Term, u64
 }
 counter! {
-    /// Version of something that only grows through a conditional put: an endpoint's start, a quorum's membership.
+    /// Version of something that only grows through a conditional put: an endpoint's start, a
+    /// quorum's membership.
     Generation, u32
 }
 counter! {
@@ -96,7 +99,8 @@ counter! {
     NodeId, u32
 }
 counter! {
-    /// Postgres's own timeline id (`TimeLineID`), the first eight digits of a WAL segment's name. Every branch has its own (hazard H-P8).
+    /// Postgres's own timeline id (`TimeLineID`), the first eight digits of a WAL segment's name.
+    /// Every branch has its own (hazard H-P8).
     PgTimelineId, u32
 }
 
@@ -120,7 +124,9 @@ mod tests {
     fn ids_are_32_hex_digits() {
         let id: TimelineId = "00112233445566778899aabbccddeeff".parse().unwrap();
         assert_eq!(id.to_string(), "00112233445566778899aabbccddeeff");
-        for text in ["", "0011", "+0112233445566778899aabbccddeeff", "g0112233445566778899aabbccddeeff"] {
+        for text in
+            ["", "0011", "+0112233445566778899aabbccddeeff", "g0112233445566778899aabbccddeeff"]
+        {
             assert!(text.parse::<TimelineId>().is_err(), "{text:?}");
         }
     }

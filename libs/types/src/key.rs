@@ -4,11 +4,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::relation::{BlockNumber, FileTag, Fork, Oid};
 
-/// What a [`Key`] holds versions of. The order is the order on disk: small things that listings scan lie together.
+/// What a [`Key`] holds versions of. The order is the order on disk: small things that listings
+/// scan lie together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum KeyKind {
-    /// Small values that belong to no file of pages: relation maps, prepared transactions, counters.
+    /// Small values that belong to no file of pages: relation maps, prepared transactions,
+    /// counters.
     Meta = 0,
     /// Commit time to LSN.
     Time = 1,
@@ -18,7 +20,8 @@ pub enum KeyKind {
     Page = 3,
 }
 
-/// Names one versioned value. Keys order by kind, then as [`FileTag`] does, then by block: a relation's pages are contiguous.
+/// Names one versioned value. Keys order by kind, then as [`FileTag`] does, then by block: a
+/// relation's pages are contiguous.
 ///
 /// ```text
 /// byte  0      1..5      5..9     9..13    13     14..18
@@ -46,24 +49,48 @@ impl Key {
     /// Below or equal to every key.
     pub const MIN: Key = Key { kind: KeyKind::Meta, spc: 0, db: 0, rel: 0, fork: 0, block: 0 };
     /// Above or equal to every key.
-    pub const MAX: Key = Key { kind: KeyKind::Page, spc: u32::MAX, db: u32::MAX, rel: u32::MAX, fork: u8::MAX, block: u32::MAX };
+    pub const MAX: Key = Key {
+        kind: KeyKind::Page,
+        spc: u32::MAX,
+        db: u32::MAX,
+        rel: u32::MAX,
+        fork: u8::MAX,
+        block: u32::MAX,
+    };
 
     /// One page of `file`.
     pub const fn page(file: FileTag, block: BlockNumber) -> Key {
-        Key { kind: KeyKind::Page, spc: file.spc, db: file.db, rel: file.rel, fork: file.fork as u8, block }
+        Key {
+            kind: KeyKind::Page,
+            spc: file.spc,
+            db: file.db,
+            rel: file.rel,
+            fork: file.fork as u8,
+            block,
+        }
     }
 
     /// The size history of `file`.
     pub const fn size(file: FileTag) -> Key {
-        Key { kind: KeyKind::Size, spc: file.spc, db: file.db, rel: file.rel, fork: file.fork as u8, block: 0 }
+        Key {
+            kind: KeyKind::Size,
+            spc: file.spc,
+            db: file.db,
+            rel: file.rel,
+            fork: file.fork as u8,
+            block: 0,
+        }
     }
 
     /// The file that a page or size key belongs to.
     pub fn file(&self) -> Option<FileTag> {
         match self.kind {
-            KeyKind::Size | KeyKind::Page => {
-                Fork::from_number(self.fork).map(|fork| FileTag { spc: self.spc, db: self.db, rel: self.rel, fork })
-            }
+            KeyKind::Size | KeyKind::Page => Fork::from_number(self.fork).map(|fork| FileTag {
+                spc: self.spc,
+                db: self.db,
+                rel: self.rel,
+                fork,
+            }),
             KeyKind::Meta | KeyKind::Time => None,
         }
     }
@@ -89,8 +116,17 @@ impl Key {
             3 => KeyKind::Page,
             _ => return None,
         };
-        let number = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        Some(Key { kind, spc: number(1), db: number(5), rel: number(9), fork: bytes[13], block: number(14) })
+        let number = |at: usize| {
+            u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
+        };
+        Some(Key {
+            kind,
+            spc: number(1),
+            db: number(5),
+            rel: number(9),
+            fork: bytes[13],
+            block: number(14),
+        })
     }
 }
 

@@ -1,7 +1,8 @@
-//! Newtypes that every part of Varve shares, so that a term is never taken for a generation and a byte position never for a count.
+//! Newtypes that every part of Varve shares, so that a term is never taken for a generation and a
+//! byte position never for a count.
 //!
-//! Nothing here does IO or knows a protocol. Textual forms are Postgres's own (`0/16B3748` for an LSN); binary forms belong to the
-//! crates that write them.
+//! Nothing here does IO or knows a protocol. Textual forms are Postgres's own (`0/16B3748` for an
+//! LSN); binary forms belong to the crates that write them.
 
 mod backoff;
 mod ids;
@@ -16,5 +17,8 @@ pub use ids::{Generation, IdError, Incarnation, NodeId, PgTimelineId, TenantId, 
 pub use key::{Key, KeyKind};
 pub use lsn::{Lsn, LsnError};
 pub use major::{Major, UnknownMajor};
-pub use relation::{BLOCK_SIZE, BlockNumber, FileTag, FileTagError, Fork, Oid, SLRU_PAGES_PER_SEGMENT, SlruKind, Xid};
+pub use relation::{
+    BLOCK_SIZE, BlockNumber, FileTag, FileTagError, Fork, Oid, SLRU_PAGES_PER_SEGMENT, SlruKind,
+    Xid,
+};
 pub use value::{Value, Version};

@@ -7,8 +7,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// A byte position in a WAL stream, as Postgres's `XLogRecPtr`.
 ///
-/// Unless a name says otherwise, an LSN that Varve exchanges is a *record boundary*: the end of one record, aligned to eight bytes, and
-/// exactly the page or segment boundary if the record ended there. `Lsn::INVALID` (zero) never is a position of data.
+/// Unless a name says otherwise, an LSN that Varve exchanges is a *record boundary*: the end of one
+/// record, aligned to eight bytes, and exactly the page or segment boundary if the record ended
+/// there. `Lsn::INVALID` (zero) never is a position of data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lsn(pub u64);
 
@@ -41,7 +42,8 @@ impl Lsn {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Rounded up to eight bytes, where records start (`MAXALIGN`); saturates at the end of the number space.
+    /// Rounded up to eight bytes, where records start (`MAXALIGN`); saturates at the end of the
+    /// number space.
     #[must_use]
     pub const fn align_up(self) -> Lsn {
         Lsn(self.0.saturating_add(7) & !7)
@@ -74,7 +76,8 @@ impl FromStr for Lsn {
 
     fn from_str(text: &str) -> Result<Lsn, LsnError> {
         let part = |digits: &str| {
-            let plain = (1..=8).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+            let plain = (1..=8).contains(&digits.len())
+                && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
             if plain { u32::from_str_radix(digits, 16).ok() } else { None }
         };
         let (high, low) = text.split_once('/').ok_or_else(|| LsnError(text.into()))?;
@@ -87,7 +90,11 @@ impl FromStr for Lsn {
 
 impl Serialize for Lsn {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() { serializer.collect_str(self) } else { serializer.serialize_u64(self.0) }
+        if serializer.is_human_readable() {
+            serializer.collect_str(self)
+        } else {
+            serializer.serialize_u64(self.0)
+        }
     }
 }
 
@@ -114,7 +121,9 @@ mod tests {
 
     #[test]
     fn other_text_is_refused() {
-        for text in ["", "0", "/", "0/", "/1", "0/123456789", "x/1", "0/1/2", " 0/1", "+1/1", "0x1/2"] {
+        for text in
+            ["", "0", "/", "0/", "/1", "0/123456789", "x/1", "0/1/2", " 0/1", "+1/1", "0x1/2"]
+        {
             assert!(text.parse::<Lsn>().is_err(), "{text:?}");
         }
     }

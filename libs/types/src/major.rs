@@ -5,8 +5,11 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A major version of Postgres whose WAL and files Varve can read. In JSON and TOML it is its number.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// A major version of Postgres whose WAL and files Varve can read. In JSON and TOML it is its
+/// number.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(into = "u32", try_from = "u32")]
 #[repr(u8)]
 pub enum Major {
@@ -32,7 +35,8 @@ impl Major {
     /// Oldest first.
     pub const ALL: [Major; 5] = [Major::V15, Major::V16, Major::V17, Major::V18, Major::V19];
 
-    /// Whether stored formats leave this major unnamed, and so stay as the first release wrote them.
+    /// Whether stored formats leave this major unnamed, and so stay as the first release wrote
+    /// them.
     pub fn is_implied(&self) -> bool {
         *self == Major::default()
     }
@@ -48,7 +52,10 @@ impl TryFrom<u32> for Major {
     type Error = UnknownMajor;
 
     fn try_from(number: u32) -> Result<Major, UnknownMajor> {
-        Major::ALL.into_iter().find(|major| *major as u32 == number).ok_or_else(|| UnknownMajor(number.to_string()))
+        Major::ALL
+            .into_iter()
+            .find(|major| *major as u32 == number)
+            .ok_or_else(|| UnknownMajor(number.to_string()))
     }
 }
 
@@ -74,7 +81,18 @@ mod tests {
     fn a_major_is_its_number_and_others_are_refused_by_name() {
         assert_eq!(serde_json::to_string(&Major::ALL).unwrap(), "[15,16,17,18,19]");
         assert_eq!("18".parse(), Ok(Major::V18));
-        assert!(serde_json::from_str::<Major>("20").unwrap_err().to_string().starts_with("PostgreSQL 20 is not supported"));
-        assert!("18.1".parse::<Major>().unwrap_err().to_string().starts_with("PostgreSQL '18.1' is not supported"));
+        assert!(
+            serde_json::from_str::<Major>("20")
+                .unwrap_err()
+                .to_string()
+                .starts_with("PostgreSQL 20 is not supported")
+        );
+        assert!(
+            "18.1"
+                .parse::<Major>()
+                .unwrap_err()
+                .to_string()
+                .starts_with("PostgreSQL '18.1' is not supported")
+        );
     }
 }

@@ -5,7 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Bytes in a page of a relation, of an SLRU and of WAL (`BLCKSZ`, `XLOG_BLCKSZ`); other builds of Postgres are refused.
+/// Bytes in a page of a relation, of an SLRU and of WAL (`BLCKSZ`, `XLOG_BLCKSZ`); other builds of
+/// Postgres are refused.
 pub const BLOCK_SIZE: usize = 8192;
 
 /// Pages in a segment file of an SLRU (`SLRU_PAGES_PER_SEGMENT`, access/slru.h).
@@ -71,7 +72,8 @@ pub enum SlruKind {
 
 impl SlruKind {
     /// Every kind, in the order of their numbers.
-    pub const ALL: [SlruKind; 4] = [SlruKind::Xact, SlruKind::MultiOffsets, SlruKind::MultiMembers, SlruKind::CommitTs];
+    pub const ALL: [SlruKind; 4] =
+        [SlruKind::Xact, SlruKind::MultiOffsets, SlruKind::MultiMembers, SlruKind::CommitTs];
 
     /// The directory below PGDATA.
     pub const fn directory(self) -> &'static str {
@@ -86,8 +88,9 @@ impl SlruKind {
 
 /// One file of pages as Postgres names it: a fork of a relation, or a segment of an SLRU.
 ///
-/// `spc`, `db` and `rel` are Postgres's `RelFileLocator`: tablespace, database (0 in `global/`), and relfilenumber. No tablespace has the
-/// oid 0, so SLRU segments live there: `spc = 0`, `db` = the [`SlruKind`]'s number, `rel` = the segment's number.
+/// `spc`, `db` and `rel` are Postgres's `RelFileLocator`: tablespace, database (0 in `global/`),
+/// and relfilenumber. No tablespace has the oid 0, so SLRU segments live there: `spc = 0`, `db` =
+/// the [`SlruKind`]'s number, `rel` = the segment's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FileTag {
     /// Tablespace oid; 1663 = `base/`, 1664 = `global/`, 0 = an SLRU.
@@ -144,7 +147,10 @@ impl fmt::Display for FileTag {
 
 /// Text that names no file of pages.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' names no relation file: write TABLESPACE/DATABASE/RELFILENODE, with /fsm, /vm or /init for those forks")]
+#[error(
+    "'{0}' names no relation file: write TABLESPACE/DATABASE/RELFILENODE, with /fsm, /vm or /init \
+     for those forks"
+)]
 pub struct FileTagError(String);
 
 impl FromStr for FileTag {
@@ -160,7 +166,9 @@ impl FromStr for FileTag {
             Some("init") => Fork::Init,
             Some(_) => return Err(error()),
         };
-        if !(3..=4).contains(&parts.len()) || !parts[..3].iter().all(|part| part.bytes().all(|byte| byte.is_ascii_digit())) {
+        if !(3..=4).contains(&parts.len())
+            || !parts[..3].iter().all(|part| part.bytes().all(|byte| byte.is_ascii_digit()))
+        {
             return Err(error());
         }
         let number = |index: usize| parts[index].parse::<Oid>().map_err(|_| error());
@@ -178,7 +186,9 @@ mod tests {
             assert_eq!(text.parse::<FileTag>().unwrap().to_string(), text);
         }
         assert_eq!("1663/5/1/main".parse::<FileTag>().unwrap().fork, Fork::Main);
-        for text in ["", "1/2", "1/2/3/4", "1/2/3/fsm/5", "a/2/3", "1//3", "+1/2/3", "1/2/99999999999"] {
+        for text in
+            ["", "1/2", "1/2/3/4", "1/2/3/fsm/5", "a/2/3", "1//3", "+1/2/3", "1/2/99999999999"]
+        {
             assert!(text.parse::<FileTag>().is_err(), "{text:?}");
         }
     }

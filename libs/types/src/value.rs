@@ -1,4 +1,5 @@
-//! Values under a [`Key`](crate::Key): `pageserver/keyspace` makes and reads them, `pageserver/layers` stores them.
+//! Values under a [`Key`](crate::Key): `pageserver/keyspace` makes and reads them,
+//! `pageserver/layers` stores them.
 
 use bytes::Bytes;
 

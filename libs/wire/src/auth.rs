@@ -1,7 +1,9 @@
-//! Tokens: compact JSON Web Signatures (RFC 7515) with Ed25519 (RFC 8037), which is the only algorithm accepted.
+//! Tokens: compact JSON Web Signatures (RFC 7515) with Ed25519 (RFC 8037), which is the only
+//! algorithm accepted.
 //!
-//! Whoever holds the signing key is the control plane. Roles hold the public keys and their own token; a compute's token opens one timeline
-//! and nothing else, since whoever is superuser in its Postgres can read it (hazard H-D14).
+//! Whoever holds the signing key is the control plane. Roles hold the public keys and their own
+//! token; a compute's token opens one timeline and nothing else, since whoever is superuser in its
+//! Postgres can read it (hazard H-D14).
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -29,7 +31,8 @@ pub enum Scope {
     Replica,
 }
 
-/// What a token says. A newer control plane may say more, which roles that do not know it pass over (hazard H-N18).
+/// What a token says. A newer control plane may say more, which roles that do not know it pass over
+/// (hazard H-N18).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
     /// The holder's name, for logs: an endpoint or a role.
@@ -83,7 +86,9 @@ impl Claims {
         match self.scope {
             Scope::Admin | Scope::Storage => Ok(()),
             Scope::Compute | Scope::Replica if self.timeline_id == Some(timeline) => Ok(()),
-            Scope::Compute | Scope::Replica => Err(self.not_covered(&format!("timeline {timeline}"))),
+            Scope::Compute | Scope::Replica => {
+                Err(self.not_covered(&format!("timeline {timeline}")))
+            }
         }
     }
 
@@ -122,14 +127,16 @@ impl Issuer {
         hex::encode(self.key.verifying_key().as_bytes())
     }
 
-    /// A token that says the same as `token` and is valid for `ttl_secs`, if that one is signed with another key or has less than half of
-    /// that time left. The caller vouches for `token`: its signature decides nothing else.
+    /// A token that says the same as `token` and is valid for `ttl_secs`, if that one is signed
+    /// with another key or has less than half of that time left. The caller vouches for `token`:
+    /// its signature decides nothing else.
     pub fn renew(&self, token: &str, ttl_secs: impl Fn(Scope) -> u64) -> Option<String> {
         let claims = Signed::parse(token)?.claims()?;
         let ttl_secs = ttl_secs(claims.scope);
         let is_ours = self.verifier(claims.tenant_id).verify(token).is_ok();
         let is_fresh = is_ours && claims.exp.saturating_sub(unix_now()) > ttl_secs / 2;
-        (!is_fresh).then(|| self.sign(&Claims { exp: unix_now().saturating_add(ttl_secs), ..claims }))
+        (!is_fresh)
+            .then(|| self.sign(&Claims { exp: unix_now().saturating_add(ttl_secs), ..claims }))
     }
 
     /// What checks this issuer's tokens for `tenant_id`.
@@ -139,15 +146,30 @@ impl Issuer {
 
     /// A signed token that says `claims`.
     pub fn sign(&self, claims: &Claims) -> String {
-        let body = serde_json::to_vec(claims).unwrap_or_else(|error| unreachable!("claims are plain data: {error}"));
-        let text = format!("{}.{}", BASE64.encode(br#"{"alg":"EdDSA","typ":"JWT"}"#), BASE64.encode(body));
+        let body = serde_json::to_vec(claims)
+            .unwrap_or_else(|error| unreachable!("claims are plain data: {error}"));
+        let text =
+            format!("{}.{}", BASE64.encode(br#"{"alg":"EdDSA","typ":"JWT"}"#), BASE64.encode(body));
         let signature = self.key.sign(text.as_bytes());
         format!("{text}.{}", BASE64.encode(signature.to_bytes()))
     }
 
     /// A signed token for `sub` that is valid for `ttl_secs` from now.
-    pub fn issue(&self, sub: &str, scope: Scope, tenant_id: TenantId, timeline_id: Option<TimelineId>, ttl_secs: u64) -> String {
-        self.sign(&Claims { sub: sub.into(), scope, tenant_id, timeline_id, exp: unix_now().saturating_add(ttl_secs) })
+    pub fn issue(
+        &self,
+        sub: &str,
+        scope: Scope,
+        tenant_id: TenantId,
+        timeline_id: Option<TimelineId>,
+        ttl_secs: u64,
+    ) -> String {
+        self.sign(&Claims {
+            sub: sub.into(),
+            scope,
+            tenant_id,
+            timeline_id,
+            exp: unix_now().saturating_add(ttl_secs),
+        })
     }
 }
 
@@ -199,7 +221,8 @@ impl Verifier {
         Ok(Verifier { key: parse_public_key(text)?, keys_file: None, tenant_id })
     }
 
-    /// With a file, the keys in it count instead, one a line. It is read for each token, so keys come and go without a restart.
+    /// With a file, the keys in it count instead, one a line. It is read for each token, so keys
+    /// come and go without a restart.
     pub fn with_keys_file(self, keys_file: Option<PathBuf>) -> Verifier {
         Verifier { keys_file, ..self }
     }
@@ -209,7 +232,8 @@ impl Verifier {
         hex::encode(self.key.as_bytes())
     }
 
-    /// What `token` says, if this cluster signed it, its time is not over, and it is for this tenant.
+    /// What `token` says, if this cluster signed it, its time is not over, and it is for this
+    /// tenant.
     pub fn verify(&self, token: &str) -> Result<Claims, AuthError> {
         if token.is_empty() {
             return Err(AuthError::Missing);
@@ -226,11 +250,13 @@ impl Verifier {
 
     fn signed_claims(&self, token: &str) -> Option<Claims> {
         let token = Signed::parse(token)?;
-        let has_signed = |key: VerifyingKey| key.verify_strict(token.text.as_bytes(), &token.signature).is_ok();
+        let has_signed =
+            |key: VerifyingKey| key.verify_strict(token.text.as_bytes(), &token.signature).is_ok();
         let is_genuine = match &self.keys_file {
             None => has_signed(self.key),
             Some(file) => {
-                let keys = crate::text_file::read(file).inspect_err(|error| tracing::error!(%error, "cannot read {}", file.display()));
+                let keys = crate::text_file::read(file)
+                    .inspect_err(|error| tracing::error!(%error, "cannot read {}", file.display()));
                 keys.ok()?.lines().flat_map(parse_public_key).any(has_signed)
             }
         };
@@ -261,31 +287,50 @@ mod tests {
         let token = issuer.issue("ep-1", Scope::Compute, TENANT, Some(TimelineId([1; 16])), 60);
         let claims = issuer.verifier(TENANT).verify(&token).unwrap();
         assert_eq!(claims.require_timeline(TimelineId([1; 16])), Ok(()));
-        assert!(matches!(claims.require_timeline(TimelineId([2; 16])), Err(AuthError::NotCovered { .. })));
+        assert!(matches!(
+            claims.require_timeline(TimelineId([2; 16])),
+            Err(AuthError::NotCovered { .. })
+        ));
         assert!(matches!(claims.require_admin(), Err(AuthError::NotCovered { .. })));
     }
 
     #[test]
     fn a_token_is_renewed_at_half_its_life_and_with_a_new_key() {
         let (old, new) = (Issuer::generate(), Issuer::generate());
-        let token = |ttl_secs| old.issue("ep-1", Scope::Replica, TENANT, Some(TimelineId([1; 16])), ttl_secs);
+        let token = |ttl_secs| {
+            old.issue("ep-1", Scope::Replica, TENANT, Some(TimelineId([1; 16])), ttl_secs)
+        };
         assert_eq!(old.renew(&token(600), |_| 1000), None);
         for (issuer, token) in [(&old, token(400)), (&old, token(0)), (&new, token(1000))] {
-            let claims = issuer.verifier(TENANT).verify(&issuer.renew(&token, |_| 1000).unwrap()).unwrap();
-            assert_eq!((claims.scope, claims.timeline_id), (Scope::Replica, Some(TimelineId([1; 16]))));
+            let claims =
+                issuer.verifier(TENANT).verify(&issuer.renew(&token, |_| 1000).unwrap()).unwrap();
+            assert_eq!(
+                (claims.scope, claims.timeline_id),
+                (Scope::Replica, Some(TimelineId([1; 16])))
+            );
             assert!(claims.exp > unix_now() + 900);
         }
     }
 
     #[test]
     fn only_the_keys_in_the_file_count() {
-        let (old, new, file) = (Issuer::generate(), Issuer::generate(), tempfile::NamedTempFile::new().unwrap());
+        let (old, new, file) =
+            (Issuer::generate(), Issuer::generate(), tempfile::NamedTempFile::new().unwrap());
         let verifier = old.verifier(TENANT).with_keys_file(Some(file.path().into()));
         let accepted = |keys: &[&Issuer]| {
-            std::fs::write(&file, keys.iter().map(|key| key.public_key() + "\n").collect::<String>()).unwrap();
-            [&old, &new].map(|issuer| verifier.verify(&issuer.issue("x", Scope::Admin, TENANT, None, 60)).is_ok())
+            std::fs::write(
+                &file,
+                keys.iter().map(|key| key.public_key() + "\n").collect::<String>(),
+            )
+            .unwrap();
+            [&old, &new].map(|issuer| {
+                verifier.verify(&issuer.issue("x", Scope::Admin, TENANT, None, 60)).is_ok()
+            })
         };
-        assert_eq!([accepted(&[&old]), accepted(&[&old, &new]), accepted(&[&new])], [[true, false], [true, true], [false, true]]);
+        assert_eq!(
+            [accepted(&[&old]), accepted(&[&old, &new]), accepted(&[&new])],
+            [[true, false], [true, true], [false, true]]
+        );
     }
 
     #[test]
@@ -295,11 +340,18 @@ mod tests {
         let good = issuer.issue("x", Scope::Admin, TENANT, None, 60);
         assert!(verifier.verify(&good).is_ok());
         assert_eq!(verifier.verify(""), Err(AuthError::Missing));
-        assert_eq!(verifier.verify(&Issuer::generate().issue("x", Scope::Admin, TENANT, None, 60)), Err(AuthError::Invalid));
-        assert_eq!(verifier.verify(&issuer.issue("x", Scope::Admin, TENANT, None, 0)), Err(AuthError::Expired));
+        assert_eq!(
+            verifier.verify(&Issuer::generate().issue("x", Scope::Admin, TENANT, None, 60)),
+            Err(AuthError::Invalid)
+        );
+        assert_eq!(
+            verifier.verify(&issuer.issue("x", Scope::Admin, TENANT, None, 0)),
+            Err(AuthError::Expired)
+        );
         let other_tenant = issuer.issue("x", Scope::Admin, TenantId([8; 16]), None, 60);
         assert!(matches!(verifier.verify(&other_tenant), Err(AuthError::NotCovered { .. })));
-        let unsigned = format!("{}.{}.", BASE64.encode(br#"{"alg":"none"}"#), good.split('.').nth(1).unwrap());
+        let unsigned =
+            format!("{}.{}.", BASE64.encode(br#"{"alg":"none"}"#), good.split('.').nth(1).unwrap());
         assert_eq!(verifier.verify(&unsigned), Err(AuthError::Invalid));
         for at in 0..good.len() {
             let mut damaged = good.clone().into_bytes();

@@ -1,4 +1,5 @@
-//! The client's side of the Postgres protocol, for what `tokio-postgres` does not offer: replication connections and CopyBoth.
+//! The client's side of the Postgres protocol, for what `tokio-postgres` does not offer:
+//! replication connections and CopyBoth.
 
 use std::fmt;
 use std::fs::OpenOptions;
@@ -34,7 +35,9 @@ impl Address {
             }
             // A server that has ended takes its file with it. That is the same as a closed port.
             Address::Unix(path) => match connect_unix(path).await {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(io::Error::from_raw_os_error(libc::ECONNREFUSED)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    Err(io::Error::from_raw_os_error(libc::ECONNREFUSED))
+                }
                 connected => Ok(Box::new(connected?)),
             },
         }
@@ -69,17 +72,28 @@ pub struct CopyReader(MessageReader<ReadHalf<Box<dyn Stream>>>);
 pub type CopyWriter = MessageWriter<WriteHalf<Box<dyn Stream>>>;
 
 impl Client {
-    /// Connects, and authenticates with `password` if the server asks for one (in clear text: our own servers do).
+    /// Connects, and authenticates with `password` if the server asks for one (in clear text: our
+    /// own servers do).
     ///
-    /// `parameters` go into the start-up packet: at least `user`; `replication=true` for a physical replication connection.
-    pub async fn connect(address: &Address, parameters: &[(&str, &str)], password: &str) -> Result<Client, WireError> {
+    /// `parameters` go into the start-up packet: at least `user`; `replication=true` for a physical
+    /// replication connection.
+    pub async fn connect(
+        address: &Address,
+        parameters: &[(&str, &str)],
+        password: &str,
+    ) -> Result<Client, WireError> {
         Client::start_up(address.connect().await?, parameters, password).await
     }
 
     /// As [`Client::connect`], over a stream that is connected already.
-    pub async fn start_up(stream: Box<dyn Stream>, parameters: &[(&str, &str)], password: &str) -> Result<Client, WireError> {
+    pub async fn start_up(
+        stream: Box<dyn Stream>,
+        parameters: &[(&str, &str)],
+        password: &str,
+    ) -> Result<Client, WireError> {
         let (reader, writer) = tokio::io::split(stream);
-        let mut client = Client { reader: MessageReader::new(reader), writer: MessageWriter::new(writer) };
+        let mut client =
+            Client { reader: MessageReader::new(reader), writer: MessageWriter::new(writer) };
         let mut packet = BytesMut::new();
         packet.put_u32(0);
         packet.put_u32(3 << 16);
@@ -106,11 +120,20 @@ impl Client {
                         });
                         client.writer.flush().await?;
                     }
-                    kind => return Err(WireError::Protocol(format!("the server asks for authentication of kind {kind}"))),
+                    kind => {
+                        return Err(WireError::Protocol(format!(
+                            "the server asks for authentication of kind {kind}"
+                        )));
+                    }
                 },
                 b'Z' => return Ok(client),
                 b'S' | b'K' | b'N' | b'v' => {}
-                tag => return Err(WireError::Protocol(format!("'{}' during start-up", tag.escape_ascii()))),
+                tag => {
+                    return Err(WireError::Protocol(format!(
+                        "'{}' during start-up",
+                        tag.escape_ascii()
+                    )));
+                }
             }
         }
     }
@@ -126,7 +149,8 @@ impl Client {
         });
     }
 
-    /// Runs a simple query and returns its rows. After an error of the server's the connection can be used again.
+    /// Runs a simple query and returns its rows. After an error of the server's the connection can
+    /// be used again.
     pub async fn query(&mut self, query: &str) -> Result<Vec<Row>, WireError> {
         self.send_query(query);
         self.writer.flush().await?;
@@ -138,7 +162,9 @@ impl Client {
                 Err(error) => return Err(error),
                 Ok(Message { tag: b'D', body }) => rows.push(decode_row(body)?),
                 Ok(Message { tag: b'Z', .. }) => return failure.map_or(Ok(rows), Err),
-                Ok(Message { tag: b'W' | b'G', .. }) => return Err(WireError::protocol("the query started a copy")),
+                Ok(Message { tag: b'W' | b'G', .. }) => {
+                    return Err(WireError::protocol("the query started a copy"));
+                }
                 Ok(_) => {}
             }
         }
@@ -152,7 +178,12 @@ impl Client {
             match self.expect().await? {
                 Message { tag: b'W', .. } => return Ok((CopyReader(self.reader), self.writer)),
                 Message { tag: b'N' | b'S', .. } => {}
-                message => return Err(WireError::Protocol(format!("'{}' instead of CopyBoth", message.tag.escape_ascii()))),
+                message => {
+                    return Err(WireError::Protocol(format!(
+                        "'{}' instead of CopyBoth",
+                        message.tag.escape_ascii()
+                    )));
+                }
             }
         }
     }
@@ -164,27 +195,34 @@ impl CopyReader {
         self.0.read_ahead(len).await;
     }
 
-    /// The next CopyData body; `None` once the server has said that the copy is over. A connection that just ends is an error, since more
-    /// may have been to come. Cancel-safe.
+    /// The next CopyData body; `None` once the server has said that the copy is over. A connection
+    /// that just ends is an error, since more may have been to come. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, WireError> {
         loop {
-            let message =
-                self.0.next().await?.ok_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "closed in the middle of a copy"))?;
+            let message = self.0.next().await?.ok_or_else(|| {
+                io::Error::new(io::ErrorKind::UnexpectedEof, "closed in the middle of a copy")
+            })?;
             match message.tag {
                 b'd' => return Ok(Some(message.body)),
                 b'c' | b'C' | b'Z' => return Ok(None),
                 b'E' => return Err(server_error(message.body)),
                 b'N' | b'S' => {}
-                tag => return Err(WireError::Protocol(format!("'{}' during a copy", tag.escape_ascii()))),
+                tag => {
+                    return Err(WireError::Protocol(format!(
+                        "'{}' during a copy",
+                        tag.escape_ascii()
+                    )));
+                }
             }
         }
     }
 }
 
-/// Connects to the socket at `path`, and refuses a symbolic link there. Whoever runs the server could put one in the socket's place, to
-/// somebody else's server that trusts us as well.
+/// Connects to the socket at `path`, and refuses a symbolic link there. Whoever runs the server
+/// could put one in the socket's place, to somebody else's server that trusts us as well.
 pub async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
-    let socket = OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path)?;
+    let socket =
+        OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path)?;
     UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
 }
 
@@ -227,7 +265,10 @@ fn decode_row(mut body: Bytes) -> Result<Row, WireError> {
             ..0 => None,
             len if len as usize <= body.len() => {
                 let value = body.split_to(len as usize).to_vec();
-                Some(String::from_utf8(value).map_err(|_| WireError::protocol("a value that is not UTF-8"))?)
+                Some(
+                    String::from_utf8(value)
+                        .map_err(|_| WireError::protocol("a value that is not UTF-8"))?,
+                )
             }
             _ => return Err(short()),
         });
@@ -257,22 +298,37 @@ mod tests {
             assert_eq!(server.next().await.unwrap(), Some(ClientMessage::Query("bad".into())));
             server.error("42601", "no such command").await.unwrap();
             assert_eq!(server.next().await.unwrap(), Some(ClientMessage::Query("good".into())));
-            server.rows(&[("a", ColumnType::Text), ("b", ColumnType::Int8)], &[vec![Some("x".into()), None]], "SELECT 1").await.unwrap();
+            server
+                .rows(
+                    &[("a", ColumnType::Text), ("b", ColumnType::Int8)],
+                    &[vec![Some("x".into()), None]],
+                    "SELECT 1",
+                )
+                .await
+                .unwrap();
             assert_eq!(server.next().await.unwrap(), Some(ClientMessage::Query("COPY".into())));
             let (mut reader, mut writer) = server.copy_both().await.unwrap();
-            assert_eq!(reader.next().await.unwrap(), Some(ClientMessage::CopyData(Bytes::from_static(b"ping"))));
+            assert_eq!(
+                reader.next().await.unwrap(),
+                Some(ClientMessage::CopyData(Bytes::from_static(b"ping")))
+            );
             writer.copy_data(b"pong");
             writer.flush().await.unwrap();
         });
         let mut client = Client::start_up(Box::new(near), &[("user", "x")], &token).await.unwrap();
-        assert!(matches!(client.query("bad").await, Err(WireError::Server { code, .. }) if code == "42601"));
+        assert!(
+            matches!(client.query("bad").await, Err(WireError::Server { code, .. }) if code == "42601")
+        );
         assert_eq!(client.query("good").await.unwrap(), vec![vec![Some("x".to_owned()), None]]);
         let (mut reader, mut writer) = client.copy_both("COPY").await.unwrap();
         writer.copy_data(b"ping");
         writer.flush().await.unwrap();
         assert_eq!(reader.next().await.unwrap(), Some(Bytes::from_static(b"pong")));
         serving.await.unwrap();
-        assert!(matches!(reader.next().await, Err(WireError::Io(_))), "nobody said that the copy is over");
+        assert!(
+            matches!(reader.next().await, Err(WireError::Io(_))),
+            "nobody said that the copy is over"
+        );
     }
 
     #[tokio::test]

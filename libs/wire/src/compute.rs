@@ -55,7 +55,8 @@ pub struct Status {
     pub commit_lsn: Lsn,
     /// `lazy` or `eager`, once that is known.
     pub hydrate: Option<String>,
-    /// Pages that Postgres read and that were not on local disk yet; absent if all of them were fetched first.
+    /// Pages that Postgres read and that were not on local disk yet; absent if all of them were
+    /// fetched first.
     pub pages_fetched: Option<u64>,
     /// The parts of the start so far, in order.
     pub start: Vec<Step>,
@@ -75,7 +76,8 @@ pub struct LostSlot {
     pub reason: String,
 }
 
-/// Body of `POST /v1/handover`: the last record of the log, a shutdown checkpoint of the primary that asks.
+/// Body of `POST /v1/handover`: the last record of the log, a shutdown checkpoint of the primary
+/// that asks.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HandoverRequest {
     /// Where it begins.

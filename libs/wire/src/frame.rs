@@ -7,11 +7,13 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Longest message body that is accepted. A WAL chunk has 128 KiB, a batch of pages at most 16 MiB, a base snapshot the rest.
+/// Longest message body that is accepted. A WAL chunk has 128 KiB, a batch of pages at most 16 MiB,
+/// a base snapshot the rest.
 pub const MESSAGE_LEN_MAX: usize = 256 << 20;
 /// Bytes that are read at once, unless a message needs more.
 const READ_SIZE: usize = 64 << 10;
-/// Room beyond what is missing. A read that fills the buffer is followed by another one, which mostly finds nothing.
+/// Room beyond what is missing. A read that fills the buffer is followed by another one, which
+/// mostly finds nothing.
 const READ_SPARE: usize = 16 << 10;
 /// Longest start-up packet, as in Postgres (`MAX_STARTUP_PACKET_LENGTH`).
 pub const STARTUP_LEN_MAX: usize = 10_000;
@@ -74,10 +76,15 @@ impl<R> MessageReader<R> {
 impl<R: AsyncRead + Unpin> MessageReader<R> {
     /// Reads from `stream`, of which nothing has been read ahead.
     pub fn new(stream: R) -> Self {
-        MessageReader { stream, buffer: BytesMut::with_capacity(READ_SIZE), len_max: MESSAGE_LEN_MAX }
+        MessageReader {
+            stream,
+            buffer: BytesMut::with_capacity(READ_SIZE),
+            len_max: MESSAGE_LEN_MAX,
+        }
     }
 
-    /// As [`MessageReader::new`], for a peer that has not authenticated: it gets memory for short messages only.
+    /// As [`MessageReader::new`], for a peer that has not authenticated: it gets memory for short
+    /// messages only.
     pub(crate) fn unauthenticated(stream: R) -> Self {
         MessageReader { stream, buffer: BytesMut::new(), len_max: STARTUP_LEN_MAX }
     }
@@ -89,7 +96,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         self.len_max = MESSAGE_LEN_MAX;
     }
 
-    /// Reads until `len` bytes are in the buffer. Returns false if the peer closed the connection before the first of them.
+    /// Reads until `len` bytes are in the buffer. Returns false if the peer closed the connection
+    /// before the first of them.
     async fn fill(&mut self, len: usize) -> io::Result<bool> {
         while self.buffer.len() < len {
             let missing = len - self.buffer.len();
@@ -100,25 +108,35 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                 if self.buffer.is_empty() {
                     return Ok(false);
                 }
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "closed in the middle of a message"));
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "closed in the middle of a message",
+                ));
             }
         }
         Ok(true)
     }
 
-    /// Lets about `len` bytes arrive for later calls of [`MessageReader::next`], which will also find the end of the connection. Cancel-safe.
+    /// Lets about `len` bytes arrive for later calls of [`MessageReader::next`], which will also
+    /// find the end of the connection. Cancel-safe.
     pub async fn read_ahead(&mut self, len: usize) {
         let _ = self.fill(len).await;
     }
 
-    /// The next message; `None` if the peer closed the connection between two messages. Cancel-safe: a dropped call loses nothing.
+    /// The next message; `None` if the peer closed the connection between two messages.
+    /// Cancel-safe: a dropped call loses nothing.
     pub async fn next(&mut self) -> Result<Option<Message>, WireError> {
         if !self.fill(5).await? {
             return Ok(None);
         }
-        let len = u32::from_be_bytes([self.buffer[1], self.buffer[2], self.buffer[3], self.buffer[4]]) as usize;
+        let len =
+            u32::from_be_bytes([self.buffer[1], self.buffer[2], self.buffer[3], self.buffer[4]])
+                as usize;
         if !(4..=self.len_max).contains(&len) {
-            return Err(WireError::protocol(format!("message '{}' of {len} bytes", self.buffer[0].escape_ascii())));
+            return Err(WireError::protocol(format!(
+                "message '{}' of {len} bytes",
+                self.buffer[0].escape_ascii()
+            )));
         }
         self.fill(1 + len).await?;
         let mut frame = self.buffer.split_to(1 + len);
@@ -132,7 +150,9 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         if !self.fill(4).await? {
             return Ok(None);
         }
-        let len = u32::from_be_bytes([self.buffer[0], self.buffer[1], self.buffer[2], self.buffer[3]]) as usize;
+        let len =
+            u32::from_be_bytes([self.buffer[0], self.buffer[1], self.buffer[2], self.buffer[3]])
+                as usize;
         if !(8..=STARTUP_LEN_MAX).contains(&len) {
             return Err(WireError::protocol(format!("start-up packet of {len} bytes")));
         }
@@ -186,7 +206,8 @@ impl<W: AsyncWrite + Unpin> MessageWriter<W> {
         self.buffer.len()
     }
 
-    /// Sends what is queued. If the call is dropped in the middle, the rest goes out with the next flush.
+    /// Sends what is queued. If the call is dropped in the middle, the rest goes out with the next
+    /// flush.
     pub async fn flush(&mut self) -> io::Result<()> {
         while !self.buffer.is_empty() {
             if self.stream.write_buf(&mut self.buffer).await? == 0 {
@@ -204,14 +225,22 @@ pub fn put_message(buffer: &mut BytesMut, tag: u8, fill: impl FnOnce(&mut BytesM
     buffer.put_u32(0);
     fill(buffer);
     let len = buffer.len() - start;
-    assert!(len <= MESSAGE_LEN_MAX, "message '{}' of {len} bytes is over the protocol's limit", tag.escape_ascii());
+    assert!(
+        len <= MESSAGE_LEN_MAX,
+        "message '{}' of {len} bytes is over the protocol's limit",
+        tag.escape_ascii()
+    );
     buffer[start..start + 4].copy_from_slice(&(len as u32).to_be_bytes());
 }
 
 /// Takes a zero-terminated string off the front of `body`.
 pub fn take_string(body: &mut Bytes) -> Result<String, WireError> {
-    let end = body.iter().position(|byte| *byte == 0).ok_or_else(|| WireError::protocol("a string without its end"))?;
-    let text = String::from_utf8(body.split_to(end).to_vec()).map_err(|_| WireError::protocol("a string that is not UTF-8"))?;
+    let end = body
+        .iter()
+        .position(|byte| *byte == 0)
+        .ok_or_else(|| WireError::protocol("a string without its end"))?;
+    let text = String::from_utf8(body.split_to(end).to_vec())
+        .map_err(|_| WireError::protocol("a string that is not UTF-8"))?;
     body.advance(1);
     Ok(text)
 }
@@ -234,7 +263,10 @@ mod tests {
                 near.write_all(&bytes[cut..]).await.unwrap();
             });
             let mut reader = MessageReader::new(far);
-            assert_eq!(reader.next().await.unwrap().unwrap(), Message { tag: b'Q', body: Bytes::from_static(b"SELECT 1\0") });
+            assert_eq!(
+                reader.next().await.unwrap().unwrap(),
+                Message { tag: b'Q', body: Bytes::from_static(b"SELECT 1\0") }
+            );
             assert_eq!(reader.next().await.unwrap().unwrap().tag, b'X');
             assert!(reader.next().await.unwrap().is_none());
         }
@@ -245,6 +277,9 @@ mod tests {
         for frame in [&b"Q\xff\xff\xff\xff"[..], b"Q\0\0\0\x03", b"Q\x7f\0\0\0rest"] {
             assert!(matches!(MessageReader::new(frame).next().await, Err(WireError::Protocol(_))));
         }
-        assert!(matches!(MessageReader::new(&b"Q\0\0\0\x09abc"[..]).next().await, Err(WireError::Io(_))));
+        assert!(matches!(
+            MessageReader::new(&b"Q\0\0\0\x09abc"[..]).next().await,
+            Err(WireError::Io(_))
+        ));
     }
 }

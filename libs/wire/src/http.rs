@@ -1,7 +1,8 @@
-//! What all management APIs have in common: `/v1/...`, JSON, errors that name the cause, and a token in `Authorization: Bearer`.
+//! What all management APIs have in common: `/v1/...`, JSON, errors that name the cause, and a
+//! token in `Authorization: Bearer`.
 //!
-//! Handlers take [`Json`], [`Path`] and [`Query`] from here, not from axum: whatever is wrong with a request, the answer is an
-//! [`ErrorBody`].
+//! Handlers take [`Json`], [`Path`] and [`Query`] from here, not from axum: whatever is wrong with
+//! a request, the answer is an [`ErrorBody`].
 
 use axum::Router;
 use axum::extract::rejection::{JsonRejection, PathRejection, QueryRejection};
@@ -76,14 +77,19 @@ impl ApiError {
 
 impl From<AuthError> for ApiError {
     fn from(error: AuthError) -> ApiError {
-        let status = if matches!(error, AuthError::NotCovered { .. }) { StatusCode::FORBIDDEN } else { StatusCode::UNAUTHORIZED };
+        let status = if matches!(error, AuthError::NotCovered { .. }) {
+            StatusCode::FORBIDDEN
+        } else {
+            StatusCode::UNAUTHORIZED
+        };
         ApiError::new(status, "authentication", error.to_string())
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        (self.status, Json(ErrorBody { code: self.code.into(), message: self.message })).into_response()
+        (self.status, Json(ErrorBody { code: self.code.into(), message: self.message }))
+            .into_response()
     }
 }
 
@@ -95,16 +101,23 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        // Only objects: serde would also take a list of the fields' values, and so `[1]` for `{"seconds": 1}`.
-        let reading = axum::Json::<serde_json::Map<String, serde_json::Value>>::from_request(request, state);
+        // Only objects: serde would also take a list of the fields' values, and so `[1]` for
+        // `{"seconds": 1}`.
+        let reading =
+            axum::Json::<serde_json::Map<String, serde_json::Value>>::from_request(request, state);
         let Ok(read) = tokio::time::timeout(REQUEST_TIMEOUT, reading).await else {
-            let message = format!("the request's body has not arrived after {} seconds", REQUEST_TIMEOUT.as_secs());
+            let message = format!(
+                "the request's body has not arrived after {} seconds",
+                REQUEST_TIMEOUT.as_secs()
+            );
             return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "request_timeout", message));
         };
         let axum::Json(fields) = read?;
 
         // Read by axum again, whose errors name the field.
-        Ok(Json(axum::Json::from_bytes(serde_json::Value::Object(fields).to_string().as_bytes())?.0))
+        Ok(Json(
+            axum::Json::from_bytes(serde_json::Value::Object(fields).to_string().as_bytes())?.0,
+        ))
     }
 }
 
@@ -147,7 +160,12 @@ impl From<QueryRejection> for ApiError {
 
 /// `router`, with errors of the same form for paths and methods that it does not know.
 pub fn with_errors<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Router<S> {
-    let no_path = async |uri: Uri| ApiError::not_found("path_not_found", format!("there is no {}: see /v1/openapi.json", uri.path()));
+    let no_path = async |uri: Uri| {
+        ApiError::not_found(
+            "path_not_found",
+            format!("there is no {}: see /v1/openapi.json", uri.path()),
+        )
+    };
     let no_method = async |method: Method, uri: Uri| {
         ApiError::new(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -158,7 +176,8 @@ pub fn with_errors<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Route
     router.fallback(no_path).method_not_allowed_fallback(no_method)
 }
 
-/// What every management API has without being asked: `/healthz`, `/metrics` for a [`Monitor`], and its own description.
+/// What every management API has without being asked: `/healthz`, `/metrics` for a [`Monitor`], and
+/// its own description.
 pub fn common_routes<S, M, F>(description: fn() -> String, metrics: M) -> Router<S>
 where
     S: Clone + Send + Sync + 'static,
@@ -172,7 +191,8 @@ where
         .route("/v1/openapi.json", get(move || async move { ([(header::CONTENT_TYPE, "application/json")], description()) }))
 }
 
-/// Adds to an API's description what holds for each of its calls: the token, and the errors that any of them may answer with.
+/// Adds to an API's description what holds for each of its calls: the token, and the errors that
+/// any of them may answer with.
 pub struct Conventions;
 
 impl utoipa::Modify for Conventions {
@@ -187,7 +207,10 @@ impl utoipa::Modify for Conventions {
         ];
         let components = api.components.get_or_insert_default();
         components.schemas.entry("ErrorBody".into()).or_insert_with(ErrorBody::schema);
-        let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some("What `varve token` prints")).build();
+        let scheme = HttpBuilder::new()
+            .scheme(HttpAuthScheme::Bearer)
+            .description(Some("What `varve token` prints"))
+            .build();
         components.add_security_scheme("token", SecurityScheme::Http(scheme));
         api.security = Some(vec![SecurityRequirement::new("token", [] as [&str; 0])]);
         for (route, path) in &mut api.paths.paths {
@@ -195,8 +218,13 @@ impl utoipa::Modify for Conventions {
             let operations = [&mut path.get, &mut path.put, &mut path.post, &mut path.delete];
             for operation in operations.into_iter().flatten() {
                 for (status, meaning) in ERRORS {
-                    let body = ContentBuilder::new().schema(Some(Ref::from_schema_name("ErrorBody"))).build();
-                    let response = ResponseBuilder::new().description(meaning).content("application/json", body).build();
+                    let body = ContentBuilder::new()
+                        .schema(Some(Ref::from_schema_name("ErrorBody")))
+                        .build();
+                    let response = ResponseBuilder::new()
+                        .description(meaning)
+                        .content("application/json", body)
+                        .build();
                     operation.responses.responses.entry(status.into()).or_insert(response.into());
                 }
             }
@@ -218,7 +246,8 @@ where
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let verifier = <Verifier as axum::extract::FromRef<S>>::from_ref(state);
         let header = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let token = header.and_then(|value| value.strip_prefix("Bearer ")).ok_or(AuthError::Missing)?;
+        let token =
+            header.and_then(|value| value.strip_prefix("Bearer ")).ok_or(AuthError::Missing)?;
         let claims = verifier.verify(token)?;
         if let Some(caller) = parts.extensions.get::<Caller>() {
             caller.login.succeed();
@@ -245,18 +274,33 @@ where
     }
 }
 
-/// Describes the variable parts of a path that its operations say nothing of. One that is called `id` is a timeline's.
+/// Describes the variable parts of a path that its operations say nothing of. One that is called
+/// `id` is a timeline's.
 fn describe_variables(route: &str, path: &mut PathItem) {
     let operations = [&path.get, &path.put, &path.post, &path.delete];
-    let known = operations.into_iter().flatten().flat_map(|operation| operation.parameters.iter().flatten());
+    let known = operations
+        .into_iter()
+        .flatten()
+        .flat_map(|operation| operation.parameters.iter().flatten());
     let known: Vec<&String> =
-        known.filter_map(|parameter| if let RefOr::T(parameter) = parameter { Some(&parameter.name) } else { None }).collect();
+        known
+            .filter_map(|parameter| {
+                if let RefOr::T(parameter) = parameter { Some(&parameter.name) } else { None }
+            })
+            .collect();
     let variables = route.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-    let missing = variables.filter(|name| !known.iter().any(|known| known.as_str() == *name)).map(|name| {
-        let text = ObjectBuilder::new().schema_type(Type::String);
-        let schema = if name == "id" { text.pattern(Some("^[0-9a-f]{32}$")) } else { text };
-        ParameterBuilder::new().name(name).parameter_in(ParameterIn::Path).required(Required::True).schema(Some(schema)).build().into()
-    });
+    let missing =
+        variables.filter(|name| !known.iter().any(|known| known.as_str() == *name)).map(|name| {
+            let text = ObjectBuilder::new().schema_type(Type::String);
+            let schema = if name == "id" { text.pattern(Some("^[0-9a-f]{32}$")) } else { text };
+            ParameterBuilder::new()
+                .name(name)
+                .parameter_in(ParameterIn::Path)
+                .required(Required::True)
+                .schema(Some(schema))
+                .build()
+                .into()
+        });
     let missing: Vec<RefOr<Parameter>> = missing.collect();
     if !missing.is_empty() {
         path.parameters.get_or_insert_default().extend(missing);

@@ -1,4 +1,5 @@
-//! Serves a management API on a [`Listener`], and closes the connections of clients that say nothing. It knows no route.
+//! Serves a management API on a [`Listener`], and closes the connections of clients that say
+//! nothing. It knows no route.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +16,11 @@ use tokio_util::task::TaskTracker;
 
 use crate::listener::{Accepted, Listener, Login, Peer};
 
-/// Longest that a client may take to begin a request and send its header, and again for a JSON body. Prometheus and curl connect anew.
+/// Longest that a client may take to begin a request and send its header, and again for a JSON
+/// body. Prometheus and curl connect anew.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest header of a request, and so the memory that a client without a token can take. A token has less than 1 KiB.
+/// Longest header of a request, and so the memory that a client without a token can take. A token
+/// has less than 1 KiB.
 const HEADER_BYTES_MAX: usize = 128 << 10;
 
 /// The connection on which a request has arrived. It is among the extensions of each request.
@@ -39,7 +42,11 @@ pub async fn serve(mut listener: Listener, router: Router, shutdown: Cancellatio
     connections.wait().await;
 }
 
-async fn serve_connection(Accepted { socket, peer, login }: Accepted, router: Router, shutdown: CancellationToken) {
+async fn serve_connection(
+    Accepted { socket, peer, login }: Accepted,
+    router: Router,
+    shutdown: CancellationToken,
+) {
     let login = Arc::new(login);
     let caller = Caller { peer, login: login.clone() };
     let router = TowerToHyperService::new(router);
@@ -49,7 +56,10 @@ async fn serve_connection(Accepted { socket, peer, login }: Accepted, router: Ro
     });
 
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).max_buf_size(HEADER_BYTES_MAX);
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(REQUEST_TIMEOUT)
+        .max_buf_size(HEADER_BYTES_MAX);
     let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(socket), service));
     let serving = async {
         if let Some(outcome) = shutdown.run_until_cancelled(connection.as_mut()).await {
@@ -80,12 +90,16 @@ mod tests {
         let router = Router::new().route("/", post(async |_: Json<serde_json::Value>| "ok"));
         tokio::spawn(serve(listener, router, CancellationToken::new()));
 
-        let header = "POST / HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n";
+        let header = "POST / HTTP/1.1\r\nHost: x\r\nContent-Type: \
+                      application/json\r\nContent-Length: 2\r\n\r\n";
         let whole = format!("{header}{{}}");
-        for (sent, answer) in [("", ""), (&header[..20], ""), (header, "HTTP/1.1 408"), (&whole, "HTTP/1.1 200")] {
+        for (sent, answer) in
+            [("", ""), (&header[..20], ""), (header, "HTTP/1.1 408"), (&whole, "HTTP/1.1 200")]
+        {
             let mut client = TcpStream::connect(&address).await.unwrap();
             client.write_all(sent.as_bytes()).await.unwrap();
-            // The clock jumps to the next timer whenever all tasks wait, so this has no timeout of its own. Without the server's, it hangs.
+            // The clock jumps to the next timer whenever all tasks wait, so this has no timeout of
+            // its own. Without the server's, it hangs.
             let mut received = String::new();
             client.read_to_string(&mut received).await.unwrap();
             assert!(received.starts_with(answer), "after {sent:?}: {received}");

@@ -1,14 +1,16 @@
-//! What processes say to each other, as types and as bytes. Everybody who needs that finds it here, so that the roles never depend on each
-//! other.
+//! What processes say to each other, as types and as bytes. Everybody who needs that finds it here,
+//! so that the roles never depend on each other.
 //!
 //! - [`frame`]: messages of the Postgres frontend/backend protocol, version 3, as bytes
-//! - [`server`] and [`client`]: the two sides of a connection: start-up, password, simple queries, CopyBoth
+//! - [`server`] and [`client`]: the two sides of a connection: start-up, password, simple queries,
+//!   CopyBoth
 //! - [`auth`]: the signed tokens that every listener demands
 //! - [`pages`]: what a compute and the pageserver say to each other inside CopyBoth
 //! - [`proposer`]: what a compute and the safekeepers say to each other inside CopyBoth
 //! - [`replication`]: what senders and receivers of WAL say to each other inside CopyBoth
 //! - [`http`]: what all management APIs have in common: errors, authentication, `/metrics`
-//! - [`compute`], [`safekeeper`] and [`pageserver`]: what each of these management APIs takes and answers
+//! - [`compute`], [`safekeeper`] and [`pageserver`]: what each of these management APIs takes and
+//!   answers
 //! - [`problems`]: what needs somebody's attention, in the same form from every role
 //! - [`text_file`]: small files that people write, read with a limit
 //! - [`durable_file`]: small files that Varve writes, replaced as a whole

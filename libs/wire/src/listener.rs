@@ -1,9 +1,12 @@
-//! Accepts connections at a TCP port, which is for users, and at a Unix socket, which is for Varve's own programs (see [`crate::sockets`]).
+//! Accepts connections at a TCP port, which is for users, and at a Unix socket, which is for
+//! Varve's own programs (see [`crate::sockets`]).
 //!
-//! Clients that show no token cannot use up the process's file descriptors, or keep others out: a listener keeps only a few of them, and
-//! closes the oldest to make room for the next (hazard H-D75).
+//! Clients that show no token cannot use up the process's file descriptors, or keep others out: a
+//! listener keeps only a few of them, and closes the oldest to make room for the next (hazard
+//! H-D75).
 //!
-//! The socket file is disposable. One that a killed process has left is replaced, and one that is deleted is made again within a second.
+//! The socket file is disposable. One that a killed process has left is replaced, and one that is
+//! deleted is made again within a second.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, Permissions};
@@ -23,7 +26,8 @@ use tokio_util::sync::CancellationToken;
 use crate::sockets::{ShortPath, Sockets};
 use crate::tcp::{make_relayed, make_responsive};
 
-/// Connections without a token that a port or a socket keeps. A role has two of each, and may have only 1024 file descriptors.
+/// Connections without a token that a port or a socket keeps. A role has two of each, and may have
+/// only 1024 file descriptors.
 const UNAUTHENTICATED_MAX: usize = 128;
 /// A client has at least this long to show its token, however many others are waiting.
 const EVICTION_AGE_MIN: Duration = Duration::from_secs(1);
@@ -103,11 +107,16 @@ impl Logins {
         self.0.lock()
     }
 
-    /// Returns once another connection may be added: there is a free place, or the oldest one has had its time.
+    /// Returns once another connection may be added: there is a free place, or the oldest one has
+    /// had its time.
     async fn room(&self) {
         let has_room = || {
             let logins = self.lock();
-            logins.len() < UNAUTHENTICATED_MAX || logins.values().next().is_some_and(|(since, _)| since.elapsed() >= EVICTION_AGE_MIN)
+            logins.len() < UNAUTHENTICATED_MAX
+                || logins
+                    .values()
+                    .next()
+                    .is_some_and(|(since, _)| since.elapsed() >= EVICTION_AGE_MIN)
         };
         while !has_room() {
             sleep(RETRY_INTERVAL).await;
@@ -128,7 +137,8 @@ impl Logins {
     }
 }
 
-/// A connection that has shown no token yet. Dropping this gives up its place, as [`Login::succeed`] does.
+/// A connection that has shown no token yet. Dropping this gives up its place, as
+/// [`Login::succeed`] does.
 pub struct Login {
     logins: Logins,
     number: u64,
@@ -141,7 +151,8 @@ impl Login {
         self.logins.lock().remove(&self.number);
     }
 
-    /// Does `work` for the connection; `None` if the connection must be closed to make room for a newer one.
+    /// Does `work` for the connection; `None` if the connection must be closed to make room for a
+    /// newer one.
     pub async fn unless_evicted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         self.evicted.run_until_cancelled(work).await
     }
@@ -170,7 +181,10 @@ impl SocketFile {
         }
         match bind_unix(&self.path) {
             Ok(listener) => self.listener = listener,
-            Err(error) => tracing::warn!("{} was deleted and cannot be made again: {error}", self.path.display()),
+            Err(error) => tracing::warn!(
+                "{} was deleted and cannot be made again: {error}",
+                self.path.display()
+            ),
         }
     }
 }
@@ -182,12 +196,15 @@ impl Drop for SocketFile {
     }
 }
 
-/// The caller holds the TCP port after which `path` is named, so a file that is there already belongs to a process that has ended.
+/// The caller holds the TCP port after which `path` is named, so a file that is there already
+/// belongs to a process that has ended.
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     match DirBuilder::new().mode(0o700).create(dir) {
         // A copy of the cluster's directory may have other permissions.
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => std::fs::set_permissions(dir, Permissions::from_mode(0o700))?,
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            std::fs::set_permissions(dir, Permissions::from_mode(0o700))?
+        }
         other => other?,
     }
 
@@ -210,13 +227,21 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Listens at `address`, which is `host:port`, and in `sockets`. With port 0 the kernel chooses one.
+    /// Listens at `address`, which is `host:port`, and in `sockets`. With port 0 the kernel chooses
+    /// one.
     pub async fn bind(address: &str, sockets: &Sockets) -> io::Result<Listener> {
-        let named =
-            |place: &dyn std::fmt::Display, error: io::Error| io::Error::new(error.kind(), format!("cannot listen on {place}: {error}"));
+        let named = |place: &dyn std::fmt::Display, error: io::Error| {
+            io::Error::new(error.kind(), format!("cannot listen on {place}: {error}"))
+        };
         let tcp = TcpListener::bind(address).await.map_err(|error| named(&address, error))?;
-        let address = if address.ends_with(":0") { tcp.local_addr()?.to_string() } else { address.to_owned() };
-        let unix = sockets.file(&address).map(|path| SocketFile::bind(path.clone()).map_err(|error| named(&path.display(), error)));
+        let address = if address.ends_with(":0") {
+            tcp.local_addr()?.to_string()
+        } else {
+            address.to_owned()
+        };
+        let unix = sockets.file(&address).map(|path| {
+            SocketFile::bind(path.clone()).map_err(|error| named(&path.display(), error))
+        });
         Ok(Listener {
             unix: unix.transpose()?,
             tcp,
@@ -229,7 +254,8 @@ impl Listener {
         })
     }
 
-    /// Gives its TCP connections the settings of [`make_relayed`] in place of those of [`make_responsive`].
+    /// Gives its TCP connections the settings of [`make_relayed`] in place of those of
+    /// [`make_responsive`].
     pub fn for_relay(self) -> Listener {
         Listener { configure: make_relayed, ..self }
     }
@@ -239,7 +265,8 @@ impl Listener {
         &self.address
     }
 
-    /// The next connection. A failure is logged and waited out: mostly the process is out of file descriptors for a moment. Cancel-safe.
+    /// The next connection. A failure is logged and waited out: mostly the process is out of file
+    /// descriptors for a moment. Cancel-safe.
     pub async fn accept(&mut self) -> Accepted {
         loop {
             let accepted = tokio::select! {
@@ -254,7 +281,11 @@ impl Listener {
             match accepted {
                 Ok((socket, peer)) => {
                     self.accepted += 1;
-                    let logins = if matches!(peer, Peer::Unix) { &self.unix_logins } else { &self.tcp_logins };
+                    let logins = if matches!(peer, Peer::Unix) {
+                        &self.unix_logins
+                    } else {
+                        &self.tcp_logins
+                    };
                     return Accepted { socket, peer, login: logins.add(self.accepted) };
                 }
                 Err(error) => {
@@ -310,7 +341,8 @@ mod tests {
         let _stranger = TcpListener::bind(&address).await.unwrap();
         assert!(sockets.address(&address).connect().await.is_err());
         std::fs::remove_dir(&dir).unwrap();
-        let request = crate::sockets::request(reqwest::Method::GET, &address, "/").timeout(Duration::from_secs(60));
+        let request = crate::sockets::request(reqwest::Method::GET, &address, "/")
+            .timeout(Duration::from_secs(60));
         assert!(sockets.send(&address, request).await.unwrap_err().is_connect());
     }
 
@@ -333,26 +365,39 @@ mod tests {
                 sleep(RETRY_INTERVAL).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), async { tokio::join!(listener.accept(), connecting) }).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), async {
+            tokio::join!(listener.accept(), connecting)
+        })
+        .await
+        .unwrap();
 
         drop(bind_unix(&dir.join("127.0.0.1:1")).unwrap());
         sockets.delete_stale().await.unwrap();
-        let left: Vec<_> = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        let left: Vec<_> =
+            std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(left, [address.as_str()]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_oldest_client_without_a_token_makes_room() {
         let logins = Logins::default();
-        let mut waiting: Vec<Login> = (0..UNAUTHENTICATED_MAX as u64).map(|number| logins.add(number)).collect();
+        let mut waiting: Vec<Login> =
+            (0..UNAUTHENTICATED_MAX as u64).map(|number| logins.add(number)).collect();
         waiting[0].succeed();
         waiting.push(logins.add(1000));
 
         let begun = Instant::now();
         logins.room().await;
-        assert!(begun.elapsed() >= EVICTION_AGE_MIN, "a burst of honest clients evicts none of them");
+        assert!(
+            begun.elapsed() >= EVICTION_AGE_MIN,
+            "a burst of honest clients evicts none of them"
+        );
         waiting.push(logins.add(1001));
-        let evicted: Vec<u64> = waiting.iter().filter(|login| login.evicted.is_cancelled()).map(|login| login.number).collect();
+        let evicted: Vec<u64> = waiting
+            .iter()
+            .filter(|login| login.evicted.is_cancelled())
+            .map(|login| login.number)
+            .collect();
         assert_eq!(evicted, [1]);
     }
 }

@@ -1,5 +1,5 @@
-//! Where the safekeepers are: a small file that every role reads anew when it needs one of them, so that members come and go without a
-//! restart.
+//! Where the safekeepers are: a small file that every role reads anew when it needs one of them, so
+//! that members come and go without a restart.
 //!
 //! ```toml
 //! [[safekeepers]]
@@ -7,8 +7,8 @@
 //! listen_pg = "10.0.0.1:5454"
 //! listen_http = "10.0.0.1:7676"
 //! ```
-//! The file does not say which of them have a vote: the quorum's configuration does (`docs/rfcs/0002-membership.md`). An outdated file
-//! costs time, never data.
+//! The file does not say which of them have a vote: the quorum's configuration does
+//! (`docs/rfcs/0002-membership.md`). An outdated file costs time, never data.
 
 use std::io::Result;
 use std::path::{Path, PathBuf};
@@ -60,13 +60,16 @@ impl Nodes {
         read(file).map(drop)
     }
 
-    /// The content of a file for [`Nodes::open`]. Put it in place by renaming, so that nobody reads a part of it.
+    /// The content of a file for [`Nodes::open`]. Put it in place by renaming, so that nobody reads
+    /// a part of it.
     pub fn to_toml(nodes: &[Node]) -> String {
         let content = Content { safekeepers: nodes.to_vec() };
-        toml::to_string(&content).unwrap_or_else(|error| unreachable!("a list of addresses is plain data: {error}"))
+        toml::to_string(&content)
+            .unwrap_or_else(|error| unreachable!("a list of addresses is plain data: {error}"))
     }
 
-    /// All safekeepers that the file lists now; those that it listed before if it has become unreadable.
+    /// All safekeepers that the file lists now; those that it listed before if it has become
+    /// unreadable.
     pub fn all(&self) -> Vec<Node> {
         let now = read(&self.file);
         let mut last = self.last.lock();
@@ -77,7 +80,8 @@ impl Nodes {
         last.clone()
     }
 
-    /// What [`Nodes::all`] returned last, without a look at the file: for callers that must not wait for a disk.
+    /// What [`Nodes::all`] returned last, without a look at the file: for callers that must not
+    /// wait for a disk.
     pub fn last_read(&self) -> Vec<Node> {
         self.last.lock().clone()
     }
@@ -97,7 +101,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("safekeepers.toml");
         assert!(Nodes::open(&file).unwrap_err().to_string().contains("safekeepers.toml"));
-        let node = |id: u32| Node { node_id: NodeId(id), listen_pg: format!("a:{id}"), listen_http: format!("b:{id}") };
+        let node = |id: u32| Node {
+            node_id: NodeId(id),
+            listen_pg: format!("a:{id}"),
+            listen_http: format!("b:{id}"),
+        };
         std::fs::write(&file, Nodes::to_toml(&[node(1)])).unwrap();
         let nodes = Nodes::open(&file).unwrap();
         assert_eq!(nodes.all(), [node(1)]);

@@ -1,17 +1,22 @@
-//! The page stream: what computes ask of the pageserver inside CopyBoth, after `pagestream TIMELINE_ID`.
+//! The page stream: what computes ask of the pageserver inside CopyBoth, after
+//! `pagestream TIMELINE_ID`.
 //!
-//! Requests carry an id and may be answered in any order, so a client keeps many outstanding and a server batches them.
+//! Requests carry an id and may be answered in any order, so a client keeps many outstanding and a
+//! server batches them.
 //!
 //! # Which version of a page
-//! Every request carries the interval `[not_modified_since, read_lsn]`: the client asserts that what it asks for did not change after
-//! `not_modified_since`, and must not see anything newer than `read_lsn`. The server may answer as of any LSN inside. A primary's
-//! `read_lsn` is its own commit LSN, so it never sees a successor's pages, and it never waits for ingest (hazards H-P11, H-D6). `term` is
-//! the proposer's; the server refuses one that has been superseded. Zero means a reader that is no compute.
+//! Every request carries the interval `[not_modified_since, read_lsn]`: the client asserts that
+//! what it asks for did not change after `not_modified_since`, and must not see anything newer than
+//! `read_lsn`. The server may answer as of any LSN inside. A primary's `read_lsn` is its own commit
+//! LSN, so it never sees a successor's pages, and it never waits for ingest (hazards H-P11, H-D6).
+//! `term` is the proposer's; the server refuses one that has been superseded. Zero means a reader
+//! that is no compute.
 //!
 //! # Leases
-//! The server keeps history from the `read_lsn` of a connection's last request on, and all of it before the first. A client that has nothing
-//! to ask moves that lease with `GetPages` for no blocks, which every version of the server answers. In such a request `not_modified_since`
-//! is the oldest WAL that replication slots need of which the server has no files, or zero.
+//! The server keeps history from the `read_lsn` of a connection's last request on, and all of it
+//! before the first. A client that has nothing to ask moves that lease with `GetPages` for no
+//! blocks, which every version of the server answers. In such a request `not_modified_since` is the
+//! oldest WAL that replication slots need of which the server has no files, or zero.
 //!
 //! # Layout
 //! All integers are big-endian. A *file* is `spc u32, db u32, rel u32, fork u8`.
@@ -61,8 +66,8 @@ impl RequestBody {
 /// The question in a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestBody {
-    /// Pages of one file, at most [`BLOCKS_PER_REQUEST_MAX`]. A block that exists and was never written is all zeros; one past the file's
-    /// end is an error.
+    /// Pages of one file, at most [`BLOCKS_PER_REQUEST_MAX`]. A block that exists and was never
+    /// written is all zeros; one past the file's end is an error.
     GetPages {
         /// The file.
         file: FileTag,
@@ -71,8 +76,9 @@ pub enum RequestBody {
     },
     /// Everything that a compute needs to start, but for the pages themselves.
     GetSnapshot,
-    /// Keeps the files of the branch's replication slots for the next compute, in place of those kept before. Only a compute may ask this.
-    /// They are a tar archive, and the server keeps the WAL that the slots in it need.
+    /// Keeps the files of the branch's replication slots for the next compute, in place of those
+    /// kept before. Only a compute may ask this. They are a tar archive, and the server keeps the
+    /// WAL that the slots in it need.
     KeepSlots(Bytes),
 }
 
@@ -133,13 +139,15 @@ pub struct Snapshot {
     pub lsn: Lsn,
     /// Start of the last record before `lsn`, for the next record's `xl_prev`.
     pub prev_record_lsn: Lsn,
-    /// `global/pg_control`, 8192 bytes: counters and settings as of `lsn`. Its checkpoint pointers are the compute's to fill in.
+    /// `global/pg_control`, 8192 bytes: counters and settings as of `lsn`. Its checkpoint pointers
+    /// are the compute's to fill in.
     pub control_file: Bytes,
     /// Small files by path below PGDATA: `PG_VERSION`, relation maps, prepared transactions.
     pub small_files: Vec<(String, Bytes)>,
     /// Every relation fork and SLRU segment, with its size in blocks.
     pub files: Vec<(FileTag, BlockNumber)>,
-    /// What the branch's computes kept last with [`RequestBody::KeepSlots`], whatever `lsn` is; empty if nothing.
+    /// What the branch's computes kept last with [`RequestBody::KeepSlots`], whatever `lsn` is;
+    /// empty if nothing.
     pub slots: Bytes,
 }
 
@@ -193,7 +201,11 @@ impl Request {
         out.put_u64(self.read_lsn.0);
         match &self.body {
             RequestBody::GetPages { file, blocks } => {
-                assert!(blocks.len() <= BLOCKS_PER_REQUEST_MAX, "{} blocks in one request", blocks.len());
+                assert!(
+                    blocks.len() <= BLOCKS_PER_REQUEST_MAX,
+                    "{} blocks in one request",
+                    blocks.len()
+                );
                 out.put_u8(1);
                 put_file(out, file);
                 out.put_u32(blocks.len() as u32);
@@ -222,7 +234,10 @@ impl Request {
                     return Err(MalformedPageMessage("too many blocks in one request"));
                 }
                 need(&input, count * 4)?;
-                RequestBody::GetPages { file, blocks: (0..count).map(|_| input.get_u32()).collect() }
+                RequestBody::GetPages {
+                    file,
+                    blocks: (0..count).map(|_| input.get_u32()).collect(),
+                }
             }
             2 => RequestBody::GetSnapshot,
             3 => RequestBody::KeepSlots(input.split_to(input.len())),
@@ -287,7 +302,10 @@ impl Response {
                     6 => Reason::Invalid,
                     _ => return Err(MalformedPageMessage("an unknown reason")),
                 };
-                ResponseBody::Error { reason, message: String::from_utf8_lossy(&input).into_owned() }
+                ResponseBody::Error {
+                    reason,
+                    message: String::from_utf8_lossy(&input).into_owned(),
+                }
             }
             4 => end(&input, ResponseBody::Kept)?,
             _ => return Err(MalformedPageMessage("an unknown kind of response")),
@@ -328,8 +346,8 @@ impl Snapshot {
         for _ in 0..get_u32(&mut input)? {
             need(&input, 2)?;
             let len = usize::from(input.get_u16());
-            let path =
-                String::from_utf8(get_bytes(&mut input, len)?.to_vec()).map_err(|_| MalformedPageMessage("a path that is not UTF-8"))?;
+            let path = String::from_utf8(get_bytes(&mut input, len)?.to_vec())
+                .map_err(|_| MalformedPageMessage("a path that is not UTF-8"))?;
             let len = get_u32(&mut input)? as usize;
             small_files.push((path, get_bytes(&mut input, len)?));
         }
@@ -359,7 +377,13 @@ mod tests {
             RequestBody::KeepSlots(Bytes::from_static(b"x")),
             RequestBody::GetPages { file: FILE, blocks: vec![3, 1, u32::MAX] },
         ] {
-            let request = Request { id: 7, term: Term(3), not_modified_since: Lsn(8), read_lsn: Lsn::MAX, body };
+            let request = Request {
+                id: 7,
+                term: Term(3),
+                not_modified_since: Lsn(8),
+                read_lsn: Lsn::MAX,
+                body,
+            };
             let mut out = BytesMut::new();
             request.encode(&mut out);
             assert_eq!(Request::decode(out.freeze()), Ok(request));

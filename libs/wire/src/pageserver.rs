@@ -18,7 +18,8 @@ pub struct Status {
     /// The pageserver's configured number.
     #[schema(value_type = u32)]
     pub node_id: NodeId,
-    /// The timelines that are awake or being woken. One that sleeps has all its WAL in the object store, as pages.
+    /// The timelines that are awake or being woken. One that sleeps has all its WAL in the object
+    /// store, as pages.
     pub timelines: Vec<TimelineStatus>,
     /// What needs somebody's attention, with the next step.
     #[serde(default)]
@@ -104,7 +105,8 @@ pub struct TimelineStatus {
 /// Body of `PUT /v1/timelines/{id}`: a timeline that is to exist.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NewTimeline {
-    /// Postgres's own number for this history: no other branch of the same cluster has it (hazard H-P8).
+    /// Postgres's own number for this history: no other branch of the same cluster has it (hazard
+    /// H-P8).
     #[schema(value_type = u32)]
     pub pg_timeline_id: PgTimelineId,
     /// Where it leaves another one. A timeline without ancestor comes from an import.
@@ -204,7 +206,8 @@ pub struct History {
     pub oldest_time: Option<String>,
 }
 
-/// `GET /v1/timelines/{id}/space`: what a timeline holds in the object store, without its ancestors.
+/// `GET /v1/timelines/{id}/space`: what a timeline holds in the object store, without its
+/// ancestors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Space {
     /// Bytes of its layers. The next four are estimates that add up to this.

@@ -10,11 +10,17 @@ const EPHEMERAL_MIN: u16 = 32_768;
 
 /// Different ports on loopback on which nothing listens now.
 ///
-/// They lie below those that the kernel gives to outgoing connections (`ip_local_port_range`). A port from `bind(0)` would be one of the
-/// latter, and some client's connection could have taken it when the listener starts again.
+/// They lie below those that the kernel gives to outgoing connections (`ip_local_port_range`). A
+/// port from `bind(0)` would be one of the latter, and some client's connection could have taken it
+/// when the listener starts again.
 pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
-    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let ephemeral_min = range.split_whitespace().next().and_then(|first| first.parse().ok()).unwrap_or(EPHEMERAL_MIN);
+    let range =
+        std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
+    let ephemeral_min = range
+        .split_whitespace()
+        .next()
+        .and_then(|first| first.parse().ok())
+        .unwrap_or(EPHEMERAL_MIN);
     let end = if ephemeral_min > PORT_MIN + 1000 { ephemeral_min } else { u16::MAX };
     let mut listeners: Vec<(u16, TcpListener)> = Vec::new();
     for _ in 0..1000 + 10 * count {

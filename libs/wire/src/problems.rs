@@ -1,7 +1,9 @@
-//! What needs somebody's attention in one process: the same list for its management API, its metrics and `varve status`.
+//! What needs somebody's attention in one process: the same list for its management API, its
+//! metrics and `varve status`.
 //!
-//! Whoever notices that something waits, lags or was given up [sets](Problems::set) a problem, and [clears](Problems::clear) it when that
-//! is over. Nothing here is durable: a process that starts again finds its problems anew.
+//! Whoever notices that something waits, lags or was given up [sets](Problems::set) a problem, and
+//! [clears](Problems::clear) it when that is over. Nothing here is durable: a process that starts
+//! again finds its problems anew.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,7 +12,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-/// Most problems that are kept, so that ten thousand ailing timelines do not fill memory and answers.
+/// Most problems that are kept, so that ten thousand ailing timelines do not fill memory and
+/// answers.
 const PROBLEMS_MAX: usize = 1000;
 
 /// One thing that is wrong.
@@ -33,9 +36,14 @@ impl Problems {
         self.0.lock()
     }
 
-    /// Says that something is wrong, or says it anew in other words. Returns whether it was not known before, so that the caller logs it
-    /// once.
-    pub fn set(&self, code: &'static str, subject: impl Into<String>, message: impl Into<String>) -> bool {
+    /// Says that something is wrong, or says it anew in other words. Returns whether it was not
+    /// known before, so that the caller logs it once.
+    pub fn set(
+        &self,
+        code: &'static str,
+        subject: impl Into<String>,
+        message: impl Into<String>,
+    ) -> bool {
         let key = (code, subject.into());
         let mut all = self.all();
         let is_new = !all.contains_key(&key);
@@ -70,7 +78,8 @@ impl Problems {
         self.all().iter().map(problem).collect()
     }
 
-    /// The list as `varve_problem{code="…",subject="…"} 1` in Prometheus's text format, to be appended to other metrics.
+    /// The list as `varve_problem{code="…",subject="…"} 1` in Prometheus's text format, to be
+    /// appended to other metrics.
     pub fn metrics(&self) -> String {
         metrics(&self.list())
     }
@@ -79,11 +88,17 @@ impl Problems {
 /// See [`Problems::metrics`].
 pub fn metrics(problems: &[Problem]) -> String {
     let escaped = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-    let mut text =
-        "# HELP varve_problem Something that needs attention; the management API says what to do\n# TYPE varve_problem gauge\n".to_owned();
+    let mut text = "# HELP varve_problem Something that needs attention; the management API says \
+                    what to do\n# TYPE varve_problem gauge\n"
+        .to_owned();
     for Problem { code, subject, .. } in problems {
         // Writing into a string cannot fail.
-        let _ = writeln!(text, "varve_problem{{code=\"{}\",subject=\"{}\"}} 1", escaped(code), escaped(subject));
+        let _ = writeln!(
+            text,
+            "varve_problem{{code=\"{}\",subject=\"{}\"}} 1",
+            escaped(code),
+            escaped(subject)
+        );
     }
     text
 }
@@ -97,8 +112,21 @@ mod tests {
         let problems = Problems::default();
         assert!(problems.set("slot-lost", "a\"b", "gone"));
         assert!(!problems.clone().set("slot-lost", "a\"b", "still gone"));
-        assert_eq!(problems.list(), [Problem { code: "slot-lost".into(), subject: "a\"b".into(), message: "still gone".into() }]);
-        assert!(problems.metrics().ends_with("\nvarve_problem{code=\"slot-lost\",subject=\"a\\\"b\"} 1\n"), "{}", problems.metrics());
+        assert_eq!(
+            problems.list(),
+            [Problem {
+                code: "slot-lost".into(),
+                subject: "a\"b".into(),
+                message: "still gone".into()
+            }]
+        );
+        assert!(
+            problems
+                .metrics()
+                .ends_with("\nvarve_problem{code=\"slot-lost\",subject=\"a\\\"b\"} 1\n"),
+            "{}",
+            problems.metrics()
+        );
         problems.clear("slot-lost", "another");
         assert_eq!(problems.list().len(), 1);
         problems.clear("slot-lost", "a\"b");

@@ -1,12 +1,14 @@
-//! What a proposer (compute) and an acceptor (safekeeper) say to each other inside CopyBoth, after `START_PROPOSER`.
+//! What a proposer (compute) and an acceptor (safekeeper) say to each other inside CopyBoth, after
+//! `START_PROPOSER`.
 //!
-//! The `consensus` crate says what the messages mean. Here is how they look as bytes, and what only the drivers need: who speaks, the WAL
-//! itself, and read replicas.
+//! The `consensus` crate says what the messages mean. Here is how they look as bytes, and what only
+//! the drivers need: who speaks, the WAL itself, and read replicas.
 //!
 //! # Layout
-//! One CopyData per message, a tag first. All integers are big-endian. A *history* is `count u32, count x (term u64, start_lsn u64)`; a
-//! *state* is `term u64, flush_lsn u64, commit_lsn u64, history`, and a byte for its standing if that is not "in step"; a *member* is
-//! `node_id u32, incarnation 16 bytes`.
+//! One CopyData per message, a tag first. All integers are big-endian. A *history* is
+//! `count u32, count x (term u64, start_lsn u64)`; a *state* is
+//! `term u64, flush_lsn u64, commit_lsn u64, history`, and a byte for its standing if that is not
+//! "in step"; a *member* is `node_id u32, incarnation 16 bytes`.
 //!
 //! ```text
 //! to the safekeeper
@@ -29,19 +31,23 @@
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use consensus::{Configuration, History, Member, Refusal, Reply, Request, Standing, State, TermStart};
+use consensus::{
+    Configuration, History, Member, Refusal, Reply, Request, Standing, State, TermStart,
+};
 use types::{Generation, Incarnation, Lsn, NodeId, Term};
 
 use crate::replication::HotStandbyFeedback;
 
 /// Most WAL in one message; more is sent in parts.
 pub const WAL_PART_LEN_MAX: usize = 8 << 20;
-/// Most WAL in one append: one record of Postgres's largest size (1020 MiB) with the headers of the pages that it covers.
+/// Most WAL in one append: one record of Postgres's largest size (1020 MiB) with the headers of the
+/// pages that it covers.
 pub const APPEND_LEN_MAX: u64 = 1030 << 20;
 
 /// Start-up parameter with which a proposer says that it understands a member's standing.
 pub const STANDING_PARAMETER: &str = "standing";
-/// Start-up parameter with which a proposer says that it understands [`FromSafekeeper::Feedback`]. Older ones take it for an error.
+/// Start-up parameter with which a proposer says that it understands [`FromSafekeeper::Feedback`].
+/// Older ones take it for an error.
 pub const FEEDBACK_PARAMETER: &str = "feedback";
 
 /// From a proposer to a safekeeper.
@@ -108,7 +114,8 @@ pub enum FromSafekeeper {
     },
     /// All read replicas that stream from this safekeeper now.
     Replicas(Vec<Replica>),
-    /// Feedback of standbys that stream from this safekeeper. It replaces what was said of these standbys, and of no others.
+    /// Feedback of standbys that stream from this safekeeper. It replaces what was said of these
+    /// standbys, and of no others.
     Feedback(Vec<Feedback>),
 }
 
@@ -172,7 +179,9 @@ fn get_history(input: &mut Bytes) -> Decoded<History> {
     if input.len() < count.saturating_mul(16) {
         return Err(malformed("it ends early"));
     }
-    let term_starts = (0..count).map(|_| TermStart { term: Term(input.get_u64()), start_lsn: Lsn(input.get_u64()) }).collect();
+    let term_starts = (0..count)
+        .map(|_| TermStart { term: Term(input.get_u64()), start_lsn: Lsn(input.get_u64()) })
+        .collect();
     History::from_term_starts(term_starts).map_err(|error| malformed(error.to_string()))
 }
 
@@ -237,8 +246,11 @@ impl ToSafekeeper {
         let request = match tag {
             b'+' => return Ok(ToSafekeeper::Part(input)),
             b'R' => {
-                let read =
-                    ToSafekeeper::Read { term: Term(get_u64(&mut input)?), from: Lsn(get_u64(&mut input)?), len: get_u32(&mut input)? };
+                let read = ToSafekeeper::Read {
+                    term: Term(get_u64(&mut input)?),
+                    from: Lsn(get_u64(&mut input)?),
+                    len: get_u32(&mut input)?,
+                };
                 return end(&input, read);
             }
             b'V' => {
@@ -261,7 +273,10 @@ impl ToSafekeeper {
                 if input.len() as u64 > len {
                     return Err(malformed("more WAL than announced"));
                 }
-                return Ok(ToSafekeeper::Request { request: Request::Append { generation, term, from, to, commit_lsn }, wal: input });
+                return Ok(ToSafekeeper::Request {
+                    request: Request::Append { generation, term, from, to, commit_lsn },
+                    wal: input,
+                });
             }
             _ => return Err(malformed(format!("tag '{}'", tag.escape_ascii()))),
         };
@@ -329,23 +344,38 @@ impl FromSafekeeper {
     pub fn decode(mut input: Bytes) -> Decoded<FromSafekeeper> {
         let tag = get_u8(&mut input)?;
         let message = match tag {
-            b'H' => FromSafekeeper::Hello { member: get_member(&mut input)?, wal_segment_size: get_u32(&mut input)? },
+            b'H' => FromSafekeeper::Hello {
+                member: get_member(&mut input)?,
+                wal_segment_size: get_u32(&mut input)?,
+            },
             b'W' => return Ok(FromSafekeeper::Wal { from: Lsn(get_u64(&mut input)?), wal: input }),
             b'G' => {
                 let generation = Generation(get_u32(&mut input)?);
                 let members = get_members(&mut input)?;
                 let successors = get_members(&mut input)?;
                 let configuration = Configuration { generation, members, successors };
-                let configuration = configuration.checked().map_err(|error| malformed(error.to_string()))?;
-                FromSafekeeper::Reply(Reply::Greeting { configuration, state: get_state(&mut input)? })
+                let configuration =
+                    configuration.checked().map_err(|error| malformed(error.to_string()))?;
+                FromSafekeeper::Reply(Reply::Greeting {
+                    configuration,
+                    state: get_state(&mut input)?,
+                })
             }
             b'v' => {
                 let (generation, term) = get_stamp(&mut input)?;
-                FromSafekeeper::Reply(Reply::Vote { generation, term, state: get_state(&mut input)? })
+                FromSafekeeper::Reply(Reply::Vote {
+                    generation,
+                    term,
+                    state: get_state(&mut input)?,
+                })
             }
             b'f' => {
                 let (generation, term) = get_stamp(&mut input)?;
-                FromSafekeeper::Reply(Reply::Flushed { generation, term, flush_lsn: Lsn(get_u64(&mut input)?) })
+                FromSafekeeper::Reply(Reply::Flushed {
+                    generation,
+                    term,
+                    flush_lsn: Lsn(get_u64(&mut input)?),
+                })
             }
             b'x' => FromSafekeeper::Reply(Reply::Refused(get_refusal(&mut input)?)),
             b'r' => {
@@ -355,7 +385,10 @@ impl FromSafekeeper {
                     let len = usize::from(get_u8(&mut input)?);
                     let name = input.split_to(len.min(input.len()));
                     let name = std::str::from_utf8(&name).ok().filter(|name| name.len() == len);
-                    replicas.push(Replica { apply_lsn, name: name.ok_or_else(|| malformed("a replica's name"))?.into() });
+                    replicas.push(Replica {
+                        apply_lsn,
+                        name: name.ok_or_else(|| malformed("a replica's name"))?.into(),
+                    });
                 }
                 FromSafekeeper::Replicas(replicas)
             }
@@ -372,7 +405,11 @@ fn get_feedback(input: &mut Bytes) -> Decoded<Vec<Feedback>> {
     while !input.is_empty() {
         let standby = get_u64(input)?;
         let horizon = HotStandbyFeedback { xmin: get_xid(input)?, catalog_xmin: get_xid(input)? };
-        all.push(Feedback { standby, horizon, valid_for: Duration::from_millis(get_u32(input)?.into()) });
+        all.push(Feedback {
+            standby,
+            horizon,
+            valid_for: Duration::from_millis(get_u32(input)?.into()),
+        });
     }
     Ok(all)
 }
@@ -402,10 +439,14 @@ fn put_reply(out: &mut BytesMut, reply: &Reply) {
                 Refusal::StaleTerm { term } => (1, term.0, 0),
                 Refusal::NotJoined => (2, 0, 0),
                 Refusal::TermJump { term, asked } => (3, term.0, asked.0),
-                Refusal::WouldLoseCommitted { commit_lsn, common_lsn } => (4, commit_lsn.0, common_lsn.0),
+                Refusal::WouldLoseCommitted { commit_lsn, common_lsn } => {
+                    (4, commit_lsn.0, common_lsn.0)
+                }
                 Refusal::Malformed(_) => (5, 0, 0),
                 Refusal::DiskFull => (6, 0, 0),
-                Refusal::DiskShareUsed { local_bytes, spare_bytes } => (7, *local_bytes, *spare_bytes),
+                Refusal::DiskShareUsed { local_bytes, spare_bytes } => {
+                    (7, *local_bytes, *spare_bytes)
+                }
             };
             out.put_u8(reason);
             out.put_u64(one);
@@ -446,13 +487,34 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        let member = |node: u32| Member { node_id: NodeId(node), incarnation: Incarnation([node as u8; 16]) };
+        let member = |node: u32| Member {
+            node_id: NodeId(node),
+            incarnation: Incarnation([node as u8; 16]),
+        };
         let history = History::new(Lsn(8)).succeeded_by(Term(4), Lsn(64));
-        let state = State { term: TERM, history: history.clone(), flush_lsn: Lsn(80), commit_lsn: Lsn(72), standing: Standing::Listed };
-        let append = Request::Append { generation: GENERATION, term: TERM, from: Lsn(8), to: Lsn(16), commit_lsn: Lsn(8) };
+        let state = State {
+            term: TERM,
+            history: history.clone(),
+            flush_lsn: Lsn(80),
+            commit_lsn: Lsn(72),
+            standing: Standing::Listed,
+        };
+        let append = Request::Append {
+            generation: GENERATION,
+            term: TERM,
+            from: Lsn(8),
+            to: Lsn(16),
+            commit_lsn: Lsn(8),
+        };
         for message in [
-            ToSafekeeper::Request { request: Request::Vote { generation: GENERATION, term: TERM }, wal: Bytes::new() },
-            ToSafekeeper::Request { request: Request::Elected { generation: GENERATION, term: TERM, history }, wal: Bytes::new() },
+            ToSafekeeper::Request {
+                request: Request::Vote { generation: GENERATION, term: TERM },
+                wal: Bytes::new(),
+            },
+            ToSafekeeper::Request {
+                request: Request::Elected { generation: GENERATION, term: TERM, history },
+                wal: Bytes::new(),
+            },
             ToSafekeeper::Request { request: append, wal: Bytes::from_static(b"12345678") },
             ToSafekeeper::Part(Bytes::from_static(b"more")),
             ToSafekeeper::Read { term: TERM, from: Lsn(8), len: 5 },
@@ -461,15 +523,28 @@ mod tests {
             message.encode(&mut out);
             assert_eq!(ToSafekeeper::decode(out.freeze()), Ok(message));
         }
-        let configuration = Configuration::new(GENERATION, vec![member(1), member(2)]).unwrap().joint(vec![member(2), member(3)]).unwrap();
+        let configuration = Configuration::new(GENERATION, vec![member(1), member(2)])
+            .unwrap()
+            .joint(vec![member(2), member(3)])
+            .unwrap();
         for message in [
             FromSafekeeper::Hello { member: member(1), wal_segment_size: 1 << 24 },
             FromSafekeeper::Reply(Reply::Greeting { configuration, state: state.clone() }),
             FromSafekeeper::Reply(Reply::Vote { generation: GENERATION, term: TERM, state }),
-            FromSafekeeper::Reply(Reply::Flushed { generation: GENERATION, term: TERM, flush_lsn: Lsn(80) }),
-            FromSafekeeper::Reply(Reply::Refused(Refusal::WouldLoseCommitted { commit_lsn: Lsn(80), common_lsn: Lsn(8) })),
+            FromSafekeeper::Reply(Reply::Flushed {
+                generation: GENERATION,
+                term: TERM,
+                flush_lsn: Lsn(80),
+            }),
+            FromSafekeeper::Reply(Reply::Refused(Refusal::WouldLoseCommitted {
+                commit_lsn: Lsn(80),
+                common_lsn: Lsn(8),
+            })),
             FromSafekeeper::Reply(Reply::Refused(Refusal::DiskFull)),
-            FromSafekeeper::Reply(Reply::Refused(Refusal::DiskShareUsed { local_bytes: 5, spare_bytes: 1 })),
+            FromSafekeeper::Reply(Reply::Refused(Refusal::DiskShareUsed {
+                local_bytes: 5,
+                spare_bytes: 1,
+            })),
             FromSafekeeper::Wal { from: Lsn(8), wal: Bytes::from_static(b"wal") },
             FromSafekeeper::Replicas(vec![]),
             FromSafekeeper::Feedback(vec![Feedback {

@@ -1,6 +1,8 @@
-//! What a sender of WAL and its receiver say to each other inside CopyBoth: a Postgres and its standbys, a safekeeper and its readers.
+//! What a sender of WAL and its receiver say to each other inside CopyBoth: a Postgres and its
+//! standbys, a safekeeper and its readers.
 //!
-//! Source: PostgreSQL documentation, "Streaming Replication Protocol". Times are microseconds since 2000; nobody here relies on them.
+//! Source: PostgreSQL documentation, "Streaming Replication Protocol". Times are microseconds since
+//! 2000; nobody here relies on them.
 
 use std::time::{Duration, SystemTime};
 
@@ -73,22 +75,25 @@ impl FromSender {
                 body.advance(8);
                 Ok(FromSender::Wal { start, end_lsn, wal: body })
             }
-            Some(b'k') if body.len() >= KEEPALIVE_LEN => {
-                Ok(FromSender::Keepalive { end_lsn: Lsn((&body[1..9]).get_u64()), reply: body[17] != 0 })
-            }
+            Some(b'k') if body.len() >= KEEPALIVE_LEN => Ok(FromSender::Keepalive {
+                end_lsn: Lsn((&body[1..9]).get_u64()),
+                reply: body[17] != 0,
+            }),
             _ => Err(WireError::protocol("an unknown message in a WAL stream")),
         }
     }
 }
 
-/// How far a receiver has come. Each position is the end of that WAL, or zero if the receiver does no such thing.
+/// How far a receiver has come. Each position is the end of that WAL, or zero if the receiver does
+/// no such thing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StandbyStatus {
     /// How far WAL was received.
     pub written_lsn: Lsn,
     /// How far it is durable. Commits wait for this with `synchronous_commit = on`.
     pub flushed_lsn: Lsn,
-    /// How far queries can see its changes. Commits wait for this with `synchronous_commit = remote_apply`.
+    /// How far queries can see its changes. Commits wait for this with
+    /// `synchronous_commit = remote_apply`.
     pub applied_lsn: Lsn,
     /// Whether the sender is to answer at once.
     pub reply: bool,
@@ -98,23 +103,32 @@ impl StandbyStatus {
     /// Appends the message to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         out.put_u8(b'r');
-        [self.written_lsn, self.flushed_lsn, self.applied_lsn].iter().for_each(|lsn| out.put_u64(lsn.0));
+        [self.written_lsn, self.flushed_lsn, self.applied_lsn]
+            .iter()
+            .for_each(|lsn| out.put_u64(lsn.0));
         out.put_i64(now());
         out.put_u8(u8::from(self.reply));
     }
 
-    /// Reads the body of one CopyData message; `None` if it is something else that a standby may say.
+    /// Reads the body of one CopyData message; `None` if it is something else that a standby may
+    /// say.
     pub fn decode(body: &[u8]) -> Option<StandbyStatus> {
         if body.len() != STATUS_LEN || body[0] != b'r' {
             return None;
         }
         let mut fields = &body[1..];
         let mut lsn = || Lsn(fields.get_u64());
-        Some(StandbyStatus { written_lsn: lsn(), flushed_lsn: lsn(), applied_lsn: lsn(), reply: body[STATUS_LEN - 1] != 0 })
+        Some(StandbyStatus {
+            written_lsn: lsn(),
+            flushed_lsn: lsn(),
+            applied_lsn: lsn(),
+            reply: body[STATUS_LEN - 1] != 0,
+        })
     }
 }
 
-/// The oldest transactions whose rows a standby still needs (`hot_standby_feedback`). Each has its epoch in the upper half.
+/// The oldest transactions whose rows a standby still needs (`hot_standby_feedback`). Each has its
+/// epoch in the upper half.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HotStandbyFeedback {
     /// For the standby's queries.
@@ -133,7 +147,10 @@ impl HotStandbyFeedback {
     #[must_use]
     pub fn oldest(self, other: HotStandbyFeedback) -> HotStandbyFeedback {
         let older = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
-        HotStandbyFeedback { xmin: older(self.xmin, other.xmin), catalog_xmin: older(self.catalog_xmin, other.catalog_xmin) }
+        HotStandbyFeedback {
+            xmin: older(self.xmin, other.xmin),
+            catalog_xmin: older(self.catalog_xmin, other.catalog_xmin),
+        }
     }
 
     /// Appends the message to `out`.
@@ -146,13 +163,15 @@ impl HotStandbyFeedback {
         }
     }
 
-    /// Reads the body of one CopyData message; `None` if it is something else that a standby may say.
+    /// Reads the body of one CopyData message; `None` if it is something else that a standby may
+    /// say.
     pub fn decode(body: &[u8]) -> Option<HotStandbyFeedback> {
         if body.len() != FEEDBACK_LEN || body[0] != b'h' {
             return None;
         }
         let mut fields = &body[9..];
-        let mut xid = || Some(fields.get_u64().rotate_left(32)).filter(|xid| *xid as u32 >= FIRST_XID);
+        let mut xid =
+            || Some(fields.get_u64().rotate_left(32)).filter(|xid| *xid as u32 >= FIRST_XID);
         Some(HotStandbyFeedback { xmin: xid(), catalog_xmin: xid() })
     }
 }
@@ -176,12 +195,18 @@ mod tests {
         wal.extend(b"wal");
         let start = Lsn(0x150_0000);
         let end_lsn = Lsn(0x200_0000);
-        assert_eq!(FromSender::decode(wal.clone().into()).unwrap(), FromSender::Wal { start, end_lsn, wal: Bytes::from_static(b"wal") });
+        assert_eq!(
+            FromSender::decode(wal.clone().into()).unwrap(),
+            FromSender::Wal { start, end_lsn, wal: Bytes::from_static(b"wal") }
+        );
         let mut keepalive = vec![b'k'];
         keepalive.extend([0, 0, 0, 0, 2, 0, 0, 0]);
         keepalive.extend([0; 8]);
         keepalive.push(1);
-        assert_eq!(FromSender::decode(keepalive.clone().into()).unwrap(), FromSender::Keepalive { end_lsn, reply: true });
+        assert_eq!(
+            FromSender::decode(keepalive.clone().into()).unwrap(),
+            FromSender::Keepalive { end_lsn, reply: true }
+        );
         for short in [&wal[..24], &keepalive[..17], b"", b"x"] {
             assert!(FromSender::decode(Bytes::copy_from_slice(short)).is_err());
         }
@@ -189,9 +214,13 @@ mod tests {
 
     #[test]
     fn feedback_has_the_documented_layout() {
-        let body = [&[b'h'][..], &[0; 8], &[0, 0, 3, 0], &[0, 0, 0, 2], &[0; 4], &[0, 0, 0, 2]].concat();
+        let body =
+            [&[b'h'][..], &[0; 8], &[0, 0, 3, 0], &[0, 0, 0, 2], &[0; 4], &[0, 0, 0, 2]].concat();
         let feedback = HotStandbyFeedback { xmin: Some(0x2_0000_0300), catalog_xmin: None };
-        assert_eq!((HotStandbyFeedback::decode(&body), HotStandbyFeedback::decode(&body[..24])), (Some(feedback), None));
+        assert_eq!(
+            (HotStandbyFeedback::decode(&body), HotStandbyFeedback::decode(&body[..24])),
+            (Some(feedback), None)
+        );
         let mut out = BytesMut::new();
         feedback.encode(&mut out);
         assert_eq!(out[9..21], body[9..21]);
@@ -207,7 +236,12 @@ mod tests {
             message.encode(&mut out);
             assert_eq!(FromSender::decode(out.split().freeze()).unwrap(), message);
         }
-        let status = StandbyStatus { written_lsn: Lsn(3), flushed_lsn: Lsn(2), applied_lsn: Lsn(1), reply: true };
+        let status = StandbyStatus {
+            written_lsn: Lsn(3),
+            flushed_lsn: Lsn(2),
+            applied_lsn: Lsn(1),
+            reply: true,
+        };
         status.encode(&mut out);
         assert_eq!(StandbyStatus::decode(&out), Some(status));
         out[0] = b'h';

@@ -1,4 +1,5 @@
-//! What a safekeeper's management API takes and answers. Computes, the pageserver, the control plane and other safekeepers read it.
+//! What a safekeeper's management API takes and answers. Computes, the pageserver, the control
+//! plane and other safekeepers read it.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ pub struct Status {
     /// The safekeeper's number, unique in its cluster.
     #[schema(value_type = u32)]
     pub node_id: NodeId,
-    /// Identifies one formatting of its disk. Together with `node_id` it names a member of a quorum.
+    /// Identifies one formatting of its disk. Together with `node_id` it names a member of a
+    /// quorum.
     #[schema(value_type = String)]
     pub incarnation: Incarnation,
     /// How many timelines are in use.
@@ -55,7 +57,8 @@ pub struct TimelineState {
     /// The formatting of its disk.
     #[schema(value_type = String)]
     pub incarnation: Incarnation,
-    /// Number of the quorum's configuration that this member knows; it grows with every change of members.
+    /// Number of the quorum's configuration that this member knows; it grows with every change of
+    /// members.
     #[schema(value_type = u32)]
     pub generation: Generation,
     /// Postgres's own number for this history.
@@ -67,7 +70,8 @@ pub struct TimelineState {
     /// Term in which the newest WAL on its disk was written.
     #[schema(value_type = u64)]
     pub last_log_term: Term,
-    /// Term of the newest leader whose history it accepted, even if no WAL of that leader has arrived.
+    /// Term of the newest leader whose history it accepted, even if no WAL of that leader has
+    /// arrived.
     #[schema(value_type = u64)]
     pub history_term: Term,
     /// Where the timeline's WAL begins.
@@ -89,15 +93,17 @@ pub struct TimelineState {
     /// Why more WAL would be refused at the moment, if it would.
     #[serde(default)]
     pub refusing: Option<String>,
-    /// `InStep`, or why this member's vote counts only with help: `Listed` from a start until it has followed a leader, `Unknown` while the
-    /// object store cannot tell whether its disk is the newest.
+    /// `InStep`, or why this member's vote counts only with help: `Listed` from a start until it
+    /// has followed a leader, `Unknown` while the object store cannot tell whether its disk is the
+    /// newest.
     #[serde(default)]
     #[schema(value_type = String)]
     pub standing: Standing,
 }
 
 impl TimelineState {
-    /// Reads the answer to `GET /v1/timelines`. It may be long, and this crate is optimised where its callers are not.
+    /// Reads the answer to `GET /v1/timelines`. It may be long, and this crate is optimised where
+    /// its callers are not.
     pub fn read_list(json: &[u8]) -> serde_json::Result<BTreeMap<TimelineId, TimelineState>> {
         let states: Vec<TimelineState> = serde_json::from_slice(json)?;
         Ok(states.into_iter().map(|state| (state.timeline_id, state)).collect())
@@ -123,7 +129,12 @@ impl TimelineState {
 
     /// What a change of the quorum's members wants to know of it.
     pub const fn report(&self) -> Report {
-        Report { member: self.member(), generation: self.generation, term: self.term, log_position: (self.last_log_term, self.flush_lsn) }
+        Report {
+            member: self.member(),
+            generation: self.generation,
+            term: self.term,
+            log_position: (self.last_log_term, self.flush_lsn),
+        }
     }
 }
 
@@ -175,13 +186,16 @@ pub struct ForgetTombstones {
     /// The timelines whose tombstones are to go.
     #[schema(value_type = Vec<String>)]
     pub timeline_ids: Vec<TimelineId>,
-    /// A version of the catalog that was read after the tombstones, and has none of these timelines. It is the next `catalog_version_min`.
+    /// A version of the catalog that was read after the tombstones, and has none of these
+    /// timelines. It is the next `catalog_version_min`.
     pub catalog_version: u64,
-    /// The `catalog_version_min` that came with the tombstones. The request is refused if that has changed.
+    /// The `catalog_version_min` that came with the tombstones. The request is refused if that has
+    /// changed.
     pub replaces: u64,
 }
 
-/// A part of a branch's past that another Postgres timeline holds: a line of Postgres's timeline history file.
+/// A part of a branch's past that another Postgres timeline holds: a line of Postgres's timeline
+/// history file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ancestor {
@@ -193,7 +207,8 @@ pub struct Ancestor {
     pub lsn: Lsn,
 }
 
-/// Body of `PUT /v1/timelines/{id}/membership`: a change of the quorum that the catalog has decided.
+/// Body of `PUT /v1/timelines/{id}/membership`: a change of the quorum that the catalog has
+/// decided.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Membership {
     /// The quorum, with its generation.
@@ -206,13 +221,14 @@ pub struct Membership {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub donor: Option<NodeId>,
-    /// After the loss of a quorum: the end of the WAL that the pageserver has applied. A member that has less copies the timeline anew, since
-    /// nobody may have the WAL in between any more.
+    /// After the loss of a quorum: the end of the WAL that the pageserver has applied. A member
+    /// that has less copies the timeline anew, since nobody may have the WAL in between any more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applied: Option<Applied>,
 }
 
-/// Body of `PUT /v1/timelines/{id}/recovery`: a timeline that is to be made again from what is left.
+/// Body of `PUT /v1/timelines/{id}/recovery`: a timeline that is to be made again from what is
+/// left.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct LostTimeline {
     /// What the catalog knows of it, with the new quorum.

@@ -1,6 +1,8 @@
-//! The server's side of the Postgres protocol: enough for `psql`, a stock walreceiver and our own clients.
+//! The server's side of the Postgres protocol: enough for `psql`, a stock walreceiver and our own
+//! clients.
 //!
-//! The password is a token (see [`crate::auth`]). Encryption requests are declined with `N`, as Postgres without certificates does.
+//! The password is a token (see [`crate::auth`]). Encryption requests are declined with `N`, as
+//! Postgres without certificates does.
 
 use std::time::Duration;
 
@@ -18,8 +20,8 @@ const SSL_REQUEST: u32 = 80_877_103;
 const GSSENC_REQUEST: u32 = 80_877_104;
 const CANCEL_REQUEST: u32 = 80_877_102;
 
-/// Time that a client has for its token, once connected. Honest ones need some milliseconds, and a busy machine is no reason to turn them
-/// away.
+/// Time that a client has for its token, once connected. Honest ones need some milliseconds, and a
+/// busy machine is no reason to turn them away.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Column types that our answers use, by Postgres's oid.
@@ -51,17 +53,26 @@ impl Startup {
         self.parameters.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// The timeline that this connection is about: the token's own, else `timeline_id=` in the parameter `options`, else the user name.
-    /// Stock clients can set each of these in a connection string. The token has been checked to cover it.
+    /// The timeline that this connection is about: the token's own, else `timeline_id=` in the
+    /// parameter `options`, else the user name. Stock clients can set each of these in a connection
+    /// string. The token has been checked to cover it.
     pub fn timeline_id(&self) -> Result<TimelineId, AuthError> {
-        let named = self.parameter("options").and_then(|options| options.split_once("timeline_id=")).map(|(_, rest)| rest);
-        let named = named.map(|rest| rest.split_whitespace().next().unwrap_or_default()).or_else(|| self.parameter("user"));
+        let named = self
+            .parameter("options")
+            .and_then(|options| options.split_once("timeline_id="))
+            .map(|(_, rest)| rest);
+        let named = named
+            .map(|rest| rest.split_whitespace().next().unwrap_or_default())
+            .or_else(|| self.parameter("user"));
         let id = match self.claims.timeline_id {
             Some(own) => own,
-            None => named.and_then(|text| text.parse().ok()).ok_or_else(|| AuthError::NotCovered {
-                sub: self.claims.sub.clone(),
-                what: "a connection without a timeline: connect with options='timeline_id=...'".into(),
-            })?,
+            None => {
+                named.and_then(|text| text.parse().ok()).ok_or_else(|| AuthError::NotCovered {
+                    sub: self.claims.sub.clone(),
+                    what: "a connection without a timeline: connect with options='timeline_id=...'"
+                        .into(),
+                })?
+            }
         };
         self.claims.require_timeline(id)?;
         Ok(id)
@@ -101,7 +112,10 @@ fn decode(message: Message) -> Result<ClientMessage, WireError> {
         b'c' => Ok(ClientMessage::CopyDone),
         b'f' => Ok(ClientMessage::CopyFail(take_string(&mut body)?)),
         b'X' => Ok(ClientMessage::Terminate),
-        tag => Err(WireError::Protocol(format!("message '{}' is not supported here: only simple queries are", tag.escape_ascii()))),
+        tag => Err(WireError::Protocol(format!(
+            "message '{}' is not supported here: only simple queries are",
+            tag.escape_ascii()
+        ))),
     }
 }
 
@@ -114,29 +128,54 @@ pub struct Buffered {
 impl<S: Unpin> Server<S> {
     /// Takes the connection apart, so that its stream can move to another runtime.
     pub fn into_parts(self) -> (S, Buffered) {
-        let ((reader, unread), (writer, unsent)) = (self.reader.into_parts(), self.writer.into_parts());
+        let ((reader, unread), (writer, unsent)) =
+            (self.reader.into_parts(), self.writer.into_parts());
         (reader.unsplit(writer), Buffered { unread, unsent })
     }
 }
 
 impl Server<Socket> {
-    /// [`Server::accept`] for a connection of a [`Listener`](crate::listener::Listener), which may need its place for a newer one.
-    pub async fn log_in(accepted: Accepted, verifier: &Verifier) -> Result<Option<(Server<Socket>, Startup)>, WireError> {
-        let outcome = accepted.login.unless_evicted(Server::accept(accepted.socket, verifier)).await;
-        outcome.unwrap_or_else(|| Err(WireError::protocol("no token yet, and too many other clients are waiting to log in")))
+    /// [`Server::accept`] for a connection of a [`Listener`](crate::listener::Listener), which may
+    /// need its place for a newer one.
+    pub async fn log_in(
+        accepted: Accepted,
+        verifier: &Verifier,
+    ) -> Result<Option<(Server<Socket>, Startup)>, WireError> {
+        let outcome =
+            accepted.login.unless_evicted(Server::accept(accepted.socket, verifier)).await;
+        outcome.unwrap_or_else(|| {
+            Err(WireError::protocol(
+                "no token yet, and too many other clients are waiting to log in",
+            ))
+        })
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
-    /// Carries out start-up and authentication; `None` if the peer left or only sent a cancel request.
+    /// Carries out start-up and authentication; `None` if the peer left or only sent a cancel
+    /// request.
     ///
-    /// A failure has been reported to the client when this returns. Until the token is known to be good, the client gets little time and
-    /// memory.
-    pub async fn accept(stream: S, verifier: &Verifier) -> Result<Option<(Server<S>, Startup)>, WireError> {
-        let late = |_| WireError::protocol(format!("no token after {} seconds", AUTHENTICATION_TIMEOUT.as_secs()));
+    /// A failure has been reported to the client when this returns. Until the token is known to be
+    /// good, the client gets little time and memory.
+    pub async fn accept(
+        stream: S,
+        verifier: &Verifier,
+    ) -> Result<Option<(Server<S>, Startup)>, WireError> {
+        let late = |_| {
+            WireError::protocol(format!(
+                "no token after {} seconds",
+                AUTHENTICATION_TIMEOUT.as_secs()
+            ))
+        };
         let (reader, writer) = tokio::io::split(stream);
-        let mut server = Server { reader: MessageReader::unauthenticated(reader), writer: MessageWriter::new(writer) };
-        let startup = timeout(AUTHENTICATION_TIMEOUT, server.start_up(verifier)).await.map_err(late).flatten();
+        let mut server = Server {
+            reader: MessageReader::unauthenticated(reader),
+            writer: MessageWriter::new(writer),
+        };
+        let startup = timeout(AUTHENTICATION_TIMEOUT, server.start_up(verifier))
+            .await
+            .map_err(late)
+            .flatten();
         match startup {
             Ok(startup) => {
                 server.reader.allow_long_messages();
@@ -145,7 +184,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
             Err(error) => {
                 let code = if matches!(error, WireError::Auth(_)) { "28P01" } else { "08P01" };
                 // The peer may be gone, or not listen; the first error is the one to report.
-                let _ = timeout(AUTHENTICATION_TIMEOUT, server.fatal(code, &error.to_string())).await;
+                let _ =
+                    timeout(AUTHENTICATION_TIMEOUT, server.fatal(code, &error.to_string())).await;
                 Err(error)
             }
         }
@@ -154,7 +194,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     /// Puts together again what [`Server::into_parts`] took apart.
     pub fn from_parts(stream: S, buffered: Buffered) -> Server<S> {
         let (reader, writer) = tokio::io::split(stream);
-        Server { reader: MessageReader::from_parts(reader, buffered.unread), writer: MessageWriter::from_parts(writer, buffered.unsent) }
+        Server {
+            reader: MessageReader::from_parts(reader, buffered.unread),
+            writer: MessageWriter::from_parts(writer, buffered.unsent),
+        }
     }
 
     async fn start_up(&mut self, verifier: &Verifier) -> Result<Option<Startup>, WireError> {
@@ -167,7 +210,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
                 }
                 CANCEL_REQUEST => return Ok(None),
                 PROTOCOL_3..=0x3_ffff => break startup_parameters(packet)?,
-                version => return Err(WireError::Protocol(format!("protocol version {}.{}", version >> 16, version & 0xffff))),
+                version => {
+                    return Err(WireError::Protocol(format!(
+                        "protocol version {}.{}",
+                        version >> 16,
+                        version & 0xffff
+                    )));
+                }
             }
         };
         self.writer.put(b'R', |out| out.put_u32(3));
@@ -176,14 +225,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
             None => return Ok(None),
             Some(Message { tag: b'p', mut body }) => take_string(&mut body)?,
             Some(Message { tag: b'X', .. }) => return Ok(None),
-            Some(message) => return Err(WireError::Protocol(format!("'{}' instead of a password", message.tag.escape_ascii()))),
+            Some(message) => {
+                return Err(WireError::Protocol(format!(
+                    "'{}' instead of a password",
+                    message.tag.escape_ascii()
+                )));
+            }
         };
         let claims = verifier.verify(&token)?;
         self.writer.put(b'R', |out| out.put_u32(0));
-        // The oldest major: Postgres's tools refuse a server that is newer than they are, and physical replication is the same in all.
-        for (name, value) in
-            [("server_version", "15.0"), ("client_encoding", "UTF8"), ("integer_datetimes", "on"), ("standard_conforming_strings", "on")]
-        {
+        // The oldest major: Postgres's tools refuse a server that is newer than they are, and
+        // physical replication is the same in all.
+        for (name, value) in [
+            ("server_version", "15.0"),
+            ("client_encoding", "UTF8"),
+            ("integer_datetimes", "on"),
+            ("standard_conforming_strings", "on"),
+        ] {
             self.writer.put(b'S', |out| {
                 out.put_slice(name.as_bytes());
                 out.put_u8(0);
@@ -207,7 +265,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     }
 
     /// Answers a query with a table and ends it with `tag`, for example `SELECT 1`.
-    pub async fn rows(&mut self, columns: &[(&str, ColumnType)], rows: &[Vec<Option<String>>], tag: &str) -> Result<(), WireError> {
+    pub async fn rows(
+        &mut self,
+        columns: &[(&str, ColumnType)],
+        rows: &[Vec<Option<String>>],
+        tag: &str,
+    ) -> Result<(), WireError> {
         self.writer.put(b'T', |out| {
             out.put_u16(columns.len() as u16);
             for (name, kind) in columns {
@@ -259,7 +322,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     }
 
     /// Enters CopyBoth and gives out both directions.
-    pub async fn copy_both(mut self) -> Result<(CopyReader<S>, MessageWriter<WriteHalf<S>>), WireError> {
+    pub async fn copy_both(
+        mut self,
+    ) -> Result<(CopyReader<S>, MessageWriter<WriteHalf<S>>), WireError> {
         self.writer.put(b'W', |out| {
             out.put_u8(0);
             out.put_u16(0);
@@ -282,7 +347,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CopyReader<S> {
 }
 
 /// Queues an ErrorResponse; inside CopyBoth this ends the copy.
-pub fn put_error<W: AsyncWrite + Unpin>(writer: &mut MessageWriter<W>, severity: &str, code: &str, message: &str) {
+pub fn put_error<W: AsyncWrite + Unpin>(
+    writer: &mut MessageWriter<W>,
+    severity: &str,
+    code: &str,
+    message: &str,
+) {
     writer.put(b'E', |out| {
         for (field, value) in [(b'S', severity), (b'V', severity), (b'C', code), (b'M', message)] {
             out.put_u8(field);
@@ -315,7 +385,8 @@ mod tests {
     async fn stranger(bytes: &[u8]) -> String {
         let verifier = Issuer::generate().verifier(TenantId([1; 16]));
         let (mut near, far) = tokio::io::duplex(1 << 20);
-        let accepting = tokio::spawn(async move { Server::accept(far, &verifier).await.map(|_| ()) });
+        let accepting =
+            tokio::spawn(async move { Server::accept(far, &verifier).await.map(|_| ()) });
         near.write_all(bytes).await.unwrap();
         let answer = accepting.await.unwrap().unwrap_err().to_string();
         let mut told = Vec::new();
@@ -326,7 +397,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn strangers_get_little_time_and_memory() {
-        assert!(stranger(&[STARTUP, b"p\0\x10\0\0", &[b'x'; 1000]].concat()).await.contains("1048576 bytes"));
+        assert!(
+            stranger(&[STARTUP, b"p\0\x10\0\0", &[b'x'; 1000]].concat())
+                .await
+                .contains("1048576 bytes")
+        );
         for silent in [&b""[..], &STARTUP[..9], STARTUP, &[STARTUP, b"p\0\0\x10\0ey"].concat()] {
             assert!(stranger(silent).await.contains("no token"), "{silent:?}");
         }

@@ -1,12 +1,15 @@
-//! How Varve's own programs reach a listener: through a Unix socket in the cluster's private folder, never through its TCP port.
+//! How Varve's own programs reach a listener: through a Unix socket in the cluster's private
+//! folder, never through its TCP port.
 //!
-//! Any program can take the port of a role that is down, also one that a superuser's SQL has started. It would then be sent the tokens of
-//! all callers (hazard H-V1). So each listener also has a socket file, which is named after its TCP address:
+//! Any program can take the port of a role that is down, also one that a superuser's SQL has
+//! started. It would then be sent the tokens of all callers (hazard H-V1). So each listener also
+//! has a socket file, which is named after its TCP address:
 //!
 //! ```text
 //! DIR/sockets/127.0.0.1:7676
 //! ```
-//! Configurations and `safekeepers.toml` name only TCP addresses, and callers derive the file from them.
+//! Configurations and `safekeepers.toml` name only TCP addresses, and callers derive the file from
+//! them.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -20,17 +23,20 @@ use reqwest::{Method, RequestBuilder, Response};
 use crate::client::{Address, connect_unix};
 
 /// Makes all requests, and sends those that go over TCP.
-static HTTP: LazyLock<reqwest::Client> = LazyLock::new(|| reqwest::Client::builder().no_proxy().build().unwrap_or_default());
+static HTTP: LazyLock<reqwest::Client> =
+    LazyLock::new(|| reqwest::Client::builder().no_proxy().build().unwrap_or_default());
 
 /// The folder with the sockets of one cluster.
 ///
-/// The default has no folder and uses TCP. That is for roles which are configured by hand, on a network that their owner trusts.
+/// The default has no folder and uses TCP. That is for roles which are configured by hand, on a
+/// network that their owner trusts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sockets {
     dir: Option<PathBuf>,
 }
 
-/// A request for `path` to the management API at `address`, which is `host:port`. [`Sockets::send`] sends it.
+/// A request for `path` to the management API at `address`, which is `host:port`. [`Sockets::send`]
+/// sends it.
 pub fn request(method: Method, address: &str, path: &str) -> RequestBuilder {
     HTTP.request(method, format!("http://{address}{path}"))
 }
@@ -46,7 +52,8 @@ impl Sockets {
         Some(self.dir.as_ref()?.join(address))
     }
 
-    /// Where to connect in order to reach the listener at `address`. As with TCP, that may be one which listens on all addresses.
+    /// Where to connect in order to reach the listener at `address`. As with TCP, that may be one
+    /// which listens on all addresses.
     pub fn address(&self, address: &str) -> Address {
         let Some(exact) = self.file(address) else { return Address::Tcp(address.into()) };
         if exact.exists() {
@@ -54,7 +61,8 @@ impl Sockets {
         }
 
         let port = address.rsplit(':').next().unwrap_or_default();
-        let mut wildcards = ["0.0.0.0", "[::]"].into_iter().filter_map(|host| self.file(&format!("{host}:{port}")));
+        let mut wildcards =
+            ["0.0.0.0", "[::]"].into_iter().filter_map(|host| self.file(&format!("{host}:{port}")));
         Address::Unix(wildcards.find(|file| file.exists()).unwrap_or(exact))
     }
 
@@ -65,17 +73,22 @@ impl Sockets {
         // If the folder is missing, connecting fails like a connection to a role that is down.
         let short = ShortPath::to(&file);
         let path = short.as_ref().map_or(Path::new(""), ShortPath::path);
-        // A client for each request, since a client knows one socket. Neither it nor a connection on this machine costs much.
+        // A client for each request, since a client knows one socket. Neither it nor a connection
+        // on this machine costs much.
         let client = reqwest::Client::builder().no_proxy().unix_socket(path).build()?;
         client.execute(request.build()?).await
     }
 
-    /// Deletes the sockets that killed processes have left. If a new listener loses its socket to this, it makes another.
+    /// Deletes the sockets that killed processes have left. If a new listener loses its socket to
+    /// this, it makes another.
     pub async fn delete_stale(&self) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
         for entry in std::fs::read_dir(dir)? {
             let file = entry?.path();
-            if connect_unix(&file).await.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+            if connect_unix(&file)
+                .await
+                .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+            {
                 std::fs::remove_file(&file)?;
             }
         }
@@ -83,7 +96,8 @@ impl Sockets {
     }
 }
 
-/// A path to a socket file that fits into the 107 bytes which `bind` and `connect` take, however deep its folder lies.
+/// A path to a socket file that fits into the 107 bytes which `bind` and `connect` take, however
+/// deep its folder lies.
 pub(crate) struct ShortPath {
     path: PathBuf,
     /// The path leads through this descriptor.
@@ -93,7 +107,10 @@ pub(crate) struct ShortPath {
 impl ShortPath {
     pub(crate) fn to(file: &Path) -> io::Result<ShortPath> {
         let (dir, name) = file.parent().zip(file.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
-        let dir = OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(dir)?;
+        let dir = OpenOptions::new()
+            .read(true)
+            .custom_flags(libc::O_PATH | libc::O_DIRECTORY)
+            .open(dir)?;
         let path = Path::new(&format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
         Ok(ShortPath { path, _dir: dir.into() })
     }

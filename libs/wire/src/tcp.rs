@@ -9,12 +9,14 @@ use tokio::net::TcpStream;
 const TCP_RTO_MAX_MS: libc::c_int = 44;
 /// Longest pause before a retransmission, in milliseconds: the least that Linux allows.
 const RETRANSMISSION_DELAY_MAX: libc::c_int = 1000;
-/// The connection ends when the peer has acknowledged nothing for so many milliseconds. By default Linux tries for a quarter of an hour.
+/// The connection ends when the peer has acknowledged nothing for so many milliseconds. By default
+/// Linux tries for a quarter of an hour.
 const UNACKNOWLEDGED_MAX: libc::c_int = 30_000;
 
-/// Lets a connection send small messages at once, and lost ones again at least every second. By default Linux doubles that pause each time,
-/// and after a break of ten seconds commits would wait for up to ten more. A host that vanishes without a word is noticed half a minute
-/// after something was sent to it.
+/// Lets a connection send small messages at once, and lost ones again at least every second. By
+/// default Linux doubles that pause each time, and after a break of ten seconds commits would wait
+/// for up to ten more. A host that vanishes without a word is noticed half a minute after something
+/// was sent to it.
 pub fn make_responsive(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     if stream.peer_addr()?.ip().is_loopback() {
@@ -26,28 +28,38 @@ pub fn make_responsive(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// As [`make_responsive`], for a connection that carries other people's bytes. They may leave it unread for hours, so only probes tell that
-/// a peer has vanished, after about two minutes. Postgres's own probes end at the relay: without these, a lost client's locks would stay.
+/// As [`make_responsive`], for a connection that carries other people's bytes. They may leave it
+/// unread for hours, so only probes tell that a peer has vanished, after about two minutes.
+/// Postgres's own probes end at the relay: without these, a lost client's locks would stay.
 pub fn make_relayed(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
-    for (option, value) in [(libc::TCP_KEEPIDLE, 60), (libc::TCP_KEEPINTVL, 10), (libc::TCP_KEEPCNT, 6)] {
+    for (option, value) in
+        [(libc::TCP_KEEPIDLE, 60), (libc::TCP_KEEPINTVL, 10), (libc::TCP_KEEPCNT, 6)]
+    {
         set(stream, libc::IPPROTO_TCP, option, value)?;
     }
     let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_DELAY_MAX);
     Ok(())
 }
 
-/// For a connection within one machine, which has no congestion to control. Where BBR is the default, it would spread a large answer over
-/// many small packets, each of which wakes the reader. Every kernel has Reno; if it is not allowed, things are only slower.
+/// For a connection within one machine, which has no congestion to control. Where BBR is the
+/// default, it would spread a large answer over many small packets, each of which wakes the reader.
+/// Every kernel has Reno; if it is not allowed, things are only slower.
 pub fn send_unpaced(stream: &impl AsRawFd) {
     let _ = set(stream, libc::IPPROTO_TCP, libc::TCP_CONGESTION, *b"reno");
 }
 
-fn set<T>(stream: &impl AsRawFd, level: libc::c_int, option: libc::c_int, value: T) -> io::Result<()> {
+fn set<T>(
+    stream: &impl AsRawFd,
+    level: libc::c_int,
+    option: libc::c_int,
+    value: T,
+) -> io::Result<()> {
     let value = &raw const value;
     let size = size_of::<T>() as libc::socklen_t;
     // SAFETY: the descriptor is the stream's, and the value of the size that is given.
-    let outcome = unsafe { libc::setsockopt(stream.as_raw_fd(), level, option, value.cast(), size) };
+    let outcome =
+        unsafe { libc::setsockopt(stream.as_raw_fd(), level, option, value.cast(), size) };
     if outcome == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

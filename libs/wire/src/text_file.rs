@@ -1,5 +1,5 @@
-//! Small files that people write or name: settings, keys, tokens. They are read with a limit and as editors save them, and a mistake in
-//! one is named by its line (hazard H-N66).
+//! Small files that people write or name: settings, keys, tokens. They are read with a limit and as
+//! editors save them, and a mistake in one is named by its line (hazard H-N66).
 
 use std::fmt::Display;
 use std::io::{Error, ErrorKind, Read as _, Result};
@@ -19,7 +19,10 @@ pub fn read(file: &Path) -> Result<String> {
     let mut bytes = Vec::new();
     std::fs::File::open(file)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > BYTES_MAX {
-        return Err(Error::new(ErrorKind::FileTooLarge, "it has more than 1 MiB, so it cannot be the right file"));
+        return Err(Error::new(
+            ErrorKind::FileTooLarge,
+            "it has more than 1 MiB, so it cannot be the right file",
+        ));
     }
     decode(&bytes).map_err(|reason| Error::new(ErrorKind::InvalidData, reason))
 }
@@ -35,7 +38,10 @@ fn decode(bytes: &[u8]) -> std::result::Result<String, String> {
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => match str::from_utf8(rest) {
             Ok(text) => Ok(text.to_owned()),
-            Err(error) => Err(format!("line {} is not UTF-8: save the file in that encoding", line_at(rest, error.valid_up_to()))),
+            Err(error) => Err(format!(
+                "line {} is not UTF-8: save the file in that encoding",
+                line_at(rest, error.valid_up_to())
+            )),
         },
     }
 }
@@ -61,7 +67,9 @@ pub struct Toml {
 impl Toml {
     /// Reads `file`. Like all errors of this type's, one names the file.
     pub fn read(file: &Path) -> Result<Toml> {
-        let text = read(file).map_err(|error| Error::new(error.kind(), format!("cannot read {}: {error}", file.display())))?;
+        let text = read(file).map_err(|error| {
+            Error::new(error.kind(), format!("cannot read {}: {error}", file.display()))
+        })?;
         Ok(Toml { file: file.to_owned(), text })
     }
 
@@ -72,10 +80,19 @@ impl Toml {
 
     /// What the parser found in this text, with a correction if one is known.
     pub fn explain(&self, error: &toml::de::Error) -> Error {
-        let offset = error.span().filter(|_| !error.message().starts_with("missing field")).map(|span| span.start);
-        let line = offset.and_then(|offset| self.text.lines().nth(line_at(self.text.as_bytes(), offset) - 1));
+        let offset = error
+            .span()
+            .filter(|_| !error.message().starts_with("missing field"))
+            .map(|span| span.start);
+        let line = offset
+            .and_then(|offset| self.text.lines().nth(line_at(self.text.as_bytes(), offset) - 1));
 
-        let mut reason: String = error.message().chars().filter(|letter| !letter.is_control()).take(REASON_CHARS_MAX).collect();
+        let mut reason: String = error
+            .message()
+            .chars()
+            .filter(|letter| !letter.is_control())
+            .take(REASON_CHARS_MAX)
+            .collect();
         if let Some(corrected) = line.and_then(with_quotes) {
             reason = format!("{reason}. Write: {corrected}");
         } else if let Some((unknown, meant)) = misspelt(error.message()) {
@@ -88,7 +105,9 @@ impl Toml {
 
     /// A mistake in the line that has the byte at `offset`, or in the file as a whole.
     pub fn mistake(&self, offset: Option<usize>, reason: impl Display) -> Error {
-        let line = offset.map(|offset| format!(", line {}", line_at(self.text.as_bytes(), offset))).unwrap_or_default();
+        let line = offset
+            .map(|offset| format!(", line {}", line_at(self.text.as_bytes(), offset)))
+            .unwrap_or_default();
         Error::new(ErrorKind::InvalidData, format!("{}{line}: {reason}", self.file.display()))
     }
 }
@@ -96,26 +115,40 @@ impl Toml {
 /// The unknown key in one of serde's messages, with the expected key that is nearly the same.
 fn misspelt(message: &str) -> Option<(&str, &str)> {
     let mut names = message.strip_prefix("unknown field ")?.split('`').skip(1).step_by(2);
-    let unknown = names.next().filter(|name| name.len() <= LINE_BYTES_MAX && !name.contains(char::is_control))?;
+    let unknown = names
+        .next()
+        .filter(|name| name.len() <= LINE_BYTES_MAX && !name.contains(char::is_control))?;
 
-    let (distance, meant) = names.map(|name| (strsim::damerau_levenshtein(unknown, name), name)).min()?;
+    let (distance, meant) =
+        names.map(|name| (strsim::damerau_levenshtein(unknown, name), name)).min()?;
     (distance <= 2).then_some((unknown, meant))
 }
 
-/// `line` as TOML wants it, if it is a setting whose value lacks proper quotes, as in `postgresql.conf`. Errors get into logs and status
-/// reports, so the value is left out if it may be a secret.
+/// `line` as TOML wants it, if it is a setting whose value lacks proper quotes, as in
+/// `postgresql.conf`. Errors get into logs and status reports, so the value is left out if it may
+/// be a secret.
 fn with_quotes(line: &str) -> Option<String> {
     if line.len() > LINE_BYTES_MAX || line.parse::<toml::Table>().is_ok() {
         return None;
     }
     let (key, value) = line.split(" #").next()?.split_once('=')?;
-    let (key, value) = (key.trim(), value.trim().trim_matches(['"', '\'', '“', '”', '„', '‘', '’']));
+    let (key, value) =
+        (key.trim(), value.trim().trim_matches(['"', '\'', '“', '”', '„', '‘', '’']));
 
-    let is_setting = !key.is_empty() && key.bytes().all(|letter| letter.is_ascii_lowercase() || b"_.0123456789".contains(&letter));
-    if !is_setting || value.is_empty() || value.starts_with(['{', '[']) || value.contains(char::is_control) {
+    let is_setting = !key.is_empty()
+        && key
+            .bytes()
+            .all(|letter| letter.is_ascii_lowercase() || b"_.0123456789".contains(&letter));
+    if !is_setting
+        || value.is_empty()
+        || value.starts_with(['{', '['])
+        || value.contains(char::is_control)
+    {
         return None;
     }
-    let may_be_secret = ["ticket", "pass", "secret", "key", "token", "conninfo"].iter().any(|word| line.contains(word));
+    let may_be_secret = ["ticket", "pass", "secret", "key", "token", "conninfo"]
+        .iter()
+        .any(|word| line.contains(word));
     Some(format!("{key} = {}", toml::Value::from(if may_be_secret { "..." } else { value })))
 }
 
@@ -124,15 +157,21 @@ mod tests {
     use super::*;
 
     fn mistake_in(text: &str) -> String {
-        Toml { file: "f".into(), text: text.into() }.parse::<std::collections::BTreeMap<String, u32>>().unwrap_err().to_string()
+        Toml { file: "f".into(), text: text.into() }
+            .parse::<std::collections::BTreeMap<String, u32>>()
+            .unwrap_err()
+            .to_string()
     }
 
     #[test]
     fn files_are_read_as_editors_save_them() {
         let text = "# größe\r\na = 1\r\n";
         let marked = format!("\u{feff}{text}");
-        let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-        for bytes in [text.into(), marked.clone().into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+        let utf16 =
+            |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+        for bytes in
+            [text.into(), marked.clone().into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
+        {
             assert_eq!(decode(&bytes).as_deref(), Ok(text));
         }
         assert!(decode(b"a = 1\n# gr\xf6\xdfe\n").unwrap_err().starts_with("line 2 "));
@@ -149,22 +188,39 @@ mod tests {
 
     #[test]
     fn a_mistake_has_a_line_and_a_correction() {
-        for line in ["shared_buffers = 1GB", "shared_buffers=1GB # more", "shared_buffers = “1GB”", "shared_buffers = \"1GB"] {
+        for line in [
+            "shared_buffers = 1GB",
+            "shared_buffers=1GB # more",
+            "shared_buffers = “1GB”",
+            "shared_buffers = \"1GB",
+        ] {
             let message = mistake_in(&format!("a = 1\r\n\r\n{line}\r\nb = 2\r\n"));
-            assert!(message.starts_with("f, line 3: ") && message.ends_with("Write: shared_buffers = \"1GB\""), "{message}");
+            assert!(
+                message.starts_with("f, line 3: ")
+                    && message.ends_with("Write: shared_buffers = \"1GB\""),
+                "{message}"
+            );
         }
     }
 
     #[test]
     fn a_misspelt_key_is_answered_with_the_right_one() {
-        let message = |unknown| <serde::de::value::Error as serde::de::Error>::unknown_field(unknown, &["hydrate", "settings"]).to_string();
+        let message = |unknown| {
+            <serde::de::value::Error as serde::de::Error>::unknown_field(
+                unknown,
+                &["hydrate", "settings"],
+            )
+            .to_string()
+        };
         assert_eq!(misspelt(&message("setings")), Some(("setings", "settings")));
         assert_eq!(misspelt(&message("shared_buffers")), None);
     }
 
     #[test]
     fn an_error_shows_neither_the_file_nor_a_secret() {
-        for text in ["x".repeat(100_000), format!("a = '{}'", "x".repeat(100_000)), "\0".repeat(100_000)] {
+        for text in
+            ["x".repeat(100_000), format!("a = '{}'", "x".repeat(100_000)), "\0".repeat(100_000)]
+        {
             assert!(mistake_in(&text).len() < 2 * REASON_CHARS_MAX);
         }
         for text in ["ticket = 5ec4e7abc", "5ec4e7abc", "primary_conninfo = password=5ec4e7abc"] {

@@ -1,4 +1,5 @@
-//! Pages that a record names: the record is stored beside each of them. And the visibility map, whose pages older releases did not name.
+//! Pages that a record names: the record is stored beside each of them. And the visibility map,
+//! whose pages older releases did not name.
 
 use std::borrow::Cow;
 
@@ -11,8 +12,13 @@ use crate::changes::Changes;
 use crate::error::Fault;
 use crate::page::PageChange;
 
-/// Stores the record for each page that it names. `hints_are_logged`: the cluster has checksums or `wal_log_hints`.
-pub fn store_record(record: &Record, hints_are_logged: bool, changes: &mut Changes<'_>) -> Result<(), Fault> {
+/// Stores the record for each page that it names. `hints_are_logged`: the cluster has checksums or
+/// `wal_log_hints`.
+pub fn store_record(
+    record: &Record,
+    hints_are_logged: bool,
+    changes: &mut Changes<'_>,
+) -> Result<(), Fault> {
     if record.blocks.is_empty() {
         return Ok(());
     }
@@ -20,7 +26,11 @@ pub fn store_record(record: &Record, hints_are_logged: bool, changes: &mut Chang
     let record = stamping.map_or_else(|| without_old_tuple(record), Cow::Owned);
     for block in &record.blocks {
         if record.rmid >= CUSTOM_RMGR_MIN {
-            changes.change_page(block.file, block.block, &PageChange::Unreadable(changes.start, &record.name()))?;
+            changes.change_page(
+                block.file,
+                block.block,
+                &PageChange::Unreadable(changes.start, &record.name()),
+            )?;
             continue;
         }
         let has_image = block.image.as_ref().is_some_and(|image| image.apply);
@@ -29,15 +39,17 @@ pub fn store_record(record: &Record, hints_are_logged: bool, changes: &mut Chang
             continue;
         }
         let stored = changes.encoder.encode(&record, block);
-        // A record that brings the page's image, or initialises the page, does not need the old one.
-        let value = if has_image || block.will_init { Value::Whole(stored) } else { Value::Delta(stored) };
+        // A record that brings the page's image, or initialises the page, does not need the old
+        // one.
+        let value =
+            if has_image || block.will_init { Value::Whole(stored) } else { Value::Delta(stored) };
         changes.put_page(block.file, block.block, value)?;
     }
     Ok(())
 }
 
-/// Behind their own data, deletes and updates may bring the old tuple for logical decoding: up to a gigabyte with `REPLICA IDENTITY FULL`.
-/// No page needs it, so it is not stored.
+/// Behind their own data, deletes and updates may bring the old tuple for logical decoding: up to a
+/// gigabyte with `REPLICA IDENTITY FULL`. No page needs it, so it is not stored.
 fn without_old_tuple(record: &Record) -> Cow<'_, Record> {
     // Sizes of `xl_heap_delete` and `xl_heap_update`.
     let size = match (record.rmid, record.kind() & !INIT_PAGE) {
@@ -53,7 +65,9 @@ fn without_old_tuple(record: &Record) -> Cow<'_, Record> {
 
 /// Clears the bits of the visibility map that a heap record only implies.
 pub fn clear_visibility(record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
-    for vm::ImpliedClear { map, heap_block, bits } in vm::implied_clears(record)?.into_iter().flatten() {
+    for vm::ImpliedClear { map, heap_block, bits } in
+        vm::implied_clears(record)?.into_iter().flatten()
+    {
         let page = vm::map_block(heap_block);
         // A page that the map does not have yet has no bits to clear.
         if page < changes.blocks(map)? {

@@ -1,5 +1,5 @@
-//! What one record changes, collected: one version for each key, however many of the record's parts change it. Storage refuses a second
-//! one.
+//! What one record changes, collected: one version for each key, however many of the record's parts
+//! change it. Storage refuses a second one.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,12 @@ use crate::error::Fault;
 use crate::page::{self, PageChange, RecordEncoder};
 use crate::view::{View, ViewError};
 
-/// Pages that a record copies without holding them (`CREATE DATABASE .. STRATEGY file_copy`, `ALTER DATABASE .. SET TABLESPACE`).
+/// Pages that a record copies without holding them (`CREATE DATABASE .. STRATEGY file_copy`,
+/// `ALTER DATABASE .. SET TABLESPACE`).
 ///
-/// Whoever stores the record's versions copies them, in pieces that fit: each page of `from` that is not all zeros, as of before the
-/// record, becomes a version of the same block of `to` at the record's end.
+/// Whoever stores the record's versions copies them, in pieces that fit: each page of `from` that
+/// is not all zeros, as of before the record, becomes a version of the same block of `to` at the
+/// record's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileCopy {
     /// The file that is copied.
@@ -36,7 +38,8 @@ pub struct Changes<'a> {
     view: &'a dyn View,
     /// Makes the values that store the record itself.
     pub encoder: &'a mut RecordEncoder,
-    /// The versions of earlier records, then from `first` on those of this one, in which a key may still come twice.
+    /// The versions of earlier records, then from `first` on those of this one, in which a key may
+    /// still come twice.
     out: &'a mut Vec<(Key, Lsn, Value)>,
     first: usize,
     /// Sizes of the files whose size the record changes.
@@ -45,7 +48,8 @@ pub struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    /// For the record in `[start, end)`, whose versions will be added to `out`. `view` shows everything before it.
+    /// For the record in `[start, end)`, whose versions will be added to `out`. `view` shows
+    /// everything before it.
     pub fn new(
         major: Major,
         start: Lsn,
@@ -54,7 +58,17 @@ impl<'a> Changes<'a> {
         encoder: &'a mut RecordEncoder,
         out: &'a mut Vec<(Key, Lsn, Value)>,
     ) -> Changes<'a> {
-        Changes { major, start, end, view, encoder, first: out.len(), out, sizes: BTreeMap::new(), copies: Vec::new() }
+        Changes {
+            major,
+            start,
+            end,
+            view,
+            encoder,
+            first: out.len(),
+            out,
+            sizes: BTreeMap::new(),
+            copies: Vec::new(),
+        }
     }
 
     /// Completes the versions, and returns the files that are to be copied.
@@ -65,13 +79,19 @@ impl<'a> Changes<'a> {
         if own.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             for (key, lsn, value) in self.out.split_off(self.first) {
                 match self.out[self.first..].last_mut() {
-                    Some((last, _, earlier)) if *last == key => *earlier = page::join(earlier, value),
+                    Some((last, _, earlier)) if *last == key => {
+                        *earlier = page::join(earlier, value)
+                    }
                     _ => self.out.push((key, lsn, value)),
                 }
             }
         }
         if !self.sizes.is_empty() {
-            self.out.extend(self.sizes.iter().map(|(file, size)| (Key::size(*file), self.end, Value::Whole(size.encode()))));
+            self.out.extend(
+                self.sizes
+                    .iter()
+                    .map(|(file, size)| (Key::size(*file), self.end, Value::Whole(size.encode()))),
+            );
         }
         self.copies
     }
@@ -87,15 +107,26 @@ impl<'a> Changes<'a> {
     }
 
     /// Puts a version of a page and makes the file long enough for it.
-    pub fn put_page(&mut self, file: FileTag, block: BlockNumber, value: Value) -> Result<(), Fault> {
-        let blocks = block.checked_add(1).ok_or(Fault::Malformed("a page number that no file can have"))?;
+    pub fn put_page(
+        &mut self,
+        file: FileTag,
+        block: BlockNumber,
+        value: Value,
+    ) -> Result<(), Fault> {
+        let blocks =
+            block.checked_add(1).ok_or(Fault::Malformed("a page number that no file can have"))?;
         self.resize(file, |size| size.extend(blocks))?;
         self.put(Key::page(file, block), value);
         Ok(())
     }
 
     /// Changes a page in a way that `redo` does not know from the record.
-    pub fn change_page(&mut self, file: FileTag, block: BlockNumber, change: &PageChange) -> Result<(), Fault> {
+    pub fn change_page(
+        &mut self,
+        file: FileTag,
+        block: BlockNumber,
+        change: &PageChange,
+    ) -> Result<(), Fault> {
         self.put_page(file, block, change.encode())
     }
 
@@ -118,7 +149,11 @@ impl<'a> Changes<'a> {
     }
 
     /// Changes a file's size. `change` returns whether it changed anything.
-    pub fn resize(&mut self, file: FileTag, change: impl FnOnce(&mut FileSize) -> bool) -> Result<(), Fault> {
+    pub fn resize(
+        &mut self,
+        file: FileTag,
+        change: impl FnOnce(&mut FileSize) -> bool,
+    ) -> Result<(), Fault> {
         let mut size = self.size(file)?;
         if change(&mut size) {
             self.sizes.insert(file, size);
@@ -139,8 +174,8 @@ impl<'a> Changes<'a> {
         self.resize(file, |size| size.remove(lsn))
     }
 
-    /// The files of one database in one tablespace, or the segments of one SLRU, that existed before the record, with their numbers of
-    /// pages.
+    /// The files of one database in one tablespace, or the segments of one SLRU, that existed
+    /// before the record, with their numbers of pages.
     pub fn files(&self, spc: u32, db: u32) -> Result<Vec<(FileTag, u32)>, Fault> {
         let from = Key { kind: KeyKind::Size, spc, db, ..Key::MIN };
         let to = match (db.checked_add(1), spc.checked_add(1)) {
@@ -150,7 +185,8 @@ impl<'a> Changes<'a> {
         };
         let mut files = Vec::new();
         for (key, value) in self.scan(from, to)? {
-            let size = FileSize::decode(&value).ok_or_else(|| ViewError(format!("the stored size of {key:?} is damaged")))?;
+            let size = FileSize::decode(&value)
+                .ok_or_else(|| ViewError(format!("the stored size of {key:?} is damaged")))?;
             if let (Some(file), Some(blocks)) = (key.file(), size.blocks) {
                 files.push((file, blocks));
             }

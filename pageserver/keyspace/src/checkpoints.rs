@@ -12,19 +12,31 @@ use crate::state::ClusterState;
 use crate::{epilogue, slru};
 
 /// Checkpoints, counters and settings. Images of pages are not for here.
-pub fn xlog_redo(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
+pub fn xlog_redo(
+    state: &mut ClusterState,
+    record: &Record,
+    changes: &mut Changes<'_>,
+) -> Result<(), Fault> {
     let mut fields = Cursor::new(&record.main);
     match record.kind() {
         xlog::CHECKPOINT_SHUTDOWN => {
-            state.take_shutdown_checkpoint(changes.start, CheckPoint::decode(&record.main, record.major)?);
+            state.take_shutdown_checkpoint(
+                changes.start,
+                CheckPoint::decode(&record.main, record.major)?,
+            );
             state.uncommitted_files.forget_unlisted(state.oldest_xid(), changes);
             epilogue::discard(changes)?;
         }
-        xlog::CHECKPOINT_ONLINE => state.take_online_checkpoint(changes.start, &CheckPoint::decode(&record.main, record.major)?),
+        xlog::CHECKPOINT_ONLINE => state.take_online_checkpoint(
+            changes.start,
+            &CheckPoint::decode(&record.main, record.major)?,
+        ),
         xlog::NEXTOID => state.set_next_oid(fields.u32()?),
         xlog::PARAMETER_CHANGE => change_settings(state, Settings::decode(&record.main)?, changes)?,
         xlog::FPW_CHANGE => state.set_full_page_writes(fields.u8()? != 0),
-        xlog::LOGICAL_DECODING_STATUS_CHANGE if record.major >= Major::V19 => state.set_logical_decoding(fields.u8()? != 0),
+        xlog::LOGICAL_DECODING_STATUS_CHANGE if record.major >= Major::V19 => {
+            state.set_logical_decoding(fields.u8()? != 0)
+        }
         xlog::ASSIGN_LSN if record.major >= Major::V19 => {}
         xlog::NOOP
         | xlog::SWITCH
@@ -40,8 +52,13 @@ pub fn xlog_redo(state: &mut ClusterState, record: &Record, changes: &mut Change
     Ok(())
 }
 
-/// Postgres creates and deletes `pg_commit_ts` with its setting, without any other record (hazard H-P12).
-fn change_settings(state: &mut ClusterState, settings: Settings, changes: &mut Changes<'_>) -> Result<(), Fault> {
+/// Postgres creates and deletes `pg_commit_ts` with its setting, without any other record (hazard
+/// H-P12).
+fn change_settings(
+    state: &mut ClusterState,
+    settings: Settings,
+    changes: &mut Changes<'_>,
+) -> Result<(), Fault> {
     let tracked_commit_times = state.tracks_commit_times();
     state.set_settings(settings);
     match (tracked_commit_times, state.tracks_commit_times()) {
@@ -51,8 +68,8 @@ fn change_settings(state: &mut ClusterState, settings: Settings, changes: &mut C
     }
 }
 
-/// Running transactions: `count i32 | subtransactions i32 | overflow u8, pad | next xid u32 | ..`. Locks and invalidations change nothing
-/// here.
+/// Running transactions: `count i32 | subtransactions i32 | overflow u8, pad | next xid u32 | ..`.
+/// Locks and invalidations change nothing here.
 pub fn standby_redo(state: &mut ClusterState, record: &Record) -> Result<(), Fault> {
     match record.kind() {
         standby::RUNNING_XACTS => {

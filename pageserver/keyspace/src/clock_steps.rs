@@ -1,17 +1,21 @@
 //! Finds commits by their time after a clock was set back (hazard H-P50).
 //!
-//! `commit_times` indexes only the commits that raise the highest time so far. After one commit with a time in the future that would be
-//! none. So a commit whose time is more than [`STEP_MIN`] below the highest is noted as a *step* of the clock, and the highest time starts
-//! again from there. The steps divide the WAL into *periods*. Within a period the rule of `commit_times` holds, and a history without steps
-//! is one period.
+//! `commit_times` indexes only the commits that raise the highest time so far. After one commit
+//! with a time in the future that would be none. So a commit whose time is more than [`STEP_MIN`]
+//! below the highest is noted as a *step* of the clock, and the highest time starts again from
+//! there. The steps divide the WAL into *periods*. Within a period the rule of `commit_times`
+//! holds, and a history without steps is one period.
 //!
-//! A step does not say which clock was wrong, the one before or the one after it. A time T means the earliest period that has a commit later
-//! than T, as in stock recovery, unless a later period began by T and one of these shows that the earlier clock had jumped over T:
+//! A step does not say which clock was wrong, the one before or the one after it. A time T means
+//! the earliest period that has a commit later than T, as in stock recovery, unless a later period
+//! began by T and one of these shows that the earlier clock had jumped over T:
 //! - the commit that was found is still in the future;
-//! - no earlier commit has a time between the beginning of that later period and T, nor within [`STEP_MIN`] of that beginning.
+//! - no earlier commit has a time between the beginning of that later period and T, nor within
+//!   [`STEP_MIN`] of that beginning.
 //!
-//! So a time that the clock showed twice means the first time, if there were commits then. A clock that is set back into a time without
-//! commits leaves the same WAL as one that had jumped ahead and is corrected, and is taken for that.
+//! So a time that the clock showed twice means the first time, if there were commits then. A clock
+//! that is set back into a time without commits leaves the same WAL as one that had jumped ahead
+//! and is corrected, and is taken for that.
 
 use bytes::Bytes;
 use pgformat::{Cursor, Short};
@@ -20,7 +24,8 @@ use types::{Key, Lsn, Version};
 use crate::commit_times::{self, SECOND, postgres_time, unix_time};
 use crate::keys;
 
-/// Five minutes, in microseconds. Smaller differences come from clocks that drift, and from commits that wait for their place in the WAL.
+/// Five minutes, in microseconds. Smaller differences come from clocks that drift, and from commits
+/// that wait for their place in the WAL.
 pub const STEP_MIN: i64 = 300_000_000;
 /// Most steps that are kept. Beyond that the two oldest periods become one.
 const STEPS_MAX: usize = 100;
@@ -59,7 +64,13 @@ pub trait CommitIndex: Sync {
     /// Why a read failed.
     type Error;
     /// The first `limit` keys in `[from, to)` with their newest versions as of `at`.
-    fn commits(&self, from: Key, to: Key, at: Lsn, limit: usize) -> impl Future<Output = Result<Vec<(Key, Version)>, Self::Error>> + Send;
+    fn commits(
+        &self,
+        from: Key,
+        to: Key,
+        at: Lsn,
+        limit: usize,
+    ) -> impl Future<Output = Result<Vec<(Key, Version)>, Self::Error>> + Send;
 }
 
 /// What a search needs to know of a history. Times are in microseconds since 1970.
@@ -67,7 +78,8 @@ pub trait CommitIndex: Sync {
 pub struct Searched {
     /// The oldest position that can be read.
     pub oldest_lsn: Lsn,
-    /// The time of the last commit there, whose key may have been deleted. If there is none, the time at which the history begins.
+    /// The time of the last commit there, whose key may have been deleted. If there is none, the
+    /// time at which the history begins.
     pub oldest_time: Option<i64>,
     /// The end of the history.
     pub head: Lsn,
@@ -89,11 +101,14 @@ impl ClockSteps {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let fields = self.0.iter().flat_map(|step| [step.lsn.0.to_le_bytes(), step.from.to_le_bytes(), step.to.to_le_bytes()]);
+        let fields = self.0.iter().flat_map(|step| {
+            [step.lsn.0.to_le_bytes(), step.from.to_le_bytes(), step.to.to_le_bytes()]
+        });
         keys::present(&fields.flatten().collect::<Vec<u8>>())
     }
 
-    /// Notes that the commit after the one that ends at `lsn` has the time `to`, when the highest was `from`.
+    /// Notes that the commit after the one that ends at `lsn` has the time `to`, when the highest
+    /// was `from`.
     pub(crate) fn push(&mut self, lsn: Lsn, from: i64, to: i64) {
         self.0.push(Step { lsn, from, to });
         if self.0.len() > STEPS_MAX {
@@ -112,16 +127,22 @@ impl ClockSteps {
         self.0.first().map(|step| step.lsn)
     }
 
-    /// The time by which all commits up to `lsn` had happened, given the [`crate::ClusterState::latest_commit_time`] there. A time in the
-    /// future is replaced by that of the step which corrected it. Times are in microseconds since 1970.
+    /// The time by which all commits up to `lsn` had happened, given the
+    /// [`crate::ClusterState::latest_commit_time`] there. A time in the future is replaced by that
+    /// of the step which corrected it. Times are in microseconds since 1970.
     pub fn time_reached(&self, lsn: Lsn, latest_time: i64, now: i64) -> i64 {
         let (latest_time, now) = (postgres_time(latest_time), postgres_time(now));
         let mut reached = latest_time;
         if latest_time > now {
             // The step's LSN is the end of the last commit, which may lie before `lsn`.
             let from_last_commit = self.0.partition_point(|step| step.lsn < lsn).saturating_sub(1);
-            let is_correction = |step: &&Step| (step.lsn >= lsn || step.from / SECOND == latest_time / SECOND) && step.to <= now;
-            reached = self.0[from_last_commit..].iter().find(is_correction).map_or(latest_time, |step| step.to);
+            let is_correction = |step: &&Step| {
+                (step.lsn >= lsn || step.from / SECOND == latest_time / SECOND) && step.to <= now
+            };
+            reached = self.0[from_last_commit..]
+                .iter()
+                .find(is_correction)
+                .map_or(latest_time, |step| step.to);
         }
 
         // The clock may be wrong at `lsn`, and have been right before a step.
@@ -145,8 +166,8 @@ impl ClockSteps {
         periods
     }
 
-    /// The key and value of the commit before which a reader as of `unix_micros` stops; `None` if it sees all commits. The value goes to
-    /// [`crate::boundary_before`].
+    /// The key and value of the commit before which a reader as of `unix_micros` stops; `None` if
+    /// it sees all commits. The value goes to [`crate::boundary_before`].
     pub async fn first_commit_after<I: CommitIndex>(
         &self,
         unix_micros: i64,
@@ -158,7 +179,9 @@ impl ClockSteps {
         for period in self.periods(searched) {
             if let Some((key, _)) = &found {
                 let is_in_future = commit_times::commit_time(key) > searched.now;
-                if period.first_time > time || !(is_in_future || period.was_skipped_until(time, searched, index).await?) {
+                if period.first_time > time
+                    || !(is_in_future || period.was_skipped_until(time, searched, index).await?)
+                {
                     continue;
                 }
             }
@@ -170,17 +193,30 @@ impl ClockSteps {
 
 impl Period {
     /// Whether the earlier periods jump over this one's beginning, and over all up to `time`.
-    async fn was_skipped_until<I: CommitIndex>(&self, time: i64, searched: &Searched, index: &I) -> Result<bool, I::Error> {
-        if searched.oldest_time.is_some_and(|oldest| (self.first_time..=time).contains(&postgres_time(oldest))) {
+    async fn was_skipped_until<I: CommitIndex>(
+        &self,
+        time: i64,
+        searched: &Searched,
+        index: &I,
+    ) -> Result<bool, I::Error> {
+        if searched
+            .oldest_time
+            .is_some_and(|oldest| (self.first_time..=time).contains(&postgres_time(oldest)))
+        {
             return Ok(false);
         }
         let until = time.max(self.first_time.saturating_add(STEP_MIN));
-        let (from, to) = (commit_times::key(self.first_time), commit_times::key(until.saturating_add(1)));
+        let (from, to) =
+            (commit_times::key(self.first_time), commit_times::key(until.saturating_add(1)));
         Ok(index.commits(from, to, self.start, 1).await?.is_empty())
     }
 
     /// Its first commit that is later than `time`. Keys of earlier periods lie between its own.
-    async fn first_commit_after<I: CommitIndex>(&self, time: i64, index: &I) -> Result<Option<(Key, Version)>, I::Error> {
+    async fn first_commit_after<I: CommitIndex>(
+        &self,
+        time: i64,
+        index: &I,
+    ) -> Result<Option<(Key, Version)>, I::Error> {
         let mut from = commit_times::key(time.saturating_add(1));
         let to = Key { block: 1, ..commit_times::key(self.highest_time) };
         while from < to {

@@ -1,14 +1,16 @@
-//! From a time to the place in WAL that it means: right after the last commit, in the order of WAL, that no commit with a later time
-//! precedes.
+//! From a time to the place in WAL that it means: right after the last commit, in the order of WAL,
+//! that no commit with a later time precedes.
 //!
-//! A reader there sees the rows that `recovery_target_time` gives, which stops before the first later commit (hazards H-P24, H-D23). But
-//! what that later transaction did without waiting for its commit stays out: `DROP DATABASE` removes the files first.
+//! A reader there sees the rows that `recovery_target_time` gives, which stops before the first
+//! later commit (hazards H-P24, H-D23). But what that later transaction did without waiting for its
+//! commit stays out: `DROP DATABASE` removes the files first.
 //!
-//! Times do not rise along the WAL: clocks step back, and a transaction takes its time before its place in WAL. But the first commit later
-//! than T is also the first one at which the *highest time so far* is later than T. So one key for each commit that raises the highest time
-//! is enough. The first key after T has the answer as its value: the end of the commit before that one. If there is no such key, the last
-//! commit of all is the answer ([`crate::LAST_COMMIT`]). After a large step back of the clock the highest time starts again: see
-//! `clock_steps`.
+//! Times do not rise along the WAL: clocks step back, and a transaction takes its time before its
+//! place in WAL. But the first commit later than T is also the first one at which the *highest time
+//! so far* is later than T. So one key for each commit that raises the highest time is enough. The
+//! first key after T has the answer as its value: the end of the commit before that one. If there
+//! is no such key, the last commit of all is the answer ([`crate::LAST_COMMIT`]). After a large
+//! step back of the clock the highest time starts again: see `clock_steps`.
 
 use bytes::Bytes;
 use types::{Key, KeyKind, Lsn};
@@ -32,7 +34,14 @@ pub const fn unix_time(time: i64) -> i64 {
 /// The key of a commit with this time (Postgres's, microseconds since 2000).
 pub const fn key(time: i64) -> Key {
     let ordered = time as u64 ^ 1 << 63;
-    Key { kind: KeyKind::Time, spc: (ordered >> 32) as u32, db: ordered as u32, rel: 0, fork: 0, block: 0 }
+    Key {
+        kind: KeyKind::Time,
+        spc: (ordered >> 32) as u32,
+        db: ordered as u32,
+        rel: 0,
+        fork: 0,
+        block: 0,
+    }
 }
 
 /// The commit time in a key: the inverse of [`key`].
@@ -40,7 +49,8 @@ pub const fn time_of(key: &Key) -> i64 {
     ((key.spc as u64) << 32 | key.db as u64) as i64 ^ i64::MIN
 }
 
-/// The range of keys of commits up to a time, in microseconds since 1970. If it is empty, the time is before all known commits.
+/// The range of keys of commits up to a time, in microseconds since 1970. If it is empty, the time
+/// is before all known commits.
 pub const fn commits_until(unix_micros: i64) -> (Key, Key) {
     (key(i64::MIN), key(postgres_time(unix_micros).saturating_add(1)))
 }

@@ -1,9 +1,10 @@
 //! Small files that a compute saves when it stops cleanly, as logical messages to ourselves.
 //!
-//! Anyone who can run SQL can write logical messages, so a file counts only if SQL could not have written its message ([`is_from_sql`]), if
-//! its path is one of [`KEPT_FILES`], and if the whole epilogue arrived (hazards H-D5, H-D35). Until then its files lie under keys of their
-//! own: a compute that dies in the middle leaves the previous ones valid, and the next compute's first record, a shutdown checkpoint,
-//! throws the unfinished ones away.
+//! Anyone who can run SQL can write logical messages, so a file counts only if SQL could not have
+//! written its message ([`is_from_sql`]), if its path is one of [`KEPT_FILES`], and if the whole
+//! epilogue arrived (hazards H-D5, H-D35). Until then its files lie under keys of their own: a
+//! compute that dies in the middle leaves the previous ones valid, and the next compute's first
+//! record, a shutdown checkpoint, throws the unfinished ones away.
 
 use pgformat::records::logical_message;
 use pgformat::wal::{LogicalMessage, Record};
@@ -18,12 +19,17 @@ pub const FILE_PREFIX: &str = "varve-file:";
 /// A message with this prefix ends the files of an epilogue.
 pub const EPILOGUE_DONE: &str = "varve-epilogue:done";
 /// The files that an epilogue may save. Their order is part of the stored format.
-pub const KEPT_FILES: [&str; 4] = ["postgresql.auto.conf", "pg_stat/pgstat.stat", "pg_stat/pg_stat_statements.stat", "autoprewarm.blocks"];
+pub const KEPT_FILES: [&str; 4] = [
+    "postgresql.auto.conf",
+    "pg_stat/pgstat.stat",
+    "pg_stat/pg_stat_statements.stat",
+    "autoprewarm.blocks",
+];
 /// Longer files are ignored: a cluster with 100,000 relations has about 30 MiB of statistics.
 const FILE_SIZE_MAX: usize = 64 << 20;
 
-/// Whether a logical message may have been written with SQL: that puts the id of its database into the first field, and no database has the
-/// id zero.
+/// Whether a logical message may have been written with SQL: that puts the id of its database into
+/// the first field, and no database has the id zero.
 fn is_from_sql(record: &Record) -> bool {
     record.main.first_chunk() != Some(&[0; 4])
 }

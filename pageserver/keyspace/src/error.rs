@@ -9,7 +9,8 @@ use crate::view::ViewError;
 /// Why a record could not be ingested. Nothing after it may be ingested either.
 #[derive(Debug, thiserror::Error)]
 pub enum IngestError {
-    /// A kind of record that is not known of its major, of a resource manager whose work cannot be left out.
+    /// A kind of record that is not known of its major, of a resource manager whose work cannot be
+    /// left out.
     #[error("unsupported WAL record {name} at {at}: it was written by a newer PostgreSQL")]
     Unsupported {
         /// Resource manager and kind.
@@ -51,7 +52,9 @@ impl Fault {
     pub fn of(self, record: &Record, at: Lsn) -> IngestError {
         match self {
             Fault::Unsupported => IngestError::Unsupported { name: record.name(), at },
-            Fault::Malformed(reason) => IngestError::Malformed { name: record.name(), at, reason: reason.into() },
+            Fault::Malformed(reason) => {
+                IngestError::Malformed { name: record.name(), at, reason: reason.into() }
+            }
             Fault::View(error) => IngestError::View { at, error },
         }
     }

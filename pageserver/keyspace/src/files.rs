@@ -1,4 +1,5 @@
-//! The small files of a data directory: into the store when a cluster is imported, and out of it for a compute that starts.
+//! The small files of a data directory: into the store when a cluster is imported, and out of it
+//! for a compute that starts.
 
 use bytes::Bytes;
 use pgformat::control::{ControlError, ControlFile, DbState};
@@ -41,9 +42,10 @@ pub enum ImportError {
 #[error(transparent)]
 pub struct SnapshotError(#[from] ViewError);
 
-/// The versions that a small file of a cleanly stopped data directory of `major` makes. `path` is below PGDATA; files of relations and SLRUs
-/// are not for here. A tablespace is the symbolic link `pg_tblspc/OID` with its target as `content`. Most other files are not kept: they
-/// make no versions.
+/// The versions that a small file of a cleanly stopped data directory of `major` makes. `path` is
+/// below PGDATA; files of relations and SLRUs are not for here. A tablespace is the symbolic link
+/// `pg_tblspc/OID` with its target as `content`. Most other files are not kept: they make no
+/// versions.
 pub fn import(major: Major, path: &str, content: &[u8]) -> Result<Vec<(Key, Value)>, ImportError> {
     let refused = |reason| ImportError::File { path: path.into(), reason };
     let one = |key: Key, content: &[u8]| Ok(vec![(key, Value::Whole(keys::present(content)))]);
@@ -57,23 +59,38 @@ pub fn import(major: Major, path: &str, content: &[u8]) -> Result<Vec<(Key, Valu
             // The rest is zeros.
             let len = (Layout::of(control.major).control_crc_at + 4).next_multiple_of(8);
             let mut versions = one(keys::CONTROL_FILE, &control.encode()[..len])?;
-            versions.extend(ClusterState::imported(control).encode().map(|(key, value)| (key, Value::Whole(value))));
+            versions.extend(
+                ClusterState::imported(control)
+                    .encode()
+                    .map(|(key, value)| (key, Value::Whole(value))),
+            );
             Ok(versions)
         }
-        ([.., "PG_VERSION"], _) if content != version_file(major) => Err(refused("it names another major than the control file")),
+        ([.., "PG_VERSION"], _) if content != version_file(major) => {
+            Err(refused("it names another major than the control file"))
+        }
         ([_, .., "PG_VERSION"], Some((spc, db))) => one(keys::database(spc, db), &[]),
         ([.., "pg_filenode.map"], Some((spc, db))) => {
             relmap::decode(content).map_err(|_| refused("the relation map is damaged"))?;
             one(keys::relation_map(spc, db), content)
         }
-        (["pg_tblspc", oid], _) => one(keys::tablespace(oid.parse().map_err(|_| refused("no tablespace has such a name"))?), content),
+        (["pg_tblspc", oid], _) => one(
+            keys::tablespace(oid.parse().map_err(|_| refused("no tablespace has such a name"))?),
+            content,
+        ),
         (["pg_twophase", name], _) => {
-            let (epoch, xid) = prepared_transaction(name, major).ok_or_else(|| refused("no prepared transaction has such a name"))?;
+            let (epoch, xid) = prepared_transaction(name, major)
+                .ok_or_else(|| refused("no prepared transaction has such a name"))?;
             one(keys::prepared(epoch, xid), content)
         }
         _ if path == ORIGINS_PATH => {
             let origins = decode_origins(content).ok_or_else(|| refused("the file is damaged"))?;
-            Ok(origins.into_iter().map(|(id, lsn)| (keys::origin(id), Value::Whole(keys::present(&lsn.0.to_le_bytes())))).collect())
+            Ok(origins
+                .into_iter()
+                .map(|(id, lsn)| {
+                    (keys::origin(id), Value::Whole(keys::present(&lsn.0.to_le_bytes())))
+                })
+                .collect())
         }
         _ => match KEPT_FILES.iter().position(|kept| *kept == path) {
             Some(index) => one(keys::kept_file(index as u32), content),
@@ -82,7 +99,8 @@ pub fn import(major: Major, path: &str, content: &[u8]) -> Result<Vec<(Key, Valu
     }
 }
 
-/// When the imported cluster had been stopped, in microseconds since 1970, given the value of [`crate::CONTROL_FILE`].
+/// When the imported cluster had been stopped, in microseconds since 1970, given the value of
+/// [`crate::CONTROL_FILE`].
 pub fn imported_at(value: &Bytes) -> Option<i64> {
     let control = ControlFile::decode(&keys::content(value)?).ok()?;
     control.check_point.time.checked_mul(1_000_000)
@@ -98,7 +116,9 @@ fn directory(parts: &[&str], major: Major) -> Option<(Oid, Oid)> {
     match parts {
         ["global", _] => Some((FileTag::GLOBAL_TABLESPACE, 0)),
         ["base", db, _] => Some((FileTag::DEFAULT_TABLESPACE, db.parse().ok()?)),
-        ["pg_tblspc", spc, version, db, _] if *version == tablespace_directory(major) => Some((spc.parse().ok()?, db.parse().ok()?)),
+        ["pg_tblspc", spc, version, db, _] if *version == tablespace_directory(major) => {
+            Some((spc.parse().ok()?, db.parse().ok()?))
+        }
         _ => None,
     }
 }
@@ -137,9 +157,12 @@ fn encode_origins<'a>(origins: impl Iterator<Item = (&'a u16, &'a Lsn)>) -> Byte
     out.into()
 }
 
-/// What a compute needs besides files of pages: `pg_control` (see [`ClusterState::control_file`]), and small files by their path below
-/// PGDATA. `pg_tblspc/OID` stands for a tablespace and holds its location. `entries` are the newest values of all keys of the kind `Meta`.
-pub fn small_files(entries: &[(Key, Bytes)]) -> Result<(Bytes, Vec<(String, Bytes)>), SnapshotError> {
+/// What a compute needs besides files of pages: `pg_control` (see [`ClusterState::control_file`]),
+/// and small files by their path below PGDATA. `pg_tblspc/OID` stands for a tablespace and holds
+/// its location. `entries` are the newest values of all keys of the kind `Meta`.
+pub fn small_files(
+    entries: &[(Key, Bytes)],
+) -> Result<(Bytes, Vec<(String, Bytes)>), SnapshotError> {
     let state = ClusterState::read(entries)?;
     let control = state.control_file();
     let version = version_file(control.major);
@@ -150,7 +173,11 @@ pub fn small_files(entries: &[(Key, Bytes)]) -> Result<(Bytes, Vec<(String, Byte
     if let Some(content) = Sequences::read(entries).file() {
         files.push((SEQUENCES_PATH.into(), content));
     }
-    if let Some(content) = state.uncommitted_files.file(entries, state.last_commit(), state.oldest_xid()..state.next_xid()) {
+    if let Some(content) = state.uncommitted_files.file(
+        entries,
+        state.last_commit(),
+        state.oldest_xid()..state.next_xid(),
+    ) {
         files.push((UNCOMMITTED_PATH.into(), content));
     }
     let directory = |spc: Oid, db: Oid| match spc {
@@ -161,10 +188,16 @@ pub fn small_files(entries: &[(Key, Bytes)]) -> Result<(Bytes, Vec<(String, Byte
     for (key, value) in entries {
         let Some(content) = keys::content(value) else { continue };
         let file = match key.spc {
-            keys::DATABASE => (format!("{}/PG_VERSION", directory(key.db, key.rel)), version.clone()),
-            keys::RELATION_MAP => (format!("{}/pg_filenode.map", directory(key.db, key.rel)), content),
+            keys::DATABASE => {
+                (format!("{}/PG_VERSION", directory(key.db, key.rel)), version.clone())
+            }
+            keys::RELATION_MAP => {
+                (format!("{}/pg_filenode.map", directory(key.db, key.rel)), content)
+            }
             keys::TABLESPACE => (format!("pg_tblspc/{}", key.db), content),
-            keys::PREPARED if !Layout::of(control.major).prepared_names_have_epoch => (format!("pg_twophase/{:08X}", key.rel), content),
+            keys::PREPARED if !Layout::of(control.major).prepared_names_have_epoch => {
+                (format!("pg_twophase/{:08X}", key.rel), content)
+            }
             keys::PREPARED => (format!("pg_twophase/{:08X}{:08X}", key.db, key.rel), content),
             keys::KEPT_FILE => match KEPT_FILES.get(key.db as usize) {
                 Some(path) => ((*path).into(), content),

@@ -1,9 +1,11 @@
-//! Pages of the free space map (Postgres's `freespace/`): a tree of maxima over one byte, a *slot*, for each heap page.
+//! Pages of the free space map (Postgres's `freespace/`): a tree of maxima over one byte, a *slot*,
+//! for each heap page.
 
 use pgformat::{Page, page};
 use types::{BLOCK_SIZE, BlockNumber};
 
-/// Where the nodes of a page's binary tree begin: behind the page header and a search hint of four bytes.
+/// Where the nodes of a page's binary tree begin: behind the page header and a search hint of four
+/// bytes.
 const NODES_AT: usize = 28;
 /// Inner nodes of the tree (`NonLeafNodesPerPage`); the leaves behind them are the slots.
 const INNER_NODES: usize = BLOCK_SIZE / 2 - 1;
@@ -13,8 +15,8 @@ pub const SLOTS_PER_PAGE: u32 = (BLOCK_SIZE - NODES_AT - INNER_NODES) as u32;
 
 /// Page of the map that holds the slot of `heap_block`.
 ///
-/// The map is a tree of three levels, stored depth first, so before a leaf come all leaves before it and every inner page on the way
-/// (`fsm_logical_to_physical`).
+/// The map is a tree of three levels, stored depth first, so before a leaf come all leaves before
+/// it and every inner page on the way (`fsm_logical_to_physical`).
 pub const fn map_block(heap_block: BlockNumber) -> BlockNumber {
     let leaf = heap_block / SLOTS_PER_PAGE;
     (leaf + 1) + (leaf / SLOTS_PER_PAGE + 1) + (leaf / SLOTS_PER_PAGE / SLOTS_PER_PAGE + 1) - 1
@@ -42,7 +44,10 @@ mod tests {
     #[test]
     fn free_space_pages_are_where_postgres_puts_them() {
         assert_eq!(SLOTS_PER_PAGE, 4069);
-        assert_eq!([0, 4068, 4069, 4069 * 4069 - 1, 4069 * 4069].map(map_block), [2, 2, 3, 4070, 4072]);
+        assert_eq!(
+            [0, 4068, 4069, 4069 * 4069 - 1, 4069 * 4069].map(map_block),
+            [2, 2, 3, 4070, 4072]
+        );
     }
 
     /// H-P3: the tree above the cut slots must not promise their space.

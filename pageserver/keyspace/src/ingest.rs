@@ -1,4 +1,5 @@
-//! From a record to versions: hands it to the file that knows its resource manager, as Postgres's recovery does.
+//! From a record to versions: hands it to the file that knows its resource manager, as Postgres's
+//! recovery does.
 
 use pgformat::records::{CUSTOM_RMGR_MIN, rmgr};
 use pgformat::wal::Record;
@@ -29,9 +30,10 @@ impl Ingest {
         &self.state
     }
 
-    /// Adds to `out` the versions that the record in `[start, end)` makes, all of them at `end`, one for each key, and returns the files
-    /// that are to be copied. `view` shows everything up to `start`, versions from earlier calls included. After an error throw this
-    /// `Ingest` away, and what it has added.
+    /// Adds to `out` the versions that the record in `[start, end)` makes, all of them at `end`,
+    /// one for each key, and returns the files that are to be copied. `view` shows everything up to
+    /// `start`, versions from earlier calls included. After an error throw this `Ingest` away, and
+    /// what it has added.
     pub fn apply(
         &mut self,
         start: Lsn,
@@ -47,7 +49,8 @@ impl Ingest {
     }
 }
 
-/// Does what recovery does with a record, except that pages stay as they are: the record is stored beside them.
+/// Does what recovery does with a record, except that pages stay as they are: the record is stored
+/// beside them.
 fn redo(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
     state.advance_next_xid_past(record.xid);
     state.sequences.note_record(record, changes)?;

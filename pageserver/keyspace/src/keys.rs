@@ -1,7 +1,9 @@
-//! Keys of the small things that are no pages: `spc` says which kind of thing, `db` and `rel` which one.
+//! Keys of the small things that are no pages: `spc` says which kind of thing, `db` and `rel` which
+//! one.
 //!
-//! The value of something that exists begins with one byte, 1. The value of something that was deleted is empty. So an empty file differs
-//! from a deleted one. Kinds from `u32::MAX` down belong to the pageserver.
+//! The value of something that exists begins with one byte, 1. The value of something that was
+//! deleted is empty. So an empty file differs from a deleted one. Kinds from `u32::MAX` down belong
+//! to the pageserver.
 
 use bytes::Bytes;
 use types::{Key, KeyKind, Oid, Xid};
@@ -28,7 +30,8 @@ pub const STATE: Key = meta(CLUSTER, 0, 0);
 pub const CONTROL_FILE: Key = meta(CLUSTER, 1, 0);
 /// Next multixact id and offset, apart from [`STATE`] since they change often.
 pub const MULTIXACT: Key = meta(CLUSTER, 2, 0);
-/// End of the last commit, prepared transaction or clean stop. Its newest version has this LSN itself, too.
+/// End of the last commit, prepared transaction or clean stop. Its newest version has this LSN
+/// itself, too.
 pub const LAST_COMMIT: Key = meta(CLUSTER, 3, 0);
 /// What [`LAST_COMMIT`] was when the list of uncommitted files was last brought up to date.
 pub const CHECKED_COMMIT: Key = meta(CLUSTER, 4, 0);
@@ -75,7 +78,8 @@ pub const fn sequence(db: Oid, rel: Oid) -> Key {
     meta(SEQUENCE, db, rel)
 }
 
-/// The transaction that created a file and has not ended. The caller adds the file's tablespace as the block number.
+/// The transaction that created a file and has not ended. The caller adds the file's tablespace as
+/// the block number.
 pub const fn uncommitted_file(db: Oid, rel: Oid) -> Key {
     meta(UNCOMMITTED_FILE, db, rel)
 }

@@ -1,16 +1,20 @@
-//! CORE: what a WAL record changes in the page store, and how a page comes back from what was stored.
+//! CORE: what a WAL record changes in the page store, and how a page comes back from what was
+//! stored.
 //!
-//! [`Ingest::apply`] takes one record after the other and names the new versions of keys: pages, sizes of files, small files, counters. It
-//! does everything that Postgres's recovery does, except changing pages: a record is kept beside each page that it changes, and [`page()`]
-//! applies it when somebody asks. Whatever recovery changes without naming a page in the record becomes a change of our own here.
-//! `docs/recovery.md` lists these effects.
+//! [`Ingest::apply`] takes one record after the other and names the new versions of keys: pages,
+//! sizes of files, small files, counters. It does everything that Postgres's recovery does, except
+//! changing pages: a record is kept beside each page that it changes, and [`page()`] applies it
+//! when somebody asks. Whatever recovery changes without naming a page in the record becomes a
+//! change of our own here. `docs/recovery.md` lists these effects.
 //!
-//! No IO, no clock. What was stored before is seen through a [`View`]. State between records is [`ClusterState`], which is itself among the
-//! versions: after a crash, or on a branch, it is loaded as of the LSN where ingest goes on, and the same records give the same versions.
+//! No IO, no clock. What was stored before is seen through a [`View`]. State between records is
+//! [`ClusterState`], which is itself among the versions: after a crash, or on a branch, it is
+//! loaded as of the LSN where ingest goes on, and the same records give the same versions.
 //!
 //! # The files, from the bottom up
 //!
-//! Each uses only files above it in this table. Functions called `.._redo` do the work of Postgres's functions with these names.
+//! Each uses only files above it in this table. Functions called `.._redo` do the work of
+//! Postgres's functions with these names.
 //!
 //! | file | what it knows |
 //! |---|---|

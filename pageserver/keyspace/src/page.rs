@@ -1,7 +1,7 @@
 //! What is stored for a page, and how the page comes back from it.
 //!
-//! A whole value of exactly 8192 bytes is the page itself. Every other value begins with a tag. It is applied to the page as it was before,
-//! or, if the value is whole, to a page of zeros:
+//! A whole value of exactly 8192 bytes is the page itself. Every other value begins with a tag. It
+//! is applied to the page as it was before, or, if the value is whole, to a page of zeros:
 //!
 //! ```text
 //! 0 zeros        a new page of an SLRU
@@ -29,7 +29,8 @@ use types::{BLOCK_SIZE, BlockNumber, FileTag, Lsn, Major, UnknownMajor, Value, X
 
 use crate::{free_space_map, slru_layout as slru};
 
-/// The first byte of a value that is not the page itself. Part of the stored format: see the table above.
+/// The first byte of a value that is not the page itself. Part of the stored format: see the table
+/// above.
 mod tag {
     pub const ZEROS: u8 = 0;
     pub const RECORD: u8 = 1;
@@ -78,7 +79,8 @@ impl From<Short> for Reason {
     }
 }
 
-/// A change of a page that `redo` cannot make from the record: mostly since recovery makes it without the record naming the page.
+/// A change of a page that `redo` cannot make from the record: mostly since recovery makes it
+/// without the record naming the page.
 pub enum PageChange<'a> {
     /// The page is all zeros from now on.
     Zero,
@@ -96,10 +98,11 @@ pub enum PageChange<'a> {
     LongOffsets(&'a [(u16, u64)]),
     /// In `pg_multixact/members`: members from this index on, each with its status.
     Members(u16, &'a [(Xid, u8)]),
-    /// In `pg_commit_ts`: the transactions with these indexes on the page were committed at this time, with this replication origin.
+    /// In `pg_commit_ts`: the transactions with these indexes on the page were committed at this
+    /// time, with this replication origin.
     CommitTime(i64, u16, &'a [u16]),
-    /// The record that starts here, and has this name, changes the page in a way that `redo` does not know. The page cannot be read until
-    /// it is replaced as a whole.
+    /// The record that starts here, and has this name, changes the page in a way that `redo` does
+    /// not know. The page cannot be read until it is replaced as a whole.
     Unreadable(Lsn, &'a str),
 }
 
@@ -168,10 +171,15 @@ impl PageChange<'_> {
 
 /// The value for the copy of a page that cannot be read. The record that copied it starts at `at`.
 pub fn unreadable_copy(at: Lsn, file: FileTag, block: BlockNumber) -> Value {
-    PageChange::Unreadable(at, &format!("Database/CREATE_FILE_COPY of page {block} of {file}, which cannot be read,")).encode()
+    PageChange::Unreadable(
+        at,
+        &format!("Database/CREATE_FILE_COPY of page {block} of {file}, which cannot be read,"),
+    )
+    .encode()
 }
 
-/// Makes the values that store records. They share blocks of memory: an allocation for each would be a fifth of all that ingest does.
+/// Makes the values that store records. They share blocks of memory: an allocation for each would
+/// be a fifth of all that ingest does.
 #[derive(Clone, Debug, Default)]
 pub struct RecordEncoder {
     /// The value that is being put together.
@@ -212,7 +220,10 @@ impl RecordEncoder {
 pub fn join(first: &Value, second: Value) -> Value {
     let Value::Delta(second) = second else { return second };
     let (Value::Whole(old) | Value::Delta(old)) = first;
-    debug_assert!(old.len() != BLOCK_SIZE || !first.is_whole(), "a record brings a page's image inside of itself, so this is no page");
+    debug_assert!(
+        old.len() != BLOCK_SIZE || !first.is_whole(),
+        "a record brings a page's image inside of itself, so this is no page"
+    );
     let mut out = match old.first() {
         Some(&tag::SEVERAL) => old.to_vec(),
         _ => [&[tag::SEVERAL][..], &(old.len() as u32).to_le_bytes(), old].concat(),
@@ -226,9 +237,13 @@ pub fn join(first: &Value, second: Value) -> Value {
     if first.is_whole() { Value::Whole(out.into()) } else { Value::Delta(out.into()) }
 }
 
-/// Rebuilds page `block` of `file` from its versions, oldest first, from the newest whole one on. A page that was never written has none
-/// and is all zeros.
-pub fn page(file: FileTag, block: BlockNumber, versions: impl IntoIterator<Item = (Lsn, Value)>) -> Result<Box<Page>, PageError> {
+/// Rebuilds page `block` of `file` from its versions, oldest first, from the newest whole one on. A
+/// page that was never written has none and is all zeros.
+pub fn page(
+    file: FileTag,
+    block: BlockNumber,
+    versions: impl IntoIterator<Item = (Lsn, Value)>,
+) -> Result<Box<Page>, PageError> {
     let mut page = Box::new([0; BLOCK_SIZE]);
     for (index, (lsn, version)) in versions.into_iter().enumerate() {
         let outcome = match version {
@@ -252,14 +267,28 @@ pub fn page(file: FileTag, block: BlockNumber, versions: impl IntoIterator<Item 
 }
 
 /// Applies a value that is not the page itself.
-fn apply(bytes: &Bytes, lsn: Lsn, file: FileTag, block: BlockNumber, page: &mut Page) -> Result<(), Reason> {
+fn apply(
+    bytes: &Bytes,
+    lsn: Lsn,
+    file: FileTag,
+    block: BlockNumber,
+    page: &mut Page,
+) -> Result<(), Reason> {
     let mut fields = Cursor::new(bytes);
     match fields.u8()? {
         tag::ZEROS => page.fill(0),
-        kind @ (tag::RECORD | tag::PADDED_RECORD | tag::RECORD_OF_MAJOR | tag::PADDED_RECORD_OF_MAJOR) => {
-            let major = if kind < tag::RECORD_OF_MAJOR { Major::default() } else { Major::try_from(u32::from(fields.u8()?))? };
+        kind @ (tag::RECORD
+        | tag::PADDED_RECORD
+        | tag::RECORD_OF_MAJOR
+        | tag::PADDED_RECORD_OF_MAJOR) => {
+            let major = if kind < tag::RECORD_OF_MAJOR {
+                Major::default()
+            } else {
+                Major::try_from(u32::from(fields.u8()?))?
+            };
             fields.take(matches!(kind, tag::PADDED_RECORD | tag::PADDED_RECORD_OF_MAJOR).into())?;
-            let (record, id) = Record::decode_stored(&bytes.slice_ref(fields.rest()), major, file, block)?;
+            let (record, id) =
+                Record::decode_stored(&bytes.slice_ref(fields.rest()), major, file, block)?;
             redo::apply(&record, id, lsn, page)?;
         }
         tag::CLEAR_VISIBILITY => {
@@ -301,7 +330,10 @@ fn apply(bytes: &Bytes, lsn: Lsn, file: FileTag, block: BlockNumber, page: &mut 
         }
         tag::UNREADABLE => {
             let at = Lsn(fields.u64()?);
-            return Err(Reason::Unsupported { name: String::from_utf8_lossy(fields.rest()).into(), at });
+            return Err(Reason::Unsupported {
+                name: String::from_utf8_lossy(fields.rest()).into(),
+                at,
+            });
         }
         tag::SEVERAL => {
             while !fields.rest().is_empty() {
@@ -347,7 +379,11 @@ mod tests {
     fn an_unknown_record_makes_the_page_unreadable_until_it_is_replaced() {
         let bad = (Lsn(9), PageChange::Unreadable(Lsn(0x1A2_B3C4), "custom_rmgr_130/00").encode());
         let error = page(FILE, 3, [bad.clone()]).unwrap_err().to_string();
-        assert_eq!(error, "page 3 of 1663/5/16384/fsm cannot be rebuilt at 0/9: unsupported WAL record custom_rmgr_130/00 at 0/1A2B3C4");
+        assert_eq!(
+            error,
+            "page 3 of 1663/5/16384/fsm cannot be rebuilt at 0/9: unsupported WAL record \
+             custom_rmgr_130/00 at 0/1A2B3C4"
+        );
     }
 
     /// A stored record must never have the length of a page.
@@ -355,18 +391,42 @@ mod tests {
     fn a_record_as_long_as_a_page_is_no_page() {
         let file = FileTag::new(1663, 5, 1, types::Fork::Main);
         let encode = |major, data_len: usize| {
-            let block = BlockRef { id: 0, file, block: 0, will_init: true, data: vec![7; data_len].into(), image: None };
+            let block = BlockRef {
+                id: 0,
+                file,
+                block: 0,
+                will_init: true,
+                data: vec![7; data_len].into(),
+                image: None,
+            };
             let (main, blocks) = (Bytes::new(), vec![block.clone()]);
-            let record = Record { major, xid: 9, info: 0, rmid: 10, prev: Lsn::INVALID, main, blocks, origin: None, toplevel_xid: None };
+            let record = Record {
+                major,
+                xid: 9,
+                info: 0,
+                rmid: 10,
+                prev: Lsn::INVALID,
+                main,
+                blocks,
+                origin: None,
+                toplevel_xid: None,
+            };
             RecordEncoder::default().encode(&record, &block)
         };
-        for (major, start) in [(Major::V17, &[tag::PADDED_RECORD, 0, 10][..]), (Major::V18, &[tag::PADDED_RECORD_OF_MAJOR, 18, 0, 10])] {
+        for (major, start) in [
+            (Major::V17, &[tag::PADDED_RECORD, 0, 10][..]),
+            (Major::V18, &[tag::PADDED_RECORD_OF_MAJOR, 18, 0, 10]),
+        ] {
             let fitting = BLOCK_SIZE - encode(major, 0).len();
             let lengths = [fitting - 1, fitting, fitting + 1].map(|len| encode(major, len).len());
             assert_eq!(lengths, [BLOCK_SIZE - 1, BLOCK_SIZE + 1, BLOCK_SIZE + 1]);
             assert!(encode(major, fitting).starts_with(start));
         }
-        let unknown = page(file, 0, [(Lsn(1), Value::Whole(Bytes::from_static(&[tag::RECORD_OF_MAJOR, 20, 10])))]);
+        let unknown = page(
+            file,
+            0,
+            [(Lsn(1), Value::Whole(Bytes::from_static(&[tag::RECORD_OF_MAJOR, 20, 10])))],
+        );
         assert!(unknown.unwrap_err().to_string().contains("PostgreSQL 20 is not supported"));
     }
 
@@ -376,13 +436,17 @@ mod tests {
         let all = join(&zero_then, PageChange::Offsets(&[(1, 9)]).encode());
         assert!(matches!(all, Value::Whole(_)), "nothing older counts");
         let old = Value::Whole(vec![0xFF; BLOCK_SIZE].into());
-        assert_eq!(page(FILE, 0, [(Lsn(1), old.clone()), (Lsn(2), all)]).unwrap()[..12], [7, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(
+            page(FILE, 0, [(Lsn(1), old.clone()), (Lsn(2), all)]).unwrap()[..12],
+            [7, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]
+        );
         assert_eq!(join(&zero_then, old.clone()), old);
         let status = |count: u16| PageChange::Status(1, &(0..count).collect::<Vec<u16>>()).encode();
         let changes = join(&status(3), PageChange::Status(2, &[1]).encode());
         assert_eq!(page(FILE, 0, [(Lsn(1), changes)]).unwrap()[0], 0b01_10_01);
         // 1 + 4 + 2 + 2 * 4090 + 4 + 1 bytes would make a page.
-        let long = join(&Value::Whole(status(4090).into_bytes()), Value::Delta(Bytes::from_static(&[0])));
+        let long =
+            join(&Value::Whole(status(4090).into_bytes()), Value::Delta(Bytes::from_static(&[0])));
         assert!(matches!(&long, Value::Whole(bytes) if bytes.len() == BLOCK_SIZE + 4));
         assert_eq!(*page(FILE, 0, [(Lsn(1), long)]).unwrap(), [0; BLOCK_SIZE]);
     }
@@ -403,7 +467,10 @@ mod tests {
             &[15],
             &[],
         ] {
-            assert!(page(FILE, 0, [(Lsn(1), Value::Delta(Bytes::copy_from_slice(bytes)))]).is_err(), "{bytes:?}");
+            assert!(
+                page(FILE, 0, [(Lsn(1), Value::Delta(Bytes::copy_from_slice(bytes)))]).is_err(),
+                "{bytes:?}"
+            );
         }
     }
 }

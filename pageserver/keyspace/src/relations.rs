@@ -16,7 +16,8 @@ pub fn locator(fields: &mut Cursor<'_>) -> Result<FileTag, Short> {
     Ok(FileTag::new(fields.u32()?, fields.u32()?, fields.u32()?, Fork::Main))
 }
 
-/// Records about files: creation, `locator | fork i32`; truncation, `blocks u32 | locator | which forks i32`.
+/// Records about files: creation, `locator | fork i32`; truncation,
+/// `blocks u32 | locator | which forks i32`.
 pub fn smgr_redo(record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
     let mut fields = Cursor::new(&record.main);
     match record.kind() {
@@ -39,9 +40,14 @@ const TRUNCATE_HEAP: u32 = 1 << 0;
 const TRUNCATE_VM: u32 = 1 << 1;
 const TRUNCATE_FSM: u32 = 1 << 2;
 
-/// Cuts off a relation and what its maps say about the lost pages. The last page that a map keeps changes too, without any other record
-/// about it (hazard H-P3).
-fn truncate(changes: &mut Changes<'_>, relation: FileTag, blocks: BlockNumber, forks: u32) -> Result<(), Fault> {
+/// Cuts off a relation and what its maps say about the lost pages. The last page that a map keeps
+/// changes too, without any other record about it (hazard H-P3).
+fn truncate(
+    changes: &mut Changes<'_>,
+    relation: FileTag,
+    blocks: BlockNumber,
+    forks: u32,
+) -> Result<(), Fault> {
     let start = changes.start;
     if forks & TRUNCATE_HEAP != 0 {
         changes.resize(relation, |size| size.truncate(blocks, start))?;
@@ -69,5 +75,7 @@ fn truncate(changes: &mut Changes<'_>, relation: FileTag, blocks: BlockNumber, f
 
 /// Deletes all forks of a relation.
 pub fn remove(changes: &mut Changes<'_>, relation: FileTag) -> Result<(), Fault> {
-    [Fork::Main, Fork::Fsm, Fork::Vm, Fork::Init].into_iter().try_for_each(|fork| changes.remove_file(relation.with_fork(fork)))
+    [Fork::Main, Fork::Fsm, Fork::Vm, Fork::Init]
+        .into_iter()
+        .try_for_each(|fork| changes.remove_file(relation.with_fork(fork)))
 }

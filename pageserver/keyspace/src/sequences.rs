@@ -1,12 +1,15 @@
 //! Sequences that could give a number twice.
 //!
-//! Postgres logs a sequence as it will be some 32 numbers later, and gives those out without another record: after a crash they are
-//! skipped. But where it copies a sequence (`SET LOGGED`, some kinds of `ALTER SEQUENCE`, `CREATE DATABASE`), it logs the page as it is.
-//! The page then has numbers *in hand* (`log_cnt`), which Postgres goes on to give out without a record. Stock Postgres is safe again from
-//! its next checkpoint on, since that writes the page itself. We have nothing but the log, so we remember how many numbers were in hand; a
-//! compute that starts here uses them up first (`compute_ctl/src/repair.rs`).
+//! Postgres logs a sequence as it will be some 32 numbers later, and gives those out without
+//! another record: after a crash they are skipped. But where it copies a sequence (`SET LOGGED`,
+//! some kinds of `ALTER SEQUENCE`, `CREATE DATABASE`), it logs the page as it is. The page then has
+//! numbers *in hand* (`log_cnt`), which Postgres goes on to give out without a record. Stock
+//! Postgres is safe again from its next checkpoint on, since that writes the page itself. We have
+//! nothing but the log, so we remember how many numbers were in hand; a compute that starts here
+//! uses them up first (`compute_ctl/src/repair.rs`).
 //!
-//! The pages that a compute logs when it stops cleanly are exact: they have nothing in hand that was given out.
+//! The pages that a compute logs when it stops cleanly are exact: they have nothing in hand that
+//! was given out.
 
 use std::collections::BTreeMap;
 
@@ -21,14 +24,16 @@ use crate::error::Fault;
 use crate::keys;
 use crate::view::{View, ViewError};
 
-/// The file in a snapshot that lists these sequences, a line `TABLESPACE DATABASE RELATION NUMBERS` for each. It is for the compute, not
-/// for Postgres.
+/// The file in a snapshot that lists these sequences, a line `TABLESPACE DATABASE RELATION NUMBERS`
+/// for each. It is for the compute, not for Postgres.
 pub const SEQUENCES_PATH: &str = "varve/sequences";
-/// Bytes of the header of a sequence's tuple; then come `last_value i64 | log_cnt i64 | is_called u8`.
+/// Bytes of the header of a sequence's tuple; then come
+/// `last_value i64 | log_cnt i64 | is_called u8`.
 const TUPLE_HEADER: usize = 24;
 /// In the special space of a sequence's page (`SEQ_MAGIC`, commands/sequence.c).
 const MAGIC: u32 = 0x1717;
-/// A longer page image is no sequence's: page header, line pointer, one tuple and the magic number are below 120 bytes.
+/// A longer page image is no sequence's: page header, line pointer, one tuple and the magic number
+/// are below 120 bytes.
 const IMAGE_LEN_MAX: usize = 256;
 
 /// How many numbers each such sequence has in hand.
@@ -58,7 +63,9 @@ impl Sequences {
 
     /// The content of [`SEQUENCES_PATH`], unless that would be empty.
     pub fn file(&self) -> Option<Bytes> {
-        let line = |(file, numbers): (&FileTag, &u32)| format!("{} {} {} {numbers}\n", file.spc, file.db, file.rel);
+        let line = |(file, numbers): (&FileTag, &u32)| {
+            format!("{} {} {} {numbers}\n", file.spc, file.db, file.rel)
+        };
         (!self.0.is_empty()).then(|| self.0.iter().map(line).collect::<String>().into())
     }
 
@@ -82,16 +89,27 @@ impl Sequences {
         match (record.rmid, record.kind()) {
             (rmgr::SEQ, _) => {
                 // `RelFileLocator`, then the tuple.
-                if let Some(block) = record.blocks.first().filter(|block| block.file.fork == Fork::Main) {
-                    self.set(block.file, in_hand(record.main.get(12..).unwrap_or_default())?, changes);
+                if let Some(block) =
+                    record.blocks.first().filter(|block| block.file.fork == Fork::Main)
+                {
+                    self.set(
+                        block.file,
+                        in_hand(record.main.get(12..).unwrap_or_default())?,
+                        changes,
+                    );
                 }
             }
-            // An image without a transaction is from a clean stop. A hint may be logged without one at any time.
+            // An image without a transaction is from a clean stop. A hint may be logged without one
+            // at any time.
             (rmgr::XLOG, kind @ (xlog::FPI | xlog::FPI_FOR_HINT)) => {
                 let is_exact = record.xid == 0 && kind == xlog::FPI;
                 for block in &record.blocks {
-                    let image = block.image.as_ref().filter(|image| image.apply && image.data.len() <= IMAGE_LEN_MAX);
-                    if let Some(image) = image.filter(|_| block.block == 0 && block.file.fork == Fork::Main)
+                    let image = block
+                        .image
+                        .as_ref()
+                        .filter(|image| image.apply && image.data.len() <= IMAGE_LEN_MAX);
+                    if let Some(image) =
+                        image.filter(|_| block.block == 0 && block.file.fork == Fork::Main)
                         && let Some(numbers) = in_hand_on_page(&*image.restore()?)?
                     {
                         self.set(block.file, if is_exact { 0 } else { numbers }, changes);
@@ -125,11 +143,16 @@ impl Sequences {
 
     /// The sequences of a database in one tablespace, and what they have in hand.
     fn in_database(&self, db: Oid, spc: Oid) -> Vec<(FileTag, u32)> {
-        self.0.iter().filter(|(file, _)| (file.db, file.spc) == (db, spc)).map(|(file, numbers)| (*file, *numbers)).collect()
+        self.0
+            .iter()
+            .filter(|(file, _)| (file.db, file.spc) == (db, spc))
+            .map(|(file, numbers)| (*file, *numbers))
+            .collect()
     }
 }
 
-/// `log_cnt` of a sequence's tuple, if the sequence has been used. Its first use is logged in any case.
+/// `log_cnt` of a sequence's tuple, if the sequence has been used. Its first use is logged in any
+/// case.
 fn in_hand(tuple: &[u8]) -> Result<u32, Fault> {
     let mut fields = Cursor::new(tuple);
     fields.take(TUPLE_HEADER + 8)?;
@@ -139,7 +162,8 @@ fn in_hand(tuple: &[u8]) -> Result<u32, Fault> {
 
 /// The same of a page; `None` if the page is no sequence's.
 fn in_hand_on_page(content: &pgformat::Page) -> Result<Option<u32>, Fault> {
-    let is_sequence = page::special(content) == BLOCK_SIZE - 8 && page::u32_at(content, BLOCK_SIZE - 8) == MAGIC;
+    let is_sequence =
+        page::special(content) == BLOCK_SIZE - 8 && page::u32_at(content, BLOCK_SIZE - 8) == MAGIC;
     let at = usize::from(page::u16_at(content, page::HEADER_SIZE)) & 0x7FFF;
     is_sequence.then(|| in_hand(content.get(at..).unwrap_or_default())).transpose()
 }
@@ -150,9 +174,15 @@ mod tests {
 
     #[test]
     fn numbers_in_hand_are_those_of_a_sequence_in_use() {
-        let tuple =
-            |log_cnt: i64, is_called: u8| [&[0; TUPLE_HEADER][..], &7_i64.to_le_bytes(), &log_cnt.to_le_bytes(), &[is_called]].concat();
-        assert_eq!([(5, 1), (0, 1), (5, 0), (-1, 1)].map(|(log_cnt, called)| in_hand(&tuple(log_cnt, called)).unwrap()), [5, 0, 0, 0]);
+        let tuple = |log_cnt: i64, is_called: u8| {
+            [&[0; TUPLE_HEADER][..], &7_i64.to_le_bytes(), &log_cnt.to_le_bytes(), &[is_called]]
+                .concat()
+        };
+        assert_eq!(
+            [(5, 1), (0, 1), (5, 0), (-1, 1)]
+                .map(|(log_cnt, called)| in_hand(&tuple(log_cnt, called)).unwrap()),
+            [5, 0, 0, 0]
+        );
         assert!(in_hand(&tuple(5, 1)[..40]).is_err());
 
         let mut content = Box::new([0; BLOCK_SIZE]);

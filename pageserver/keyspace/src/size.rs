@@ -6,9 +6,10 @@ use types::{BlockNumber, Lsn};
 
 /// Existence, size and shrink history of a relation's fork or an SLRU segment.
 ///
-/// A file that shrank and grew again must not show its old pages, although their versions are still stored (hazards H-P2, H-D9). So each
-/// truncation leaves a *floor*: from this block on, only versions after this LSN count. It replaces earlier floors at higher blocks, so
-/// floors rise in both numbers. A block below the size without a version that counts is all zeros.
+/// A file that shrank and grew again must not show its old pages, although their versions are still
+/// stored (hazards H-P2, H-D9). So each truncation leaves a *floor*: from this block on, only
+/// versions after this LSN count. It replaces earlier floors at higher blocks, so floors rise in
+/// both numbers. A block below the size without a version that counts is all zeros.
 ///
 /// ```text
 /// 0 blocks u32, all ones if the file does not exist | per floor: 4 from block u32, 8 LSN u64      (little-endian)
@@ -42,7 +43,8 @@ impl FileSize {
         grows
     }
 
-    /// Cuts the file off; `lsn` is at or after every version so far. Returns whether anything changed.
+    /// Cuts the file off; `lsn` is at or after every version so far. Returns whether anything
+    /// changed.
     pub(crate) fn truncate(&mut self, blocks: u32, lsn: Lsn) -> bool {
         let shrinks = self.blocks.is_some_and(|old| old > blocks);
         if shrinks {
@@ -53,7 +55,8 @@ impl FileSize {
         shrinks
     }
 
-    /// Deletes the file; `lsn` is at or after every version so far. Returns whether anything changed.
+    /// Deletes the file; `lsn` is at or after every version so far. Returns whether anything
+    /// changed.
     pub(crate) fn remove(&mut self, lsn: Lsn) -> bool {
         let exists = self.blocks.is_some();
         if exists {
@@ -100,7 +103,8 @@ mod tests {
     }
 
     proptest! {
-        /// H-P2, H-D9: after any history, a block's floor lies between the moment it was last lost and the moment it came (back).
+        /// H-P2, H-D9: after any history, a block's floor lies between the moment it was last lost
+        /// and the moment it came (back).
         #[test]
         fn nothing_from_before_a_shrink_counts(steps in prop::collection::vec(prop_oneof![
             (1..20u32).prop_map(Step::Extend), (0..20u32).prop_map(Step::Truncate), Just(Step::Remove)

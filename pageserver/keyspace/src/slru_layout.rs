@@ -1,4 +1,5 @@
-//! Pages of SLRUs: which page and which bytes belong to a transaction, a multixact or a member of one.
+//! Pages of SLRUs: which page and which bytes belong to a transaction, a multixact or a member of
+//! one.
 
 use pgformat::{Layout, Page, Short};
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Major, SLRU_PAGES_PER_SEGMENT, SlruKind, Xid};
@@ -10,13 +11,16 @@ pub const MEMBERS_PER_PAGE: u32 = BLOCK_SIZE as u32 / 20 * 4;
 /// Transactions on a page of `pg_commit_ts`: time i64, origin u16.
 pub const COMMIT_TIMES_PER_PAGE: u32 = BLOCK_SIZE as u32 / 10;
 
-const _: () = assert!(MEMBERS_PER_PAGE == 1636 && COMMIT_TIMES_PER_PAGE == 819 && XACTS_PER_PAGE == 32768);
+const _: () =
+    assert!(MEMBERS_PER_PAGE == 1636 && COMMIT_TIMES_PER_PAGE == 819 && XACTS_PER_PAGE == 32768);
 
 /// Entries on a page of `kind`.
 pub const fn entries_per_page(kind: SlruKind, major: Major) -> u32 {
     match kind {
         SlruKind::Xact => XACTS_PER_PAGE,
-        SlruKind::MultiOffsets => BLOCK_SIZE as u32 / if Layout::of(major).has_long_multixact_offsets { 8 } else { 4 },
+        SlruKind::MultiOffsets => {
+            BLOCK_SIZE as u32 / if Layout::of(major).has_long_multixact_offsets { 8 } else { 4 }
+        }
         SlruKind::MultiMembers => MEMBERS_PER_PAGE,
         SlruKind::CommitTs => COMMIT_TIMES_PER_PAGE,
     }
@@ -32,7 +36,8 @@ pub const fn block(kind: SlruKind, page: u32) -> (FileTag, BlockNumber) {
     (FileTag::slru(kind, page / SLRU_PAGES_PER_SEGMENT), page % SLRU_PAGES_PER_SEGMENT)
 }
 
-/// Whether `a` comes before `b` on the circle of 32-bit numbers (`TransactionIdPrecedes`, `MultiXactIdPrecedes`).
+/// Whether `a` comes before `b` on the circle of 32-bit numbers (`TransactionIdPrecedes`,
+/// `MultiXactIdPrecedes`).
 pub const fn precedes(a: u32, b: u32) -> bool {
     (a.wrapping_sub(b) as i32) < 0
 }

@@ -24,7 +24,8 @@ const HAS_DROPPED_STATS: u32 = 1 << 8;
 const COMMITTED: u8 = 1;
 const ABORTED: u8 = 2;
 
-/// What a commit or abort record says (`xl_xact_commit`, `xl_xact_abort`): `time i64 | flags u32`, then what the flags announce.
+/// What a commit or abort record says (`xl_xact_commit`, `xl_xact_abort`): `time i64 | flags u32`,
+/// then what the flags announce.
 struct End<'a> {
     /// When it ended, in Postgres's microseconds since 2000.
     time: i64,
@@ -49,8 +50,14 @@ fn list<'a>(fields: &mut Cursor<'a>, size: usize) -> Result<&'a [u8], Short> {
 impl<'a> End<'a> {
     fn decode(record: &'a Record) -> Result<End<'a>, Short> {
         let mut fields = Cursor::new(&record.main);
-        let mut end =
-            End { time: fields.i64()?, subxacts: &[], relations: Vec::new(), changes_catalogs: false, prepared: None, origin: None };
+        let mut end = End {
+            time: fields.i64()?,
+            subxacts: &[],
+            relations: Vec::new(),
+            changes_catalogs: false,
+            prepared: None,
+            origin: None,
+        };
         let flags = if record.info & XACT_HAS_INFO != 0 { fields.u32()? } else { 0 };
         if flags & HAS_DATABASE != 0 {
             fields.take(8)?;
@@ -80,19 +87,25 @@ impl<'a> End<'a> {
         if flags & HAS_ORIGIN != 0 {
             end.origin = Some((Lsn(fields.u64()?), fields.i64()?));
         }
-        // With a wrong idea of one part's length, all behind it would be taken from the wrong place.
+        // With a wrong idea of one part's length, all behind it would be taken from the wrong
+        // place.
         if fields.rest().is_empty() { Ok(end) } else { Err(Short) }
     }
 }
 
 /// `xid`, then the ids in `subxacts`.
 fn with_subxacts(xid: Xid, subxacts: &[u8]) -> impl Iterator<Item = Xid> {
-    let subxacts = subxacts.chunks_exact(4).map(|xid| u32::from_le_bytes([xid[0], xid[1], xid[2], xid[3]]));
+    let subxacts =
+        subxacts.chunks_exact(4).map(|xid| u32::from_le_bytes([xid[0], xid[1], xid[2], xid[3]]));
     std::iter::once(xid).chain(subxacts)
 }
 
 /// Commits, aborts and prepared transactions.
-pub fn xact_redo(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
+pub fn xact_redo(
+    state: &mut ClusterState,
+    record: &Record,
+    changes: &mut Changes<'_>,
+) -> Result<(), Fault> {
     match record.info & XACT_MASK {
         xact::COMMIT | xact::COMMIT_PREPARED => end_transaction(state, record, true, changes),
         xact::ABORT | xact::ABORT_PREPARED => end_transaction(state, record, false, changes),
@@ -129,13 +142,24 @@ impl<'a> Prepare<'a> {
         let at = |offset: usize| record.main.get(offset..).map(Cursor::new).ok_or(Short);
         let subxact_count = at(28)?.u32()? as usize;
         let name_len = usize::from(at(54)?.u16()?);
-        let subxacts = at(72 + name_len.next_multiple_of(8))?.take(subxact_count.checked_mul(4).ok_or(Short)?)?;
-        Ok(Prepare { xid: at(8)?.u32()?, time: at(16)?.i64()?, origin_lsn: Lsn(at(56)?.u64()?), subxacts })
+        let subxacts = at(72 + name_len.next_multiple_of(8))?
+            .take(subxact_count.checked_mul(4).ok_or(Short)?)?;
+        Ok(Prepare {
+            xid: at(8)?.u32()?,
+            time: at(16)?.i64()?,
+            origin_lsn: Lsn(at(56)?.u64()?),
+            subxacts,
+        })
     }
 }
 
-/// Keeps the state file of a prepared transaction, which is the record's data with a checksum (`PrepareRedoAdd`).
-fn prepare_transaction(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
+/// Keeps the state file of a prepared transaction, which is the record's data with a checksum
+/// (`PrepareRedoAdd`).
+fn prepare_transaction(
+    state: &mut ClusterState,
+    record: &Record,
+    changes: &mut Changes<'_>,
+) -> Result<(), Fault> {
     let Prepare { xid, time, origin_lsn, subxacts } = Prepare::decode(record)?;
     for xid in with_subxacts(xid, subxacts) {
         state.advance_next_xid_past(xid);
@@ -155,7 +179,12 @@ fn prepare_transaction(state: &mut ClusterState, record: &Record, changes: &mut 
     Ok(())
 }
 
-fn end_transaction(state: &mut ClusterState, record: &Record, is_commit: bool, changes: &mut Changes<'_>) -> Result<(), Fault> {
+fn end_transaction(
+    state: &mut ClusterState,
+    record: &Record,
+    is_commit: bool,
+    changes: &mut Changes<'_>,
+) -> Result<(), Fault> {
     let end = End::decode(record)?;
     let xid = end.prepared.unwrap_or(record.xid);
     if xid == 0 {
@@ -194,8 +223,13 @@ fn end_transaction(state: &mut ClusterState, record: &Record, is_commit: bool, c
     Ok(())
 }
 
-/// Progress of replication outside of transactions: `lsn u64 | origin u16 | force u8`; a deleted origin: `origin u16`.
-pub fn replorigin_redo(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) -> Result<(), Fault> {
+/// Progress of replication outside of transactions: `lsn u64 | origin u16 | force u8`; a deleted
+/// origin: `origin u16`.
+pub fn replorigin_redo(
+    state: &mut ClusterState,
+    record: &Record,
+    changes: &mut Changes<'_>,
+) -> Result<(), Fault> {
     let mut fields = Cursor::new(&record.main);
     match record.kind() {
         replorigin::SET => {

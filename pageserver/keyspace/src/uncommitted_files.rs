@@ -1,21 +1,23 @@
 //! Files that were created by transactions which have not ended (hazard H-P25).
 //!
-//! A transaction that aborts lists its new files in its abort record. One that ends with its server writes no record, and stock Postgres
-//! keeps its files for ever. So ingest remembers which transaction created each file, until that transaction commits, aborts or is prepared.
-//! A snapshot lists these files, and the primary that starts from it writes the missing abort records
-//! (`compute_ctl/src/data_directory/uncommitted.rs`). Nothing is deleted here: the page store, replicas and stock standbys all lose the
-//! files by replaying those records.
+//! A transaction that aborts lists its new files in its abort record. One that ends with its server
+//! writes no record, and stock Postgres keeps its files for ever. So ingest remembers which
+//! transaction created each file, until that transaction commits, aborts or is prepared. A snapshot
+//! lists these files, and the primary that starts from it writes the missing abort records
+//! (`compute_ctl/src/data_directory/uncommitted.rs`). Nothing is deleted here: the page store,
+//! replicas and stock standbys all lose the files by replaying those records.
 //!
 //! A file that is not on the list is kept, so every doubt removes a file from the list.
 //!
 //! # Records without a transaction
-//! `CREATE INDEX` creates its file before it gets a transaction id. Other transactions cannot see the file until its creator has committed
-//! a change of the catalogs. So the first transaction that writes to the file is its creator, unless such a commit, or a `PREPARE`, came in
-//! between.
+//! `CREATE INDEX` creates its file before it gets a transaction id. Other transactions cannot see
+//! the file until its creator has committed a change of the catalogs. So the first transaction that
+//! writes to the file is its creator, unless such a commit, or a `PREPARE`, came in between.
 //!
 //! # Older pageservers
-//! They ingest commits without removing files from the list. So while the list is not empty, [`keys::CHECKED_COMMIT`] repeats
-//! [`keys::LAST_COMMIT`], and the whole list is dropped if the two differ.
+//! They ingest commits without removing files from the list. So while the list is not empty,
+//! [`keys::CHECKED_COMMIT`] repeats [`keys::LAST_COMMIT`], and the whole list is dropped if the two
+//! differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +32,9 @@ use crate::error::Fault;
 use crate::slru_layout::precedes;
 use crate::{keys, relations};
 
-/// The file in a snapshot that has the list, a line `TRANSACTION TABLESPACE DATABASE RELATION` for each entry. Relation 0 stands for the
-/// database's whole directory in that tablespace. It is for the compute, not for Postgres.
+/// The file in a snapshot that has the list, a line `TRANSACTION TABLESPACE DATABASE RELATION` for
+/// each entry. Relation 0 stands for the database's whole directory in that tablespace. It is for
+/// the compute, not for Postgres.
 pub const UNCOMMITTED_PATH: &str = "varve/uncommitted";
 
 /// In place of a creator that is not known yet.
@@ -77,14 +80,20 @@ impl UncommittedFiles {
         list
     }
 
-    /// The content of [`UNCOMMITTED_PATH`], unless that would be empty. `entries` are the store's small values, and `xids` the transactions
-    /// whose status `pg_xact` still has.
-    pub fn file(&self, entries: &[(Key, Bytes)], last_commit: Lsn, xids: std::ops::Range<Xid>) -> Option<Bytes> {
+    /// The content of [`UNCOMMITTED_PATH`], unless that would be empty. `entries` are the store's
+    /// small values, and `xids` the transactions whose status `pg_xact` still has.
+    pub fn file(
+        &self,
+        entries: &[(Key, Bytes)],
+        last_commit: Lsn,
+        xids: std::ops::Range<Xid>,
+    ) -> Option<Bytes> {
         if self.creators.is_empty() || self.checked_commit != last_commit {
             return None;
         }
 
-        // A mapped catalog moves to its new file when the relation map is written, whether or not a commit follows.
+        // A mapped catalog moves to its new file when the relation map is written, whether or not a
+        // commit follows.
         let mut mapped = BTreeSet::new();
         for (key, value) in entries.iter().filter(|(key, _)| key.spc == keys::RELATION_MAP) {
             let Some(map) = keys::content(value) else { continue };
@@ -93,7 +102,8 @@ impl UncommittedFiles {
 
         let mut text = String::new();
         for (xid, file) in &self.by_creator {
-            let has_status = *xid != UNKNOWN && !precedes(*xid, xids.start) && precedes(*xid, xids.end);
+            let has_status =
+                *xid != UNKNOWN && !precedes(*xid, xids.start) && precedes(*xid, xids.end);
             if has_status && !mapped.contains(&(file.db, file.rel)) {
                 text += &format!("{xid} {} {} {}\n", file.spc, file.db, file.rel);
             }
@@ -101,9 +111,14 @@ impl UncommittedFiles {
         (!text.is_empty()).then(|| text.into())
     }
 
-    /// Notes the files that a record creates, writes first, or drops with their database. Call it before the record has changed anything.
-    /// `last_commit` is [`keys::LAST_COMMIT`].
-    pub fn note_record(&mut self, record: &Record, last_commit: Lsn, changes: &mut Changes<'_>) -> Result<(), Fault> {
+    /// Notes the files that a record creates, writes first, or drops with their database. Call it
+    /// before the record has changed anything. `last_commit` is [`keys::LAST_COMMIT`].
+    pub fn note_record(
+        &mut self,
+        record: &Record,
+        last_commit: Lsn,
+        changes: &mut Changes<'_>,
+    ) -> Result<(), Fault> {
         if self.checked_commit != last_commit {
             self.forget_where(changes, |_, _| true);
         }
@@ -145,12 +160,14 @@ impl UncommittedFiles {
             None => {}
         }
 
-        // Other forks are added to relations that exist already: `CREATE INDEX CONCURRENTLY` commits an unlogged index before it logs the
-        // init fork. Unlogged relations have nothing else in the store, so they take next to no space.
+        // Other forks are added to relations that exist already: `CREATE INDEX CONCURRENTLY`
+        // commits an unlogged index before it logs the init fork. Unlogged relations have nothing
+        // else in the store, so they take next to no space.
         if !is_main_fork {
             return Ok(());
         }
-        let exists = changes.size(file)?.blocks.is_some() || changes.size(file.with_fork(Fork::Init))?.blocks.is_some();
+        let exists = changes.size(file)?.blocks.is_some()
+            || changes.size(file.with_fork(Fork::Init))?.blocks.is_some();
         if exists || file == directory {
             self.forget(file, changes);
         } else {
@@ -197,7 +214,8 @@ impl UncommittedFiles {
         }
     }
 
-    /// Removes the files of a transaction that has committed, aborted or been prepared: its own records say what becomes of them.
+    /// Removes the files of a transaction that has committed, aborted or been prepared: its own
+    /// records say what becomes of them.
     pub fn forget_created_by(&mut self, xid: Xid, changes: &mut Changes<'_>) {
         while let Some(&(creator, file)) = self.by_creator.range((xid, directory(0, 0))..).next()
             && creator == xid
@@ -206,18 +224,26 @@ impl UncommittedFiles {
         }
     }
 
-    /// Removes the files whose creator is not known, because it may be the transaction that has just changed the catalogs.
+    /// Removes the files whose creator is not known, because it may be the transaction that has
+    /// just changed the catalogs.
     pub fn forget_unknown_creators(&mut self, changes: &mut Changes<'_>) {
         self.forget_created_by(UNKNOWN, changes);
     }
 
     /// Removes the files for which no abort record will ever be written, at a shutdown checkpoint.
     pub fn forget_unlisted(&mut self, oldest_xid: Xid, changes: &mut Changes<'_>) {
-        self.forget_where(changes, |_, creator| creator == UNKNOWN || precedes(creator, oldest_xid));
+        self.forget_where(changes, |_, creator| {
+            creator == UNKNOWN || precedes(creator, oldest_xid)
+        });
     }
 
-    fn forget_where(&mut self, changes: &mut Changes<'_>, is_forgotten: impl Fn(FileTag, Xid) -> bool) {
-        let entries = self.creators.iter().filter(|(file, creator)| is_forgotten(**file, **creator));
+    fn forget_where(
+        &mut self,
+        changes: &mut Changes<'_>,
+        is_forgotten: impl Fn(FileTag, Xid) -> bool,
+    ) {
+        let entries =
+            self.creators.iter().filter(|(file, creator)| is_forgotten(**file, **creator));
         for file in entries.map(|(file, _)| *file).collect::<Vec<_>>() {
             self.forget(file, changes);
         }

@@ -11,8 +11,11 @@ const ATTEMPTS: usize = 8;
 /// For work that has failed for a passing reason.
 pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
-/// Repeats a read after passing trouble. A merge makes a thousand requests, and must not begin anew because one of them failed.
-pub async fn retry<T, F: Future<Output = Result<T, StorageError>>>(mut read: impl FnMut() -> F) -> Result<T, StorageError> {
+/// Repeats a read after passing trouble. A merge makes a thousand requests, and must not begin anew
+/// because one of them failed.
+pub async fn retry<T, F: Future<Output = Result<T, StorageError>>>(
+    mut read: impl FnMut() -> F,
+) -> Result<T, StorageError> {
     let mut backoff = BACKOFF;
     for _ in 1..ATTEMPTS {
         match read().await {

@@ -1,7 +1,7 @@
 //! Slows ingest down while merges fall behind, so that reads do not meet more and more layers.
 //!
-//! Ingest pauses for a share of the time that merges have spent *computing*. A merge that waits for the object store does not compute, so a
-//! slow store slows no ingest (hazard H-S15).
+//! Ingest pauses for a share of the time that merges have spent *computing*. A merge that waits for
+//! the object store does not compute, so a slow store slows no ingest (hazard H-S15).
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -12,8 +12,8 @@ pub const SLOW_DEPTH: usize = 11;
 /// The longest pause before one batch: ingest becomes slow, but never stops.
 const DELAY_MAX: Duration = Duration::from_millis(250);
 
-/// The pause before a batch, if reads meet `depth` layers and merges have computed for `busy` since the batch before. Each further layer
-/// halves the time that is left for ingest.
+/// The pause before a batch, if reads meet `depth` layers and merges have computed for `busy` since
+/// the batch before. Each further layer halves the time that is left for ingest.
 pub fn pause(depth: usize, busy: Duration) -> Duration {
     let halvings = (depth + 1).saturating_sub(SLOW_DEPTH).min(16);
     (busy - busy / (1 << halvings)).min(DELAY_MAX)

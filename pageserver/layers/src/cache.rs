@@ -39,8 +39,18 @@ impl<T> Cache<T> {
     }
 
     /// The part, loaded if it is not here. A failed load is forgotten: the next reader tries again.
-    pub async fn get<E>(&self, id: PartId, size: impl Fn(&T) -> usize, load: impl Future<Output = Result<T, E>>) -> Result<Arc<T>, E> {
-        let part = self.parts().slots.get_or_insert(id, || Slot { part: Arc::default(), bytes: 0 }).part.clone();
+    pub async fn get<E>(
+        &self,
+        id: PartId,
+        size: impl Fn(&T) -> usize,
+        load: impl Future<Output = Result<T, E>>,
+    ) -> Result<Arc<T>, E> {
+        let part = self
+            .parts()
+            .slots
+            .get_or_insert(id, || Slot { part: Arc::default(), bytes: 0 })
+            .part
+            .clone();
         if let Some(found) = part.get() {
             return Ok(found.clone());
         }

@@ -1,10 +1,13 @@
-//! Keeps the number of runs small, and frees the history that nobody may read any more, in steps of a bounded size.
+//! Keeps the number of runs small, and frees the history that nobody may read any more, in steps of
+//! a bounded size.
 //!
-//! `plan` decides from a snapshot of the state what to do, `rewrite` makes new layers, and these take the place of the old ones in one
-//! edit. One step runs at a time in a timeline, so what it reads is not pruned under its feet.
+//! `plan` decides from a snapshot of the state what to do, `rewrite` makes new layers, and these
+//! take the place of the old ones in one edit. One step runs at a time in a timeline, so what it
+//! reads is not pruned under its feet.
 //!
-//! Only uploaded runs are merged here, and only an uploaded result takes their place. So a manifest never has to name fewer versions than
-//! the one before. Dying at any point loses one step, and leaves objects that no manifest names; the next writer that attaches removes them.
+//! Only uploaded runs are merged here, and only an uploaded result takes their place. So a manifest
+//! never has to name fewer versions than the one before. Dying at any point loses one step, and
+//! leaves objects that no manifest names; the next writer that attaches removes them.
 
 mod inherit;
 mod merge;
@@ -71,7 +74,10 @@ impl Timeline {
         if self.inherit_next(inheritance).await? {
             return Ok(());
         }
-        let retry_at = retry_at.into_iter().chain(inheritance.as_ref().and_then(Inheritance::paused_until)).min();
+        let retry_at = retry_at
+            .into_iter()
+            .chain(inheritance.as_ref().and_then(Inheritance::paused_until))
+            .min();
         self.change(|state| {
             state.compaction.done = asked;
             state.compaction.retry_at = retry_at;
@@ -94,32 +100,47 @@ impl Timeline {
         (unreadable, pauses.into_iter().min())
     }
 
-    /// Finds the samples of dropped and truncated files: nothing in their own cells says that they have ended.
+    /// Finds the samples of dropped and truncated files: nothing in their own cells says that they
+    /// have ended.
     async fn survey(&self, tree: &Tree, retention: Retention) -> Result<Survey, StorageError> {
         let mut whole_values = WholeValues::new(self, &retention, None);
         let mut ended = BTreeSet::new();
         let mut samples = plan::sorted_samples(tree, tree.runs_in(&KeyLsn::ALL));
         samples.retain(|(key_lsn, _)| key_lsn.lsn() <= retention.cutoff);
         for (key_lsn, _) in samples {
-            let (Some(key), Some(reader)) = (key_lsn.key(), retention.first_reader(key_lsn.lsn())) else { continue };
-            if prune::unless_damaged(whole_values.floor(&key, reader).await)?.is_some_and(|floor| key_lsn.lsn() <= floor) {
+            let (Some(key), Some(reader)) = (key_lsn.key(), retention.first_reader(key_lsn.lsn()))
+            else {
+                continue;
+            };
+            if prune::unless_damaged(whole_values.floor(&key, reader).await)?
+                .is_some_and(|floor| key_lsn.lsn() <= floor)
+            {
                 ended.insert(key_lsn);
             }
         }
         Ok(Survey { retention, ended, rewritten: BTreeSet::new() })
     }
 
-    /// Carries out a merge, and returns the names of the new layers. Meanwhile others only change shared runs that are newer than its
-    /// inputs.
+    /// Carries out a merge, and returns the names of the new layers. Meanwhile others only change
+    /// shared runs that are newer than its inputs.
     async fn merge(&self, merge: &Merge, sizes: Sizes) -> Result<Vec<LayerName>, StorageError> {
         let _permit = self.context.merges.acquire().await;
-        // The manifest that names the result says at least this cutoff, and a branch that is made meanwhile begins where this keeps all.
+        // The manifest that names the result says at least this cutoff, and a branch that is made
+        // meanwhile begins where this keeps all.
         let retention = self.state().retention();
         let files = self.files();
         let rewrite = Rewrite {
-            inputs: merge.inputs(&files.tree).into_iter().map(|run| files.open(run, &KeyLsn::ALL)).collect(),
+            inputs: merge
+                .inputs(&files.tree)
+                .into_iter()
+                .map(|run| files.open(run, &KeyLsn::ALL))
+                .collect(),
             retention: &retention,
-            oldest_from: if let Merge::Partition { span, kept: 0 } = merge { Some(span.start) } else { None },
+            oldest_from: if let Merge::Partition { span, kept: 0 } = merge {
+                Some(span.start)
+            } else {
+                None
+            },
             inherited: None,
             borders: merge.borders(&files.tree),
             file_bytes: sizes.file(),
@@ -127,7 +148,9 @@ impl Timeline {
         drop(files);
         let layers = self.rewrite(rewrite).await?;
         let names = layers.iter().map(|layer| layer.meta.name).collect();
-        self.change(|state| state.edit_tree(layers, |tree, output| merge.apply(tree, output, retention.cutoff)));
+        self.change(|state| {
+            state.edit_tree(layers, |tree, output| merge.apply(tree, output, retention.cutoff))
+        });
         Ok(names)
     }
 }

@@ -8,7 +8,8 @@ use types::TenantId;
 /// Settings of [`crate::Storage`].
 #[derive(Clone, Debug)]
 pub struct StorageConfig {
-    /// Local directory for layers that are not uploaded yet and copies of those that are. Nothing in it is needed after a restart.
+    /// Local directory for layers that are not uploaded yet and copies of those that are. Nothing
+    /// in it is needed after a restart.
     pub dir: PathBuf,
     /// Objects are stored below `TENANT_ID/timelines/`.
     pub tenant_id: TenantId,
@@ -16,9 +17,11 @@ pub struct StorageConfig {
     pub memory_bytes: usize,
     /// Memory for blocks and indexes of layer files.
     pub cache_bytes: usize,
-    /// Local disk for copies of layers that the object store has. Layers that are not uploaded yet come on top.
+    /// Local disk for copies of layers that the object store has. Layers that are not uploaded yet
+    /// come on top.
     pub disk_bytes: u64,
-    /// Local disk for layers that the object store does not have yet, over all timelines. Beyond it ingest waits.
+    /// Local disk for layers that the object store does not have yet, over all timelines. Beyond it
+    /// ingest waits.
     pub unsent_bytes: u64,
     /// The most that one merge reads. The sizes of cells follow from it.
     pub merge_bytes: u64,
@@ -30,7 +33,8 @@ pub struct StorageConfig {
     pub flush_interval: Duration,
     /// Deltas of one key in a row before a whole value takes the place of the next.
     pub deltas_max: usize,
-    /// How long a replaced layer stays in the object store at least. Readers in this process keep it for as long as they need it.
+    /// How long a replaced layer stays in the object store at least. Readers in this process keep
+    /// it for as long as they need it.
     pub grace: Duration,
 }
 

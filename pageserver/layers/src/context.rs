@@ -16,7 +16,8 @@ use crate::format::{Block, Index};
 use crate::layer_meta::LayerName;
 use crate::{Materialize, StorageConfig};
 
-/// Merges at a time, over all timelines. Each has one file on the local disk, and in memory while it is uploaded.
+/// Merges at a time, over all timelines. Each has one file on the local disk, and in memory while
+/// it is uploaded.
 const MERGES_MAX: usize = 2;
 
 /// Shared by all timelines of one storage.
@@ -31,25 +32,33 @@ pub struct Context {
     pub indexes: Cache<Index>,
     /// Blocks of layers.
     pub blocks: Cache<Block>,
-    /// Bytes that one timeline may gather in memory before it writes a layer: its share of the memory for all. Set anew each second.
+    /// Bytes that one timeline may gather in memory before it writes a layer: its share of the
+    /// memory for all. Set anew each second.
     pub layer_bytes: AtomicUsize,
     /// Bytes of all layers that wait for the object store. Set anew each second.
     pub unsent_bytes: AtomicU64,
     /// Permits for merges.
     pub merges: Semaphore,
-    /// The permit for merges of layers that wait for the object store. Apart, since the others may be waiting for it, too.
+    /// The permit for merges of layers that wait for the object store. Apart, since the others may
+    /// be waiting for it, too.
     pub unsent_merges: Semaphore,
     /// How long merges have been computing.
     pub merge_clock: BusyClock,
-    /// How often a timeline has left its ancestor. A read that failed meanwhile may have looked there too late.
+    /// How often a timeline has left its ancestor. A read that failed meanwhile may have looked
+    /// there too late.
     pub ancestors_left: AtomicU64,
     /// Nonces of the manifests with which this process attached timelines, or tried to.
     attempts: Mutex<BTreeSet<u64>>,
 }
 
 impl Context {
-    /// With empty caches. A quarter of their memory is for indexes: a fortieth of the data that they describe is then found with one read.
-    pub fn new(config: StorageConfig, bucket: Arc<dyn Bucket>, materialize: Arc<dyn Materialize>) -> Context {
+    /// With empty caches. A quarter of their memory is for indexes: a fortieth of the data that
+    /// they describe is then found with one read.
+    pub fn new(
+        config: StorageConfig,
+        bucket: Arc<dyn Bucket>,
+        materialize: Arc<dyn Materialize>,
+    ) -> Context {
         let quarter = config.cache_bytes / 4;
         Context {
             indexes: Cache::new(quarter),
@@ -67,7 +76,8 @@ impl Context {
         }
     }
 
-    /// Remembers an attaching manifest before it is put: it may land long after its attempt was given up.
+    /// Remembers an attaching manifest before it is put: it may land long after its attempt was
+    /// given up.
     pub fn note_attempt(&self, nonce: u64) {
         self.attempts.lock().insert(nonce);
     }

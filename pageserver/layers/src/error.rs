@@ -39,7 +39,8 @@ pub enum StorageError {
     /// Passing trouble: ask again.
     #[error("storage is not available: {0}")]
     Unavailable(String),
-    /// The request contradicts what exists: another timeline has this id, or branches depend on what is to be deleted.
+    /// The request contradicts what exists: another timeline has this id, or branches depend on
+    /// what is to be deleted.
     #[error("{0}")]
     Conflict(String),
     /// The caller broke a rule of this interface.
@@ -51,7 +52,9 @@ impl From<BucketError> for StorageError {
     fn from(error: BucketError) -> StorageError {
         match error {
             // Whoever reads an object has its name from a manifest, so it must be there.
-            BucketError::NotFound(key) => StorageError::Corrupt(format!("the object store has lost '{key}'")),
+            BucketError::NotFound(key) => {
+                StorageError::Corrupt(format!("the object store has lost '{key}'"))
+            }
             error => StorageError::Unavailable(error.to_string()),
         }
     }

@@ -30,12 +30,18 @@ pub struct Files {
 impl Files {
     /// `layers` are those that `tree` names.
     pub fn new(tree: Arc<Tree>, layers: impl IntoIterator<Item = Arc<Layer>>) -> Files {
-        Files { depth: tree.depth(), tree, layers: layers.into_iter().map(|layer| (layer.meta.name, layer)).collect() }
+        Files {
+            depth: tree.depth(),
+            tree,
+            layers: layers.into_iter().map(|layer| (layer.meta.name, layer)).collect(),
+        }
     }
 
     /// How many of the shared runs a manifest can name. Cells hold nothing but uploaded layers.
     pub fn sent_runs(&self) -> usize {
-        let is_uploaded = |shared: &SharedRun| shared.run.iter().all(|slice| self.layers[&slice.layer].uploaded.load(Relaxed));
+        let is_uploaded = |shared: &SharedRun| {
+            shared.run.iter().all(|slice| self.layers[&slice.layer].uploaded.load(Relaxed))
+        };
         rules::nameable_runs(self.tree.shared.iter().map(is_uploaded))
     }
 
@@ -51,13 +57,19 @@ impl Files {
 
     /// The part of a run in `span`.
     pub fn open(&self, run: &Run, span: &Span) -> OpenRun {
-        slices_in(run, span.clone()).map(|(slice, span)| (self.layers[&slice.layer].clone(), span)).collect()
+        slices_in(run, span.clone())
+            .map(|(slice, span)| (self.layers[&slice.layer].clone(), span))
+            .collect()
     }
 
-    /// The layers with their parts in `span` that may have versions up to `at`. Older versions of a key come first.
+    /// The layers with their parts in `span` that may have versions up to `at`. Older versions of a
+    /// key come first.
     fn parts(&self, span: &Span, at: Lsn) -> Vec<(&Layer, Span)> {
         let slices = self.tree.runs_in(span).flat_map(|run| slices_in(run, span.clone()));
-        slices.map(|(slice, span)| (&*self.layers[&slice.layer], span)).filter(|(layer, _)| layer.meta.min_lsn <= at).collect()
+        slices
+            .map(|(slice, span)| (&*self.layers[&slice.layer], span))
+            .filter(|(layer, _)| layer.meta.min_lsn <= at)
+            .collect()
     }
 
     /// Adds the versions up to `at` to a search, until it is done.

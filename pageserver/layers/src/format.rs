@@ -10,9 +10,10 @@
 //!                 42 CRC-32C of the stored bytes u32
 //! trailer  0 offset of the index u64 | 8 CRC-32C of index and offset u32 | 12 "VRV1"
 //! ```
-//! Each index describes some neighbouring blocks, and the manifest says which: a cold read fetches one small index, not all of them
-//! (hazard H-S22). Each block and each index carries its own checksum, so a damaged byte costs the reads that need it and no others. A stored
-//! length is checked against the bytes that are there before anything is allocated for it.
+//! Each index describes some neighbouring blocks, and the manifest says which: a cold read fetches
+//! one small index, not all of them (hazard H-S22). Each block and each index carries its own
+//! checksum, so a damaged byte costs the reads that need it and no others. A stored length is
+//! checked against the bytes that are there before anything is allocated for it.
 
 mod sampler;
 
@@ -25,11 +26,14 @@ use crate::layer_meta::{LayerMeta, LayerName};
 use crate::search::Search;
 use sampler::Sampler;
 
-/// Longer values are refused. A WAL record has at most 1020 MiB, and what is stored of one adds some bytes.
+/// Longer values are refused. A WAL record has at most 1020 MiB, and what is stored of one adds
+/// some bytes.
 pub const VALUE_BYTES_MAX: usize = 1 << 30;
-/// A block is closed when its entries reach this. One read decompresses a block: four pages, or some hundred small records.
+/// A block is closed when its entries reach this. One read decompresses a block: four pages, or
+/// some hundred small records.
 const BLOCK_BYTES: usize = 32 << 10;
-/// An index is closed at this size: as much as a block, and some thirty of them for the largest files.
+/// An index is closed at this size: as much as a block, and some thirty of them for the largest
+/// files.
 const INDEX_BYTES: usize = 32 << 10;
 const TRAILER_BYTES: usize = 16;
 const INDEX_HEAD_BYTES: usize = KeyLsn::LEN + 8;
@@ -65,7 +69,8 @@ fn hash(key: &[u8; Key::LEN]) -> u64 {
     mix(mix(mix(FACTOR, u64_at(key, 0)), u64_at(key, 8)), last).wrapping_mul(FACTOR)
 }
 
-/// The bits of a filter of `words` words that stand for a key: the word's number, and the bit in it.
+/// The bits of a filter of `words` words that stand for a key: the word's number, and the bit in
+/// it.
 fn probes(hash: u64, words: usize) -> impl Iterator<Item = (usize, u64)> {
     let (start, step) = (hash & 0xFFFF_FFFF, (hash >> 32) | 1);
     (0..FILTER_PROBES).map(move |probe| {
@@ -116,7 +121,11 @@ impl Encoder {
     /// Adds an entry, which must stand after the one before it.
     pub fn push(&mut self, key: &Key, lsn: Lsn, value: &Value) {
         let key_lsn = KeyLsn::new(key, lsn);
-        debug_assert!(self.first.is_none() || key_lsn > self.last, "entries out of order: {key_lsn} after {}", self.last);
+        debug_assert!(
+            self.first.is_none() || key_lsn > self.last,
+            "entries out of order: {key_lsn} after {}",
+            self.last
+        );
         let key_bytes = key_lsn.key_bytes();
         if self.hashes.is_empty() || self.last.key_bytes() != key_bytes {
             self.hashes.push(hash(&key_bytes));
@@ -127,7 +136,9 @@ impl Encoder {
         self.max_lsn = self.max_lsn.max(lsn);
         let bytes = value.bytes();
         self.block.extend_from_slice(&key_lsn.0);
-        self.block.extend_from_slice(&(bytes.len() as u32 | if value.is_whole() { WHOLE } else { 0 }).to_le_bytes());
+        self.block.extend_from_slice(
+            &(bytes.len() as u32 | if value.is_whole() { WHOLE } else { 0 }).to_le_bytes(),
+        );
         self.block.extend_from_slice(bytes);
         self.sampler.add_entry(key_lsn, value.is_whole(), ENTRY_HEAD_BYTES + bytes.len());
         if self.block.len() >= BLOCK_BYTES {
@@ -145,7 +156,9 @@ impl Encoder {
         let start = self.out.len();
         self.out.resize(start + lz4_flex::block::get_maximum_output_size(self.block.len()), 0);
         let stored = lz4_flex::block::compress_into(&self.block, &mut self.out[start..])
-            .unwrap_or_else(|error| unreachable!("the output has the size that LZ4 asks for: {error}"));
+            .unwrap_or_else(|error| {
+                unreachable!("the output has the size that LZ4 asks for: {error}")
+            });
         self.out.truncate(start + stored);
         self.blocks.extend_from_slice(&self.block[..KeyLsn::LEN]);
         self.blocks.extend_from_slice(&(self.taken + start as u64).to_le_bytes());
@@ -183,7 +196,8 @@ impl Encoder {
         std::mem::take(&mut self.out)
     }
 
-    /// The last bytes, and what a manifest says about the file if it is called `name`; `None` if it has no entries.
+    /// The last bytes, and what a manifest says about the file if it is called `name`; `None` if it
+    /// has no entries.
     pub fn finish(mut self, name: LayerName) -> Option<(Vec<u8>, LayerMeta)> {
         self.close_block();
         self.close_index();
@@ -238,13 +252,17 @@ pub struct Index {
 impl Index {
     /// Reads an index with its trailer, which begins at byte `index_offset` of its file.
     pub fn decode(bytes: &[u8], index_offset: u64) -> Result<Index, String> {
-        let Some(body) = bytes.len().checked_sub(TRAILER_BYTES).filter(|body| *body >= INDEX_HEAD_BYTES) else {
+        let Some(body) =
+            bytes.len().checked_sub(TRAILER_BYTES).filter(|body| *body >= INDEX_HEAD_BYTES)
+        else {
             return Err("the index is cut off".into());
         };
         if &bytes[body + 12..] != MAGIC {
             return Err("this is no layer file, or one of a newer version".into());
         }
-        if crc32c::crc32c(&bytes[..body + 8]) != u32_at(bytes, body + 8) || u64_at(bytes, body) != index_offset {
+        if crc32c::crc32c(&bytes[..body + 8]) != u32_at(bytes, body + 8)
+            || u64_at(bytes, body) != index_offset
+        {
             return Err("the index does not match its checksum".into());
         }
         let blocks = u32_at(bytes, KeyLsn::LEN) as usize;
@@ -265,7 +283,11 @@ impl Index {
             Ok(BlockRef { first: key_lsn_at(bytes, at), range: start..end, length, crc })
         };
         let filter = (0..words).map(|word| u64_at(bytes, filter_at + word * 8)).collect();
-        Ok(Index { blocks: (0..blocks).map(block).collect::<Result<_, String>>()?, last: key_lsn_at(bytes, 0), filter })
+        Ok(Index {
+            blocks: (0..blocks).map(block).collect::<Result<_, String>>()?,
+            last: key_lsn_at(bytes, 0),
+            filter,
+        })
     }
 
     /// The numbers of the blocks that may have entries in `span`.
@@ -273,18 +295,21 @@ impl Index {
         if span.start > self.last {
             return 0..0;
         }
-        let first = self.blocks.partition_point(|block| block.first <= span.start).saturating_sub(1);
+        let first =
+            self.blocks.partition_point(|block| block.first <= span.start).saturating_sub(1);
         first..self.blocks.partition_point(|block| block.first < span.end)
     }
 
     /// The places for which the block with this number is read.
     pub fn block_span(&self, number: usize) -> Span {
-        self.blocks[number].first..self.blocks.get(number + 1).map_or_else(|| self.last.next(), |next| next.first)
+        self.blocks[number].first
+            ..self.blocks.get(number + 1).map_or_else(|| self.last.next(), |next| next.first)
     }
 
     /// False only if its blocks have no version of the key.
     pub fn may_contain(&self, key: &Key) -> bool {
-        probes(hash(&key.encode()), self.filter.len()).all(|(word, bit)| self.filter[word] & bit != 0)
+        probes(hash(&key.encode()), self.filter.len())
+            .all(|(word, bit)| self.filter[word] & bit != 0)
     }
 
     /// Memory in use.
@@ -305,11 +330,16 @@ impl Block {
     /// Checks and unpacks a stored block.
     pub fn decode(stored: &[u8], block: &BlockRef) -> Result<Block, String> {
         if crc32c::crc32c(stored) != block.crc {
-            return Err(format!("the block at byte {} does not match its checksum", block.range.start));
+            return Err(format!(
+                "the block at byte {} does not match its checksum",
+                block.range.start
+            ));
         }
         let damaged = || format!("the block at byte {} is malformed", block.range.start);
         let mut entries = vec![0; block.length as usize];
-        if lz4_flex::block::decompress_into(stored, &mut entries).map_err(|_| damaged())? != entries.len() {
+        if lz4_flex::block::decompress_into(stored, &mut entries).map_err(|_| damaged())?
+            != entries.len()
+        {
             return Err(damaged());
         }
         let mut offsets = Vec::new();
@@ -343,13 +373,17 @@ impl Block {
 
     /// The numbers of the entries in `span`.
     pub fn entries_in(&self, span: &Span) -> std::ops::Range<usize> {
-        let before = |key_lsn: KeyLsn| self.offsets.partition_point(|at| key_lsn_at(&self.entries, *at as usize) < key_lsn);
+        let before = |key_lsn: KeyLsn| {
+            self.offsets.partition_point(|at| key_lsn_at(&self.entries, *at as usize) < key_lsn)
+        };
         before(span.start)..before(span.end)
     }
 
     /// Adds the versions in `span` to a search. Returns whether it is done.
     pub fn search(&self, search: &mut Search, span: &Span) -> bool {
-        self.entries_in(span).rev().any(|entry| search.add(self.key_lsn(entry).lsn(), &self.value(entry)))
+        self.entries_in(span)
+            .rev()
+            .any(|entry| search.add(self.key_lsn(entry).lsn(), &self.value(entry)))
     }
 
     /// Memory in use.

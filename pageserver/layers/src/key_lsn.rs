@@ -26,17 +26,21 @@ pub fn array_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     array
 }
 
-/// A key and an LSN as bytes that sort as the pair does: 18 bytes of [`Key::encode`], then the LSN, big-endian.
+/// A key and an LSN as bytes that sort as the pair does: 18 bytes of [`Key::encode`], then the LSN,
+/// big-endian.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct KeyLsn(pub [u8; KeyLsn::LEN]);
 
-/// The order of the bytes. Every read and every merge consists of these comparisons, and two numbers need no call of `memcmp`.
+/// The order of the bytes. Every read and every merge consists of these comparisons, and two
+/// numbers need no call of `memcmp`.
 impl Ord for KeyLsn {
     #[inline]
     fn cmp(&self, other: &KeyLsn) -> Ordering {
         // The two overlap, where they are equal if the second one matters.
         let number = |key_lsn: &KeyLsn, at: usize| u128::from_be_bytes(array_at(&key_lsn.0, at));
-        number(self, 0).cmp(&number(other, 0)).then_with(|| number(self, KeyLsn::LEN - 16).cmp(&number(other, KeyLsn::LEN - 16)))
+        number(self, 0)
+            .cmp(&number(other, 0))
+            .then_with(|| number(self, KeyLsn::LEN - 16).cmp(&number(other, KeyLsn::LEN - 16)))
     }
 }
 
@@ -133,8 +137,11 @@ mod tests {
 
     #[test]
     fn places_sort_as_their_bytes() {
-        let with = |(at, byte): (usize, u8)| KeyLsn(std::array::from_fn(|index| if index == at { byte } else { 7 }));
-        let key_lsns: Vec<KeyLsn> = (0..KeyLsn::LEN).flat_map(|at| [(at, 0), (at, 7), (at, 255)]).map(with).collect();
+        let with = |(at, byte): (usize, u8)| {
+            KeyLsn(std::array::from_fn(|index| if index == at { byte } else { 7 }))
+        };
+        let key_lsns: Vec<KeyLsn> =
+            (0..KeyLsn::LEN).flat_map(|at| [(at, 0), (at, 7), (at, 255)]).map(with).collect();
         for (a, b) in key_lsns.iter().flat_map(|a| key_lsns.iter().map(move |b| (a, b))) {
             assert_eq!(a.cmp(b), a.0.cmp(&b.0), "{a} and {b}");
         }

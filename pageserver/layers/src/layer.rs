@@ -1,8 +1,9 @@
 //! A layer file where it lies: in the object store, on the local disk, or both.
 //!
-//! The local file is a copy that nothing relies on once the layer is uploaded: if it is missing or damaged, the object store answers. It is
-//! removed with the last reader, unless the layer is part of its timeline (`keep`); so a half-written or replaced layer leaves nothing
-//! behind, whatever fails.
+//! The local file is a copy that nothing relies on once the layer is uploaded: if it is missing or
+//! damaged, the object store answers. It is removed with the last reader, unless the layer is part
+//! of its timeline (`keep`); so a half-written or replaced layer leaves nothing behind, whatever
+//! fails.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -39,14 +40,20 @@ pub struct LocalFile {
     pub present: AtomicBool,
     /// Whether the file stays when its owner is dropped.
     pub keep: AtomicBool,
-    /// The open file, while the object store does not have the layer: deleting the file then loses nothing (hazard H-D45).
+    /// The open file, while the object store does not have the layer: deleting the file then loses
+    /// nothing (hazard H-D45).
     held: Mutex<Option<Arc<File>>>,
 }
 
 impl LocalFile {
     /// A file that goes with its owner. `present` says whether it is there, or is being written.
     pub const fn new(path: PathBuf, present: bool) -> LocalFile {
-        LocalFile { path, present: AtomicBool::new(present), keep: AtomicBool::new(false), held: Mutex::new(None) }
+        LocalFile {
+            path,
+            present: AtomicBool::new(present),
+            keep: AtomicBool::new(false),
+            held: Mutex::new(None),
+        }
     }
 
     /// Reads from `file` from now on, whatever becomes of its name. `None` closes it.
@@ -66,7 +73,8 @@ impl LocalFile {
         let (path, held) = (self.path.clone(), self.held().clone());
         let read = move || {
             let file = held.map_or_else(|| File::open(path).map(Arc::new), Ok)?;
-            let mut bytes = vec![0; usize::try_from(range.end - range.start).map_err(std::io::Error::other)?];
+            let mut bytes =
+                vec![0; usize::try_from(range.end - range.start).map_err(std::io::Error::other)?];
             file.read_exact_at(&mut bytes, range.start)?;
             Ok(bytes.into())
         };
@@ -130,7 +138,13 @@ static NUMBERS: AtomicU64 = AtomicU64::new(0);
 
 impl Layer {
     /// A layer of `timeline` whose bytes are in the object store, in `local`, or both.
-    pub fn new(context: Arc<Context>, timeline: TimelineId, meta: Arc<LayerMeta>, local: LocalFile, uploaded: bool) -> Layer {
+    pub fn new(
+        context: Arc<Context>,
+        timeline: TimelineId,
+        meta: Arc<LayerMeta>,
+        local: LocalFile,
+        uploaded: bool,
+    ) -> Layer {
         Layer {
             object: format!("{}{}", context.layers_prefix(timeline), meta.name),
             meta,
@@ -151,31 +165,55 @@ impl Layer {
         self.damaged_parts().values().cloned().collect()
     }
 
-    /// Remembers whether the object store could give the part at `offset`, which holds `span`. Damage can end: somebody may put a good copy
-    /// of the object in its place.
+    /// Remembers whether the object store could give the part at `offset`, which holds `span`.
+    /// Damage can end: somebody may put a good copy of the object in its place.
     fn note_outcome(&self, offset: u64, span: Span, error: Option<&StorageError>) {
         let mut parts = self.damaged_parts();
         match error {
             Some(StorageError::Corrupt(message)) => {
                 let is_too_much = parts.len() >= DAMAGED_PARTS_MAX && !parts.contains_key(&offset);
-                let earlier = if is_too_much { parts.pop_last().map(|(_, damage)| damage) } else { parts.remove(&offset) };
-                let mut backoff = earlier.as_ref().map_or(DAMAGE_BACKOFF, |earlier| earlier.backoff);
-                let span = if is_too_much { self.meta.span() } else { earlier.map_or(span, |earlier| earlier.span) };
-                parts.insert(offset, Damage { span, message: message.clone(), retry_at: Instant::now() + backoff.next_delay(), backoff });
+                let earlier = if is_too_much {
+                    parts.pop_last().map(|(_, damage)| damage)
+                } else {
+                    parts.remove(&offset)
+                };
+                let mut backoff =
+                    earlier.as_ref().map_or(DAMAGE_BACKOFF, |earlier| earlier.backoff);
+                let span = if is_too_much {
+                    self.meta.span()
+                } else {
+                    earlier.map_or(span, |earlier| earlier.span)
+                };
+                parts.insert(
+                    offset,
+                    Damage {
+                        span,
+                        message: message.clone(),
+                        retry_at: Instant::now() + backoff.next_delay(),
+                        backoff,
+                    },
+                );
             }
             Some(_) => {}
             None => drop(parts.remove(&offset)),
         }
     }
 
-    /// Reads and checks a part of the file; if that fails, `span` is lost. A damaged or missing local copy is given up if the object store
-    /// has the layer.
-    async fn load<T>(&self, range: Range<u64>, span: Span, decode: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, StorageError> {
+    /// Reads and checks a part of the file; if that fails, `span` is lost. A damaged or missing
+    /// local copy is given up if the object store has the layer.
+    async fn load<T>(
+        &self,
+        range: Range<u64>,
+        span: Span,
+        decode: impl Fn(&[u8]) -> Result<T, String>,
+    ) -> Result<T, StorageError> {
         if self.local.present.load(Relaxed) {
             let path = self.local.path().display();
             let read = self.local.read(range.clone()).await;
             let read = read.map_err(|error| StorageError::Unavailable(format!("{path}: {error}")));
-            match read.and_then(|bytes| decode(&bytes).map_err(|damage| StorageError::Corrupt(format!("{path}: {damage}")))) {
+            match read.and_then(|bytes| {
+                decode(&bytes).map_err(|damage| StorageError::Corrupt(format!("{path}: {damage}")))
+            }) {
                 Err(trouble) if self.uploaded.load(Relaxed) => {
                     // If it is not present any more, it was only removed to make room.
                     if self.local.present.load(Relaxed) {
@@ -186,8 +224,16 @@ impl Layer {
                 outcome => return outcome,
             }
         }
-        let read = self.context.bucket.get_range(&self.object, range.clone()).await.map_err(StorageError::from);
-        let part = read.and_then(|bytes| decode(&bytes).map_err(|damage| StorageError::Corrupt(format!("{}: {damage}", self.object))));
+        let read = self
+            .context
+            .bucket
+            .get_range(&self.object, range.clone())
+            .await
+            .map_err(StorageError::from);
+        let part = read.and_then(|bytes| {
+            decode(&bytes)
+                .map_err(|damage| StorageError::Corrupt(format!("{}: {damage}", self.object)))
+        });
         self.note_outcome(range.start, span, part.as_ref().err());
         part
     }
@@ -199,20 +245,30 @@ impl Layer {
         let first = span.start;
         let decode = |bytes: &[u8]| {
             let index = Index::decode(bytes, offset)?;
-            if index.blocks[0].first == first { Ok(index) } else { Err("it holds other keys than the manifest says".into()) }
+            if index.blocks[0].first == first {
+                Ok(index)
+            } else {
+                Err("it holds other keys than the manifest says".into())
+            }
         };
-        self.context.indexes.get((self.number, offset), Index::bytes, self.load(range, span, decode)).await
+        self.context
+            .indexes
+            .get((self.number, offset), Index::bytes, self.load(range, span, decode))
+            .await
     }
 
     /// One block, kept in memory for others.
     async fn block(&self, index: &Index, number: usize) -> Result<Arc<Block>, StorageError> {
         let block = &index.blocks[number];
-        let load = self.load(block.range.clone(), index.block_span(number), |bytes| Block::decode(bytes, block));
+        let load = self.load(block.range.clone(), index.block_span(number), |bytes| {
+            Block::decode(bytes, block)
+        });
         self.context.blocks.get((self.number, block.range.start), Block::bytes, load).await
     }
 
-    /// The first blocks with entries in `span`, with one request and for a reader that needs them once, and the place at which to go on.
-    /// They end before a damaged block, so an error is about the very first one.
+    /// The first blocks with entries in `span`, with one request and for a reader that needs them
+    /// once, and the place at which to go on. They end before a damaged block, so an error is about
+    /// the very first one.
     pub async fn read_blocks(&self, span: &Span) -> Result<(Vec<Block>, KeyLsn), StorageError> {
         let index_number = self.meta.indexes_in(span).start;
         let index = self.index(index_number).await?;
@@ -228,20 +284,34 @@ impl Layer {
                 let to = usize::try_from(block.range.end.checked_sub(start)?).ok()?;
                 bytes.get(from..to)
             };
-            let block = |block: &BlockRef| Block::decode(stored(block).ok_or("the index names its blocks out of order")?, block);
-            Ok(std::iter::once(block(first)?).chain(wanted[1..].iter().map_while(|next| block(next).ok())).collect())
+            let block = |block: &BlockRef| {
+                Block::decode(
+                    stored(block).ok_or("the index names its blocks out of order")?,
+                    block,
+                )
+            };
+            Ok(std::iter::once(block(first)?)
+                .chain(wanted[1..].iter().map_while(|next| block(next).ok()))
+                .collect())
         };
-        let blocks: Vec<Block> = self.load(start..last.range.end.max(start), index.block_span(numbers.start), decode).await?;
+        let blocks: Vec<Block> = self
+            .load(start..last.range.end.max(start), index.block_span(numbers.start), decode)
+            .await?;
         let next = index.block_span(numbers.start + blocks.len() - 1).end;
         Ok((blocks, next))
     }
 
     /// Bytes of the local copy of a layer that the object store has, too.
     pub fn copy_bytes(&self) -> u64 {
-        if self.uploaded.load(Relaxed) && self.local.present.load(Relaxed) { self.meta.size } else { 0 }
+        if self.uploaded.load(Relaxed) && self.local.present.load(Relaxed) {
+            self.meta.size
+        } else {
+            0
+        }
     }
 
-    /// Adds the versions in `span`, all of which belong to its key, to a search. Returns whether the search is done.
+    /// Adds the versions in `span`, all of which belong to its key, to a search. Returns whether
+    /// the search is done.
     pub async fn search(&self, search: &mut Search, span: &Span) -> Result<bool, StorageError> {
         for number in self.meta.indexes_in(span).rev() {
             let index = self.index(number).await?;
@@ -280,11 +350,19 @@ impl Layer {
         Ok(self.first_block(span).await?.is_some())
     }
 
-    /// The newest whole version up to `at` of the first `limit` keys in `span` that have one, or of some more. Blocks with nothing but
-    /// older versions of one key are not read.
-    pub async fn scan(&self, mut span: Span, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, StorageError> {
-        let key_of =
-            |key_lsn: KeyLsn| key_lsn.key().ok_or_else(|| StorageError::Corrupt(format!("{}: an entry has no valid key", self.object)));
+    /// The newest whole version up to `at` of the first `limit` keys in `span` that have one, or of
+    /// some more. Blocks with nothing but older versions of one key are not read.
+    pub async fn scan(
+        &self,
+        mut span: Span,
+        at: Lsn,
+        limit: usize,
+    ) -> Result<Vec<(Key, Version)>, StorageError> {
+        let key_of = |key_lsn: KeyLsn| {
+            key_lsn.key().ok_or_else(|| {
+                StorageError::Corrupt(format!("{}: an entry has no valid key", self.object))
+            })
+        };
         let mut found: Vec<(Key, Version)> = Vec::new();
         while found.len() < limit
             && let Some(block) = self.first_block(span.clone()).await?
@@ -292,7 +370,9 @@ impl Layer {
             let entries = block.entries_in(&span);
             // The last key may go on in further blocks.
             let last = block.key_lsn(entries.end - 1);
-            for entry in entries.take_while(|entry| block.key_lsn(*entry).key_bytes() != last.key_bytes()) {
+            for entry in
+                entries.take_while(|entry| block.key_lsn(*entry).key_bytes() != last.key_bytes())
+            {
                 let (key_lsn, value) = (block.key_lsn(entry), block.value(entry));
                 if key_lsn.lsn() <= at && value.is_whole() {
                     let key = key_of(key_lsn)?;

@@ -1,4 +1,5 @@
-//! What is known of a layer file without reading it. Manifests store this, and merges are planned from it.
+//! What is known of a layer file without reading it. Manifests store this, and merges are planned
+//! from it.
 
 use std::fmt;
 use std::ops::Range;
@@ -28,13 +29,17 @@ impl FromStr for LayerName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<LayerName, String> {
-        let part = |range: Range<usize>| text.get(range).filter(|part| part.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        let part = |range: Range<usize>| {
+            text.get(range).filter(|part| part.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        };
         let parsed = (|| {
             let epoch = u32::from_str_radix(part(0..8)?, 16).ok()?;
             let number = u64::from_str_radix(part(9..25)?, 16).ok()?;
             Some(LayerName { epoch, number })
         })();
-        parsed.filter(|name| name.to_string() == text).ok_or_else(|| format!("'{text}' is no name of a layer"))
+        parsed
+            .filter(|name| name.to_string() == text)
+            .ok_or_else(|| format!("'{text}' is no name of a layer"))
     }
 }
 
@@ -50,14 +55,16 @@ impl<'de> Deserialize<'de> for LayerName {
     }
 }
 
-/// An entry that stands for an equal share of its file's bytes. Samples tell where the bytes lie and how many of them are still needed.
-/// They decide only *when* something is merged, never what is dropped.
+/// An entry that stands for an equal share of its file's bytes. Samples tell where the bytes lie
+/// and how many of them are still needed. They decide only *when* something is merged, never what
+/// is dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     /// The entry's key and LSN.
     #[serde(rename = "place")]
     pub key_lsn: KeyLsn,
-    /// LSN of the next whole version of its key in this file. Readers from there on do not need the entry.
+    /// LSN of the next whole version of its key in this file. Readers from there on do not need the
+    /// entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<Lsn>,
 }
@@ -71,7 +78,8 @@ pub struct LayerMeta {
     pub size: u64,
     /// Byte at which its first index begins.
     pub index_offset: u64,
-    /// For each further index: the place of the first entry that it describes, and the byte at which it begins.
+    /// For each further index: the place of the first entry that it describes, and the byte at
+    /// which it begins.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_indexes: Vec<(KeyLsn, u64)>,
     /// Place of its first entry.
@@ -95,7 +103,9 @@ impl LayerMeta {
 
     /// The index with this number: the places that it describes, and its bytes in the file.
     pub fn index(&self, number: usize) -> (Span, Range<u64>) {
-        let start = number.checked_sub(1).map_or((self.first, self.index_offset), |before| self.more_indexes[before]);
+        let start = number
+            .checked_sub(1)
+            .map_or((self.first, self.index_offset), |before| self.more_indexes[before]);
         let end = self.more_indexes.get(number).copied().unwrap_or((self.last.next(), self.size));
         (start.0..end.0, start.1..end.1)
     }
@@ -108,7 +118,8 @@ impl LayerMeta {
 
     /// The samples in `span`.
     pub fn samples_in(&self, span: &Span) -> &[Sample] {
-        let before = |key_lsn: KeyLsn| self.samples.partition_point(|sample| sample.key_lsn < key_lsn);
+        let before =
+            |key_lsn: KeyLsn| self.samples.partition_point(|sample| sample.key_lsn < key_lsn);
         &self.samples[before(span.start)..before(span.end)]
     }
 
@@ -121,6 +132,8 @@ impl LayerMeta {
     pub fn is_possible(&self) -> bool {
         let mut indexes = (0..=self.more_indexes.len()).map(|number| self.index(number));
         let has_indexes = indexes.all(|(span, bytes)| !span.is_empty() && !bytes.is_empty());
-        has_indexes && !self.samples.is_empty() && self.samples.is_sorted_by_key(|sample| sample.key_lsn)
+        has_indexes
+            && !self.samples.is_empty()
+            && self.samples.is_sorted_by_key(|sample| sample.key_lsn)
     }
 }

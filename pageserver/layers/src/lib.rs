@@ -1,7 +1,8 @@
-//! Versions of keys by LSN, durable in an object store: a log-structured merge tree whose entries are `(key, LSN) -> value`.
+//! Versions of keys by LSN, durable in an object store: a log-structured merge tree whose entries
+//! are `(key, LSN) -> value`.
 //!
-//! It knows nothing of Postgres. A value is *whole*, or a *delta* that changes the version before it, and the user of this crate says how a
-//! whole value is built from deltas ([`Materialize`]).
+//! It knows nothing of Postgres. A value is *whole*, or a *delta* that changes the version before
+//! it, and the user of this crate says how a whole value is built from deltas ([`Materialize`]).
 //!
 //! # The files, from the bottom up
 //!

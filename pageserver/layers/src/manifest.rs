@@ -1,8 +1,8 @@
 //! What a manifest says: which layers make up a timeline, and who may write it.
 //!
-//! A timeline has a sequence of small objects, numbered from one, each created with a conditional put. The newest one holds. [`stored`]
-//! knows their bytes and [`sequence`] reads and writes them; the order in which manifests and layers are written and deleted follows the
-//! rules in [`rules`].
+//! A timeline has a sequence of small objects, numbered from one, each created with a conditional
+//! put. The newest one holds. [`stored`] knows their bytes and [`sequence`] reads and writes them;
+//! the order in which manifests and layers are written and deleted follows the rules in [`rules`].
 
 pub mod format_1;
 pub mod rules;
@@ -51,14 +51,16 @@ impl Origin {
     }
 }
 
-/// Why some versions of a timeline may lie in two places, as deltas in its own layers and made whole further down.
+/// Why some versions of a timeline may lie in two places, as deltas in its own layers and made
+/// whole further down.
 ///
-/// Earlier releases would pass over the whole value and build the page on nothing. So a manifest with an overlap has a format that they
-/// refuse (hazard H-S80).
+/// Earlier releases would pass over the whole value and build the page on nothing. So a manifest
+/// with an overlap has a format that they refuse (hazard H-S80).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Overlap {
-    /// The timeline has a copy of its ancestor's versions after this LSN. The overlap ends when its base has moved here.
+    /// The timeline has a copy of its ancestor's versions after this LSN. The overlap ends when its
+    /// base has moved here.
     Lowering(Lsn),
     /// It has a copy from a move that was given up.
     Lasting,
@@ -69,24 +71,30 @@ pub enum Overlap {
 pub struct Head {
     /// Where the timeline began. Never changes.
     pub origin: Origin,
-    /// Where reads go on that find nothing here. The same as `origin`, until the timeline has inherited what its ancestor held.
+    /// Where reads go on that find nothing here. The same as `origin`, until the timeline has
+    /// inherited what its ancestor held.
     pub base: Origin,
     /// The layers hold everything up to here.
     pub remote_consistent_lsn: Lsn,
-    /// Nothing that can be seen from here on has been dropped. Only grows, and never beyond `remote_consistent_lsn`.
+    /// Nothing that can be seen from here on has been dropped. Only grows, and never beyond
+    /// `remote_consistent_lsn`.
     pub gc_cutoff: Lsn,
-    /// Versions up to here count for nobody, of the keys of which the first release may have stored wrong ones. [`Lsn::MAX`] until it is
-    /// known when the last process that worked with them has ended.
+    /// Versions up to here count for nobody, of the keys of which the first release may have stored
+    /// wrong ones. [`Lsn::MAX`] until it is known when the last process that worked with them has
+    /// ended.
     pub distrusted_until: Lsn,
     /// Whether versions may lie in two places.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlap: Option<Overlap>,
-    /// Written only by earlier releases, while they inherit: they have copied the ancestor's keys before this place, and go on from there.
+    /// Written only by earlier releases, while they inherit: they have copied the ancestor's keys
+    /// before this place, and go on from there.
     #[serde(default, skip_serializing)]
     pub inherited_until: Option<KeyLsn>,
-    /// A timeline that may have a pin for this one which is not needed: it has been left, or is not stood on yet.
+    /// A timeline that may have a pin for this one which is not needed: it has been left, or is not
+    /// stood on yet.
     pub former_ancestor: Option<TimelineId>,
-    /// It only exists for its branches: nothing is added, and nothing after the highest pin is kept.
+    /// It only exists for its branches: nothing is added, and nothing after the highest pin is
+    /// kept.
     pub hidden: bool,
     /// It is gone; its objects are being removed.
     pub deleted: bool,
@@ -125,7 +133,10 @@ impl Content {
 
     /// What the last manifest of a timeline with this head says.
     pub fn deleted(head: Head) -> Content {
-        Content { head: Head { deleted: true, overlap: None, ..head }, ..Content::empty(head.origin, serde_json::Value::Null) }
+        Content {
+            head: Head { deleted: true, overlap: None, ..head },
+            ..Content::empty(head.origin, serde_json::Value::Null)
+        }
     }
 
     /// The names of all layers.
@@ -139,14 +150,15 @@ impl Content {
 pub struct Stamp {
     /// Its number in the sequence, from one.
     pub sequence: u64,
-    /// The writer's epoch. Each writer begins a new one when it attaches, that is with its first manifest.
+    /// The writer's epoch. Each writer begins a new one when it attaches, that is with its first
+    /// manifest.
     pub writer_epoch: u32,
     /// Number of the manifest with which this epoch began.
     pub attached_at: u64,
     /// A random number that tells it from another writer's manifest with the same number.
     pub nonce: u64,
-    /// All writers from the manifest with this number on follow rule 3: they check after each put that their manifest is the newest. Earlier
-    /// releases do not, and leave this out.
+    /// All writers from the manifest with this number on follow rule 3: they check after each put
+    /// that their manifest is the newest. Earlier releases do not, and leave this out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checked_since: Option<u64>,
 }
@@ -166,6 +178,12 @@ impl Stamp {
     pub fn attaching(&self, nonce: u64) -> Stamp {
         let sequence = self.sequence + 1;
         let checked_since = self.checked_since.or(Some(sequence));
-        Stamp { sequence, writer_epoch: self.writer_epoch + 1, attached_at: sequence, nonce, checked_since }
+        Stamp {
+            sequence,
+            writer_epoch: self.writer_epoch + 1,
+            attached_at: sequence,
+            nonce,
+            checked_since,
+        }
     }
 }

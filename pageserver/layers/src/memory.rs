@@ -1,6 +1,7 @@
 //! The newest versions, in memory: what arrived from WAL and is in no file yet.
 //!
-//! Nearly every version is the newest of a key that has some already: so each key has a list, which is found by hashing and grows at its end.
+//! Nearly every version is the newest of a key that has some already: so each key has a list, which
+//! is found by hashing and grows at its end.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{self, Unbounded};
@@ -13,9 +14,11 @@ use crate::Value;
 use crate::key_lsn::Entry;
 use crate::search::Search;
 
-/// Memory of a key without its versions: its places in the map and in the set, with the free room beside them.
+/// Memory of a key without its versions: its places in the map and in the set, with the free room
+/// beside them.
 const KEY_BYTES: usize = 110;
-/// Content is copied into blocks of memory of at least and at most this size, so that nothing keeps a large receive buffer alive.
+/// Content is copied into blocks of memory of at least and at most this size, so that nothing keeps
+/// a large receive buffer alive.
 const BLOCK_BYTES: (usize, usize) = (4 << 10, 1 << 20);
 
 /// Versions by key and LSN.
@@ -36,13 +39,16 @@ pub struct MemoryLayer {
 /// Where the version at `lsn` is in a list, or where it belongs.
 fn find(versions: &[Version], lsn: Lsn) -> Result<usize, usize> {
     match versions.last() {
-        Some(newest) if newest.lsn >= lsn => versions.binary_search_by_key(&lsn, |version| version.lsn),
+        Some(newest) if newest.lsn >= lsn => {
+            versions.binary_search_by_key(&lsn, |version| version.lsn)
+        }
         _ => Err(versions.len()),
     }
 }
 
 impl MemoryLayer {
-    /// Adds a version and returns true; changes nothing and returns false if the key has one at this LSN.
+    /// Adds a version and returns true; changes nothing and returns false if the key has one at
+    /// this LSN.
     pub fn insert(&mut self, key: Key, lsn: Lsn, value: &Value) -> bool {
         let value = self.copy_value(value);
         let versions = self.versions.entry(key).or_insert_with(|| {
@@ -68,7 +74,8 @@ impl MemoryLayer {
         }
     }
 
-    /// Puts a value in the place of another that means the same: a whole one for a delta. Does nothing if there is no other.
+    /// Puts a value in the place of another that means the same: a whole one for a delta. Does
+    /// nothing if there is no other.
     pub fn replace(&mut self, key: Key, lsn: Lsn, value: &Value) {
         let value = self.copy_value(value);
         if let Some(versions) = self.versions.get_mut(&key)
@@ -124,14 +131,21 @@ impl MemoryLayer {
     /// Adds its versions up to `at` to a search.
     pub fn search(&self, search: &mut Search, at: Lsn) {
         let (key, floor) = (search.key, search.floor);
-        let _ =
-            self.versions_until(&key, at).take_while(|version| version.lsn > floor).any(|version| search.add(version.lsn, &version.value));
+        let _ = self
+            .versions_until(&key, at)
+            .take_while(|version| version.lsn > floor)
+            .any(|version| search.add(version.lsn, &version.value));
     }
 
     /// The newest whole version up to `at` of each key from `from` up to `to`, in their order.
     pub fn scan(&self, from: Bound<Key>, to: Key, at: Lsn) -> impl Iterator<Item = (Key, Version)> {
         let keys = self.keys.range((from, Unbounded)).take_while(move |key| **key < to);
-        keys.filter_map(move |key| Some((*key, self.versions_until(key, at).find(|version| version.value.is_whole())?.clone())))
+        keys.filter_map(move |key| {
+            Some((
+                *key,
+                self.versions_until(key, at).find(|version| version.value.is_whole())?.clone(),
+            ))
+        })
     }
 
     /// All entries in their order, in pieces of about `piece_bytes`.

@@ -1,4 +1,5 @@
-//! At which LSNs somebody may still read, so that merges leave out what none of them sees. Pure: values in, values out.
+//! At which LSNs somebody may still read, so that merges leave out what none of them sees. Pure:
+//! values in, values out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use types::{Lsn, TimelineId};
 /// Where the branches of a timeline begin.
 pub struct Pins {
     by_child: Arc<BTreeMap<TimelineId, Lsn>>,
-    /// For each child that is inheriting, a second position that must stay readable. Not durable: a crash ends the copy, too.
+    /// For each child that is inheriting, a second position that must stay readable. Not durable: a
+    /// crash ends the copy, too.
     holds: BTreeMap<TimelineId, Lsn>,
     /// Both of these. Every read of a branch looks here.
     by_lsn: BTreeSet<(Lsn, TimelineId)>,
@@ -17,7 +19,11 @@ pub struct Pins {
 impl Pins {
     /// As a manifest has them.
     pub fn new(by_child: Arc<BTreeMap<TimelineId, Lsn>>) -> Pins {
-        Pins { by_lsn: by_child.iter().map(|(child, lsn)| (*lsn, *child)).collect(), by_child, holds: BTreeMap::new() }
+        Pins {
+            by_lsn: by_child.iter().map(|(child, lsn)| (*lsn, *child)).collect(),
+            by_child,
+            holds: BTreeMap::new(),
+        }
     }
 
     /// For a manifest.
@@ -79,7 +85,8 @@ impl Pins {
     }
 }
 
-/// The positions that must stay readable: all from the cutoff to the ceiling, and those where branches begin.
+/// The positions that must stay readable: all from the cutoff to the ceiling, and those where
+/// branches begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retention {
     /// From here on everything stays readable.
@@ -91,7 +98,8 @@ pub struct Retention {
 }
 
 /// Keeps every version.
-pub static EVERYTHING: Retention = Retention { cutoff: Lsn::INVALID, ceiling: Lsn::MAX, pins: Vec::new() };
+pub static EVERYTHING: Retention =
+    Retention { cutoff: Lsn::INVALID, ceiling: Lsn::MAX, pins: Vec::new() };
 
 impl Retention {
     /// `pins` come in order.
@@ -101,7 +109,8 @@ impl Retention {
         Retention { cutoff, ceiling, pins }
     }
 
-    /// The first position from `lsn` on at which somebody may read. A version at `lsn` that does not count there counts for nobody.
+    /// The first position from `lsn` on at which somebody may read. A version at `lsn` that does
+    /// not count there counts for nobody.
     pub fn first_reader(&self, lsn: Lsn) -> Option<Lsn> {
         let pin = self.pins.get(self.pins.partition_point(|pin| *pin < lsn));
         (lsn <= self.ceiling).then(|| pin.copied().unwrap_or(lsn.max(self.cutoff)))

@@ -1,4 +1,5 @@
-//! The versions that a read needs, gathered from the newest place down: those of one key, or one of each key in a range.
+//! The versions that a read needs, gathered from the newest place down: those of one key, or one of
+//! each key in a range.
 
 use types::{Key, Lsn};
 
@@ -38,8 +39,9 @@ impl Search {
 
     /// Takes the next older version. Returns whether the search is done.
     ///
-    /// Versions can lie in two layers, as deltas in one and made whole in the other. Each counts once, and a whole one takes the place of
-    /// the deltas up to it: the value on which those build may be gone.
+    /// Versions can lie in two layers, as deltas in one and made whole in the other. Each counts
+    /// once, and a whole one takes the place of the deltas up to it: the value on which those build
+    /// may be gone.
     pub fn add(&mut self, lsn: Lsn, value: &Value) -> bool {
         if value.is_whole() {
             self.found.truncate(self.found.partition_point(|newer| newer.lsn > lsn));
@@ -85,13 +87,17 @@ impl Scan {
 mod tests {
     use super::*;
 
-    /// A child has copies of two deltas. Its ancestor has since merged them with the value before them.
+    /// A child has copies of two deltas. Its ancestor has since merged them with the value before
+    /// them.
     #[test]
     fn a_whole_value_replaces_the_deltas_that_it_contains() {
         let (delta, whole) = (Value::Delta("delta".into()), Value::Whole("whole".into()));
         let mut search = Search::new(Key::MIN, Lsn::INVALID);
         assert!([9, 7, 5, 7, 5].iter().all(|lsn| !search.add(Lsn(*lsn), &delta)));
         assert!(search.add(Lsn(7), &whole));
-        assert_eq!(search.into_versions(), [Version { lsn: Lsn(7), value: whole }, Version { lsn: Lsn(9), value: delta }]);
+        assert_eq!(
+            search.into_versions(),
+            [Version { lsn: Lsn(7), value: whole }, Version { lsn: Lsn(9), value: delta }]
+        );
     }
 }

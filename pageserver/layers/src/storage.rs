@@ -28,9 +28,11 @@ use crate::{Materialize, StorageConfig, StorageError};
 const TICK: Duration = Duration::from_secs(1);
 /// How long opening a timeline waits for the attaching manifest; after that reads begin without it.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(3);
-/// A sleeping writer can take the next number once or twice before it notices. More is a duel of two pageservers.
+/// A sleeping writer can take the next number once or twice before it notices. More is a duel of
+/// two pageservers.
 const ATTACH_TRIES: usize = 4;
-/// Ancestors that are opened by nested calls. Each takes some of the stack, so the rest of a longer lineage is opened in a loop.
+/// Ancestors that are opened by nested calls. Each takes some of the stack, so the rest of a longer
+/// lineage is opened in a loop.
 const NESTING_MAX: usize = 16;
 /// How long closing waits for the object store.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -45,7 +47,8 @@ pub struct Storage {
     timelines: Mutex<BTreeMap<TimelineId, Slot>>,
     /// The stamp of the last manifest of each timeline that this process has put to sleep.
     sleepers: Mutex<BTreeMap<TimelineId, Stamp>>,
-    /// Shared by all who open, make or delete timelines: none falls asleep under their hands. Nobody ever waits to write.
+    /// Shared by all who open, make or delete timelines: none falls asleep under their hands.
+    /// Nobody ever waits to write.
     opening: RwLock<()>,
 }
 
@@ -65,9 +68,16 @@ impl Storage {
         materialize: Arc<dyn Materialize>,
     ) -> Result<Arc<Storage>, StorageError> {
         let made = tokio::fs::create_dir_all(&config.dir).await;
-        made.map_err(|error| StorageError::Unavailable(format!("{}: {error}", config.dir.display())))?;
+        made.map_err(|error| {
+            StorageError::Unavailable(format!("{}: {error}", config.dir.display()))
+        })?;
         let context = Arc::new(Context::new(config, bucket, materialize));
-        let storage = Arc::new(Storage { context, timelines: Mutex::default(), sleepers: Mutex::default(), opening: RwLock::default() });
+        let storage = Arc::new(Storage {
+            context,
+            timelines: Mutex::default(),
+            sleepers: Mutex::default(),
+            opening: RwLock::default(),
+        });
         tokio::spawn(tick(Arc::downgrade(&storage)));
         Ok(storage)
     }
@@ -80,7 +90,8 @@ impl Storage {
         self.sleepers.lock()
     }
 
-    /// The timelines that are open: because somebody asked for them, or for one that stands on them.
+    /// The timelines that are open: because somebody asked for them, or for one that stands on
+    /// them.
     pub fn open_ids(&self) -> Vec<TimelineId> {
         self.open_timelines().iter().map(|timeline| timeline.id()).collect()
     }
@@ -98,22 +109,36 @@ impl Storage {
         sequence::read_newest(&*self.context.bucket, &self.context.prefix(id)).await
     }
 
-    /// The timelines of which the object store has something, with one listing. Deleted ones are among them: opening them says so.
+    /// The timelines of which the object store has something, with one listing. Deleted ones are
+    /// among them: opening them says so.
     pub async fn timelines(&self) -> Result<Vec<TimelineId>, StorageError> {
         let folder = format!("{}/timelines/", self.context.config.tenant_id);
-        Ok(self.context.bucket.folders(&folder).await?.into_iter().filter_map(|name| name.parse().ok()).collect())
+        Ok(self
+            .context
+            .bucket
+            .folders(&folder)
+            .await?
+            .into_iter()
+            .filter_map(|name| name.parse().ok())
+            .collect())
     }
 
-    /// Gives up what can be seen only before `cutoff`: reads there are refused from now on, and merges free the space. Branches keep what
-    /// they stand on. Returns the cutoff that is durable now. It never goes back, and never beyond `remote_consistent_lsn`, where ingest
-    /// goes on after a crash.
-    pub async fn advance_cutoff(&self, timeline: &Timeline, cutoff: Lsn) -> Result<Lsn, StorageError> {
+    /// Gives up what can be seen only before `cutoff`: reads there are refused from now on, and
+    /// merges free the space. Branches keep what they stand on. Returns the cutoff that is durable
+    /// now. It never goes back, and never beyond `remote_consistent_lsn`, where ingest goes on
+    /// after a crash.
+    pub async fn advance_cutoff(
+        &self,
+        timeline: &Timeline,
+        cutoff: Lsn,
+    ) -> Result<Lsn, StorageError> {
         let (cutoff, passed_pins) = {
             let state = timeline.state();
             state.check_running()?;
             let cutoff = cutoff.min(state.lsns.remote_consistent_lsn).max(state.gc_cutoff);
             // The cutoff of a hidden timeline has no reason to pass its last pin.
-            let is_passed = |(lsn, _): &(Lsn, TimelineId)| *lsn < cutoff || (state.hidden && *lsn == cutoff);
+            let is_passed =
+                |(lsn, _): &(Lsn, TimelineId)| *lsn < cutoff || (state.hidden && *lsn == cutoff);
             (cutoff, state.pins.since(state.gc_cutoff).take_while(is_passed).collect::<Vec<_>>())
         };
         // From here on these pins cost space.
@@ -129,8 +154,14 @@ impl Storage {
         timeline.publish().await.map(|()| cutoff)
     }
 
-    /// Makes a timeline. If it exists with the same origin it is opened instead; with another origin this is a [`StorageError::Conflict`].
-    pub async fn create(&self, id: TimelineId, origin: Origin, attributes: serde_json::Value) -> Result<Arc<Timeline>, StorageError> {
+    /// Makes a timeline. If it exists with the same origin it is opened instead; with another
+    /// origin this is a [`StorageError::Conflict`].
+    pub async fn create(
+        &self,
+        id: TimelineId,
+        origin: Origin,
+        attributes: serde_json::Value,
+    ) -> Result<Arc<Timeline>, StorageError> {
         let timeline = self.open_slot(id, async {
             match self.load(id, Vec::new()).await {
                 Err(StorageError::NotFound(_)) => self.create_new(id, origin, attributes).await,
@@ -139,7 +170,10 @@ impl Storage {
         });
         let timeline = timeline.await?;
         if timeline.origin() != origin {
-            return Err(StorageError::Conflict(format!("timeline {id} exists and begins elsewhere: {:?}", timeline.origin())));
+            return Err(StorageError::Conflict(format!(
+                "timeline {id} exists and begins elsewhere: {:?}",
+                timeline.origin()
+            )));
         }
         Ok(timeline)
     }
@@ -159,7 +193,9 @@ impl Storage {
         let slot = self.slots().entry(id).or_default().clone();
         match slot.get_or_try_init(|| open).await {
             Ok(timeline) => {
-                let is_abandoned = |timeline: &Arc<Timeline>| matches!(timeline.state().halted, Some(StorageError::Unavailable(_)));
+                let is_abandoned = |timeline: &Arc<Timeline>| {
+                    matches!(timeline.state().halted, Some(StorageError::Unavailable(_)))
+                };
                 if timeline.lineage().iter().skip(1).any(is_abandoned) {
                     // Its ancestor was abandoned while this one was being opened on it.
                     self.abandon(timeline).await;
@@ -168,7 +204,8 @@ impl Storage {
                 halted.map_or_else(|| Ok(timeline.clone()), Err)
             }
             Err(error) => {
-                // Slots of timelines that do not exist must not pile up. Two owners are the map and this call: nobody else is opening it.
+                // Slots of timelines that do not exist must not pile up. Two owners are the map and
+                // this call: nobody else is opening it.
                 let mut slots = self.slots();
                 if slot.get().is_none() && Arc::strong_count(&slot) == 2 {
                     slots.remove(&id);
@@ -178,28 +215,44 @@ impl Storage {
         }
     }
 
-    /// Opens a timeline that the object store has. `descendants` are the timelines that it is opened for.
-    fn load(&self, id: TimelineId, mut descendants: Vec<TimelineId>) -> BoxFuture<'_, Result<Arc<Timeline>, StorageError>> {
+    /// Opens a timeline that the object store has. `descendants` are the timelines that it is
+    /// opened for.
+    fn load(
+        &self,
+        id: TimelineId,
+        mut descendants: Vec<TimelineId>,
+    ) -> BoxFuture<'_, Result<Arc<Timeline>, StorageError>> {
         async move {
             descendants.push(id);
             for _ in 0..ATTACH_TRIES {
                 let newest = self.newest_manifest(id).await?;
-                let newest = newest.filter(|manifest| !manifest.content.head.deleted).ok_or(StorageError::NotFound(id))?;
+                let newest = newest
+                    .filter(|manifest| !manifest.content.head.deleted)
+                    .ok_or(StorageError::NotFound(id))?;
                 let is_ours = self.is_still_ours(id, &newest.stamp)?;
                 let open = |other| self.open_ancestor(other, &descendants);
                 let ancestor = match newest.content.head.base {
                     Origin::Root { .. } => None,
                     Origin::Branch { ancestor, .. } => Some(open(ancestor).await?),
                 };
-                let former_ancestor = match OptionFuture::from(newest.content.head.former_ancestor.map(open)).await {
-                    Some(Err(StorageError::NotFound(_))) => None,
-                    opened => opened.transpose()?,
-                };
-                let manifests = ManifestSequence::resume(self.context.bucket.clone(), self.context.prefix(id), newest, is_ours);
+                let former_ancestor =
+                    match OptionFuture::from(newest.content.head.former_ancestor.map(open)).await {
+                        Some(Err(StorageError::NotFound(_))) => None,
+                        opened => opened.transpose()?,
+                    };
+                let manifests = ManifestSequence::resume(
+                    self.context.bucket.clone(),
+                    self.context.prefix(id),
+                    newest,
+                    is_ours,
+                );
                 let timeline = restore::restore(&self.context, id, ancestor, manifests).await?;
                 timeline.change(|state| state.former_ancestor = former_ancestor);
-                // Whoever wrote before may have been faster with one more manifest. Then that one counts: see rule 8 of `manifest::rules`.
-                if let Ok(Err(StorageError::Fenced { .. })) = tokio::time::timeout(ATTACH_TIMEOUT, timeline.publish()).await {
+                // Whoever wrote before may have been faster with one more manifest. Then that one
+                // counts: see rule 8 of `manifest::rules`.
+                if let Ok(Err(StorageError::Fenced { .. })) =
+                    tokio::time::timeout(ATTACH_TIMEOUT, timeline.publish()).await
+                {
                     continue;
                 }
                 match timeline.resume_lowering().await {
@@ -210,13 +263,19 @@ impl Storage {
                 timeline.start();
                 return Ok(timeline);
             }
-            Err(StorageError::Conflict(format!("another pageserver keeps attaching timeline {id}: stop one of them")))
+            Err(StorageError::Conflict(format!(
+                "another pageserver keeps attaching timeline {id}: stop one of them"
+            )))
         }
         .boxed()
     }
 
     /// Opens a timeline for `descendants`, which are being opened.
-    async fn open_ancestor(&self, id: TimelineId, descendants: &[TimelineId]) -> Result<Arc<Timeline>, StorageError> {
+    async fn open_ancestor(
+        &self,
+        id: TimelineId,
+        descendants: &[TimelineId],
+    ) -> Result<Arc<Timeline>, StorageError> {
         let circle = |id| StorageError::Corrupt(format!("timeline {id} is its own ancestor"));
         if descendants.contains(&id) {
             return Err(circle(id));
@@ -243,8 +302,14 @@ impl Storage {
 
     /// Creates the first manifest, after the ancestor's pin is durable.
     ///
-    /// Dying between the two leaves a pin without a child, which goes when the cutoff reaches it; repeating the call completes it.
-    async fn create_new(&self, id: TimelineId, origin: Origin, attributes: serde_json::Value) -> Result<Arc<Timeline>, StorageError> {
+    /// Dying between the two leaves a pin without a child, which goes when the cutoff reaches it;
+    /// repeating the call completes it.
+    async fn create_new(
+        &self,
+        id: TimelineId,
+        origin: Origin,
+        attributes: serde_json::Value,
+    ) -> Result<Arc<Timeline>, StorageError> {
         let ancestor = match origin {
             Origin::Root { .. } => None,
             Origin::Branch { ancestor, lsn } => {
@@ -256,9 +321,16 @@ impl Storage {
             }
         };
         let content = Content::empty(origin, attributes);
-        let manifests = ManifestSequence::begin(self.context.bucket.clone(), self.context.prefix(id), content).await?;
-        let exists = || StorageError::Conflict(format!("timeline {id} was deleted, or another pageserver makes it: use a new id"));
-        let timeline = restore::restore(&self.context, id, ancestor, manifests.ok_or_else(exists)?).await?;
+        let manifests =
+            ManifestSequence::begin(self.context.bucket.clone(), self.context.prefix(id), content)
+                .await?;
+        let exists = || {
+            StorageError::Conflict(format!(
+                "timeline {id} was deleted, or another pageserver makes it: use a new id"
+            ))
+        };
+        let timeline =
+            restore::restore(&self.context, id, ancestor, manifests.ok_or_else(exists)?).await?;
         timeline.start();
         Ok(timeline)
     }
@@ -268,28 +340,39 @@ impl Storage {
         self.open_one(id).is_some_and(|timeline| timeline.is_fenced())
     }
 
-    /// Closes a timeline that was fenced by a late manifest of the writer *before* us, and its open descendants, as if the process had died
-    /// for them: opening them again goes on from that manifest. Returns which they are; none if another pageserver has taken the timeline
-    /// over.
+    /// Closes a timeline that was fenced by a late manifest of the writer *before* us, and its open
+    /// descendants, as if the process had died for them: opening them again goes on from that
+    /// manifest. Returns which they are; none if another pageserver has taken the timeline over.
     ///
-    /// Such a manifest can land late when the object store was slow. The writer before us may also be an attempt of this process to open
-    /// the timeline that ended in the middle, since nobody waited for it any more.
+    /// Such a manifest can land late when the object store was slow. The writer before us may also
+    /// be an attempt of this process to open the timeline that ended in the middle, since nobody
+    /// waited for it any more.
     pub async fn close_overtaken(&self, id: TimelineId) -> Result<Vec<TimelineId>, StorageError> {
-        let Some(overtaken) = self.open_one(id).filter(|timeline| timeline.is_fenced()) else { return Ok(Vec::new()) };
+        let Some(overtaken) = self.open_one(id).filter(|timeline| timeline.is_fenced()) else {
+            return Ok(Vec::new());
+        };
         let newest = self.newest_manifest(id).await?;
-        let is_overtaken =
-            |newest: Manifest| rules::is_overtaken(&newest.stamp, overtaken.epoch, self.context.is_attempt(newest.stamp.nonce));
+        let is_overtaken = |newest: Manifest| {
+            rules::is_overtaken(
+                &newest.stamp,
+                overtaken.epoch,
+                self.context.is_attempt(newest.stamp.nonce),
+            )
+        };
         if !newest.is_some_and(is_overtaken) {
             return Ok(Vec::new());
         }
         let mut open = self.open_timelines();
-        // Itself first: whoever opens a descendant now will notice, and abandon that. We must name it all the same, so the timelines that
-        // were open before count as well as those that are open after.
+        // Itself first: whoever opens a descendant now will notice, and abandon that. We must name
+        // it all the same, so the timelines that were open before count as well as those that are
+        // open after.
         self.abandon(&overtaken).await;
         open.extend(self.open_timelines());
         let mut ids = vec![id];
         for timeline in open {
-            if !ids.contains(&timeline.id()) && timeline.lineage().iter().any(|ancestor| Arc::ptr_eq(ancestor, &overtaken)) {
+            if !ids.contains(&timeline.id())
+                && timeline.lineage().iter().any(|ancestor| Arc::ptr_eq(ancestor, &overtaken))
+            {
                 self.abandon(&timeline).await;
                 ids.push(timeline.id());
             }
@@ -299,26 +382,46 @@ impl Storage {
 
     /// Stops a timeline for good and makes room for the same one to be opened anew.
     async fn abandon(&self, timeline: &Arc<Timeline>) {
-        timeline.change(|state| state.halted = Some(StorageError::Unavailable(format!("timeline {} is opened again", timeline.id()))));
+        timeline.change(|state| {
+            state.halted = Some(StorageError::Unavailable(format!(
+                "timeline {} is opened again",
+                timeline.id()
+            )))
+        });
         timeline.stop().await;
         let mut slots = self.slots();
-        if slots.get(&timeline.id()).and_then(|slot| slot.get()).is_some_and(|open| Arc::ptr_eq(open, timeline)) {
+        if slots
+            .get(&timeline.id())
+            .and_then(|slot| slot.get())
+            .is_some_and(|open| Arc::ptr_eq(open, timeline))
+        {
             slots.remove(&timeline.id());
         }
     }
 
-    /// Writes everything to the object store and stops all background work. To be called before the process ends; without it nothing is
-    /// lost, but WAL since the last upload is read again.
+    /// Writes everything to the object store and stops all background work. To be called before the
+    /// process ends; without it nothing is lost, but WAL since the last upload is read again.
     pub async fn close(&self) -> Result<(), StorageError> {
         let timelines = self.open_timelines();
         let flushes = join_all(timelines.iter().map(|timeline| timeline.flush()));
         let outcome = match tokio::time::timeout(CLOSE_TIMEOUT, flushes).await {
-            Ok(flushes) => flushes.into_iter().find(|flush| matches!(flush, Err(StorageError::Unavailable(_)))).unwrap_or(Ok(())),
-            Err(_) => Err(StorageError::Unavailable("the object store does not take what is only here: its WAL will be read again".into())),
+            Ok(flushes) => flushes
+                .into_iter()
+                .find(|flush| matches!(flush, Err(StorageError::Unavailable(_))))
+                .unwrap_or(Ok(())),
+            Err(_) => Err(StorageError::Unavailable(
+                "the object store does not take what is only here: its WAL will be read again"
+                    .into(),
+            )),
         };
         for timeline in timelines {
             timeline.stop().await;
-            timeline.change(|state| state.halted.get_or_insert(StorageError::Unavailable("storage is closed".into())).clone());
+            timeline.change(|state| {
+                state
+                    .halted
+                    .get_or_insert(StorageError::Unavailable("storage is closed".into()))
+                    .clone()
+            });
         }
         outcome
     }

@@ -1,9 +1,12 @@
-//! One timeline: its parts, and how they wait for each other. The files in the folder `timeline` add what can be done with it.
+//! One timeline: its parts, and how they wait for each other. The files in the folder `timeline`
+//! add what can be done with it.
 //!
-//! Everything that changes is in one [`State`] under one lock. Whoever changes it wakes those who wait for something in it: readers, ingest
-//! and the background work ([`crate::workers`]), which share nothing else.
+//! Everything that changes is in one [`State`] under one lock. Whoever changes it wakes those who
+//! wait for something in it: readers, ingest and the background work ([`crate::workers`]), which
+//! share nothing else.
 //!
-//! Crash story: memory and local files are lost, as if never put; ingest goes on from `remote_consistent_lsn`.
+//! Crash story: memory and local files are lost, as if never put; ingest goes on from
+//! `remote_consistent_lsn`.
 
 pub mod lookup;
 pub mod publish;
@@ -64,7 +67,8 @@ pub struct Timeline {
     state: RwLock<State>,
     /// Changes with the state, except when a `put` only moves the end of history.
     changes: watch::Sender<()>,
-    /// Changes whenever the state does. Apart, because puts are many and wake nobody but readers of branches.
+    /// Changes whenever the state does. Apart, because puts are many and wake nobody but readers of
+    /// branches.
     arrivals: watch::Sender<()>,
     /// The background work.
     pub(crate) workers: Mutex<JoinSet<()>>,
@@ -72,7 +76,12 @@ pub struct Timeline {
 
 impl Timeline {
     /// A timeline as its newest manifest describes it, without background work.
-    pub(crate) fn new(context: Arc<Context>, id: TimelineId, manifests: ManifestSequence, state: State) -> Timeline {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        id: TimelineId,
+        manifests: ManifestSequence,
+        state: State,
+    ) -> Timeline {
         Timeline {
             context,
             id,
@@ -107,7 +116,8 @@ impl Timeline {
         self.state().lsns
     }
 
-    /// The timeline on which it stands now, and where. That is its origin, until it has inherited from a hidden ancestor.
+    /// The timeline on which it stands now, and where. That is its origin, until it has inherited
+    /// from a hidden ancestor.
     pub fn ancestor(&self) -> Option<(Arc<Timeline>, Lsn)> {
         let state = self.state();
         state.ancestor.clone().map(|ancestor| (ancestor, state.base.lsn()))
@@ -151,25 +161,34 @@ impl Timeline {
             runs: files.depth as u64,
             slowed,
             trouble: state.trouble.iter().map(|(work, error)| (*work, error.clone())).collect(),
-            damage: files.layers.values().filter_map(|layer| layer.damage().pop()).map(|damage| damage.message).collect(),
+            damage: files
+                .layers
+                .values()
+                .filter_map(|layer| layer.damage().pop())
+                .map(|damage| damage.message)
+                .collect(),
         }
     }
 
-    /// Whether somebody else has written its manifest, so that nothing can be read or written here any more.
+    /// Whether somebody else has written its manifest, so that nothing can be read or written here
+    /// any more.
     pub(crate) fn is_fenced(&self) -> bool {
         matches!(self.state().halted, Some(StorageError::Fenced { .. }))
     }
 
-    /// Whether a process that still works with wrong versions of the first release may be adding to them. Until [`Timeline::trust_after`],
-    /// no version of the keys in question counts ([`crate::Materialize::is_distrusted`]).
+    /// Whether a process that still works with wrong versions of the first release may be adding to
+    /// them. Until [`Timeline::trust_after`], no version of the keys in question counts
+    /// ([`crate::Materialize::is_distrusted`]).
     pub fn is_distrusted(&self) -> bool {
         self.state().distrusted_until == Lsn::MAX
     }
 
-    /// Says that versions after `lsn` are right: they count from now on. Call it before they are put.
+    /// Says that versions after `lsn` are right: they count from now on. Call it before they are
+    /// put.
     ///
-    /// Only the first call changes anything, so it does not matter how often WAL is read again. Dying before the next manifest leaves
-    /// everything as it was, and the next call counts; no version is trusted too early.
+    /// Only the first call changes anything, so it does not matter how often WAL is read again.
+    /// Dying before the next manifest leaves everything as it was, and the next call counts; no
+    /// version is trusted too early.
     pub fn trust_after(&self, lsn: Lsn) {
         if self.is_distrusted() {
             self.change(|state| state.distrusted_until = lsn);
@@ -178,7 +197,11 @@ impl Timeline {
 
     /// The LSN above which this timeline's versions of `key` can be trusted.
     pub(crate) fn trusted_after(&self, key: &Key) -> Lsn {
-        if self.context.materialize.is_distrusted(key) { self.state().distrusted_until } else { Lsn::INVALID }
+        if self.context.materialize.is_distrusted(key) {
+            self.state().distrusted_until
+        } else {
+            Lsn::INVALID
+        }
     }
 
     /// This timeline, then its ancestors.
@@ -186,9 +209,12 @@ impl Timeline {
         self.holders(Lsn::INVALID)
     }
 
-    /// The timelines in which a branch at `lsn` of this one needs a pin: itself, and if `lsn` is before its base its ancestors, too.
+    /// The timelines in which a branch at `lsn` of this one needs a pin: itself, and if `lsn` is
+    /// before its base its ancestors, too.
     pub(crate) fn holders(self: &Arc<Timeline>, lsn: Lsn) -> Vec<Arc<Timeline>> {
-        let next = |timeline: &Arc<Timeline>| timeline.ancestor().filter(|(_, base)| lsn < *base).map(|(ancestor, _)| ancestor);
+        let next = |timeline: &Arc<Timeline>| {
+            timeline.ancestor().filter(|(_, base)| lsn < *base).map(|(ancestor, _)| ancestor)
+        };
         std::iter::successors(Some(self.clone()), next).collect()
     }
 
@@ -214,7 +240,11 @@ impl Timeline {
         self.wait_for(self.changes.subscribe(), check).await
     }
 
-    async fn wait_for<T>(&self, mut changes: watch::Receiver<()>, mut check: impl FnMut(&State) -> Option<T>) -> T {
+    async fn wait_for<T>(
+        &self,
+        mut changes: watch::Receiver<()>,
+        mut check: impl FnMut(&State) -> Option<T>,
+    ) -> T {
         loop {
             if let Some(found) = check(&self.state()) {
                 return found;
@@ -224,7 +254,8 @@ impl Timeline {
         }
     }
 
-    /// Remembers and logs what goes wrong with a kind of background work, once until it changes. Without `error` the work has succeeded.
+    /// Remembers and logs what goes wrong with a kind of background work, once until it changes.
+    /// Without `error` the work has succeeded.
     pub(crate) fn report(&self, work: &'static str, error: Option<&StorageError>) {
         let message = error.map(ToString::to_string);
         if self.state().trouble.get(work) == message.as_ref() {

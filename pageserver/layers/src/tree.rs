@@ -1,4 +1,5 @@
-//! How a timeline's layers lie on each other. Pure: manifests store this value, and merges are planned on it.
+//! How a timeline's layers lie on each other. Pure: manifests store this value, and merges are
+//! planned on it.
 //!
 //! ```text
 //!  newer  ┌────────────────────────────────────┐
@@ -7,8 +8,9 @@
 //!         ├───────────┤          ├─────────────┤  cells: a range of places each, with their own stack of runs
 //!  older  └───────────┴──────────┴─────────────┘
 //! ```
-//! Of two versions of a key the older one lies further down, or in a cell further left. Cells end at places, not at keys, since the
-//! history of one key can be larger than a merge. A run consists of *slices* of files, so cells are split and joined without reading a byte.
+//! Of two versions of a key the older one lies further down, or in a cell further left. Cells end
+//! at places, not at keys, since the history of one key can be larger than a merge. A run consists
+//! of *slices* of files, so cells are split and joined without reading a byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -20,7 +22,8 @@ use types::Lsn;
 use crate::key_lsn::{KeyLsn, Span, overlap};
 use crate::layer_meta::{LayerMeta, LayerName, Sample};
 
-/// The part of a layer that belongs to a run. The layer's other entries belong to other runs, or have been replaced.
+/// The part of a layer that belongs to a run. The layer's other entries belong to other runs, or
+/// have been replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     /// The layer.
@@ -29,7 +32,8 @@ pub struct Slice {
     pub span: Span,
     /// About how many bytes these take.
     pub bytes: u64,
-    /// Its versions up to this LSN have been merged with all that they replace. Zero unless a merge down to the oldest run wrote it.
+    /// Its versions up to this LSN have been merged with all that they replace. Zero unless a merge
+    /// down to the oldest run wrote it.
     pub cutoff: Lsn,
 }
 
@@ -66,28 +70,39 @@ pub struct Tree {
     pub layers: BTreeMap<LayerName, Arc<LayerMeta>>,
     /// Oldest first.
     pub shared: Vec<SharedRun>,
-    /// The runs of each cell, oldest first, by the cell's first place. A cell ends where the next begins; the first begins at
-    /// [`KeyLsn::MIN`].
+    /// The runs of each cell, oldest first, by the cell's first place. A cell ends where the next
+    /// begins; the first begins at [`KeyLsn::MIN`].
     pub partitions: BTreeMap<KeyLsn, Vec<Run>>,
 }
 
 impl Default for Tree {
     fn default() -> Tree {
-        Tree { layers: BTreeMap::new(), shared: Vec::new(), partitions: BTreeMap::from([(KeyLsn::MIN, Vec::new())]) }
+        Tree {
+            layers: BTreeMap::new(),
+            shared: Vec::new(),
+            partitions: BTreeMap::from([(KeyLsn::MIN, Vec::new())]),
+        }
     }
 }
 
 impl Tree {
     /// The places of the cell in which `key_lsn` lies.
     pub fn partition_at(&self, key_lsn: KeyLsn) -> Span {
-        let start = self.partitions.range(..=key_lsn).next_back().map_or(KeyLsn::MIN, |(start, _)| *start);
-        start..self.partitions.range((Excluded(key_lsn), Unbounded)).next().map_or(KeyLsn::END, |(end, _)| *end)
+        let start =
+            self.partitions.range(..=key_lsn).next_back().map_or(KeyLsn::MIN, |(start, _)| *start);
+        start
+            ..self
+                .partitions
+                .range((Excluded(key_lsn), Unbounded))
+                .next()
+                .map_or(KeyLsn::END, |(end, _)| *end)
     }
 
     /// The runs that may have entries in `span`. Older versions of a key come first.
     pub fn runs_in(&self, span: &Span) -> impl DoubleEndedIterator<Item = &Run> + use<'_> {
         let start = self.partition_at(span.start).start;
-        let in_partitions = self.partitions.range(start..span.end.max(start)).flat_map(|(_, runs)| runs);
+        let in_partitions =
+            self.partitions.range(start..span.end.max(start)).flat_map(|(_, runs)| runs);
         in_partitions.chain(self.shared.iter().map(|shared| &shared.run))
     }
 
@@ -117,10 +132,16 @@ impl Tree {
         self.shared.len() + self.partitions.values().map(Vec::len).max().unwrap_or(0)
     }
 
-    /// Takes in new layers, which come in the order of their places. Returns them as a run that the caller puts in its place.
+    /// Takes in new layers, which come in the order of their places. Returns them as a run that the
+    /// caller puts in its place.
     pub fn add(&mut self, layers: impl IntoIterator<Item = Arc<LayerMeta>>) -> Run {
         let slice = |layer: Arc<LayerMeta>| {
-            let slice = Slice { layer: layer.name, span: layer.span(), bytes: layer.size, cutoff: Lsn::INVALID };
+            let slice = Slice {
+                layer: layer.name,
+                span: layer.span(),
+                bytes: layer.size,
+                cutoff: Lsn::INVALID,
+            };
             self.layers.insert(layer.name, layer);
             slice
         };
@@ -159,13 +180,18 @@ impl Tree {
     pub fn split(&mut self, key_lsn: KeyLsn) {
         let partition = self.partition_at(key_lsn);
         let runs = self.partitions.remove(&partition.start).unwrap_or_default();
-        for half in [partition.start..key_lsn, key_lsn..partition.end].into_iter().filter(|half| !half.is_empty()) {
-            self.partitions.insert(half.start, runs.iter().filter_map(|run| self.clip(run, &half)).collect());
+        for half in [partition.start..key_lsn, key_lsn..partition.end]
+            .into_iter()
+            .filter(|half| !half.is_empty())
+        {
+            self.partitions
+                .insert(half.start, runs.iter().filter_map(|run| self.clip(run, &half)).collect());
         }
     }
 
-    /// Adds the cell that begins at `key_lsn` to the one before it. No key may have versions on both sides, unless that one has a single
-    /// run: an older version could come to lie above a newer one.
+    /// Adds the cell that begins at `key_lsn` to the one before it. No key may have versions on
+    /// both sides, unless that one has a single run: an older version could come to lie above a
+    /// newer one.
     pub fn join(&mut self, key_lsn: KeyLsn) {
         let right = self.partitions.remove(&key_lsn).unwrap_or_default();
         let start = self.partition_at(key_lsn).start;
@@ -177,14 +203,23 @@ impl Tree {
     /// Refuses a stored tree that this program cannot have written.
     pub fn check(&self) -> Result<(), String> {
         let fits = |run: &Run, bounds: &Span| {
-            let is_inside = |slice: &Slice, bounds: &Span| overlap(&slice.span, bounds).as_ref() == Some(&slice.span);
-            let has_layer = |slice: &Slice| self.layers.get(&slice.layer).is_some_and(|layer| is_inside(slice, &layer.span()));
+            let is_inside = |slice: &Slice, bounds: &Span| {
+                overlap(&slice.span, bounds).as_ref() == Some(&slice.span)
+            };
+            let has_layer = |slice: &Slice| {
+                self.layers.get(&slice.layer).is_some_and(|layer| is_inside(slice, &layer.span()))
+            };
             let is_in_order = run.is_sorted_by(|a, b| a.span.end <= b.span.start);
-            !run.is_empty() && is_in_order && run.iter().all(|slice| has_layer(slice) && is_inside(slice, bounds))
+            !run.is_empty()
+                && is_in_order
+                && run.iter().all(|slice| has_layer(slice) && is_inside(slice, bounds))
         };
         let is_possible = self.layers.values().all(|layer| layer.is_possible())
             && self.partitions.contains_key(&KeyLsn::MIN)
-            && self.partitions.iter().all(|(start, runs)| runs.iter().all(|run| fits(run, &self.partition_at(*start))))
+            && self
+                .partitions
+                .iter()
+                .all(|(start, runs)| runs.iter().all(|run| fits(run, &self.partition_at(*start))))
             && self.shared.iter().all(|shared| fits(&shared.run, &KeyLsn::ALL))
             && self.shared.is_sorted_by(|older, newer| older.end <= newer.start);
         if is_possible { Ok(()) } else { Err("it names impossible layers".into()) }

@@ -1,5 +1,5 @@
-//! A timeline's layers in the object store: uploads new ones before a manifest names them, and deletes old ones after none does. Both follow
-//! the rules in `manifest::rules`.
+//! A timeline's layers in the object store: uploads new ones before a manifest names them, and
+//! deletes old ones after none does. Both follow the rules in `manifest::rules`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +13,8 @@ use crate::timeline::Timeline;
 use crate::timeline::state::Replaced;
 
 impl Timeline {
-    /// Uploads the oldest run that is only here, and says so in a manifest. Then deletes replaced layers.
+    /// Uploads the oldest run that is only here, and says so in a manifest. Then deletes replaced
+    /// layers.
     pub(crate) async fn upload_next(&self) -> Result<(), StorageError> {
         let oldest = {
             // Under the lock, so that no merge of waiting runs takes this one meanwhile.
@@ -36,13 +37,15 @@ impl Timeline {
             return Ok(());
         }
         let path = layer.local.path();
-        let bytes = layer
-            .local
-            .read(0..layer.meta.size)
-            .await
-            .map_err(|error| StorageError::Unavailable(format!("{}: {error}", path.display())))?;
+        let bytes =
+            layer.local.read(0..layer.meta.size).await.map_err(|error| {
+                StorageError::Unavailable(format!("{}: {error}", path.display()))
+            })?;
         if !bucket::put_once(&*self.context.bucket, &layer.object, bytes).await? {
-            return Err(StorageError::Corrupt(format!("something else lies at {}, which was to be a new layer", layer.object)));
+            return Err(StorageError::Corrupt(format!(
+                "something else lies at {}, which was to be a new layer",
+                layer.object
+            )));
         }
         layer.uploaded.store(true, Relaxed);
         layer.local.hold(None);
@@ -62,22 +65,33 @@ impl Timeline {
             let named = manifests.content().layer_names();
             let can_delete = |replaced: &&Replaced| {
                 replaced.is_unused(self.context.config.grace)
-                    && rules::can_delete_layer(&replaced.layer.meta.name, &named, manifests.is_settled())
+                    && rules::can_delete_layer(
+                        &replaced.layer.meta.name,
+                        &named,
+                        manifests.is_settled(),
+                    )
             };
-            self.state().replaced.iter().filter(can_delete).map(|replaced| replaced.layer.object.clone()).collect()
+            self.state()
+                .replaced
+                .iter()
+                .filter(can_delete)
+                .map(|replaced| replaced.layer.object.clone())
+                .collect()
         };
         self.context.bucket.delete_all(&objects).await?;
         let is_deleted = |replaced: &mut Replaced| objects.contains(&replaced.layer.object);
-        let deleted: Vec<Replaced> = self.change(|state| state.replaced.extract_if(.., is_deleted).collect());
+        let deleted: Vec<Replaced> =
+            self.change(|state| state.replaced.extract_if(.., is_deleted).collect());
         deleted.iter().for_each(|replaced| replaced.layer.local.remove());
         Ok(())
     }
 
-    /// Attaches, if that has not happened yet, and then removes what earlier writers left behind. `named` are the layers of the manifest
-    /// from which we attach.
+    /// Attaches, if that has not happened yet, and then removes what earlier writers left behind.
+    /// `named` are the layers of the manifest from which we attach.
     pub(crate) async fn attach(&self, named: &BTreeSet<LayerName>) -> Result<(), StorageError> {
         self.publish().await?;
-        let mut leftovers = self.context.bucket.list(&self.context.layers_prefix(self.id()), usize::MAX).await?;
+        let mut leftovers =
+            self.context.bucket.list(&self.context.layers_prefix(self.id()), usize::MAX).await?;
         leftovers.retain(|key| {
             let name: Option<LayerName> = key.rsplit('/').next().and_then(|name| name.parse().ok());
             name.is_some_and(|name| rules::is_leftover(&name, self.epoch, named))

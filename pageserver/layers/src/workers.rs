@@ -1,14 +1,16 @@
 //! What goes on in the background of a timeline: workers that share nothing but its state.
 //!
-//! - *write*: full memory layers to local files (`write`). Needs memory for one piece and the local disk, and waits for nothing
-//!   else, so that it always makes room for ingest (hazard H-D21).
-//! - *upload*: new files to the object store, then the manifest that names them; then layers that no manifest names are deleted
-//!   ([`crate::upload`]).
-//! - *merge*: few large runs out of many small ones, without what nobody can read any more ([`crate::compaction`]).
+//! - *write*: full memory layers to local files (`write`). Needs memory for one piece and the local
+//!   disk, and waits for nothing else, so that it always makes room for ingest (hazard H-D21).
+//! - *upload*: new files to the object store, then the manifest that names them; then layers that
+//!   no manifest names are deleted ([`crate::upload`]).
+//! - *merge*: few large runs out of many small ones, without what nobody can read any more
+//!   ([`crate::compaction`]).
 //! - *merge unsent*: the same for runs that wait for the object store, on the local disk.
 //!
-//! Each repeats its step after an error, waiting longer each time, and says in the timeline's status what is wrong; a panic is such an
-//! error. Dying at any point loses local files and leaves objects without a manifest, which the next writer that attaches removes.
+//! Each repeats its step after an error, waiting longer each time, and says in the timeline's
+//! status what is wrong; a panic is such an error. Dying at any point loses local files and leaves
+//! objects without a manifest, which the next writer that attaches removes.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -56,7 +58,9 @@ impl Work {
             Work::Upload => {
                 let is_behind = state.lsns.remote_consistent_lsn < state.lsns.disk_consistent_lsn;
                 let has_new_layers = !state.files.unsent().is_empty();
-                is_behind || has_new_layers || state.replaced.iter().any(|replaced| replaced.is_unused(config.grace))
+                is_behind
+                    || has_new_layers
+                    || state.replaced.iter().any(|replaced| replaced.is_unused(config.grace))
             }
             Work::Merge => state.compaction.is_wanted(),
             Work::MergeUnsent => unsent::next_runs(&state.files, config.merge_bytes).is_some(),
@@ -69,12 +73,15 @@ impl Timeline {
         self.workers.lock()
     }
 
-    /// Starts the workers. They end when the timeline halts, or by [`Timeline::stop`] or [`Timeline::abort`].
+    /// Starts the workers. They end when the timeline halts, or by [`Timeline::stop`] or
+    /// [`Timeline::abort`].
     pub(crate) fn start(self: &Arc<Timeline>) {
         let mut workers = self.workers();
         let state = self.state();
         if !state.is_attached {
-            workers.spawn(self.clone().attach_in_background(state.files.layers.keys().copied().collect()));
+            workers.spawn(
+                self.clone().attach_in_background(state.files.layers.keys().copied().collect()),
+            );
         }
         for work in [Work::Write, Work::Upload, Work::Merge, Work::MergeUnsent] {
             workers.spawn(self.clone().work(work));
@@ -97,17 +104,21 @@ impl Timeline {
         self.workers().abort_all();
     }
 
-    /// To be called each second or so: writes what has been in memory for long, and wakes up the workers when a pause is over or the
-    /// ancestor has changed.
+    /// To be called each second or so: writes what has been in memory for long, and wakes up the
+    /// workers when a pause is over or the ancestor has changed.
     pub(crate) fn tick(&self) {
         let config = &self.context.config;
         let may_inherit = self.is_ancestry_check_due();
         let state = self.state();
-        let is_old = state.dirty_since.is_some_and(|since| since.elapsed() >= config.flush_interval);
+        let is_old =
+            state.dirty_since.is_some_and(|since| since.elapsed() >= config.flush_interval);
         // A branch is only as durable as what it stands on (hazard H-S9).
-        let is_pinned = state.pins.highest().is_some_and(|pin| state.lsns.disk_consistent_lsn < pin && pin <= state.lsns.ingest_lsn);
+        let is_pinned = state.pins.highest().is_some_and(|pin| {
+            state.lsns.disk_consistent_lsn < pin && pin <= state.lsns.ingest_lsn
+        });
         let must_write = state.frozen.is_empty() && (is_old || is_pinned);
-        let must_merge = may_inherit || state.compaction.retry_at.is_some_and(|at| at <= Instant::now());
+        let must_merge =
+            may_inherit || state.compaction.retry_at.is_some_and(|at| at <= Instant::now());
         let must_delete = state.replaced.iter().any(|replaced| replaced.is_unused(config.grace));
         drop(state);
         if must_write {
@@ -137,9 +148,20 @@ impl Timeline {
         let mut progress = Progress::default();
         let mut backoff = BACKOFF;
         loop {
-            // Work that has failed is tried again even if somebody else has done it since: only a success ends its report.
-            let is_wanted = |state: &State| work.is_wanted(state, config) || state.trouble.contains_key(work.name());
-            let is_halted = self.wait(|state| if state.halted.is_some() { Some(true) } else { is_wanted(state).then_some(false) }).await;
+            // Work that has failed is tried again even if somebody else has done it since: only a
+            // success ends its report.
+            let is_wanted = |state: &State| {
+                work.is_wanted(state, config) || state.trouble.contains_key(work.name())
+            };
+            let is_halted = self
+                .wait(|state| {
+                    if state.halted.is_some() {
+                        Some(true)
+                    } else {
+                        is_wanted(state).then_some(false)
+                    }
+                })
+                .await;
             if is_halted {
                 return;
             }
@@ -152,7 +174,10 @@ impl Timeline {
                 }
             };
             // Boxed, so that a worker that waits takes next to no memory.
-            let outcome = AssertUnwindSafe(Box::pin(step)).catch_unwind().await.unwrap_or_else(|panic| Err(defect(&*panic)));
+            let outcome = AssertUnwindSafe(Box::pin(step))
+                .catch_unwind()
+                .await
+                .unwrap_or_else(|panic| Err(defect(&*panic)));
             self.report(work.name(), outcome.as_ref().err());
             match outcome {
                 Ok(()) => backoff.reset(),
@@ -163,6 +188,12 @@ impl Timeline {
 }
 
 fn defect(panic: &(dyn Any + Send)) -> StorageError {
-    let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-    StorageError::Invalid(format!("a defect, please report it: {}", message.unwrap_or("it broke without a word")))
+    let message = panic
+        .downcast_ref::<String>()
+        .map(String::as_str)
+        .or_else(|| panic.downcast_ref::<&str>().copied());
+    StorageError::Invalid(format!(
+        "a defect, please report it: {}",
+        message.unwrap_or("it broke without a word")
+    ))
 }

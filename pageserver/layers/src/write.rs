@@ -1,7 +1,7 @@
 //! Writes entries into new layer files on the local disk.
 //!
-//! Nothing is synced: a local file counts for nothing after a restart, and the object store syncs its own. Files of a write that fails
-//! half-way go away with their owners.
+//! Nothing is synced: a local file counts for nothing after a restart, and the object store syncs
+//! its own. Files of a write that fails half-way go away with their owners.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -64,9 +64,15 @@ impl RunWriter {
         }
     }
 
-    /// For the output of a merge: a new file also begins after `file_bytes`, and at each of `borders`, which come in order.
+    /// For the output of a merge: a new file also begins after `file_bytes`, and at each of
+    /// `borders`, which come in order.
     pub fn for_merge(self, file_bytes: u64, borders: Vec<KeyLsn>) -> RunWriter {
-        RunWriter { file_bytes: self.file_bytes.min(file_bytes), borders: borders.into(), is_merge: true, ..self }
+        RunWriter {
+            file_bytes: self.file_bytes.min(file_bytes),
+            borders: borders.into(),
+            is_merge: true,
+            ..self
+        }
     }
 
     fn begin_file(&self) -> io::Result<Output> {
@@ -101,16 +107,31 @@ impl RunWriter {
     }
 
     fn end_file(&mut self) -> io::Result<()> {
-        let Some(Output { name, encoder, mut file, local }) = self.output.take().map(|output| *output) else { return Ok(()) };
+        let Some(Output { name, encoder, mut file, local }) =
+            self.output.take().map(|output| *output)
+        else {
+            return Ok(());
+        };
         let Some((last_bytes, meta)) = encoder.finish(name) else { return Ok(()) };
         file.write_all(&last_bytes)?;
         local.hold(Some(file));
-        self.layers.push(Arc::new(Layer::new(self.context.clone(), self.timeline, Arc::new(meta), local, false)));
+        self.layers.push(Arc::new(Layer::new(
+            self.context.clone(),
+            self.timeline,
+            Arc::new(meta),
+            local,
+            false,
+        )));
         Ok(())
     }
 
-    /// Writes the next entries, on a thread that may block. After the last ones all layers are finished.
-    pub async fn write(mut self, entries: Vec<Entry>, are_last: bool) -> Result<RunWriter, StorageError> {
+    /// Writes the next entries, on a thread that may block. After the last ones all layers are
+    /// finished.
+    pub async fn write(
+        mut self,
+        entries: Vec<Entry>,
+        are_last: bool,
+    ) -> Result<RunWriter, StorageError> {
         let context = self.context.clone();
         let is_merge = self.is_merge;
         let work = move || {
@@ -120,9 +141,13 @@ impl RunWriter {
             }
             io::Result::Ok(self)
         };
-        let task = tokio::task::spawn_blocking(move || if is_merge { context.merge_clock.count(work) } else { work() });
+        let task = tokio::task::spawn_blocking(move || {
+            if is_merge { context.merge_clock.count(work) } else { work() }
+        });
         let outcome = task.await.map_err(io::Error::other).and_then(|outcome| outcome);
-        outcome.map_err(|error| StorageError::Unavailable(format!("cannot write a layer to the local disk: {error}")))
+        outcome.map_err(|error| {
+            StorageError::Unavailable(format!("cannot write a layer to the local disk: {error}"))
+        })
     }
 
     /// The layers that were finished since the last call.
@@ -145,7 +170,9 @@ impl Timeline {
         let layers = writer.write(Vec::new(), true).await?.take_finished();
         self.change(|state| {
             if !layers.is_empty() {
-                state.edit_tree(layers, |tree, run| tree.shared.push(SharedRun { start: frozen.start, end: frozen.end, run }));
+                state.edit_tree(layers, |tree, run| {
+                    tree.shared.push(SharedRun { start: frozen.start, end: frozen.end, run })
+                });
             }
             state.lsns.disk_consistent_lsn = frozen.end;
             state.frozen.pop_front();

@@ -1,5 +1,5 @@
-//! The pageserver against a stock Postgres: it imports a new cluster, reads the WAL of what happened since, and then must have every page
-//! and size that the stopped Postgres has on disk.
+//! The pageserver against a stock Postgres: it imports a new cluster, reads the WAL of what
+//! happened since, and then must have every page and size that the stopped Postgres has on disk.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -31,7 +31,8 @@ const BRANCH: TimelineId = TimelineId([3; 16]);
 
 const FIRST: &str = "\
 CREATE TABLE t (id int PRIMARY KEY, word text, spot box, tags int[], span int4range);
-INSERT INTO t SELECT g, md5(g::text), box(point(g, g % 100), point(g + 5, g % 90)), array[g % 7, g % 11, g], int4range(g, g + 10) FROM generate_series(1, 4000) g;
+INSERT INTO t SELECT g, md5(g::text), box(point(g, g % 100), point(g + 5, g % 90)), array[g % 7, g \
+                     % 11, g], int4range(g, g + 10) FROM generate_series(1, 4000) g;
 CREATE INDEX ON t USING hash (word);
 CREATE INDEX ON t USING gist (spot);
 CREATE INDEX ON t USING gin (tags);
@@ -44,7 +45,8 @@ CREATE DATABASE copied TEMPLATE postgres STRATEGY file_copy;
 const SECOND: &str = "\
 UPDATE t SET word = word || 'x' WHERE id % 3 = 0;
 DELETE FROM t WHERE id % 5 = 0;
-INSERT INTO t SELECT g, md5(g::text), box(point(g, g), point(g, g)), array[g], int4range(g, g + 1) FROM generate_series(5001, 6000) g;
+INSERT INTO t SELECT g, md5(g::text), box(point(g, g), point(g, g)), array[g], int4range(g, g + 1) \
+                      FROM generate_series(5001, 6000) g;
 DROP TABLE gone;
 CREATE TABLE short AS SELECT g, repeat('x', 500) AS pad FROM generate_series(1, 500) g;
 VACUUM short;
@@ -68,9 +70,14 @@ fn free_address() -> String {
 
 impl Pageserver {
     fn config(dir: &Path, issuer: &Issuer, safekeeper: &str) -> Config {
-        std::fs::write(dir.join("token"), issuer.issue("pageserver", Scope::Storage, TENANT, None, 600)).unwrap();
+        std::fs::write(
+            dir.join("token"),
+            issuer.issue("pageserver", Scope::Storage, TENANT, None, 600),
+        )
+        .unwrap();
         let safekeepers_file = dir.join("safekeepers.toml");
-        let safekeeper = Node { node_id: NodeId(1), listen_pg: safekeeper.into(), listen_http: free_address() };
+        let safekeeper =
+            Node { node_id: NodeId(1), listen_pg: safekeeper.into(), listen_http: free_address() };
         std::fs::write(&safekeepers_file, Nodes::to_toml(&[safekeeper])).unwrap();
         Config {
             node_id: NodeId(9),
@@ -95,7 +102,8 @@ impl Pageserver {
         let running = tokio::spawn(pageserver::run(config.clone(), shutdown.clone()));
         let token = issuer.issue("test", Scope::Admin, TENANT, None, 600);
         let pageserver = Pageserver { config, token, shutdown, running };
-        eventually("the pageserver answers", async || pageserver.get("healthz").await.is_some()).await;
+        eventually("the pageserver answers", async || pageserver.get("healthz").await.is_some())
+            .await;
         pageserver
     }
 
@@ -106,7 +114,9 @@ impl Pageserver {
 
     fn http(&self, method: reqwest::Method, path: &str) -> reqwest::RequestBuilder {
         let client = reqwest::Client::builder().no_proxy().build().unwrap();
-        client.request(method, format!("http://{}/{path}", self.config.listen_http)).bearer_auth(&self.token)
+        client
+            .request(method, format!("http://{}/{path}", self.config.listen_http))
+            .bearer_auth(&self.token)
     }
 
     async fn get(&self, path: &str) -> Option<Bytes> {
@@ -116,13 +126,18 @@ impl Pageserver {
     }
 
     async fn json(&self, path: &str) -> Value {
-        serde_json::from_slice(&self.get(path).await.unwrap_or_else(|| panic!("no answer to {path}"))).unwrap()
+        serde_json::from_slice(
+            &self.get(path).await.unwrap_or_else(|| panic!("no answer to {path}")),
+        )
+        .unwrap()
     }
 
     async fn import(&self, stock: &StockCluster) {
         let mut tar = tar::Builder::new(Vec::new());
         tar.append_dir_all(".", &stock.data).unwrap();
-        let import = self.http(reqwest::Method::PUT, &format!("v1/timelines/{TIMELINE}/import")).body(tar.into_inner().unwrap());
+        let import = self
+            .http(reqwest::Method::PUT, &format!("v1/timelines/{TIMELINE}/import"))
+            .body(tar.into_inner().unwrap());
         let response = import.send().await.unwrap();
         assert!(response.status().is_success(), "{}", response.text().await.unwrap());
         let imported: Value = response.json().await.unwrap();
@@ -130,10 +145,22 @@ impl Pageserver {
     }
 
     /// Makes a branch, and returns the answer's status.
-    async fn branch(&self, id: TimelineId, parent: TimelineId, lsn: Lsn, history_seconds: u64) -> u16 {
+    async fn branch(
+        &self,
+        id: TimelineId,
+        parent: TimelineId,
+        lsn: Lsn,
+        history_seconds: u64,
+    ) -> u16 {
         let ancestor = json!({ "timeline_id": parent, "lsn": lsn, "prev_record_lsn": lsn });
         let branch = json!({ "pg_timeline_id": 2, "ancestor": ancestor, "history_seconds": history_seconds });
-        self.http(reqwest::Method::PUT, &format!("v1/timelines/{id}")).json(&branch).send().await.unwrap().status().as_u16()
+        self.http(reqwest::Method::PUT, &format!("v1/timelines/{id}"))
+            .json(&branch)
+            .send()
+            .await
+            .unwrap()
+            .status()
+            .as_u16()
     }
 
     async fn timeline(&self) -> Value {
@@ -150,7 +177,13 @@ impl Pageserver {
     }
 
     async fn page_stream(&self) -> PageStream {
-        let client = Client::connect(&Address::Tcp(self.config.listen_pg.clone()), &[("user", "test")], &self.token).await.unwrap();
+        let client = Client::connect(
+            &Address::Tcp(self.config.listen_pg.clone()),
+            &[("user", "test")],
+            &self.token,
+        )
+        .await
+        .unwrap();
         let (reader, writer) = client.copy_both(&format!("pagestream {TIMELINE}")).await.unwrap();
         PageStream { reader, writer, last_id: 0 }
     }
@@ -173,12 +206,19 @@ struct PageStream {
 
 impl PageStream {
     /// Sends all questions, then collects the answers in the order of the questions.
-    async fn ask(&mut self, term: Term, since: Lsn, until: Lsn, questions: Vec<RequestBody>) -> Vec<ResponseBody> {
+    async fn ask(
+        &mut self,
+        term: Term,
+        since: Lsn,
+        until: Lsn,
+        questions: Vec<RequestBody>,
+    ) -> Vec<ResponseBody> {
         let first = self.last_id + 1;
         for body in questions {
             self.last_id += 1;
             let mut out = BytesMut::new();
-            Request { id: self.last_id, term, not_modified_since: since, read_lsn: until, body }.encode(&mut out);
+            Request { id: self.last_id, term, not_modified_since: since, read_lsn: until, body }
+                .encode(&mut out);
             self.writer.copy_data(&out);
         }
         let mut answers = BTreeMap::new();
@@ -197,24 +237,46 @@ impl PageStream {
     }
 
     /// Compares every page of `files` with what the pageserver has at `lsn`.
-    async fn compare(&mut self, lsn: Lsn, files: &[(FileTag, Vec<u8>)], sizes: &BTreeMap<FileTag, u32>) -> usize {
+    async fn compare(
+        &mut self,
+        lsn: Lsn,
+        files: &[(FileTag, Vec<u8>)],
+        sizes: &BTreeMap<FileTag, u32>,
+    ) -> usize {
         let mut questions = Vec::new();
         for (file, own) in files {
-            let (blocks, own_blocks) = (sizes.get(file).copied().unwrap_or(0), (own.len() / BLOCK_SIZE) as u32);
+            let (blocks, own_blocks) =
+                (sizes.get(file).copied().unwrap_or(0), (own.len() / BLOCK_SIZE) as u32);
             assert!(blocks <= own_blocks, "{file} has {own_blocks} blocks, not {blocks}");
             // Postgres extends files without WAL; such pages were never used.
-            assert!(own[blocks as usize * BLOCK_SIZE..].iter().all(|byte| *byte == 0), "{file} ends at {blocks} instead of {own_blocks}");
+            assert!(
+                own[blocks as usize * BLOCK_SIZE..].iter().all(|byte| *byte == 0),
+                "{file} ends at {blocks} instead of {own_blocks}"
+            );
             let numbers: Vec<u32> = (0..blocks).collect();
-            questions.extend(numbers.chunks(BLOCKS_PER_REQUEST_MAX).map(|blocks| (*file, blocks.to_vec())));
+            questions.extend(
+                numbers.chunks(BLOCKS_PER_REQUEST_MAX).map(|blocks| (*file, blocks.to_vec())),
+            );
         }
-        let bodies = questions.iter().map(|(file, blocks)| RequestBody::GetPages { file: *file, blocks: blocks.clone() }).collect();
+        let bodies = questions
+            .iter()
+            .map(|(file, blocks)| RequestBody::GetPages { file: *file, blocks: blocks.clone() })
+            .collect();
         let (answers, mut compared) = (self.ask(Term(0), lsn, lsn, bodies).await, 0);
-        let own: BTreeMap<FileTag, &[u8]> = files.iter().map(|(file, own)| (*file, own.as_slice())).collect();
+        let own: BTreeMap<FileTag, &[u8]> =
+            files.iter().map(|(file, own)| (*file, own.as_slice())).collect();
         for ((file, blocks), answer) in questions.iter().zip(answers) {
-            let ResponseBody::Pages { lsn: at, pages } = answer else { panic!("{file}: {answer:?}") };
+            let ResponseBody::Pages { lsn: at, pages } = answer else {
+                panic!("{file}: {answer:?}")
+            };
             assert_eq!(at, lsn);
             for (block, stored) in blocks.iter().zip(pages.chunks(BLOCK_SIZE)) {
-                assert_same(*file, *block, &own[file][*block as usize * BLOCK_SIZE..][..BLOCK_SIZE], stored);
+                assert_same(
+                    *file,
+                    *block,
+                    &own[file][*block as usize * BLOCK_SIZE..][..BLOCK_SIZE],
+                    stored,
+                );
                 compared += 1;
             }
         }
@@ -224,7 +286,12 @@ impl PageStream {
 
 async fn compare(pageserver: &Pageserver, lsn: Lsn, files: &[(FileTag, Vec<u8>)]) {
     let listed = pageserver.json(&format!("v1/timelines/{TIMELINE}/files?lsn={lsn}")).await;
-    let entry = |entry: &Value| (entry["file"].as_str().unwrap().parse::<FileTag>().unwrap(), entry["blocks"].as_u64().unwrap() as u32);
+    let entry = |entry: &Value| {
+        (
+            entry["file"].as_str().unwrap().parse::<FileTag>().unwrap(),
+            entry["blocks"].as_u64().unwrap() as u32,
+        )
+    };
     let sizes: BTreeMap<FileTag, u32> = listed.as_array().unwrap().iter().map(entry).collect();
     for file in sizes.keys().filter(|file| file.fork != Fork::Fsm) {
         assert!(files.iter().any(|(own, _)| own == file), "{file} should not exist at {lsn}");
@@ -233,14 +300,17 @@ async fn compare(pageserver: &Pageserver, lsn: Lsn, files: &[(FileTag, Vec<u8>)]
     assert!(compared > 2000, "only {compared} pages were compared");
 }
 
-/// A new stock cluster in `dir`, a safekeeper that serves its WAL, and the configuration of a pageserver for them.
+/// A new stock cluster in `dir`, a safekeeper that serves its WAL, and the configuration of a
+/// pageserver for them.
 async fn setting(dir: &Path, issuer: &Issuer) -> (StockCluster, Arc<FakeSafekeeper>, Config) {
     let (postgres_dir, own_dir) = (dir.join("postgres"), dir.join("pageserver"));
     std::fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     std::fs::create_dir(&postgres_dir).unwrap();
     std::fs::create_dir(&own_dir).unwrap();
     let stock = StockCluster::new(&postgres_dir);
-    let safekeeper = FakeSafekeeper::start(&stock.data.join("pg_wal"), stock.end_lsn(), issuer.verifier(TENANT)).await;
+    let safekeeper =
+        FakeSafekeeper::start(&stock.data.join("pg_wal"), stock.end_lsn(), issuer.verifier(TENANT))
+            .await;
     let config = Pageserver::config(&own_dir, issuer, &safekeeper.address);
     (stock, safekeeper, config)
 }
@@ -255,8 +325,13 @@ async fn every_page_is_the_one_that_postgres_has() {
 
     // As if a first request were still at work: the files of two must not mix.
     let other = TimelineId([4; 16]);
-    std::fs::create_dir(pageserver.config.data_dir.join(format!("scratch/import-{other}"))).unwrap();
-    let refused = pageserver.http(reqwest::Method::PUT, &format!("v1/timelines/{other}/import")).send().await.unwrap();
+    std::fs::create_dir(pageserver.config.data_dir.join(format!("scratch/import-{other}")))
+        .unwrap();
+    let refused = pageserver
+        .http(reqwest::Method::PUT, &format!("v1/timelines/{other}/import"))
+        .send()
+        .await
+        .unwrap();
     assert_eq!(refused.status(), 409, "{}", refused.text().await.unwrap());
 
     pageserver.import(&stock).await;
@@ -276,9 +351,19 @@ async fn every_page_is_the_one_that_postgres_has() {
     a_loser_of_an_election_is_refused(&pageserver, &safekeeper, second_lsn, start_lsn).await;
     let found = pageserver.json(&format!("v1/timelines/{TIMELINE}/lsn?at={between}")).await;
     let found: Lsn = found["lsn"].as_str().unwrap().parse().unwrap();
-    assert!(start_lsn < found && found < first_lsn, "{start_lsn} {found} {first_lsn}: the last commit is before the clean stop");
-    for (time, code) in [("2020-01-01T00:00:00Z", "time_before_history"), ("2200-01-01T00:00:00Z", "time_in_future")] {
-        let refused = pageserver.http(reqwest::Method::GET, &format!("v1/timelines/{TIMELINE}/lsn?at={time}")).send().await.unwrap();
+    assert!(
+        start_lsn < found && found < first_lsn,
+        "{start_lsn} {found} {first_lsn}: the last commit is before the clean stop"
+    );
+    for (time, code) in [
+        ("2020-01-01T00:00:00Z", "time_before_history"),
+        ("2200-01-01T00:00:00Z", "time_in_future"),
+    ] {
+        let refused = pageserver
+            .http(reqwest::Method::GET, &format!("v1/timelines/{TIMELINE}/lsn?at={time}"))
+            .send()
+            .await
+            .unwrap();
         let refused: Value = refused.json().await.unwrap();
         assert_eq!(refused["code"], code, "{refused}");
     }
@@ -299,11 +384,13 @@ async fn every_page_is_the_one_that_postgres_has() {
     only_an_unfinished_import_is_deleted(&config, &issuer).await;
 }
 
-/// Stores one more manifest of the timeline behind the pageserver's back: an edit that changes nothing but what `change` does.
+/// Stores one more manifest of the timeline behind the pageserver's back: an edit that changes
+/// nothing but what `change` does.
 fn land_manifest(config: &Config, change: impl FnOnce(&mut Value)) {
     let store = Path::new(config.object_store.strip_prefix("file://").unwrap());
     let manifests = store.join(format!("{TENANT}/timelines/{TIMELINE}/manifests"));
-    let newest = std::fs::read_dir(&manifests).unwrap().map(|entry| entry.unwrap().path()).min().unwrap();
+    let newest =
+        std::fs::read_dir(&manifests).unwrap().map(|entry| entry.unwrap().path()).min().unwrap();
     let newest: Value = serde_json::from_slice(&std::fs::read(&newest).unwrap()).unwrap();
     let mut edit = newest["edit"].clone();
     let sequence = edit["stamp"]["sequence"].as_u64().unwrap() + 1;
@@ -311,27 +398,34 @@ fn land_manifest(config: &Config, change: impl FnOnce(&mut Value)) {
     (edit["previous"], edit["changes"]) = (newest["checksum"].clone(), json!([]));
     change(&mut edit);
     let manifest = json!({ "format": 2, "checksum": crc32c::crc32c(edit.to_string().as_bytes()), "edit": edit });
-    std::fs::write(manifests.join(format!("{:016x}", u64::MAX - sequence)), manifest.to_string()).unwrap();
+    std::fs::write(manifests.join(format!("{:016x}", u64::MAX - sequence)), manifest.to_string())
+        .unwrap();
 }
 
 /// The object store was slow: a manifest that the process before this one wrote lands only now.
 async fn a_late_manifest_of_the_process_before_is_followed(pageserver: &Pageserver, end: Lsn) {
-    land_manifest(&pageserver.config, |edit| edit["stamp"]["writer_epoch"] = (edit["stamp"]["writer_epoch"].as_u64().unwrap() - 1).into());
+    land_manifest(&pageserver.config, |edit| {
+        edit["stamp"]["writer_epoch"] = (edit["stamp"]["writer_epoch"].as_u64().unwrap() - 1).into()
+    });
     // A branch needs a manifest of its ancestor.
     assert_eq!(pageserver.branch(BRANCH, TIMELINE, end, 3600).await, 503);
-    eventually("it is opened again", async || pageserver.branch(BRANCH, TIMELINE, end, 3600).await == 200).await;
+    eventually("it is opened again", async || {
+        pageserver.branch(BRANCH, TIMELINE, end, 3600).await == 200
+    })
+    .await;
     assert_eq!(pageserver.branch(TimelineId([6; 16]), BRANCH, end, 3600).await, 200);
     pageserver.wait_for(end).await;
 }
 
-/// A start deletes what an interrupted import has left, and knows it by its manifest, not by what is missing.
+/// A start deletes what an interrupted import has left, and knows it by its manifest, not by what
+/// is missing.
 async fn only_an_unfinished_import_is_deleted(config: &Config, issuer: &Issuer) {
-    let timeline = Path::new(config.object_store.strip_prefix("file://").unwrap()).join(format!("{TENANT}/timelines/{TIMELINE}"));
+    let timeline = Path::new(config.object_store.strip_prefix("file://").unwrap())
+        .join(format!("{TENANT}/timelines/{TIMELINE}"));
     let layers = || std::fs::read_dir(timeline.join("layers")).map_or(0, Iterator::count);
     // A branch whose ancestor is lost is no deleted one: somebody must hear of it.
     std::fs::remove_dir_all(timeline.with_file_name(BRANCH.to_string())).unwrap();
-    let attributes =
-        json!({ "pg_timeline_id": 1, "system_id": 1, "wal_segment_size": 16 << 20, "prev_record_lsn": "0/1", "unfinished": true });
+    let attributes = json!({ "pg_timeline_id": 1, "system_id": 1, "wal_segment_size": 16 << 20, "prev_record_lsn": "0/1", "unfinished": true });
     land_manifest(config, |edit| edit["changes"] = json!([{ "attributes": attributes }]));
     assert!(layers() > 0);
     // Without it every timeline is looked at once.
@@ -340,7 +434,10 @@ async fn only_an_unfinished_import_is_deleted(config: &Config, issuer: &Issuer) 
     let is_gone = async || {
         let status = pageserver.json("v1/status").await;
         let timelines = status["timelines"].as_array().unwrap();
-        timelines.len() == 1 && timelines[0]["trouble"].as_str().is_some_and(|trouble| trouble.contains("which the object store does"))
+        timelines.len() == 1
+            && timelines[0]["trouble"]
+                .as_str()
+                .is_some_and(|trouble| trouble.contains("which the object store does"))
     };
     eventually("the rest of the import is gone, and only that", is_gone).await;
     assert_eq!(layers(), 0);
@@ -359,9 +456,15 @@ async fn the_interval_decides(pageserver: &Pageserver, end: Lsn, files: &[(FileT
         "no waiting for WAL that the page does not need: {answer:?}"
     );
     let refused = |answer: Vec<ResponseBody>, expected: Reason| {
-        assert!(matches!(&answer[0], ResponseBody::Error { reason, .. } if *reason == expected), "{expected:?}, not {answer:?}");
+        assert!(
+            matches!(&answer[0], ResponseBody::Error { reason, .. } if *reason == expected),
+            "{expected:?}, not {answer:?}"
+        );
     };
-    refused(stream.ask(Term(1), end, end, ask(vec![(own.len() / BLOCK_SIZE) as u32 + 9])).await, Reason::NotFound);
+    refused(
+        stream.ask(Term(1), end, end, ask(vec![(own.len() / BLOCK_SIZE) as u32 + 9])).await,
+        Reason::NotFound,
+    );
     refused(stream.ask(Term(1), future, end, ask(vec![0])).await, Reason::Invalid);
     refused(stream.ask(Term(2), end, end, ask(vec![0])).await, Reason::Busy);
     let snapshot = stream.ask(Term(1), end, end, vec![RequestBody::GetSnapshot]).await;
@@ -373,23 +476,56 @@ async fn the_interval_decides(pageserver: &Pageserver, end: Lsn, files: &[(FileT
 }
 
 /// Hazard H-P11: another compute has taken over, and the old one does not know.
-async fn a_loser_of_an_election_is_refused(pageserver: &Pageserver, safekeeper: &Arc<FakeSafekeeper>, end: Lsn, start: Lsn) {
+async fn a_loser_of_an_election_is_refused(
+    pageserver: &Pageserver,
+    safekeeper: &Arc<FakeSafekeeper>,
+    end: Lsn,
+    start: Lsn,
+) {
     let mut stream = pageserver.page_stream().await;
-    let question = || vec![RequestBody::GetPages { file: FileTag::new(1664, 0, 1262, Fork::Main), blocks: vec![0] }];
-    assert!(matches!(stream.ask(Term(1), end, end, question()).await[0], ResponseBody::Pages { .. }));
+    let question = || {
+        vec![RequestBody::GetPages {
+            file: FileTag::new(1664, 0, 1262, Fork::Main),
+            blocks: vec![0],
+        }]
+    };
+    assert!(matches!(
+        stream.ask(Term(1), end, end, question()).await[0],
+        ResponseBody::Pages { .. }
+    ));
     let history = format!(r#"[{{"term":1,"lsn":"{start}"}},{{"term":2,"lsn":"{end}"}}]"#);
     safekeeper.state.send_modify(|state| state.history = history);
-    assert!(matches!(stream.ask(Term(2), end, end, question()).await[0], ResponseBody::Pages { .. }));
+    assert!(matches!(
+        stream.ask(Term(2), end, end, question()).await[0],
+        ResponseBody::Pages { .. }
+    ));
     let answer = stream.ask(Term(1), end, end, question()).await;
-    assert!(matches!(answer[0], ResponseBody::Error { reason: Reason::Fenced, .. }), "term 1 is over: {answer:?}");
+    assert!(
+        matches!(answer[0], ResponseBody::Error { reason: Reason::Fenced, .. }),
+        "term 1 is over: {answer:?}"
+    );
 }
 
 /// Hazard H-D15: safekeepers that suddenly have other WAL below what was ingested.
-async fn another_history_is_not_mixed_in(pageserver: &Pageserver, safekeeper: &Arc<FakeSafekeeper>, end: Lsn) {
-    let history = format!(r#"[{{"term":1,"lsn":"0/1000000"}},{{"term":7,"lsn":"{}"}}]"#, Lsn(end.0 - 4096));
+async fn another_history_is_not_mixed_in(
+    pageserver: &Pageserver,
+    safekeeper: &Arc<FakeSafekeeper>,
+    end: Lsn,
+) {
+    let history =
+        format!(r#"[{{"term":1,"lsn":"0/1000000"}},{{"term":7,"lsn":"{}"}}]"#, Lsn(end.0 - 4096));
     safekeeper.state.send_modify(|state| state.history = history);
-    eventually("the fork is noticed", async || pageserver.timeline().await["state"] == "quarantined").await;
-    let question = vec![RequestBody::GetPages { file: FileTag::new(1664, 0, 1262, Fork::Main), blocks: vec![0] }];
+    eventually("the fork is noticed", async || {
+        pageserver.timeline().await["state"] == "quarantined"
+    })
+    .await;
+    let question = vec![RequestBody::GetPages {
+        file: FileTag::new(1664, 0, 1262, Fork::Main),
+        blocks: vec![0],
+    }];
     let answer = pageserver.page_stream().await.ask(Term(7), end, end, question).await;
-    assert!(matches!(answer[0], ResponseBody::Error { reason: Reason::Unreadable, .. }), "a compute can still read");
+    assert!(
+        matches!(answer[0], ResponseBody::Error { reason: Reason::Unreadable, .. }),
+        "a compute can still read"
+    );
 }

@@ -48,18 +48,29 @@ impl World {
     }
 
     fn objects(&self) -> PathBuf {
-        Path::new(self.pageserver.config.object_store.strip_prefix("file://").unwrap()).join(TENANT.to_string())
+        Path::new(self.pageserver.config.object_store.strip_prefix("file://").unwrap())
+            .join(TENANT.to_string())
     }
 
     fn names(&self, folder: &str) -> Vec<PathBuf> {
-        let mut names: Vec<_> =
-            std::fs::read_dir(self.objects().join(folder)).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+        let mut names: Vec<_> = std::fs::read_dir(self.objects().join(folder))
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+            .collect();
         names.sort();
         names
     }
 
     async fn call(&self, method: Method, path: &str, body: Value) -> (u16, Value) {
-        let response = self.pageserver.http(method, &format!("v1/timelines/{path}")).json(&body).send().await.unwrap();
+        let response = self
+            .pageserver
+            .http(method, &format!("v1/timelines/{path}"))
+            .json(&body)
+            .send()
+            .await
+            .unwrap();
         (response.status().as_u16(), response.json().await.unwrap())
     }
 
@@ -68,18 +79,26 @@ impl World {
     }
 
     async fn all_sleep(&self) {
-        eventually("all timelines sleep", async || self.pageserver.json("v1/status").await["timelines"] == json!([])).await;
+        eventually("all timelines sleep", async || {
+            self.pageserver.json("v1/status").await["timelines"] == json!([])
+        })
+        .await;
     }
 
     /// Waits, without waking any timeline, until none has work left.
     async fn all_is_done(&self) {
-        eventually("the agenda is empty", async || matches!(&self.names("agenda")[..], [only] if only.ends_with("complete"))).await;
+        eventually(
+            "the agenda is empty",
+            async || matches!(&self.names("agenda")[..], [only] if only.ends_with("complete")),
+        )
+        .await;
         self.all_sleep().await;
     }
 }
 
 async fn move_lease(stream: &mut PageStream, lsn: Lsn) {
-    let nothing = RequestBody::GetPages { file: FileTag::new(0, 0, 0, Fork::Main), blocks: Vec::new() };
+    let nothing =
+        RequestBody::GetPages { file: FileTag::new(0, 0, 0, Fork::Main), blocks: Vec::new() };
     stream.ask(Term(0), Lsn::INVALID, lsn, vec![nothing]).await;
 }
 
@@ -88,16 +107,28 @@ async fn a_lease_holds_history_across_a_restart() {
     let world = World::new(1).await;
     let mut replica = world.pageserver.page_stream().await;
     let start = world.stock.end_lsn();
-    let (first, files) = (world.commit("CREATE TABLE t AS SELECT generate_series(1, 9000) a;\n"), world.stock.files());
+    let (first, files) = (
+        world.commit("CREATE TABLE t AS SELECT generate_series(1, 9000) a;\n"),
+        world.stock.files(),
+    );
     let between = jiff::Timestamp::now();
     move_lease(&mut replica, first).await;
     let second = world.commit("DROP TABLE t;\n");
     let files_at = |lsn: Lsn| format!("{TIMELINE}/files?lsn={lsn}");
-    eventually("the window passes", async || world.get(&format!("{TIMELINE}/history")).await.1["oldest_lsn"] == json!(second)).await;
+    eventually("the window passes", async || {
+        world.get(&format!("{TIMELINE}/history")).await.1["oldest_lsn"] == json!(second)
+    })
+    .await;
     eventually("the cutoff follows", async || world.get(&files_at(start)).await.0 == 410).await;
-    assert_eq!(world.get(&format!("{TIMELINE}/lsn?at={between}")).await.1["code"], "time_before_history");
+    assert_eq!(
+        world.get(&format!("{TIMELINE}/lsn?at={between}")).await.1["code"],
+        "time_before_history"
+    );
     let space = world.get(&format!("{TIMELINE}/space")).await.1;
-    assert!(space["held_by"].to_string().contains(&format!("'test' still reads at {first}")), "{space}");
+    assert!(
+        space["held_by"].to_string().contains(&format!("'test' still reads at {first}")),
+        "{space}"
+    );
 
     let world = world.restart(|_| ()).await;
     // Long enough for the cutoff to move, if nothing waited for the replica.
@@ -105,7 +136,8 @@ async fn a_lease_holds_history_across_a_restart() {
     let mut replica = world.pageserver.page_stream().await;
     compare(&world.pageserver, first, &files).await;
     move_lease(&mut replica, second).await;
-    eventually("the cutoff follows the lease", async || world.get(&files_at(first)).await.0 == 410).await;
+    eventually("the cutoff follows the lease", async || world.get(&files_at(first)).await.0 == 410)
+        .await;
     assert_eq!(world.pageserver.branch(TimelineId([3; 16]), TIMELINE, first, 1).await, 410);
     let now = world.get(&format!("{TIMELINE}/lsn?at={}", jiff::Timestamp::now())).await.1;
     assert_eq!(now["lsn"], json!(second), "the last commit is before the cutoff");
@@ -115,7 +147,9 @@ async fn a_lease_holds_history_across_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_request_does_not_shorten_the_window() {
     let set = async |world: &World, query: &str, seconds: u64| {
-        let (status, _) = world.call(Method::PUT, &format!("{TIMELINE}/history{query}"), json!({ "seconds": seconds })).await;
+        let (status, _) = world
+            .call(Method::PUT, &format!("{TIMELINE}/history{query}"), json!({ "seconds": seconds }))
+            .await;
         (status, world.get(&format!("{TIMELINE}/history")).await.1["seconds"].as_u64().unwrap())
     };
     let world = World::new(3600).await;
@@ -159,9 +193,18 @@ async fn a_commit_from_the_future_leaves_the_window_like_any_other() {
     world.stock.run("CREATE TABLE t (a int);\n");
     assert_eq!(world.stock.postdate_commits(start), 1);
     let end = world.commit("INSERT INTO t VALUES (1);\n");
-    eventually("the window passes", async || world.get(&format!("{TIMELINE}/history")).await.1["oldest_lsn"] == json!(end)).await;
-    assert_eq!(world.get(&format!("{TIMELINE}/lsn?at={early}")).await.1["code"], "time_before_history");
-    assert_eq!(world.get(&format!("{TIMELINE}/lsn?at={}", jiff::Timestamp::now())).await.1["lsn"], json!(end));
+    eventually("the window passes", async || {
+        world.get(&format!("{TIMELINE}/history")).await.1["oldest_lsn"] == json!(end)
+    })
+    .await;
+    assert_eq!(
+        world.get(&format!("{TIMELINE}/lsn?at={early}")).await.1["code"],
+        "time_before_history"
+    );
+    assert_eq!(
+        world.get(&format!("{TIMELINE}/lsn?at={}", jiff::Timestamp::now())).await.1["lsn"],
+        json!(end)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -171,18 +214,26 @@ async fn work_is_done_for_timelines_that_sleep() {
     world.all_is_done().await;
     // As after an upgrade: there is WAL of which the pageserver never heard, and no agenda.
     let end = world.commit("CREATE TABLE t AS SELECT generate_series(1, 9000) a;\n");
-    let world = world.restart(|objects| std::fs::remove_dir_all(objects.join("agenda")).unwrap()).await;
+    let world =
+        world.restart(|objects| std::fs::remove_dir_all(objects.join("agenda")).unwrap()).await;
     world.all_is_done().await;
     let manifests = world.names(&format!("timelines/{TIMELINE}/manifests"));
     assert_eq!(world.get(&format!("{TIMELINE}/files?lsn={start}")).await.0, 410);
     compare(&world.pageserver, end, &world.stock.files()).await;
     world.all_is_done().await;
-    assert_eq!(world.names(&format!("timelines/{TIMELINE}/manifests")), manifests, "waking writes no manifest");
+    assert_eq!(
+        world.names(&format!("timelines/{TIMELINE}/manifests")),
+        manifests,
+        "waking writes no manifest"
+    );
 
     let world = world.restart(|_| ()).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     let metrics = world.pageserver.get("metrics").await.unwrap();
-    assert!(String::from_utf8_lossy(&metrics).contains("\nvarve_pageserver_wakings_total 0\n"), "a start opens nothing");
+    assert!(
+        String::from_utf8_lossy(&metrics).contains("\nvarve_pageserver_wakings_total 0\n"),
+        "a start opens nothing"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -190,10 +241,15 @@ async fn a_hidden_timeline_goes_when_nobody_stands_on_it() {
     let world = World::new(1).await;
     let [middle, heir, other] = [3, 4, 5].map(|byte| TimelineId([byte; 16]));
     let end = world.commit("CREATE TABLE t AS SELECT generate_series(1, 9000) a;\n");
-    for (id, parent, seconds) in [(middle, TIMELINE, 100), (other, middle, 100), (heir, TIMELINE, 1)] {
+    for (id, parent, seconds) in
+        [(middle, TIMELINE, 100), (other, middle, 100), (heir, TIMELINE, 1)]
+    {
         assert_eq!(world.pageserver.branch(id, parent, end, seconds).await, 200);
     }
-    assert!(!format!("{:?}", world.names("agenda")).contains(&other.to_string()), "a new branch has no work");
+    assert!(
+        !format!("{:?}", world.names("agenda")).contains(&other.to_string()),
+        "a new branch has no work"
+    );
     let page = |id: TimelineId| format!("v1/timelines/{id}/page?file=1663/5/1259&block=0");
     let expected = world.pageserver.get(&page(TIMELINE)).await.unwrap();
     for id in [middle, TIMELINE, TIMELINE, TimelineId([9; 16])] {
@@ -206,7 +262,8 @@ async fn a_hidden_timeline_goes_when_nobody_stands_on_it() {
     let world = world.restart(|_| ()).await;
     assert_eq!(world.pageserver.get(&page(other)).await.unwrap(), expected);
 
-    // The middle one goes with its last branch. That leaves one branch of the first, which sleeps and has to take its pages over.
+    // The middle one goes with its last branch. That leaves one branch of the first, which sleeps
+    // and has to take its pages over.
     assert_eq!(world.call(Method::DELETE, &other.to_string(), Value::Null).await.0, 200);
     let world = world.restart(|_| ()).await;
     world.all_is_done().await;
@@ -224,22 +281,37 @@ async fn a_former_owner_deletes_no_wal() {
     let mut primary = world.pageserver.page_stream().await;
     let start = world.stock.end_lsn();
     // Enough to reach the next segment.
-    let end = world.commit("SELECT count(pg_logical_emit_message(true, 'x', repeat('x', 1000000))) FROM generate_series(1, 14);\n");
-    let nothing = || vec![RequestBody::GetPages { file: FileTag::new(0, 0, 0, Fork::Main), blocks: Vec::new() }];
+    let end = world.commit(
+        "SELECT count(pg_logical_emit_message(true, 'x', repeat('x', 1000000))) FROM \
+         generate_series(1, 14);\n",
+    );
+    let nothing = || {
+        vec![RequestBody::GetPages { file: FileTag::new(0, 0, 0, Fork::Main), blocks: Vec::new() }]
+    };
     // Its slots need all WAL.
     primary.ask(Term(1), start, end, nothing()).await;
-    eventually("the cutoff is at the end", async || world.get(&format!("{TIMELINE}/files?lsn={}", Lsn(end.0 - 8))).await.0 == 410).await;
+    eventually("the cutoff is at the end", async || {
+        world.get(&format!("{TIMELINE}/files?lsn={}", Lsn(end.0 - 8))).await.0 == 410
+    })
+    .await;
     let archive = format!("wal/{TIMELINE}");
     let world = world.restart(|_| ()).await;
     let mut primary = world.pageserver.page_stream().await;
-    // Time for a wrong trim, and for merges to end: no other write is to notice the successor first.
+    // Time for a wrong trim, and for merges to end: no other write is to notice the successor
+    // first.
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(world.names(&archive), Vec::<PathBuf>::new(), "the slots are remembered");
     crate::land_manifest(&world.pageserver.config, |edit| edit["stamp"]["writer_epoch"] = 9.into());
     primary.ask(Term(1), Lsn::INVALID, end, nothing()).await;
-    eventually("it notices its successor", async || world.pageserver.timeline().await["state"] == "moved").await;
+    eventually("it notices its successor", async || {
+        world.pageserver.timeline().await["state"] == "moved"
+    })
+    .await;
     assert_eq!(world.names(&archive), Vec::<PathBuf>::new());
     let world = world.restart(|_| ()).await;
     world.pageserver.page_stream().await.ask(Term(1), Lsn::INVALID, end, nothing()).await;
-    eventually("the owner marks the archive as trimmed", async || !world.names(&archive).is_empty()).await;
+    eventually("the owner marks the archive as trimmed", async || {
+        !world.names(&archive).is_empty()
+    })
+    .await;
 }

@@ -1,5 +1,5 @@
-//! A safekeeper that serves the WAL files of a real Postgres, in awkward pieces. It falls silent before its first stream, and ends each
-//! later one early.
+//! A safekeeper that serves the WAL files of a real Postgres, in awkward pieces. It falls silent
+//! before its first stream, and ends each later one early.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,9 +38,18 @@ impl FakeSafekeeper {
     pub async fn start(wal_dir: &Path, start_lsn: Lsn, verifier: Verifier) -> Arc<FakeSafekeeper> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let state = State { commit_lsn: start_lsn, history: format!(r#"[{{"term":1,"lsn":"{start_lsn}"}}]"#) };
+        let state = State {
+            commit_lsn: start_lsn,
+            history: format!(r#"[{{"term":1,"lsn":"{start_lsn}"}}]"#),
+        };
         let (state, was_silent) = (watch::Sender::new(state), AtomicBool::new(false));
-        let safekeeper = Arc::new(FakeSafekeeper { address, state, wal_dir: wal_dir.into(), start_lsn, was_silent });
+        let safekeeper = Arc::new(FakeSafekeeper {
+            address,
+            state,
+            wal_dir: wal_dir.into(),
+            start_lsn,
+            was_silent,
+        });
         let serving = safekeeper.clone();
         tokio::spawn(async move {
             loop {
@@ -53,7 +62,9 @@ impl FakeSafekeeper {
     }
 
     async fn serve(&self, stream: TcpStream, verifier: Verifier) {
-        let Ok(Some((mut server, startup))) = Server::accept(stream, &verifier).await else { return };
+        let Ok(Some((mut server, startup))) = Server::accept(stream, &verifier).await else {
+            return;
+        };
         while let Ok(Some(ClientMessage::Query(query))) = server.next().await {
             if !startup.parameter("options").unwrap().contains(&crate::TIMELINE.to_string()) {
                 return drop(server.error("42704", "there is no such timeline").await);
@@ -65,12 +76,15 @@ impl FakeSafekeeper {
                 };
                 let row = [commit.clone(), commit, self.start_lsn.to_string(), "1".into(), history];
                 let columns =
-                    ["commit_lsn", "flush_lsn", "start_lsn", "pg_timeline_id", "term_history"].map(|name| (name, ColumnType::Text));
+                    ["commit_lsn", "flush_lsn", "start_lsn", "pg_timeline_id", "term_history"]
+                        .map(|name| (name, ColumnType::Text));
                 server.rows(&columns, &[row.map(Some).to_vec()], "SELECT 1").await.unwrap();
                 continue;
             }
             let words: Vec<&str> = query.split(' ').collect();
-            let ["START_REPLICATION", "PHYSICAL", from, "TIMELINE", "1"] = words[..] else { panic!("unexpected: {query}") };
+            let ["START_REPLICATION", "PHYSICAL", from, "TIMELINE", "1"] = words[..] else {
+                panic!("unexpected: {query}")
+            };
             if !self.was_silent.swap(true, Ordering::Relaxed) {
                 return std::future::pending().await;
             }
@@ -109,7 +123,8 @@ impl FakeSafekeeper {
     fn read(&self, mut at: Lsn, len: u64) -> Vec<u8> {
         let (end, mut bytes) = (at.0 + len, Vec::new());
         while at.0 < end {
-            let name = segment::file_name(PgTimelineId(1), at.segment_number(SEGMENT_SIZE), SEGMENT_SIZE);
+            let name =
+                segment::file_name(PgTimelineId(1), at.segment_number(SEGMENT_SIZE), SEGMENT_SIZE);
             let file = std::fs::read(self.wal_dir.join(name)).unwrap();
             let offset = at.segment_offset(SEGMENT_SIZE) as usize;
             let part = &file[offset..file.len().min(offset + (end - at.0) as usize)];

@@ -1,6 +1,8 @@
-//! One round of work on one timeline's archive: upload what is due, then delete from this disk what the archive gives back intact.
+//! One round of work on one timeline's archive: upload what is due, then delete from this disk what
+//! the archive gives back intact.
 //!
-//! WAL that has expired counts as archived: it is neither uploaded nor waited for. Every step can be repeated after a crash or an error.
+//! WAL that has expired counts as archived: it is neither uploaded nor waited for. Every step can
+//! be repeated after a crash or an error.
 
 use std::io;
 use std::sync::Arc;
@@ -13,11 +15,11 @@ use types::{Lsn, Term};
 
 use crate::timeline::Timeline;
 
-/// WAL that an idle timeline keeps on this disk, so that its last records are found without the object store. Less than twice as much is
-/// not worth giving up.
+/// WAL that an idle timeline keeps on this disk, so that its last records are found without the
+/// object store. Less than twice as much is not worth giving up.
 const RESTING_BYTES: u64 = 64 << 10;
-/// How long a member that uploads pieces goes on from its own, without listing the archive. After that it finds pieces that were lost,
-/// and those that others have added.
+/// How long a member that uploads pieces goes on from its own, without listing the archive. After
+/// that it finds pieces that were lost, and those that others have added.
 const LISTING_LIFETIME: Duration = Duration::from_secs(300);
 
 /// How far a timeline is archived, as far as this member has seen.
@@ -38,12 +40,19 @@ impl Progress {
     /// Before anybody has looked into the archive.
     pub fn new(timeline: &Timeline, first_local_lsn: Lsn) -> Progress {
         let pieces_lsn = timeline.archived().resting_lsn.max(timeline.identity.start_lsn);
-        Progress { archived_lsn: first_local_lsn, first_local_lsn, pieces_lsn, noted_term: None, uploaded: None }
+        Progress {
+            archived_lsn: first_local_lsn,
+            first_local_lsn,
+            pieces_lsn,
+            noted_term: None,
+            uploaded: None,
+        }
     }
 
     /// Whether all is archived up to `commit_lsn`, and no whole segment is left on this disk.
     pub fn is_done(&self, commit_lsn: Lsn) -> bool {
-        self.archived_lsn == self.first_local_lsn && commit_lsn <= self.pieces_lsn.max(self.archived_lsn)
+        self.archived_lsn == self.first_local_lsn
+            && commit_lsn <= self.pieces_lsn.max(self.archived_lsn)
     }
 }
 
@@ -62,9 +71,12 @@ pub struct Due {
     pub is_idle: bool,
 }
 
-/// An error of a local file. As with an object store that does not answer, the next round tries again.
+/// An error of a local file. As with an object store that does not answer, the next round tries
+/// again.
 pub fn local_error(error: io::Error) -> ArchiveError {
-    error.downcast().unwrap_or_else(|error| ArchiveError::Bucket(bucket::BucketError::Unavailable(format!("local WAL: {error}"))))
+    error.downcast().unwrap_or_else(|error| {
+        ArchiveError::Bucket(bucket::BucketError::Unavailable(format!("local WAL: {error}")))
+    })
 }
 
 /// One round.
@@ -98,17 +110,25 @@ impl Steps<'_> {
         self.timeline.identity.segment_at(self.timeline.id, lsn)
     }
 
-    /// Notes who wrote what is about to be archived: a log that differs from it must never be built upon (hazard H-N3).
+    /// Notes who wrote what is about to be archived: a log that differs from it must never be built
+    /// upon (hazard H-N3).
     async fn note_terms(&mut self) -> Result<(), ArchiveError> {
         let history = self.timeline.published().history;
         let mut noted_term = match self.progress.noted_term {
             Some(term) => term,
             // They come in their order.
-            None => self.archive.terms(self.timeline.id).await?.last().map_or(Term(0), |(term, _)| *term),
+            None => self
+                .archive
+                .terms(self.timeline.id)
+                .await?
+                .last()
+                .map_or(Term(0), |(term, _)| *term),
         };
         for term_start in history.term_starts() {
             if term_start.start_lsn < self.due.commit_lsn && term_start.term > noted_term {
-                self.archive.put_term(self.timeline.id, term_start.term, term_start.start_lsn).await?;
+                self.archive
+                    .put_term(self.timeline.id, term_start.term, term_start.start_lsn)
+                    .await?;
                 noted_term = term_start.term;
             }
         }
@@ -116,22 +136,29 @@ impl Steps<'_> {
         Ok(())
     }
 
-    /// Archives whole segments, or sees that others have done it, up to the first one that is another member's turn.
+    /// Archives whole segments, or sees that others have done it, up to the first one that is
+    /// another member's turn.
     async fn archive_segments(&mut self) -> Result<(), ArchiveError> {
         let finished_lsn = self.segment_at(self.due.commit_lsn).start();
         while self.progress.archived_lsn < finished_lsn {
-            let Some(reached) = self.archive_segment(self.segment_at(self.progress.archived_lsn)).await? else { break };
+            let Some(reached) =
+                self.archive_segment(self.segment_at(self.progress.archived_lsn)).await?
+            else {
+                break;
+            };
             self.progress.archived_lsn = reached.min(finished_lsn);
             self.timeline.set_archived(self.progress.archived_lsn);
         }
         Ok(())
     }
 
-    /// Makes sure that a segment is archived or has expired. Returns where to go on; `None` if it is another member's turn.
+    /// Makes sure that a segment is archived or has expired. Returns where to go on; `None` if it
+    /// is another member's turn.
     async fn archive_segment(&self, segment: Segment) -> Result<Option<Lsn>, ArchiveError> {
         // In this order: a segment that is missing because it has expired is below the mark by now.
         let checksum = self.archive.checksum(segment).await;
-        let needed_from = self.archive.begin_lsn(self.timeline.id).await?.max(self.progress.first_local_lsn);
+        let needed_from =
+            self.archive.begin_lsn(self.timeline.id).await?.max(self.progress.first_local_lsn);
         if segment.start() < needed_from {
             return Ok(Some(needed_from));
         }
@@ -139,7 +166,11 @@ impl Steps<'_> {
             None if segment.end() > self.due.upload_to => return Ok(None),
             None => self.archive.put(segment, self.own_wal(segment).await?).await?,
             Some(checksum) => {
-                if self.second_copy(segment).await?.is_some_and(|wal| crc32c::crc32c(&wal) != checksum) {
+                if self
+                    .second_copy(segment)
+                    .await?
+                    .is_some_and(|wal| crc32c::crc32c(&wal) != checksum)
+                {
                     return Err(ArchiveError::Differs { name: segment.name() });
                 }
             }
@@ -151,26 +182,37 @@ impl Steps<'_> {
         Ok(Some(segment.end()))
     }
 
-    /// Archives what is new of the newest segment, so that the object store has all that was committed.
+    /// Archives what is new of the newest segment, so that the object store has all that was
+    /// committed.
     async fn archive_beginning(&mut self) -> Result<(), ArchiveError> {
         let (id, commit_lsn) = (self.timeline.id, self.due.commit_lsn);
         let segment = self.segment_at(commit_lsn);
-        if self.progress.archived_lsn != segment.start() || self.due.pieces_to <= self.progress.pieces_lsn.max(segment.start()) {
+        if self.progress.archived_lsn != segment.start()
+            || self.due.pieces_to <= self.progress.pieces_lsn.max(segment.start())
+        {
             return Ok(());
         }
 
         // Taken, so that the round after an error lists again.
         let uploaded = self.progress.uploaded.take();
         let (known, listed_at) = match uploaded {
-            Some((known, listed_at)) if known.segment() == segment && listed_at.elapsed() < LISTING_LIFETIME => (known, listed_at),
+            Some((known, listed_at))
+                if known.segment() == segment && listed_at.elapsed() < LISTING_LIFETIME =>
+            {
+                (known, listed_at)
+            }
             _ => {
                 let pieces = self.archive.pieces(id).await?;
-                if let Some(piece) = pieces.first().filter(|piece| piece.end_lsn >= self.due.pieces_to) {
+                if let Some(piece) =
+                    pieces.first().filter(|piece| piece.end_lsn >= self.due.pieces_to)
+                {
                     self.progress.pieces_lsn = piece.end_lsn.min(commit_lsn);
                     return Ok(());
                 }
                 // If this member is behind, the segment may be finished, or even have expired.
-                if self.archive.checksum(segment).await?.is_some() || segment.start() < self.archive.begin_lsn(id).await? {
+                if self.archive.checksum(segment).await?.is_some()
+                    || segment.start() < self.archive.begin_lsn(id).await?
+                {
                     self.progress.pieces_lsn = commit_lsn;
                     return Ok(());
                 }
@@ -184,18 +226,23 @@ impl Steps<'_> {
         Ok(())
     }
 
-    /// Deletes archived segments from this disk. Each is read back first: this is the last moment to repair it (hazard H-S16).
+    /// Deletes archived segments from this disk. Each is read back first: this is the last moment
+    /// to repair it (hazard H-S16).
     async fn trim(&mut self) -> Result<(), ArchiveError> {
         let limit = self.progress.archived_lsn.min(self.timeline.kept_from(self.due.keep_bytes));
-        for number in self.segment_at(self.progress.first_local_lsn).number..self.segment_at(limit).number {
+        for number in
+            self.segment_at(self.progress.first_local_lsn).number..self.segment_at(limit).number
+        {
             let segment = Segment { number, ..self.segment_at(limit) };
             self.read_back(segment).await?;
-            self.progress.first_local_lsn = self.on_disk(move |timeline| timeline.trim(segment.end())).await?;
+            self.progress.first_local_lsn =
+                self.on_disk(move |timeline| timeline.trim(segment.end())).await?;
         }
         Ok(())
     }
 
-    /// Makes sure that an archived segment has a right copy; `false` if it has expired, or this member cannot make one.
+    /// Makes sure that an archived segment has a right copy; `false` if it has expired, or this
+    /// member cannot make one.
     async fn read_back(&self, segment: Segment) -> Result<bool, ArchiveError> {
         let Err(error) = self.archive.get(segment).await else { return Ok(true) };
         if segment.start() < self.archive.begin_lsn(self.timeline.id).await? {
@@ -207,8 +254,9 @@ impl Steps<'_> {
         self.archive.get(segment).await.map(|_| true)
     }
 
-    /// This member's WAL of a segment that was archived; `None` if it gave up the beginning while idle, and the archive's is damaged.
-    /// Waiting would not bring that back, and would fill the disk.
+    /// This member's WAL of a segment that was archived; `None` if it gave up the beginning while
+    /// idle, and the archive's is damaged. Waiting would not bring that back, and would fill the
+    /// disk.
     async fn second_copy(&self, segment: Segment) -> Result<Option<Bytes>, ArchiveError> {
         match self.own_wal(segment).await {
             Err(error @ ArchiveError::Damaged { .. }) => {
@@ -224,7 +272,9 @@ impl Steps<'_> {
         let commit_lsn = self.due.commit_lsn;
         let segment = self.segment_at(commit_lsn);
         let mut local_from_lsn = Lsn::INVALID;
-        if commit_lsn.bytes_since(segment.start().max(self.timeline.identity.start_lsn)) >= 2 * RESTING_BYTES {
+        if commit_lsn.bytes_since(segment.start().max(self.timeline.identity.start_lsn))
+            >= 2 * RESTING_BYTES
+        {
             match self.read_beginning_back(segment).await {
                 Ok(()) | Err(ArchiveError::Expired { .. }) => {}
                 Err(error) => return Err(error),
@@ -239,9 +289,10 @@ impl Steps<'_> {
         let wal = self.own_wal(segment).await?;
         let compare = async || match self.archive.read(segment).await? {
             archived if archived.starts_with(&wal) => Ok(()),
-            archived if wal.starts_with(&archived) => {
-                Err(ArchiveError::Damaged { name: segment.name(), what: "its end is missing".into() })
-            }
+            archived if wal.starts_with(&archived) => Err(ArchiveError::Damaged {
+                name: segment.name(),
+                what: "its end is missing".into(),
+            }),
             _ => Err(ArchiveError::Differs { name: segment.name() }),
         };
         let Err(error) = compare().await else { return Ok(()) };
@@ -265,8 +316,15 @@ impl Steps<'_> {
         self.on_disk(move |timeline| timeline.reader().read(segment.start(), len)).await
     }
 
-    async fn on_disk<T: Send + 'static>(&self, work: impl FnOnce(&Timeline) -> io::Result<T> + Send + 'static) -> Result<T, ArchiveError> {
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Timeline) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, ArchiveError> {
         let timeline = self.timeline.clone();
-        tokio::task::spawn_blocking(move || work(&timeline)).await.map_err(io::Error::other).flatten().map_err(local_error)
+        tokio::task::spawn_blocking(move || work(&timeline))
+            .await
+            .map_err(io::Error::other)
+            .flatten()
+            .map_err(local_error)
     }
 }

@@ -1,10 +1,13 @@
-//! Brings committed WAL to the object store, and deletes local segments that are there (`docs/rfcs/0003-wal-archive.md`).
+//! Brings committed WAL to the object store, and deletes local segments that are there
+//! (`docs/rfcs/0003-wal-archive.md`).
 //!
-//! This decides what is due; `archive_steps` does it. The archive itself shows what is archived, so after a crash this looks again, except
-//! at timelines that had come to rest. Each timeline is worked on by a task of its own, so a fault in one does not stop the others. Only a
-//! few tasks work with the object store at a time, because each needs memory ([`UploadSlots`]).
+//! This decides what is due; `archive_steps` does it. The archive itself shows what is archived, so
+//! after a crash this looks again, except at timelines that had come to rest. Each timeline is
+//! worked on by a task of its own, so a fault in one does not stop the others. Only a few tasks
+//! work with the object store at a time, because each needs memory ([`UploadSlots`]).
 //!
-//! All members could archive the same WAL. To spare the work they take turns: each waits for a while whether the ones before it do it.
+//! All members could archive the same WAL. To spare the work they take turns: each waits for a
+//! while whether the ones before it do it.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -29,9 +32,11 @@ use crate::timelines::Timelines;
 
 /// How often timelines are looked at.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long each member gives the one before it to upload a segment, from the moment when all of it is committed.
+/// How long each member gives the one before it to upload a segment, from the moment when all of it
+/// is committed.
 const TURN: Duration = Duration::from_secs(30);
-/// A segment that is not archived this long after it was committed is late, and somebody should know. Enough for the turns of nine members.
+/// A segment that is not archived this long after it was committed is late, and somebody should
+/// know. Enough for the turns of nine members.
 const LATE: Duration = Duration::from_secs(300);
 /// What it is called among [problems](wire::problems).
 const PROBLEM: &str = "archive-behind";
@@ -39,14 +44,18 @@ const PROBLEM: &str = "archive-behind";
 const SLOTS: usize = 4;
 /// A task that takes longer than this is slow, and makes way for the next one.
 const SLOW: Duration = Duration::from_secs(10);
-/// Slow tasks beside the others. If even more are slow, the others wait until the object store's client gives some of them up.
+/// Slow tasks beside the others. If even more are slow, the others wait until the object store's
+/// client gives some of them up.
 const SLOW_SLOTS: usize = 12;
-/// A timeline that has committed nothing for this long has paused: the beginning of its newest segment is archived as it is.
+/// A timeline that has committed nothing for this long has paused: the beginning of its newest
+/// segment is archived as it is.
 const DELAY: Duration = Duration::from_secs(5);
-/// If writing never pauses and yet does not fill the segment, WAL that was committed this long ago is archived as a piece.
+/// If writing never pauses and yet does not fill the segment, WAL that was committed this long ago
+/// is archived as a piece.
 const LINGER: Duration = Duration::from_secs(30);
 
-/// Limits how many tasks work with the object store at a time. Those that hang soon leave their slot to others.
+/// Limits how many tasks work with the object store at a time. Those that hang soon leave their
+/// slot to others.
 struct UploadSlots {
     normal: Semaphore,
     slow: Semaphore,
@@ -90,7 +99,11 @@ impl CommitTimes {
 
     /// `commit_lsn` as it was `ago`; [`Lsn::INVALID`] if that is not known.
     fn commit_lsn_before(&self, now: Instant, ago: Duration) -> Lsn {
-        self.0.iter().rev().find(|(time, _)| now - *time >= ago).map_or(Lsn::INVALID, |(_, commit_lsn)| *commit_lsn)
+        self.0
+            .iter()
+            .rev()
+            .find(|(time, _)| now - *time >= ago)
+            .map_or(Lsn::INVALID, |(_, commit_lsn)| *commit_lsn)
     }
 
     /// How long nothing has been committed.
@@ -128,9 +141,21 @@ struct Watched {
 type Done = (Arc<Timeline>, Progress, Result<(), ArchiveError>);
 
 /// Archives all timelines until `shutdown`.
-pub async fn run(timelines: Arc<Timelines>, archive: Arc<WalArchive>, config: Config, shutdown: CancellationToken) {
-    let (wal_keep_bytes, idle_after) = (config.wal_keep_bytes, Duration::from_secs(config.idle_seconds));
-    let archiver = Arc::new(Archiver { timelines, archive, slots: UploadSlots::new(SLOW), wal_keep_bytes, idle_after });
+pub async fn run(
+    timelines: Arc<Timelines>,
+    archive: Arc<WalArchive>,
+    config: Config,
+    shutdown: CancellationToken,
+) {
+    let (wal_keep_bytes, idle_after) =
+        (config.wal_keep_bytes, Duration::from_secs(config.idle_seconds));
+    let archiver = Arc::new(Archiver {
+        timelines,
+        archive,
+        slots: UploadSlots::new(SLOW),
+        wal_keep_bytes,
+        idle_after,
+    });
     let mut watched: BTreeMap<TimelineId, Watched> = BTreeMap::new();
     let mut tasks = JoinSet::<Done>::new();
     let mut interval = tokio::time::interval(INTERVAL);
@@ -160,7 +185,8 @@ pub async fn run(timelines: Arc<Timelines>, archive: Arc<WalArchive>, config: Co
 /// Begins to watch timelines that have work, and forgets those that are gone or at rest.
 fn update_watched(timelines: &Timelines, watched: &mut BTreeMap<TimelineId, Watched>) {
     let busy = timelines.open_timelines(|timeline| !timeline.is_resting());
-    let busy: BTreeMap<TimelineId, Arc<Timeline>> = busy.into_iter().map(|timeline| (timeline.id, timeline)).collect();
+    let busy: BTreeMap<TimelineId, Arc<Timeline>> =
+        busy.into_iter().map(|timeline| (timeline.id, timeline)).collect();
     watched.retain(|id, watched| {
         let is_same = busy.get(id).is_some_and(|timeline| Arc::ptr_eq(timeline, &watched.timeline));
         if !is_same {
@@ -185,10 +211,18 @@ impl Watched {
     fn new(timeline: Arc<Timeline>) -> Result<Watched, ArchiveError> {
         let begin_lsn = timeline.first_local_lsn().map_err(local_error)?;
         let progress = Progress::new(&timeline, begin_lsn);
-        Ok(Watched { timeline, commit_times: CommitTimes::default(), begin_lsn, progress: Some(progress), error: None, trouble: None })
+        Ok(Watched {
+            timeline,
+            commit_times: CommitTimes::default(),
+            begin_lsn,
+            progress: Some(progress),
+            error: None,
+            trouble: None,
+        })
     }
 
-    /// Notes what is committed now. Returns what there is to do, unless that is nothing or a task is still busy.
+    /// Notes what is committed now. Returns what there is to do, unless that is nothing or a task
+    /// is still busy.
     fn look(&mut self, archiver: &Archiver) -> Option<(Progress, Due)> {
         let timelines = &archiver.timelines;
         let now = Instant::now();
@@ -202,11 +236,16 @@ impl Watched {
         }
         // A timeline that was stopped meanwhile has no configuration any more.
         let configuration = self.timeline.configuration().ok()?;
-        let turn_delay = TURN * members_before(timelines.member(), self.timeline.id, &configuration);
+        let turn_delay =
+            TURN * members_before(timelines.member(), self.timeline.id, &configuration);
         let upload_to = self.commit_times.commit_lsn_before(now, turn_delay);
-        let pieces_to =
-            if pause >= DELAY + turn_delay { commit_lsn } else { self.commit_times.commit_lsn_before(now, LINGER + turn_delay) };
-        let is_disk_short = timelines.disk_free_bytes() / 2 < timelines.context.disk_reserve_bytes || self.timeline.refusal().is_some();
+        let pieces_to = if pause >= DELAY + turn_delay {
+            commit_lsn
+        } else {
+            self.commit_times.commit_lsn_before(now, LINGER + turn_delay)
+        };
+        let is_disk_short = timelines.disk_free_bytes() / 2 < timelines.context.disk_reserve_bytes
+            || self.timeline.refusal().is_some();
         let keep_bytes = if is_disk_short || is_idle { 0 } else { archiver.wal_keep_bytes };
         let due = Due { commit_lsn, upload_to, pieces_to, keep_bytes, is_idle };
         Some((self.progress.take()?, due))
@@ -217,7 +256,10 @@ impl Watched {
         let archived_lsn = self.begin_lsn.max(self.timeline.archived().lsn);
         let next_segment_end = archived_lsn.0 + u64::from(self.timeline.identity.wal_segment_size);
         let is_late = next_segment_end <= self.commit_times.commit_lsn_before(now, LATE).0;
-        let late = || "more is written than the object store takes: WAL of five minutes ago is not there yet".to_owned();
+        let late = || {
+            "more is written than the object store takes: WAL of five minutes ago is not there yet"
+                .to_owned()
+        };
         let trouble = self.error.clone().or_else(|| is_late.then(late));
         if trouble == self.trouble {
             return;
@@ -230,7 +272,10 @@ impl Watched {
                 problems.set(
                     PROBLEM,
                     subject,
-                    format!("{reason}. WAL stays on this disk until the object store has it: see to the store, or make room"),
+                    format!(
+                        "{reason}. WAL stays on this disk until the object store has it: see to \
+                         the store, or make room"
+                    ),
                 );
             }
             None => {
@@ -243,19 +288,39 @@ impl Watched {
     }
 }
 
-/// How many members come before `member` in uploading a timeline's WAL. The order differs between timelines, so that all members have work.
+/// How many members come before `member` in uploading a timeline's WAL. The order differs between
+/// timelines, so that all members have work.
 fn members_before(member: Member, id: TimelineId, configuration: &Configuration) -> u32 {
-    let order = |member: Member| (crc32c::crc32c_append(crc32c::crc32c(&id.0), &member.node_id.0.to_be_bytes()), member);
+    let order = |member: Member| {
+        (crc32c::crc32c_append(crc32c::crc32c(&id.0), &member.node_id.0.to_be_bytes()), member)
+    };
     configuration.voters().into_iter().filter(|other| order(*other) < order(member)).count() as u32
 }
 
 impl Archiver {
-    /// Does for one timeline what is due, as soon as a slot is free. A panic is that timeline's trouble only.
-    async fn work(self: Arc<Self>, timeline: Arc<Timeline>, mut progress: Progress, due: Due) -> Done {
-        let work = async { Steps { archive: self.archive.open().await?, timeline: &timeline, progress: &mut progress, due }.run().await };
+    /// Does for one timeline what is due, as soon as a slot is free. A panic is that timeline's
+    /// trouble only.
+    async fn work(
+        self: Arc<Self>,
+        timeline: Arc<Timeline>,
+        mut progress: Progress,
+        due: Due,
+    ) -> Done {
+        let work = async {
+            Steps {
+                archive: self.archive.open().await?,
+                timeline: &timeline,
+                progress: &mut progress,
+                due,
+            }
+            .run()
+            .await
+        };
         let work = AssertUnwindSafe(Box::pin(work)).catch_unwind();
         let outcome = self.slots.run(work).await;
-        let outcome = outcome.unwrap_or_else(|_| Err(local_error(io::Error::other("a fault in Varve: its log says where"))));
+        let outcome = outcome.unwrap_or_else(|_| {
+            Err(local_error(io::Error::other("a fault in Varve: its log says where")))
+        });
         (timeline, progress, outcome)
     }
 }
@@ -275,7 +340,11 @@ mod tests {
             commits.note(at(second), Lsn(second / 2));
         }
         assert_eq!(commits.commit_lsn_before(at(999), Duration::ZERO), Lsn(499));
-        assert_eq!(commits.commit_lsn_before(at(999), TURN), Lsn(484), "writing that never stops keeps nobody from its turn");
+        assert_eq!(
+            commits.commit_lsn_before(at(999), TURN),
+            Lsn(484),
+            "writing that never stops keeps nobody from its turn"
+        );
         assert_eq!(commits.commit_lsn_before(at(999), LATE), Lsn(349));
         assert!(commits.0.len() <= 152, "nothing older is kept: {}", commits.0.len());
         assert_eq!(commits.commit_lsn_before(at(5000), LATE), Lsn(499));
@@ -296,12 +365,16 @@ mod tests {
 
     #[test]
     fn members_take_turns() {
-        let members: Vec<Member> = (1..=3).map(|node| Member { node_id: NodeId(node), incarnation: Incarnation([0; 16]) }).collect();
+        let members: Vec<Member> = (1..=3)
+            .map(|node| Member { node_id: NodeId(node), incarnation: Incarnation([0; 16]) })
+            .collect();
         let configuration = Configuration::new(Generation(1), members.clone()).unwrap();
         let mut first = [0; 3];
         for timeline in 0..90 {
-            let turns: Vec<u32> =
-                members.iter().map(|member| members_before(*member, TimelineId([timeline; 16]), &configuration)).collect();
+            let turns: Vec<u32> = members
+                .iter()
+                .map(|member| members_before(*member, TimelineId([timeline; 16]), &configuration))
+                .collect();
             let mut sorted = turns.clone();
             sorted.sort_unstable();
             assert_eq!(sorted, [0, 1, 2]);

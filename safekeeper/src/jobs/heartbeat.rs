@@ -1,8 +1,9 @@
-//! Renews the safekeeper's registration every minute, for as long as it runs (`docs/rfcs/0005-registration.md`): with a new number if the
-//! disk has changed, and otherwise by confirming that its number is still the newest.
+//! Renews the safekeeper's registration every minute, for as long as it runs
+//! (`docs/rfcs/0005-registration.md`): with a new number if the disk has changed, and otherwise by
+//! confirming that its number is still the newest.
 //!
-//! If somebody else has taken a number, another copy of this disk is in use, and the safekeeper ends. How numbers are taken is in
-//! `storage::registration`.
+//! If somebody else has taken a number, another copy of this disk is in use, and the safekeeper
+//! ends. How numbers are taken is in `storage::registration`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,14 +17,17 @@ use crate::context::Context;
 use crate::storage::registration::{RENEWAL_INTERVAL, Registration, Verdict};
 use crate::timelines::Timelines;
 
-/// Pause until the object store is asked again, if it could not say whether this disk is in its newest state.
+/// Pause until the object store is asked again, if it could not say whether this disk is in its
+/// newest state.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// An unchanged disk takes a number after so many confirmations, which shows that the store still takes writes.
+/// An unchanged disk takes a number after so many confirmations, which shows that the store still
+/// takes writes.
 const CONFIRMATIONS_MAX: u32 = 59;
 /// What it is called among [problems](wire::problems).
 const PROBLEM: &str = "not-registered";
 
-/// Differs whenever the disk has got something that it must not forget: WAL, a vote, a configuration, a timeline or the end of one.
+/// Differs whenever the disk has got something that it must not forget: WAL, a vote, a
+/// configuration, a timeline or the end of one.
 #[derive(PartialEq, Eq)]
 struct DiskState {
     /// Groups of writes that were made durable since the process began.
@@ -35,8 +39,11 @@ struct DiskState {
 impl DiskState {
     fn of(timelines: &Timelines) -> DiskState {
         let syncs = timelines.context.counters.sync_seconds.get_sample_count();
-        let mut timelines: Vec<_> =
-            timelines.states().into_iter().map(|state| (state.timeline_id, state.generation, state.term, state.flush_lsn)).collect();
+        let mut timelines: Vec<_> = timelines
+            .states()
+            .into_iter()
+            .map(|state| (state.timeline_id, state.generation, state.term, state.flush_lsn))
+            .collect();
         timelines.sort_unstable();
         DiskState { syncs, timelines }
     }
@@ -45,7 +52,8 @@ impl DiskState {
 /// Chooses between a new number and a confirmation.
 #[derive(Default)]
 struct Renewals {
-    /// The disk as it was before the last number was taken; `None` before the first renewal, and after one that failed.
+    /// The disk as it was before the last number was taken; `None` before the first renewal, and
+    /// after one that failed.
     registered: Option<DiskState>,
     confirmations: u32,
 }
@@ -72,8 +80,8 @@ impl Renewals {
     }
 }
 
-/// Takes numbers until `shutdown`. `verdict` is what the object store said at the start. An error ends the safekeeper: another copy of its
-/// disk is in use.
+/// Takes numbers until `shutdown`. `verdict` is what the object store said at the start. An error
+/// ends the safekeeper: another copy of its disk is in use.
 pub async fn run(
     timelines: Arc<Timelines>,
     registration: Registration,
@@ -91,22 +99,31 @@ pub async fn run(
         }
         let latest = match &verdict {
             Verdict::Unknown(_) => registration.check().await?,
-            _ => renewals.renew(&registration, tokio::task::block_in_place(|| DiskState::of(&timelines))).await,
+            _ => {
+                renewals
+                    .renew(&registration, tokio::task::block_in_place(|| DiskState::of(&timelines)))
+                    .await
+            }
         };
         has_failed = matches!(latest, Verdict::Unknown(_));
         if let Verdict::Superseded { newest } = &latest {
             timelines.stop_all();
             anyhow::bail!(
-                "this disk is no longer the newest of safekeeper {}, or another copy of it is running: number {newest} has been taken. The next start makes it a member without a vote, which 'varve safekeeper replace' admits",
+                "this disk is no longer the newest of safekeeper {}, or another copy of it is \
+                 running: number {newest} has been taken. The next start makes it a member \
+                 without a vote, which 'varve safekeeper replace' admits",
                 timelines.member().node_id
             );
         }
-        // Any other verdict stays. What the store has confirmed remains true while it is away; and a store that was outdated at the start
-        // can confirm only later starts.
+        // Any other verdict stays. What the store has confirmed remains true while it is away; and
+        // a store that was outdated at the start can confirm only later starts.
         if matches!(verdict, Verdict::Unknown(_)) {
             verdict = latest.clone();
         }
-        report(&timelines.context, if matches!(verdict, Verdict::StoreOutdated(_)) { &verdict } else { &latest });
+        report(
+            &timelines.context,
+            if matches!(verdict, Verdict::StoreOutdated(_)) { &verdict } else { &latest },
+        );
         if verdict == Verdict::Newest {
             tokio::task::block_in_place(|| mark_as_listed(&timelines));
         }
@@ -121,9 +138,12 @@ fn report(context: &Context, verdict: &Verdict) {
     let consequence = if context.is_listed.load(Ordering::Acquire) {
         "commits go on; a safekeeper that is restarted now votes only together with all others"
     } else {
-        "until a compute has started, its vote counts only together with those of all other safekeepers"
+        "until a compute has started, its vote counts only together with those of all other \
+         safekeepers"
     };
-    let message = format!("the object store cannot tell whether this disk is the newest ({reason}): {consequence}");
+    let message = format!(
+        "the object store cannot tell whether this disk is the newest ({reason}): {consequence}"
+    );
     if context.problems.set(PROBLEM, "", message.as_str()) {
         tracing::warn!("{message}");
     }
@@ -132,7 +152,9 @@ fn report(context: &Context, verdict: &Verdict) {
 /// Lets every timeline know that the object store has confirmed the disk. Blocks on the disk.
 fn mark_as_listed(timelines: &Timelines) {
     timelines.context.is_listed.store(true, Ordering::Release);
-    for timeline in timelines.open_timelines(|timeline| timeline.published().peer_state.standing == Standing::Unknown) {
+    for timeline in timelines
+        .open_timelines(|timeline| timeline.published().peer_state.standing == Standing::Unknown)
+    {
         // A stopped one has no vote.
         let _ = timeline.step(Event::RegistrationConfirmed);
     }
@@ -148,11 +170,19 @@ mod tests {
     #[tokio::test]
     async fn each_change_of_the_disk_gets_a_number_and_an_idle_hour_gets_one() {
         let dir = tempfile::tempdir().unwrap();
-        let registration = Registration::new(dir.path().join("store").to_str(), TenantId([1; 16]), NodeId(1), dir.path());
+        let registration = Registration::new(
+            dir.path().join("store").to_str(),
+            TenantId([1; 16]),
+            NodeId(1),
+            dir.path(),
+        );
         registration.check().await.unwrap();
         let mut renewals = Renewals::default();
         let mut number_after = async |syncs, timelines| {
-            assert_eq!(renewals.renew(&registration, DiskState { syncs, timelines }).await, Verdict::Newest);
+            assert_eq!(
+                renewals.renew(&registration, DiskState { syncs, timelines }).await,
+                Verdict::Newest
+            );
             registration.newest_number().await.unwrap().unwrap()
         };
 
@@ -161,6 +191,9 @@ mod tests {
         }
         assert_eq!(number_after(0, vec![]).await, 3);
         assert_eq!(number_after(1, vec![]).await, 4);
-        assert_eq!(number_after(1, vec![(TimelineId([1; 16]), Generation(1), Term(0), Lsn(8))]).await, 5);
+        assert_eq!(
+            number_after(1, vec![(TimelineId([1; 16]), Generation(1), Term(0), Lsn(8))]).await,
+            5
+        );
     }
 }

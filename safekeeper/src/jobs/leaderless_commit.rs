@@ -1,7 +1,8 @@
 //! Finds out what is committed while no proposer says it.
 //!
-//! A compute that is killed right after a commit leaves WAL that a majority has, although no safekeeper knows that it is committed. The
-//! state machine can conclude it from the states of all members (hazard H-D18). This asks the others for theirs.
+//! A compute that is killed right after a commit leaves WAL that a majority has, although no
+//! safekeeper knows that it is committed. The state machine can conclude it from the states of all
+//! members (hazard H-D18). This asks the others for theirs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,11 +18,14 @@ use crate::jobs::peers::Peers;
 use crate::timeline::Timeline;
 use crate::timelines::Timelines;
 
-/// How often timelines are looked at. A leader announces commits far sooner, so a timeline that has not moved in this time has no leader.
+/// How often timelines are looked at. A leader announces commits far sooner, so a timeline that has
+/// not moved in this time has no leader.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Longest pause between two questions about one timeline. A member that comes back asks at once by itself.
+/// Longest pause between two questions about one timeline. A member that comes back asks at once by
+/// itself.
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// After this time nothing of a dead leader is under way any more. What all members together cannot tell then, only the next leader can.
+/// After this time nothing of a dead leader is under way any more. What all members together cannot
+/// tell then, only the next leader can.
 const SETTLED: Duration = Duration::from_secs(10);
 /// Timelines that are asked about at a time, each over a connection to every other member.
 const QUESTIONS_MAX: usize = 64;
@@ -35,7 +39,8 @@ struct Undecided {
     due: Instant,
 }
 
-/// Looks for WAL that is not known to be committed, and asks the other members about it, until `shutdown`.
+/// Looks for WAL that is not known to be committed, and asks the other members about it, until
+/// `shutdown`.
 pub async fn run(timelines: Arc<Timelines>, peers: Peers, shutdown: CancellationToken) {
     let mut undecided: BTreeMap<TimelineId, Undecided> = BTreeMap::new();
     while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
@@ -57,21 +62,35 @@ pub async fn run(timelines: Arc<Timelines>, peers: Peers, shutdown: Cancellation
             }
             undecided.insert(id, known);
         }
-        shutdown.run_until_cancelled(futures::stream::iter(questions).buffer_unordered(QUESTIONS_MAX).count()).await;
+        shutdown
+            .run_until_cancelled(
+                futures::stream::iter(questions).buffer_unordered(QUESTIONS_MAX).count(),
+            )
+            .await;
     }
 }
 
-/// Asks all other members how the timeline stands there, and lets the state machine conclude what is committed. Returns whether the
-/// answers of all members counted.
+/// Asks all other members how the timeline stands there, and lets the state machine conclude what
+/// is committed. Returns whether the answers of all members counted.
 pub async fn learn_commit_lsn(peers: &Peers, timeline: &Timeline) -> bool {
-    let Ok(states) = peers.states(timeline.id).await.inspect_err(|error| tracing::error!("{error}")) else { return false };
+    let Ok(states) =
+        peers.states(timeline.id).await.inspect_err(|error| tracing::error!("{error}"))
+    else {
+        return false;
+    };
     let states: Vec<PeerState> = states.iter().map(TimelineState::peer_state).collect();
     let own = timeline.published().peer_state;
     // A stopped timeline has nothing to learn.
-    if timeline.step(Event::Peers(states.clone())).is_ok() && timeline.commit_lsn() > own.commit_lsn {
+    if timeline.step(Event::Peers(states.clone())).is_ok() && timeline.commit_lsn() > own.commit_lsn
+    {
         tracing::info!(timeline = %timeline.id, "committed up to {} without a leader", timeline.commit_lsn());
     }
-    let counts = |state: &&PeerState| state.generation == own.generation && state.standing > Standing::Unknown;
-    let has_answered = |member| states.iter().chain([&own]).filter(counts).any(|state| state.member == member);
-    timeline.configuration().is_ok_and(|configuration| configuration.voters().into_iter().all(has_answered))
+    let counts = |state: &&PeerState| {
+        state.generation == own.generation && state.standing > Standing::Unknown
+    };
+    let has_answered =
+        |member| states.iter().chain([&own]).filter(counts).any(|state| state.member == member);
+    timeline
+        .configuration()
+        .is_ok_and(|configuration| configuration.voters().into_iter().all(has_answered))
 }

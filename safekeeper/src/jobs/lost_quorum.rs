@@ -1,16 +1,18 @@
-//! Makes a timeline again after a majority of its quorum was lost, from what is left: the archive, older copies of this disk, and what the
-//! pageserver has applied.
+//! Makes a timeline again after a majority of its quorum was lost, from what is left: the archive,
+//! older copies of this disk, and what the pageserver has applied.
 //!
-//! Only people may ask for that (`varve safekeeper recover`), because the timeline goes on without commits that nobody has any more. One
-//! member makes it, and the others copy it.
+//! Only people may ask for that (`varve safekeeper recover`), because the timeline goes on without
+//! commits that nobody has any more. One member makes it, and the others copy it.
 //!
-//! The newest log wins, by the rule of elections. If the pageserver has applied more than any log holds, WAL begins again where the
-//! pageserver is: its pages are complete, and only the WAL in between is gone.
+//! The newest log wins, by the rule of elections. If the pageserver has applied more than any log
+//! holds, WAL begins again where the pageserver is: its pages are complete, and only the WAL in
+//! between is gone.
 //!
 //! # Crash story
-//! As for a new timeline, the control file is written last, and then the mark that this disk belongs to the quorum. After a crash without
-//! the control file, the next start removes the files, and everything that they were made from is still there. With it, the timeline is
-//! whole, and the next start finishes the rest: see `storage::data_dir`.
+//! As for a new timeline, the control file is written last, and then the mark that this disk
+//! belongs to the quorum. After a crash without the control file, the next start removes the files,
+//! and everything that they were made from is still there. With it, the timeline is whole, and the
+//! next start finishes the rest: see `storage::data_dir`.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -44,7 +46,8 @@ struct SurvivingLog {
 
 /// Where the last segment of a log can be had. Those before it are in the archive.
 enum Source {
-    /// In the directory of an earlier member on this disk, perhaps with segments before it. See [`ControlFile::local_from_lsn`].
+    /// In the directory of an earlier member on this disk, perhaps with segments before it. See
+    /// [`ControlFile::local_from_lsn`].
     Disk { dir: PathBuf, local_from_lsn: Lsn },
     /// In the archive: all of the segment with this number, or its beginning.
     Archive { number: u64, wal: Bytes },
@@ -53,7 +56,8 @@ enum Source {
 /// What the archive has of a timeline.
 #[derive(Default)]
 struct FromArchive {
-    /// Which term's leader wrote from where on. Members note this before they archive the WAL itself, so it may reach further.
+    /// Which term's leader wrote from where on. Members note this before they archive the WAL
+    /// itself, so it may reach further.
     terms: Vec<(Term, Lsn)>,
     /// The archived log, if any of it is there yet.
     log: Option<SurvivingLog>,
@@ -66,8 +70,8 @@ impl SurvivingLog {
     }
 }
 
-/// Last term and end of the newest log that this disk has: of the timeline in use, or else of one that an earlier member on this disk left.
-/// Blocks on the disk.
+/// Last term and end of the newest log that this disk has: of the timeline in use, or else of one
+/// that an earlier member on this disk left. Blocks on the disk.
 pub fn newest_log_here(timelines: &Timelines, id: TimelineId) -> Option<(Term, Lsn)> {
     if let Ok(timeline) = timelines.get(id) {
         let state = timeline.published().peer_state;
@@ -80,29 +84,51 @@ fn newest_earlier_copy(timelines: &Timelines, id: TimelineId) -> Option<Survivin
     let read = |dir: PathBuf| {
         let control = ControlFile::read(&dir).ok()?;
         let end = WalSegments::new(&dir, &control.identity).recover(control.commit_lsn).ok()?;
-        Some(SurvivingLog { history: control.history, end, source: Source::Disk { dir, local_from_lsn: control.local_from_lsn } })
+        Some(SurvivingLog {
+            history: control.history,
+            end,
+            source: Source::Disk { dir, local_from_lsn: control.local_from_lsn },
+        })
     };
     timelines.earlier_copies(id).into_iter().filter_map(read).max_by_key(SurvivingLog::position)
 }
 
-/// The archived log. If nobody noted who wrote it, the leader of `applied_term` is taken for its writer: the pageserver has followed that
-/// one.
-async fn find_in_archive(archive: &Archive, id: TimelineId, identity: &Identity, applied_term: Term) -> Result<FromArchive, ArchiveError> {
-    let (terms, mut segments) = futures::future::try_join(archive.terms(id), archive.segments(id, identity.wal_segment_size)).await?;
+/// The archived log. If nobody noted who wrote it, the leader of `applied_term` is taken for its
+/// writer: the pageserver has followed that one.
+async fn find_in_archive(
+    archive: &Archive,
+    id: TimelineId,
+    identity: &Identity,
+    applied_term: Term,
+) -> Result<FromArchive, ArchiveError> {
+    let (terms, mut segments) = futures::future::try_join(
+        archive.terms(id),
+        archive.segments(id, identity.wal_segment_size),
+    )
+    .await?;
     let Some(last) = segments.pop() else { return Ok(FromArchive { terms, log: None }) };
     let wal = archive.read(last).await?;
     let end = Lsn(last.start().0 + wal.len() as u64);
     let first_writer = [(applied_term, identity.start_lsn)];
-    let history = history_from_terms(identity.start_lsn, if terms.is_empty() { &first_writer[..] } else { &terms[..] }, end);
-    let log = history.map(|history| SurvivingLog { history, end, source: Source::Archive { number: last.number, wal } });
+    let history = history_from_terms(
+        identity.start_lsn,
+        if terms.is_empty() { &first_writer[..] } else { &terms[..] },
+        end,
+    );
+    let log = history.map(|history| SurvivingLog {
+        history,
+        end,
+        source: Source::Archive { number: last.number, wal },
+    });
     Ok(FromArchive { terms, log })
 }
 
-/// The reigns in a log that ends at `end`, from the terms that the archive notes. Terms of WAL that was lost once and written anew do not
-/// fit those after them, and are left out.
+/// The reigns in a log that ends at `end`, from the terms that the archive notes. Terms of WAL that
+/// was lost once and written anew do not fit those after them, and are left out.
 fn history_from_terms(start_lsn: Lsn, terms: &[(Term, Lsn)], end: Lsn) -> Option<History> {
     let mut newest_first: Vec<TermStart> = Vec::new();
-    for (term, start) in terms.iter().rev().filter(|(term, start)| *term > Term(0) && *start < end) {
+    for (term, start) in terms.iter().rev().filter(|(term, start)| *term > Term(0) && *start < end)
+    {
         let fits = newest_first.last().is_none_or(|newer| *start <= newer.start_lsn);
         if fits && newest_first.len() + 1 < HISTORY_LEN_MAX {
             newest_first.push(TermStart { term: *term, start_lsn: *start });
@@ -115,61 +141,95 @@ fn history_from_terms(start_lsn: Lsn, terms: &[(Term, Lsn)], end: Lsn) -> Option
 
 /// The history of a log that begins again where the pageserver is.
 ///
-/// What is known of the time before stays, because the archive and other members are compared with it; so a reign must not get another
-/// start than it had. `terms`, as the archive has them, may tell of reigns that came after everything that is left of `log`.
-fn resumed_history(log: &History, terms: &[(Term, Lsn)], applied: Applied) -> Result<History, HistoryError> {
-    let terms: Vec<(Term, Lsn)> = terms.iter().copied().filter(|(term, _)| *term <= applied.term).collect();
+/// What is known of the time before stays, because the archive and other members are compared with
+/// it; so a reign must not get another start than it had. `terms`, as the archive has them, may
+/// tell of reigns that came after everything that is left of `log`.
+fn resumed_history(
+    log: &History,
+    terms: &[(Term, Lsn)],
+    applied: Applied,
+) -> Result<History, HistoryError> {
+    let terms: Vec<(Term, Lsn)> =
+        terms.iter().copied().filter(|(term, _)| *term <= applied.term).collect();
     let noted = history_from_terms(log.term_starts()[0].start_lsn, &terms, applied.lsn);
     let noted = noted.filter(|noted| noted.newest().term == applied.term);
     let log = noted.as_ref().unwrap_or(log);
-    let is_before = |term_start: &&TermStart| term_start.term <= applied.term && term_start.start_lsn <= applied.prev_record_lsn;
-    let mut term_starts: Vec<TermStart> = log.term_starts().iter().filter(is_before).copied().collect();
+    let is_before = |term_start: &&TermStart| {
+        term_start.term <= applied.term && term_start.start_lsn <= applied.prev_record_lsn
+    };
+    let mut term_starts: Vec<TermStart> =
+        log.term_starts().iter().filter(is_before).copied().collect();
     if term_starts.last().is_none_or(|last| last.term < applied.term) {
         term_starts.push(TermStart { term: applied.term, start_lsn: applied.prev_record_lsn });
     }
     History::from_term_starts(term_starts)
 }
 
-/// Makes the timeline, and returns it in use. Repeating it changes nothing. Refuses if this disk has kept the timeline, but with less than
-/// the pageserver has.
-pub async fn recover(timelines: &Arc<Timelines>, id: TimelineId, lost: LostTimeline) -> Result<Arc<Timeline>, ApiError> {
+/// Makes the timeline, and returns it in use. Repeating it changes nothing. Refuses if this disk
+/// has kept the timeline, but with less than the pageserver has.
+pub async fn recover(
+    timelines: &Arc<Timelines>,
+    id: TimelineId,
+    lost: LostTimeline,
+) -> Result<Arc<Timeline>, ApiError> {
     let _copying = timelines.copying.lock().await;
     match timelines.get(id) {
         Ok(survivor) => return keep_survivor(timelines, survivor, lost.applied).await,
         Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
         Err(_) => {}
     }
-    let control = ControlFile::for_new_timeline(lost.timeline).map_err(|message| ApiError::bad_request("invalid_timeline", message))?;
+    let control = ControlFile::for_new_timeline(lost.timeline)
+        .map_err(|message| ApiError::bad_request("invalid_timeline", message))?;
     if !control.configuration.contains(timelines.member()) {
-        return Err(ApiError::conflict("not_a_member", format!("safekeeper {} is not to be a member", timelines.member().node_id)));
+        return Err(ApiError::conflict(
+            "not_a_member",
+            format!("safekeeper {} is not to be a member", timelines.member().node_id),
+        ));
     }
-    let failed = move |error: &dyn std::fmt::Display| ApiError::internal(format!("cannot recover timeline {id}: {error}"));
+    let failed = move |error: &dyn std::fmt::Display| {
+        ApiError::internal(format!("cannot recover timeline {id}: {error}"))
+    };
     let from_archive = match &timelines.context.archive {
         Some(archive) => {
-            let found = async { find_in_archive(archive.open().await?, id, &control.identity, lost.applied.term).await };
+            let found = async {
+                find_in_archive(archive.open().await?, id, &control.identity, lost.applied.term)
+                    .await
+            };
             found.await.map_err(|error| failed(&error))?
         }
         None => FromArchive::default(),
     };
     let timelines = timelines.clone();
-    on_disk(move || rebuild(&timelines, id, control, lost.applied, from_archive).map_err(|error| failed(&error))).await
+    on_disk(move || {
+        rebuild(&timelines, id, control, lost.applied, from_archive).map_err(|error| failed(&error))
+    })
+    .await
 }
 
-/// Goes on with a timeline that this disk has kept, if it has at least what the pageserver has applied.
-async fn keep_survivor(timelines: &Timelines, survivor: Arc<Timeline>, applied: Applied) -> Result<Arc<Timeline>, ApiError> {
+/// Goes on with a timeline that this disk has kept, if it has at least what the pageserver has
+/// applied.
+async fn keep_survivor(
+    timelines: &Timelines,
+    survivor: Arc<Timeline>,
+    applied: Applied,
+) -> Result<Arc<Timeline>, ApiError> {
     let published = survivor.published();
     if !published.history.contains_committed(published.peer_state.flush_lsn, applied.into()) {
         let node_id = timelines.member().node_id;
-        let message = format!("safekeeper {node_id} has less of timeline {} than the page store has applied", survivor.id);
+        let message = format!(
+            "safekeeper {node_id} has less of timeline {} than the page store has applied",
+            survivor.id
+        );
         return Err(ApiError::conflict("wal_behind", message));
     }
-    // The others copy only what is committed, and can win an election without this member. So all of this log counts as committed from now
-    // on.
+    // The others copy only what is committed, and can win an election without this member. So all
+    // of this log counts as committed from now on.
     step_on_disk(&survivor, Event::WholeLogCommitted).await?;
     Ok(survivor)
 }
 
-/// Makes the timeline's files from the newest log that is left, and takes it into use. Blocks on the disk and on the object store.
+/// Makes the timeline's files from the newest log that is left, and takes it into use. Blocks on
+/// the disk and on the object store.
 fn rebuild(
     timelines: &Timelines,
     id: TimelineId,
@@ -180,7 +240,10 @@ fn rebuild(
     let dir = timelines.timeline_dir(id);
     timelines.remove_unused_files(id)?;
     std::fs::create_dir_all(&dir)?;
-    let newest = newest_earlier_copy(timelines, id).into_iter().chain(from_archive.log).max_by_key(SurvivingLog::position);
+    let newest = newest_earlier_copy(timelines, id)
+        .into_iter()
+        .chain(from_archive.log)
+        .max_by_key(SurvivingLog::position);
     let unused = UnusedWal {
         id,
         identity: &control.identity,
@@ -191,9 +254,17 @@ fn rebuild(
     let Restored { mut history, mut end, torn_segment } = match newest {
         None => {
             unused.segments.create_first()?;
-            Restored { history: control.history.clone(), end: control.identity.start_lsn, torn_segment: None }
+            Restored {
+                history: control.history.clone(),
+                end: control.identity.start_lsn,
+                torn_segment: None,
+            }
         }
-        Some(SurvivingLog { history, end, source: Source::Disk { dir: earlier, local_from_lsn } }) => {
+        Some(SurvivingLog {
+            history,
+            end,
+            source: Source::Disk { dir: earlier, local_from_lsn },
+        }) => {
             local_from = local_from_lsn;
             copy_files(&earlier, &dir)?;
             Restored { history, end, torn_segment: None }
@@ -206,8 +277,10 @@ fn rebuild(
     if !history.contains_committed(end, applied.into()) {
         tracing::warn!(timeline = %id, "WAL between {end} and {} is lost; the pages at its end are there", applied.lsn);
         unused.segments.remove_all()?;
-        WalSegments::new(&dir, &Identity { start_lsn: applied.lsn, ..control.identity.clone() }).create_first()?;
-        history = resumed_history(&history, &from_archive.terms, applied).map_err(io::Error::other)?;
+        WalSegments::new(&dir, &Identity { start_lsn: applied.lsn, ..control.identity.clone() })
+            .create_first()?;
+        history =
+            resumed_history(&history, &from_archive.terms, applied).map_err(io::Error::other)?;
         (end, local_from) = (applied.lsn, Lsn::INVALID);
     }
     if let (Some(last), Some(archive)) = (torn_segment, &timelines.context.archive) {
@@ -228,7 +301,8 @@ struct Restored {
     /// Which leader wrote which part of it.
     history: History,
     end: Lsn,
-    /// Number of the last archived segment, if the record at its end is cut off. What is archived behind `end` will be written anew.
+    /// Number of the last archived segment, if the record at its end is cut off. What is archived
+    /// behind `end` will be written anew.
     torn_segment: Option<u64>,
 }
 
@@ -242,19 +316,29 @@ struct UnusedWal<'a> {
 }
 
 impl UnusedWal<'_> {
-    /// Writes the last archived segment, or its beginning up to `archived_end`, to the disk. Returns the end of its last whole record, and
-    /// the segment's number if another record follows that is cut off: that one is lost as a whole.
-    fn restore_last_segment(&self, number: u64, wal: &[u8], archived_end: Lsn) -> io::Result<(Lsn, Option<u64>)> {
+    /// Writes the last archived segment, or its beginning up to `archived_end`, to the disk.
+    /// Returns the end of its last whole record, and the segment's number if another record follows
+    /// that is cut off: that one is lost as a whole.
+    fn restore_last_segment(
+        &self,
+        number: u64,
+        wal: &[u8],
+        archived_end: Lsn,
+    ) -> io::Result<(Lsn, Option<u64>)> {
         self.segments.write_copy(self.identity.segment_start(number), wal)?;
         let end = match record_boundary::find(&self.reader, self.identity, archived_end) {
-            // No record is whole in what has not expired. The pageserver, which let the rest expire, is further.
-            Err(error) if expired_before(&error).is_some() => return Ok((self.identity.start_lsn, Some(number))),
+            // No record is whole in what has not expired. The pageserver, which let the rest
+            // expire, is further.
+            Err(error) if expired_before(&error).is_some() => {
+                return Ok((self.identity.start_lsn, Some(number)));
+            }
             found => found?.lsn,
         };
         if end == archived_end {
             return Ok((end, None));
         }
-        // The end of a log must be on the disk. If the record that is cut off covers all of this segment, the end is in an earlier one.
+        // The end of a log must be on the disk. If the record that is cut off covers all of this
+        // segment, the end is in an earlier one.
         let end_number = self.identity.segment_number(end);
         if end_number < number {
             let start = self.identity.segment_start(end_number);
@@ -265,11 +349,11 @@ impl UnusedWal<'_> {
         Ok((end, Some(number)))
     }
 
-    /// Takes the segments from `end` to `last` out of the archive: they will be archived again, with other WAL. Those before stay as they
-    /// are.
+    /// Takes the segments from `end` to `last` out of the archive: they will be archived again,
+    /// with other WAL. Those before stay as they are.
     ///
-    /// The beginning up to `end` stays as a piece, and the last segment is removed first: after a crash in the middle, the same
-    /// log is made from what is left.
+    /// The beginning up to `end` stays as a piece, and the last segment is removed first: after a
+    /// crash in the middle, the same log is made from what is left.
     fn cut_archive(&self, archive: &WalArchive, last: u64, end: Lsn) -> io::Result<()> {
         let first = self.identity.segment_number(end);
         if first > last {
@@ -278,9 +362,17 @@ impl UnusedWal<'_> {
         let start = self.identity.segment_start(first);
         let wal = self.reader.read(start, end.bytes_since(start) as usize)?;
         let cut = async {
-            archive.open().await?.extend_beginning(self.identity.segment_at(self.id, start), wal).await?;
+            archive
+                .open()
+                .await?
+                .extend_beginning(self.identity.segment_at(self.id, start), wal)
+                .await?;
             for number in (first..=last).rev() {
-                archive.open().await?.forget(self.identity.segment_at(self.id, self.identity.segment_start(number))).await?;
+                archive
+                    .open()
+                    .await?
+                    .forget(self.identity.segment_at(self.id, self.identity.segment_start(number)))
+                    .await?;
             }
             Ok::<(), ArchiveError>(())
         };
@@ -311,11 +403,22 @@ mod tests {
 
     #[test]
     fn the_archive_tells_who_wrote_it() {
-        let terms = |pairs: &[(u64, u64)]| pairs.iter().map(|(term, start)| (Term(*term), Lsn(*start))).collect::<Vec<_>>();
-        let term_starts = |found: Option<History>| {
-            found.map(|found| found.term_starts().iter().map(|term_start| (term_start.term.0, term_start.start_lsn.0)).collect::<Vec<_>>())
+        let terms = |pairs: &[(u64, u64)]| {
+            pairs.iter().map(|(term, start)| (Term(*term), Lsn(*start))).collect::<Vec<_>>()
         };
-        assert_eq!(term_starts(history_from_terms(Lsn(8), &terms(&[(1, 8), (3, 50)]), Lsn(90))), Some(vec![(0, 8), (1, 8), (3, 50)]));
+        let term_starts = |found: Option<History>| {
+            found.map(|found| {
+                found
+                    .term_starts()
+                    .iter()
+                    .map(|term_start| (term_start.term.0, term_start.start_lsn.0))
+                    .collect::<Vec<_>>()
+            })
+        };
+        assert_eq!(
+            term_starts(history_from_terms(Lsn(8), &terms(&[(1, 8), (3, 50)]), Lsn(90))),
+            Some(vec![(0, 8), (1, 8), (3, 50)])
+        );
         assert_eq!(
             term_starts(history_from_terms(Lsn(8), &terms(&[(1, 8), (3, 50)]), Lsn(50))),
             Some(vec![(0, 8), (1, 8)]),
@@ -333,9 +436,13 @@ mod tests {
         let applied = Applied { lsn: Lsn(128), prev_record_lsn: Lsn(96), term: Term(3) };
         let terms = [(Term(2), Lsn(8)), (Term(3), Lsn(64)), (Term(4), Lsn(128))];
         let resumed = resumed_history(&History::new(Lsn(8)), &terms, applied).unwrap();
-        let survivor = History::new(Lsn(8)).succeeded_by(Term(2), Lsn(8)).succeeded_by(Term(3), Lsn(64));
+        let survivor =
+            History::new(Lsn(8)).succeeded_by(Term(2), Lsn(8)).succeeded_by(Term(3), Lsn(64));
         assert_eq!(resumed, survivor);
-        assert_eq!(survivor.common_end(Lsn(80), &resumed.succeeded_by(Term(5), Lsn(128))), Some(Lsn(80)));
+        assert_eq!(
+            survivor.common_end(Lsn(80), &resumed.succeeded_by(Term(5), Lsn(128))),
+            Some(Lsn(80))
+        );
     }
 
     #[test]
@@ -347,7 +454,8 @@ mod tests {
         let later = resumed_history(&log, &[], applied(7)).unwrap();
         assert_eq!(later, log.succeeded_by(Term(7), Lsn(96)));
         assert!(
-            later.contains_committed(Lsn(128), archived) && later.contains_committed(Lsn(128), Committed { lsn: Lsn(128), term: Term(7) })
+            later.contains_committed(Lsn(128), archived)
+                && later.contains_committed(Lsn(128), Committed { lsn: Lsn(128), term: Term(7) })
         );
     }
 }

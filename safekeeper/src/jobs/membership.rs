@@ -1,12 +1,14 @@
-//! Takes over a change of a timeline's quorum (`docs/rfcs/0002-membership.md`). A new member first copies the timeline from another one.
+//! Takes over a change of a timeline's quorum (`docs/rfcs/0002-membership.md`). A new member first
+//! copies the timeline from another one.
 //!
-//! It copies only what is committed. If it had the uncommitted end of a log, that would look as if this member had acknowledged it. A
-//! leader brings the rest.
+//! It copies only what is committed. If it had the uncommitted end of a log, that would look as if
+//! this member had acknowledged it. A leader brings the rest.
 //!
 //! # Crash story
-//! WAL is copied first, then the control file is written, then the mark that this disk belongs to the quorum. After a crash without the
-//! control file, the next start removes the files. With it, the copy is whole, and the next start finishes the rest: see
-//! `storage::data_dir`. Either way the request can be repeated.
+//! WAL is copied first, then the control file is written, then the mark that this disk belongs to
+//! the quorum. After a crash without the control file, the next start removes the files. With it,
+//! the copy is whole, and the next start finishes the rest: see `storage::data_dir`. Either way the
+//! request can be repeated.
 
 use std::io;
 use std::ops::Range;
@@ -38,7 +40,8 @@ pub struct Snapshot {
     pub history: History,
     /// How far WAL can be copied.
     pub commit_lsn: Lsn,
-    /// Where to begin, a segment's start: everything before is in the archive, has expired, or was never written.
+    /// Where to begin, a segment's start: everything before is in the archive, has expired, or was
+    /// never written.
     pub wal_lsn: Lsn,
     /// If this is later, the same holds up to here: see [`ControlFile::local_from_lsn`].
     #[serde(default)]
@@ -65,7 +68,8 @@ impl Snapshot {
     /// What the timeline `id` is like on `donor`.
     pub async fn fetch(peers: &Peers, donor: NodeId, id: TimelineId) -> Result<Snapshot, ApiError> {
         let snapshot = peers.get(donor, id, "snapshot").await?;
-        let snapshot: Snapshot = serde_json::from_slice(&snapshot).map_err(|error| malformed(donor, &error))?;
+        let snapshot: Snapshot =
+            serde_json::from_slice(&snapshot).map_err(|error| malformed(donor, &error))?;
         let segment_size = snapshot.identity.wal_segment_size;
         if !segment::is_valid_size(segment_size)
             || snapshot.wal_lsn.segment_offset(segment_size) != 0
@@ -82,14 +86,23 @@ impl Snapshot {
     }
 
     /// Copies that WAL into `segments`, durably.
-    pub async fn copy_wal(&self, peers: &Peers, donor: NodeId, id: TimelineId, segments: &WalSegments) -> Result<(), ApiError> {
+    pub async fn copy_wal(
+        &self,
+        peers: &Peers,
+        donor: NodeId,
+        id: TimelineId,
+        segments: &WalSegments,
+    ) -> Result<(), ApiError> {
         let mut at = self.wal().start;
         while at < self.commit_lsn {
             let next_segment = self.identity.segment_start(self.identity.segment_number(at) + 1);
             let end = next_segment.min(self.commit_lsn);
             let wal = peers.get(donor, id, &format!("wal?from={at}&to={end}")).await?;
             if wal.len() as u64 != end.bytes_since(at) {
-                return Err(malformed(donor, &format!("{} bytes of WAL from {at} to {end}", wal.len())));
+                return Err(malformed(
+                    donor,
+                    &format!("{} bytes of WAL from {at} to {end}", wal.len()),
+                ));
             }
             let segments = segments.clone();
             write_copy(move || segments.write_copy(at, &wal)).await?;
@@ -103,22 +116,38 @@ fn malformed(donor: NodeId, error: &dyn std::fmt::Display) -> ApiError {
     ApiError::internal(format!("safekeeper {donor} gave a strange answer: {error}"))
 }
 
-/// Takes over a decided configuration. If the timeline is not here, it is copied from the donor first. Repeating it changes nothing.
-pub async fn reconfigure(timelines: &Arc<Timelines>, peers: &Peers, id: TimelineId, new: Membership) -> Result<Arc<Timeline>, ApiError> {
-    let invalid = |error: consensus::ConfigurationError| ApiError::bad_request("invalid_membership", error.to_string());
+/// Takes over a decided configuration. If the timeline is not here, it is copied from the donor
+/// first. Repeating it changes nothing.
+pub async fn reconfigure(
+    timelines: &Arc<Timelines>,
+    peers: &Peers,
+    id: TimelineId,
+    new: Membership,
+) -> Result<Arc<Timeline>, ApiError> {
+    let invalid = |error: consensus::ConfigurationError| {
+        ApiError::bad_request("invalid_membership", error.to_string())
+    };
     let configuration = new.configuration.checked().map_err(invalid)?;
     let member = timelines.member();
     if !configuration.contains(member) {
-        let message = format!("safekeeper {} is disk {} now, which is no member of this quorum", member.node_id, member.incarnation);
+        let message = format!(
+            "safekeeper {} is disk {} now, which is no member of this quorum",
+            member.node_id, member.incarnation
+        );
         return Err(ApiError::conflict("not_a_member", message));
     }
     timelines.refuse_old_quorum(id, &configuration)?;
     let _copying = timelines.copying.lock().await;
     if let Some(applied) = new.applied
-        && timelines.get(id).is_ok_and(|timeline| needs_new_copy(&timeline, &configuration, applied))
+        && timelines
+            .get(id)
+            .is_ok_and(|timeline| needs_new_copy(&timeline, &configuration, applied))
     {
         if new.donor.is_none() {
-            let message = format!("safekeeper {} needs a new copy of timeline {id}: from whom?", member.node_id);
+            let message = format!(
+                "safekeeper {} needs a new copy of timeline {id}: from whom?",
+                member.node_id
+            );
             return Err(ApiError::not_found("wal_behind", message));
         }
         let timelines = timelines.clone();
@@ -134,7 +163,8 @@ pub async fn reconfigure(timelines: &Arc<Timelines>, peers: &Peers, id: Timeline
     Ok(timeline)
 }
 
-/// After the loss of a quorum: whether a log from before `configuration` lacks WAL that the pageserver has applied.
+/// After the loss of a quorum: whether a log from before `configuration` lacks WAL that the
+/// pageserver has applied.
 fn needs_new_copy(timeline: &Timeline, configuration: &Configuration, applied: Applied) -> bool {
     let published = timeline.published();
     let is_old = published.peer_state.generation < configuration.generation;
@@ -157,8 +187,10 @@ async fn copy(
     let dir = timelines.timeline_dir(id);
     let segments = WalSegments::new(&dir, &snapshot.identity);
     snapshot.copy_wal(peers, donor, id, &segments).await?;
-    // A timeline that begins with a segment and has no WAL yet: there was nothing to copy, but its first segment has to exist.
-    let is_new = snapshot.wal_lsn == snapshot.commit_lsn && snapshot.identity.start_lsn >= snapshot.wal_lsn;
+    // A timeline that begins with a segment and has no WAL yet: there was nothing to copy, but its
+    // first segment has to exist.
+    let is_new =
+        snapshot.wal_lsn == snapshot.commit_lsn && snapshot.identity.start_lsn >= snapshot.wal_lsn;
     let mut control = ControlFile {
         version: 1,
         identity: snapshot.identity,
@@ -186,6 +218,11 @@ async fn copy(
 }
 
 /// Does a step of copying that blocks on the disk.
-pub async fn write_copy<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, ApiError> {
-    on_disk(move || work().map_err(|error| ApiError::internal(format!("cannot copy a timeline: {error}")))).await
+pub async fn write_copy<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, ApiError> {
+    on_disk(move || {
+        work().map_err(|error| ApiError::internal(format!("cannot copy a timeline: {error}")))
+    })
+    .await
 }

@@ -1,7 +1,9 @@
-//! What a safekeeper does with its timelines besides taking and giving WAL. Jobs know nothing of connections and requests that come in.
+//! What a safekeeper does with its timelines besides taking and giving WAL. Jobs know nothing of
+//! connections and requests that come in.
 //!
 //! In the background, until the safekeeper ends:
-//! - [`archiver`]: brings committed WAL to the object store, and deletes it here, by [`archive_steps`]
+//! - [`archiver`]: brings committed WAL to the object store, and deletes it here, by
+//!   [`archive_steps`]
 //! - [`skip_ahead`]: brings this member back when the WAL that it lacks has expired
 //! - [`sleep`]: closes timelines that nobody uses
 //! - [`leaderless_commit`]: finds out what is committed after a compute was killed

@@ -1,4 +1,5 @@
-//! Requests to the other safekeepers of the cluster: a client of their management API. It keeps nothing of their answers.
+//! Requests to the other safekeepers of the cluster: a client of their management API. It keeps
+//! nothing of their answers.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -26,7 +27,8 @@ pub struct Peers {
     own_id: NodeId,
     /// Where all safekeepers are, this one included.
     nodes: Nodes,
-    /// This safekeeper's own token. It is read for each request, because it is replaced from time to time.
+    /// This safekeeper's own token. It is read for each request, because it is replaced from time
+    /// to time.
     token_file: PathBuf,
     sockets: Sockets,
 }
@@ -42,16 +44,24 @@ impl Peers {
         })
     }
 
-    /// How a timeline stands on each of the others. Those that do not answer, or do not have it, are left out. Fails if the own token
-    /// cannot be read.
+    /// How a timeline stands on each of the others. Those that do not answer, or do not have it,
+    /// are left out. Fails if the own token cannot be read.
     pub async fn states(&self, id: TimelineId) -> std::io::Result<Vec<TimelineState>> {
-        let named =
-            |error: std::io::Error| std::io::Error::new(error.kind(), format!("cannot read {}: {error}", self.token_file.display()));
+        let named = |error: std::io::Error| {
+            std::io::Error::new(
+                error.kind(),
+                format!("cannot read {}: {error}", self.token_file.display()),
+            )
+        };
         let token = &read_token(&self.token_file).map_err(named)?;
         let others = self.nodes.all().into_iter().filter(|node| node.node_id != self.own_id);
         let requests = others.map(|peer| async move {
             let request = request(Method::GET, &peer.listen_http, &format!("/v1/timelines/{id}"));
-            let answer = self.sockets.send(&peer.listen_http, request.bearer_auth(token).timeout(STATE_TIMEOUT)).await.ok()?;
+            let answer = self
+                .sockets
+                .send(&peer.listen_http, request.bearer_auth(token).timeout(STATE_TIMEOUT))
+                .await
+                .ok()?;
             answer.error_for_status().ok()?.json::<TimelineState>().await.ok()
         });
         Ok(join_all(requests).await.into_iter().flatten().collect())
@@ -60,11 +70,28 @@ impl Peers {
     /// Gets `path`, below the timeline's own, from the safekeeper `donor`.
     pub async fn get(&self, donor: NodeId, id: TimelineId, path: &str) -> Result<Bytes, ApiError> {
         let peer = self.nodes.find(donor).filter(|_| donor != self.own_id);
-        let peer = peer.ok_or_else(|| ApiError::bad_request("unknown_donor", format!("there is no other safekeeper {donor}")))?;
-        let token = read_token(&self.token_file).map_err(|error| ApiError::internal(format!("cannot read the own token: {error}")))?;
-        let failed = |error: reqwest::Error| ApiError::unavailable("donor", format!("safekeeper {donor} does not give its copy: {error}"));
-        let request = request(Method::GET, &peer.listen_http, &format!("/v1/timelines/{id}/{path}"));
-        let answer = self.sockets.send(&peer.listen_http, request.bearer_auth(&token).timeout(COPY_TIMEOUT)).await;
-        answer.and_then(reqwest::Response::error_for_status).map_err(failed)?.bytes().await.map_err(failed)
+        let peer = peer.ok_or_else(|| {
+            ApiError::bad_request("unknown_donor", format!("there is no other safekeeper {donor}"))
+        })?;
+        let token = read_token(&self.token_file)
+            .map_err(|error| ApiError::internal(format!("cannot read the own token: {error}")))?;
+        let failed = |error: reqwest::Error| {
+            ApiError::unavailable(
+                "donor",
+                format!("safekeeper {donor} does not give its copy: {error}"),
+            )
+        };
+        let request =
+            request(Method::GET, &peer.listen_http, &format!("/v1/timelines/{id}/{path}"));
+        let answer = self
+            .sockets
+            .send(&peer.listen_http, request.bearer_auth(&token).timeout(COPY_TIMEOUT))
+            .await;
+        answer
+            .and_then(reqwest::Response::error_for_status)
+            .map_err(failed)?
+            .bytes()
+            .await
+            .map_err(failed)
     }
 }

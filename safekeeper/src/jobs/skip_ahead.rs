@@ -1,12 +1,14 @@
 //! Brings a member back that was away for longer than the branch's history (hazard H-S40).
 //!
-//! A leader sends a member the WAL that follows its log. If that has expired, the leader cannot, and connects again and again. Then the
-//! member copies the newest committed WAL from another member that follows the same leader, and its log goes on there. It keeps its
-//! promises and its history: to the protocol this is an append of that leader, with bytes left out that nobody will ask for.
+//! A leader sends a member the WAL that follows its log. If that has expired, the leader cannot,
+//! and connects again and again. Then the member copies the newest committed WAL from another
+//! member that follows the same leader, and its log goes on there. It keeps its promises and its
+//! history: to the protocol this is an append of that leader, with bytes left out that nobody will
+//! ask for.
 //!
 //! # Crash story
-//! The copy is made in a folder of its own, which counts for nothing, and which the next attempt empties. For the step that makes it a part
-//! of the log, see `timeline::durable_acceptor`.
+//! The copy is made in a folder of its own, which counts for nothing, and which the next attempt
+//! empties. For the step that makes it a part of the log, see `timeline::durable_acceptor`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,7 +27,8 @@ use crate::storage::wal_segments::WalSegments;
 use crate::timeline::Timeline;
 use crate::timelines::Timelines;
 
-/// How often timelines are looked at. A leader that finds no WAL for this member comes back every two seconds.
+/// How often timelines are looked at. A leader that finds no WAL for this member comes back every
+/// two seconds.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// What it is called among [problems](wire::problems).
 const PROBLEM: &str = "member-behind";
@@ -35,7 +38,12 @@ const PROBLEM_LIFETIME: Duration = Duration::from_secs(10);
 const FOLDER: &str = "ahead";
 
 /// Looks after timelines whose leader sends nothing, until `shutdown`.
-pub async fn run(timelines: Arc<Timelines>, archive: Arc<WalArchive>, peers: Peers, shutdown: CancellationToken) {
+pub async fn run(
+    timelines: Arc<Timelines>,
+    archive: Arc<WalArchive>,
+    peers: Peers,
+    shutdown: CancellationToken,
+) {
     let problems = &timelines.context.problems;
     let mut failed_at: BTreeMap<TimelineId, Instant> = BTreeMap::new();
     let work = async {
@@ -43,13 +51,15 @@ pub async fn run(timelines: Arc<Timelines>, archive: Arc<WalArchive>, peers: Pee
             tokio::time::sleep(INTERVAL).await;
             for timeline in timelines.open_timelines(Timeline::take_waits_for_leader) {
                 let (id, flush_lsn) = (timeline.id, timeline.published().peer_state.flush_lsn);
-                // An object store that does not answer is reported by others, and the leader will be back.
+                // An object store that does not answer is reported by others, and the leader will
+                // be back.
                 let begin_lsn = async { archive.open().await?.begin_lsn(id).await };
                 if begin_lsn.await.is_ok_and(|begin_lsn| flush_lsn < begin_lsn)
                     && let Err(error) = skip(&timelines, &peers, timeline).await
                 {
                     let message = format!(
-                        "the WAL that it lacks from {flush_lsn} on has expired, and it cannot copy newer WAL: {}. See that safekeepers reach each other and have room",
+                        "the WAL that it lacks from {flush_lsn} on has expired, and it cannot \
+                         copy newer WAL: {}. See that safekeepers reach each other and have room",
                         error.message
                     );
                     if problems.set(PROBLEM, id.to_string(), message.as_str()) {
@@ -66,14 +76,25 @@ pub async fn run(timelines: Arc<Timelines>, archive: Arc<WalArchive>, peers: Pee
     shutdown.run_until_cancelled(work).await;
 }
 
-/// Lets the timeline's log go on where that of another member is, unless that one still has what follows this log.
-async fn skip(timelines: &Timelines, peers: &Peers, timeline: Arc<Timeline>) -> Result<(), ApiError> {
+/// Lets the timeline's log go on where that of another member is, unless that one still has what
+/// follows this log.
+async fn skip(
+    timelines: &Timelines,
+    peers: &Peers,
+    timeline: Arc<Timeline>,
+) -> Result<(), ApiError> {
     let _copying = timelines.copying.lock().await;
     let (id, own) = (timeline.id, timeline.published().peer_state);
     let others = peers.states(id).await.map_err(|error| ApiError::internal(error.to_string()))?;
-    let followers = others.iter().filter(|other| (other.generation, other.history_term) == (own.generation, own.history_term));
+    let followers = others.iter().filter(|other| {
+        (other.generation, other.history_term) == (own.generation, own.history_term)
+    });
     let donor = followers.max_by_key(|other| other.commit_lsn);
-    let donor = donor.ok_or_else(|| ApiError::unavailable("donor", "no member that follows the same compute answers"))?.node_id;
+    let donor = donor
+        .ok_or_else(|| {
+            ApiError::unavailable("donor", "no member that follows the same compute answers")
+        })?
+        .node_id;
     let snapshot = Snapshot::fetch(peers, donor, id).await?;
     if snapshot.wal_lsn <= own.flush_lsn {
         return Ok(());
@@ -81,14 +102,17 @@ async fn skip(timelines: &Timelines, peers: &Peers, timeline: Arc<Timeline>) -> 
     let dir = timelines.timeline_dir(id).join(FOLDER);
     let (copied, emptied) = (WalSegments::new(&dir, &timeline.identity), dir.clone());
     write_copy(move || remove_folder(&emptied).and_then(|()| fs::create_dir(emptied))).await?;
-    if snapshot.commit_lsn.bytes_since(snapshot.wal_lsn) > timelines.disk_free_bytes().saturating_sub(timelines.context.disk_reserve_bytes)
+    if snapshot.commit_lsn.bytes_since(snapshot.wal_lsn)
+        > timelines.disk_free_bytes().saturating_sub(timelines.context.disk_reserve_bytes)
     {
         return Err(ApiError::unavailable("disk_full", "its disk is too full"));
     }
     let outcome = snapshot.copy_wal(peers, donor, id, &copied).await;
     let is_copied = outcome.is_ok();
     let finish = write_copy(move || {
-        if is_copied && timeline.skip_ahead(snapshot.history.newest(), &copied, snapshot.wal()) == Ok(true) {
+        if is_copied
+            && timeline.skip_ahead(snapshot.history.newest(), &copied, snapshot.wal()) == Ok(true)
+        {
             tracing::info!(timeline = %id, %donor, "WAL from {} on has expired: going on at {}", own.flush_lsn, snapshot.commit_lsn);
         }
         remove_folder(&dir)
@@ -97,5 +121,6 @@ async fn skip(timelines: &Timelines, peers: &Peers, timeline: Arc<Timeline>) -> 
 }
 
 fn remove_folder(dir: &Path) -> io::Result<()> {
-    fs::remove_dir_all(dir).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    fs::remove_dir_all(dir)
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

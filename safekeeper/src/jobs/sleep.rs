@@ -1,4 +1,5 @@
-//! Closes timelines that nobody uses, so that thousands of idle branches cost the other jobs nothing. `timelines` wakes them again.
+//! Closes timelines that nobody uses, so that thousands of idle branches cost the other jobs
+//! nothing. `timelines` wakes them again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +8,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::timelines::Timelines;
 
-/// How long a timeline stays awake after a request. Waking takes a few reads, so this only has to span requests that belong together.
+/// How long a timeline stays awake after a request. Waking takes a few reads, so this only has to
+/// span requests that belong together.
 const UNUSED: Duration = Duration::from_secs(2);
 
 /// Puts timelines to sleep until `shutdown`.

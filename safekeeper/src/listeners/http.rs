@@ -1,4 +1,5 @@
-//! The management API. This checks tokens and parameters, and leaves the work to `timelines` and the jobs.
+//! The management API. This checks tokens and parameters, and leaves the work to `timelines` and
+//! the jobs.
 
 use std::sync::Arc;
 
@@ -12,8 +13,14 @@ use serde::{Deserialize, Serialize};
 use types::{Lsn, Term, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
-use wire::http::{Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors};
-use wire::safekeeper::{Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, Status, TimelineState, Tombstones};
+use wire::http::{
+    Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes,
+    with_errors,
+};
+use wire::safekeeper::{
+    Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, Status, TimelineState,
+    Tombstones,
+};
 
 use crate::jobs::membership::{self, Snapshot};
 use crate::jobs::peers::Peers;
@@ -106,7 +113,9 @@ struct ApiDoc;
 
 /// The API's description, as `docs/openapi/safekeeper.json` has it.
 pub fn openapi() -> String {
-    ApiDoc::openapi().to_pretty_json().unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+    ApiDoc::openapi()
+        .to_pretty_json()
+        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
 }
 
 /// The routes of the API.
@@ -128,17 +137,22 @@ pub fn router(timelines: Arc<Timelines>, peers: Peers, verifier: Verifier) -> Ro
 }
 
 /// Carries a change of a timeline through, even if the client goes away.
-async fn carry_through(change: impl Future<Output = Result<Arc<Timeline>, ApiError>> + Send + 'static) -> Answer<TimelineState> {
-    let timeline = tokio::spawn(change).await.map_err(|error| ApiError::internal(error.to_string()))??;
+async fn carry_through(
+    change: impl Future<Output = Result<Arc<Timeline>, ApiError>> + Send + 'static,
+) -> Answer<TimelineState> {
+    let timeline =
+        tokio::spawn(change).await.map_err(|error| ApiError::internal(error.to_string()))??;
     Ok(Json(timeline.state()))
 }
 
 /// The answer if the WAL before `lsn` could not be read.
 fn unreadable(lsn: Lsn, error: &std::io::Error) -> ApiError {
     match expired_before(error) {
-        Some(_) => {
-            ApiError::new(StatusCode::GONE, "lsn_expired", format!("{lsn} is older than the branch's history: choose a later moment"))
-        }
+        Some(_) => ApiError::new(
+            StatusCode::GONE,
+            "lsn_expired",
+            format!("{lsn} is older than the branch's history: choose a later moment"),
+        ),
         None => ApiError::internal(format!("cannot read WAL before {lsn}: {error}")),
     }
 }
@@ -148,7 +162,12 @@ fn store_failed(error: ArchiveError) -> ApiError {
 }
 
 async fn open_archive(state: &AppState) -> Result<&Archive, ApiError> {
-    let archive = state.timelines.context.archive.as_ref().ok_or_else(|| ApiError::not_found("no_archive", "WAL is not archived"))?;
+    let archive = state
+        .timelines
+        .context
+        .archive
+        .as_ref()
+        .ok_or_else(|| ApiError::not_found("no_archive", "WAL is not archived"))?;
     archive.open().await.map_err(store_failed)
 }
 
@@ -163,8 +182,12 @@ async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status>
     let (count, quarantined) = timelines.census();
     let disk_free_bytes = timelines.disk_free_bytes();
     let reserve = timelines.context.disk_reserve_bytes;
-    let refusing = (disk_free_bytes <= reserve)
-        .then(|| format!("only {disk_free_bytes} bytes are free, and {reserve} are kept in reserve: make room on the disk"));
+    let refusing = (disk_free_bytes <= reserve).then(|| {
+        format!(
+            "only {disk_free_bytes} bytes are free, and {reserve} are kept in reserve: make room \
+             on the disk"
+        )
+    });
     Json(Status {
         node_id: timelines.member().node_id,
         incarnation: timelines.member().incarnation,
@@ -205,13 +228,18 @@ async fn create_timeline(
     Query(FromCatalog { catalog_version }): Query<FromCatalog>,
     Json(new): Json<NewTimeline>,
 ) -> Answer<TimelineState> {
-    let timeline = on_disk(move || state.timelines.create_for_catalog(id, new, catalog_version)).await?;
+    let timeline =
+        on_disk(move || state.timelines.create_for_catalog(id, new, catalog_version)).await?;
     Ok(Json(timeline.state()))
 }
 
 /// Deletes a timeline for ever. Repeating it changes nothing.
 #[utoipa::path(delete, path = "/v1/timelines/{id}", responses((status = 200), (status = 403, body = ErrorBody)))]
-async fn delete_timeline(_: Admin, State(state): State<AppState>, Path(id): Path<TimelineId>) -> Answer<serde_json::Value> {
+async fn delete_timeline(
+    _: Admin,
+    State(state): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<serde_json::Value> {
     on_disk(move || state.timelines.delete(id)).await?;
     Ok(Json(serde_json::json!({})))
 }
@@ -222,9 +250,14 @@ async fn list_tombstones(_: Admin, State(state): State<AppState>) -> Answer<Tomb
     on_disk(move || Ok(state.timelines.tombstones())).await.map(Json)
 }
 
-/// Forgets deleted timelines that the catalog has forgotten. From then on no timeline is made for an older catalog.
+/// Forgets deleted timelines that the catalog has forgotten. From then on no timeline is made for
+/// an older catalog.
 #[utoipa::path(post, path = "/v1/tombstones/forget", request_body = ForgetTombstones, responses((status = 200), (status = 409, body = ErrorBody)))]
-async fn forget_tombstones(_: Admin, State(state): State<AppState>, Json(request): Json<ForgetTombstones>) -> Answer<serde_json::Value> {
+async fn forget_tombstones(
+    _: Admin,
+    State(state): State<AppState>,
+    Json(request): Json<ForgetTombstones>,
+) -> Answer<serde_json::Value> {
     on_disk(move || state.timelines.forget(&request)).await?;
     Ok(Json(serde_json::json!({})))
 }
@@ -244,7 +277,10 @@ async fn get_boundary(
     let timeline = state.timelines.get(id)?;
     let start_lsn = timeline.identity.start_lsn;
     if at.lsn < start_lsn {
-        return Err(ApiError::not_found("lsn_before_start", format!("{} lies before this timeline, which begins at {start_lsn}", at.lsn)));
+        return Err(ApiError::not_found(
+            "lsn_before_start",
+            format!("{} lies before this timeline, which begins at {start_lsn}", at.lsn),
+        ));
     }
     if at.lsn > timeline.commit_lsn() && timeline.has_uncommitted_wal() {
         leaderless_commit::learn_commit_lsn(&state.peers, &timeline).await;
@@ -258,15 +294,17 @@ async fn get_boundary(
         );
         return Err(ApiError::not_found("lsn_not_committed", message));
     }
-    let found =
-        on_disk(move || record_boundary::find(&timeline.reader(), &timeline.identity, at.lsn).map_err(|error| unreadable(at.lsn, &error)));
+    let found = on_disk(move || {
+        record_boundary::find(&timeline.reader(), &timeline.identity, at.lsn)
+            .map_err(|error| unreadable(at.lsn, &error))
+    });
     found.await.map(Json)
 }
 
 /// Tells this safekeeper that the members of a timeline's quorum have changed.
 ///
-/// If it does not have the timeline yet, it copies it from the donor first. Repeating it changes nothing. The answer says what is on disk,
-/// in the new generation or in a later one.
+/// If it does not have the timeline yet, it copies it from the donor first. Repeating it changes
+/// nothing. The answer says what is on disk, in the new generation or in a later one.
 #[utoipa::path(
     put, path = "/v1/timelines/{id}/membership", request_body = Membership,
     responses((status = 200, body = TimelineState), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
@@ -277,24 +315,39 @@ async fn set_membership(
     Path(id): Path<TimelineId>,
     Json(new): Json<Membership>,
 ) -> Answer<TimelineState> {
-    carry_through(async move { membership::reconfigure(&state.timelines, &state.peers, id, new).await }).await
+    carry_through(
+        async move { membership::reconfigure(&state.timelines, &state.peers, id, new).await },
+    )
+    .await
 }
 
-/// Removes this safekeeper's copy of a timeline, because the quorum goes on without it. Repeating it changes nothing.
+/// Removes this safekeeper's copy of a timeline, because the quorum goes on without it. Repeating
+/// it changes nothing.
 ///
-/// Only for safekeepers that do not belong to the quorum any more, once a change of its members is complete.
+/// Only for safekeepers that do not belong to the quorum any more, once a change of its members is
+/// complete.
 #[utoipa::path(delete, path = "/v1/timelines/{id}/membership", responses((status = 200), (status = 403, body = ErrorBody)))]
-async fn retire_copy(_: Admin, State(state): State<AppState>, Path(id): Path<TimelineId>) -> Answer<serde_json::Value> {
+async fn retire_copy(
+    _: Admin,
+    State(state): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<serde_json::Value> {
     on_disk(move || state.timelines.retire(id)).await?;
     Ok(Json(serde_json::json!({})))
 }
 
 /// What a new member needs to know before it copies the WAL.
 #[utoipa::path(get, path = "/v1/timelines/{id}/snapshot", responses((status = 200, body = Object), (status = 404, body = ErrorBody)))]
-async fn get_snapshot(Authenticated(claims): Authenticated, State(state): State<AppState>, Path(id): Path<TimelineId>) -> Answer<Snapshot> {
+async fn get_snapshot(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<Snapshot> {
     claims.require_timeline(id)?;
     let timeline = state.timelines.get(id)?;
-    let snapshot = on_disk(move || Snapshot::of(&timeline).map_err(|error| ApiError::internal(error.to_string())));
+    let snapshot = on_disk(move || {
+        Snapshot::of(&timeline).map_err(|error| ApiError::internal(error.to_string()))
+    });
     Ok(Json(snapshot.await?))
 }
 
@@ -313,9 +366,13 @@ async fn get_wal(
     let timeline = state.timelines.get(id)?;
     let size = timeline.identity.wal_segment_size;
     let commit_lsn = timeline.commit_lsn();
-    let in_one_segment = part.from < part.to && Lsn(part.to.0 - 1).segment_number(size) == part.from.segment_number(size);
+    let in_one_segment = part.from < part.to
+        && Lsn(part.to.0 - 1).segment_number(size) == part.from.segment_number(size);
     if !in_one_segment || part.to > commit_lsn {
-        let message = format!("{} to {} is no part of one segment of WAL that ends at {commit_lsn}", part.from, part.to);
+        let message = format!(
+            "{} to {} is no part of one segment of WAL that ends at {commit_lsn}",
+            part.from, part.to
+        );
         return Err(ApiError::bad_request("invalid_part", message));
     }
     on_disk(move || {
@@ -329,14 +386,18 @@ async fn get_wal(
 ///
 /// If its disk went back in time, that is the log from before.
 #[utoipa::path(get, path = "/v1/timelines/{id}/recovery", responses((status = 200, body = Option<Object>), (status = 403, body = ErrorBody)))]
-async fn get_remains(_: Admin, State(state): State<AppState>, Path(id): Path<TimelineId>) -> Answer<Option<(Term, Lsn)>> {
+async fn get_remains(
+    _: Admin,
+    State(state): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<Option<(Term, Lsn)>> {
     on_disk(move || Ok(lost_quorum::newest_log_here(&state.timelines, id))).await.map(Json)
 }
 
 /// Makes a timeline again after a majority of its quorum was lost. Repeating it changes nothing.
 ///
-/// It is made from the archive, from earlier copies on this disk and from what the pageserver has applied. Commits that none of them has
-/// are gone.
+/// It is made from the archive, from earlier copies on this disk and from what the pageserver has
+/// applied. Commits that none of them has are gone.
 #[utoipa::path(
     put, path = "/v1/timelines/{id}/recovery", request_body = LostTimeline,
     responses((status = 200, body = TimelineState), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody))
@@ -350,7 +411,8 @@ async fn recover_timeline(
     carry_through(async move { lost_quorum::recover(&state.timelines, id, lost).await }).await
 }
 
-/// How far WAL is archived, and in which term the end of that was written. The log of a new compute must hold it.
+/// How far WAL is archived, and in which term the end of that was written. The log of a new compute
+/// must hold it.
 #[utoipa::path(get, path = "/v1/timelines/{id}/archived", responses((status = 200, body = Object), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn get_archived(
     Authenticated(claims): Authenticated,
@@ -360,20 +422,31 @@ async fn get_archived(
     claims.require_timeline(id)?;
     let whole_segments_lsn = state.timelines.state(id)?.archived_lsn;
     let archive = open_archive(&state).await?;
-    let (terms, pieces) = futures::future::try_join(archive.terms(id), archive.pieces(id)).await.map_err(store_failed)?;
-    // The first release archived WAL without its terms. Until they have been added, the end of such WAL would be taken for an earlier
-    // leader's.
+    let (terms, pieces) = futures::future::try_join(archive.terms(id), archive.pieces(id))
+        .await
+        .map_err(store_failed)?;
+    // The first release archived WAL without its terms. Until they have been added, the end of such
+    // WAL would be taken for an earlier leader's.
     let pieces = pieces.iter().filter(|piece| piece.has_known_writer());
     let lsn = pieces.map(|piece| piece.end_lsn).max().unwrap_or_default().max(whole_segments_lsn);
     let writer = terms.iter().rev().find(|(_, start_lsn)| *start_lsn < lsn);
-    let (term, _) =
-        writer.ok_or_else(|| ApiError::not_found("not_archived", "no WAL is archived, as far as anybody noted who wrote it"))?;
+    let (term, _) = writer.ok_or_else(|| {
+        ApiError::not_found(
+            "not_archived",
+            "no WAL is archived, as far as anybody noted who wrote it",
+        )
+    })?;
     Ok(Json(Committed { lsn, term: *term }))
 }
 
-/// A timeline's physical replication slots, in the order of their names. All safekeepers have the same.
+/// A timeline's physical replication slots, in the order of their names. All safekeepers have the
+/// same.
 #[utoipa::path(get, path = "/v1/timelines/{id}/slots", responses((status = 200, body = Vec<Slot>), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
-async fn list_slots(Authenticated(claims): Authenticated, State(state): State<AppState>, Path(id): Path<TimelineId>) -> Answer<Vec<Slot>> {
+async fn list_slots(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<Vec<Slot>> {
     claims.require_timeline(id)?;
     state.timelines.state(id)?;
 

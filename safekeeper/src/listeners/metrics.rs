@@ -1,4 +1,5 @@
-//! All numbers of a safekeeper in Prometheus's text format. Positions of timelines are read when somebody asks for them.
+//! All numbers of a safekeeper in Prometheus's text format. Positions of timelines are read when
+//! somebody asks for them.
 
 use prometheus::{Encoder as _, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
@@ -16,17 +17,33 @@ pub fn render(timelines: &Timelines) -> prometheus::Result<String> {
     let context = &timelines.context;
     registry.register(Box::new(context.counters.wal_bytes.clone()))?;
     registry.register(Box::new(context.counters.sync_seconds.clone()))?;
-    gauge(&registry, "varve_safekeeper_disk_free_bytes", "Free space of the data directory", timelines.disk_free_bytes())?;
+    gauge(
+        &registry,
+        "varve_safekeeper_disk_free_bytes",
+        "Free space of the data directory",
+        timelines.disk_free_bytes(),
+    )?;
     let labels = &["timeline_id"];
-    let flush_lsn = IntGaugeVec::new(Opts::new("varve_safekeeper_flush_lsn", "End of the WAL that is durable here"), labels)?;
-    let commit_lsn = IntGaugeVec::new(Opts::new("varve_safekeeper_commit_lsn", "End of the WAL that is known to be committed"), labels)?;
+    let flush_lsn = IntGaugeVec::new(
+        Opts::new("varve_safekeeper_flush_lsn", "End of the WAL that is durable here"),
+        labels,
+    )?;
+    let commit_lsn = IntGaugeVec::new(
+        Opts::new("varve_safekeeper_commit_lsn", "End of the WAL that is known to be committed"),
+        labels,
+    )?;
     for state in timelines.states() {
         let id = state.timeline_id.to_string();
         flush_lsn.with_label_values(&[&id]).set(state.flush_lsn.0 as i64);
         commit_lsn.with_label_values(&[&id]).set(state.commit_lsn.0 as i64);
     }
     let awake = timelines.open_timelines(|_| true).len() as u64;
-    gauge(&registry, "varve_safekeeper_awake_timelines", "Timelines that are in use or have work left; the others sleep", awake)?;
+    gauge(
+        &registry,
+        "varve_safekeeper_awake_timelines",
+        "Timelines that are in use or have work left; the others sleep",
+        awake,
+    )?;
     let quarantined = timelines.census().1.len() as u64;
     registry.register(Box::new(flush_lsn))?;
     registry.register(Box::new(commit_lsn))?;
@@ -38,5 +55,7 @@ pub fn render(timelines: &Timelines) -> prometheus::Result<String> {
     )?;
     let mut text = Vec::new();
     TextEncoder::new().encode(&registry.gather(), &mut text)?;
-    Ok(String::from_utf8_lossy(&text).into_owned() + &context.problems.metrics() + &bucket::requests::metrics())
+    Ok(String::from_utf8_lossy(&text).into_owned()
+        + &context.problems.metrics()
+        + &bucket::requests::metrics())
 }

@@ -1,7 +1,8 @@
 //! What others can ask a safekeeper, by two ports. Every connection needs a token.
 //!
-//! - [`wal_server`] speaks Postgres's replication protocol: [`replication_command`] parses what clients ask for, [`proposer_session`] takes
-//!   WAL from a compute, [`slots`] keeps replication slots, and [`wal_sender`] streams committed WAL to readers
+//! - [`wal_server`] speaks Postgres's replication protocol: [`replication_command`] parses what
+//!   clients ask for, [`proposer_session`] takes WAL from a compute, [`slots`] keeps replication
+//!   slots, and [`wal_sender`] streams committed WAL to readers
 //! - [`http`] is the management API, with [`metrics`] for Prometheus
 
 pub mod http;

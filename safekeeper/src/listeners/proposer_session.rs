@@ -1,7 +1,9 @@
-//! One proposer's connection: takes WAL and votes from a compute, and answers when they are on disk.
+//! One proposer's connection: takes WAL and votes from a compute, and answers when they are on
+//! disk.
 //!
-//! Each connection has a thread of its own, with its own tokio runtime for its own socket. So a commit passes through no other thread, and
-//! a thread that waits for the disk keeps no other connection waiting.
+//! Each connection has a thread of its own, with its own tokio runtime for its own socket. So a
+//! commit passes through no other thread, and a thread that waits for the disk keeps no other
+//! connection waiting.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,16 +19,20 @@ use tokio_util::task::TaskTracker;
 use types::{Generation, Lsn, Term};
 use wire::frame::{MessageWriter, WireError};
 use wire::listener::{DetachedSocket, Socket};
-use wire::proposer::{FEEDBACK_PARAMETER, FromSafekeeper, STANDING_PARAMETER, ToSafekeeper, WAL_PART_LEN_MAX};
+use wire::proposer::{
+    FEEDBACK_PARAMETER, FromSafekeeper, STANDING_PARAMETER, ToSafekeeper, WAL_PART_LEN_MAX,
+};
 use wire::server::{ClientMessage, CopyReader, Server, Startup};
 
 use crate::timeline::{Stopped, Timeline, wal_len};
 
-/// Most requests that are written and synced together. With so many, the sync is less than a tenth of the work for each.
+/// Most requests that are written and synced together. With so many, the sync is less than a tenth
+/// of the work for each.
 const GROUP_LEN_MAX: usize = 1024;
 /// A group with this much WAL is full. One connection does not hold much more in memory.
 const GROUP_BYTES_MAX: usize = WAL_PART_LEN_MAX;
-/// While a large record arrives, the proposer gets an answer at least this often, so that it does not take this safekeeper for dead.
+/// While a large record arrives, the proposer gets an answer at least this often, so that it does
+/// not take this safekeeper for dead.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An append whose WAL comes in several messages.
@@ -49,7 +55,8 @@ struct Group {
 
 struct Session {
     timeline: Arc<Timeline>,
-    /// The safekeeper's main runtime, for reading old WAL that may have to come from the object store.
+    /// The safekeeper's main runtime, for reading old WAL that may have to come from the object
+    /// store.
     main_runtime: Handle,
     reader: CopyReader<Socket>,
     writer: MessageWriter<WriteHalf<Socket>>,
@@ -70,8 +77,14 @@ fn stopped(stopped: Stopped) -> WireError {
     WireError::Protocol(stopped.to_string())
 }
 
-/// Serves a proposer until it leaves, or until the returned future is dropped. `sessions` counts it until it touches no file any more.
-pub async fn serve(timeline: Arc<Timeline>, server: Server<Socket>, sessions: &TaskTracker, startup: &Startup) -> Result<(), WireError> {
+/// Serves a proposer until it leaves, or until the returned future is dropped. `sessions` counts it
+/// until it touches no file any more.
+pub async fn serve(
+    timeline: Arc<Timeline>,
+    server: Server<Socket>,
+    sessions: &TaskTracker,
+    startup: &Startup,
+) -> Result<(), WireError> {
     let knows_standing = startup.parameter(STANDING_PARAMETER).is_some();
     let knows_feedback = startup.parameter(FEEDBACK_PARAMETER).is_some();
     // A tokio socket belongs to one runtime. Detached, it can change to the new thread's.
@@ -84,7 +97,8 @@ pub async fn serve(timeline: Arc<Timeline>, server: Server<Socket>, sessions: &T
     let (outcome_sender, outcome) = oneshot::channel();
     std::thread::Builder::new().name("proposer".into()).spawn(move || {
         let serve = async {
-            let (reader, writer) = Server::from_parts(stream.attach()?, buffered).copy_both().await?;
+            let (reader, writer) =
+                Server::from_parts(stream.attach()?, buffered).copy_both().await?;
             let mut session = Session {
                 timeline: timeline.clone(),
                 main_runtime,
@@ -101,7 +115,8 @@ pub async fn serve(timeline: Arc<Timeline>, server: Server<Socket>, sessions: &T
                 outcome = session.run() => outcome,
                 () = stop.cancelled() => Ok(()),
             };
-            // A proposer that only fetched WAL for another member was no leader, and there may be one whose files must stay open.
+            // A proposer that only fetched WAL for another member was no leader, and there may be
+            // one whose files must stay open.
             if session.term > Term(0) {
                 timeline.go_idle();
             }
@@ -113,13 +128,18 @@ pub async fn serve(timeline: Arc<Timeline>, server: Server<Socket>, sessions: &T
         // If the future was dropped, nobody waits for this.
         let _ = outcome_sender.send(outcome);
     })?;
-    outcome.await.unwrap_or_else(|_| Err(WireError::Protocol("its thread broke: this is a defect, please report it".into())))
+    outcome.await.unwrap_or_else(|_| {
+        Err(WireError::Protocol("its thread broke: this is a defect, please report it".into()))
+    })
 }
 
 impl Session {
     async fn run(&mut self) -> Result<(), WireError> {
         let member = self.timeline.published().peer_state.member;
-        self.send(&FromSafekeeper::Hello { member, wal_segment_size: self.timeline.identity.wal_segment_size });
+        self.send(&FromSafekeeper::Hello {
+            member,
+            wal_segment_size: self.timeline.identity.wal_segment_size,
+        });
         let mut replies = self.timeline.step(Event::Connected).map_err(stopped)?;
         let mut published = self.timeline.subscribe();
         self.generation = published.borrow().peer_state.generation;
@@ -195,8 +215,13 @@ impl Session {
         }
     }
 
-    /// What the proposer must hear although it has not asked, now that the timeline has this term and generation.
-    fn unasked_replies(&mut self, term: Term, generation: Generation) -> Result<Vec<Reply>, WireError> {
+    /// What the proposer must hear although it has not asked, now that the timeline has this term
+    /// and generation.
+    fn unasked_replies(
+        &mut self,
+        term: Term,
+        generation: Generation,
+    ) -> Result<Vec<Reply>, WireError> {
         // A greeting tells it of the new members.
         if std::mem::replace(&mut self.generation, generation) != generation {
             return self.timeline.step(Event::Connected).map_err(stopped);
@@ -209,7 +234,8 @@ impl Session {
         Ok(vec![])
     }
 
-    /// The requests in `first` and in everything that has already arrived behind it; `None` if the proposer is gone.
+    /// The requests in `first` and in everything that has already arrived behind it; `None` if the
+    /// proposer is gone.
     async fn gather(&mut self, first: Option<ClientMessage>) -> Result<Option<Group>, WireError> {
         let mut group = Group::default();
         let mut group_bytes = 0;
@@ -217,20 +243,32 @@ impl Session {
         loop {
             let body = match message {
                 Some(ClientMessage::CopyData(body)) => body,
-                Some(ClientMessage::Query(_)) => return Err(WireError::Protocol("a query during START_PROPOSER".into())),
+                Some(ClientMessage::Query(_)) => {
+                    return Err(WireError::Protocol("a query during START_PROPOSER".into()));
+                }
                 // What came before the end of the connection is still carried out.
-                None | Some(ClientMessage::CopyDone | ClientMessage::CopyFail(_) | ClientMessage::Terminate) => {
+                None
+                | Some(
+                    ClientMessage::CopyDone | ClientMessage::CopyFail(_) | ClientMessage::Terminate,
+                ) => {
                     return Ok((!group.requests.is_empty()).then_some(group));
                 }
             };
-            match (ToSafekeeper::decode(body).map_err(|error| WireError::Protocol(error.to_string()))?, &self.partial) {
+            match (
+                ToSafekeeper::decode(body)
+                    .map_err(|error| WireError::Protocol(error.to_string()))?,
+                &self.partial,
+            ) {
                 (ToSafekeeper::Request { request, wal }, None) => {
-                    let (Request::Vote { term, .. } | Request::Elected { term, .. } | Request::Append { term, .. }) = &request;
+                    let (Request::Vote { term, .. }
+                    | Request::Elected { term, .. }
+                    | Request::Append { term, .. }) = &request;
                     self.term = self.term.max(*term);
                     if let Request::Append { from, .. } = &request
                         && wal.len() < wal_len(&request)
                     {
-                        self.partial = Some(PartialAppend { next_lsn: *from, request, is_refused: false });
+                        self.partial =
+                            Some(PartialAppend { next_lsn: *from, request, is_refused: false });
                         group.part = Some(wal);
                         return Ok(Some(group));
                     }
@@ -241,7 +279,9 @@ impl Session {
                     group.part = Some(wal);
                     return Ok(Some(group));
                 }
-                (ToSafekeeper::Read { term, from, len }, None) => self.send_wal(term, from, len).await?,
+                (ToSafekeeper::Read { term, from, len }, None) => {
+                    self.send_wal(term, from, len).await?
+                }
                 _ => return Err(WireError::Protocol("a part of WAL where none belongs".into())),
             }
             if group.requests.len() >= GROUP_LEN_MAX || group_bytes >= GROUP_BYTES_MAX {
@@ -257,7 +297,9 @@ impl Session {
     /// Writes the next part of a large append, and carries the append out when it is complete.
     fn take_part(&mut self, wal: Bytes) -> Result<Vec<Reply>, Stopped> {
         let Some(partial) = &mut self.partial else { unreachable!("a part belongs to an append") };
-        let Request::Append { generation, term, from, to, commit_lsn } = partial.request else { unreachable!("only appends have WAL") };
+        let Request::Append { generation, term, from, to, commit_lsn } = partial.request else {
+            unreachable!("only appends have WAL")
+        };
         let part_lsn = partial.next_lsn;
         partial.next_lsn = Lsn(part_lsn.0 + wal.len() as u64);
         let is_last = partial.next_lsn >= to;
@@ -271,29 +313,44 @@ impl Session {
         }
         if is_last {
             let is_refused = self.partial.take().is_some_and(|partial| partial.is_refused);
-            return if is_refused { Ok(vec![]) } else { self.timeline.handle(vec![(request, Bytes::new())]) };
+            return if is_refused {
+                Ok(vec![])
+            } else {
+                self.timeline.handle(vec![(request, Bytes::new())])
+            };
         }
         if self.answered_at.elapsed() < HEARTBEAT_INTERVAL {
             return Ok(vec![]);
         }
-        // The answer to an append of nothing says that this safekeeper lives, and whether its leader is still the newest.
-        self.timeline.handle(vec![(Request::Append { generation, term, from, to: from, commit_lsn }, Bytes::new())])
+        // The answer to an append of nothing says that this safekeeper lives, and whether its
+        // leader is still the newest.
+        self.timeline.handle(vec![(
+            Request::Append { generation, term, from, to: from, commit_lsn },
+            Bytes::new(),
+        )])
     }
 
-    /// Gives WAL to the leader of `term`, for a member that lacks it. While that term is the highest promised, the log here cannot change
-    /// under it.
+    /// Gives WAL to the leader of `term`, for a member that lacks it. While that term is the
+    /// highest promised, the log here cannot change under it.
     async fn send_wal(&mut self, term: Term, from: Lsn, len: u32) -> Result<(), WireError> {
         let start_lsn = self.timeline.identity.start_lsn;
         let flush_lsn = self.timeline.published().peer_state.flush_lsn;
         let len = (len as usize).min(flush_lsn.bytes_since(from) as usize).min(WAL_PART_LEN_MAX);
         if from < start_lsn || len == 0 {
-            return Err(WireError::Protocol(format!("WAL from {from} on was asked for, and this member has {start_lsn} to {flush_lsn}")));
+            return Err(WireError::Protocol(format!(
+                "WAL from {from} on was asked for, and this member has {start_lsn} to {flush_lsn}"
+            )));
         }
         let timeline = self.timeline.clone();
-        let read = self.main_runtime.spawn_blocking(move || timeline.read_for_leader(term, from, len)).await;
+        let read = self
+            .main_runtime
+            .spawn_blocking(move || timeline.read_for_leader(term, from, len))
+            .await;
         match read.map_err(std::io::Error::other)?? {
             Some(wal) => self.send(&FromSafekeeper::Wal { from, wal }),
-            None => self.send(&FromSafekeeper::Reply(Reply::Refused(Refusal::StaleTerm { term: self.timeline.published().term }))),
+            None => self.send(&FromSafekeeper::Reply(Reply::Refused(Refusal::StaleTerm {
+                term: self.timeline.published().term,
+            }))),
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Parses the replication commands that `wal_server` answers, as Postgres's grammar has them (`repl_gram.y`).
+//! Parses the replication commands that `wal_server` answers, as Postgres's grammar has them
+//! (`repl_gram.y`).
 
 use types::{Lsn, PgTimelineId};
 
@@ -25,9 +26,11 @@ pub enum Command {
     },
     /// A command for a replication slot.
     Slot(SlotCommand),
-    /// `TIMELINE_STATUS`, which stock Postgres does not have: positions and terms, for the pageserver.
+    /// `TIMELINE_STATUS`, which stock Postgres does not have: positions and terms, for the
+    /// pageserver.
     TimelineStatus,
-    /// `START_PROPOSER`, which stock Postgres does not have: a compute begins to write, see `wire::proposer`.
+    /// `START_PROPOSER`, which stock Postgres does not have: a compute begins to write, see
+    /// `wire::proposer`.
     StartProposer,
 }
 
@@ -59,7 +62,12 @@ impl Command {
     /// Reads a command, or says what is wrong with it.
     pub fn parse(query: &str) -> Result<Command, String> {
         let mut words = query.trim().trim_end_matches(';').split_whitespace();
-        let unknown = || format!("this server knows replication commands only, not: {}", query.chars().take(100).collect::<String>());
+        let unknown = || {
+            format!(
+                "this server knows replication commands only, not: {}",
+                query.chars().take(100).collect::<String>()
+            )
+        };
         let name = words.next().ok_or("an empty command")?.to_ascii_uppercase();
         let command = match name.as_str() {
             "IDENTIFY_SYSTEM" => Command::IdentifySystem,
@@ -68,7 +76,9 @@ impl Command {
             "SHOW" => Command::Show(words.next().ok_or("SHOW needs a name")?.to_ascii_lowercase()),
             "TIMELINE_HISTORY" => Command::TimelineHistory(parse_timeline(words.next())?),
             "CREATE_REPLICATION_SLOT" => Command::Slot(parse_create_slot(&mut words)?),
-            "READ_REPLICATION_SLOT" => Command::Slot(SlotCommand::Read { name: parse_slot_name(words.next())? }),
+            "READ_REPLICATION_SLOT" => {
+                Command::Slot(SlotCommand::Read { name: parse_slot_name(words.next())? })
+            }
             "DROP_REPLICATION_SLOT" => {
                 let (name, option) = (parse_slot_name(words.next())?, words.next());
                 if option.is_some() && !is_keyword(option, "WAIT") {
@@ -85,10 +95,15 @@ impl Command {
                 if is_keyword(word, "PHYSICAL") {
                     word = words.next();
                 }
-                let lsn = word.ok_or("START_REPLICATION needs a position")?.parse::<Lsn>().map_err(|error| error.to_string())?;
+                let lsn = word
+                    .ok_or("START_REPLICATION needs a position")?
+                    .parse::<Lsn>()
+                    .map_err(|error| error.to_string())?;
                 let pg_timeline_id = match words.next() {
                     None => None,
-                    Some(word) if word.eq_ignore_ascii_case("TIMELINE") => Some(parse_timeline(words.next())?),
+                    Some(word) if word.eq_ignore_ascii_case("TIMELINE") => {
+                        Some(parse_timeline(words.next())?)
+                    }
                     Some(_) => return Err(unknown()),
                 };
                 Command::StartReplication { slot, lsn, pg_timeline_id }
@@ -106,13 +121,28 @@ fn is_keyword(word: Option<&str>, keyword: &str) -> bool {
 /// Takes all words behind `CREATE_REPLICATION_SLOT`.
 fn parse_create_slot<'a>(words: &mut impl Iterator<Item = &'a str>) -> Result<SlotCommand, String> {
     let name = parse_slot_name(words.next())?;
-    let rest = words.take(8).collect::<Vec<_>>().join(" ").replace(['(', ')', '\''], " ").to_ascii_uppercase();
+    let rest = words
+        .take(8)
+        .collect::<Vec<_>>()
+        .join(" ")
+        .replace(['(', ')', '\''], " ")
+        .to_ascii_uppercase();
     let reserves_wal = match rest.split_whitespace().collect::<Vec<_>>()[..] {
         ["PHYSICAL"] | ["PHYSICAL", "RESERVE_WAL", "FALSE" | "OFF" | "0"] => false,
         ["PHYSICAL", "RESERVE_WAL"] | ["PHYSICAL", "RESERVE_WAL", "TRUE" | "ON" | "1"] => true,
-        ["LOGICAL", ..] | ["TEMPORARY", "LOGICAL", ..] => return Err("safekeepers have no logical slots: create it at the endpoint".into()),
-        ["TEMPORARY", ..] => return Err("safekeepers have no temporary slots: create a permanent one, or stream without a slot".into()),
-        _ => return Err("write CREATE_REPLICATION_SLOT name PHYSICAL, with RESERVE_WAL if WAL is to be kept at once".into()),
+        ["LOGICAL", ..] | ["TEMPORARY", "LOGICAL", ..] => {
+            return Err("safekeepers have no logical slots: create it at the endpoint".into());
+        }
+        ["TEMPORARY", ..] => {
+            return Err("safekeepers have no temporary slots: create a permanent one, or stream \
+                        without a slot"
+                .into());
+        }
+        _ => {
+            return Err("write CREATE_REPLICATION_SLOT name PHYSICAL, with RESERVE_WAL if WAL is \
+                        to be kept at once"
+                .into());
+        }
     };
     Ok(SlotCommand::Create { name, reserves_wal })
 }
@@ -124,13 +154,19 @@ fn parse_slot_name(word: Option<&str>) -> Result<String, String> {
     let name = quoted.map_or_else(|| word.to_ascii_lowercase(), str::to_owned);
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     if name.is_empty() || name.len() > SLOT_NAME_LEN_MAX || !name.bytes().all(is_allowed) {
-        return Err(format!("the name of a replication slot has 1 to {SLOT_NAME_LEN_MAX} lower case letters, digits and underscores"));
+        return Err(format!(
+            "the name of a replication slot has 1 to {SLOT_NAME_LEN_MAX} lower case letters, \
+             digits and underscores"
+        ));
     }
     Ok(name)
 }
 
 fn parse_timeline(word: Option<&str>) -> Result<PgTimelineId, String> {
-    word.and_then(|word| word.parse().ok()).filter(|id| *id > 0).map(PgTimelineId).ok_or_else(|| "a timeline is a positive number".into())
+    word.and_then(|word| word.parse().ok())
+        .filter(|id| *id > 0)
+        .map(PgTimelineId)
+        .ok_or_else(|| "a timeline is a positive number".into())
 }
 
 #[cfg(test)]
@@ -140,25 +176,48 @@ mod tests {
     #[test]
     fn stock_clients_are_understood() {
         let start = |slot: Option<&str>, id: Option<u32>| {
-            Ok(Command::StartReplication { slot: slot.map(Into::into), lsn: Lsn(0x1_0000_0000), pg_timeline_id: id.map(PgTimelineId) })
+            Ok(Command::StartReplication {
+                slot: slot.map(Into::into),
+                lsn: Lsn(0x1_0000_0000),
+                pg_timeline_id: id.map(PgTimelineId),
+            })
         };
         assert_eq!(Command::parse("START_REPLICATION 1/0 TIMELINE 7"), start(None, Some(7)));
-        assert_eq!(Command::parse("START_REPLICATION SLOT \"a\" PHYSICAL 1/0 TIMELINE 7"), start(Some("a"), Some(7)));
+        assert_eq!(
+            Command::parse("START_REPLICATION SLOT \"a\" PHYSICAL 1/0 TIMELINE 7"),
+            start(Some("a"), Some(7))
+        );
         assert_eq!(Command::parse("start_replication physical 1/0;"), start(None, None));
-        assert_eq!(Command::parse("SHOW wal_segment_size"), Ok(Command::Show("wal_segment_size".into())));
-        assert_eq!(Command::parse("TIMELINE_HISTORY 3"), Ok(Command::TimelineHistory(PgTimelineId(3))));
+        assert_eq!(
+            Command::parse("SHOW wal_segment_size"),
+            Ok(Command::Show("wal_segment_size".into()))
+        );
+        assert_eq!(
+            Command::parse("TIMELINE_HISTORY 3"),
+            Ok(Command::TimelineHistory(PgTimelineId(3)))
+        );
     }
 
     #[test]
     fn commands_for_slots_are_understood_in_old_and_new_syntax() {
-        let slot = |query| Command::parse(query).map(|command| if let Command::Slot(slot) = command { Some(slot) } else { None });
-        let create = |reserves_wal| Ok(Some(SlotCommand::Create { name: "a_1".into(), reserves_wal }));
+        let slot = |query| {
+            Command::parse(query)
+                .map(|command| if let Command::Slot(slot) = command { Some(slot) } else { None })
+        };
+        let create =
+            |reserves_wal| Ok(Some(SlotCommand::Create { name: "a_1".into(), reserves_wal }));
         assert_eq!(slot("CREATE_REPLICATION_SLOT \"a_1\" PHYSICAL"), create(false));
         assert_eq!(slot("CREATE_REPLICATION_SLOT A_1 physical reserve_wal"), create(true));
         assert_eq!(slot("CREATE_REPLICATION_SLOT a_1 PHYSICAL ( RESERVE_WAL)"), create(true));
         assert_eq!(slot("CREATE_REPLICATION_SLOT a_1 PHYSICAL(RESERVE_WAL 'off')"), create(false));
-        assert_eq!(slot("READ_REPLICATION_SLOT \"a\""), Ok(Some(SlotCommand::Read { name: "a".into() })));
-        assert_eq!(slot("DROP_REPLICATION_SLOT a WAIT"), Ok(Some(SlotCommand::Drop { name: "a".into(), waits: true })));
+        assert_eq!(
+            slot("READ_REPLICATION_SLOT \"a\""),
+            Ok(Some(SlotCommand::Read { name: "a".into() }))
+        );
+        assert_eq!(
+            slot("DROP_REPLICATION_SLOT a WAIT"),
+            Ok(Some(SlotCommand::Drop { name: "a".into(), waits: true }))
+        );
     }
 
     #[test]

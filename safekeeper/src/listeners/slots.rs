@@ -1,7 +1,8 @@
 //! Physical replication slots, for stock standbys and `pg_receivewal` (hazard H-P53).
 //!
-//! A slot is kept in the WAL archive (`libs/archive/src/retention/slots.rs`), so a client finds it at every safekeeper, and the pageserver does not
-//! trim the WAL that it needs. Commands for slots need the object store. A stream does not: its slot then stays behind and keeps more WAL.
+//! A slot is kept in the WAL archive (`libs/archive/src/retention/slots.rs`), so a client finds it
+//! at every safekeeper, and the pageserver does not trim the WAL that it needs. Commands for slots
+//! need the object store. A stream does not: its slot then stays behind and keeps more WAL.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::listeners::replication_command::SlotCommand;
 use crate::timeline::Timeline;
 use crate::timeline::readers::SlotClaim;
 
-/// Most slots of one timeline, ten times Postgres's default. With their positions they fit into one answer of the object store.
+/// Most slots of one timeline, ten times Postgres's default. With their positions they fit into one
+/// answer of the object store.
 const SLOTS_MAX: usize = 100;
 /// Longest that a command waits for the object store.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,7 +28,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// Shortest time between two moves of a slot while its reader streams.
 const MOVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Longest backoff while a slot is missing or cannot be moved. A standby may name a missing slot for years.
+/// Longest backoff while a slot is missing or cannot be moved. A standby may name a missing slot
+/// for years.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Problem: a reader streams with a slot that does not exist.
@@ -42,11 +45,21 @@ pub struct SlotError {
 
 impl SlotError {
     fn in_use(name: &str) -> SlotError {
-        SlotError { code: "55006", message: format!("replication slot \"{name}\" is active: another client streams with it") }
+        SlotError {
+            code: "55006",
+            message: format!(
+                "replication slot \"{name}\" is active: another client streams with it"
+            ),
+        }
     }
 
     fn store(cause: impl std::fmt::Display) -> SlotError {
-        SlotError { code: "58030", message: format!("replication slots are kept in the object store, which failed: {cause}") }
+        SlotError {
+            code: "58030",
+            message: format!(
+                "replication slots are kept in the object store, which failed: {cause}"
+            ),
+        }
     }
 }
 
@@ -58,30 +71,48 @@ impl From<ArchiveError> for SlotError {
 
 async fn archive_of(timeline: &Timeline) -> Result<&Archive, SlotError> {
     let Some(archive) = &timeline.context().archive else {
-        return Err(SlotError { code: "0A000", message: "replication slots need an object store, and this safekeeper has none".into() });
+        return Err(SlotError {
+            code: "0A000",
+            message: "replication slots need an object store, and this safekeeper has none".into(),
+        });
     };
     Ok(archive.open().await?)
 }
 
-async fn within_timeout<T>(work: impl Future<Output = Result<T, SlotError>>) -> Result<T, SlotError> {
-    timeout(COMMAND_TIMEOUT, work).await.unwrap_or_else(|_| Err(SlotError::store("it does not answer")))
+async fn within_timeout<T>(
+    work: impl Future<Output = Result<T, SlotError>>,
+) -> Result<T, SlotError> {
+    timeout(COMMAND_TIMEOUT, work)
+        .await
+        .unwrap_or_else(|_| Err(SlotError::store("it does not answer")))
 }
 
 /// Carries out a command, and answers it.
-pub async fn answer<S>(server: &mut Server<S>, timeline: &Timeline, command: SlotCommand) -> Result<(), WireError>
+pub async fn answer<S>(
+    server: &mut Server<S>,
+    timeline: &Timeline,
+    command: SlotCommand,
+) -> Result<(), WireError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     use ColumnType::{Int8, Text};
     let error = match command {
-        SlotCommand::Create { name, reserves_wal } => match within_timeout(create(timeline, &name, reserves_wal)).await {
-            Ok(()) => {
-                let columns = [("slot_name", Text), ("consistent_point", Text), ("snapshot_name", Text), ("output_plugin", Text)];
-                let row = vec![Some(name), Some(Lsn::INVALID.to_string()), None, None];
-                return server.rows(&columns, &[row], "CREATE_REPLICATION_SLOT").await;
+        SlotCommand::Create { name, reserves_wal } => {
+            match within_timeout(create(timeline, &name, reserves_wal)).await {
+                Ok(()) => {
+                    let columns = [
+                        ("slot_name", Text),
+                        ("consistent_point", Text),
+                        ("snapshot_name", Text),
+                        ("output_plugin", Text),
+                    ];
+                    let row = vec![Some(name), Some(Lsn::INVALID.to_string()), None, None];
+                    return server.rows(&columns, &[row], "CREATE_REPLICATION_SLOT").await;
+                }
+                Err(error) => error,
             }
-            Err(error) => error,
-        },
+        }
         SlotCommand::Read { name } => match within_timeout(read(timeline, &name)).await {
             Ok(row) => {
                 let columns = [("slot_type", Text), ("restart_lsn", Text), ("restart_tli", Int8)];
@@ -106,14 +137,22 @@ async fn create(timeline: &Timeline, name: &str, reserves_wal: bool) -> Result<(
     let archive = archive_of(timeline).await?;
     let slots = archive.slots(timeline.id).await?;
     if slots.len() >= SLOTS_MAX && !slots.contains_key(name) {
-        return Err(SlotError { code: "53400", message: format!("this branch has {SLOTS_MAX} replication slots already: drop one") });
+        return Err(SlotError {
+            code: "53400",
+            message: format!("this branch has {SLOTS_MAX} replication slots already: drop one"),
+        });
     }
     if !archive.create_slot(timeline.id, name).await? {
-        return Err(SlotError { code: "42710", message: format!("replication slot \"{name}\" already exists") });
+        return Err(SlotError {
+            code: "42710",
+            message: format!("replication slot \"{name}\" already exists"),
+        });
     }
 
     if reserves_wal {
-        archive.move_slot(timeline.id, name, timeline.commit_lsn().max(timeline.identity.start_lsn)).await?;
+        archive
+            .move_slot(timeline.id, name, timeline.commit_lsn().max(timeline.identity.start_lsn))
+            .await?;
     }
     Ok(())
 }
@@ -132,12 +171,16 @@ async fn read(timeline: &Timeline, name: &str) -> Result<Vec<Option<String>>, Sl
 async fn drop_slot(timeline: &Timeline, name: &str) -> Result<(), SlotError> {
     let _claim = timeline.readers.claim_slot(name).ok_or_else(|| SlotError::in_use(name))?;
     if !archive_of(timeline).await?.drop_slot(timeline.id, name).await? {
-        return Err(SlotError { code: "42704", message: format!("replication slot \"{name}\" does not exist") });
+        return Err(SlotError {
+            code: "42704",
+            message: format!("replication slot \"{name}\" does not exist"),
+        });
     }
     Ok(())
 }
 
-/// A slot with which a reader streams. It follows the reader from segment to segment, which is how WAL is trimmed.
+/// A slot with which a reader streams. It follows the reader from segment to segment, which is how
+/// WAL is trimmed.
 pub struct ActiveSlot {
     timeline: Arc<Timeline>,
     /// Where the slot is to be.
@@ -150,11 +193,16 @@ pub struct ActiveSlot {
 impl ActiveSlot {
     /// For a reader that streams from `lsn` on.
     ///
-    /// Unlike Postgres, this lets a reader stream with a slot that does not exist, and warns it: earlier versions ignored the name, and
-    /// their standbys must go on.
-    pub async fn begin(timeline: &Arc<Timeline>, name: String, lsn: Lsn) -> Result<ActiveSlot, SlotError> {
+    /// Unlike Postgres, this lets a reader stream with a slot that does not exist, and warns it:
+    /// earlier versions ignored the name, and their standbys must go on.
+    pub async fn begin(
+        timeline: &Arc<Timeline>,
+        name: String,
+        lsn: Lsn,
+    ) -> Result<ActiveSlot, SlotError> {
         let claim = timeline.readers.claim_slot(&name).ok_or_else(|| SlotError::in_use(&name))?;
-        let (position, positions) = watch::channel(lsn.min(timeline.commit_lsn().max(timeline.identity.start_lsn)));
+        let (position, positions) =
+            watch::channel(lsn.min(timeline.commit_lsn().max(timeline.identity.start_lsn)));
         let (first_outcome, warning) = oneshot::channel();
         tokio::spawn(follow(timeline.clone(), name, positions, first_outcome));
         let warning = timeout(START_TIMEOUT, warning).await.ok().and_then(Result::ok).flatten();
@@ -171,7 +219,8 @@ impl ActiveSlot {
     }
 }
 
-/// Stores each of `positions`, and ends after one attempt at the last. `first_outcome` gets the warning of the first attempt, if any.
+/// Stores each of `positions`, and ends after one attempt at the last. `first_outcome` gets the
+/// warning of the first attempt, if any.
 async fn follow(
     timeline: Arc<Timeline>,
     name: String,
@@ -180,8 +229,9 @@ async fn follow(
 ) {
     let problems = &timeline.context().problems;
     let missing = format!(
-        "replication slot \"{name}\" does not exist at the safekeepers of timeline {}, so no WAL is kept for the reader that names it: create \
-         it there with 'pg_receivewal --create-slot --slot {name}'",
+        "replication slot \"{name}\" does not exist at the safekeepers of timeline {}, so no WAL \
+         is kept for the reader that names it: create it there with 'pg_receivewal --create-slot \
+         --slot {name}'",
         timeline.id
     );
     let mut first_outcome = Some(first_outcome);
@@ -189,11 +239,16 @@ async fn follow(
     loop {
         let is_last = positions.has_changed().is_err();
         let lsn = *positions.borrow_and_update();
-        let moved = within_timeout(async { Ok(archive_of(&timeline).await?.move_slot(timeline.id, &name, lsn).await?) }).await;
+        let moved = within_timeout(async {
+            Ok(archive_of(&timeline).await?.move_slot(timeline.id, &name, lsn).await?)
+        })
+        .await;
         match &moved {
             Ok(true) => problems.clear(SLOT_MISSING, &name),
             Ok(false) => _ = problems.set(SLOT_MISSING, &name, &missing),
-            Err(error) => tracing::warn!(timeline = %timeline.id, slot = name, "cannot move a slot: {}", error.message),
+            Err(error) => {
+                tracing::warn!(timeline = %timeline.id, slot = name, "cannot move a slot: {}", error.message)
+            }
         }
         if let Some(first_outcome) = first_outcome.take() {
             // The stream may have begun without waiting.
@@ -212,8 +267,8 @@ fn next_backoff(last: Option<Duration>) -> Duration {
     last.map_or(MOVE_INTERVAL, |last| (last * 2).min(RETRY_INTERVAL_MAX))
 }
 
-/// Waits for a new position. After a move that has failed or found no slot, it waits for `backoff` at most: the slot may be created
-/// meanwhile. The end of the stream cuts the wait short.
+/// Waits for a new position. After a move that has failed or found no slot, it waits for `backoff`
+/// at most: the slot may be created meanwhile. The end of the stream cuts the wait short.
 async fn wait_for_next_move(positions: &mut watch::Receiver<Lsn>, backoff: Option<Duration>) {
     let mut ending = positions.clone();
     tokio::select! {
@@ -222,7 +277,9 @@ async fn wait_for_next_move(positions: &mut watch::Receiver<Lsn>, backoff: Optio
     }
 
     match backoff {
-        Some(backoff) => _ = timeout(backoff.saturating_sub(MOVE_INTERVAL), positions.changed()).await,
+        Some(backoff) => {
+            _ = timeout(backoff.saturating_sub(MOVE_INTERVAL), positions.changed()).await
+        }
         None => _ = positions.changed().await,
     }
 }
@@ -247,6 +304,10 @@ mod tests {
         let moved_at = Instant::now();
         position.send_replace(Lsn(2));
         wait_for_next_move(&mut positions, backoff).await;
-        assert_eq!(moved_at.elapsed(), MOVE_INTERVAL, "a new position does not wait for the backoff");
+        assert_eq!(
+            moved_at.elapsed(),
+            MOVE_INTERVAL,
+            "a new position does not wait for the backoff"
+        );
     }
 }

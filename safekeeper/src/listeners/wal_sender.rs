@@ -1,4 +1,5 @@
-//! Streams committed WAL to one reader, as Postgres's walsender does. Readers never get WAL that is only on this disk.
+//! Streams committed WAL to one reader, as Postgres's walsender does. Readers never get WAL that is
+//! only on this disk.
 
 use std::time::Duration;
 
@@ -20,11 +21,14 @@ use crate::timeline::readers::Reader;
 /// Most WAL in one message, as in Postgres (`MAX_SEND_SIZE`).
 const CHUNK_LEN_MAX: u64 = 128 << 10;
 const WAL_PAGE_SIZE: u64 = 8192;
-/// A reader that got nothing for so long is told that this safekeeper lives. Stock receivers give up after 60 s.
+/// A reader that got nothing for so long is told that this safekeeper lives. Stock receivers give
+/// up after 60 s.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Shortest time between two messages of new WAL to a replica. Each message wakes up all programs on the way, beside the commits.
+/// Shortest time between two messages of new WAL to a replica. Each message wakes up all programs
+/// on the way, beside the commits.
 const REPLICA_INTERVAL: Duration = Duration::from_millis(2);
-/// The same for readers that only store WAL, such as the pageserver. One that asks for an answer gets the next WAL at once.
+/// The same for readers that only store WAL, such as the pageserver. One that asks for an answer
+/// gets the next WAL at once.
 const STORE_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A stream of WAL to one reader.
@@ -36,7 +40,8 @@ pub struct WalSender<'a> {
     sent_lsn: Lsn,
     /// Keeps WAL on this disk that has not been sent.
     reader: Reader,
-    /// The stream ends when the newest reign is not this one any more; `None` if the reader does not care.
+    /// The stream ends when the newest reign is not this one any more; `None` if the reader does
+    /// not care.
     expected_term_start: Option<TermStart>,
     /// Keeps WAL in the archive that the reader does not have on its disk.
     slot: Option<ActiveSlot>,
@@ -54,11 +59,19 @@ impl<'a> WalSender<'a> {
         slot: Option<ActiveSlot>,
     ) -> WalSender<'a> {
         let reader = timeline.readers.connect(lsn);
-        WalSender { timeline, name, sent_lsn: lsn, reader, expected_term_start, slot, feedback: HotStandbyFeedback::default() }
+        WalSender {
+            timeline,
+            name,
+            sent_lsn: lsn,
+            reader,
+            expected_term_start,
+            slot,
+            feedback: HotStandbyFeedback::default(),
+        }
     }
 
-    /// Streams until the reader ends the copy, leaves, or the newest reign changes. In the first case the connection can go on, and is
-    /// returned.
+    /// Streams until the reader ends the copy, leaves, or the newest reign changes. In the first
+    /// case the connection can go on, and is returned.
     pub async fn run<S>(
         mut self,
         mut messages: CopyReader<S>,
@@ -91,7 +104,12 @@ impl<'a> WalSender<'a> {
             if has_more {
                 if let Err(error) = self.send_chunk(&wal, commit_lsn, &mut writer) {
                     // As in Postgres: `undefined_file` and `io_error`.
-                    put_error(&mut writer, "FATAL", if expired_before(&error).is_some() { "58P01" } else { "58030" }, &error.to_string());
+                    put_error(
+                        &mut writer,
+                        "FATAL",
+                        if expired_before(&error).is_some() { "58P01" } else { "58030" },
+                        &error.to_string(),
+                    );
                     writer.flush().await?;
                     return Err(error.into());
                 }
@@ -153,7 +171,8 @@ impl<'a> WalSender<'a> {
         Some(status)
     }
 
-    /// Sends the next committed WAL, at most one chunk. A chunk that is not the last one ends with a page, as Postgres's own do.
+    /// Sends the next committed WAL, at most one chunk. A chunk that is not the last one ends with
+    /// a page, as Postgres's own do.
     fn send_chunk<W: AsyncWrite + Unpin>(
         &mut self,
         reader: &WalReader,
@@ -162,7 +181,8 @@ impl<'a> WalSender<'a> {
     ) -> std::io::Result<()> {
         let start = self.sent_lsn;
         let limit = Lsn(start.0.saturating_add(CHUNK_LEN_MAX));
-        let end = if commit_lsn <= limit { commit_lsn } else { Lsn(limit.0 - limit.0 % WAL_PAGE_SIZE) };
+        let end =
+            if commit_lsn <= limit { commit_lsn } else { Lsn(limit.0 - limit.0 % WAL_PAGE_SIZE) };
         let wal = reader.read(start, end.bytes_since(start) as usize)?;
         self.sent_lsn = Lsn(start.0 + wal.len() as u64);
         writer.put(b'd', |out| FromSender::Wal { start, end_lsn: commit_lsn, wal }.encode(out));
@@ -174,7 +194,9 @@ impl<'a> WalSender<'a> {
 /// Queues a `NoticeResponse`, which stock clients write into their log.
 fn put_warning<W: AsyncWrite + Unpin>(writer: &mut MessageWriter<W>, message: &str) {
     writer.put(b'N', |out| {
-        for (field, text) in [(b'S', "WARNING"), (b'V', "WARNING"), (b'C', "01000"), (b'M', message)] {
+        for (field, text) in
+            [(b'S', "WARNING"), (b'V', "WARNING"), (b'C', "01000"), (b'M', message)]
+        {
             out.put_u8(field);
             out.put_slice(text.as_bytes());
             out.put_u8(0);

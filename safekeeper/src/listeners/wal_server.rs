@@ -1,6 +1,8 @@
-//! The listener for WAL, in Postgres's replication protocol: proposers write here; pageservers, stock standbys and `pg_receivewal` read.
+//! The listener for WAL, in Postgres's replication protocol: proposers write here; pageservers,
+//! stock standbys and `pg_receivewal` read.
 //!
-//! This accepts connections and answers short commands. Writing is the business of `proposer_session`, streaming that of `wal_sender`.
+//! This accepts connections and answers short commands. Writing is the business of
+//! `proposer_session`, streaming that of `wal_sender`.
 
 use std::sync::Arc;
 
@@ -26,7 +28,12 @@ use crate::timeline::{Published, Timeline};
 use crate::timelines::Timelines;
 
 /// Serves connections until `shutdown`. When it returns, none of them touches a file any more.
-pub async fn run(mut listener: Listener, timelines: Arc<Timelines>, verifier: Verifier, shutdown: CancellationToken) {
+pub async fn run(
+    mut listener: Listener,
+    timelines: Arc<Timelines>,
+    verifier: Verifier,
+    shutdown: CancellationToken,
+) {
     let mut connections = JoinSet::new();
     let proposers = TaskTracker::new();
     loop {
@@ -50,8 +57,15 @@ pub async fn run(mut listener: Listener, timelines: Arc<Timelines>, verifier: Ve
 }
 
 /// Serves one connection to its end. `proposers` counts those that write.
-async fn serve(timelines: &Timelines, verifier: Verifier, accepted: Accepted, proposers: &TaskTracker) -> Result<(), WireError> {
-    let Some((mut server, startup)) = Server::log_in(accepted, &verifier).await? else { return Ok(()) };
+async fn serve(
+    timelines: &Timelines,
+    verifier: Verifier,
+    accepted: Accepted,
+    proposers: &TaskTracker,
+) -> Result<(), WireError> {
+    let Some((mut server, startup)) = Server::log_in(accepted, &verifier).await? else {
+        return Ok(());
+    };
     let timeline = match find_timeline(timelines, &startup) {
         Ok(timeline) => timeline,
         Err((code, message)) => return refuse_all(server, code, &message).await,
@@ -68,12 +82,15 @@ async fn serve(timelines: &Timelines, verifier: Verifier, accepted: Accepted, pr
             Err(message) => server.error("42601", &message).await?,
             Ok(Command::StartProposer) => {
                 if !startup.claims.can_write() {
-                    server.error("42501", "this token is for reading WAL, not for writing it").await?;
+                    server
+                        .error("42501", "this token is for reading WAL, not for writing it")
+                        .await?;
                     continue;
                 }
                 let name = startup.parameter("application_name").unwrap_or("?");
                 tracing::info!(timeline = %timeline.id, name, "a proposer connected");
-                let outcome = proposer_session::serve(timeline.clone(), server, proposers, &startup).await;
+                let outcome =
+                    proposer_session::serve(timeline.clone(), server, proposers, &startup).await;
                 tracing::info!(timeline = %timeline.id, name, "the proposer left");
                 return outcome;
             }
@@ -82,7 +99,12 @@ async fn serve(timelines: &Timelines, verifier: Verifier, accepted: Accepted, pr
                     server.error("58P01", &message).await?;
                     continue;
                 }
-                let slot = match OptionFuture::from(slot.map(|name| ActiveSlot::begin(&timeline, name, lsn))).await.transpose() {
+                let slot = match OptionFuture::from(
+                    slot.map(|name| ActiveSlot::begin(&timeline, name, lsn)),
+                )
+                .await
+                .transpose()
+                {
                     Ok(slot) => slot,
                     Err(error) => {
                         server.error(error.code, &error.message).await?;
@@ -90,7 +112,8 @@ async fn serve(timelines: &Timelines, verifier: Verifier, accepted: Accepted, pr
                     }
                 };
                 let (reader, writer) = server.copy_both().await?;
-                let sender = WalSender::new(&timeline, reader_name(&startup), lsn, term_start_told, slot);
+                let sender =
+                    WalSender::new(&timeline, reader_name(&startup), lsn, term_start_told, slot);
                 let Some(same_server) = sender.run(reader, writer).await? else { return Ok(()) };
                 server = same_server;
                 server.complete("COPY 0").await?;
@@ -108,18 +131,29 @@ async fn serve(timelines: &Timelines, verifier: Verifier, accepted: Accepted, pr
 
 /// What tells a reader from others, whichever safekeeper it connects to.
 fn reader_name(startup: &Startup) -> String {
-    let part = |name| startup.parameter(name).unwrap_or_default().chars().take(30).collect::<String>();
+    let part =
+        |name| startup.parameter(name).unwrap_or_default().chars().take(30).collect::<String>();
     format!("{}/{}", part("user"), part("application_name"))
 }
 
 /// The timeline that a client asks for; an error is an SQLSTATE and a message.
-fn find_timeline(timelines: &Timelines, startup: &Startup) -> Result<Arc<Timeline>, (&'static str, String)> {
+fn find_timeline(
+    timelines: &Timelines,
+    startup: &Startup,
+) -> Result<Arc<Timeline>, (&'static str, String)> {
     let id = startup.timeline_id().map_err(|error| ("28000", error.to_string()))?;
-    timelines.get(id).map_err(|error| (if error.code == "timeline_quarantined" { "XX001" } else { "42704" }, error.message))
+    timelines.get(id).map_err(|error| {
+        (if error.code == "timeline_quarantined" { "XX001" } else { "42704" }, error.message)
+    })
 }
 
-/// Gives the same error to every command, so that clients report it as the answer and not as a broken connection.
-async fn refuse_all<S: AsyncRead + AsyncWrite + Unpin>(mut server: Server<S>, code: &str, message: &str) -> Result<(), WireError> {
+/// Gives the same error to every command, so that clients report it as the answer and not as a
+/// broken connection.
+async fn refuse_all<S: AsyncRead + AsyncWrite + Unpin>(
+    mut server: Server<S>,
+    code: &str,
+    message: &str,
+) -> Result<(), WireError> {
     while let Some(ClientMessage::Query(_)) = server.next().await? {
         server.error(code, message).await?;
     }
@@ -127,17 +161,33 @@ async fn refuse_all<S: AsyncRead + AsyncWrite + Unpin>(mut server: Server<S>, co
 }
 
 /// Why WAL from `lsn` on cannot be streamed, if it cannot.
-fn why_not_streamed(timeline: &Timeline, lsn: Lsn, pg_timeline_id: Option<PgTimelineId>) -> Option<String> {
+fn why_not_streamed(
+    timeline: &Timeline,
+    lsn: Lsn,
+    pg_timeline_id: Option<PgTimelineId>,
+) -> Option<String> {
     let identity = &timeline.identity;
-    // Receivers begin with a whole segment. The first one here begins with made-up page headers, which they skip.
+    // Receivers begin with a whole segment. The first one here begins with made-up page headers,
+    // which they skip.
     if lsn < identity.segment_start(identity.segment_number(identity.start_lsn)) {
-        return Some(format!("requested WAL at {lsn} is older than this timeline, which begins at {}", identity.start_lsn));
+        return Some(format!(
+            "requested WAL at {lsn} is older than this timeline, which begins at {}",
+            identity.start_lsn
+        ));
     }
     let other = pg_timeline_id.filter(|id| *id != identity.pg_timeline_id)?;
-    Some(format!("requested timeline {other} is not served here: this is timeline {}", identity.pg_timeline_id))
+    Some(format!(
+        "requested timeline {other} is not served here: this is timeline {}",
+        identity.pg_timeline_id
+    ))
 }
 
-async fn answer<S>(server: &mut Server<S>, timeline: &Timeline, published: &Published, command: Command) -> Result<(), WireError>
+async fn answer<S>(
+    server: &mut Server<S>,
+    timeline: &Timeline,
+    published: &Published,
+    command: Command,
+) -> Result<(), WireError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -147,15 +197,28 @@ where
     let text = |value: &dyn ToString| Some(value.to_string());
     match command {
         Command::IdentifySystem => {
-            let columns = [("systemid", Text), ("timeline", Int8), ("xlogpos", Text), ("dbname", Text)];
-            let row = vec![text(&identity.system_id), text(&identity.pg_timeline_id), text(&state.commit_lsn), None];
+            let columns =
+                [("systemid", Text), ("timeline", Int8), ("xlogpos", Text), ("dbname", Text)];
+            let row = vec![
+                text(&identity.system_id),
+                text(&identity.pg_timeline_id),
+                text(&state.commit_lsn),
+                None,
+            ];
             server.rows(&columns, &[row], "IDENTIFY_SYSTEM").await
         }
         Command::TimelineStatus => {
-            let columns =
-                [("commit_lsn", Text), ("flush_lsn", Text), ("start_lsn", Text), ("pg_timeline_id", Text), ("term_history", Text)];
+            let columns = [
+                ("commit_lsn", Text),
+                ("flush_lsn", Text),
+                ("start_lsn", Text),
+                ("pg_timeline_id", Text),
+                ("term_history", Text),
+            ];
             let to_json = |term_start: &TermStart| json!({ "term": term_start.term, "lsn": term_start.start_lsn });
-            let history = serde_json::Value::Array(published.history.term_starts().iter().map(to_json).collect());
+            let history = serde_json::Value::Array(
+                published.history.term_starts().iter().map(to_json).collect(),
+            );
             let row = vec![
                 text(&state.commit_lsn),
                 text(&state.flush_lsn),
@@ -166,20 +229,39 @@ where
             server.rows(&columns, &[row], "TIMELINE_STATUS").await
         }
         Command::TimelineHistory(id) if id == identity.pg_timeline_id => {
-            let ancestors: Vec<_> = identity.ancestors.iter().map(|ancestor| (ancestor.pg_timeline_id, ancestor.lsn)).collect();
-            let row = vec![Some(segment::history_file_name(id)), Some(segment::history(&ancestors, "branch"))];
+            let ancestors: Vec<_> = identity
+                .ancestors
+                .iter()
+                .map(|ancestor| (ancestor.pg_timeline_id, ancestor.lsn))
+                .collect();
+            let row = vec![
+                Some(segment::history_file_name(id)),
+                Some(segment::history(&ancestors, "branch")),
+            ];
             server.rows(&[("filename", Text), ("content", Bytea)], &[row], "TIMELINE_HISTORY").await
         }
-        Command::TimelineHistory(id) => server.error("58P01", &format!("there is no history of timeline {id} here")).await,
+        Command::TimelineHistory(id) => {
+            server.error("58P01", &format!("there is no history of timeline {id} here")).await
+        }
         Command::Show(name) => match name.as_str() {
             "wal_segment_size" => {
                 let row = vec![Some(format!("{}MB", identity.wal_segment_size >> 20))];
                 server.rows(&[("wal_segment_size", Text)], &[row], "SHOW").await
             }
-            "data_directory_mode" => server.rows(&[("data_directory_mode", Text)], &[vec![Some("0700".into())]], "SHOW").await,
-            _ => server.error("42704", &format!("unrecognized configuration parameter \"{name}\"")).await,
+            "data_directory_mode" => {
+                server
+                    .rows(&[("data_directory_mode", Text)], &[vec![Some("0700".into())]], "SHOW")
+                    .await
+            }
+            _ => {
+                server
+                    .error("42704", &format!("unrecognized configuration parameter \"{name}\""))
+                    .await
+            }
         },
         Command::Slot(command) => slots::answer(server, timeline, command).await,
-        Command::StartProposer | Command::StartReplication { .. } => unreachable!("handled by the caller"),
+        Command::StartProposer | Command::StartReplication { .. } => {
+            unreachable!("handled by the caller")
+        }
     }
 }

@@ -3,8 +3,8 @@
 //! ```text
 //! timelines/ID/control    CRC-32C of the JSON, 8 hexadecimal digits, a line end, then the JSON
 //! ```
-//! The file is replaced as a whole, so a crash leaves the old or the new one. A damaged file is an error and is never made anew: the member
-//! would vote as if it had promised nothing (hazard H-D2).
+//! The file is replaced as a whole, so a crash leaves the old or the new one. A damaged file is an
+//! error and is never made anew: the member would vote as if it had promised nothing (hazard H-D2).
 
 use std::path::Path;
 use std::{fs, io};
@@ -65,7 +65,12 @@ impl Identity {
 
     /// The segment of the timeline `id` that holds the byte at `lsn`.
     pub const fn segment_at(&self, id: TimelineId, lsn: Lsn) -> Segment {
-        Segment { timeline_id: id, pg_timeline_id: self.pg_timeline_id, number: self.segment_number(lsn), size: self.wal_segment_size }
+        Segment {
+            timeline_id: id,
+            pg_timeline_id: self.pg_timeline_id,
+            number: self.segment_number(lsn),
+            size: self.wal_segment_size,
+        }
     }
 
     /// File name of a segment, as in Postgres's `pg_wal`.
@@ -77,8 +82,9 @@ impl Identity {
 /// Content of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlFile {
-    /// Version of this format: 1; 2 with a `local_from_lsn`; 3 with a `postgres_version`. A program that does not know these fields would
-    /// take holes for WAL, or make up page headers of the wrong major.
+    /// Version of this format: 1; 2 with a `local_from_lsn`; 3 with a `postgres_version`. A program
+    /// that does not know these fields would take holes for WAL, or make up page headers of the
+    /// wrong major.
     pub version: u32,
     /// What never changes.
     pub identity: Identity,
@@ -90,12 +96,15 @@ pub struct ControlFile {
     pub history: History,
     /// WAL up to here was known to be committed when this was written.
     pub commit_lsn: Lsn,
-    /// WAL up to here was durable when this was written. If a start finds less, the disk has lost WAL that others count on.
+    /// WAL up to here was durable when this was written. If a start finds less, the disk has lost
+    /// WAL that others count on.
     pub flush_lsn_min: Lsn,
-    /// While `commit_lsn` is not beyond this, nothing is left to archive or to delete here, and a start need not ask the object store.
+    /// While `commit_lsn` is not beyond this, nothing is left to archive or to delete here, and a
+    /// start need not ask the object store.
     #[serde(default)]
     pub resting_lsn: Lsn,
-    /// WAL before this position is archived or has expired. Whatever this disk has there does not count.
+    /// WAL before this position is archived or has expired. Whatever this disk has there does not
+    /// count.
     #[serde(default)]
     pub local_from_lsn: Lsn,
 }
@@ -106,8 +115,14 @@ impl ControlFile {
         if !segment::is_valid_size(new.wal_segment_size) {
             return Err(format!("Postgres has no WAL segments of {} bytes", new.wal_segment_size));
         }
-        if !new.start_lsn.is_valid() || !new.start_lsn.0.is_multiple_of(8) || new.prev_record_lsn >= new.start_lsn {
-            return Err(format!("{} is no record boundary behind a record that starts at {}", new.start_lsn, new.prev_record_lsn));
+        if !new.start_lsn.is_valid()
+            || !new.start_lsn.0.is_multiple_of(8)
+            || new.prev_record_lsn >= new.start_lsn
+        {
+            return Err(format!(
+                "{} is no record boundary behind a record that starts at {}",
+                new.start_lsn, new.prev_record_lsn
+            ));
         }
         let configuration = new.configuration.checked().map_err(|error| error.to_string())?;
         let identity = Identity {
@@ -142,24 +157,34 @@ impl ControlFile {
     /// Reads the file in a timeline's directory.
     pub fn read(dir: &Path) -> io::Result<ControlFile> {
         let text = fs::read_to_string(dir.join(CONTROL_FILE))?;
-        let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, format!("damaged control file: {what}"));
-        let (checksum, json) = text.split_once('\n').ok_or_else(|| damaged("it is cut off".into()))?;
+        let damaged = |what: String| {
+            io::Error::new(io::ErrorKind::InvalidData, format!("damaged control file: {what}"))
+        };
+        let (checksum, json) =
+            text.split_once('\n').ok_or_else(|| damaged("it is cut off".into()))?;
         if checksum != format!("{:08x}", crc32c::crc32c(json.as_bytes())) {
             return Err(damaged("wrong checksum".into()));
         }
-        let control: ControlFile = serde_json::from_str(json).map_err(|error| damaged(error.to_string()))?;
+        let control: ControlFile =
+            serde_json::from_str(json).map_err(|error| damaged(error.to_string()))?;
         if !(1..=3).contains(&control.version) {
             return Err(damaged(format!("version {} is newer than this program", control.version)));
         }
-        // The checksum is right, but a person may have edited the file, and the state machine relies on the order of reigns.
-        History::from_term_starts(control.history.term_starts().to_vec()).map_err(|error| damaged(error.to_string()))?;
+        // The checksum is right, but a person may have edited the file, and the state machine
+        // relies on the order of reigns.
+        History::from_term_starts(control.history.term_starts().to_vec())
+            .map_err(|error| damaged(error.to_string()))?;
         Ok(control)
     }
 
     /// Replaces the file in a timeline's directory, durably.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let json = serde_json::to_string(self)?;
-        durable_file::replace(dir, CONTROL_FILE, format!("{:08x}\n{json}", crc32c::crc32c(json.as_bytes())).as_bytes())
+        durable_file::replace(
+            dir,
+            CONTROL_FILE,
+            format!("{:08x}\n{json}", crc32c::crc32c(json.as_bytes())).as_bytes(),
+        )
     }
 
     /// What the state machine starts from, with a log that ends at `flush_lsn`.

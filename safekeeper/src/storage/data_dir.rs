@@ -10,14 +10,17 @@
 //! earlier/INCARNATION/    `known` and `timelines` of a member that this disk once was, until the quorum has given it newer copies
 //! ```
 //!
-//! A member that has lost a timeline must not take part as if it were new (hazard H-D2). So the mark is written before a creation is
-//! acknowledged. A marked timeline without readable files is quarantined, not made again.
+//! A member that has lost a timeline must not take part as if it were new (hazard H-D2). So the
+//! mark is written before a creation is acknowledged. A marked timeline without readable files is
+//! quarantined, not made again.
 //!
 //! # Crash story
-//! A directory below `timelines` without a mark was never acknowledged and never voted. If it has a control file, which is written last,
-//! the next start finishes the creation; otherwise it removes the directory. A tombstone is written before the files are removed.
+//! A directory below `timelines` without a mark was never acknowledged and never voted. If it has a
+//! control file, which is written last, the next start finishes the creation; otherwise it removes
+//! the directory. A tombstone is written before the files are removed.
 //!
-//! A disk that went back in time becomes another member: first its new incarnation is written, then the old files are moved to `earlier`.
+//! A disk that went back in time becomes another member: first its new incarnation is written, then
+//! the old files are moved to `earlier`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -86,19 +89,33 @@ impl DataDir {
     /// Opens the directory in `config`; formats it if it is empty.
     pub fn open(config: &Config) -> anyhow::Result<DataDir> {
         let path = &config.data_dir;
-        fs::create_dir_all(path.join(TIMELINES)).with_context(|| format!("cannot make {}", path.display()))?;
+        fs::create_dir_all(path.join(TIMELINES))
+            .with_context(|| format!("cannot make {}", path.display()))?;
         fs::create_dir_all(path.join(KNOWN))?;
         let lock = lock(path)?;
         let (format, is_new) = match fs::read(path.join(FORMAT_FILE)) {
             Ok(content) => {
                 let format = serde_json::from_slice::<Format>(&content);
-                (format.with_context(|| format!("{}/format.json is damaged", path.display()))?, false)
+                (
+                    format.with_context(|| format!("{}/format.json is damaged", path.display()))?,
+                    false,
+                )
             }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => (format_empty(config)?, true),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                (format_empty(config)?, true)
+            }
             Err(error) => return Err(error).context("cannot read format.json"),
         };
-        if format.version != 1 || format.node_id != config.node_id || format.tenant_id != config.tenant_id {
-            bail!("{} belongs to safekeeper {} of tenant {}", path.display(), format.node_id, format.tenant_id);
+        if format.version != 1
+            || format.node_id != config.node_id
+            || format.tenant_id != config.tenant_id
+        {
+            bail!(
+                "{} belongs to safekeeper {} of tenant {}",
+                path.display(),
+                format.node_id,
+                format.tenant_id
+            );
         }
         let member = Member { node_id: format.node_id, incarnation: format.incarnation };
         let mut data_dir = DataDir { path: path.clone(), member, is_new, format, _lock: lock };
@@ -119,7 +136,8 @@ impl DataDir {
         durable_file::replace(&self.path, FORMAT_FILE, &serde_json::to_vec(&self.format)?)
     }
 
-    /// Moves the files of the member that this disk was before to `earlier`. After a crash in the middle it does what is left.
+    /// Moves the files of the member that this disk was before to `earlier`. After a crash in the
+    /// middle it does what is left.
     fn move_earlier_files(&mut self) -> std::io::Result<()> {
         let Some(before) = self.format.before else { return Ok(()) };
         let target = self.path.join(EARLIER).join(before.to_string());
@@ -140,7 +158,10 @@ impl DataDir {
     /// Directories with what earlier members on this disk had of a timeline.
     pub fn earlier_copies(&self, id: TimelineId) -> Vec<PathBuf> {
         let members = fs::read_dir(self.path.join(EARLIER)).into_iter().flatten().flatten();
-        members.map(|member| member.path().join(TIMELINES).join(id.to_string())).filter(|dir| dir.exists()).collect()
+        members
+            .map(|member| member.path().join(TIMELINES).join(id.to_string()))
+            .filter(|dir| dir.exists())
+            .collect()
     }
 
     /// Deletes those copies: the quorum has given this disk a newer one, or needs none.
@@ -170,7 +191,9 @@ impl DataDir {
     /// All timelines, after interrupted creations and deletions have been finished.
     pub fn timelines(&self) -> anyhow::Result<BTreeMap<TimelineId, Found>> {
         let ids_in = |dir: &str| -> anyhow::Result<Vec<TimelineId>> {
-            let names = fs::read_dir(self.path.join(dir))?.map(|entry| Ok(entry?.file_name())).collect::<std::io::Result<Vec<_>>>()?;
+            let names = fs::read_dir(self.path.join(dir))?
+                .map(|entry| Ok(entry?.file_name()))
+                .collect::<std::io::Result<Vec<_>>>()?;
             Ok(names.iter().filter_map(|name| name.to_str()?.parse().ok()).collect())
         };
         let mut timelines = BTreeMap::new();
@@ -182,7 +205,9 @@ impl DataDir {
                 // A deletion was interrupted, or an attempt to join that quorum again.
                 Some(Found::Deleted | Found::Retired(_)) => self.remove_files(id)?,
                 // A creation was interrupted before the control file was written, or after that.
-                None if !self.timeline_dir(id).join(CONTROL_FILE).exists() => self.remove_files(id)?,
+                None if !self.timeline_dir(id).join(CONTROL_FILE).exists() => {
+                    self.remove_files(id)?
+                }
                 None => self.mark_as_known(id)?,
                 Some(_) => {}
             }
@@ -197,12 +222,12 @@ impl DataDir {
         self.path.join(KNOWN).join(id.to_string())
     }
 
-    /// Remembers for ever that this disk belongs to a timeline's quorum. To be called when its files are complete, and before anybody hears
-    /// of them.
+    /// Remembers for ever that this disk belongs to a timeline's quorum. To be called when its
+    /// files are complete, and before anybody hears of them.
     pub fn mark_as_known(&self, id: TimelineId) -> std::io::Result<()> {
         durable_file::sync_dir(&self.path.join(TIMELINES))?;
-        // If the timeline was here before, its tombstone is overwritten. That must be durable, or the next start would delete the new
-        // files.
+        // If the timeline was here before, its tombstone is overwritten. That must be durable, or
+        // the next start would delete the new files.
         File::create(self.mark_path(id))?.sync_all()?;
         durable_file::sync_dir(&self.path.join(KNOWN))?;
         self.remove_earlier_copies(id)
@@ -213,14 +238,16 @@ impl DataDir {
         self.bury(id, DELETED)
     }
 
-    /// Ends this disk's part in a timeline's quorum, for that generation and all before it. Repeating it is harmless.
+    /// Ends this disk's part in a timeline's quorum, for that generation and all before it.
+    /// Repeating it is harmless.
     pub fn retire(&self, id: TimelineId, generation: Generation) -> std::io::Result<()> {
         self.bury(id, &format!("{RETIRED}{generation}"))
     }
 
     /// Removes the tombstone of a deleted timeline. If a crash brings it back, it is removed again.
     pub fn forget(&self, id: TimelineId) -> std::io::Result<()> {
-        // The deletion may have failed half-way, and a start would take files without a mark for a new timeline.
+        // The deletion may have failed half-way, and a start would take files without a mark for a
+        // new timeline.
         if self.timeline_dir(id).exists() {
             self.remove_files(id)?;
         }
@@ -230,7 +257,8 @@ impl DataDir {
         }
     }
 
-    /// The oldest version of the catalog for which timelines are made. A damaged file refuses all, until the control plane replaces it.
+    /// The oldest version of the catalog for which timelines are made. A damaged file refuses all,
+    /// until the control plane replaces it.
     pub fn catalog_version_min(&self) -> std::io::Result<u64> {
         match fs::read(self.path.join(KNOWN).join(CATALOG_VERSION_FILE)) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
@@ -240,7 +268,11 @@ impl DataDir {
 
     /// Sets [`DataDir::catalog_version_min`] durably.
     pub fn set_catalog_version_min(&self, version: u64) -> std::io::Result<()> {
-        durable_file::replace(&self.path.join(KNOWN), CATALOG_VERSION_FILE, version.to_string().as_bytes())
+        durable_file::replace(
+            &self.path.join(KNOWN),
+            CATALOG_VERSION_FILE,
+            version.to_string().as_bytes(),
+        )
     }
 
     fn bury(&self, id: TimelineId, tombstone: &str) -> std::io::Result<()> {
@@ -258,13 +290,16 @@ impl DataDir {
     }
 }
 
-/// A process that has just ended, or was killed, keeps its lock until its last thread is gone. So this waits for a while.
+/// A process that has just ended, or was killed, keeps its lock until its last thread is gone. So
+/// this waits for a while.
 fn lock(path: &Path) -> anyhow::Result<File> {
-    let lock = OpenOptions::new().write(true).create(true).truncate(false).open(path.join("lock"))?;
+    let lock =
+        OpenOptions::new().write(true).create(true).truncate(false).open(path.join("lock"))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     while let Err(error) = lock.try_lock() {
         if Instant::now() > deadline {
-            return Err(error).with_context(|| format!("another safekeeper uses {}", path.display()));
+            return Err(error)
+                .with_context(|| format!("another safekeeper uses {}", path.display()));
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -276,12 +311,20 @@ fn format_empty(config: &Config) -> anyhow::Result<Format> {
     let path = &config.data_dir;
     if fs::read_dir(path.join(KNOWN))?.next().is_some() {
         bail!(
-            "{} holds timelines but no format.json: it is no longer known which member of the quorum this disk was. Restore that file, or empty the directory and replace the member",
+            "{} holds timelines but no format.json: it is no longer known which member of the \
+             quorum this disk was. Restore that file, or empty the directory and replace the \
+             member",
             path.display()
         );
     }
     let incarnation = Incarnation(rand::random());
-    let format = Format { version: 1, node_id: config.node_id, tenant_id: config.tenant_id, incarnation, before: None };
+    let format = Format {
+        version: 1,
+        node_id: config.node_id,
+        tenant_id: config.tenant_id,
+        incarnation,
+        before: None,
+    };
     durable_file::replace(path, FORMAT_FILE, &serde_json::to_vec(&format)?)?;
     tracing::info!(%incarnation, "formatted {}", path.display());
     Ok(format)

@@ -1,4 +1,5 @@
-//! System calls on files and on the disk that holds them. Nothing here knows what the files contain.
+//! System calls on files and on the disk that holds them. Nothing here knows what the files
+//! contain.
 
 use std::fs::File;
 use std::io;
@@ -21,14 +22,16 @@ pub fn write_zeros(file: &File, mut from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives back the space of whole blocks between two offsets, whose content nobody needs. Does nothing where the file system has no holes.
+/// Gives back the space of whole blocks between two offsets, whose content nobody needs. Does
+/// nothing where the file system has no holes.
 pub fn punch_hole(file: &File, from: u64, to: u64) -> io::Result<()> {
     try_punch(file, from.next_multiple_of(BLOCK_BYTES), to).map(drop)
 }
 
 /// Leaves only zeros between two offsets. They are not durable before the file is synced.
 ///
-/// It does not ask where the file has data: to answer `SEEK_DATA` or `SEEK_HOLE` for a changed file, ZFS first writes out its whole pool.
+/// It does not ask where the file has data: to answer `SEEK_DATA` or `SEEK_HOLE` for a changed
+/// file, ZFS first writes out its whole pool.
 pub fn erase(file: &File, from: u64, to: u64) -> io::Result<()> {
     if try_punch(file, from, to)? { Ok(()) } else { overwrite_data(file, from, to) }
 }
@@ -46,14 +49,18 @@ fn overwrite_data(file: &File, from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a hole of exactly these bytes. Returns `false` if the file system has no holes, or is too full to record one more.
+/// Makes a hole of exactly these bytes. Returns `false` if the file system has no holes, or is too
+/// full to record one more.
 fn try_punch(file: &File, from: u64, to: u64) -> io::Result<bool> {
     if from >= to {
         return Ok(true);
     }
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     // SAFETY: a system call on a descriptor that we own.
-    if unsafe { libc::fallocate(file.as_raw_fd(), mode, from as libc::off_t, (to - from) as libc::off_t) } == 0 {
+    if unsafe {
+        libc::fallocate(file.as_raw_fd(), mode, from as libc::off_t, (to - from) as libc::off_t)
+    } == 0
+    {
         return Ok(true);
     }
     match io::Error::last_os_error() {
@@ -76,11 +83,13 @@ pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Ends the process after a write or sync has failed. Nobody can tell then what is on the disk, and the kernel may report success for a
-/// second attempt although the data is lost. The next start reads what is really there.
+/// Ends the process after a write or sync has failed. Nobody can tell then what is on the disk, and
+/// the kernel may report success for a second attempt although the data is lost. The next start
+/// reads what is really there.
 pub fn exit_after_failed_write(what: &str, error: &io::Error) -> ! {
     tracing::error!(
-        "cannot make {what} durable: {error}. The safekeeper ends; what it acknowledged is safe, and it goes on when it is started again"
+        "cannot make {what} durable: {error}. The safekeeper ends; what it acknowledged is safe, \
+         and it goes on when it is started again"
     );
     std::process::exit(74)
 }

@@ -1,4 +1,5 @@
-//! What a safekeeper keeps: files on its own disk, and WAL in the archive. Nothing here knows of proposers, replies or connections.
+//! What a safekeeper keeps: files on its own disk, and WAL in the archive. Nothing here knows of
+//! proposers, replies or connections.
 //!
 //! From the bottom up. Each file uses only those before it in this list:
 //! - [`disk`]: durable steps on single files, and the space on a disk

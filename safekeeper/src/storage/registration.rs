@@ -1,19 +1,21 @@
 //! Proves that this disk is in its newest state (`docs/rfcs/0005-registration.md`).
 //!
-//! A disk that was restored from a copy has forgotten promises and commits, and cannot tell: all its files look as they should. So the
-//! object store counts. At each start, and after every minute in which its disk has changed, a safekeeper takes the next number there:
+//! A disk that was restored from a copy has forgotten promises and commits, and cannot tell: all
+//! its files look as they should. So the object store counts. At each start, and after every minute
+//! in which its disk has changed, a safekeeper takes the next number there:
 //!
 //! ```text
 //! TENANT/nodes/safekeeper-ID/NUMBER    20 digits; the content repeats the number and adds a random nonce
 //! registration.json                    in the data directory: the last number and nonce that were taken, and those that are being taken
 //! ```
-//! After a start only the disk with the newest number and its nonce votes. Any other disk is a *stranger*: it gets a new incarnation, and
-//! becomes a member again by a change of the quorum.
+//! After a start only the disk with the newest number and its nonce votes. Any other disk is a
+//! *stranger*: it gets a new incarnation, and becomes a member again by a change of the quorum.
 //!
 //! # Crash story
-//! A number and its nonce are on the disk before they are put into the object store. After a crash in between, the next start puts them
-//! again; after a crash right behind the put, the next start recognizes them (hazard H-N12). Old numbers are deleted only after a newer one
-//! was listed, so a disk that went back in time always finds a newer number than its own.
+//! A number and its nonce are on the disk before they are put into the object store. After a crash
+//! in between, the next start puts them again; after a crash right behind the put, the next start
+//! recognizes them (hazard H-N12). Old numbers are deleted only after a newer one was listed, so a
+//! disk that went back in time always finds a newer number than its own.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,13 +32,14 @@ use wire::durable_file;
 use crate::config::Config;
 use crate::storage::data_dir::DataDir;
 
-/// How often a running safekeeper takes a number, or confirms its last one. A restored disk can lack this much of the past without being found
-/// out.
+/// How often a running safekeeper takes a number, or confirms its last one. A restored disk can
+/// lack this much of the past without being found out.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
-/// Longest that a start waits for the object store. Without an answer, the votes of this member count only together with those of all
-/// others.
+/// Longest that a start waits for the object store. Without an answer, the votes of this member
+/// count only together with those of all others.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many of the newest numbers stay in the object store. One would do; two let people see that a safekeeper lives.
+/// How many of the newest numbers stay in the object store. One would do; two let people see that a
+/// safekeeper lives.
 const NUMBERS_KEPT: usize = 2;
 /// Older numbers are deleted once there are so many, in one request.
 const NUMBERS_MAX: usize = 16;
@@ -70,8 +73,9 @@ pub enum Verdict {
         /// The highest number in the object store.
         newest: u64,
     },
-    /// The object store lacks numbers that this disk has taken: it was restored itself, or replaced by another one (hazard H-N4). It can
-    /// say nothing about disks that were started before it has taken new numbers. The text says what is missing.
+    /// The object store lacks numbers that this disk has taken: it was restored itself, or replaced
+    /// by another one (hazard H-N4). It can say nothing about disks that were started before it has
+    /// taken new numbers. The text says what is missing.
     StoreOutdated(String),
     /// The object store gave no answer, for the reason in the text.
     Unknown(String),
@@ -82,7 +86,9 @@ impl Verdict {
     pub fn standing(&self) -> Standing {
         match self {
             Verdict::Newest => Standing::Listed,
-            Verdict::Superseded { .. } | Verdict::StoreOutdated(_) | Verdict::Unknown(_) => Standing::Unknown,
+            Verdict::Superseded { .. } | Verdict::StoreOutdated(_) | Verdict::Unknown(_) => {
+                Standing::Unknown
+            }
         }
     }
 }
@@ -98,13 +104,28 @@ pub struct Registration {
 
 impl Registration {
     /// For the safekeeper with its data in `data_dir`. Does not connect.
-    pub fn new(object_store: Option<&str>, tenant_id: TenantId, node_id: NodeId, data_dir: &Path) -> Registration {
+    pub fn new(
+        object_store: Option<&str>,
+        tenant_id: TenantId,
+        node_id: NodeId,
+        data_dir: &Path,
+    ) -> Registration {
         let folder = format!("{tenant_id}/nodes/safekeeper-{node_id}/");
-        Registration { object_store: object_store.map(str::to_owned), folder, data_dir: data_dir.into(), bucket: OnceCell::new() }
+        Registration {
+            object_store: object_store.map(str::to_owned),
+            folder,
+            data_dir: data_dir.into(),
+            bucket: OnceCell::new(),
+        }
     }
 
     /// The same numbers for a whole node, whose files are in `dir`.
-    pub fn of_node(object_store: &str, tenant_id: TenantId, node_id: NodeId, dir: &Path) -> Registration {
+    pub fn of_node(
+        object_store: &str,
+        tenant_id: TenantId,
+        node_id: NodeId,
+        dir: &Path,
+    ) -> Registration {
         Registration {
             folder: format!("{tenant_id}/nodes/node-{node_id}/"),
             ..Registration::new(Some(object_store), tenant_id, node_id, dir)
@@ -117,7 +138,10 @@ impl Registration {
     }
 
     async fn bucket(&self) -> Result<&dyn Bucket, BucketError> {
-        let url = self.object_store.as_deref().ok_or_else(|| BucketError::Refused("no object store is configured".into()))?;
+        let url = self
+            .object_store
+            .as_deref()
+            .ok_or_else(|| BucketError::Refused("no object store is configured".into()))?;
         self.bucket.get_or_try_init(|| bucket::open(url)).await.map(AsRef::as_ref)
     }
 
@@ -141,7 +165,8 @@ impl Registration {
     /// All numbers in the object store, ascending.
     async fn numbers(&self) -> Result<Vec<u64>, BucketError> {
         let keys = self.bucket().await?.list(&self.folder, usize::MAX).await?;
-        let mut numbers: Vec<u64> = keys.iter().filter_map(|key| key.strip_prefix(&self.folder)?.parse().ok()).collect();
+        let mut numbers: Vec<u64> =
+            keys.iter().filter_map(|key| key.strip_prefix(&self.folder)?.parse().ok()).collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
@@ -149,22 +174,31 @@ impl Registration {
     async fn newest(&self) -> Result<Option<Pair>, BucketError> {
         let Some(number) = self.numbers().await?.pop() else { return Ok(None) };
         let content = self.bucket().await?.get(&self.key(number)).await?;
-        let pair: Pair = serde_json::from_slice(&content)
-            .map_err(|error| BucketError::Refused(format!("{} is no registration: {error}", self.key(number))))?;
+        let pair: Pair = serde_json::from_slice(&content).map_err(|error| {
+            BucketError::Refused(format!("{} is no registration: {error}", self.key(number)))
+        })?;
         Ok(Some(pair))
     }
 
-    /// Finds out whether this disk is in its newest state, and takes the next number if so. Ends in a few seconds.
+    /// Finds out whether this disk is in its newest state, and takes the next number if so. Ends in
+    /// a few seconds.
     pub async fn check(&self) -> std::io::Result<Verdict> {
         let ticket = self.read_ticket()?;
         let verdict = self.within(START_TIMEOUT, self.compare(ticket)).await;
         Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_string())))
     }
 
-    async fn within(&self, timeout: Duration, work: impl Future<Output = Result<Verdict, BucketError>>) -> Result<Verdict, BucketError> {
+    async fn within(
+        &self,
+        timeout: Duration,
+        work: impl Future<Output = Result<Verdict, BucketError>>,
+    ) -> Result<Verdict, BucketError> {
         tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
             // Opening it may be what hangs.
-            let address = self.bucket.get().map_or_else(|| self.object_store.clone().unwrap_or_default(), |bucket| bucket.address());
+            let address = self.bucket.get().map_or_else(
+                || self.object_store.clone().unwrap_or_default(),
+                |bucket| bucket.address(),
+            );
             Err(BucketError::Unavailable(bucket::outage::no_answer(&address, timeout)))
         })
     }
@@ -174,8 +208,8 @@ impl Registration {
         let newest_number = newest.map_or(0, |newest| newest.number);
         if newest.is_some() && (newest == ticket.taken || newest == ticket.next) {
             if newest == ticket.next {
-                // `next` is about to be overwritten. After a crash before the following number is put, only `taken` can prove that this
-                // disk is the newest.
+                // `next` is about to be overwritten. After a crash before the following number is
+                // put, only `taken` can prove that this disk is the newest.
                 self.write_ticket(Ticket { taken: newest, next: None }).map_err(ticket_error)?;
             }
             return self.take(newest_number + 1).await;
@@ -186,10 +220,12 @@ impl Registration {
             // The first number that this member wanted to take never arrived.
             (None, Some(next)) if newest_number < next.number => self.take(next.number).await,
             (Some(taken), _) if newest_number < taken.number => {
-                // This may still be the newest disk, but the object store can confirm that only at the next start.
+                // This may still be the newest disk, but the object store can confirm that only at
+                // the next start.
                 self.take(taken.number + 1).await?;
                 Ok(Verdict::StoreOutdated(format!(
-                    "the object store is older than this disk: it knows of start {newest_number}, and start {} was registered there",
+                    "the object store is older than this disk: it knows of start {newest_number}, \
+                     and start {} was registered there",
                     taken.number
                 )))
             }
@@ -197,18 +233,23 @@ impl Registration {
         }
     }
 
-    /// Takes the next number while the safekeeper runs. [`Verdict::Superseded`] if another copy of this disk was faster: then this one must
-    /// not vote any more. Ends within [`RENEWAL_INTERVAL`].
+    /// Takes the next number while the safekeeper runs. [`Verdict::Superseded`] if another copy of
+    /// this disk was faster: then this one must not vote any more. Ends within
+    /// [`RENEWAL_INTERVAL`].
     pub async fn renew(&self) -> Result<Verdict, BucketError> {
         let ticket = self.read_ticket().map_err(ticket_error)?;
         let number = ticket.taken.map_or(0, |pair| pair.number) + 1;
         self.within(RENEWAL_INTERVAL, self.take(number)).await
     }
 
-    /// As [`Registration::renew`], with one listing, for a disk that has not changed since its last number: a copy from that time lacks
-    /// nothing, so no new number has to tell the two apart (hazard H-N72).
+    /// As [`Registration::renew`], with one listing, for a disk that has not changed since its last
+    /// number: a copy from that time lacks nothing, so no new number has to tell the two apart
+    /// (hazard H-N72).
     pub async fn confirm(&self) -> Result<Verdict, BucketError> {
-        let Ticket { taken: Some(taken), next: None } = self.read_ticket().map_err(ticket_error)? else { return self.renew().await };
+        let Ticket { taken: Some(taken), next: None } = self.read_ticket().map_err(ticket_error)?
+        else {
+            return self.renew().await;
+        };
         let confirming = async {
             match self.newest_number().await? {
                 Some(newest) if newest == taken.number => Ok(Verdict::Newest),
@@ -220,8 +261,9 @@ impl Registration {
         self.within(RENEWAL_INTERVAL, confirming).await
     }
 
-    /// As [`Registration::renew`], with one put and no listing. That finds a copy which has taken the next number, but not one that has
-    /// deleted it again: so this is only for a caller whose last number is too young for that (hazard H-N73).
+    /// As [`Registration::renew`], with one put and no listing. That finds a copy which has taken
+    /// the next number, but not one that has deleted it again: so this is only for a caller whose
+    /// last number is too young for that (hazard H-N73).
     pub async fn advance(&self) -> Result<Verdict, BucketError> {
         let ticket = self.read_ticket().map_err(ticket_error)?;
         let number = ticket.taken.map_or(0, |pair| pair.number) + 1;
@@ -236,14 +278,20 @@ impl Registration {
         self.within(RENEWAL_INTERVAL, advancing).await
     }
 
-    /// Puts `number`, or a higher one that was begun before. Returns it, and whether the object in the store is ours.
+    /// Puts `number`, or a higher one that was begun before. Returns it, and whether the object in
+    /// the store is ours.
     async fn put(&self, number: u64) -> Result<(Pair, bool), BucketError> {
         let ticket = self.read_ticket().map_err(ticket_error)?;
-        // An earlier attempt may still arrive at the object store. So its nonce is used again, never replaced.
-        let next = ticket.next.filter(|next| next.number >= number).unwrap_or_else(|| Pair { number, nonce: rand::random() });
+        // An earlier attempt may still arrive at the object store. So its nonce is used again,
+        // never replaced.
+        let next = ticket
+            .next
+            .filter(|next| next.number >= number)
+            .unwrap_or_else(|| Pair { number, nonce: rand::random() });
         self.write_ticket(Ticket { next: Some(next), ..ticket }).map_err(ticket_error)?;
 
-        let content = Bytes::from(serde_json::to_vec(&next).map_err(|error| ticket_error(error.into()))?);
+        let content =
+            Bytes::from(serde_json::to_vec(&next).map_err(|error| ticket_error(error.into()))?);
         Ok((next, put_once(self.bucket().await?, &self.key(next.number), content).await?))
     }
 
@@ -257,17 +305,22 @@ impl Registration {
         self.write_ticket(Ticket { taken: Some(next), next: None }).map_err(ticket_error)?;
 
         if numbers.len() >= NUMBERS_MAX {
-            let old: Vec<String> = numbers[..numbers.len() - NUMBERS_KEPT].iter().map(|old| self.key(*old)).collect();
+            let old: Vec<String> =
+                numbers[..numbers.len() - NUMBERS_KEPT].iter().map(|old| self.key(*old)).collect();
             self.bucket().await?.delete_all(&old).await?;
         }
         Ok(Verdict::Newest)
     }
 
-    /// Begins anew behind the number `newest`, for a disk that has just become another member. Its new incarnation must be durable before:
-    /// a crash in between then makes the disk a stranger once more, and not a member that forgot something.
+    /// Begins anew behind the number `newest`, for a disk that has just become another member. Its
+    /// new incarnation must be durable before: a crash in between then makes the disk a stranger
+    /// once more, and not a member that forgot something.
     pub async fn begin_after(&self, newest: u64) -> std::io::Result<Verdict> {
         let number = newest + 1;
-        self.write_ticket(Ticket { taken: None, next: Some(Pair { number, nonce: rand::random() }) })?;
+        self.write_ticket(Ticket {
+            taken: None,
+            next: Some(Pair { number, nonce: rand::random() }),
+        })?;
         let verdict = self.within(START_TIMEOUT, self.take(number)).await;
         Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_string())))
     }
@@ -291,7 +344,12 @@ pub struct Admitted {
 pub async fn admit(config: &Config) -> anyhow::Result<Admitted> {
     let settings = config.clone();
     let mut data_dir = tokio::task::spawn_blocking(move || DataDir::open(&settings)).await??;
-    let registration = Registration::new(config.object_store.as_deref(), config.tenant_id, config.node_id, data_dir.path());
+    let registration = Registration::new(
+        config.object_store.as_deref(),
+        config.tenant_id,
+        config.node_id,
+        data_dir.path(),
+    );
     let mut verdict = registration.check().await?;
     if let Verdict::Superseded { newest } = verdict {
         if !data_dir.is_new {
@@ -352,7 +410,11 @@ mod tests {
         disks.restore(&old);
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Superseded { newest: 7 });
         std::fs::remove_file(disks.data_dir.join(FILE)).unwrap();
-        assert_eq!(disks.open().check().await.unwrap(), Verdict::Superseded { newest: 7 }, "a copy from before there were numbers");
+        assert_eq!(
+            disks.open().check().await.unwrap(),
+            Verdict::Superseded { newest: 7 },
+            "a copy from before there were numbers"
+        );
         disks.restore(&new);
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest);
         for _ in 8..NUMBERS_MAX {
@@ -370,10 +432,18 @@ mod tests {
         disks.restore(&original);
         assert_eq!(disks.open().renew().await.unwrap(), Verdict::Superseded { newest: 2 });
         for _ in 0..NUMBERS_MAX {
-            disks.open().begin_after(disks.open().numbers().await.unwrap().pop().unwrap()).await.unwrap();
+            disks
+                .open()
+                .begin_after(disks.open().numbers().await.unwrap().pop().unwrap())
+                .await
+                .unwrap();
         }
         disks.restore(&original);
-        assert_eq!(disks.open().renew().await.unwrap(), Verdict::Superseded { newest: 18 }, "its own next number has been deleted");
+        assert_eq!(
+            disks.open().renew().await.unwrap(),
+            Verdict::Superseded { newest: 18 },
+            "its own next number has been deleted"
+        );
     }
 
     /// Hazard H-N72.
@@ -393,7 +463,11 @@ mod tests {
 
         disks.restore(&copy);
         assert_eq!(disks.open().advance().await.unwrap(), Verdict::Newest);
-        assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "a number without a listing counts at the next start");
+        assert_eq!(
+            disks.open().check().await.unwrap(),
+            Verdict::Newest,
+            "a number without a listing counts at the next start"
+        );
     }
 
     /// Dying at each step: nobody becomes a stranger by that (hazard H-N12).
@@ -407,16 +481,27 @@ mod tests {
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "died before the put");
         assert_eq!(disks.open().newest().await.unwrap(), Some(Pair { number: 2, nonce: 22 }));
         let before = disks.ticket_file();
-        let ticket = Ticket { next: Some(Pair { number: 3, nonce: 33 }), ..disks.open().read_ticket().unwrap() };
+        let ticket = Ticket {
+            next: Some(Pair { number: 3, nonce: 33 }),
+            ..disks.open().read_ticket().unwrap()
+        };
         disks.open().write_ticket(ticket).unwrap();
         let put = disks.ticket_file();
         disks.open().renew().await.unwrap();
         disks.restore(&put);
-        assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "died right after the put");
+        assert_eq!(
+            disks.open().check().await.unwrap(),
+            Verdict::Newest,
+            "died right after the put"
+        );
         disks.restore(&before);
         assert!(matches!(disks.open().check().await.unwrap(), Verdict::Superseded { .. }));
         disks.open().begin_after(9).await.unwrap();
-        assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "a stranger with its new incarnation");
+        assert_eq!(
+            disks.open().check().await.unwrap(),
+            Verdict::Newest,
+            "a stranger with its new incarnation"
+        );
     }
 
     #[tokio::test]
@@ -426,9 +511,15 @@ mod tests {
         registration.check().await.unwrap();
         // One died right after its put.
         let next = Pair { number: 2, nonce: 22 };
-        registration.write_ticket(Ticket { next: Some(next), ..registration.read_ticket().unwrap() }).unwrap();
+        registration
+            .write_ticket(Ticket { next: Some(next), ..registration.read_ticket().unwrap() })
+            .unwrap();
         let content = Bytes::from(serde_json::to_vec(&next).unwrap());
-        assert!(put_once(registration.bucket().await.unwrap(), &registration.key(2), content).await.unwrap());
+        assert!(
+            put_once(registration.bucket().await.unwrap(), &registration.key(2), content)
+                .await
+                .unwrap()
+        );
         // The next one cannot put its own number.
         let obstacle = disks.store.join(registration.key(3));
         std::fs::create_dir(&obstacle).unwrap();

@@ -63,7 +63,8 @@ impl Log {
     }
 }
 
-/// H-D4: both leaders write a record of the same size behind the same one, so the loser's second record fits the winner's first.
+/// H-D4: both leaders write a record of the same size behind the same one, so the loser's second
+/// record fits the winner's first.
 #[test]
 fn wal_of_a_loser_does_not_come_back() {
     let mut log = Log::new();
@@ -167,7 +168,15 @@ fn a_boundary_is_found_behind_a_segment_switch() {
     use pgformat::records::{rmgr, xlog};
     let mut log = Log::new();
     let mut writer = WalWriter::new(identity().wal(), START, PREV);
-    writer.append(&NewRecord { xid: 0, rmid: rmgr::XLOG, info: xlog::SWITCH, main: vec![], images: vec![] }).unwrap();
+    writer
+        .append(&NewRecord {
+            xid: 0,
+            rmid: rmgr::XLOG,
+            info: xlog::SWITCH,
+            main: vec![],
+            images: vec![],
+        })
+        .unwrap();
     log.appender.write(START, &writer.into_bytes()).unwrap();
     let reader = WalReader::new(TimelineId([1; 16]), log.segments.clone(), None);
     let find = |lsn| record_boundary::find(&reader, &identity(), Lsn(lsn)).unwrap();
@@ -177,11 +186,17 @@ fn a_boundary_is_found_behind_a_segment_switch() {
 
 /// From now on, `lseek` with `SEEK_DATA` or `SEEK_HOLE` fails in this thread.
 fn forbid_seeking_holes() {
-    // Offsets in the kernel's `seccomp_data`: the number of the system call, and the low half of its third argument.
+    // Offsets in the kernel's `seccomp_data`: the number of the system call, and the low half of
+    // its third argument.
     const NUMBER: u32 = 0;
     const WHENCE: u32 = if cfg!(target_endian = "little") { 32 } else { 36 };
 
-    let instruction = |code: u32, k, skip_if_false| libc::sock_filter { code: code as u16, jt: 0, jf: skip_if_false, k };
+    let instruction = |code: u32, k, skip_if_false| libc::sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf: skip_if_false,
+        k,
+    };
     let mut filter = [
         instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, NUMBER, 0),
         instruction(libc::BPF_JMP | libc::BPF_JEQ, libc::SYS_lseek as u32, 3),
@@ -195,7 +210,14 @@ fn forbid_seeking_holes() {
     // SAFETY: both calls change only this thread, and the kernel copies the filter.
     unsafe {
         assert_eq!(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize), 0);
-        assert_eq!(libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER as usize, &raw const program), 0);
+        assert_eq!(
+            libc::prctl(
+                libc::PR_SET_SECCOMP,
+                libc::SECCOMP_MODE_FILTER as usize,
+                &raw const program
+            ),
+            0
+        );
     }
 }
 

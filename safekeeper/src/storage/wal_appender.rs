@@ -1,8 +1,9 @@
-//! Writes at the end of a timeline's log. [`WalAppender::sync`] is the fdatasync that makes a commit durable on this safekeeper.
+//! Writes at the end of a timeline's log. [`WalAppender::sync`] is the fdatasync that makes a
+//! commit durable on this safekeeper.
 //!
-//! A segment is a hole when it is made, and is filled with zeros a little ahead of the WAL. So the fdatasync of a commit has no metadata to
-//! write, and an idle branch takes next to no space (hazard H-D27). What a crash leaves behind the end of the log is the business of
-//! `wal_segments`.
+//! A segment is a hole when it is made, and is filled with zeros a little ahead of the WAL. So the
+//! fdatasync of a commit has no metadata to write, and an idle branch takes next to no space
+//! (hazard H-D27). What a crash leaves behind the end of the log is the business of `wal_segments`.
 
 use std::fs::File;
 use std::io;
@@ -13,12 +14,15 @@ use types::Lsn;
 use crate::storage::disk;
 use crate::storage::wal_segments::WalSegments;
 
-/// How far ahead of the WAL files are filled with zeros: about one commit in a thousand has to do that.
+/// How far ahead of the WAL files are filled with zeros: about one commit in a thousand has to do
+/// that.
 const ZERO_AHEAD_BYTES: u64 = 1 << 20;
-/// With this much WAL between two syncs, taking new space costs less than writing zeros first, which the disk would have to store as well.
+/// With this much WAL between two syncs, taking new space costs less than writing zeros first,
+/// which the disk would have to store as well.
 const BULK_BYTES: usize = 128 << 10;
 
-/// The only writer of a timeline's segments. It holds a file open from the first [`WalAppender::write`] until [`WalAppender::go_idle`].
+/// The only writer of a timeline's segments. It holds a file open from the first
+/// [`WalAppender::write`] until [`WalAppender::go_idle`].
 #[derive(Debug)]
 pub struct WalAppender {
     segments: WalSegments,
@@ -38,7 +42,8 @@ struct OpenSegment {
 }
 
 impl WalAppender {
-    /// Writes to `segments`, behind whose log there must be only zeros and holes: [`WalSegments::recover`] sees to that.
+    /// Writes to `segments`, behind whose log there must be only zeros and holes:
+    /// [`WalSegments::recover`] sees to that.
     pub fn new(segments: WalSegments) -> WalAppender {
         WalAppender { segments, open: None, is_bulk: false }
     }
@@ -59,13 +64,18 @@ impl WalAppender {
             let number = self.segments.identity().segment_number(at);
             let segment_start = self.segments.identity().segment_start(number);
             let segment_end = self.segments.identity().segment_start(number + 1);
-            let (piece, remaining) = wal.split_at(wal.len().min(segment_end.bytes_since(at) as usize));
+            let (piece, remaining) =
+                wal.split_at(wal.len().min(segment_end.bytes_since(at) as usize));
             let piece_end = Lsn(at.0 + piece.len() as u64);
             let zeros_ahead = if self.is_bulk { 0 } else { ZERO_AHEAD_BYTES };
             let open = self.open_segment(number, at)?;
             if piece_end > open.allocated_to {
                 let zeros_end = Lsn((piece_end.0 + zeros_ahead).min(segment_end.0));
-                disk::write_zeros(&open.file, piece_end.bytes_since(segment_start), zeros_end.bytes_since(segment_start))?;
+                disk::write_zeros(
+                    &open.file,
+                    piece_end.bytes_since(segment_start),
+                    zeros_end.bytes_since(segment_start),
+                )?;
                 open.allocated_to = zeros_end;
             }
             open.file.write_all_at(piece, at.bytes_since(segment_start))?;
@@ -81,7 +91,8 @@ impl WalAppender {
             self.sync()?;
             let file = self.segments.open_or_create(number)?;
             // A start, a truncation and going idle all leave a hole behind the log's end.
-            self.open = Some(OpenSegment { number, file, allocated_to: log_end, unsynced_bytes: 0 });
+            self.open =
+                Some(OpenSegment { number, file, allocated_to: log_end, unsynced_bytes: 0 });
         }
         self.open.as_mut().ok_or_else(|| unreachable!("opened above"))
     }
@@ -93,7 +104,9 @@ impl WalAppender {
 
     /// Makes everything written durable.
     pub fn sync(&mut self) -> io::Result<()> {
-        let Some(open) = self.open.as_mut().filter(|open| open.unsynced_bytes > 0) else { return Ok(()) };
+        let Some(open) = self.open.as_mut().filter(|open| open.unsynced_bytes > 0) else {
+            return Ok(());
+        };
         open.file.sync_data()?;
         self.is_bulk = open.unsynced_bytes >= BULK_BYTES;
         open.unsynced_bytes = 0;
@@ -106,12 +119,16 @@ impl WalAppender {
         self.segments.wipe_after(log_end)
     }
 
-    /// For when nobody writes any more: closes the file and gives back the space behind the end of the log, which a start would have to
-    /// read as well.
+    /// For when nobody writes any more: closes the file and gives back the space behind the end of
+    /// the log, which a start would have to read as well.
     pub fn go_idle(&mut self, log_end: Lsn) -> io::Result<()> {
         if let Some(open) = self.open.as_ref().filter(|open| open.allocated_to > log_end) {
             let segment_start = self.segments.identity().segment_start(open.number);
-            disk::punch_hole(&open.file, log_end.bytes_since(segment_start), open.allocated_to.bytes_since(segment_start))?;
+            disk::punch_hole(
+                &open.file,
+                log_end.bytes_since(segment_start),
+                open.allocated_to.bytes_since(segment_start),
+            )?;
         }
         self.close()
     }

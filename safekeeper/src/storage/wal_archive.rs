@@ -1,4 +1,5 @@
-//! The WAL archive as this safekeeper uses it: opened when it is first needed, with a cache of the segments that readers are busy with.
+//! The WAL archive as this safekeeper uses it: opened when it is first needed, with a cache of the
+//! segments that readers are busy with.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -23,8 +24,8 @@ pub struct WalArchive {
 }
 
 impl WalArchive {
-    /// The archive in the object store at the URL `object_store`. Does not connect: a safekeeper works without it for as long as its disk
-    /// has room.
+    /// The archive in the object store at the URL `object_store`. Does not connect: a safekeeper
+    /// works without it for as long as its disk has room.
     pub fn new(object_store: &str, tenant_id: TenantId) -> WalArchive {
         let cache = Mutex::new(LruCache::new(CACHED_SEGMENTS));
         WalArchive { object_store: object_store.into(), tenant_id, archive: OnceCell::new(), cache }
@@ -32,12 +33,13 @@ impl WalArchive {
 
     /// The archive without the cache. The first call opens the object store.
     pub async fn open(&self) -> Result<&Archive, ArchiveError> {
-        let open = async { Ok(Archive::new(bucket::open(&self.object_store).await?, self.tenant_id)) };
+        let open =
+            async { Ok(Archive::new(bucket::open(&self.object_store).await?, self.tenant_id)) };
         self.archive.get_or_try_init(|| open).await
     }
 
-    /// What is archived of a segment, which must be more than `offset` bytes. Blocks on the object store, but lets tokio move other tasks
-    /// to other threads meanwhile.
+    /// What is archived of a segment, which must be more than `offset` bytes. Blocks on the object
+    /// store, but lets tokio move other tasks to other threads meanwhile.
     pub fn read(&self, segment: Segment, offset: usize) -> io::Result<Bytes> {
         let cache = || self.cache.lock();
         if let Some(wal) = cache().get(&segment).filter(|wal| wal.len() > offset) {
@@ -52,17 +54,22 @@ impl WalArchive {
             Err(error) if !error.is_not_found() => Err(io::Error::other(error)),
             _ => Err(io::Error::new(
                 io::ErrorKind::NotFound,
-                format!("WAL segment {} is neither on this disk nor in the archive", segment.name()),
+                format!(
+                    "WAL segment {} is neither on this disk nor in the archive",
+                    segment.name()
+                ),
             )),
         }
     }
 
-    /// Forgets what was read, because the end of a timeline's archive may be written anew after the loss of its quorum.
+    /// Forgets what was read, because the end of a timeline's archive may be written anew after the
+    /// loss of its quorum.
     pub fn clear_cache(&self) {
         self.cache.lock().clear();
     }
 
-    /// Removes everything of a deleted timeline. Blocks on the object store: not for threads that run tokio's tasks.
+    /// Removes everything of a deleted timeline. Blocks on the object store: not for threads that
+    /// run tokio's tasks.
     pub fn delete(&self, id: TimelineId) -> Result<(), ArchiveError> {
         tokio::runtime::Handle::current().block_on(async { self.open().await?.delete(id).await })
     }

@@ -1,17 +1,21 @@
-//! One timeline's WAL in segment files, named and laid out as Postgres's own: `pg_waldump` reads them.
+//! One timeline's WAL in segment files, named and laid out as Postgres's own: `pg_waldump` reads
+//! them.
 //!
-//! Everything here but reading is durable when it returns, and can be repeated after a crash in the middle. Segments disappear in an order
-//! that never leaves a gap in the log. New WAL is written by `wal_appender`.
+//! Everything here but reading is durable when it returns, and can be repeated after a crash in the
+//! middle. Segments disappear in an order that never leaves a gap in the log. New WAL is written by
+//! `wal_appender`.
 //!
 //! # Crash story
-//! After a crash, anything that was ever written may lie behind the end of the log: torn records, or whole ones of a leader that lost an
-//! election. [`WalSegments::recover`] finds the end, and erases the rest. That becomes durable when the segment is next opened for
-//! writing, so that a start need not sync a file for each idle timeline; a crash before then leaves the same end to be found again.
-//! [`WalSegments::wipe_after`] erases durably before a new leader's WAL is written. So no later scan can take old records for a part of the
-//! log (hazard H-D4).
+//! After a crash, anything that was ever written may lie behind the end of the log: torn records,
+//! or whole ones of a leader that lost an election. [`WalSegments::recover`] finds the end, and
+//! erases the rest. That becomes durable when the segment is next opened for writing, so that a
+//! start need not sync a file for each idle timeline; a crash before then leaves the same end to be
+//! found again. [`WalSegments::wipe_after`] erases durably before a new leader's WAL is written. So
+//! no later scan can take old records for a part of the log (hazard H-D4).
 //!
-//! A process that is killed between a write and its sync leaves whole records that only the kernel has. The next one reports them as
-//! flushed, so [`WalSegments::recover`] syncs what it finds (hazard H-D80).
+//! A process that is killed between a write and its sync leaves whole records that only the kernel
+//! has. The next one reports them as flushed, so [`WalSegments::recover`] syncs what it finds
+//! (hazard H-D80).
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -32,7 +36,8 @@ use crate::storage::disk;
 
 /// Most bytes read at a time.
 const READ_BYTES_MAX: usize = 1 << 20;
-/// Bytes read first behind what is known to be committed. An idle timeline has nothing there, and a start looks into every timeline.
+/// Bytes read first behind what is known to be committed. An idle timeline has nothing there, and a
+/// start looks into every timeline.
 const FIRST_READ_BYTES: usize = 8 << 10;
 
 /// The segment files in one directory. Holds none of them open.
@@ -65,19 +70,30 @@ impl WalSegments {
         let mut numbers = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let name = entry?.file_name();
-            let parsed = name.to_str().and_then(|name| segment::parse_file_name(name, self.identity.wal_segment_size));
-            numbers.extend(parsed.filter(|(timeline, _)| *timeline == self.identity.pg_timeline_id).map(|(_, number)| number));
+            let parsed = name
+                .to_str()
+                .and_then(|name| segment::parse_file_name(name, self.identity.wal_segment_size));
+            numbers.extend(
+                parsed
+                    .filter(|(timeline, _)| *timeline == self.identity.pg_timeline_id)
+                    .map(|(_, number)| number),
+            );
         }
         numbers.sort_unstable();
         Ok(numbers)
     }
 
-    /// Makes the first segment of a new timeline. The part before `start_lsn` belongs to the ancestor or to nobody: made-up page headers
-    /// say so, and stock readers skip it.
+    /// Makes the first segment of a new timeline. The part before `start_lsn` belongs to the
+    /// ancestor or to nobody: made-up page headers say so, and stock readers skip it.
     pub fn create_first(&self) -> io::Result<()> {
         for piece in boot::segment_pieces(self.identity.wal(), self.identity.start_lsn, &[]) {
             let path = self.path(piece.segment);
-            let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+            let file = OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .mode(0o600)
+                .open(path)?;
             file.set_len(u64::from(self.identity.wal_segment_size))?;
             file.write_all_at(&piece.bytes, u64::from(piece.offset))?;
             file.sync_all()?;
@@ -85,14 +101,21 @@ impl WalSegments {
         durable_file::sync_dir(&self.dir)
     }
 
-    /// Opens a segment for reading and writing. A new one is a single hole. It gets its name once it has its length, since the next start
-    /// could not read a shorter one. A crash before that leaves a `.new` file, which is no segment.
+    /// Opens a segment for reading and writing. A new one is a single hole. It gets its name once
+    /// it has its length, since the next start could not read a shorter one. A crash before that
+    /// leaves a `.new` file, which is no segment.
     pub fn open_or_create(&self, number: u64) -> io::Result<File> {
         let path = self.path(number);
         match OpenOptions::new().read(true).write(true).open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let unfinished = path.with_extension("new");
-                let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
+                let file = OpenOptions::new()
+                    .read(true)
+                    .write(true)
+                    .create(true)
+                    .truncate(true)
+                    .mode(0o600)
+                    .open(&unfinished)?;
                 file.set_len(u64::from(self.identity.wal_segment_size))?;
                 fs::rename(&unfinished, &path)?;
                 durable_file::sync_dir(&self.dir)?;
@@ -103,14 +126,15 @@ impl WalSegments {
         }
     }
 
-    /// Offsets in the segment's file of `len` bytes from `at` on, or of fewer if the segment ends before.
+    /// Offsets in the segment's file of `len` bytes from `at` on, or of fewer if the segment ends
+    /// before.
     pub fn range_in_file(&self, at: Lsn, len: usize) -> Range<usize> {
         let offset = at.segment_offset(self.identity.wal_segment_size) as usize;
         offset..offset.saturating_add(len).min(self.identity.wal_segment_size as usize)
     }
 
-    /// At most `len` bytes from `at` on, ending with the segment at the latest. Does not know where the log ends: callers stop at
-    /// `commit_lsn` or `flush_lsn`.
+    /// At most `len` bytes from `at` on, ending with the segment at the latest. Does not know where
+    /// the log ends: callers stop at `commit_lsn` or `flush_lsn`.
     pub fn read(&self, at: Lsn, len: usize) -> io::Result<Bytes> {
         let file = File::open(self.path(self.identity.segment_number(at)))?;
         let range = self.range_in_file(at, len);
@@ -118,24 +142,33 @@ impl WalSegments {
         file.read_exact_at(&mut wal, range.start as u64)?;
         // After reading: the hole may have been made meanwhile.
         if at < self.local_from_lsn() {
-            return Err(io::Error::new(io::ErrorKind::NotFound, format!("WAL at {at} has left this disk")));
+            return Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("WAL at {at} has left this disk"),
+            ));
         }
         Ok(wal.into())
     }
 
-    /// Finds the end of the log after a start, makes the log durable, and wipes what lies behind it. The log is durable at least up to the
-    /// record boundary `known_end`.
+    /// Finds the end of the log after a start, makes the log durable, and wipes what lies behind
+    /// it. The log is durable at least up to the record boundary `known_end`.
     pub fn recover(&self, known_end: Lsn) -> io::Result<Lsn> {
         self.recover_with(known_end, |path| File::open(path)?.sync_data())
     }
 
     /// As [`WalSegments::recover`]. `sync` makes a segment's file durable; tests watch it.
-    pub(super) fn recover_with(&self, known_end: Lsn, mut sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<Lsn> {
+    pub(super) fn recover_with(
+        &self,
+        known_end: Lsn,
+        mut sync: impl FnMut(&Path) -> io::Result<()>,
+    ) -> io::Result<Lsn> {
         let log_end = self.find_end(known_end)?;
         self.erase_after(log_end)?;
 
         if log_end > known_end {
-            for number in self.identity.segment_number(known_end)..=self.identity.segment_number(Lsn(log_end.0 - 1)) {
+            for number in self.identity.segment_number(known_end)
+                ..=self.identity.segment_number(Lsn(log_end.0 - 1))
+            {
                 sync(&self.path(number))?;
             }
         }
@@ -177,30 +210,41 @@ impl WalSegments {
         self.erase_after(end)?.map_or(Ok(()), |file| file.sync_data())
     }
 
-    /// As [`WalSegments::wipe_after`], but returns the last segment, if there is one, without syncing it.
+    /// As [`WalSegments::wipe_after`], but returns the last segment, if there is one, without
+    /// syncing it.
     fn erase_after(&self, end: Lsn) -> io::Result<Option<File>> {
         let last = self.identity.segment_number(end);
-        let later: Vec<u64> = self.numbers()?.into_iter().rev().filter(|number| *number > last).collect();
+        let later: Vec<u64> =
+            self.numbers()?.into_iter().rev().filter(|number| *number > last).collect();
         self.remove(&later)?;
         let segment_size = self.identity.wal_segment_size;
         let file = match OpenOptions::new().read(true).write(true).open(self.path(last)) {
             // The log ends with its segment, and the next one has not been made yet.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && end.segment_offset(segment_size) == 0 => return Ok(None),
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound
+                    && end.segment_offset(segment_size) == 0 =>
+            {
+                return Ok(None);
+            }
             other => other?,
         };
         disk::erase(&file, u64::from(end.segment_offset(segment_size)), u64::from(segment_size))?;
         Ok(Some(file))
     }
 
-    /// Writes a part of one segment that was copied from elsewhere. The rest of the segment is a hole, and so are pages of zeros,
-    /// such as those before the start of a branch (hazard H-D27).
+    /// Writes a part of one segment that was copied from elsewhere. The rest of the segment is a
+    /// hole, and so are pages of zeros, such as those before the start of a branch (hazard H-D27).
     pub fn write_copy(&self, at: Lsn, wal: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         let path = self.path(self.identity.segment_number(at));
-        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        let file =
+            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         file.set_len(u64::from(self.identity.wal_segment_size))?;
-        let offsets = (u64::from(at.segment_offset(self.identity.wal_segment_size))..).step_by(PAGE_SIZE);
-        for (page, offset) in wal.chunks(PAGE_SIZE).zip(offsets).filter(|(page, _)| **page != [0; PAGE_SIZE]) {
+        let offsets =
+            (u64::from(at.segment_offset(self.identity.wal_segment_size))..).step_by(PAGE_SIZE);
+        for (page, offset) in
+            wal.chunks(PAGE_SIZE).zip(offsets).filter(|(page, _)| **page != [0; PAGE_SIZE])
+        {
             file.write_all_at(page, offset)?;
         }
         file.sync_all()?;
@@ -210,20 +254,24 @@ impl WalSegments {
     /// Deletes the segments that end at or before `lsn`.
     pub fn remove_before(&self, lsn: Lsn) -> io::Result<()> {
         let first_kept = self.identity.segment_number(lsn);
-        let old: Vec<u64> = self.numbers()?.into_iter().filter(|number| *number < first_kept).collect();
+        let old: Vec<u64> =
+            self.numbers()?.into_iter().filter(|number| *number < first_kept).collect();
         self.remove(&old)
     }
 
-    /// Gives back the space of all WAL before `lsn`, a page's start. The control file must say so first, and each start repeats it.
+    /// Gives back the space of all WAL before `lsn`, a page's start. The control file must say so
+    /// first, and each start repeats it.
     pub fn give_up_before(&self, lsn: Lsn) -> io::Result<()> {
         if self.local_from_lsn.fetch_max(lsn.0, Ordering::SeqCst) >= lsn.0 {
             return Ok(());
         }
         self.remove_before(lsn)?;
-        let file = match OpenOptions::new().write(true).open(self.path(self.identity.segment_number(lsn))) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            other => other?,
-        };
+        let file =
+            match OpenOptions::new().write(true).open(self.path(self.identity.segment_number(lsn)))
+            {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+                other => other?,
+            };
         let offset = u64::from(lsn.segment_offset(self.identity.wal_segment_size));
         disk::punch_hole(&file, 0, offset)
     }

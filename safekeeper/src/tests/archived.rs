@@ -1,4 +1,5 @@
-//! Safekeepers with their archive: WAL that leaves the disk, is damaged there or expires, and timelines that sleep.
+//! Safekeepers with their archive: WAL that leaves the disk, is damaged there or expires, and
+//! timelines that sleep.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -11,7 +12,10 @@ const SIZE: u32 = 1 << 24;
 
 impl Cluster {
     async fn archive(&self) -> Archive {
-        Archive::new(bucket::open(self.nodes[0].config.object_store.as_ref().unwrap()).await.unwrap(), TENANT)
+        Archive::new(
+            bucket::open(self.nodes[0].config.object_store.as_ref().unwrap()).await.unwrap(),
+            TENANT,
+        )
     }
 
     /// The objects in one folder of the timeline's archive.
@@ -34,7 +38,8 @@ impl Safekeeper {
         self.file(&format!("00000001000000000000000{number}"))
     }
 
-    /// As the leader of term 1, commits what this member lacks of `wal`, which begins with the timeline.
+    /// As the leader of term 1, commits what this member lacks of `wal`, which begins with the
+    /// timeline.
     async fn commit(&self, wal: &[u8]) {
         let (mut proposer, _) = Proposer::connect(self, 1).await;
         let (from, end) = (proposer.lead().await, Lsn(START.0 + wal.len() as u64));
@@ -47,7 +52,11 @@ impl Safekeeper {
 
     async fn sleeps(&self) -> bool {
         let token = self.issuer.issue("test", Scope::Admin, TENANT, None, 60);
-        let metrics = reqwest::Client::new().get(format!("http://{}/metrics", self.config.listen_http)).bearer_auth(token).send().await;
+        let metrics = reqwest::Client::new()
+            .get(format!("http://{}/metrics", self.config.listen_http))
+            .bearer_auth(token)
+            .send()
+            .await;
         metrics.unwrap().text().await.unwrap().contains("varve_safekeeper_awake_timelines 0")
     }
 }
@@ -108,9 +117,14 @@ async fn expired_wal_is_not_archived_and_readers_are_told() {
     for lsn in [Lsn(end.0 - 8), keep_from, Lsn(0x200_0000), Lsn(START.0 + 8)] {
         assert_eq!(node.boundary(lsn).await["code"], "lsn_expired", "{lsn}");
     }
-    assert_eq!(node.boundary(START).await["prev_record_lsn"], json!(PREV), "a branch point needs no WAL");
+    assert_eq!(
+        node.boundary(START).await["prev_record_lsn"],
+        json!(PREV),
+        "a branch point needs no WAL"
+    );
     assert_eq!(node.get(&format!("timelines/{TIMELINE}/archived")).await.1["term"], 1);
-    let (mut reader, _writer) = node.client(Scope::Storage).await.copy_both("START_REPLICATION 0/1000000").await.unwrap();
+    let (mut reader, _writer) =
+        node.client(Scope::Storage).await.copy_both("START_REPLICATION 0/1000000").await.unwrap();
     let error = reader.next().await.unwrap_err().to_string();
     assert!(error.contains("000000010000000000000001 has already been removed"), "{error}");
 }
@@ -133,8 +147,14 @@ async fn a_lost_quorum_is_recovered_from_a_trimmed_archive() {
         cluster.nodes[0].restart().await;
         let applied = json!({ "lsn": end, "prev_record_lsn": keep_from, "term": 1 });
         let lost = json!({ "timeline": new_timeline(Term(1), &cluster.members().await), "applied": applied });
-        let (_, state) = cluster.nodes[0].call(reqwest::Method::PUT, &format!("timelines/{TIMELINE}/recovery"), Some(&lost)).await;
-        assert_eq!((&state["commit_lsn"], &state["last_log_term"]), (&json!(end), &json!(1)), "{state}");
+        let (_, state) = cluster.nodes[0]
+            .call(reqwest::Method::PUT, &format!("timelines/{TIMELINE}/recovery"), Some(&lost))
+            .await;
+        assert_eq!(
+            (&state["commit_lsn"], &state["last_log_term"]),
+            (&json!(end), &json!(1)),
+            "{state}"
+        );
         assert_eq!(cluster.nodes[0].boundary(end).await["lsn"] == json!(end), has_pieces);
     }
 }
@@ -151,7 +171,8 @@ async fn a_member_that_lacks_expired_wal_skips_ahead() {
     let [donor, node] = &mut cluster.nodes[..] else { panic!("two") };
     eventually(async || !donor.segment(1).exists()).await;
     node.restart().await;
-    let [control, segment] = [node.file("control"), node.segment(1)].map(|file| std::fs::read(file).unwrap());
+    let [control, segment] =
+        [node.file("control"), node.segment(1)].map(|file| std::fs::read(file).unwrap());
     let skip = async |node: &Safekeeper| {
         assert_eq!(Proposer::connect(node, 1).await.0.lead().await, first_end);
         eventually(async || node.timeline().await["commit_lsn"] == json!(end)).await;
@@ -255,10 +276,15 @@ async fn a_member_joins_a_timeline_whose_wal_has_all_expired() {
     donor.config.idle_seconds = 0;
     donor.restart().await;
     eventually(async || donor.sleeps().await).await;
-    let join = json!({ "configuration": { "generation": 3, "members": members }, "term": 1, "donor": 1 });
+    let join =
+        json!({ "configuration": { "generation": 3, "members": members }, "term": 1, "donor": 1 });
     let (_, state) = node.call(reqwest::Method::PUT, &path, Some(&join)).await;
     assert_eq!(state["commit_lsn"], json!(end), "{state}");
-    assert_eq!(node.boundary(Lsn(START.0 + 8)).await["code"], "lsn_expired", "holes are not taken for WAL");
+    assert_eq!(
+        node.boundary(Lsn(START.0 + 8)).await["code"],
+        "lsn_expired",
+        "holes are not taken for WAL"
+    );
     assert!(cluster.objects("pieces").is_empty());
 }
 

@@ -1,8 +1,10 @@
 //! How much of a timeline's WAL is on this disk, and whether more of it may come.
 //!
-//! Nobody sets a limit: what a timeline may take follows from what is still free. A single one can use most of the disk. One that grows
-//! without end, because its WAL cannot be archived, is stopped while the others still find room. The limit rises again by itself when
-//! somebody makes room. (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998.)
+//! Nobody sets a limit: what a timeline may take follows from what is still free. A single one can
+//! use most of the disk. One that grows without end, because its WAL cannot be archived, is stopped
+//! while the others still find room. The limit rises again by itself when somebody makes room.
+//! (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches",
+//! 1998.)
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,8 +17,8 @@ use crate::context::Context;
 use crate::storage::control_file::Identity;
 use crate::storage::wal_segments::WalSegments;
 
-/// A timeline may grow while its WAL takes at most this many times the space that is left. One alone gets four fifths of the disk, two get
-/// four ninths each.
+/// A timeline may grow while its WAL takes at most this many times the space that is left. One
+/// alone gets four fifths of the disk, two get four ninths each.
 const SHARE: u64 = 4;
 /// WAL that is still taken on a full disk. A compute that starts, reads and stops writes 80 KiB.
 const START_BYTES: u64 = 256 << 10;
@@ -53,14 +55,20 @@ impl LocalWal {
         &self.segments
     }
 
-    /// Start of the oldest segment. If there is none, the log ends where the next segment begins: `log_end`.
+    /// Start of the oldest segment. If there is none, the log ends where the next segment begins:
+    /// `log_end`.
     pub fn first_lsn(&self, log_end: Lsn) -> io::Result<Lsn> {
         let mut known = self.first_lsn.lock();
         if let Some(first_lsn) = *known {
             return Ok(first_lsn);
         }
         let identity = self.segments.identity();
-        let first = self.segments.numbers()?.first().copied().unwrap_or_else(|| identity.segment_number(log_end));
+        let first = self
+            .segments
+            .numbers()?
+            .first()
+            .copied()
+            .unwrap_or_else(|| identity.segment_number(log_end));
         Ok(*known.insert(identity.segment_start(first)))
     }
 
@@ -84,8 +92,8 @@ impl LocalWal {
         check_share(log_end.bytes_since(first_lsn), self.disk_free_bytes(), self.disk_reserve_bytes)
     }
 
-    /// Whether WAL up to `to` may be written at `log_end`, if that takes new space. A compute can start, read and stop on a full disk too:
-    /// half of the reserve is for that.
+    /// Whether WAL up to `to` may be written at `log_end`, if that takes new space. A compute can
+    /// start, read and stop on a full disk too: half of the reserve is for that.
     pub fn admit(&self, log_end: Lsn, to: Lsn) -> Result<(), Refusal> {
         let mut full_since = self.full_since.lock();
         let Err(refusal) = self.may_grow(log_end) else {
@@ -98,7 +106,8 @@ impl LocalWal {
             tracing::error!(timeline = %self.id, "WAL is refused from now on: {refusal}");
             log_end
         });
-        let is_start_of_compute = to.0 <= since.0 + START_BYTES && self.disk_free_bytes() > self.disk_reserve_bytes / 2;
+        let is_start_of_compute =
+            to.0 <= since.0 + START_BYTES && self.disk_free_bytes() > self.disk_reserve_bytes / 2;
         if is_start_of_compute { Ok(()) } else { Err(refusal) }
     }
 
@@ -108,7 +117,8 @@ impl LocalWal {
     }
 }
 
-/// Whether a timeline with `local_bytes` of WAL may take new space on a disk with `free_bytes`, of which `reserve_bytes` are left alone.
+/// Whether a timeline with `local_bytes` of WAL may take new space on a disk with `free_bytes`, of
+/// which `reserve_bytes` are left alone.
 fn check_share(local_bytes: u64, free_bytes: u64, reserve_bytes: u64) -> Result<(), Refusal> {
     let spare_bytes = free_bytes.saturating_sub(reserve_bytes);
     if spare_bytes == 0 {
@@ -126,7 +136,8 @@ mod tests {
 
     const RESERVE: u64 = 50;
 
-    /// What timelines take that grow by a byte in turn, until the disk of 1000 bytes beside the reserve has none for any of them.
+    /// What timelines take that grow by a byte in turn, until the disk of 1000 bytes beside the
+    /// reserve has none for any of them.
     fn filled(mut local: Vec<u64>) -> Vec<u64> {
         loop {
             let before = local.clone();
@@ -151,7 +162,10 @@ mod tests {
     fn the_reserve_is_for_nobody() {
         assert_eq!(check_share(0, RESERVE, RESERVE), Err(Refusal::DiskFull));
         assert_eq!(check_share(0, RESERVE + 1, RESERVE), Ok(()));
-        assert_eq!(check_share(5, RESERVE + 1, RESERVE), Err(Refusal::DiskShareUsed { local_bytes: 5, spare_bytes: 1 }));
+        assert_eq!(
+            check_share(5, RESERVE + 1, RESERVE),
+            Err(Refusal::DiskShareUsed { local_bytes: 5, spare_bytes: 1 })
+        );
         assert_eq!(check_share(u64::MAX, u64::MAX, 0), Ok(()));
     }
 }

@@ -1,9 +1,11 @@
 //! One timeline on this safekeeper: requests go in, and what others may know of it comes out.
 //!
-//! Whoever brings a request carries it through to the disk in its own thread: no queue and no other thread lies between a commit and its
-//! fdatasync, which is in [`durable_acceptor`]. Readers never wait for a writer: they see what was published after the last sync.
+//! Whoever brings a request carries it through to the disk in its own thread: no queue and no other
+//! thread lies between a commit and its fdatasync, which is in [`durable_acceptor`]. Readers never
+//! wait for a writer: they see what was published after the last sync.
 //!
-//! [`local_wal`] decides when the disk has no room for more WAL; [`readers`] keeps WAL here for those who stream it.
+//! [`local_wal`] decides when the disk has no room for more WAL; [`readers`] keeps WAL here for
+//! those who stream it.
 
 mod durable_acceptor;
 mod local_wal;
@@ -17,7 +19,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use consensus::{Acceptor, Configuration, Event, History, PeerState, Refusal, Reply, Request, Standing, TermStart};
+use consensus::{
+    Acceptor, Configuration, Event, History, PeerState, Refusal, Reply, Request, Standing,
+    TermStart,
+};
 use tokio::sync::watch;
 use types::{Lsn, Term, TimelineId};
 use wire::safekeeper::TimelineState;
@@ -46,12 +51,16 @@ pub struct Published {
 impl Published {
     fn of(acceptor: &Acceptor) -> Published {
         let saved = acceptor.saved();
-        Published { term: saved.term, history: saved.history.clone(), peer_state: acceptor.peer_state() }
+        Published {
+            term: saved.term,
+            history: saved.history.clone(),
+            peer_state: acceptor.peer_state(),
+        }
     }
 }
 
-/// The timeline takes nothing any more. Either it was deleted, or a bug left memory and disk in doubt, and only a restart can tell what
-/// holds.
+/// The timeline takes nothing any more. Either it was deleted, or a bug left memory and disk in
+/// doubt, and only a restart can tell what holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the timeline has been deleted, or needs a restart of the safekeeper")]
 pub struct Stopped;
@@ -59,7 +68,8 @@ pub struct Stopped;
 /// How far WAL is in the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Archived {
-    /// All WAL before this position, a segment's start, is there or has expired; zero if that is not known yet.
+    /// All WAL before this position, a segment's start, is there or has expired; zero if that is
+    /// not known yet.
     pub lsn: Lsn,
     /// See [`ControlFile::resting_lsn`].
     pub resting_lsn: Lsn,
@@ -86,17 +96,19 @@ pub struct Timeline {
     published: watch::Sender<Published>,
     /// Whether something has changed that subscribers wait for, and they have not been woken yet.
     must_wake_subscribers: AtomicBool,
-    /// Whether a leader has shown its history and sent nothing since. It may look for WAL that nobody has any more.
+    /// Whether a leader has shown its history and sent nothing since. It may look for WAL that
+    /// nobody has any more.
     waits_for_leader: AtomicBool,
-    /// The state in which no member could tell whether the end of the log is committed. Only the next leader can.
+    /// The state in which no member could tell whether the end of the log is committed. Only the
+    /// next leader can.
     undecidable: parking_lot::Mutex<Option<PeerState>>,
     /// When somebody last asked for it.
     used_at: parking_lot::Mutex<Instant>,
 }
 
 impl Timeline {
-    /// Makes a timeline's directory. After a crash in the middle it can be repeated: without the control file, which is written last, there
-    /// is no timeline.
+    /// Makes a timeline's directory. After a crash in the middle it can be repeated: without the
+    /// control file, which is written last, there is no timeline.
     pub fn create(dir: &Path, control: &ControlFile) -> io::Result<()> {
         std::fs::create_dir_all(dir)?;
         WalSegments::new(dir, &control.identity).create_first()?;
@@ -109,10 +121,19 @@ impl Timeline {
     }
 
     /// Opens a timeline that this process had open before, with the `standing` that it had then.
-    pub fn reopen(id: TimelineId, dir: &Path, context: &Context, standing: Standing) -> io::Result<Timeline> {
+    pub fn reopen(
+        id: TimelineId,
+        dir: &Path,
+        context: &Context,
+        standing: Standing,
+    ) -> io::Result<Timeline> {
         let acceptor = DurableAcceptor::open(id, dir, context, standing.max(context.standing()))?;
         let ControlFile { identity, resting_lsn, .. } = acceptor.control_file();
-        let archived = Archived { lsn: identity.segment_at(id, *resting_lsn).start(), resting_lsn: *resting_lsn, trouble: None };
+        let archived = Archived {
+            lsn: identity.segment_at(id, *resting_lsn).start(),
+            resting_lsn: *resting_lsn,
+            trouble: None,
+        };
         Ok(Timeline {
             id,
             identity: identity.clone(),
@@ -141,19 +162,22 @@ impl Timeline {
         if self.is_stopped.load(Ordering::Relaxed) { Err(Stopped) } else { Ok(acceptor) }
     }
 
-    /// Takes nothing from now on, because the files are about to be removed. Waits for a request that is being written.
+    /// Takes nothing from now on, because the files are about to be removed. Waits for a request
+    /// that is being written.
     pub fn stop(&self) {
         if let Ok(_acceptor) = self.lock() {
             self.is_stopped.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Carries out requests of one proposer, each with its WAL, or with less if the rest was [staged](Timeline::stage). Returns the answers
-    /// when everything is on disk, and blocks until then. Call [`Timeline::wake_subscribers`] once the answers have left.
+    /// Carries out requests of one proposer, each with its WAL, or with less if the rest was
+    /// [staged](Timeline::stage). Returns the answers when everything is on disk, and blocks until
+    /// then. Call [`Timeline::wake_subscribers`] once the answers have left.
     pub fn handle(&self, requests: Vec<(Request, Bytes)>) -> Result<Vec<Reply>, Stopped> {
         let mut acceptor = self.lock()?;
         for (request, wal) in requests {
-            self.waits_for_leader.store(matches!(request, Request::Elected { .. }), Ordering::Relaxed);
+            self.waits_for_leader
+                .store(matches!(request, Request::Elected { .. }), Ordering::Relaxed);
             acceptor.handle(request, &wal);
         }
         let replies = acceptor.sync();
@@ -161,13 +185,19 @@ impl Timeline {
         Ok(replies)
     }
 
-    /// Takes the part of an append's WAL that begins at `at`, before the rest has arrived. The inner error says that there is no room for
-    /// it. Blocks on the disk.
-    pub fn stage(&self, request: &Request, at: Lsn, wal: Bytes) -> Result<Result<(), Refusal>, Stopped> {
+    /// Takes the part of an append's WAL that begins at `at`, before the rest has arrived. The
+    /// inner error says that there is no room for it. Blocks on the disk.
+    pub fn stage(
+        &self,
+        request: &Request,
+        at: Lsn,
+        wal: Bytes,
+    ) -> Result<Result<(), Refusal>, Stopped> {
         Ok(self.lock()?.stage(request, at, wal))
     }
 
-    /// Lets the state machine see an event that brings no WAL, and returns its answers. Blocks on the disk.
+    /// Lets the state machine see an event that brings no WAL, and returns its answers. Blocks on
+    /// the disk.
     pub fn step(&self, event: Event) -> Result<Vec<Reply>, Stopped> {
         let mut acceptor = self.lock()?;
         acceptor.step(event);
@@ -177,7 +207,8 @@ impl Timeline {
         Ok(replies)
     }
 
-    /// Saves what is known to be committed, closes the WAL file and gives back the space ahead of the WAL. The timeline stays in use.
+    /// Saves what is known to be committed, closes the WAL file and gives back the space ahead of
+    /// the WAL. The timeline stays in use.
     pub fn go_idle(&self) {
         // Whoever stopped the timeline takes care of its files.
         if self.step(Event::Checkpoint).is_ok()
@@ -192,15 +223,18 @@ impl Timeline {
         let saved = acceptor.saved();
         let peer_state = acceptor.peer_state();
         self.published.send_if_modified(|published| {
-            // No subscriber waits for `flush_lsn`: it grows with every write, and says nothing about the quorum.
-            let without_flush_lsn = |state: PeerState| PeerState { flush_lsn: Lsn::INVALID, ..state };
+            // No subscriber waits for `flush_lsn`: it grows with every write, and says nothing
+            // about the quorum.
+            let without_flush_lsn =
+                |state: PeerState| PeerState { flush_lsn: Lsn::INVALID, ..state };
             let old = (published.term, without_flush_lsn(published.peer_state));
             if old != (saved.term, without_flush_lsn(peer_state)) {
                 self.must_wake_subscribers.store(true, Ordering::Relaxed);
             }
             published.term = saved.term;
             published.peer_state = peer_state;
-            // A term has one leader, and a leader one log: the rest of the history cannot differ if its newest reign does not.
+            // A term has one leader, and a leader one log: the rest of the history cannot differ if
+            // its newest reign does not.
             if published.history.newest() != saved.history.newest() {
                 published.history = saved.history.clone();
             }
@@ -208,8 +242,8 @@ impl Timeline {
         });
     }
 
-    /// Wakes subscribers if something has changed that they wait for. This is apart from [`Timeline::handle`] so that it does not delay the
-    /// answers.
+    /// Wakes subscribers if something has changed that they wait for. This is apart from
+    /// [`Timeline::handle`] so that it does not delay the answers.
     pub fn wake_subscribers(&self) {
         if self.must_wake_subscribers.swap(false, Ordering::Relaxed) {
             self.published.send_modify(|_| ());
@@ -255,7 +289,8 @@ impl Timeline {
 
     /// Whether nothing is left to archive, or to delete from this disk.
     pub fn is_resting(&self) -> bool {
-        self.context.archive.is_none() || self.commit_lsn() <= self.lock_archived().resting_lsn.max(self.identity.start_lsn)
+        self.context.archive.is_none()
+            || self.commit_lsn() <= self.lock_archived().resting_lsn.max(self.identity.start_lsn)
     }
 
     /// Notes that somebody has asked for it.
@@ -263,7 +298,8 @@ impl Timeline {
         *self.used_at.lock() = Instant::now();
     }
 
-    /// Whether no job has work here, and nobody has asked for it for so long. A stopped one never may: waking would undo the stop.
+    /// Whether no job has work here, and nobody has asked for it for so long. A stopped one never
+    /// may: waking would undo the stop.
     pub fn may_sleep(&self, unused: Duration) -> bool {
         let is_stopped = self.is_stopped.load(Ordering::Relaxed) || self.acceptor.is_poisoned();
         let used_at = *self.used_at.lock();
@@ -305,16 +341,17 @@ impl Timeline {
         self.local_wal.may_grow(log_end).err()
     }
 
-    /// Reads WAL, also what has left this disk. The caller stops at a position that it took from [`Timeline::published`].
+    /// Reads WAL, also what has left this disk. The caller stops at a position that it took from
+    /// [`Timeline::published`].
     pub fn reader(&self) -> WalReader {
         WalReader::new(self.id, self.local_wal.segments().clone(), self.context.archive.clone())
     }
 
-    /// Reads WAL for the leader of `term`, whose log is the same as this one up to there; `None` if a higher term has been promised, so
-    /// that this log may have changed.
+    /// Reads WAL for the leader of `term`, whose log is the same as this one up to there; `None` if
+    /// a higher term has been promised, so that this log may have changed.
     ///
-    /// The term is looked up *after* reading, under the lock that a truncation holds: if it has not changed by then, no truncation had
-    /// begun before.
+    /// The term is looked up *after* reading, under the lock that a truncation holds: if it has not
+    /// changed by then, no truncation had begun before.
     pub fn read_for_leader(&self, term: Term, from: Lsn, len: usize) -> io::Result<Option<Bytes>> {
         let wal = self.reader().read(from, len)?;
         let promised = self.lock().map_err(io::Error::other)?.acceptor().term();
@@ -350,8 +387,9 @@ impl Timeline {
         self.local_wal.segments().local_from_lsn()
     }
 
-    /// From where on WAL is worth keeping here: the last `keep_bytes` of committed WAL, and what connected readers still need. If
-    /// `keep_bytes` is zero, readers do not count: they can get it from the archive.
+    /// From where on WAL is worth keeping here: the last `keep_bytes` of committed WAL, and what
+    /// connected readers still need. If `keep_bytes` is zero, readers do not count: they can get it
+    /// from the archive.
     pub fn kept_from(&self, keep_bytes: u64) -> Lsn {
         let needed_from = self.readers.slowest().filter(|_| keep_bytes > 0).unwrap_or(Lsn::MAX);
         Lsn(self.commit_lsn().0.saturating_sub(keep_bytes)).min(needed_from)
@@ -366,7 +404,12 @@ impl Timeline {
     }
 
     /// See [`DurableAcceptor::skip_ahead`]. Blocks on the disk.
-    pub fn skip_ahead(&self, term_start: TermStart, copied: &WalSegments, wal: Range<Lsn>) -> Result<bool, Stopped> {
+    pub fn skip_ahead(
+        &self,
+        term_start: TermStart,
+        copied: &WalSegments,
+        wal: Range<Lsn>,
+    ) -> Result<bool, Stopped> {
         let mut acceptor = self.lock()?;
         let is_done = acceptor.skip_ahead(term_start, copied, wal);
         self.publish(acceptor.acceptor());
@@ -374,16 +417,18 @@ impl Timeline {
         Ok(is_done)
     }
 
-    /// Deletes local segments that end at or before `limit`. Returns the start of the oldest one that is left.
+    /// Deletes local segments that end at or before `limit`. Returns the start of the oldest one
+    /// that is left.
     pub fn trim(&self, limit: Lsn) -> io::Result<Lsn> {
         let first_lsn = self.first_local_lsn()?;
         let has_whole_segment = first_lsn.0 + u64::from(self.identity.wal_segment_size) <= limit.0;
-        // A start looks for the end of the log from the committed position in the control file on. So that comes first, and limits what is
-        // deleted.
+        // A start looks for the end of the log from the committed position in the control file on.
+        // So that comes first, and limits what is deleted.
         if !has_whole_segment || self.step(Event::Checkpoint).is_err() {
             return Ok(first_lsn);
         }
-        let saved_commit_lsn = self.lock().map(|acceptor| acceptor.control_file().commit_lsn).unwrap_or_default();
+        let saved_commit_lsn =
+            self.lock().map(|acceptor| acceptor.control_file().commit_lsn).unwrap_or_default();
         self.local_wal.remove_before(limit.min(saved_commit_lsn))?;
         self.first_local_lsn()
     }

@@ -1,5 +1,6 @@
-//! Who streams a timeline's WAL from this safekeeper, and how far each reader is. It keeps WAL on this disk for them, and tells proposers
-//! what read replicas show and which rows they need. Forgotten when the process ends: readers connect again.
+//! Who streams a timeline's WAL from this safekeeper, and how far each reader is. It keeps WAL on
+//! this disk for them, and tells proposers what read replicas show and which rows they need.
+//! Forgotten when the process ends: readers connect again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,12 +14,14 @@ use types::Lsn;
 use wire::proposer::{Feedback, Replica};
 use wire::replication::HotStandbyFeedback;
 
-/// How long a standby's feedback counts after the standby was last heard: Postgres's default `wal_sender_timeout`.
+/// How long a standby's feedback counts after the standby was last heard: Postgres's default
+/// `wal_sender_timeout`.
 const FEEDBACK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Feedback that has not changed is passed on again after this time, if its standby is still there.
 const FEEDBACK_RENEWAL: Duration = Duration::from_secs(5);
 
-/// The feedback of connected standbys by a random id of each, with the time at which they were last heard.
+/// The feedback of connected standbys by a random id of each, with the time at which they were last
+/// heard.
 #[derive(Clone, Debug, Default)]
 pub struct Feedbacks(BTreeMap<u64, (HotStandbyFeedback, Instant)>);
 
@@ -47,7 +50,8 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Notes a new reader that needs WAL from `lsn` on. It is forgotten when the returned guard is dropped.
+    /// Notes a new reader that needs WAL from `lsn` on. It is forgotten when the returned guard is
+    /// dropped.
     pub fn connect(self: &Arc<Self>, lsn: Lsn) -> Reader {
         let number = self.last_number.fetch_add(1, Ordering::Relaxed);
         let reader = Reader { all: self.clone(), number, feedback_id: rand::random() };
@@ -113,10 +117,13 @@ impl Reader {
         self.all.needed_from().insert(self.number, lsn);
     }
 
-    /// The reader is a replica called `name`, and shows everything before `apply_lsn` to its clients.
+    /// The reader is a replica called `name`, and shows everything before `apply_lsn` to its
+    /// clients.
     pub fn has_applied(&self, name: &str, apply_lsn: Lsn) {
         self.all.replicas.send_if_modified(|replicas| {
-            let replica = replicas.entry(self.number).or_insert_with(|| Replica { name: name.into(), apply_lsn: Lsn::INVALID });
+            let replica = replicas
+                .entry(self.number)
+                .or_insert_with(|| Replica { name: name.into(), apply_lsn: Lsn::INVALID });
             std::mem::replace(&mut replica.apply_lsn, apply_lsn) != apply_lsn
         });
     }
@@ -126,7 +133,9 @@ impl Reader {
         let now = Instant::now();
         self.all.feedbacks.send_if_modified(|Feedbacks(all)| {
             let is_known = match all.get(&self.feedback_id) {
-                Some((told, told_at)) => *told == horizon && (!horizon.holds_rows() || now < *told_at + FEEDBACK_RENEWAL),
+                Some((told, told_at)) => {
+                    *told == horizon && (!horizon.holds_rows() || now < *told_at + FEEDBACK_RENEWAL)
+                }
                 None => !horizon.holds_rows(),
             };
             if !is_known {
@@ -141,7 +150,8 @@ impl Drop for Reader {
     fn drop(&mut self) {
         self.all.needed_from().remove(&self.number);
         self.all.replicas.send_if_modified(|replicas| replicas.remove(&self.number).is_some());
-        // Proposers keep its feedback until that expires: the standby may be on its way to another safekeeper.
+        // Proposers keep its feedback until that expires: the standby may be on its way to another
+        // safekeeper.
         self.all.feedbacks.send_if_modified(|Feedbacks(all)| {
             all.remove(&self.feedback_id);
             false
@@ -163,7 +173,11 @@ mod tests {
         let horizon = HotStandbyFeedback { xmin: Some(800), catalog_xmin: None };
         reader.needs_rows(horizon);
         let (told, now) = (feedbacks.borrow_and_update().clone(), Instant::now());
-        let [Feedback { horizon: passed_on, valid_for, .. }] = told.at(now + FEEDBACK_TIMEOUT / 2)[..] else { panic!("{told:?}") };
+        let [Feedback { horizon: passed_on, valid_for, .. }] =
+            told.at(now + FEEDBACK_TIMEOUT / 2)[..]
+        else {
+            panic!("{told:?}")
+        };
         assert!(passed_on == horizon && valid_for <= FEEDBACK_TIMEOUT / 2);
         assert_eq!(told.at(now + FEEDBACK_TIMEOUT + Duration::from_millis(1)), []);
 

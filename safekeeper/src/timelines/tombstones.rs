@@ -1,10 +1,12 @@
 //! Lets go of the tombstones of deleted timelines, so that they do not pile up.
 //!
-//! A tombstone refuses a late request that would make its timeline again, empty, for a compute that was never stopped. One number does
-//! that for any amount of them: the version of a catalog that has none of these timelines. A request for one of them was decided on an
-//! older catalog, and such requests are refused (hazard H-S59).
+//! A tombstone refuses a late request that would make its timeline again, empty, for a compute that
+//! was never stopped. One number does that for any amount of them: the version of a catalog that
+//! has none of these timelines. A request for one of them was decided on an older catalog, and such
+//! requests are refused (hazard H-S59).
 //!
-//! Crash story: the number is durable before the first tombstone goes. Tombstones that a crash leaves are removed by the next call.
+//! Crash story: the number is durable before the first tombstone goes. Tombstones that a crash
+//! leaves are removed by the next call.
 
 use std::sync::Arc;
 
@@ -26,11 +28,16 @@ impl Timelines {
 
     /// Removes tombstones. Ids that have none are ignored. Blocks on the disk.
     pub fn forget(&self, request: &ForgetTombstones) -> Result<(), ApiError> {
-        let failed = |error: std::io::Error| ApiError::internal(format!("cannot remove tombstones: {error}"));
+        let failed = |error: std::io::Error| {
+            ApiError::internal(format!("cannot remove tombstones: {error}"))
+        };
 
         let mut version_min = self.catalog_version_min.write();
         if *version_min != request.replaces {
-            return Err(ApiError::conflict("tombstones_changed", "another request has removed tombstones meanwhile: list them again"));
+            return Err(ApiError::conflict(
+                "tombstones_changed",
+                "another request has removed tombstones meanwhile: list them again",
+            ));
         }
         self.data_dir.set_catalog_version_min(request.catalog_version).map_err(failed)?;
         *version_min = request.catalog_version;
@@ -46,9 +53,14 @@ impl Timelines {
         Ok(())
     }
 
-    /// As [`Timelines::create`], for a control plane that has the timeline in this version of its catalog. Earlier versions of Varve name
-    /// none.
-    pub fn create_for_catalog(&self, id: TimelineId, new: NewTimeline, catalog_version: Option<u64>) -> Result<Arc<Timeline>, ApiError> {
+    /// As [`Timelines::create`], for a control plane that has the timeline in this version of its
+    /// catalog. Earlier versions of Varve name none.
+    pub fn create_for_catalog(
+        &self,
+        id: TimelineId,
+        new: NewTimeline,
+        catalog_version: Option<u64>,
+    ) -> Result<Arc<Timeline>, ApiError> {
         // Held to the end, so that the tombstone cannot go between this check and the one for it.
         let version_min = self.catalog_version_min.read();
         if let Some(version) = catalog_version
@@ -56,7 +68,8 @@ impl Timelines {
             && self.entry(id).is_none()
         {
             let message = format!(
-                "timeline {id} comes from version {version} of the catalog, and may have been deleted by version {version_min}: try again"
+                "timeline {id} comes from version {version} of the catalog, and may have been \
+                 deleted by version {version_min}: try again"
             );
             return Err(ApiError::conflict("old_catalog", message));
         }
@@ -82,7 +95,11 @@ mod tests {
         Timelines::open_unregistered(&serde_json::from_value(config).unwrap()).unwrap()
     }
 
-    fn create(timelines: &Timelines, id: TimelineId, catalog_version: u64) -> Result<(), &'static str> {
+    fn create(
+        timelines: &Timelines,
+        id: TimelineId,
+        catalog_version: u64,
+    ) -> Result<(), &'static str> {
         let new = NewTimeline {
             start_lsn: Lsn(0x100_0100),
             prev_record_lsn: Lsn(0x100_0028),
@@ -94,7 +111,10 @@ mod tests {
             term: Term(0),
             ancestors: vec![],
         };
-        timelines.create_for_catalog(id, new, Some(catalog_version)).map(drop).map_err(|error| error.code)
+        timelines
+            .create_for_catalog(id, new, Some(catalog_version))
+            .map(drop)
+            .map_err(|error| error.code)
     }
 
     /// H-S59
@@ -108,14 +128,18 @@ mod tests {
         timelines.delete(deleted).unwrap();
         assert_eq!(create(&timelines, deleted, 5), Err("timeline_deleted"));
 
-        let request = ForgetTombstones { timeline_ids: vec![deleted, live], catalog_version: 9, replaces: 0 };
+        let request =
+            ForgetTombstones { timeline_ids: vec![deleted, live], catalog_version: 9, replaces: 0 };
         timelines.forget(&request).unwrap();
         let late = ForgetTombstones { catalog_version: 3, ..request };
         assert_eq!(timelines.forget(&late).unwrap_err().code, "tombstones_changed");
         drop(timelines);
 
         let timelines = open(dir.path());
-        assert_eq!(timelines.tombstones(), Tombstones { timeline_ids: vec![], catalog_version_min: 9 });
+        assert_eq!(
+            timelines.tombstones(),
+            Tombstones { timeline_ids: vec![], catalog_version_min: 9 }
+        );
         assert_eq!(create(&timelines, deleted, 5), Err("old_catalog"));
         assert_eq!((create(&timelines, live, 5), create(&timelines, new, 9)), (Ok(()), Ok(())));
     }

@@ -1,4 +1,5 @@
-//! The steps that a world consists of. The model checker tries all of them, the simulation draws them, and a failing run is a list of them.
+//! The steps that a world consists of. The model checker tries all of them, the simulation draws
+//! them, and a failing run is a list of them.
 
 /// One step of the world.
 #[expect(missing_docs, reason = "each variant's text speaks of its fields")]
@@ -30,10 +31,11 @@ pub enum Action {
     Ingest,
     /// What all members would say of themselves is written down, to arrive late.
     RecordPeerStates,
-    /// A node hears where the others stand, or if `late`, where they stood when that was written down.
+    /// A node hears where the others stand, or if `late`, where they stood when that was written
+    /// down.
     Gossip { node: usize, late: bool },
-    /// Somebody decides that the node `joining` shall take the place of the member with the number `leaving`. A node with an emptied disk
-    /// may take its own.
+    /// Somebody decides that the node `joining` shall take the place of the member with the number
+    /// `leaving`. A node with an emptied disk may take its own.
     Replace { leaving: usize, joining: usize },
     /// A new member copies the timeline.
     Join { node: usize, donor: usize },

@@ -24,19 +24,21 @@ pub struct Bounds {
     pub wipes: u32,
     /// Disks that return to an earlier state of theirs.
     pub rollbacks: u32,
-    /// Whether the object store answers when a node starts, so that it can tell that a disk has returned to an earlier state.
+    /// Whether the object store answers when a node starts, so that it can tell that a disk has
+    /// returned to an earlier state.
     pub object_store_answers: bool,
     /// Whether members exchange their states.
     pub gossip: bool,
-    /// Messages between two parties arrive in order, and a disk settles all of its writes at once, as in production. This leaves far fewer
-    /// worlds.
+    /// Messages between two parties arrive in order, and a disk settles all of its writes at once,
+    /// as in production. This leaves far fewer worlds.
     pub orderly: bool,
     /// The rule that is missing, to see that it is needed.
     pub mutation: Option<Mutation>,
 }
 
 impl Bounds {
-    /// A quorum whose members stay, with room for most kinds of trouble: what simulations begin with.
+    /// A quorum whose members stay, with room for most kinds of trouble: what simulations begin
+    /// with.
     pub const SIMULATED: Bounds = Bounds {
         nodes: 3,
         spares: 0,
@@ -54,14 +56,16 @@ impl Bounds {
     };
 }
 
-/// Rules that can be taken away. Each text says what happens then; `docs/hazards.md` explains the hazards.
+/// Rules that can be taken away. Each text says what happens then; `docs/hazards.md` explains the
+/// hazards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
     /// H-D2: a wiped disk keeps its vote.
     WipedDiskVotes,
     /// H-D3: a vote leaves before its term is on disk.
     VoteBeforeDurable,
-    /// H-D3: a vote leaves out WAL that is still on its way to the disk, and will be acknowledged to the old leader.
+    /// H-D3: a vote leaves out WAL that is still on its way to the disk, and will be acknowledged
+    /// to the old leader.
     VoteForgetsWritesUnderWay,
     /// H-D4: truncation only moves the log's end, and leaves the bytes behind it.
     StaleTailStays,
@@ -69,15 +73,18 @@ pub enum Mutation {
     CommitByHearsay,
     /// H-D18: WAL got from a later leader counts as acknowledged to the earlier one.
     AnyCopyCommits,
-    /// H-D16: new members decide alone at once, without a time in which old and new decide together.
+    /// H-D16: new members decide alone at once, without a time in which old and new decide
+    /// together.
     NoJointMajority,
     /// H-D16: new members may vote in terms that were led before they came.
     JoinersForgetTerms,
-    /// H-D16: what old members said before they were told of the change counts as if they had said it after.
+    /// H-D16: what old members said before they were told of the change counts as if they had said
+    /// it after.
     EarlyReportsCount,
     /// H-D16: new members take over without what the old ones have.
     JoinersStayBehind,
-    /// H-N1: a disk that returned to an earlier state keeps its vote, as if it had forgotten nothing.
+    /// H-N1: a disk that returned to an earlier state keeps its vote, as if it had forgotten
+    /// nothing.
     OldDiskVotes,
     /// H-N3: what the pageserver has applied is not compared with the elected log.
     NothingCompared,

@@ -28,7 +28,13 @@ impl Disk {
     /// A timeline that nobody has written.
     pub fn empty(configuration: Configuration) -> Disk {
         let start = Lsn(START);
-        let saved = Saved { configuration, term: Term(0), history: History::new(start), flush_lsn: start, commit_lsn: start };
+        let saved = Saved {
+            configuration,
+            term: Term(0),
+            history: History::new(start),
+            flush_lsn: start,
+            commit_lsn: start,
+        };
         Disk { wal: vec![], saved }
     }
 
@@ -47,7 +53,8 @@ impl Disk {
         self.saved.apply(change);
     }
 
-    /// What a start does: it looks for the end of the log behind what is known to be committed, and wipes out the rest.
+    /// What a start does: it looks for the end of the log behind what is known to be committed, and
+    /// wipes out the rest.
     pub fn recover(&mut self, mutation: Option<Mutation>) {
         let committed = records(Lsn(START), self.saved.commit_lsn).end;
         let first_gap = self.wal.iter().skip(committed).position(|record| *record == 0);

@@ -1,5 +1,5 @@
-//! Checks the production state machines of the WAL quorum: every small world by a model checker, many larger ones drawn at random from a
-//! seed.
+//! Checks the production state machines of the WAL quorum: every small world by a model checker,
+//! many larger ones drawn at random from a seed.
 //!
 //! `specs/README.md` has the table of what is checked, and with which bounds.
 

@@ -1,6 +1,10 @@
-//! The WAL quorum as a model for Stateright: all orders of messages, writes and crashes within small bounds.
+//! The WAL quorum as a model for Stateright: all orders of messages, writes and crashes within
+//! small bounds.
 
-use consensus::{Phase, invariant_committed_is_kept, invariant_committed_logs_agree, invariant_one_leader_per_term};
+use consensus::{
+    Phase, invariant_committed_is_kept, invariant_committed_logs_agree,
+    invariant_one_leader_per_term,
+};
 use stateright::{Model, Property};
 use types::Lsn;
 
@@ -34,13 +38,21 @@ fn one_leader_per_term(world: &World) -> bool {
 }
 
 fn committed_logs_agree(world: &World) -> bool {
-    let logs: Vec<_> =
-        world.acceptors().map(|acceptor| (&acceptor.saved().history, acceptor.saved().flush_lsn, acceptor.commit_lsn())).collect();
-    logs.iter().enumerate().all(|(index, one)| logs[..index].iter().all(|other| invariant_committed_logs_agree(*one, *other)))
+    let logs: Vec<_> = world
+        .acceptors()
+        .map(|acceptor| {
+            (&acceptor.saved().history, acceptor.saved().flush_lsn, acceptor.commit_lsn())
+        })
+        .collect();
+    logs.iter().enumerate().all(|(index, one)| {
+        logs[..index].iter().all(|other| invariant_committed_logs_agree(*one, *other))
+    })
 }
 
 fn committed_is_kept(world: &World) -> bool {
-    world.proposers().all(|proposer| invariant_committed_is_kept((&world.committed_history, world.committed_lsn()), proposer))
+    world.proposers().all(|proposer| {
+        invariant_committed_is_kept((&world.committed_history, world.committed_lsn()), proposer)
+    })
 }
 
 fn nothing_went_wrong(world: &World) -> bool {
@@ -67,13 +79,26 @@ impl Model for Quorum {
 
     fn properties(&self) -> Vec<Property<Quorum>> {
         vec![
-            Property::<Quorum>::always("one leader per term", |_, world| one_leader_per_term(world)),
-            Property::<Quorum>::always("committed logs agree", |_, world| committed_logs_agree(world)),
-            Property::<Quorum>::always("committed WAL is kept by every later leader", |_, world| committed_is_kept(world)),
-            Property::<Quorum>::always("committed WAL is never replaced", |_, world| nothing_went_wrong(world)),
+            Property::<Quorum>::always("one leader per term", |_, world| {
+                one_leader_per_term(world)
+            }),
+            Property::<Quorum>::always("committed logs agree", |_, world| {
+                committed_logs_agree(world)
+            }),
+            Property::<Quorum>::always(
+                "committed WAL is kept by every later leader",
+                |_, world| committed_is_kept(world),
+            ),
+            Property::<Quorum>::always("committed WAL is never replaced", |_, world| {
+                nothing_went_wrong(world)
+            }),
             // Without these a model that never gets anywhere would pass.
-            Property::<Quorum>::sometimes("a record is committed", |_, world| world.committed_lsn() > Lsn(1)),
-            Property::<Quorum>::sometimes("a second leader takes over", |_, world| world.won_terms.len() > 1),
+            Property::<Quorum>::sometimes("a record is committed", |_, world| {
+                world.committed_lsn() > Lsn(1)
+            }),
+            Property::<Quorum>::sometimes("a second leader takes over", |_, world| {
+                world.won_terms.len() > 1
+            }),
             Property::<Quorum>::sometimes("a leader is deposed", |_, world| {
                 world.proposers().any(|proposer| proposer.phase() == Phase::Deposed)
             }),

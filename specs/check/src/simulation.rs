@@ -4,7 +4,8 @@ use crate::action::Action;
 use crate::bounds::Bounds;
 use crate::world::World;
 
-/// SplitMix64: a small generator that never changes, so that a seed means the same world in every version.
+/// SplitMix64: a small generator that never changes, so that a seed means the same world in every
+/// version.
 struct Random(u64);
 
 impl Random {
@@ -24,7 +25,8 @@ impl Random {
 /// How a world went.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What went wrong, the invariant that broke, or what did not get better after all trouble had ended.
+    /// What went wrong, the invariant that broke, or what did not get better after all trouble had
+    /// ended.
     pub failure: Option<&'static str>,
     /// Everything that happened.
     pub actions: Vec<Action>,
@@ -37,12 +39,14 @@ pub fn simulate(seed: u64, steps: usize, bounds: &Bounds) -> Outcome {
     let mut random = Random(seed);
     let mut world = World::new(bounds);
     let mut actions = Vec::new();
-    // Worlds differ in how often something goes wrong, and in how fast disks are: always the same mixture would always miss the same
-    // things.
+    // Worlds differ in how often something goes wrong, and in how fast disks are: always the same
+    // mixture would always miss the same things.
     let trouble_percent = random.below(30);
     let disk_speed = 1 + random.below(8);
     for _ in 0..steps {
-        let Some(action) = choose(&mut random, &world, bounds, trouble_percent, disk_speed) else { continue };
+        let Some(action) = choose(&mut random, &world, bounds, trouble_percent, disk_speed) else {
+            continue;
+        };
         world.perform(&action, bounds);
         actions.push(action);
         if let Some(failure) = world.failure() {
@@ -55,7 +59,13 @@ pub fn simulate(seed: u64, steps: usize, bounds: &Bounds) -> Outcome {
     Outcome { failure, actions, world }
 }
 
-fn choose(random: &mut Random, world: &World, bounds: &Bounds, trouble_percent: usize, disk_speed: usize) -> Option<Action> {
+fn choose(
+    random: &mut Random,
+    world: &World,
+    bounds: &Bounds,
+    trouble_percent: usize,
+    disk_speed: usize,
+) -> Option<Action> {
     if random.below(100) < trouble_percent {
         let compute = random.below(bounds.computes);
         let node = random.below(bounds.nodes);
@@ -64,7 +74,9 @@ fn choose(random: &mut Random, world: &World, bounds: &Bounds, trouble_percent: 
             0 => Some(Action::Connect { compute, node }),
             1 => Some(Action::Announce { compute }),
             2 if messages > 0 => Some(Action::Lose { message: random.below(messages) }),
-            3 if messages > 0 => Some(Action::Deliver { message: random.below(messages), again: true }),
+            3 if messages > 0 => {
+                Some(Action::Deliver { message: random.below(messages), again: true })
+            }
             4 => Some(Action::RecordPeerStates),
             5 => Some(Action::Gossip { node, late: true }),
             _ => None,
@@ -73,9 +85,15 @@ fn choose(random: &mut Random, world: &World, bounds: &Bounds, trouble_percent: 
     let actions = world.actions(bounds);
     // Elections, crashes and changes are rare in comparison, or nothing would ever be written.
     let weight = |action: &Action| match action {
-        Action::Campaign { .. } | Action::Crash { .. } | Action::Wipe { .. } | Action::Gossip { .. } => 1,
+        Action::Campaign { .. }
+        | Action::Crash { .. }
+        | Action::Wipe { .. }
+        | Action::Gossip { .. } => 1,
         Action::TakeSnapshot { .. } | Action::RestoreSnapshot { .. } => 1,
-        Action::Replace { .. } | Action::Join { .. } | Action::Tell { .. } | Action::Retire { .. } => 1,
+        Action::Replace { .. }
+        | Action::Join { .. }
+        | Action::Tell { .. }
+        | Action::Retire { .. } => 1,
         Action::HandOver | Action::RestartControlPlane => 1,
         Action::Settle { .. } => disk_speed,
         _ => 8,

@@ -1,9 +1,9 @@
-//! Writes a simulated run down in the terms of the specification, `specs/tla/Quorum.tla`, so that TLC can decide whether it allows that run
-//! (`specs/tla/Trace.tla`).
+//! Writes a simulated run down in the terms of the specification, `specs/tla/Quorum.tla`, so that
+//! TLC can decide whether it allows that run (`specs/tla/Trace.tla`).
 //!
-//! Of a node only what is on its disk counts. Where a leader's reign begins, the specification has a record that the code does not need;
-//! histories say where to put it. Each campaign counts as a compute of its own, since the specification knows no messages of earlier ones
-//! that still arrive.
+//! Of a node only what is on its disk counts. Where a leader's reign begins, the specification has
+//! a record that the code does not need; histories say where to put it. Each campaign counts as a
+//! compute of its own, since the specification knows no messages of earlier ones that still arrive.
 
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write as _};
@@ -16,7 +16,8 @@ use crate::bounds::{Bounds, START};
 use crate::disk::records;
 use crate::world::World;
 
-/// A log as the specification has it: who wrote each record, and a record for each reign's beginning.
+/// A log as the specification has it: who wrote each record, and a record for each reign's
+/// beginning.
 pub type Log = Vec<u64>;
 
 /// What a node has on disk.
@@ -70,11 +71,17 @@ pub struct Recording {
 /// Adds a record at each place where a reign begins.
 fn log(content: &[u64], history: &History, end: Lsn) -> Log {
     let content = &content[records(Lsn(START), end)];
-    let term_starts_from =
-        |lsn: Lsn| history.term_starts().iter().filter(move |term_start| term_start.start_lsn == lsn && term_start.term != Term(0));
+    let term_starts_from = |lsn: Lsn| {
+        history
+            .term_starts()
+            .iter()
+            .filter(move |term_start| term_start.start_lsn == lsn && term_start.term != Term(0))
+    };
     let mut log = Log::new();
     for (lsn, writer) in (START..).zip(content.iter().map(Some).chain([None])) {
-        log.extend(term_starts_from(Lsn(lsn)).map(|term_start| term_start.term.0).chain(writer.copied()));
+        log.extend(
+            term_starts_from(Lsn(lsn)).map(|term_start| term_start.term.0).chain(writer.copied()),
+        );
     }
     log
 }
@@ -82,7 +89,12 @@ fn log(content: &[u64], history: &History, end: Lsn) -> Log {
 impl State {
     fn new(world: &World) -> State {
         let nobody = NodeState { has: false, generation: 1, promised: 0, log: vec![] };
-        let mut state = State { nodes: vec![nobody; world.nodes.len()], campaigns: vec![], decided: (1, 0), committed: vec![] };
+        let mut state = State {
+            nodes: vec![nobody; world.nodes.len()],
+            campaigns: vec![],
+            decided: (1, 0),
+            committed: vec![],
+        };
         state.observe(world);
         state
     }
@@ -102,10 +114,19 @@ impl State {
             let Some(configuration) = proposer.configuration() else { continue };
             let own_history = proposer.history().filter(|history| history.newest().term == term);
             let wal = own_history.map(|history| log(wal, history, proposer.end_lsn()));
-            match self.campaigns.iter_mut().find(|campaign| (campaign.compute, campaign.term) == (compute, term.0)) {
+            match self
+                .campaigns
+                .iter_mut()
+                .find(|campaign| (campaign.compute, campaign.term) == (compute, term.0))
+            {
                 Some(campaign) => campaign.wal = wal,
                 None if term == Term(0) => {}
-                None => self.campaigns.push(Campaign { compute, term: term.0, generation: configuration.generation.0, wal }),
+                None => self.campaigns.push(Campaign {
+                    compute,
+                    term: term.0,
+                    generation: configuration.generation.0,
+                    wal,
+                }),
             }
         }
         let (configuration, floor) = &world.control_plane.decided;
@@ -128,7 +149,10 @@ impl Recording {
             }
         }
         let newest = world.control_plane.decided.0.settled();
-        let members = [(0..bounds.nodes).collect(), newest.members.iter().map(|member| member.node_id.0 as usize).collect()];
+        let members = [
+            (0..bounds.nodes).collect(),
+            newest.members.iter().map(|member| member.node_id.0 as usize).collect(),
+        ];
         Recording { members, states }
     }
 
@@ -136,8 +160,9 @@ impl Recording {
     pub fn module(&self) -> String {
         let campaigns = self.states.last().map_or(0, |state| state.campaigns.len());
         let last = self.states.iter().flat_map(|state| &state.campaigns);
-        let (terms, lengths) =
-            last.map(|campaign| (campaign.term, campaign.wal.as_ref().map_or(0, Vec::len))).unzip::<_, _, Vec<_>, Vec<_>>();
+        let (terms, lengths) = last
+            .map(|campaign| (campaign.term, campaign.wal.as_ref().map_or(0, Vec::len)))
+            .unzip::<_, _, Vec<_>, Vec<_>>();
         let mut text = String::from("---- MODULE Recorded ----\nEXTENDS Naturals\n");
         for (name, members) in ["OldSeen", "NewSeen"].iter().zip(&self.members) {
             let _ = writeln!(text, "{name} == {{{}}}", list(members.iter().map(|node| node + 1)));
@@ -149,9 +174,17 @@ impl Recording {
         let _ = writeln!(
             text,
             "States == <<\n{}>>",
-            self.states.iter().map(|state| state.text(nodes, campaigns)).collect::<Vec<_>>().join(",\n")
+            self.states
+                .iter()
+                .map(|state| state.text(nodes, campaigns))
+                .collect::<Vec<_>>()
+                .join(",\n")
         );
-        let _ = writeln!(text, "Commits == {}\n====", tuple(self.states.iter().map(|state| tuple(&state.committed))));
+        let _ = writeln!(
+            text,
+            "Commits == {}\n====",
+            tuple(self.states.iter().map(|state| tuple(&state.committed)))
+        );
         text
     }
 }
@@ -159,21 +192,27 @@ impl Recording {
 impl State {
     fn text(&self, nodes: usize, campaigns: usize) -> String {
         let nodes = &self.nodes[..nodes];
-        let campaigns: Vec<Option<&Campaign>> = (0..campaigns).map(|index| self.campaigns.get(index)).collect();
+        let campaigns: Vec<Option<&Campaign>> =
+            (0..campaigns).map(|index| self.campaigns.get(index)).collect();
         let phase = |campaign: &Option<&Campaign>| match campaign {
             None => "\"idle\"",
             Some(Campaign { wal: None, .. }) => "\"candidate\"",
             Some(Campaign { wal: Some(_), .. }) => "\"leader\"",
         };
-        let wal = |campaign: &Option<&Campaign>| tuple(campaign.and_then(|campaign| campaign.wal.as_ref()).into_iter().flatten());
+        let wal = |campaign: &Option<&Campaign>| {
+            tuple(campaign.and_then(|campaign| campaign.wal.as_ref()).into_iter().flatten())
+        };
         format!(
-            "[has |-> {}, gen |-> {}, promised |-> {}, log |-> {}, term |-> {}, cgen |-> {}, phase |-> {}, wal |-> {}, decided |-> {}, floor |-> {}]",
+            "[has |-> {}, gen |-> {}, promised |-> {}, log |-> {}, term |-> {}, cgen |-> {}, \
+             phase |-> {}, wal |-> {}, decided |-> {}, floor |-> {}]",
             tuple(nodes.iter().map(|node| if node.has { "TRUE" } else { "FALSE" })),
             tuple(nodes.iter().map(|node| node.generation)),
             tuple(nodes.iter().map(|node| node.promised)),
             tuple(nodes.iter().map(|node| tuple(&node.log))),
             tuple(campaigns.iter().map(|campaign| campaign.map_or(0, |campaign| campaign.term))),
-            tuple(campaigns.iter().map(|campaign| campaign.map_or(1, |campaign| campaign.generation))),
+            tuple(
+                campaigns.iter().map(|campaign| campaign.map_or(1, |campaign| campaign.generation))
+            ),
             tuple(campaigns.iter().map(phase)),
             tuple(campaigns.iter().map(wal)),
             self.decided.0,

@@ -1,21 +1,25 @@
-//! A small world around the production state machines: disks that lose what was not synced, and a network that delays, reorders, repeats
-//! and loses.
+//! A small world around the production state machines: disks that lose what was not synced, and a
+//! network that delays, reorders, repeats and loses.
 //!
-//! One record is one unit of LSN, and its content is the term that wrote it. So a disk shows what really happened, whatever the histories
-//! claim, and every committed record can be compared with what was committed there before. The model checker walks through all small
-//! worlds, the simulation through many larger ones; both perform the same [`Action`]s.
+//! One record is one unit of LSN, and its content is the term that wrote it. So a disk shows what
+//! really happened, whatever the histories claim, and every committed record can be compared with
+//! what was committed there before. The model checker walks through all small worlds, the
+//! simulation through many larger ones; both perform the same [`Action`]s.
 //!
 //! What may fail, within the [`Bounds`]:
-//! - Safekeepers crash. Each crash loses every write that was not reported as settled, or keeps a part of the first one.
+//! - Safekeepers crash. Each crash loses every write that was not reported as settled, or keeps a
+//!   part of the first one.
 //! - Any message is late, repeated or lost.
 //! - A disk loses everything. Then it is another member, which a change of the quorum may admit.
-//! - A disk returns to an earlier state. It is another member as well, but for two cases that nobody can notice (hazard H-N1). The object
-//!   store may not answer: then only a minority may return. Or less than a minute is missing: then no election was in that time, and the
+//! - A disk returns to an earlier state. It is another member as well, but for two cases that
+//!   nobody can notice (hazard H-N1). The object store may not answer: then only a minority may
+//!   return. Or less than a minute is missing: then no election was in that time, and the
 //!   pageserver has applied all that was committed in it.
 //!
 //! What may not fail: an fsync that was reported.
 //!
-//! This file has the state of the world and says what can happen next. How it happens is in the files below `world/`.
+//! This file has the state of the world and says what can happen next. How it happens is in the
+//! files below `world/`.
 
 mod failures;
 mod healing;
@@ -26,8 +30,8 @@ mod truth;
 use std::collections::VecDeque;
 
 use consensus::{
-    Acceptor, Change, Committed, Configuration, History, Member, PeerState, Phase, Proposer, ProposerEvent, Reply, Request, Standing,
-    WriteId,
+    Acceptor, Change, Committed, Configuration, History, Member, PeerState, Phase, Proposer,
+    ProposerEvent, Reply, Request, Standing, WriteId,
 };
 use types::{Generation, Incarnation, Lsn, NodeId, Term};
 
@@ -94,7 +98,13 @@ struct Compute {
 
 impl Compute {
     fn new() -> Compute {
-        Compute { core: Proposer::new(Generation(0)), last_won_term: Term(0), votes: vec![], wal: vec![], fetched: None }
+        Compute {
+            core: Proposer::new(Generation(0)),
+            last_won_term: Term(0),
+            votes: vec![],
+            wal: vec![],
+            fetched: None,
+        }
     }
 }
 
@@ -103,8 +113,8 @@ impl Compute {
 enum Body {
     Request(Request, Wal),
     Reply(Reply, Wal),
-    /// WAL for a node, from another node, since the compute did not write it itself: the term in which it was asked for, and where it
-    /// begins.
+    /// WAL for a node, from another node, since the compute did not write it itself: the term in
+    /// which it was asked for, and where it begins.
     Donation(Term, Lsn, Wal),
 }
 
@@ -160,9 +170,16 @@ impl World {
     /// A new timeline that nobody has written.
     pub fn new(bounds: &Bounds) -> World {
         let members = (0..bounds.nodes).map(member).collect();
-        let configuration = Configuration::new(Generation(1), members).unwrap_or_else(|error| unreachable!("{error}"));
+        let configuration = Configuration::new(Generation(1), members)
+            .unwrap_or_else(|error| unreachable!("{error}"));
         let node = |index| {
-            let open = || TimelineCopy::open(member(index), Disk::empty(configuration.clone()), Standing::InStep);
+            let open = || {
+                TimelineCopy::open(
+                    member(index),
+                    Disk::empty(configuration.clone()),
+                    Standing::InStep,
+                )
+            };
             Node { member: member(index), copy: (index < bounds.nodes).then(open), snapshot: None }
         };
         World {
@@ -212,11 +229,12 @@ impl World {
         Lsn(START + self.committed.len() as u64)
     }
 
-    /// Everything that can happen next, except for what only the simulation does: connections that are made again, and messages that are
-    /// repeated or lost.
+    /// Everything that can happen next, except for what only the simulation does: connections that
+    /// are made again, and messages that are repeated or lost.
     pub fn actions(&self, bounds: &Bounds) -> Vec<Action> {
         let mut actions = self.compute_actions(bounds);
-        let deliverable = (0..self.network.len()).filter(|message| !bounds.orderly || self.is_first_of_connection(*message));
+        let deliverable = (0..self.network.len())
+            .filter(|message| !bounds.orderly || self.is_first_of_connection(*message));
         actions.extend(deliverable.map(|message| Action::Deliver { message, again: false }));
         for (node, copy) in self.copies() {
             actions.extend(self.node_actions(node, copy, bounds));
@@ -232,10 +250,15 @@ impl World {
         let highest_term = self.proposers().map(|core| core.term().0).max().unwrap_or_default();
         let mut actions = Vec::new();
         for (index, Compute { core, wal, .. }) in self.computes.iter().enumerate() {
-            if matches!(core.phase(), Phase::Waiting | Phase::Candidate) && highest_term < bounds.terms {
+            if matches!(core.phase(), Phase::Waiting | Phase::Candidate)
+                && highest_term < bounds.terms
+            {
                 actions.push(Action::Campaign { compute: index });
             }
-            if core.phase() == Phase::Leader && core.commit_lsn().is_valid() && wal.len() < bounds.records as usize {
+            if core.phase() == Phase::Leader
+                && core.commit_lsn().is_valid()
+                && wal.len() < bounds.records as usize
+            {
                 actions.push(Action::Extend { compute: index });
             }
         }
@@ -250,8 +273,12 @@ impl World {
     fn node_actions(&self, node: usize, copy: &TimelineCopy, bounds: &Bounds) -> Vec<Action> {
         let mut actions = Vec::new();
         if let Some((_, change, _)) = copy.writes.front() {
-            actions.push(Action::Settle { node, writes: if bounds.orderly { copy.writes.len() } else { 1 } });
-            let size = if let Change::Append { from, to } = change { to.bytes_since(*from) } else { 1 };
+            actions.push(Action::Settle {
+                node,
+                writes: if bounds.orderly { copy.writes.len() } else { 1 },
+            });
+            let size =
+                if let Change::Append { from, to } = change { to.bytes_since(*from) } else { 1 };
             if self.crashes < bounds.crashes {
                 actions.extend((0..=size).map(|kept| Action::Crash { node, kept }));
             }
@@ -261,7 +288,9 @@ impl World {
         }
         if self.rollbacks < bounds.rollbacks {
             actions.push(Action::TakeSnapshot { node });
-            actions.extend(self.nodes[node].snapshot.is_some().then_some(Action::RestoreSnapshot { node }));
+            actions.extend(
+                self.nodes[node].snapshot.is_some().then_some(Action::RestoreSnapshot { node }),
+            );
         }
         if bounds.gossip && copy.acceptor.commit_lsn() < copy.acceptor.saved().flush_lsn {
             actions.push(Action::Gossip { node, late: false });
@@ -275,9 +304,15 @@ impl World {
             Action::Connect { compute, node } => self.connect(compute, node, bounds),
             Action::Campaign { compute } => self.campaign(compute, bounds),
             Action::Extend { compute } => self.extend(compute, bounds),
-            Action::Announce { compute } => self.tell_compute(compute, ProposerEvent::Announce, bounds),
+            Action::Announce { compute } => {
+                self.tell_compute(compute, ProposerEvent::Announce, bounds)
+            }
             Action::Deliver { message, again } => {
-                let message = if again { self.network[message].clone() } else { self.network.remove(message) };
+                let message = if again {
+                    self.network[message].clone()
+                } else {
+                    self.network.remove(message)
+                };
                 self.deliver(message, bounds);
             }
             Action::Lose { message } => drop(self.network.remove(message)),
@@ -287,7 +322,9 @@ impl World {
             Action::TakeSnapshot { node } => self.take_snapshot(node),
             Action::RestoreSnapshot { node } => self.restore_snapshot(node, bounds),
             Action::Ingest => self.ingest(),
-            Action::RecordPeerStates => self.recorded_peer_states = self.acceptors().map(Acceptor::peer_state).collect(),
+            Action::RecordPeerStates => {
+                self.recorded_peer_states = self.acceptors().map(Acceptor::peer_state).collect()
+            }
             Action::Gossip { node, late } => self.gossip(node, late, bounds),
             Action::Replace { leaving, joining } => self.replace(leaving, joining, bounds),
             Action::Join { node, donor } => self.join(node, donor, bounds),

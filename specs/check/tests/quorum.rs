@@ -1,4 +1,5 @@
-//! The quorum under the model checker and in simulated worlds, with all its rules and without one of them.
+//! The quorum under the model checker and in simulated worlds, with all its rules and without one
+//! of them.
 
 use check::{Bounds, Mutation, Quorum, simulate};
 use stateright::{Checker as _, Model as _};
@@ -8,7 +9,9 @@ const SIMULATED: Bounds = Bounds::SIMULATED;
 
 /// What went wrong in a world. That it got stuck does not count.
 fn loss(seed: u64, bounds: &Bounds) -> Option<&'static str> {
-    simulate(seed, 400, bounds).failure.filter(|failure| !failure.starts_with("no progress") && *failure != "messages without end")
+    simulate(seed, 400, bounds)
+        .failure
+        .filter(|failure| !failure.starts_with("no progress") && *failure != "messages without end")
 }
 
 /// The kind of world that belongs to a seed.
@@ -24,7 +27,8 @@ fn bounds_of(seed: u64) -> Bounds {
         bounds.spares = 1 + seed as usize % 3;
         bounds.member_changes = 3;
     }
-    // Disks return to an earlier state only where members stay: which of them may come back after a change is for the object store to say.
+    // Disks return to an earlier state only where members stay: which of them may come back after a
+    // change is for the object store to say.
     if seed % 4 == 1 {
         bounds.object_store_answers = !seed.is_multiple_of(5);
         bounds.rollbacks = if bounds.object_store_answers { 3 } else { 1 };
@@ -32,14 +36,23 @@ fn bounds_of(seed: u64) -> Bounds {
     bounds
 }
 
-/// Simulates one world, in which nothing may go wrong. Returns whether its members changed, as 0 or 1.
+/// Simulates one world, in which nothing may go wrong. Returns whether its members changed, as 0
+/// or 1.
 fn simulate_safely(seed: u64) -> u64 {
     let bounds = bounds_of(seed);
     let outcome = simulate(seed, 400, &bounds);
     if let Some(failure) = outcome.failure {
-        let last = outcome.actions.iter().rev().take(40).rev().map(|action| format!("{action:?}\n")).collect::<String>();
+        let last = outcome
+            .actions
+            .iter()
+            .rev()
+            .take(40)
+            .rev()
+            .map(|action| format!("{action:?}\n"))
+            .collect::<String>();
         panic!(
-            "seed {seed}: {failure}\nafter {} actions, the last ones were\n{last}repeat: VARVE_SEED={seed} cargo test -p check simulated_worlds",
+            "seed {seed}: {failure}\nafter {} actions, the last ones were\n{last}repeat: \
+             VARVE_SEED={seed} cargo test -p check simulated_worlds",
             outcome.actions.len()
         );
     }
@@ -50,14 +63,18 @@ fn simulate_safely(seed: u64) -> u64 {
 #[test]
 fn simulated_worlds_keep_what_was_committed() {
     let named: Option<u64> = std::env::var("VARVE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let count = std::env::var("VARVE_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(2_000);
+    let count =
+        std::env::var("VARVE_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(2_000);
     let (first, count) = named.map_or((0, count), |seed| (seed, 1));
     let threads = std::thread::available_parallelism().map_or(1, usize::from) as u64;
     let changed: u64 = std::thread::scope(|scope| {
         let share = move |thread| (first + thread..first + count).step_by(threads as usize);
         let run = |thread| scope.spawn(move || share(thread).map(simulate_safely).sum::<u64>());
         let running: Vec<_> = (0..threads).map(run).collect();
-        running.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))).sum()
+        running
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .sum()
     });
     println!("the members changed in {changed} of {count} worlds");
     assert!(named.is_some() || changed > count / 10, "hardly any world changes its members");
@@ -91,21 +108,42 @@ fn without_any_rule_something_is_lost() {
         let gossip = matches!(mutation, Mutation::CommitByHearsay | Mutation::AnyCopyCommits);
         let changing = matches!(
             mutation,
-            Mutation::NoJointMajority | Mutation::JoinersForgetTerms | Mutation::EarlyReportsCount | Mutation::JoinersStayBehind
+            Mutation::NoJointMajority
+                | Mutation::JoinersForgetTerms
+                | Mutation::EarlyReportsCount
+                | Mutation::JoinersStayBehind
         );
         let (spares, member_changes) = if changing { (2, 3) } else { (0, 0) };
-        let rollbacks = if matches!(mutation, Mutation::OldDiskVotes | Mutation::NothingCompared) { 2 } else { 0 };
-        let bounds = Bounds { mutation: Some(mutation), wipes, gossip, spares, member_changes, rollbacks, ..SIMULATED };
-        let found = (0..200_000).find_map(|seed| loss(seed, &bounds).map(|failure| (seed, failure)));
+        let rollbacks = if matches!(mutation, Mutation::OldDiskVotes | Mutation::NothingCompared) {
+            2
+        } else {
+            0
+        };
+        let bounds = Bounds {
+            mutation: Some(mutation),
+            wipes,
+            gossip,
+            spares,
+            member_changes,
+            rollbacks,
+            ..SIMULATED
+        };
+        let found =
+            (0..200_000).find_map(|seed| loss(seed, &bounds).map(|failure| (seed, failure)));
         println!("{mutation:?}: {found:?}");
-        assert!(found.is_some(), "{mutation:?} changes nothing: the simulation cannot see that rule");
+        assert!(
+            found.is_some(),
+            "{mutation:?} changes nothing: the simulation cannot see that rule"
+        );
     }
 }
 
-/// Every order of messages, writes and one crash, up to a depth at which a second leader has taken over what the first one committed.
+/// Every order of messages, writes and one crash, up to a depth at which a second leader has taken
+/// over what the first one committed.
 #[test]
 fn small_worlds_are_safe_in_every_order() {
-    let depth = std::env::var("VARVE_DEPTH").ok().and_then(|depth| depth.parse().ok()).unwrap_or(12);
+    let depth =
+        std::env::var("VARVE_DEPTH").ok().and_then(|depth| depth.parse().ok()).unwrap_or(12);
     let bounds = Bounds {
         nodes: 3,
         spares: 0,
@@ -122,6 +160,11 @@ fn small_worlds_are_safe_in_every_order() {
         mutation: None,
     };
     let checker = Quorum(bounds).checker().threads(2).target_max_depth(depth).spawn_bfs().join();
-    println!("{} states, {} unique, depth {}", checker.state_count(), checker.unique_state_count(), checker.max_depth());
+    println!(
+        "{} states, {} unique, depth {}",
+        checker.state_count(),
+        checker.unique_state_count(),
+        checker.max_depth()
+    );
     checker.assert_properties();
 }

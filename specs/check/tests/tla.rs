@@ -1,4 +1,5 @@
-//! The specification for readers, `specs/tla`, under TLC. `./test` names its archive in `VARVE_TEST_TLA`.
+//! The specification for readers, `specs/tla`, under TLC. `./test` names its archive in
+//! `VARVE_TEST_TLA`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,15 +9,18 @@ use check::{Bounds, Campaign, Log, Mutation, Recording, simulate};
 
 static RUNS: AtomicU32 = AtomicU32::new(0);
 
-/// Runs TLC and returns what it prints. Other invariants than those of the configuration can be named. `recorded` is the module that
-/// `Trace.tla` reads.
+/// Runs TLC and returns what it prints. Other invariants than those of the configuration can be
+/// named. `recorded` is the module that `Trace.tla` reads.
 fn check(configuration: &str, invariants: Option<&str>, recorded: Option<&str>) -> String {
-    let archive = std::env::var("VARVE_TEST_TLA").expect("set VARVE_TEST_TLA to what `vendor/tla2tools/install` prints");
+    let archive = std::env::var("VARVE_TEST_TLA")
+        .expect("set VARVE_TEST_TLA to what `vendor/tla2tools/install` prints");
     let specs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tla");
     let run = RUNS.fetch_add(1, Ordering::Relaxed);
-    let scratch: PathBuf = std::env::temp_dir().join(format!("varve-tlc-{}-{run}", std::process::id()));
+    let scratch: PathBuf =
+        std::env::temp_dir().join(format!("varve-tlc-{}-{run}", std::process::id()));
     std::fs::create_dir_all(&scratch).expect("a directory");
-    let text = std::fs::read_to_string(specs.join(format!("{configuration}.cfg"))).expect("a configuration");
+    let text = std::fs::read_to_string(specs.join(format!("{configuration}.cfg")))
+        .expect("a configuration");
     let line = |line: &str| match invariants {
         Some(names) if line.starts_with("INVARIANTS") => format!("INVARIANTS {names}\n"),
         _ => format!("{line}\n"),
@@ -27,10 +31,22 @@ fn check(configuration: &str, invariants: Option<&str>, recorded: Option<&str>) 
     std::fs::write(scratch.join("Recorded.tla"), recorded.unwrap_or_default()).expect("a module");
     let mut command = Command::new("java");
     // A recorded run is short: most of the time goes into the start.
-    command.args(if recorded.is_some() { &["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"][..] } else { &["-XX:+UseParallelGC"] });
+    command.args(if recorded.is_some() {
+        &["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"][..]
+    } else {
+        &["-XX:+UseParallelGC"]
+    });
     command.arg(format!("-DTLA-Library={}", scratch.display()));
-    command.args(["-cp", &archive, "tlc2.TLC", "-deadlock", "-workers", "2", "-metadir"]).arg(scratch.join("states"));
-    let output = command.arg("-config").arg(file).arg(module).current_dir(specs).output().expect("java runs");
+    command
+        .args(["-cp", &archive, "tlc2.TLC", "-deadlock", "-workers", "2", "-metadir"])
+        .arg(scratch.join("states"));
+    let output = command
+        .arg("-config")
+        .arg(file)
+        .arg(module)
+        .current_dir(specs)
+        .output()
+        .expect("java runs");
     let _ = std::fs::remove_dir_all(scratch);
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
@@ -39,8 +55,14 @@ fn check(configuration: &str, invariants: Option<&str>, recorded: Option<&str>) 
 fn the_specification_holds() {
     for configuration in ["Static", "Change"] {
         let text = check(configuration, None, None);
-        assert!(text.contains("Model checking completed. No error has been found."), "{configuration}:\n{text}");
-        println!("{configuration}: {}", text.lines().find(|line| line.contains("0 states left")).unwrap_or_default());
+        assert!(
+            text.contains("Model checking completed. No error has been found."),
+            "{configuration}:\n{text}"
+        );
+        println!(
+            "{configuration}: {}",
+            text.lines().find(|line| line.contains("0 states left")).unwrap_or_default()
+        );
     }
 }
 
@@ -67,14 +89,20 @@ fn follow(recording: &Recording) -> Result<(), usize> {
     Err(text.lines().filter_map(|line| line.parse().ok()).max().unwrap_or_default())
 }
 
-/// Two computes lead, both commit, and a node loses records that the later leader does not have. If members change, one of the leaders is
-/// theirs.
+/// Two computes lead, both commit, and a node loses records that the later leader does not have. If
+/// members change, one of the leaders is theirs.
 fn is_eventful(recording: &Recording) -> bool {
     let last = recording.states.last().expect("a state");
-    let has_committed = |term: u64| last.committed.iter().filter(|writer| **writer == term).count() > 1;
-    let committing: Vec<&Campaign> =
-        last.campaigns.iter().filter(|campaign| campaign.wal.is_some() && has_committed(campaign.term)).collect();
-    let is_cut = |(before, after): (&Log, &Log)| !after.starts_with(before) && before.windows(2).last().is_some_and(|end| end[0] == end[1]);
+    let has_committed =
+        |term: u64| last.committed.iter().filter(|writer| **writer == term).count() > 1;
+    let committing: Vec<&Campaign> = last
+        .campaigns
+        .iter()
+        .filter(|campaign| campaign.wal.is_some() && has_committed(campaign.term))
+        .collect();
+    let is_cut = |(before, after): (&Log, &Log)| {
+        !after.starts_with(before) && before.windows(2).last().is_some_and(|end| end[0] == end[1])
+    };
     let cuts = recording.states.windows(2).any(|pair| {
         let logs = |index: usize| pair[index].nodes.iter().map(|node| &node.log);
         logs(0).zip(logs(1)).any(is_cut)
@@ -84,8 +112,8 @@ fn is_eventful(recording: &Recording) -> bool {
         && committing.iter().any(|campaign| campaign.generation == newest)
 }
 
-/// What the specification leaves out: members that are asked one after the other before the new ones go on alone, so that some have
-/// promised more by then.
+/// What the specification leaves out: members that are asked one after the other before the new
+/// ones go on alone, so that some have promised more by then.
 fn is_covered(recording: &Recording) -> bool {
     recording.states.windows(2).all(|pair| {
         let (generation, floor) = pair[1].decided;
@@ -95,8 +123,9 @@ fn is_covered(recording: &Recording) -> bool {
             .filter(|node| node.generation == 2)
             .map(|node| node.promised)
             .collect();
-        let is_fresh =
-            promises.contains(&floor) && promises.iter().filter(|promised| **promised <= floor).count() > recording.members[0].len() / 2;
+        let is_fresh = promises.contains(&floor)
+            && promises.iter().filter(|promised| **promised <= floor).count()
+                > recording.members[0].len() / 2;
         generation < 3 || pair[0].decided.0 == 3 || is_fresh
     })
 }
@@ -109,16 +138,24 @@ fn eventful_runs(bounds: Bounds) -> impl Iterator<Item = (u64, Recording)> {
 /// The production state machines do nothing that the specification does not know.
 #[test]
 fn recorded_runs_follow_the_specification() {
-    let count = std::env::var("VARVE_TRACES").ok().and_then(|count| count.parse().ok()).unwrap_or(5);
-    for (seed, recording) in eventful_runs(RECORDED).take(count).chain(eventful_runs(CHANGING).take(count)) {
+    let count =
+        std::env::var("VARVE_TRACES").ok().and_then(|count| count.parse().ok()).unwrap_or(5);
+    for (seed, recording) in
+        eventful_runs(RECORDED).take(count).chain(eventful_runs(CHANGING).take(count))
+    {
         println!("seed {seed}: {} states, {:?}", recording.states.len(), recording.members);
         if let Err(end) = follow(&recording) {
-            panic!("seed {seed}: the specification has no step from\n{:?}\nto\n{:?}", recording.states[end - 1], recording.states[end]);
+            panic!(
+                "seed {seed}: the specification has no step from\n{:?}\nto\n{:?}",
+                recording.states[end - 1],
+                recording.states[end]
+            );
         }
     }
 }
 
-/// Without a rule the state machines leave the specification before something is lost, and a false record is noticed where it is.
+/// Without a rule the state machines leave the specification before something is lost, and a false
+/// record is noticed where it is.
 #[test]
 fn other_runs_do_not_follow_the_specification() {
     for (mutation, bounds) in [
@@ -131,11 +168,15 @@ fn other_runs_do_not_follow_the_specification() {
         let lost = |seed| {
             let outcome = simulate(seed, 400, &bounds);
             let failure = outcome.failure.filter(|failure| !failure.starts_with("no progress"))?;
-            Some((failure, Recording::new(&outcome.actions, &bounds))).filter(|(_, recording)| is_covered(recording))
+            Some((failure, Recording::new(&outcome.actions, &bounds)))
+                .filter(|(_, recording)| is_covered(recording))
         };
         let (failure, recording) = (0..).find_map(lost).expect("a seed");
         let end = follow(&recording).expect_err("the specification allows a loss");
-        println!("{mutation:?}: {failure} after {} states, the specification ends after {end}", recording.states.len());
+        println!(
+            "{mutation:?}: {failure} after {} states, the specification ends after {end}",
+            recording.states.len()
+        );
     }
     let (_, mut recording) = eventful_runs(RECORDED).next().expect("a seed");
     let middle = recording.states.len() / 2;

@@ -32,14 +32,29 @@ fn branches_diverge_and_remember() {
         "child first second third",
         "the commit right before the branch is on it; dropped tables are back"
     );
-    assert_eq!(cluster.sql("child", "SELECT count(*) FROM pg_database WHERE datname IN ('other', 'copied')"), "2");
+    assert_eq!(
+        cluster
+            .sql("child", "SELECT count(*) FROM pg_database WHERE datname IN ('other', 'copied')"),
+        "2"
+    );
     assert_eq!(cluster.sql("early", all), "first");
     assert_eq!(cluster.sql("timed", all), "first second");
     // `DROP DATABASE` removes the files before it commits.
     cluster.varve(&["branch", "create", "undropped", "--at", &before_drops.to_string()]);
     for (branch, database) in [("child", "other"), ("child", "copied"), ("undropped", "copied")] {
         let connect = format!("\\connect {database}");
-        cluster.varve(&["psql", branch, "--", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", &connect, "-c", "CREATE TABLE here (a int)"]);
+        cluster.varve(&[
+            "psql",
+            branch,
+            "--",
+            "-XAtq",
+            "-v",
+            "ON_ERROR_STOP=1",
+            "-c",
+            &connect,
+            "-c",
+            "CREATE TABLE here (a int)",
+        ]);
     }
 
     // A branch of a branch, also from before that branch's own start.
@@ -55,9 +70,18 @@ fn branches_diverge_and_remember() {
     assert!(code == 1 && message.contains("varve down --delete"), "{code}: {message}");
     cluster.varve(&["branch", "delete", "grandchild"]);
     cluster.varve(&["branch", "delete", "child"]);
-    let names: Vec<String> =
-        cluster.json(&["branch", "list"]).as_array().expect("branches").iter().map(|branch| branch["name"].to_string()).collect();
-    assert_eq!(names, ["\"early\"", "\"main\"", "\"older\"", "\"timed\"", "\"undropped\""], "looks at the past leave nothing behind");
+    let names: Vec<String> = cluster
+        .json(&["branch", "list"])
+        .as_array()
+        .expect("branches")
+        .iter()
+        .map(|branch| branch["name"].to_string())
+        .collect();
+    assert_eq!(
+        names,
+        ["\"early\"", "\"main\"", "\"older\"", "\"timed\"", "\"undropped\""],
+        "looks at the past leave nothing behind"
+    );
 }
 
 #[test]
@@ -65,9 +89,16 @@ fn each_branch_has_its_own_postgres_timeline() {
     let cluster = Cluster::start(&[]);
     cluster.varve(&["branch", "create", "a"]);
     cluster.varve(&["branch", "create", "b"]);
-    let timeline = |branch: &str| cluster.sql(branch, "SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)");
+    let timeline = |branch: &str| {
+        cluster.sql(branch, "SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)")
+    };
     let timelines = ["main", "a", "b"].map(timeline);
-    assert!(timelines[0] != timelines[1] && timelines[1] != timelines[2] && timelines[0] != timelines[2], "{timelines:?}");
+    assert!(
+        timelines[0] != timelines[1]
+            && timelines[1] != timelines[2]
+            && timelines[0] != timelines[2],
+        "{timelines:?}"
+    );
 }
 
 #[test]
@@ -82,15 +113,21 @@ fn a_hundred_branches() {
         })
         .collect();
     milliseconds.sort_unstable();
-    println!("branch create through the command line: median {} ms, slowest {} ms", milliseconds[50], milliseconds[99]);
+    println!(
+        "branch create through the command line: median {} ms, slowest {} ms",
+        milliseconds[50], milliseconds[99]
+    );
     assert_eq!(cluster.sql("b99", "SELECT a FROM t"), "1");
 }
 
 #[test]
 fn subscriptions_stay_with_their_parent() {
     let cluster = Cluster::start(&[]);
-    cluster
-        .sql("main", "CREATE SUBSCRIPTION s CONNECTION 'host=127.0.0.1 port=1' PUBLICATION p WITH (connect = false, slot_name = 'theirs')");
+    cluster.sql(
+        "main",
+        "CREATE SUBSCRIPTION s CONNECTION 'host=127.0.0.1 port=1' PUBLICATION p WITH (connect = \
+         false, slot_name = 'theirs')",
+    );
     cluster.varve(&["branch", "create", "dev"]);
     assert_eq!(
         cluster.sql("dev", "SELECT subenabled, subslotname FROM pg_subscription"),

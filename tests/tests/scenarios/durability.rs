@@ -1,4 +1,5 @@
-//! Anything may be killed, and its local files deleted: nothing acknowledged is lost, doubled or invented.
+//! Anything may be killed, and its local files deleted: nothing acknowledged is lost, doubled or
+//! invented.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -10,9 +11,12 @@ use tempfile::TempDir;
 
 /// Checks TPC-B's own invariant, and all indexes against their tables.
 fn check_pgbench(cluster: &Cluster, url: &str) {
-    let sums = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) = (SELECT sum(bbalance) FROM pgbench_branches)
-                   AND (SELECT sum(bbalance) FROM pgbench_branches) = (SELECT sum(tbalance) FROM pgbench_tellers)
-                   AND (SELECT coalesce(sum(delta), 0) FROM pgbench_history) = (SELECT sum(bbalance) FROM pgbench_branches)";
+    let sums = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) = (SELECT sum(bbalance) FROM \
+                pgbench_branches)
+                   AND (SELECT sum(bbalance) FROM pgbench_branches) = (SELECT sum(tbalance) FROM \
+                pgbench_tellers)
+                   AND (SELECT coalesce(sum(delta), 0) FROM pgbench_history) = (SELECT \
+                sum(bbalance) FROM pgbench_branches)";
     assert_eq!(cluster.sql("main", sums), "t", "pgbench's balances agree");
     cluster.sql("main", "CREATE EXTENSION IF NOT EXISTS amcheck");
     postgres_tool("pg_amcheck", &["--heapallindexed", "--parent-check", url]);
@@ -21,7 +25,11 @@ fn check_pgbench(cluster: &Cluster, url: &str) {
 fn pgbench_in_background(url: &str) -> std::process::Child {
     let program = harness::postgres_dir().join("bin/pgbench");
     let mut command = Command::new(program);
-    command.args(["-n", "-c", "4", "-T", "600", url]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+        .args(["-n", "-c", "4", "-T", "600", url])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     command.spawn().expect("pgbench starts")
 }
 
@@ -77,7 +85,10 @@ async fn safekeepers_come_and_go() {
         let status = cluster.json(&["status"]);
         let views = status["timelines"][0]["safekeepers"].as_array().cloned().unwrap_or_default();
         views.len() == 3
-            && views.iter().all(|view| view["flush_lsn"] == views[0]["flush_lsn"] && view["commit_lsn"] == views[0]["flush_lsn"])
+            && views.iter().all(|view| {
+                view["flush_lsn"] == views[0]["flush_lsn"]
+                    && view["commit_lsn"] == views[0]["flush_lsn"]
+            })
     });
 }
 
@@ -106,7 +117,8 @@ async fn a_wiped_safekeeper_has_no_vote() {
     ledger.check(&url).await;
 }
 
-/// The members change twice under load. In the end only the third disk is still one of those that the quorum began with.
+/// The members change twice under load. In the end only the third disk is still one of those that
+/// the quorum began with.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_safekeeper_votes_again() {
     let cluster = Cluster::start(&[]);
@@ -119,7 +131,14 @@ async fn a_replaced_safekeeper_votes_again() {
         cluster.lose(&id);
         cluster.varve(&["up"]);
         cluster.varve(&["safekeeper", "replace", node]);
-        assert!(cluster.json(&["safekeeper", "list"]).as_array().expect("a list").iter().all(|member| member["state"] == "member"));
+        assert!(
+            cluster
+                .json(&["safekeeper", "list"])
+                .as_array()
+                .expect("a list")
+                .iter()
+                .all(|member| member["state"] == "member")
+        );
         // Now the new disk is needed for a majority.
         cluster.kill("safekeeper-3");
         ledger.progress(100).await;
@@ -151,7 +170,10 @@ async fn safekeepers_come_and_go_under_load() {
     ledger.progress(100).await;
     cluster.varve(&["safekeeper", "remove", "1"]);
     let left = cluster.json(&["safekeeper", "remove", "2"]);
-    assert!(left.as_array().expect("a list").iter().all(|member| member["state"] == "member"), "{left}");
+    assert!(
+        left.as_array().expect("a list").iter().all(|member| member["state"] == "member"),
+        "{left}"
+    );
     assert!(!cluster.dir.join("safekeeper-2").exists());
     // Each of the new ones is needed for a majority now.
     cluster.kill("safekeeper-3");
@@ -164,7 +186,8 @@ async fn safekeepers_come_and_go_under_load() {
     assert_eq!(cluster.sql("idle", "SELECT count(*) > 0 FROM pg_class"), "t");
 }
 
-/// WAL goes to the object store and leaves the safekeepers; the past can still be reached, and stock tools read it.
+/// WAL goes to the object store and leaves the safekeepers; the past can still be reached, and
+/// stock tools read it.
 #[tokio::test(flavor = "multi_thread")]
 async fn archived_wal_leaves_the_safekeepers() {
     let cluster = Cluster::start(&[]);
@@ -172,13 +195,26 @@ async fn archived_wal_leaves_the_safekeepers() {
 
     cluster.sql("main", "CREATE TABLE t (a int, filler text); INSERT INTO t VALUES (1, 'first')");
     let early = cluster.varve(&["lsn"]);
-    cluster.sql("main", "INSERT INTO t SELECT g, repeat(md5(g::text), 20) FROM generate_series(2, 60000) g; SELECT pg_switch_wal()");
-    let timeline = cluster.json(&["status"])["timelines"][0]["timeline_id"].as_str().expect("an id").to_owned();
-    let local = |node: u32| cluster.dir.join(format!("safekeeper-{node}/data/timelines/{timeline}"));
+    cluster.sql(
+        "main",
+        "INSERT INTO t SELECT g, repeat(md5(g::text), 20) FROM generate_series(2, 60000) g; \
+         SELECT pg_switch_wal()",
+    );
+    let timeline = cluster.json(&["status"])["timelines"][0]["timeline_id"]
+        .as_str()
+        .expect("an id")
+        .to_owned();
+    let local =
+        |node: u32| cluster.dir.join(format!("safekeeper-{node}/data/timelines/{timeline}"));
     let segments = |node: u32| {
-        std::fs::read_dir(local(node)).expect("a directory").filter(|entry| entry.as_ref().expect("a file").file_name().len() == 24).count()
+        std::fs::read_dir(local(node))
+            .expect("a directory")
+            .filter(|entry| entry.as_ref().expect("a file").file_name().len() == 24)
+            .count()
     };
-    eventually("old segments are gone from every safekeeper", || (1..=3).all(|node| segments(node) <= 2));
+    eventually("old segments are gone from every safekeeper", || {
+        (1..=3).all(|node| segments(node) <= 2)
+    });
     assert_eq!(cluster.sql_at("main", &early, "SELECT count(*) FROM t"), "1");
     let verified = cluster.json(&["archive", "verify"]);
     assert!(verified["segments"].as_u64().is_some_and(|count| count >= 3), "{verified}");
@@ -239,7 +275,14 @@ async fn everything_killed_at_once_comes_back() {
     let cluster = Cluster::start(&[]);
     let ledger = Ledger::start(&cluster.url("main"), 4).await;
     ledger.progress(200).await;
-    for id in ["safekeeper-1", "safekeeper-2", "safekeeper-3", "pageserver", "endpoint-main", "control-plane"] {
+    for id in [
+        "safekeeper-1",
+        "safekeeper-2",
+        "safekeeper-3",
+        "pageserver",
+        "endpoint-main",
+        "control-plane",
+    ] {
         // `varve status` needs the control plane, which goes last.
         cluster.kill(id);
     }
@@ -247,7 +290,8 @@ async fn everything_killed_at_once_comes_back() {
     ledger.check(&cluster.url("main")).await;
 }
 
-/// A second compute for the endpoint of `main`, as a control plane on another machine would start it.
+/// A second compute for the endpoint of `main`, as a control plane on another machine would start
+/// it.
 struct Twin {
     process: Child,
     url: String,
@@ -255,19 +299,29 @@ struct Twin {
 }
 
 impl Twin {
-    /// Returns once it accepts connections. Its configuration is that of the first compute with other ports, and then changed by `edit`.
+    /// Returns once it accepts connections. Its configuration is that of the first compute with
+    /// other ports, and then changed by `edit`.
     async fn start(cluster: &Cluster, url: &str, edit: impl Fn(String) -> String) -> Twin {
-        let config = std::fs::read_to_string(cluster.dir.join("endpoint-main/config.toml")).expect("the endpoint's configuration");
-        let dir = tempfile::Builder::new().prefix("varve-twin-").tempdir_in(cluster.dir.parent().expect("a parent")).expect("a directory");
-        std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("permissions");
+        let config = std::fs::read_to_string(cluster.dir.join("endpoint-main/config.toml"))
+            .expect("the endpoint's configuration");
+        let dir = tempfile::Builder::new()
+            .prefix("varve-twin-")
+            .tempdir_in(cluster.dir.parent().expect("a parent"))
+            .expect("a directory");
+        std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
+            .expect("permissions");
         let pg = free_port();
         let http = free_port();
         let config: Vec<String> = config
             .lines()
             .map(|line| match line.split(" = ").next() {
-                Some("listen_pg") if !line.contains('{') => format!("listen_pg = \"127.0.0.1:{pg}\""),
+                Some("listen_pg") if !line.contains('{') => {
+                    format!("listen_pg = \"127.0.0.1:{pg}\"")
+                }
                 Some("listen_http") => format!("listen_http = \"127.0.0.1:{http}\""),
-                Some("local_dir") => format!("local_dir = \"{}\"", dir.path().join("local").display()),
+                Some("local_dir") => {
+                    format!("local_dir = \"{}\"", dir.path().join("local").display())
+                }
                 Some("generation") => "generation = 1000".into(),
                 _ => line.into(),
             })
@@ -279,14 +333,24 @@ impl Twin {
         let first = &cluster.process("endpoint-main")["pid"];
         let binary = std::fs::read_link(format!("/proc/{first}/exe")).expect("the varve program");
         let log = std::fs::File::create(dir.path().join("log")).expect("a log");
-        let process = Command::new(binary).args(["compute", "--config"]).arg(&config_file).stderr(log).spawn().expect("the twin starts");
-        let place = url.split('@').nth(1).and_then(|rest| rest.split('/').next()).expect("host and port");
+        let process = Command::new(binary)
+            .args(["compute", "--config"])
+            .arg(&config_file)
+            .stderr(log)
+            .spawn()
+            .expect("the twin starts");
+        let place =
+            url.split('@').nth(1).and_then(|rest| rest.split('/').next()).expect("host and port");
         let twin = Twin { process, url: url.replace(place, &format!("127.0.0.1:{pg}")), dir };
 
         let deadline = std::time::Instant::now() + harness::TIMEOUT;
         while Cluster::connect(&twin.url).await.is_err() {
             let log = || std::fs::read_to_string(twin.dir.path().join("log")).unwrap_or_default();
-            assert!(std::time::Instant::now() < deadline, "the twin accepts connections:\n{}", log());
+            assert!(
+                std::time::Instant::now() < deadline,
+                "the twin accepts connections:\n{}",
+                log()
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         twin
@@ -317,28 +381,45 @@ async fn of_two_computes_one_can_commit() {
     assert_eq!(cluster.process("endpoint-main")["running"], false);
 }
 
-/// A compute is cut off from all safekeepers, and another one takes over. Late answers may still let the first one acknowledge commits that
-/// its successor has found, but no others.
+/// A compute is cut off from all safekeepers, and another one takes over. Late answers may still
+/// let the first one acknowledge commits that its successor has found, but no others.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compute_that_was_cut_off_promises_nothing_that_its_successor_lacks() {
     let cluster = Cluster::start(&[]);
     let (cut, silent) = tokio::sync::watch::channel(false);
-    let mut places = std::fs::read_to_string(cluster.dir.join("safekeepers.toml")).expect("where the safekeepers are");
+    let mut places = std::fs::read_to_string(cluster.dir.join("safekeepers.toml"))
+        .expect("where the safekeepers are");
     for node in 1..=3 {
-        let address = cluster.process(&format!("safekeeper-{node}"))["listen_pg"].as_str().expect("an address").to_owned();
+        let address = cluster.process(&format!("safekeeper-{node}"))["listen_pg"]
+            .as_str()
+            .expect("an address")
+            .to_owned();
         places = places.replace(&address, &harness::line(&cluster.dir, &address, silent.clone()));
     }
     std::fs::write(cluster.dir.join("lines.toml"), places).expect("a file");
-    cluster.configure("compute", &format!("safekeepers_file = \"{}\"", cluster.dir.join("lines.toml").display()));
+    cluster.configure(
+        "compute",
+        &format!("safekeepers_file = \"{}\"", cluster.dir.join("lines.toml").display()),
+    );
     let url = cluster.url("main");
     let ledger = Ledger::start(&url, 4).await;
     ledger.progress(50).await;
 
     cut.send_replace(true);
     let first = format!("/proc/{}/cwd", cluster.process("endpoint-main")["pid"]);
-    let twin = Twin::start(&cluster, &url, |config| config.replace("lines.toml", "safekeepers.toml")).await;
-    Cluster::connect(&twin.url).await.expect("a connection").batch_execute("CREATE TABLE successor ()").await.expect("a commit");
-    assert!(Path::new(&first).exists() && ledger.errors().is_empty(), "the first compute waits and knows nothing");
+    let twin =
+        Twin::start(&cluster, &url, |config| config.replace("lines.toml", "safekeepers.toml"))
+            .await;
+    Cluster::connect(&twin.url)
+        .await
+        .expect("a connection")
+        .batch_execute("CREATE TABLE successor ()")
+        .await
+        .expect("a commit");
+    assert!(
+        Path::new(&first).exists() && ledger.errors().is_empty(),
+        "the first compute waits and knows nothing"
+    );
 
     cut.send_replace(false);
     eventually("the first compute has ended", || !Path::new(&first).exists());

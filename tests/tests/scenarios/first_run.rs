@@ -1,4 +1,5 @@
-//! The README's `./run`, without its build: the program under test and the Postgres under test take the place of what it would make.
+//! The README's `./run`, without its build: the program under test and the Postgres under test take
+//! the place of what it would make.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -9,7 +10,8 @@ use harness::Cluster;
 #[test]
 fn run_shows_the_main_job_and_names_what_an_old_postgres_lacks() {
     let cluster = Cluster::start(&[]);
-    let major = cluster.sql("main", "SHOW server_version_num").parse::<u32>().expect("a number") / 10_000;
+    let major =
+        cluster.sql("main", "SHOW server_version_num").parse::<u32>().expect("a number") / 10_000;
 
     let checkout = tempfile::tempdir().expect("a directory");
     let (root, copy) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), checkout.path());
@@ -22,7 +24,10 @@ fn run_shows_the_main_job_and_names_what_an_old_postgres_lacks() {
 
     let path = format!("{}:{}", copy.display(), std::env::var("PATH").expect("a PATH"));
     let mut run = Command::new(copy.join("run"));
-    run.env("PATH", path).env("VARVE_DIR", &cluster.dir).env("VARVE_POSTGRES", harness::postgres_dir()).env_remove("VARVE_PROFILE");
+    run.env("PATH", path)
+        .env("VARVE_DIR", &cluster.dir)
+        .env("VARVE_POSTGRES", harness::postgres_dir())
+        .env_remove("VARVE_PROFILE");
     let output = run.output().expect("./run runs");
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{printed}{}", String::from_utf8_lossy(&output.stderr));

@@ -1,4 +1,5 @@
-//! Clusters of several hosts: they are lost, cut off, restored from copies, drained, added and removed while clients write.
+//! Clusters of several hosts: they are lost, cut off, restored from copies, drained, added and
+//! removed while clients write.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
@@ -27,7 +28,10 @@ fn others(hosts: &Hosts, host: usize) -> Vec<usize> {
 }
 
 fn sql(hosts: &Hosts, host: usize, branch: &[&str], sql: &str) -> String {
-    hosts.varve(host, &[&["psql"], branch, &["--", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql]].concat())
+    hosts.varve(
+        host,
+        &[&["psql"], branch, &["--", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", sql]].concat(),
+    )
 }
 
 fn json(hosts: &Hosts, host: usize, arguments: &[&str]) -> Value {
@@ -52,9 +56,12 @@ fn each_host_is_lost_in_turn_and_then_two_at_once() {
         let (primary, standby) = (hosts.host_of("endpoint-main"), hosts.host_of("replica-main"));
         hosts.kill(primary);
         goes_on(&hosts, &ledger).await;
-        let log = std::fs::read_to_string(hosts.dir(standby).join("endpoint-main/log")).expect("a start on the standby's host");
+        let log = std::fs::read_to_string(hosts.dir(standby).join("endpoint-main/log"))
+            .expect("a start on the standby's host");
         assert!(log.contains("pages of the standby") && !log.contains("starting without"), "{log}");
-        eventually("a new standby runs on the third host", || hosts.host_of("replica-main") == 6 - primary - standby);
+        eventually("a new standby runs on the third host", || {
+            hosts.host_of("replica-main") == 6 - primary - standby
+        });
         hosts.boot(primary);
         hosts.await_ready();
         hosts.varve(1, &["endpoint", "stop", "--standby"]);
@@ -62,7 +69,9 @@ fn each_host_is_lost_in_turn_and_then_two_at_once() {
             hosts.kill(host);
             goes_on(&hosts, &ledger).await;
             eventually("it is missed", || {
-                hosts.status(hosts.running()[0])["problems"].to_string().contains(&format!("varve node remove n{host}"))
+                hosts.status(hosts.running()[0])["problems"]
+                    .to_string()
+                    .contains(&format!("varve node remove n{host}"))
             });
             hosts.boot(host);
             hosts.await_ready();
@@ -88,20 +97,31 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
     in_own_network(async {
         let mut hosts = Hosts::start(3).await;
         let ledger = start_load(&hosts).await;
-        let generation = |hosts: &Hosts, host| json(hosts, host, &["endpoint", "list"])[0]["generation"].as_u64().expect("a number");
+        let generation = |hosts: &Hosts, host| {
+            json(hosts, host, &["endpoint", "list"])[0]["generation"].as_u64().expect("a number")
+        };
         // Each still reaches the object store. The first is in control, and has nothing to lose.
         let serving = hosts.host_of("endpoint-main");
         for (host, moves) in [(1, 0), (serving, 1)] {
             let (before, rest) = (generation(&hosts, 1), others(&hosts, host));
-            let sessions = [Cluster::connect(&hosts.url(host)).await, Cluster::connect(&hosts.url(rest[0])).await];
+            let sessions = [
+                Cluster::connect(&hosts.url(host)).await,
+                Cluster::connect(&hosts.url(rest[0])).await,
+            ];
             let sessions = sessions.map(|session| session.expect("a connection"));
             hosts.cut(host, &rest);
-            eventually("connections that lead nowhere end", || sessions.iter().filter(|session| session.is_closed()).count() == 1 + moves);
+            eventually("connections that lead nowhere end", || {
+                sessions.iter().filter(|session| session.is_closed()).count() == 1 + moves
+            });
             hosts.commit_through(rest[0]).await;
             ledger.progress(200).await;
             hosts.heal();
             hosts.await_ready();
-            assert_eq!(generation(&hosts, 1), before + moves as u64, "the host that was cut off has started nothing");
+            assert_eq!(
+                generation(&hosts, 1),
+                before + moves as u64,
+                "the host that was cut off has started nothing"
+            );
         }
 
         // Both have a majority, and yet no page gets from one to the other.
@@ -110,7 +130,9 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
         hosts.cut(serving, &[pages]);
         let third = 6 - serving - pages;
         eventually("the endpoint moves", || {
-            json(&hosts, third, &["endpoint", "list"])[0]["node"].as_str().is_some_and(|node| node != format!("n{serving}"))
+            json(&hosts, third, &["endpoint", "list"])[0]["node"]
+                .as_str()
+                .is_some_and(|node| node != format!("n{serving}"))
         });
         hosts.heal();
 
@@ -132,7 +154,9 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
         eventually("it says what it lacks", || {
             let status = hosts.status(keeper);
             let mut problems = status["problem_details"].as_array().into_iter().flatten();
-            problems.any(|problem| problem["code"] == "store-away" && problem["process"] == format!("n{idle}"))
+            problems.any(|problem| {
+                problem["code"] == "store-away" && problem["process"] == format!("n{idle}")
+            })
         });
         ledger.progress(20).await;
         hosts.heal();
@@ -161,13 +185,21 @@ fn three_hosts_become_five_and_old_disks_and_removed_nodes_get_no_vote() {
         hosts.await_ready();
         let after = members(&hosts);
         let disk = |members: &Value| {
-            members.as_array().into_iter().flatten().find(|member| member["node_id"] == 2).expect("a member")["incarnation"].clone()
+            members
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|member| member["node_id"] == 2)
+                .expect("a member")["incarnation"]
+                .clone()
         };
         assert_ne!(disk(&before), disk(&after));
         assert_eq!(after.to_string().matches("\"member\"").count(), 5, "{after}");
 
         let first = hosts.host_of("endpoint-main");
-        let second = Some(hosts.host_of("pageserver")).filter(|host| *host != first).unwrap_or(others(&hosts, first)[0]);
+        let second = Some(hosts.host_of("pageserver"))
+            .filter(|host| *host != first)
+            .unwrap_or(others(&hosts, first)[0]);
         hosts.kill(first);
         hosts.kill(second);
         goes_on(&hosts, &ledger).await;
@@ -175,7 +207,9 @@ fn three_hosts_become_five_and_old_disks_and_removed_nodes_get_no_vote() {
         let host = hosts.running()[0];
         assert!(is_accepted(&hosts, host, &old_token));
         hosts.varve(host, &["node", "remove", &format!("n{first}")]);
-        eventually("the tokens of a removed node open nothing", || !is_accepted(&hosts, host, &old_token));
+        eventually("the tokens of a removed node open nothing", || {
+            !is_accepted(&hosts, host, &old_token)
+        });
         hosts.boot(first);
         assert!(!hosts.await_end(first).success() && hosts.log(first).contains("was removed"));
 
@@ -185,7 +219,11 @@ fn three_hosts_become_five_and_old_disks_and_removed_nodes_get_no_vote() {
         hosts.varve(second, &["node", "remove", &format!("n{host}")]);
         assert!(hosts.await_end(host).success());
         goes_on(&hosts, &ledger).await;
-        assert!(hosts.refused(second, &["node", "remove", &format!("n{second}")]).contains("add a node"));
+        assert!(
+            hosts
+                .refused(second, &["node", "remove", &format!("n{second}")])
+                .contains("add a node")
+        );
         await_no_problems(&hosts);
         ledger.check(&hosts.url(second)).await;
     });
@@ -193,9 +231,13 @@ fn three_hosts_become_five_and_old_disks_and_removed_nodes_get_no_vote() {
 
 /// Whether a host's safekeeper lets a stock client in with this token.
 fn is_accepted(hosts: &Hosts, host: usize, token: &str) -> bool {
-    let timeline = hosts.status(host)["timelines"][0]["timeline_id"].as_str().expect("an id").to_owned();
-    let url =
-        format!("host={} port=7433 user=standby password={token} options=timeline_id={timeline} replication=true", hosts.address(host));
+    let timeline =
+        hosts.status(host)["timelines"][0]["timeline_id"].as_str().expect("an id").to_owned();
+    let url = format!(
+        "host={} port=7433 user=standby password={token} options=timeline_id={timeline} \
+         replication=true",
+        hosts.address(host)
+    );
     !query(&url, "IDENTIFY_SYSTEM").is_empty()
 }
 
@@ -207,11 +249,28 @@ fn nodes_on_one_machine_are_drained_upgraded_and_given_new_keys_under_load() {
         for host in 1..=3 {
             assert_eq!(query(&hosts.url(host), "SELECT 1"), "1");
             assert_eq!(query(&hosts.url(host).replace(&hosts.password, "wrong"), "SELECT 1"), "");
-            assert_eq!(std::fs::metadata(hosts.config_file(host)).expect("a file").permissions().mode() & 0o077, 0);
+            assert_eq!(
+                std::fs::metadata(hosts.config_file(host)).expect("a file").permissions().mode()
+                    & 0o077,
+                0
+            );
             eventually("it says so", || hosts.log(host).lines().any(|line| line == "ready"));
         }
         assert!(
-            hosts.refused(1, &["node", "add", "n9", "--object-store", &hosts.object_store, "--address", "127.0.0.2"]).contains("--force")
+            hosts
+                .refused(
+                    1,
+                    &[
+                        "node",
+                        "add",
+                        "n9",
+                        "--object-store",
+                        &hosts.object_store,
+                        "--address",
+                        "127.0.0.2"
+                    ]
+                )
+                .contains("--force")
         );
         assert!(hosts.refused(1, &["up"]).contains("varve node --config"));
         let ledger = start_load(&hosts).await;
@@ -223,12 +282,18 @@ fn nodes_on_one_machine_are_drained_upgraded_and_given_new_keys_under_load() {
         hosts.varve(0, &["key", "retire", "--object-store", &hosts.object_store]);
         eventually("the old key is retired", || !is_accepted(&hosts, 3, &old_token));
         assert!(is_accepted(&hosts, 3, &new_token));
-        let secrets = [hosts.password.clone(), std::fs::read_to_string(hosts.dir(1).join("auth.key")).expect("a key")];
-        let found = std::process::Command::new("grep").args(["-rlF", "-e", &secrets[0], "-e", &secrets[1], &hosts.object_store]).output();
+        let secrets = [
+            hosts.password.clone(),
+            std::fs::read_to_string(hosts.dir(1).join("auth.key")).expect("a key"),
+        ];
+        let found = std::process::Command::new("grep")
+            .args(["-rlF", "-e", &secrets[0], "-e", &secrets[1], &hosts.object_store])
+            .output();
         assert_eq!(String::from_utf8_lossy(&found.expect("grep runs").stdout), "");
 
         // VARVE_OTHER_BIN names the version to go to.
-        let other = std::env::var_os("VARVE_OTHER_BIN").map_or_else(harness::varve_binary, Into::into);
+        let other =
+            std::env::var_os("VARVE_OTHER_BIN").map_or_else(harness::varve_binary, Into::into);
         for host in 1..=3 {
             hosts.varve(host, &["node", "drain", &format!("n{host}")]);
             assert!(![hosts.host_of("endpoint-main"), hosts.host_of("pageserver")].contains(&host));
@@ -242,19 +307,30 @@ fn nodes_on_one_machine_are_drained_upgraded_and_given_new_keys_under_load() {
         // Its roles end with it.
         let host = hosts.host_of("endpoint-main");
         let status = hosts.status(host);
-        let safekeeper = status["processes"].as_array().into_iter().flatten().find(|process| process["id"] == format!("safekeeper-{host}"));
-        let safekeeper = safekeeper.and_then(|process| process["listen_pg"].as_str()).expect("an address");
+        let safekeeper = status["processes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|process| process["id"] == format!("safekeeper-{host}"));
+        let safekeeper =
+            safekeeper.and_then(|process| process["listen_pg"].as_str()).expect("an address");
         assert!(std::net::TcpStream::connect(safekeeper).is_ok());
         hosts.end(host, libc::SIGKILL);
         goes_on(&hosts, &ledger).await;
         assert!(std::net::TcpStream::connect(safekeeper).is_err());
         hosts.boot(host);
 
-        let copy =
-            std::fs::read_to_string(hosts.config_file(3)).expect("a file").replace("/n3\"", "/n3.copy\"") + "listen = '127.0.0.99'\n";
+        let copy = std::fs::read_to_string(hosts.config_file(3))
+            .expect("a file")
+            .replace("/n3\"", "/n3.copy\"")
+            + "listen = '127.0.0.99'\n";
         hosts.copy_disk(3);
         std::fs::write(hosts.config_file(9), copy).expect("a file");
-        assert!(hosts.refused(0, &["node", "--config", &hosts.config_file(9).display().to_string()]).contains("this is a copy"));
+        assert!(
+            hosts
+                .refused(0, &["node", "--config", &hosts.config_file(9).display().to_string()])
+                .contains("this is a copy")
+        );
         await_no_problems(&hosts);
         ledger.check(&hosts.url(1)).await;
     });
@@ -269,10 +345,13 @@ fn branches_are_made_read_and_restored_from_any_host() {
         let then = hosts.varve(3, &["lsn"]);
         sql(&hosts, 1, &[], "INSERT INTO t VALUES (2)");
         assert_eq!(sql(&hosts, 2, &["--at", &then], "SELECT sum(a) FROM t"), "1");
-        let with_password = |hosts: &Hosts, url: &str| url.replace("postgres@", &format!("postgres:{}@", hosts.password));
+        let with_password = |hosts: &Hosts, url: &str| {
+            url.replace("postgres@", &format!("postgres:{}@", hosts.password))
+        };
         let replica = json(&hosts, 2, &["endpoint", "start", "--replica"]);
         assert_ne!(hosts.host_of("replica-main"), hosts.host_of("endpoint-main"));
-        let replica = with_password(&hosts, replica["connection_string"].as_str().expect("an address"));
+        let replica =
+            with_password(&hosts, replica["connection_string"].as_str().expect("an address"));
 
         // Made while a member is away, which gets it when it comes back.
         let lost = hosts.host_of("endpoint-main");
@@ -285,20 +364,27 @@ fn branches_are_made_read_and_restored_from_any_host() {
         assert_eq!(query(&dev, "INSERT INTO t VALUES (10); SELECT sum(a) FROM t"), "13");
         hosts.boot(lost);
         await_no_problems(&hosts);
-        eventually("all have the branch", || hosts.status(1)["timelines"][0]["safekeepers"].as_array().is_some_and(|all| all.len() == 3));
+        eventually("all have the branch", || {
+            hosts.status(1)["timelines"][0]["safekeepers"]
+                .as_array()
+                .is_some_and(|all| all.len() == 3)
+        });
 
         hosts.varve(3, &["branch", "rename", "dev", "test"]);
         assert_eq!(query(&dev, "SELECT sum(a) FROM t"), "13");
         hosts.varve(2, &["branch", "restore", "main", "--at", &then, "--keep-as", "before"]);
         assert_eq!(query(&hosts.url(3), "INSERT INTO t VALUES (100); SELECT sum(a) FROM t"), "101");
-        eventually("the replica follows the restored branch", || query(&replica, "SELECT sum(a) FROM t") == "101");
+        eventually("the replica follows the restored branch", || {
+            query(&replica, "SELECT sum(a) FROM t") == "101"
+        });
         assert_eq!(sql(&hosts, 1, &["before"], "SELECT sum(a) FROM t"), "3");
         hosts.varve(1, &["endpoint", "restart"]);
         hosts.varve(2, &["branch", "delete", "test"]);
         assert_eq!(hosts.varve(3, &["history", "30d"]), "30d");
         assert_eq!(json(&hosts, 1, &["history"])["seconds"], 30 * 24 * 3600);
 
-        // All at once, as before a cut of power: the endpoints still stop cleanly, so no number of a sequence is skipped.
+        // All at once, as before a cut of power: the endpoints still stop cleanly, so no number of
+        // a sequence is skipped.
         assert_eq!(query(&hosts.url(1), "CREATE SEQUENCE s; SELECT nextval('s')"), "1");
         (1..=3).for_each(|host| hosts.signal_node(host, libc::SIGTERM));
         (1..=3).for_each(|host| assert!(hosts.await_end(host).success()));
@@ -317,7 +403,11 @@ fn new_hosts_go_on_from_the_bucket_alone() {
         hosts.varve(1, &["branch", "create", "dev"]);
         let written: Lsn = hosts.varve(1, &["lsn"]).parse().expect("an LSN");
         sql(&hosts, 1, &[], "SELECT pg_switch_wal()");
-        let archived = || json(&hosts, 1, &["archive", "verify"])["end_lsn"].as_str().and_then(|lsn| lsn.parse::<Lsn>().ok());
+        let archived = || {
+            json(&hosts, 1, &["archive", "verify"])["end_lsn"]
+                .as_str()
+                .and_then(|lsn| lsn.parse::<Lsn>().ok())
+        };
         eventually("the WAL is in the bucket", || archived() >= Some(written));
         (1..=3).for_each(|host| hosts.kill(host));
         (1..=3).for_each(|lost| hosts.add_as(lost + 3, &[&format!("n{lost}"), "--replace"]));
@@ -326,7 +416,9 @@ fn new_hosts_go_on_from_the_bucket_alone() {
             status["problems"].to_string().contains("varve safekeeper recover")
                 && status["nodes"].to_string().matches("\"running\":true").count() == 3
         });
-        eventually("all safekeepers answer", || hosts.output(5, &["safekeeper", "recover"]).status.success());
+        eventually("all safekeepers answer", || {
+            hosts.output(5, &["safekeeper", "recover"]).status.success()
+        });
         hosts.commit_through(6).await;
         assert_eq!(query(&hosts.url(4), "SELECT sum(a) FROM t"), "500500");
         assert_eq!(sql(&hosts, 5, &["dev"], "SELECT sum(a) FROM t"), "500500");
@@ -335,7 +427,8 @@ fn new_hosts_go_on_from_the_bucket_alone() {
     });
 }
 
-/// H-N14: `varve node remove` refuses one of three nodes, so the manual has to name a command that does not.
+/// H-N14: `varve node remove` refuses one of three nodes, so the manual has to name a command that
+/// does not.
 #[test]
 fn the_manuals_command_locks_out_a_stolen_host_of_three() {
     let page = manual_page("hosts.md");
@@ -349,17 +442,22 @@ fn the_manuals_command_locks_out_a_stolen_host_of_three() {
         assert!(is_accepted(&hosts, 1, &token));
 
         let (store, new_host) = (hosts.object_store.clone(), hosts.address(4));
-        let arguments = line.split(' ').take_while(|word| !word.starts_with('>')).map(|word| match word {
-            "db3" => "n3",
-            _ if word.starts_with("s3://") => &store,
-            _ if word.contains('.') => &new_host,
-            _ => word,
-        });
+        let arguments =
+            line.split(' ').take_while(|word| !word.starts_with('>')).map(|word| match word {
+                "db3" => "n3",
+                _ if word.starts_with("s3://") => &store,
+                _ if word.contains('.') => &new_host,
+                _ => word,
+            });
         hosts.varve(1, &arguments.collect::<Vec<_>>());
 
         for host in [1, 2] {
-            eventually("the stolen host's token opens nothing", || !is_accepted(&hosts, host, &token));
+            eventually("the stolen host's token opens nothing", || {
+                !is_accepted(&hosts, host, &token)
+            });
         }
-        eventually("commits go on", || query(&hosts.url(1), "CREATE TABLE IF NOT EXISTS t (); SELECT 1") == "1");
+        eventually("commits go on", || {
+            query(&hosts.url(1), "CREATE TABLE IF NOT EXISTS t (); SELECT 1") == "1"
+        });
     });
 }

@@ -1,4 +1,5 @@
-//! What people may do to a cluster, and what must hold afterwards. All files are one program, so that it is linked once.
+//! What people may do to a cluster, and what must hold afterwards. All files are one program, so
+//! that it is linked once.
 
 mod branches;
 mod command_line;

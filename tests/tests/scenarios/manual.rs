@@ -1,4 +1,5 @@
-//! What people copy from the manual, or rely on, and no cluster of a test can try: units for systemd, rules for S3, promises in an outage.
+//! What people copy from the manual, or rely on, and no cluster of a test can try: units for
+//! systemd, rules for S3, promises in an outage.
 
 use std::path::Path;
 
@@ -7,13 +8,22 @@ use serde_json::Value;
 
 /// The content of all blocks of code in the pages for users.
 fn code_blocks() -> Vec<String> {
-    let files = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")).expect("the manual").flatten();
-    let names = files.filter_map(|file| file.file_name().into_string().ok()).filter(|name| name.ends_with(".md"));
+    let files = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs"))
+        .expect("the manual")
+        .flatten();
+    let names = files
+        .filter_map(|file| file.file_name().into_string().ok())
+        .filter(|name| name.ends_with(".md"));
 
     let mut blocks = Vec::new();
     for page in names.map(|name| manual_page(&name)) {
         // The first line of a block names its language.
-        blocks.extend(page.split("```").skip(1).step_by(2).filter_map(|block| Some(block.split_once('\n')?.1.to_owned())));
+        blocks.extend(
+            page.split("```")
+                .skip(1)
+                .step_by(2)
+                .filter_map(|block| Some(block.split_once('\n')?.1.to_owned())),
+        );
     }
     blocks
 }
@@ -21,12 +31,16 @@ fn code_blocks() -> Vec<String> {
 /// Without `User=`, systemd sets no `HOME`, and the S3 client does not find `~/.aws`.
 #[test]
 fn every_unit_has_a_home_and_a_place_for_credentials() {
-    let units: Vec<String> = code_blocks().into_iter().filter(|block| block.contains("[Service]")).collect();
+    let units: Vec<String> =
+        code_blocks().into_iter().filter(|block| block.contains("[Service]")).collect();
     assert!(units.len() >= 2, "one unit is for 'varve up', and one for 'varve node'");
 
     for unit in units {
         for key in ["User=", "EnvironmentFile="] {
-            assert!(unit.lines().any(|line| line.starts_with(key)), "this unit lacks {key}\n{unit}");
+            assert!(
+                unit.lines().any(|line| line.starts_with(key)),
+                "this unit lacks {key}\n{unit}"
+            );
         }
     }
 }
@@ -38,7 +52,8 @@ fn lifecycle_rules_have_literal_prefixes() {
         assert!(!line.contains("*/") && !line.contains("/*"), "{line}");
     }
 
-    let policies: Vec<String> = code_blocks().into_iter().filter(|block| block.contains("\"Rules\"")).collect();
+    let policies: Vec<String> =
+        code_blocks().into_iter().filter(|block| block.contains("\"Rules\"")).collect();
     assert!(!policies.is_empty(), "the manual has no rule to copy");
     for policy in policies {
         let policy: Value = serde_json::from_str(&policy).expect("JSON");
@@ -56,7 +71,10 @@ fn commits_without_the_store_are_promised_only_for_cached_pages() {
         let page = manual_page(name).replace('\n', " ").to_lowercase();
         for rest in page.split("commits go on").skip(1) {
             let sentence = rest.split(". ").next().unwrap_or_default();
-            assert!(sentence.contains("as long as"), "{name} names no condition: commits go on{sentence}");
+            assert!(
+                sentence.contains("as long as"),
+                "{name} names no condition: commits go on{sentence}"
+            );
             promises += 1;
         }
     }

@@ -10,12 +10,18 @@ use serde_json::Value;
 async fn requests(status: &Value, role: &str, kinds: &[&str]) -> u64 {
     let processes = status["processes"].as_array().expect("processes").iter();
     let mut counts = Vec::new();
-    for process in processes.filter(|process| process["id"].as_str().expect("an id").starts_with(role) && process["running"] == true) {
-        let url = format!("http://{}/metrics", process["listen_http"].as_str().expect("an address"));
+    for process in processes.filter(|process| {
+        process["id"].as_str().expect("an id").starts_with(role) && process["running"] == true
+    }) {
+        let url =
+            format!("http://{}/metrics", process["listen_http"].as_str().expect("an address"));
         let metrics = reqwest::get(url).await.expect("an answer").text().await.expect("metrics");
         for kind in kinds {
             let name = format!("varve_object_store_requests_total{{kind=\"{kind}\"}} ");
-            let count = metrics.lines().find_map(|line| line.strip_prefix(&name)).expect("a count of requests");
+            let count = metrics
+                .lines()
+                .find_map(|line| line.strip_prefix(&name))
+                .expect("a count of requests");
             counts.push(count.parse::<u64>().expect("a number"));
         }
     }
@@ -24,7 +30,12 @@ async fn requests(status: &Value, role: &str, kinds: &[&str]) -> u64 {
 }
 
 fn codes(status: &Value, list: &str) -> Vec<String> {
-    status[list].as_array().into_iter().flatten().map(|problem| problem["code"].as_str().expect("a code").to_owned()).collect()
+    status[list]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|problem| problem["code"].as_str().expect("a code").to_owned())
+        .collect()
 }
 
 fn files_in(folder: &Path) -> usize {
@@ -35,8 +46,13 @@ fn files_in(folder: &Path) -> usize {
 async fn a_further_piece_of_wal_needs_no_listing() {
     let cluster = Cluster::start(&[]);
     let settings = std::fs::read_to_string(cluster.dir.join("cluster.toml")).expect("settings");
-    let tenant = settings.lines().find_map(|line| line.strip_prefix("tenant_id = ")).expect("a tenant").trim_matches('"');
-    let pieces = cluster.dir.join(format!("objects/{tenant}/wal/{}/pieces", cluster.timeline_of("main")));
+    let tenant = settings
+        .lines()
+        .find_map(|line| line.strip_prefix("tenant_id = "))
+        .expect("a tenant")
+        .trim_matches('"');
+    let pieces =
+        cluster.dir.join(format!("objects/{tenant}/wal/{}/pieces", cluster.timeline_of("main")));
     let commit_a_piece = || {
         let before = files_in(&pieces);
         cluster.sql("main", "SELECT pg_logical_emit_message(true, 'piece', '')");
@@ -49,7 +65,8 @@ async fn a_further_piece_of_wal_needs_no_listing() {
     commit_a_piece();
     commit_a_piece();
     let listings = requests(&status, "safekeeper", &["list"]).await - before;
-    // Each minute, three registrations and two members that see whether the first has done its work. Listing for each piece takes 14.
+    // Each minute, three registrations and two members that see whether the first has done its
+    // work. Listing for each piece takes 14.
     assert!(listings <= 7 * (1 + begun.elapsed().as_secs() / 60), "{listings} listings");
 }
 
@@ -88,7 +105,8 @@ fn idle_nodes_seldom_ask_the_store_and_still_hear_of_changes_at_once() {
         let hosts = Hosts::start_on_loopback(3);
         let status = hosts.status(1);
 
-        // A number of each node and a listing of the roster can fall into any such time. One poll a second would not fit.
+        // A number of each node and a listing of the roster can fall into any such time. One poll a
+        // second would not fit.
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let before = requests(&status, "control-plane", ALL).await;
@@ -100,7 +118,8 @@ fn idle_nodes_seldom_ask_the_store_and_still_hear_of_changes_at_once() {
             assert!(Instant::now() < deadline, "{made} requests in 8 s");
         }
 
-        // With the poll alone, which comes every 25 seconds, these four changes would take more than 75.
+        // With the poll alone, which comes every 25 seconds, these four changes would take more
+        // than 75.
         let begun = Instant::now();
         for (command, state) in [("drain", "drained"), ("resume", "active")].repeat(2) {
             hosts.varve(0, &["node", command, "n2", "--object-store", &hosts.object_store]);

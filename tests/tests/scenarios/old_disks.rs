@@ -1,4 +1,5 @@
-//! Safekeepers whose disks returned to an earlier state (`docs/rfcs/0005-registration.md`), also while the object store is away.
+//! Safekeepers whose disks returned to an earlier state (`docs/rfcs/0005-registration.md`), also
+//! while the object store is away.
 
 use std::path::Path;
 
@@ -6,11 +7,13 @@ use harness::{Cluster, Ledger, eventually};
 
 fn copy(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
-    let status = std::process::Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs");
+    let status =
+        std::process::Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs");
     assert!(status.success(), "cannot copy {}", from.display());
 }
 
-/// One old disk has no vote. Two old ones and a lost one stop the cluster until somebody runs `varve safekeeper recover`.
+/// One old disk has no vote. Two old ones and a lost one stop the cluster until somebody runs
+/// `varve safekeeper recover`.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_disks_lose_no_commit() {
     let cluster = Cluster::start(&[]);
@@ -23,7 +26,8 @@ async fn restored_disks_lose_no_commit() {
         std::fs::remove_file(disk(node).join("data/registration.json")).expect("a registration");
     }
     let store = std::fs::read_dir(cluster.dir.join("objects")).expect("the object store").flatten();
-    let nodes: Vec<_> = store.map(|tenant| tenant.path().join("nodes")).filter(|nodes| nodes.exists()).collect();
+    let nodes: Vec<_> =
+        store.map(|tenant| tenant.path().join("nodes")).filter(|nodes| nodes.exists()).collect();
     assert_eq!(nodes.len(), 1);
     std::fs::remove_dir_all(&nodes[0]).expect("numbers");
     (1..=2).for_each(|node| copy(&disk(node), &old(node)));
@@ -31,15 +35,20 @@ async fn restored_disks_lose_no_commit() {
     assert_eq!(cluster.problems(), "[]");
 
     cluster.sql("main", "INSERT INTO t SELECT generate_series(2, 100)");
-    let archived =
-        || cluster.json(&["archive", "verify"])["end_lsn"] == cluster.json(&["status"])["timelines"][0]["safekeepers"][0]["commit_lsn"];
+    let archived = || {
+        cluster.json(&["archive", "verify"])["end_lsn"]
+            == cluster.json(&["status"])["timelines"][0]["safekeepers"][0]["commit_lsn"]
+    };
     eventually("all WAL is archived", archived);
     cluster.varve(&["down"]);
     copy(&old(1), &disk(1));
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM t"), "100");
     let reason = cluster.problems();
-    assert!(reason.contains("safekeeper-1") && reason.contains("varve safekeeper replace 1"), "{reason}");
+    assert!(
+        reason.contains("safekeeper-1") && reason.contains("varve safekeeper replace 1"),
+        "{reason}"
+    );
 
     cluster.varve(&["down"]);
     copy(&old(2), &disk(2));
@@ -72,7 +81,8 @@ async fn restored_disks_lose_no_commit() {
     assert_eq!(cluster.sql("main", "SELECT count(*), max(i) FROM t"), "201|201");
 }
 
-/// Without the object store nobody can tell whether a safekeeper's disk is the newest. But the votes of all members together suffice.
+/// Without the object store nobody can tell whether a safekeeper's disk is the newest. But the
+/// votes of all members together suffice.
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_go_on_while_the_object_store_is_away() {
     let cluster = Cluster::start(&[]);
@@ -95,6 +105,8 @@ async fn commits_go_on_while_the_object_store_is_away() {
     assert!(code == 4 && message.contains("was not made"), "{code}: {message}");
     ledger.progress(100).await;
     assert_eq!(ledger.errors(), Vec::<String>::new(), "commits only waited");
-    std::fs::remove_file(&store).and_then(|()| std::fs::rename(&aside, &store)).expect("the object store is back");
+    std::fs::remove_file(&store)
+        .and_then(|()| std::fs::rename(&aside, &store))
+        .expect("the object store is back");
     ledger.check(&url).await;
 }

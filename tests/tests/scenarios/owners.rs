@@ -1,8 +1,10 @@
-//! What a branch's owner may do to it without ever losing it, and what the owner of one branch cannot do to another.
+//! What a branch's owner may do to it without ever losing it, and what the owner of one branch
+//! cannot do to another.
 
 use harness::Cluster;
 
-/// Whatever stock Postgres lets a superuser set, rename, lock or drop: the branch starts again, and so does a branch made from it.
+/// Whatever stock Postgres lets a superuser set, rename, lock or drop: the branch starts again, and
+/// so does a branch made from it.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_owner_cannot_lock_a_branch() {
     let cluster = Cluster::start(&[]);
@@ -27,41 +29,68 @@ async fn an_owner_cannot_lock_a_branch() {
     }
     cluster.varve(&["endpoint", "restart"]);
     let url = cluster.url("main").replace("//postgres:", "//boss:");
-    let boss = Cluster::connect(&format!("{url}?options=-c%20statement_timeout%3D0")).await.expect("a connection");
+    let boss = Cluster::connect(&format!("{url}?options=-c%20statement_timeout%3D0"))
+        .await
+        .expect("a connection");
     let row = boss
-        .query_one("SELECT i, current_setting('work_mem'), current_setting('default_transaction_read_only') FROM t", &[])
+        .query_one(
+            "SELECT i, current_setting('work_mem'), \
+             current_setting('default_transaction_read_only') FROM t",
+            &[],
+        )
         .await
         .expect("a row");
-    assert_eq!((row.get::<_, i32>(0), row.get::<_, &str>(1), row.get::<_, &str>(2)), (7, "7MB", "on"));
+    assert_eq!(
+        (row.get::<_, i32>(0), row.get::<_, &str>(1), row.get::<_, &str>(2)),
+        (7, "7MB", "on")
+    );
     cluster.varve(&["branch", "create", "child"]);
     cluster.varve(&["endpoint", "start", "--branch", "child"]);
-    let address = cluster.process("endpoint-main")["listen_http"].as_str().expect("an address").to_owned();
-    let metrics = reqwest::get(format!("http://{address}/metrics")).await.expect("an answer").text().await.expect("metrics");
+    let address =
+        cluster.process("endpoint-main")["listen_http"].as_str().expect("an address").to_owned();
+    let metrics = reqwest::get(format!("http://{address}/metrics"))
+        .await
+        .expect("an answer")
+        .text()
+        .await
+        .expect("metrics");
     for name in ["wal_level", "shared_buffers", "shared_preload_libraries"] {
         let said = format!("varve_problem{{code=\"setting-left-out\",subject=\"{name}\"}} 1");
         assert!(metrics.contains(&said), "{name} is left out and said: {metrics}");
     }
 }
 
-/// A superuser's programs run on the machine. They see their own branch's files and no other's, and come through no other's socket.
+/// A superuser's programs run on the machine. They see their own branch's files and no other's, and
+/// come through no other's socket.
 #[test]
 fn a_superuser_of_one_branch_is_nobody_on_another() {
     let cluster = Cluster::start(&[]);
     cluster.varve(&["branch", "create", "dev"]);
     cluster.varve(&["endpoint", "start", "--branch", "dev"]);
     cluster.sql("main", "CREATE TABLE secret AS SELECT 'word-of-main' AS w; CHECKPOINT");
-    let file = cluster.sql("main", "SELECT current_setting('data_directory') || '/' || pg_relation_filepath('secret')");
+    let file = cluster.sql(
+        "main",
+        "SELECT current_setting('data_directory') || '/' || pg_relation_filepath('secret')",
+    );
     let socket = cluster.sql("main", "SELECT current_setting('data_directory') || '/../run'");
     let port = cluster.sql("main", "SHOW port");
     let reads = |branch: &str, program: &str| {
         let script = format!(
-            "CREATE TEMP TABLE o (l text); COPY o FROM PROGRAM $$({program}) 2>&1 | tr '\t\n' '  '$$; SELECT string_agg(l, ' ') FROM o"
+            "CREATE TEMP TABLE o (l text); COPY o FROM PROGRAM $$({program}) 2>&1 | tr '\t\n' '  \
+             '$$; SELECT string_agg(l, ' ') FROM o"
         );
         cluster.sql(branch, &script)
     };
     let psql = harness::postgres_dir().join("bin/psql");
-    let enter = format!("{} -w -h {socket} -p {port} -U postgres -XAtqc 'SELECT w FROM secret' postgres", psql.display());
-    assert_eq!(reads("main", &format!("grep -c word-of-main {file}")), "1", "the test looks at the right file");
+    let enter = format!(
+        "{} -w -h {socket} -p {port} -U postgres -XAtqc 'SELECT w FROM secret' postgres",
+        psql.display()
+    );
+    assert_eq!(
+        reads("main", &format!("grep -c word-of-main {file}")),
+        "1",
+        "the test looks at the right file"
+    );
     if harness::postgres_user().is_some() {
         let read = reads("dev", &format!("cat {file}"));
         let entered = reads("dev", &enter);
@@ -69,9 +98,15 @@ fn a_superuser_of_one_branch_is_nobody_on_another() {
         assert!(!entered.contains("word-of-main") && entered.contains("denied"), "{entered}");
         let objects = cluster.dir.join("objects");
         let catalogs = objects.join("*/catalog/*").display().to_string();
-        assert!(!reads("main", "id").contains("uid=0") && std::fs::read_dir(&objects).unwrap().count() > 0);
+        assert!(
+            !reads("main", "id").contains("uid=0")
+                && std::fs::read_dir(&objects).unwrap().count() > 0
+        );
         let stolen = reads("dev", &format!("cat {catalogs}; ls {}/*/", objects.display()));
-        assert!(stolen.contains("denied") && !stolen.contains("password"), "the object store is open to all: {stolen}");
+        assert!(
+            stolen.contains("denied") && !stolen.contains("password"),
+            "the object store is open to all: {stolen}"
+        );
     }
 }
 
@@ -82,7 +117,11 @@ async fn the_signing_key_is_exchanged_while_clients_write() {
     let ledger = harness::Ledger::start(&url, 2).await;
     let api = cluster.json(&["status"])["api"].as_str().expect("an address").to_owned();
     let opens = async |token: &str| {
-        let answer = reqwest::Client::new().get(format!("{api}/v1/branches")).bearer_auth(token).send().await;
+        let answer = reqwest::Client::new()
+            .get(format!("{api}/v1/branches"))
+            .bearer_auth(token)
+            .send()
+            .await;
         answer.expect("an answer").status().is_success()
     };
     let old = cluster.varve(&["token"]);

@@ -3,39 +3,63 @@
 use harness::{Cluster, postgres_user};
 
 const SETUP: &str = "
-    CREATE TABLE big AS SELECT g AS id, repeat(md5(g::text), 300) AS body FROM generate_series(1, 200) g;
-    ALTER TABLE big ALTER body SET STORAGE external; UPDATE big SET body = body || id WHERE id % 10 = 0;
+    CREATE TABLE big AS SELECT g AS id, repeat(md5(g::text), 300) AS body FROM generate_series(1, \
+                     200) g;
+    ALTER TABLE big ALTER body SET STORAGE external; UPDATE big SET body = body || id WHERE id % \
+                     10 = 0;
     CREATE SEQUENCE s; SELECT nextval('s') FROM generate_series(1, 40);
     SELECT lo_from_bytea(4711, decode(repeat('ab', 20000), 'hex'));
-    CREATE UNLOGGED TABLE scratch (a int PRIMARY KEY, b serial); INSERT INTO scratch SELECT g FROM generate_series(1, 1000) g;
+    CREATE UNLOGGED TABLE scratch (a int PRIMARY KEY, b serial); INSERT INTO scratch SELECT g FROM \
+                     generate_series(1, 1000) g;
     CREATE TABLE parent (id int PRIMARY KEY); CREATE TABLE child (id int REFERENCES parent);
     INSERT INTO parent SELECT g FROM generate_series(1, 50) g;
     CREATE TABLE nested (a int);
-    DO $$ BEGIN FOR i IN 1..100 LOOP BEGIN INSERT INTO nested VALUES (i); IF i % 3 = 0 THEN RAISE 'undo'; END IF; EXCEPTION WHEN raise_exception THEN NULL; END; END LOOP; END $$;
+    DO $$ BEGIN FOR i IN 1..100 LOOP BEGIN INSERT INTO nested VALUES (i); IF i % 3 = 0 THEN RAISE \
+                     'undo'; END IF; EXCEPTION WHEN raise_exception THEN NULL; END; END LOOP; END \
+                     $$;
     CREATE MATERIALIZED VIEW counted AS SELECT count(*) FROM big";
 
 const DIGEST: &str = "
-    SELECT (SELECT md5(string_agg(body, '' ORDER BY id)) FROM big), (SELECT md5(lo_get(4711))), (SELECT count(*) FROM nested), (SELECT sum(id) FROM child),
-           (SELECT count FROM counted), (SELECT count(*) FROM pg_prepared_xacts), (SELECT count(*) FROM spread)";
+    SELECT (SELECT md5(string_agg(body, '' ORDER BY id)) FROM big), (SELECT md5(lo_get(4711))), \
+                      (SELECT count(*) FROM nested), (SELECT sum(id) FROM child),
+           (SELECT count FROM counted), (SELECT count(*) FROM pg_prepared_xacts), (SELECT count(*) \
+                      FROM spread)";
 
 fn prepare(cluster: &Cluster) -> String {
     cluster.sql("main", SETUP);
     cluster.sql("main", "ALTER SYSTEM SET work_mem = '5MB'");
     let tablespace = cluster.dir.parent().expect("a parent").join("tablespace");
     std::fs::create_dir_all(&tablespace).expect("a directory");
-    std::os::unix::fs::chown(&tablespace, postgres_user(), None).expect("the directory is Postgres's");
-    cluster.sql("main", &format!("CREATE TABLESPACE elsewhere LOCATION '{}'", tablespace.display()));
-    cluster.sql("main", "CREATE TABLE spread TABLESPACE elsewhere AS SELECT g FROM generate_series(1, 5000) g; CREATE INDEX ON spread (g) TABLESPACE elsewhere");
+    std::os::unix::fs::chown(&tablespace, postgres_user(), None)
+        .expect("the directory is Postgres's");
+    cluster
+        .sql("main", &format!("CREATE TABLESPACE elsewhere LOCATION '{}'", tablespace.display()));
+    cluster.sql(
+        "main",
+        "CREATE TABLE spread TABLESPACE elsewhere AS SELECT g FROM generate_series(1, 5000) g; \
+         CREATE INDEX ON spread (g) TABLESPACE elsewhere",
+    );
     // Two transactions that lock the same rows make multixacts; one stays prepared.
-    cluster.sql("main", "BEGIN; SELECT * FROM parent FOR SHARE; INSERT INTO child SELECT id FROM parent; PREPARE TRANSACTION 'half'");
-    cluster.sql("main", "BEGIN; SELECT * FROM parent FOR SHARE; INSERT INTO child VALUES (1), (2); COMMIT");
+    cluster.sql(
+        "main",
+        "BEGIN; SELECT * FROM parent FOR SHARE; INSERT INTO child SELECT id FROM parent; PREPARE \
+         TRANSACTION 'half'",
+    );
+    cluster.sql(
+        "main",
+        "BEGIN; SELECT * FROM parent FOR SHARE; INSERT INTO child VALUES (1), (2); COMMIT",
+    );
     cluster.sql("main", "CREATE TEMP TABLE gone AS SELECT 1; SELECT * FROM gone");
     cluster.sql("main", DIGEST)
 }
 
 fn check(cluster: &Cluster, digest: &str) {
     assert_eq!(cluster.sql("main", DIGEST), digest);
-    assert_eq!(cluster.sql("main", "SELECT count(*) FROM scratch"), "0", "unlogged tables are emptied on every stop");
+    assert_eq!(
+        cluster.sql("main", "SELECT count(*) FROM scratch"),
+        "0",
+        "unlogged tables are emptied on every stop"
+    );
     cluster.sql("main", "INSERT INTO scratch VALUES (1)");
     cluster.sql("main", "SET enable_seqscan = off; SELECT * FROM spread WHERE g = 4999");
     let next: i64 = cluster.sql("main", "SELECT nextval('s')").parse().expect("a number");
@@ -47,7 +71,11 @@ fn data_survives_clean_and_unclean_stops() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "ALTER SYSTEM SET max_prepared_transactions = 10");
     cluster.varve(&["endpoint", "restart"]);
-    assert_eq!(cluster.sql("main", "SHOW max_prepared_transactions"), "10", "ALTER SYSTEM survives a clean stop");
+    assert_eq!(
+        cluster.sql("main", "SHOW max_prepared_transactions"),
+        "10",
+        "ALTER SYSTEM survives a clean stop"
+    );
     let digest = prepare(&cluster);
     cluster.varve(&["endpoint", "restart"]);
     assert_eq!(cluster.sql("main", "SHOW work_mem"), "5MB");
@@ -66,14 +94,23 @@ fn free_space_and_statistics_survive_a_clean_stop() {
     let cluster = Cluster::start(&[]);
     cluster.sql(
         "main",
-        "CREATE TABLE t AS SELECT g AS id, repeat('x', 500) AS body FROM generate_series(1, 5000) g; DELETE FROM t WHERE id % 2 = 0",
+        "CREATE TABLE t AS SELECT g AS id, repeat('x', 500) AS body FROM generate_series(1, 5000) \
+         g; DELETE FROM t WHERE id % 2 = 0",
     );
     cluster.sql("main", "VACUUM t");
     let size = cluster.sql("main", "SELECT pg_relation_size('t')");
     cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "INSERT INTO t SELECT g, repeat('y', 500) FROM generate_series(1, 2000) g");
-    assert_eq!(cluster.sql("main", "SELECT pg_relation_size('t')"), size, "freed space is used again after a restart");
-    assert_ne!(cluster.sql("main", "SELECT n_tup_del FROM pg_stat_user_tables WHERE relname = 't'"), "0", "statistics are kept");
+    assert_eq!(
+        cluster.sql("main", "SELECT pg_relation_size('t')"),
+        size,
+        "freed space is used again after a restart"
+    );
+    assert_ne!(
+        cluster.sql("main", "SELECT n_tup_del FROM pg_stat_user_tables WHERE relname = 't'"),
+        "0",
+        "statistics are kept"
+    );
 }
 
 /// The record is larger than all WAL that a compute keeps in memory while it waits for the quorum.
@@ -91,7 +128,11 @@ fn a_huge_record_stops_no_commit() {
 fn a_branch_can_begin_right_after_a_segment_switch() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 7");
-    let end = cluster.sql("main", "SELECT lsn + (16777216 - file_offset) FROM pg_switch_wal() lsn, pg_walfile_name_offset(lsn)");
+    let end = cluster.sql(
+        "main",
+        "SELECT lsn + (16777216 - file_offset) FROM pg_switch_wal() lsn, \
+         pg_walfile_name_offset(lsn)",
+    );
     cluster.sql("main", "DROP TABLE t");
     assert_eq!(cluster.sql_at("main", &end, "TABLE t"), "7");
 }

@@ -1,4 +1,5 @@
-//! This version opens what an earlier one has stored, and still offers all that the earlier one did. `tests/released/make` recorded both.
+//! This version opens what an earlier one has stored, and still offers all that the earlier one
+//! did. `tests/released/make` recorded both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,31 +24,36 @@ fn text(release: u32, name: &str) -> String {
 #[test]
 fn what_was_stored_opens_whole() {
     let cluster = open_and_ask(1);
-    // `initdb` marks every page of this catalog as visible to all, but the first release may have stored wrong marks.
-    let marked = "CREATE EXTENSION pg_visibility; SELECT all_visible FROM pg_visibility_map_summary('pg_operator')";
+    // `initdb` marks every page of this catalog as visible to all, but the first release may have
+    // stored wrong marks.
+    let marked = "CREATE EXTENSION pg_visibility; SELECT all_visible FROM \
+                  pg_visibility_map_summary('pg_operator')";
     for branch in ["main", "early"] {
         assert_eq!(cluster.sql(branch, marked), "0", "{branch}");
     }
 }
 
-/// It has a deleted parent, a restored branch, a compressed archive, and a branch whose window has moved.
+/// It has a deleted parent, a restored branch, a compressed archive, and a branch whose window has
+/// moved.
 #[test]
 fn what_was_stored_in_format_2_opens_whole() {
     let cluster = open_and_ask(2);
     for line in text(2, "expired.tsv").lines() {
         let (branch, at) = line.split_once('\t').expect("a branch and a position");
-        let (_, message) = cluster.refused(&["branch", "create", "late", "--from", branch, "--at", at]);
+        let (_, message) =
+            cluster.refused(&["branch", "create", "late", "--from", branch, "--at", at]);
         assert!(message.contains("oldest"), "{message}");
         cluster.varve(&["archive", "verify", branch]);
     }
     assert_eq!(cluster.refused(&["lsn", "parent"]).0, 3, "it stays deleted");
 }
 
-/// It is of PostgreSQL 18 with data checksums, so catalog, safekeepers and stored records name their major. `varve up` finds a fitting
-/// Postgres by itself.
+/// It is of PostgreSQL 18 with data checksums, so catalog, safekeepers and stored records name
+/// their major. `varve up` finds a fitting Postgres by itself.
 #[test]
 fn what_was_stored_for_another_major_opens_whole() {
-    let facts = "SELECT current_setting('server_version_num')::int / 10000, current_setting('data_checksums')";
+    let facts = "SELECT current_setting('server_version_num')::int / 10000, \
+                 current_setting('data_checksums')";
     assert_eq!(open_and_ask(3).sql("child", facts), "18|on");
 }
 
@@ -56,23 +62,38 @@ fn what_was_stored_for_another_major_opens_whole() {
 async fn what_rare_events_have_stored_is_understood() {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("released/extras-1");
     let facts = std::fs::read_to_string(folder.join("facts.tsv")).expect("facts");
-    let facts: BTreeMap<&str, &str> = facts.lines().filter_map(|line| line.split_once('\t')).collect();
+    let facts: BTreeMap<&str, &str> =
+        facts.lines().filter_map(|line| line.split_once('\t')).collect();
     let cluster = Cluster::unpack(&folder.join("cluster.tar.zst"));
     let (main, middle) = (cluster.timeline_of("main"), cluster.timeline_of("middle"));
 
     // The second row was committed in the future.
-    assert_eq!(cluster.sql_at("main", facts["time"], "SELECT array_agg(id ORDER BY id) FROM t"), "{1,2,3}");
+    assert_eq!(
+        cluster.sql_at("main", facts["time"], "SELECT array_agg(id ORDER BY id) FROM t"),
+        "{1,2,3}"
+    );
 
-    let has_file = format!("SELECT (pg_stat_file('{}', true)).size IS NOT NULL", facts["uncommitted_file"]);
+    let has_file =
+        format!("SELECT (pg_stat_file('{}', true)).size IS NOT NULL", facts["uncommitted_file"]);
     assert_eq!(["main", "middle"].map(|branch| cluster.sql(branch, &has_file)), ["t", "f"]);
 
-    let slots = call(&cluster, "safekeeper-2", Method::GET, &format!("timelines/{main}/slots")).await;
-    assert_eq!(slots, json!([{ "name": "reserved", "restart_lsn": facts["slot_lsn"] }, { "name": "unused", "restart_lsn": null }]));
+    let slots =
+        call(&cluster, "safekeeper-2", Method::GET, &format!("timelines/{main}/slots")).await;
+    assert_eq!(
+        slots,
+        json!([{ "name": "reserved", "restart_lsn": facts["slot_lsn"] }, { "name": "unused", "restart_lsn": null }])
+    );
 
     let tombstones = call(&cluster, "safekeeper-1", Method::GET, "tombstones").await;
     assert_eq!(tombstones["catalog_version_min"].to_string(), facts["catalog_version"]);
 
-    let late = call(&cluster, "pageserver", Method::PUT, &format!("timelines/{middle}/history?catalog_version=1")).await;
+    let late = call(
+        &cluster,
+        "pageserver",
+        Method::PUT,
+        &format!("timelines/{middle}/history?catalog_version=1"),
+    )
+    .await;
     assert_eq!(late["code"], "old_catalog");
 
     // This pageserver has attached, and has carried the number on.
@@ -82,24 +103,40 @@ async fn what_rare_events_have_stored_is_understood() {
     let stamp = &manifest["edit"]["stamp"];
     assert!(stamp["writer_epoch"] != 1 && stamp["checked_since"] == 1, "{stamp}");
 
-    // Setting a window brings all retentions in its lineage up to date. Those that the catalog has noted need no update.
+    // Setting a window brings all retentions in its lineage up to date. Those that the catalog has
+    // noted need no update.
     cluster.varve(&["branch", "set", "restored", "--history", "36500d"]);
-    for version in files(&store.join("catalog")).iter().filter(|version| **version < recorded_catalog) {
-        assert!(!json_file(version).to_string().contains("history_pending"), "{}", version.display());
+    for version in
+        files(&store.join("catalog")).iter().filter(|version| **version < recorded_catalog)
+    {
+        assert!(
+            !json_file(version).to_string().contains("history_pending"),
+            "{}",
+            version.display()
+        );
     }
     assert_eq!(cluster.sql("restored", "SELECT count(*) FROM t"), "6");
 }
 
 /// Asks the API of a storage role, with an empty object as the body.
 async fn call(cluster: &Cluster, process: &str, method: Method, path: &str) -> Value {
-    let url = format!("http://{}/v1/{path}", cluster.process(process)["listen_http"].as_str().expect("an address"));
-    let request = reqwest::Client::new().request(method, url).bearer_auth(cluster.varve(&["token"])).json(&json!({}));
+    let url = format!(
+        "http://{}/v1/{path}",
+        cluster.process(process)["listen_http"].as_str().expect("an address")
+    );
+    let request = reqwest::Client::new()
+        .request(method, url)
+        .bearer_auth(cluster.varve(&["token"]))
+        .json(&json!({}));
     request.send().await.expect("an answer").json().await.expect("JSON")
 }
 
 /// In the order of their names: of manifests and versions of the catalog, the newest comes first.
 fn files(folder: &Path) -> Vec<PathBuf> {
-    let mut files: Vec<PathBuf> = std::fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("a file").path()).collect();
+    let mut files: Vec<PathBuf> = std::fs::read_dir(folder)
+        .expect("a folder")
+        .map(|entry| entry.expect("a file").path())
+        .collect();
     files.sort();
     files
 }
@@ -112,15 +149,24 @@ fn json_file(path: &Path) -> Value {
 fn open_and_ask(release: u32) -> Cluster {
     let cluster = Cluster::unpack(&recorded(release, "cluster.tar.zst"));
     for line in text(release, "answers.tsv").lines() {
-        let Ok([branch, database, at, sql, answer]) = <[&str; 5]>::try_from(line.split('\t').collect::<Vec<_>>()) else { panic!("{line}") };
+        let Ok([branch, database, at, sql, answer]) =
+            <[&str; 5]>::try_from(line.split('\t').collect::<Vec<_>>())
+        else {
+            panic!("{line}")
+        };
         let past = if at.is_empty() { vec![] } else { vec!["--at", at] };
         let connect = format!("\\connect {database}");
         let psql = ["--", "-XqAt", "-v", "ON_ERROR_STOP=1", "-c", &connect, "-c", sql];
-        assert_eq!(cluster.varve(&[&["psql", branch], &past[..], &psql].concat()), answer, "{line}");
+        assert_eq!(
+            cluster.varve(&[&["psql", branch], &past[..], &psql].concat()),
+            answer,
+            "{line}"
+        );
     }
     cluster.sql("main", "INSERT INTO t VALUES (2000, 'it goes on')");
 
-    let answers: BTreeMap<String, Value> = serde_json::from_str(&text(release, "commands.json")).expect("JSON");
+    let answers: BTreeMap<String, Value> =
+        serde_json::from_str(&text(release, "commands.json")).expect("JSON");
     let mut gone = Vec::new();
     for (command, before) in answers {
         let mut old = BTreeSet::new();
@@ -145,7 +191,9 @@ fn members(value: &Value, name: &str, found: &mut BTreeSet<String>) {
             "list"
         }
         Value::Object(fields) => {
-            fields.iter().for_each(|(field, value)| members(value, &format!("{name}.{field}"), found));
+            fields
+                .iter()
+                .for_each(|(field, value)| members(value, &format!("{name}.{field}"), found));
             "object"
         }
     };
@@ -157,10 +205,16 @@ fn every_command_and_flag_is_still_there() {
     let mut gone = Vec::new();
     for part in RELEASES.map(|release| text(release, "help.txt")).concat().split("### ").skip(1) {
         let (command, before) = part.split_once('\n').expect("a command and its help");
-        let output = Command::new(varve_binary()).args(command.split_whitespace()).arg("--help").output().expect("varve runs");
+        let output = Command::new(varve_binary())
+            .args(command.split_whitespace())
+            .arg("--help")
+            .output()
+            .expect("varve runs");
         let now = words(&String::from_utf8_lossy(&output.stdout));
         if output.status.success() {
-            gone.extend(words(before).difference(&now).map(|word| format!("varve {command}: {word}")));
+            gone.extend(
+                words(before).difference(&now).map(|word| format!("varve {command}: {word}")),
+            );
         } else {
             gone.push(format!("varve {command}"));
         }
@@ -174,8 +228,9 @@ fn words(help: &str) -> BTreeSet<String> {
         .lines()
         .filter_map(|line| line.split_once("[possible values: "))
         .flat_map(|(_, values)| values.trim_end_matches(']').split(", "));
-    let flags =
-        help.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-').filter(|word| word.starts_with("--") && word.len() > 2);
+    let flags = help
+        .split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-')
+        .filter(|word| word.starts_with("--") && word.len() > 2);
     flags.chain(values).map(str::to_owned).collect()
 }
 
@@ -183,18 +238,25 @@ fn words(help: &str) -> BTreeSet<String> {
 fn every_route_and_field_is_still_there() {
     let mut gone = Vec::new();
     let roles = ["control-plane", "safekeeper", "pageserver", "compute"];
-    for (release, role) in RELEASES.into_iter().flat_map(|release| roles.map(|role| (release, role))) {
-        let read = |text: String| serde_json::from_str::<Value>(&text).expect("an API's description");
-        let now = std::fs::read_to_string(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/openapi/{role}.json")));
+    for (release, role) in
+        RELEASES.into_iter().flat_map(|release| roles.map(|role| (release, role)))
+    {
+        let read =
+            |text: String| serde_json::from_str::<Value>(&text).expect("an API's description");
+        let now = std::fs::read_to_string(
+            PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("../docs/openapi/{role}.json")),
+        );
         let before = read(text(release, &format!("{role}.json")));
         let now = read(now.expect("docs/openapi"));
         for (path, methods) in before["paths"].as_object().expect("paths") {
             for (method, operation) in methods.as_object().expect("methods") {
                 let place = format!("{role}: {method} {path}");
                 match now["paths"].get(path).and_then(|methods| methods.get(method)) {
-                    Some(today) => {
-                        gone.extend(missing((&before, operation), (&now, today)).into_iter().map(|what| format!("{place}: {what}")))
-                    }
+                    Some(today) => gone.extend(
+                        missing((&before, operation), (&now, today))
+                            .into_iter()
+                            .map(|what| format!("{place}: {what}")),
+                    ),
                     None => gone.push(place),
                 }
             }
@@ -203,21 +265,42 @@ fn every_route_and_field_is_still_there() {
     assert_eq!(gone, Vec::<String>::new(), "gone, or needed now");
 }
 
-/// What one operation no longer offers, or demands now and did not before. Each operation comes with the document that describes it.
+/// What one operation no longer offers, or demands now and did not before. Each operation comes
+/// with the document that describes it.
 fn missing(before: (&Value, &Value), now: (&Value, &Value)) -> Vec<String> {
     let parameters = |(_, operation): (&Value, &Value)| -> BTreeMap<String, bool> {
         let all = operation["parameters"].as_array().into_iter().flatten();
-        all.map(|parameter| (parameter["name"].to_string(), parameter["required"] == true)).collect()
+        all.map(|parameter| (parameter["name"].to_string(), parameter["required"] == true))
+            .collect()
     };
     let body = |(document, operation): (&Value, &Value)| {
         let mut found = BTreeMap::new();
-        fields(document, &operation["requestBody"]["content"]["application/json"]["schema"], "request", true, 0, &mut found);
+        fields(
+            document,
+            &operation["requestBody"]["content"]["application/json"]["schema"],
+            "request",
+            true,
+            0,
+            &mut found,
+        );
         found
     };
     let answer = |(document, operation): (&Value, &Value)| {
         let mut found = BTreeMap::new();
-        for (status, answer) in operation["responses"].as_object().into_iter().flatten().filter(|(status, _)| status.starts_with('2')) {
-            fields(document, &answer["content"]["application/json"]["schema"], status, false, 0, &mut found);
+        for (status, answer) in operation["responses"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter(|(status, _)| status.starts_with('2'))
+        {
+            fields(
+                document,
+                &answer["content"]["application/json"]["schema"],
+                status,
+                false,
+                0,
+                &mut found,
+            );
         }
         found
     };
@@ -225,7 +308,9 @@ fn missing(before: (&Value, &Value), now: (&Value, &Value)) -> Vec<String> {
     for (old, new) in [(parameters(before), parameters(now)), (body(before), body(now))] {
         found.extend(old.keys().filter(|name| !new.contains_key(*name)).cloned());
         found.extend(
-            new.iter().filter(|(name, needed)| **needed && old.get(*name) != Some(&true)).map(|(name, _)| format!("{name} is needed now")),
+            new.iter()
+                .filter(|(name, needed)| **needed && old.get(*name) != Some(&true))
+                .map(|(name, _)| format!("{name} is needed now")),
         );
     }
     let old = answer(before);
@@ -235,23 +320,45 @@ fn missing(before: (&Value, &Value), now: (&Value, &Value)) -> Vec<String> {
 }
 
 /// Dotted names of all fields with their types, and whether a request without them is refused.
-fn fields(document: &Value, schema: &Value, name: &str, needed: bool, depth: u32, found: &mut BTreeMap<String, bool>) {
+fn fields(
+    document: &Value,
+    schema: &Value,
+    name: &str,
+    needed: bool,
+    depth: u32,
+    found: &mut BTreeMap<String, bool>,
+) {
     if let Some(reference) = schema["$ref"].as_str() {
         let target = reference.trim_start_matches('#');
-        return fields(document, document.pointer(target).unwrap_or(&Value::Null), name, needed, depth + 1, found);
+        return fields(
+            document,
+            document.pointer(target).unwrap_or(&Value::Null),
+            name,
+            needed,
+            depth + 1,
+            found,
+        );
     }
     // A type may contain itself.
     if depth > 12 {
         return;
     }
-    for part in ["allOf", "oneOf", "anyOf"].iter().filter_map(|kind| schema[*kind].as_array()).flatten() {
+    for part in
+        ["allOf", "oneOf", "anyOf"].iter().filter_map(|kind| schema[*kind].as_array()).flatten()
+    {
         fields(document, part, name, needed, depth + 1, found);
     }
     fields(document, &schema["items"], &format!("{name}[]"), needed, depth + 1, found);
     for (field, part) in schema["properties"].as_object().into_iter().flatten() {
-        let needed = needed && schema["required"].as_array().is_some_and(|required| required.iter().any(|name| name == field));
+        let needed = needed
+            && schema["required"]
+                .as_array()
+                .is_some_and(|required| required.iter().any(|name| name == field));
         let name = format!("{name}.{field}");
-        let kinds = [&part["type"]].into_iter().chain(part["type"].as_array().into_iter().flatten()).filter_map(Value::as_str);
+        let kinds = [&part["type"]]
+            .into_iter()
+            .chain(part["type"].as_array().into_iter().flatten())
+            .filter_map(Value::as_str);
         let kinds: Vec<&str> = kinds.filter(|kind| *kind != "null").collect();
         found.insert(format!("{name} ({})", kinds.join(", ")), needed);
         fields(document, part, &name, needed, depth + 1, found);

@@ -1,4 +1,5 @@
-//! Going back in place, renaming, deleting parents, and what ends by itself: branches that expire, and history.
+//! Going back in place, renaming, deleting parents, and what ends by itself: branches that expire,
+//! and history.
 
 use std::process::{Command, Stdio};
 
@@ -10,25 +11,44 @@ const ROWS: &str = "SELECT string_agg(v::text, ' ' ORDER BY v) FROM t";
 
 /// Commits a row, and returns the position after it.
 fn insert(cluster: &Cluster, branch: &str, value: u32) -> String {
-    cluster.sql(branch, &format!("CREATE TABLE IF NOT EXISTS t (v int); INSERT INTO t VALUES ({value})"));
+    cluster.sql(
+        branch,
+        &format!("CREATE TABLE IF NOT EXISTS t (v int); INSERT INTO t VALUES ({value})"),
+    );
     cluster.varve(&["lsn", branch])
 }
 
 fn names(cluster: &Cluster) -> String {
     let branches = cluster.json(&["branch", "list"]);
-    branches.as_array().expect("branches").iter().filter_map(|branch| branch["name"].as_str()).collect::<Vec<_>>().join(" ")
+    branches
+        .as_array()
+        .expect("branches")
+        .iter()
+        .filter_map(|branch| branch["name"].as_str())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Calls the management API of a process.
 fn call(cluster: &Cluster, process: &str, method: Method, path: &str, body: &Value) -> Value {
-    let url = format!("http://{}{path}", cluster.process(process)["listen_http"].as_str().expect("an address"));
-    let request = reqwest::Client::new().request(method, url).bearer_auth(cluster.varve(&["token"])).json(body);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let url = format!(
+        "http://{}{path}",
+        cluster.process(process)["listen_http"].as_str().expect("an address")
+    );
+    let request = reqwest::Client::new()
+        .request(method, url)
+        .bearer_auth(cluster.varve(&["token"]))
+        .json(body);
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async { request.send().await?.json().await }).expect("an answer")
 }
 
 fn timelines_with_wal(cluster: &Cluster) -> usize {
-    call(cluster, "safekeeper-1", Method::GET, "/v1/timelines", &Value::Null).as_array().expect("timelines").len()
+    call(cluster, "safekeeper-1", Method::GET, "/v1/timelines", &Value::Null)
+        .as_array()
+        .expect("timelines")
+        .len()
 }
 
 #[test]
@@ -62,12 +82,16 @@ fn a_branch_goes_back_and_keeps_its_address() {
         ("reset stage --keep-as main", "already"),
         ("restore main --at FFFF/0", "not been written"),
     ] {
-        let (code, message) = cluster.refused(&["branch"].into_iter().chain(command.split(' ')).collect::<Vec<_>>());
+        let (code, message) =
+            cluster.refused(&["branch"].into_iter().chain(command.split(' ')).collect::<Vec<_>>());
         assert!(code == 1 && message.contains(reason), "{command}: {code}, {message}");
     }
     cluster.varve(&["down"]);
     cluster.varve(&["up"]);
-    assert_eq!([names(&cluster), query(&main, ROWS), query(&dev, ROWS)], ["before main stage", "1 5", "1 5"]);
+    assert_eq!(
+        [names(&cluster), query(&main, ROWS), query(&dev, ROWS)],
+        ["before main stage", "1 5", "1 5"]
+    );
     eventually("nothing is wrong", || cluster.problems() == "[]");
 }
 
@@ -83,24 +107,34 @@ fn a_restore_reaches_a_lone_replica_and_a_safekeeper_that_was_down() {
     assert_eq!(query(&replica, ROWS), "1");
     assert_eq!(cluster.process("endpoint-main")["running"], false);
     cluster.varve(&["branch", "set", "main", "--history", "20d"]);
-    assert_eq!(cluster.json(&["branch", "space", "before"])[0]["history"]["seconds"], 20 * 86_400, "the past of main lies there");
+    assert_eq!(
+        cluster.json(&["branch", "space", "before"])[0]["history"]["seconds"],
+        20 * 86_400,
+        "the past of main lies there"
+    );
     std::fs::remove_file(cluster.dir.join("run/safekeeper-3.stopped")).expect("it may come back");
-    eventually("all three have main", || cluster.json(&["status"])["timelines"][1]["safekeepers"][2].is_object());
+    eventually("all three have main", || {
+        cluster.json(&["status"])["timelines"][1]["safekeepers"][2].is_object()
+    });
 }
 
 #[test]
 fn storage_that_a_branch_has_lost_is_noticed() {
     let cluster = Cluster::start(&[]);
     insert(&cluster, "main", 1);
-    let [pages, wal] =
-        ["pages", "wal"].map(|name| cluster.json(&["branch", "create", name])["timeline_id"].as_str().expect("an id").to_owned());
+    let [pages, wal] = ["pages", "wal"].map(|name| {
+        cluster.json(&["branch", "create", name])["timeline_id"].as_str().expect("an id").to_owned()
+    });
     for safekeeper in ["safekeeper-1", "safekeeper-2"] {
         call(&cluster, safekeeper, Method::DELETE, &format!("/v1/timelines/{wal}"), &Value::Null);
     }
     assert!(cluster.problems().contains("most safekeepers lack the branch 'wal'"));
     cluster.varve(&["down"]);
-    let tenants = std::fs::read_dir(cluster.dir.join("objects")).expect("an object store").flatten();
-    let folder = tenants.map(|tenant| tenant.path().join("timelines").join(&pages)).find(|folder| folder.exists());
+    let tenants =
+        std::fs::read_dir(cluster.dir.join("objects")).expect("an object store").flatten();
+    let folder = tenants
+        .map(|tenant| tenant.path().join("timelines").join(&pages))
+        .find(|folder| folder.exists());
     std::fs::remove_dir_all(folder.expect("its folder")).expect("its loss");
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("pages", ROWS), "1");
@@ -131,10 +165,15 @@ fn a_compute_that_nobody_knows_of_commits_nothing_after_a_restore() {
     let url = cluster.url("main");
     cluster.varve(&["endpoint", "stop"]);
     let config = cluster.dir.join("endpoint-main/config.toml");
-    let mut stray =
-        Command::new(varve_binary()).args(["role", "compute", "--config"]).arg(config).stderr(Stdio::null()).spawn().expect("a compute");
+    let mut stray = Command::new(varve_binary())
+        .args(["role", "compute", "--config"])
+        .arg(config)
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("a compute");
     eventually("it commits", || query(&url, "INSERT INTO t VALUES (2) RETURNING v") == "2");
-    let restored = cluster.output(&["branch", "restore", "main", "--at", &first, "--keep-as", "before"]);
+    let restored =
+        cluster.output(&["branch", "restore", "main", "--at", &first, "--keep-as", "before"]);
     let acknowledged = query(&url, "INSERT INTO t VALUES (3) RETURNING v");
     // SAFETY: the process is our own child.
     unsafe { libc::kill(stray.id() as i32, libc::SIGTERM) };
@@ -153,15 +192,24 @@ fn a_deleted_parent_stays_for_its_children() {
     insert(&cluster, "dev", 3);
     cluster.varve(&["branch", "create", "test", "--from", "dev"]);
     insert(&cluster, "dev", 4);
-    assert_eq!(call(&cluster, "control-plane", Method::DELETE, "/v1/branches/dev", &Value::Null)["code"], "branch_has_children");
+    assert_eq!(
+        call(&cluster, "control-plane", Method::DELETE, "/v1/branches/dev", &Value::Null)["code"],
+        "branch_has_children"
+    );
     cluster.lose("pageserver");
-    assert_eq!(cluster.json(&["branch", "delete", "dev"]), json!({ "deleted": "dev", "finished": false, "kept_for": ["test"] }));
+    assert_eq!(
+        cluster.json(&["branch", "delete", "dev"]),
+        json!({ "deleted": "dev", "finished": false, "kept_for": ["test"] })
+    );
     cluster.crash("control-plane");
     cluster.varve(&["up"]);
     cluster.varve(&["branch", "create", "dev"]);
     cluster.varve(&["safekeeper", "add"]);
     eventually("nothing is wrong", || cluster.problems() == "[]");
-    assert_eq!([cluster.sql("test", ROWS), cluster.sql_at("test", &in_dev, ROWS)], ["1 2 3", "1 2"]);
+    assert_eq!(
+        [cluster.sql("test", ROWS), cluster.sql_at("test", &in_dev, ROWS)],
+        ["1 2 3", "1 2"]
+    );
     let parent = &cluster.json(&["branch", "space", "test"])[1];
     assert!(parent["deleted"] == true && parent["layer_bytes"].as_u64() > Some(0), "{parent}");
     assert!(cluster.refused(&["branch", "reset", "test"]).1.contains("its parent was deleted"));
@@ -180,9 +228,15 @@ fn branches_expire_unless_somebody_keeps_them() {
         post("/v1/branches", json!({ "name": name, "ephemeral": true }));
     }
     post("/v1/branches/silent/renew", json!({ "seconds": 1 }));
-    assert_eq!(post("/v1/branches/long/renew", json!({ "seconds": 1 }))["code"], "branch_not_ephemeral");
+    assert_eq!(
+        post("/v1/branches/long/renew", json!({ "seconds": 1 }))["code"],
+        "branch_not_ephemeral"
+    );
     eventually("two have expired", || names(&cluster) == "long main unleased");
-    assert_eq!(cluster.json(&["branch", "set", "long", "--expires", "never"]).get("expires_at"), None);
+    assert_eq!(
+        cluster.json(&["branch", "set", "long", "--expires", "never"]).get("expires_at"),
+        None
+    );
     cluster.varve(&["branch", "set", "long", "--expires", "1s"]);
     eventually("their data is gone", || timelines_with_wal(&cluster) == 2);
 }
@@ -195,16 +249,26 @@ fn beyond_the_window_the_oldest_moment_is_named() {
     let second = insert(&cluster, "main", 2);
     cluster.varve(&["branch", "restore", "main", "--at", &second]);
     cluster.varve(&["branch", "create", "idle"]);
-    assert_eq!(cluster.json(&["branch", "set", "idle", "--history", "2w"])["history"]["seconds"], 14 * 86_400);
-    assert_eq!(call(&cluster, "control-plane", Method::PUT, "/v1/history", &json!([1]))["code"], "request_malformed");
+    assert_eq!(
+        cluster.json(&["branch", "set", "idle", "--history", "2w"])["history"]["seconds"],
+        14 * 86_400
+    );
+    assert_eq!(
+        call(&cluster, "control-plane", Method::PUT, "/v1/history", &json!([1]))["code"],
+        "request_malformed"
+    );
     cluster.varve(&["up", "--history", "2s"]);
     insert(&cluster, "main", 3);
-    eventually("the window has passed", || !cluster.output(&["lsn", "--at", &early]).status.success());
+    eventually("the window has passed", || {
+        !cluster.output(&["lsn", "--at", &early]).status.success()
+    });
     for at in [&early, &early_time] {
         let (code, message) = cluster.refused(&["branch", "restore", "main", "--at", at]);
         assert!(code == 1 && message.contains("oldest"), "{code}: {message}");
     }
-    eventually("the timeline from before the restore is gone", || timelines_with_wal(&cluster) == 2);
+    eventually("the timeline from before the restore is gone", || {
+        timelines_with_wal(&cluster) == 2
+    });
     cluster.varve(&["branch", "create", "late", "--from", "idle"]);
     assert_eq!([cluster.sql("late", ROWS), cluster.sql("main", ROWS)], ["1 2", "1 2 3"]);
 }

@@ -1,4 +1,5 @@
-//! After restores and deletions, the object store has what branches can read, and nothing else for long.
+//! After restores and deletions, the object store has what branches can read, and nothing else for
+//! long.
 
 use std::path::{Path, PathBuf};
 
@@ -7,8 +8,12 @@ use serde_json::Value;
 
 /// The cluster's folder in the object store.
 fn store(cluster: &Cluster) -> PathBuf {
-    let folders = std::fs::read_dir(cluster.dir.join("objects")).expect("an object store").flatten();
-    folders.map(|folder| folder.path()).find(|folder| folder.join("catalog").exists()).expect("the cluster's folder")
+    let folders =
+        std::fs::read_dir(cluster.dir.join("objects")).expect("an object store").flatten();
+    folders
+        .map(|folder| folder.path())
+        .find(|folder| folder.join("catalog").exists())
+        .expect("the cluster's folder")
 }
 
 /// The lengths of all files below `path`.
@@ -35,14 +40,24 @@ fn a_kept_branch_keeps_what_it_had_before_an_earlier_restore() {
     let first = cluster.varve(&["lsn"]);
     cluster.sql("main", "INSERT INTO t VALUES (2)");
     cluster.varve(&["branch", "restore", "main", "--at", &cluster.varve(&["lsn"])]);
-    cluster.varve(&["branch", "restore", "main", "--at", &cluster.varve(&["lsn"]), "--keep-as", "audit"]);
+    cluster.varve(&[
+        "branch",
+        "restore",
+        "main",
+        "--at",
+        &cluster.varve(&["lsn"]),
+        "--keep-as",
+        "audit",
+    ]);
 
     cluster.varve(&["branch", "set", "audit", "--history", "30d"]);
     cluster.varve(&["branch", "set", "main", "--history", "1s"]);
     for _ in 0..2 {
         let moment = cluster.varve(&["lsn"]);
         cluster.sql("main", "INSERT INTO t VALUES (3)");
-        eventually("a whole window of main has passed", || !cluster.output(&["lsn", "--at", &moment]).status.success());
+        eventually("a whole window of main has passed", || {
+            !cluster.output(&["lsn", "--at", &moment]).status.success()
+        });
     }
     assert_eq!(cluster.sql_at("audit", &first, "SELECT count(*) FROM t"), "1");
 }
@@ -56,7 +71,10 @@ fn restores_to_one_moment_leave_nothing_behind() {
     let moment = cluster.varve(&["lsn"]);
     for round in 0..RESTORES {
         if round < 3 {
-            assert_eq!(cluster.sql("main", "INSERT INTO t VALUES (2); SELECT count(*) FROM t"), "2");
+            assert_eq!(
+                cluster.sql("main", "INSERT INTO t VALUES (2); SELECT count(*) FROM t"),
+                "2"
+            );
             cluster.varve(&["endpoint", "stop"]);
         }
         cluster.varve(&["branch", "restore", "main", "--at", &moment]);
@@ -81,16 +99,21 @@ fn the_wal_of_a_dropped_parent_goes_although_its_child_sleeps() {
     let parent = cluster.timeline_of("parent");
     let wal = store(&cluster).join("wal").join(&parent);
     let at_safekeeper = cluster.dir.join("safekeeper-1/data/timelines").join(&parent);
-    eventually("the parent's WAL is stored and archived", || file_bytes(&at_safekeeper) > 0 && file_bytes(&wal) > 0);
+    eventually("the parent's WAL is stored and archived", || {
+        file_bytes(&at_safekeeper) > 0 && file_bytes(&wal) > 0
+    });
 
     cluster.varve(&["branch", "create", "child", "--from", "parent", "--history", "1s"]);
     cluster.varve(&["branch", "delete", "parent"]);
 
-    // The child's short window alone empties the archive. Only files are watched here, since a command could wake the child.
+    // The child's short window alone empties the archive. Only files are watched here, since a
+    // command could wake the child.
     eventually("the parent's WAL is gone from the archive", || file_bytes(&wal) == 0);
     eventually("the parent's WAL is gone from the safekeeper", || !at_safekeeper.exists());
     assert_eq!(cluster.sql("child", "SELECT count(*) FROM t"), "1000");
-    eventually("nothing is said to wait for deletion", || space(&cluster).iter().any(|branch| branch["cluster"]["deleting_bytes"] == 0));
+    eventually("nothing is said to wait for deletion", || {
+        space(&cluster).iter().any(|branch| branch["cluster"]["deleting_bytes"] == 0)
+    });
 }
 
 #[test]
@@ -106,18 +129,34 @@ fn branch_space_accounts_for_every_byte_or_fails() {
 
     eventually("the parts add up to the files, at a moment when nothing is written", || {
         let branches = space(&cluster);
-        let rest = &branches.iter().find(|branch| branch["name"] == "main").expect("main")["cluster"];
-        let sum = |of: &Value, parts: [&str; 4]| parts.iter().map(|part| of[format!("{part}_bytes")].as_u64().expect("bytes")).sum::<u64>();
-        let in_branches: u64 = branches.iter().map(|branch| sum(&branch["stored"], ["layer", "wal", "manifest", "slot"])).sum();
+        let rest =
+            &branches.iter().find(|branch| branch["name"] == "main").expect("main")["cluster"];
+        let sum = |of: &Value, parts: [&str; 4]| {
+            parts
+                .iter()
+                .map(|part| of[format!("{part}_bytes")].as_u64().expect("bytes"))
+                .sum::<u64>()
+        };
+        let in_branches: u64 = branches
+            .iter()
+            .map(|branch| sum(&branch["stored"], ["layer", "wal", "manifest", "slot"]))
+            .sum();
         let total = in_branches + sum(rest, ["catalog", "other", "deleting", "unowned"]);
         assert_eq!(rest["total_bytes"], total);
-        assert!((100_001..110_000).contains(&rest["unowned_bytes"].as_u64().expect("bytes")), "the file and two manifests: {rest}");
+        assert!(
+            (100_001..110_000).contains(&rest["unowned_bytes"].as_u64().expect("bytes")),
+            "the file and two manifests: {rest}"
+        );
         total == file_bytes(&store)
     });
 
     let (objects, away) = (cluster.dir.join("objects"), cluster.dir.join("away"));
     std::fs::rename(&objects, &away).expect("an outage");
-    let outcomes = [cluster.output(&["branch", "space"]), cluster.output(&["branch", "space", "main"])];
+    let outcomes =
+        [cluster.output(&["branch", "space"]), cluster.output(&["branch", "space", "main"])];
     std::fs::rename(&away, &objects).expect("its end");
-    assert_eq!(outcomes.map(|outcome| (outcome.status.code(), outcome.stdout.len())), [(Some(4), 0); 2]);
+    assert_eq!(
+        outcomes.map(|outcome| (outcome.status.code(), outcome.stdout.len())),
+        [(Some(4), 0); 2]
+    );
 }

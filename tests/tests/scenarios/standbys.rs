@@ -4,12 +4,19 @@ use std::path::Path;
 
 use harness::{Cluster, as_postgres, eventually, free_port, query};
 
-/// How stock clients reach a safekeeper: the token is the password, and an option names the timeline.
+/// How stock clients reach a safekeeper: the token is the password, and an option names the
+/// timeline.
 fn follow(cluster: &Cluster, safekeeper: &str) -> String {
     let address = cluster.process(safekeeper)["listen_pg"].as_str().expect("an address").to_owned();
     let (host, port) = address.split_once(':').expect("a port");
-    let timeline = cluster.json(&["status"])["timelines"][0]["timeline_id"].as_str().expect("an id").to_owned();
-    format!("host={host} port={port} user=standby password={} options=timeline_id={timeline}", cluster.varve(&["token"]))
+    let timeline = cluster.json(&["status"])["timelines"][0]["timeline_id"]
+        .as_str()
+        .expect("an id")
+        .to_owned();
+    format!(
+        "host={host} port={port} user=standby password={} options=timeline_id={timeline}",
+        cluster.varve(&["token"])
+    )
 }
 
 /// A directory that Postgres's user may fill.
@@ -35,16 +42,25 @@ impl StockStandby {
     fn start(cluster: &Cluster, settings: &str) -> StockStandby {
         let dir = scratch(cluster);
         let (data, port, primary) = (dir.join("standby"), free_port(), cluster.url("main"));
-        as_postgres("pg_basebackup", &["-c", "fast", "-X", "none", "-d", &primary, "-D", &text(&data)]);
+        as_postgres(
+            "pg_basebackup",
+            &["-c", "fast", "-X", "none", "-d", &primary, "-D", &text(&data)],
+        );
         std::fs::write(data.join("standby.signal"), "").expect("a signal file");
         let settings = format!(
-            "primary_conninfo = '{}'\nport = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\nhot_standby = on\nmax_wal_senders = 20\nwal_retrieve_retry_interval = 100\n{settings}",
+            "primary_conninfo = '{}'\nport = {port}\nlisten_addresses = \
+             '127.0.0.1'\nunix_socket_directories = ''\nhot_standby = on\nmax_wal_senders = \
+             20\nwal_retrieve_retry_interval = 100\n{settings}",
             follow(cluster, "safekeeper-1")
         );
         std::fs::write(data.join("postgresql.conf"), settings).expect("settings");
 
-        as_postgres("pg_ctl", &["-D", &text(&data), "-w", "-l", &text(&dir.join("standby.log")), "start"]);
-        let url = primary.replace(primary.rsplit([':', '/']).nth(1).expect("a port"), &port.to_string());
+        as_postgres(
+            "pg_ctl",
+            &["-D", &text(&data), "-w", "-l", &text(&dir.join("standby.log")), "start"],
+        );
+        let url =
+            primary.replace(primary.rsplit([':', '/']).nth(1).expect("a port"), &port.to_string());
         StockStandby { data, url }
     }
 }
@@ -64,7 +80,9 @@ async fn a_stock_standby_follows_a_safekeeper() {
     // Earlier versions ignored the name, so it need not exist.
     let standby = StockStandby::start(&cluster, "primary_slot_name = 'never_created'");
     let count = || query(&standby.url, "SELECT count(*) FROM t");
-    eventually("its slot is missed", || cluster.json(&["status"])["problem_details"][0]["code"] == "slot-missing");
+    eventually("its slot is missed", || {
+        cluster.json(&["status"])["problem_details"][0]["code"] == "slot-missing"
+    });
     eventually("the standby has everything", || count() == "1000");
     cluster.kill("safekeeper-1");
     cluster.sql("main", "INSERT INTO t SELECT generate_series(1, 500)");
@@ -84,12 +102,23 @@ async fn a_killed_transaction_loses_its_files_on_branches_and_standbys_too() {
     let standby = StockStandby::start(&cluster, "");
 
     let session = Cluster::connect(&cluster.url("main")).await.expect("a connection");
-    session.batch_execute("BEGIN; CREATE INDEX i ON t (a); SAVEPOINT s; TRUNCATE t; CREATE TABLE lost AS SELECT 1").await.expect("files");
-    let paths = "SELECT format('SELECT count((pg_stat_file(path, true)).size) FROM unnest(%L::text[]) path', \
-        array_agg(pg_relation_filepath(name))) FROM unnest('{t, i, lost}'::regclass[]) name";
+    session
+        .batch_execute(
+            "BEGIN; CREATE INDEX i ON t (a); SAVEPOINT s; TRUNCATE t; CREATE TABLE lost AS SELECT \
+             1",
+        )
+        .await
+        .expect("files");
+    let paths = "SELECT format('SELECT count((pg_stat_file(path, true)).size) FROM \
+                 unnest(%L::text[]) path', array_agg(pg_relation_filepath(name))) FROM \
+                 unnest('{t, i, lost}'::regclass[]) name";
     let count_files: String = session.query_one(paths, &[]).await.expect("their paths").get(0);
     // Rounded up, the next transaction id would skip the beginning of a page of commit times.
-    cluster.sql("main", "DO $$ BEGIN WHILE txid_current() % 819 <> 817 LOOP COMMIT; END LOOP; CREATE TABLE last (); END $$");
+    cluster.sql(
+        "main",
+        "DO $$ BEGIN WHILE txid_current() % 819 <> 817 LOOP COMMIT; END LOOP; CREATE TABLE last \
+         (); END $$",
+    );
     eventually("the standby has the files", || query(&standby.url, &count_files) == "3");
 
     cluster.varve(&["branch", "create", "middle"]);
@@ -104,7 +133,11 @@ async fn a_killed_transaction_loses_its_files_on_branches_and_standbys_too() {
     assert_eq!(query(&standby.url, &count_files), "0");
     cluster.kill("endpoint-middle");
     assert_eq!(cluster.sql("middle", rows), "1000|7");
-    assert_eq!(query(&cluster.start_replica(), &count_files), "0", "the pageserver has them no more");
+    assert_eq!(
+        query(&cluster.start_replica(), &count_files),
+        "0",
+        "the pageserver has them no more"
+    );
 }
 
 /// Hazard H-P53.
@@ -113,31 +146,55 @@ fn a_slot_is_the_same_at_all_safekeepers_and_keeps_wal() {
     let cluster = Cluster::start(&["--history", "1s"]);
     let dir = text(&scratch(&cluster));
     let with_slot = |safekeeper: &str, arguments: &[&str]| {
-        as_postgres("pg_receivewal", &[&["-d", &follow(&cluster, safekeeper), "--slot", "backup"], arguments].concat())
+        as_postgres(
+            "pg_receivewal",
+            &[&["-d", &follow(&cluster, safekeeper), "--slot", "backup"], arguments].concat(),
+        )
     };
-    let command = |safekeeper: &str, command: &str| query(&format!("{} replication=true", follow(&cluster, safekeeper)), command);
-    assert_eq!(command("safekeeper-1", "CREATE_REPLICATION_SLOT backup PHYSICAL (RESERVE_WAL)"), "backup|0/0||");
+    let command = |safekeeper: &str, command: &str| {
+        query(&format!("{} replication=true", follow(&cluster, safekeeper)), command)
+    };
+    assert_eq!(
+        command("safekeeper-1", "CREATE_REPLICATION_SLOT backup PHYSICAL (RESERVE_WAL)"),
+        "backup|0/0||"
+    );
     with_slot("safekeeper-2", &["--create-slot", "--if-not-exists"]);
     let reserved = command("safekeeper-3", "READ_REPLICATION_SLOT backup");
     let listed = &cluster.json(&["archive", "slots"])[0];
-    assert!(listed["name"] == "backup" && reserved.contains(listed["restart_lsn"].as_str().expect("an LSN")), "{listed}");
+    assert!(
+        listed["name"] == "backup"
+            && reserved.contains(listed["restart_lsn"].as_str().expect("an LSN")),
+        "{listed}"
+    );
 
     cluster.sql("main", "CREATE TABLE t (a int); SELECT pg_switch_wal()");
     cluster.sql("main", "CHECKPOINT; INSERT INTO t VALUES (1); SELECT pg_switch_wal()");
     cluster.sql("main", "CHECKPOINT; INSERT INTO t VALUES (2)");
-    eventually("the slot holds WAL", || cluster.json(&["branch", "space", "main"])[0]["held_by"].to_string().contains("slot 'backup'"));
+    eventually("the slot holds WAL", || {
+        cluster.json(&["branch", "space", "main"])[0]["held_by"]
+            .to_string()
+            .contains("slot 'backup'")
+    });
 
-    // Without files of its own it begins where the slot is, before the window. It reports its position only when it has caught up, and not
-    // when it ends, so its end lies in WAL that is not written yet.
+    // Without files of its own it begins where the slot is, before the window. It reports its
+    // position only when it has caught up, and not when it ends, so its end lies in WAL that is not
+    // written yet.
     let (source, received) = (follow(&cluster, "safekeeper-2"), dir.clone());
     let receiver = std::thread::spawn(move || {
         let until_end = ["--endpos", "0/5000000", "--no-loop", "--synchronous"];
-        as_postgres("pg_receivewal", &[&["-d", &source, "--slot", "backup", "-D", &received], &until_end[..]].concat())
+        as_postgres(
+            "pg_receivewal",
+            &[&["-d", &source, "--slot", "backup", "-D", &received], &until_end[..]].concat(),
+        )
     });
-    eventually("the slot moves", || command("safekeeper-1", "READ_REPLICATION_SLOT backup") != reserved);
+    eventually("the slot moves", || {
+        command("safekeeper-1", "READ_REPLICATION_SLOT backup") != reserved
+    });
     let first = "000000010000000000000001";
     let fetched = format!("{dir}/fetched");
-    eventually("its WAL goes", || !cluster.output(&["archive", "fetch", "main", first, &fetched]).status.success());
+    eventually("its WAL goes", || {
+        !cluster.output(&["archive", "fetch", "main", first, &fetched]).status.success()
+    });
     assert!(Path::new(&dir).join(first).exists());
 
     for _ in 0..2 {
@@ -160,8 +217,21 @@ async fn stock_tools_receive_and_read_the_wal() {
     // It ends when something comes after that.
     cluster.sql("main", "INSERT INTO t VALUES (0)");
     let dir = scratch(&cluster);
-    as_postgres("pg_receivewal", &["-d", &follow(&cluster, "safekeeper-2"), "-D", &text(&dir), "--endpos", &end, "--no-loop", "--no-sync"]);
-    let file = std::fs::read_dir(&dir).expect("files").next().expect("a segment").expect("a file").path();
+    as_postgres(
+        "pg_receivewal",
+        &[
+            "-d",
+            &follow(&cluster, "safekeeper-2"),
+            "-D",
+            &text(&dir),
+            "--endpos",
+            &end,
+            "--no-loop",
+            "--no-sync",
+        ],
+    );
+    let file =
+        std::fs::read_dir(&dir).expect("files").next().expect("a segment").expect("a file").path();
     let whole = file.with_extension("");
     std::fs::rename(file, &whole).expect("a segment's name");
     let dump = harness::postgres_tool("pg_waldump", &["--rmgr=Heap", "--end", &end, &text(&whole)]);
@@ -178,10 +248,20 @@ async fn vacuum_leaves_the_rows_that_a_replica_reads() {
         query(&replica, &format!("ALTER SYSTEM SET {setting}"));
         assert_eq!(query(&replica, "SELECT pg_reload_conf()"), "t");
     };
-    ["max_standby_streaming_delay = 0", "wal_receiver_status_interval = 1", "hot_standby_feedback = on"].into_iter().for_each(set);
+    [
+        "max_standby_streaming_delay = 0",
+        "wal_receiver_status_interval = 1",
+        "hot_standby_feedback = on",
+    ]
+    .into_iter()
+    .for_each(set);
     let reader = Cluster::connect(&replica).await.expect("a connection");
-    reader.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM t").await.expect("a snapshot");
-    let is_held = || cluster.sql("main", "SELECT xmin IS NOT NULL FROM pg_replication_slots") == "t";
+    reader
+        .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM t")
+        .await
+        .expect("a snapshot");
+    let is_held =
+        || cluster.sql("main", "SELECT xmin IS NOT NULL FROM pg_replication_slots") == "t";
     eventually("the primary hears of it", is_held);
 
     // The replica streams from this one at first.
@@ -190,7 +270,11 @@ async fn vacuum_leaves_the_rows_that_a_replica_reads() {
     cluster.sql("main", "VACUUM (TRUNCATE off) t");
     cluster.sql("main", "CREATE TABLE after_vacuum AS SELECT 1");
     eventually("the replica has replayed that", || query(&replica, "TABLE after_vacuum") == "1");
-    let count: i64 = reader.query_one("SELECT count(*) FROM t", &[]).await.expect("no conflict with recovery").get(0);
+    let count: i64 = reader
+        .query_one("SELECT count(*) FROM t", &[])
+        .await
+        .expect("no conflict with recovery")
+        .get(0);
     assert_eq!(count, 1000);
 
     cluster.kill("endpoint-main");
@@ -199,7 +283,8 @@ async fn vacuum_leaves_the_rows_that_a_replica_reads() {
     eventually("the rows are free", || !is_held());
 }
 
-/// A read replica starts in the middle of a load, sees every commit that was acknowledged before, and outlives its primary.
+/// A read replica starts in the middle of a load, sees every commit that was acknowledged before,
+/// and outlives its primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_replica_follows_its_branch() {
     let cluster = Cluster::start(&[]);
@@ -210,9 +295,16 @@ async fn a_read_replica_follows_its_branch() {
     let before = ledger.acknowledged() as i64;
     let replica = cluster.start_replica();
     let reader = Cluster::connect(&replica).await.expect("a connection");
-    let count = async || reader.query_one("SELECT count(*) FROM entry", &[]).await.expect("a count").get::<_, i64>(0);
+    let count = async || {
+        reader.query_one("SELECT count(*) FROM entry", &[]).await.expect("a count").get::<_, i64>(0)
+    };
     assert!(count().await >= before, "acknowledged before it started");
-    assert!(reader.batch_execute("CREATE TABLE x ()").await.is_err_and(|error| error.to_string().contains("db error")));
+    assert!(
+        reader
+            .batch_execute("CREATE TABLE x ()")
+            .await
+            .is_err_and(|error| error.to_string().contains("db error"))
+    );
     ledger.progress(300).await;
     let acknowledged = ledger.acknowledged() as i64;
     let mut tries = 0;
@@ -223,10 +315,17 @@ async fn a_read_replica_follows_its_branch() {
     }
     // Money never appears or vanishes, whatever moment a query sees.
     for _ in 0..50 {
-        let sum: i64 = reader.query_one("SELECT sum(balance)::bigint FROM account", &[]).await.expect("a sum").get(0);
+        let sum: i64 = reader
+            .query_one("SELECT sum(balance)::bigint FROM account", &[])
+            .await
+            .expect("a sum")
+            .get(0);
         assert_eq!(sum, 100_000);
     }
-    let accounts = reader.query_one("SELECT count(*) FROM pgbench_accounts WHERE abalance = 0", &[]).await.expect("a count");
+    let accounts = reader
+        .query_one("SELECT count(*) FROM pgbench_accounts WHERE abalance = 0", &[])
+        .await
+        .expect("a count");
     assert_eq!(accounts.get::<_, i64>(0), 200_000);
 
     cluster.kill("endpoint-main");
@@ -236,7 +335,8 @@ async fn a_read_replica_follows_its_branch() {
     cluster.sql("main", "CREATE TABLE after_restart (a int)");
     let has_table = |table: &str| query(&replica, &format!("SELECT count(*) FROM {table}")) == "0";
     eventually("it follows the next primary", || has_table("after_restart"));
-    // A standby that allows fewer connections than its primary would stop replaying WAL, and its clients would not notice.
+    // A standby that allows fewer connections than its primary would stop replaying WAL, and its
+    // clients would not notice.
     cluster.sql("main", "ALTER SYSTEM SET max_connections = 300");
     cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "CREATE TABLE after_growth (a int)");
@@ -244,8 +344,8 @@ async fn a_read_replica_follows_its_branch() {
     cluster.varve(&["endpoint", "stop", "--replica"]);
 }
 
-/// A logical slot outlives its compute, even after `kill -9`, with a transaction that was under way when its consumer read last. A slot
-/// that cannot be kept is reported as lost.
+/// A logical slot outlives its compute, even after `kill -9`, with a transaction that was under way
+/// when its consumer read last. A slot that cannot be kept is reported as lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn logical_slots_outlive_their_compute() {
     let cluster = Cluster::start(&[]);
@@ -253,13 +353,23 @@ async fn logical_slots_outlive_their_compute() {
     cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "CREATE TABLE t (a int)");
     cluster.sql("main", "SELECT pg_create_logical_replication_slot('s', 'test_decoding')");
-    let slots = |branch: &str| cluster.sql(branch, "SELECT slot_name, failover FROM pg_replication_slots WHERE slot_type = 'logical'");
+    let slots = |branch: &str| {
+        cluster.sql(
+            branch,
+            "SELECT slot_name, failover FROM pg_replication_slots WHERE slot_type = 'logical'",
+        )
+    };
     let changes = || {
-        cluster.sql("main", "SELECT string_agg(substring(data from '[0-9]+$'), ' ') FROM pg_logical_slot_get_changes('s', NULL, NULL) WHERE data LIKE 'table%'")
+        cluster.sql(
+            "main",
+            "SELECT string_agg(substring(data from '[0-9]+$'), ' ') FROM \
+             pg_logical_slot_get_changes('s', NULL, NULL) WHERE data LIKE 'table%'",
+        )
     };
     eventually("the slot sends only what the quorum has", || slots("main") == "s|t");
 
-    // Two transactions overlap. Decoding begins again between their starts, and needs the snapshot that Postgres wrote there (hazard H-P5).
+    // Two transactions overlap. Decoding begins again between their starts, and needs the snapshot
+    // that Postgres wrote there (hazard H-P5).
     let first = Cluster::connect(&cluster.url("main")).await.expect("one");
     let second = Cluster::connect(&cluster.url("main")).await.expect("two");
     let look = || {
@@ -271,7 +381,8 @@ async fn logical_slots_outlive_their_compute() {
     second.batch_execute("BEGIN; INSERT INTO t VALUES (2)").await.expect("a row");
     first.batch_execute("INSERT INTO t VALUES (3); COMMIT").await.expect("a commit");
     assert_eq!([look(), look(), look()], ["1 3", "", ""]);
-    // After a crash a slot knows what its consumer had confirmed at the last checkpoint, as in stock Postgres.
+    // After a crash a slot knows what its consumer had confirmed at the last checkpoint, as in
+    // stock Postgres.
     cluster.sql("main", "CHECKPOINT");
     second.batch_execute("INSERT INTO t VALUES (4); COMMIT").await.expect("a commit");
     cluster.lose("endpoint-main");
@@ -303,7 +414,10 @@ async fn a_subscriber_misses_nothing_of_a_killed_publisher() {
     let url = cluster.url("main");
     let ledger = harness::Ledger::start(&url, 4).await;
     cluster.sql("main", "CREATE PUBLICATION p FOR TABLE entry");
-    cluster.sql("subscriber", "CREATE TABLE entry (client int, number bigint, note text, PRIMARY KEY (client, number))");
+    cluster.sql(
+        "subscriber",
+        "CREATE TABLE entry (client int, number bigint, note text, PRIMARY KEY (client, number))",
+    );
     cluster.sql("subscriber", &format!("CREATE SUBSCRIPTION s CONNECTION '{url}' PUBLICATION p"));
     let count = |branch: &str| cluster.sql(branch, "SELECT count(*) FROM entry");
     eventually("the subscriber has begun", || count("subscriber") != "0");
@@ -321,8 +435,17 @@ async fn a_subscriber_misses_nothing_of_a_killed_publisher() {
 async fn remote_apply_does_not_wait_for_the_pageserver() {
     let cluster = Cluster::start(&[]);
     let writer = Cluster::connect(&cluster.url("main")).await.expect("a connection");
-    writer.batch_execute("CREATE TABLE t (a int); SET synchronous_commit = remote_apply").await.expect("a table");
-    let insert = async || tokio::time::timeout(std::time::Duration::from_secs(5), writer.batch_execute("INSERT INTO t VALUES (1)")).await;
+    writer
+        .batch_execute("CREATE TABLE t (a int); SET synchronous_commit = remote_apply")
+        .await
+        .expect("a table");
+    let insert = async || {
+        tokio::time::timeout(
+            std::time::Duration::from_secs(5),
+            writer.batch_execute("INSERT INTO t VALUES (1)"),
+        )
+        .await
+    };
     insert().await.expect("an answer").expect("a commit");
     // Returns once the pageserver has that commit, and has said so.
     cluster.varve(&["branch", "create", "child"]);
@@ -332,12 +455,16 @@ async fn remote_apply_does_not_wait_for_the_pageserver() {
     outcome.expect("an answer").expect("a commit");
 }
 
-/// What a session committed with `remote_apply`, it finds on the replica at once, also while that changes from one safekeeper to another.
+/// What a session committed with `remote_apply`, it finds on the replica at once, also while that
+/// changes from one safekeeper to another.
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_read_their_writes_on_a_replica() {
     let cluster = Cluster::start(&[]);
     let writer = Cluster::connect(&cluster.url("main")).await.expect("a connection");
-    writer.batch_execute("CREATE TABLE t (a int); SET synchronous_commit = remote_apply").await.expect("a table");
+    writer
+        .batch_execute("CREATE TABLE t (a int); SET synchronous_commit = remote_apply")
+        .await
+        .expect("a table");
     let replica = cluster.start_replica();
     let reader = Cluster::connect(&replica).await.expect("a connection");
     for number in 1..=300 {
@@ -346,9 +473,13 @@ async fn writers_read_their_writes_on_a_replica() {
             cluster.kill("safekeeper-1");
         }
         writer.execute("INSERT INTO t VALUES ($1)", &[&number]).await.expect("a commit");
-        let newest: i32 = reader.query_one("SELECT max(a) FROM t", &[]).await.expect("a row").get(0);
+        let newest: i32 =
+            reader.query_one("SELECT max(a) FROM t", &[]).await.expect("a row").get(0);
         assert_eq!(newest, number);
     }
     cluster.varve(&["endpoint", "stop", "--replica"]);
-    writer.execute("INSERT INTO t VALUES (0)", &[]).await.expect("a replica that is gone holds up nobody");
+    writer
+        .execute("INSERT INTO t VALUES (0)", &[])
+        .await
+        .expect("a replica that is gone holds up nobody");
 }

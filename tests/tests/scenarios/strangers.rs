@@ -10,11 +10,22 @@ fn no_token_is_sent_to_a_port() {
     in_own_network(async {
         let cluster = Cluster::start(&[]);
         let replica = cluster.start_replica();
-        let port = |id: &str| cluster.process(id)["listen_pg"].as_str().and_then(|address| address.rsplit(':').next()).map(str::to_owned);
-        let postgres_ports = ["endpoint-main", "replica-main"].map(|id| port(id).expect("a port")).join(", ");
+        let port = |id: &str| {
+            cluster.process(id)["listen_pg"]
+                .as_str()
+                .and_then(|address| address.rsplit(':').next())
+                .map(str::to_owned)
+        };
+        let postgres_ports =
+            ["endpoint-main", "replica-main"].map(|id| port(id).expect("a port")).join(", ");
         cluster.varve(&["down"]);
-        let rule = format!("tcp flags syn tcp dport != {{ {postgres_ports} }} tcp sport != {{ {postgres_ports} }} counter drop");
-        let table = format!("table inet ports {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}");
+        let rule = format!(
+            "tcp flags syn tcp dport != {{ {postgres_ports} }} tcp sport != {{ {postgres_ports} \
+             }} counter drop"
+        );
+        let table = format!(
+            "table inet ports {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}"
+        );
         run_network_tool(&["nft", &table]).expect("a rule");
 
         // Between them, these make every process call every other.
@@ -28,7 +39,10 @@ fn no_token_is_sent_to_a_port() {
         cluster.varve(&["branch", "restore", "main", "--at", &lsn]);
         assert_eq!(cluster.sql("main", "SELECT sum(i) FROM t"), "1");
 
-        let listed = Command::new("nft").args(["list", "table", "inet", "ports"]).output().expect("nft runs");
+        let listed = Command::new("nft")
+            .args(["list", "table", "inet", "ports"])
+            .output()
+            .expect("nft runs");
         let listed = String::from_utf8_lossy(&listed.stdout);
         assert!(listed.contains("counter packets 0 "), "{listed}");
     });
@@ -37,7 +51,13 @@ fn no_token_is_sent_to_a_port() {
 #[test]
 fn top_shows_each_role_by_its_name() {
     let cluster = Cluster::start(&[]);
-    let name = |id: &str| std::fs::read_to_string(format!("/proc/{}/comm", cluster.process(id)["pid"])).expect("a process");
+    let name = |id: &str| {
+        std::fs::read_to_string(format!("/proc/{}/comm", cluster.process(id)["pid"]))
+            .expect("a process")
+    };
     let names = ["control-plane", "safekeeper-1", "pageserver", "endpoint-main"].map(name);
-    assert_eq!(names, ["varve-control-p\n", "varve-safekeepe\n", "varve-pageserve\n", "varve-compute\n"]);
+    assert_eq!(
+        names,
+        ["varve-control-p\n", "varve-safekeepe\n", "varve-pageserve\n", "varve-compute\n"]
+    );
 }

@@ -1,4 +1,5 @@
-//! Runs Postgres's own test suites on a Varve compute, and checks that storage has all that they leave behind.
+//! Runs Postgres's own test suites on a Varve compute, and checks that storage has all that they
+//! leave behind.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -17,9 +18,14 @@ struct Target<'a> {
 impl Target<'_> {
     /// `postgresql://user:password@host:port/database` in its parts.
     fn address(&self) -> (&str, &str, &str) {
-        let (login, address) = self.url.trim_start_matches("postgresql://").split_once('@').expect("a user");
+        let (login, address) =
+            self.url.trim_start_matches("postgresql://").split_once('@').expect("a user");
         let (host, rest) = address.split_once(':').expect("a port");
-        (host, rest.split('/').next().expect("a port"), login.split_once(':').expect("a password").1)
+        (
+            host,
+            rest.split('/').next().expect("a port"),
+            login.split_once(':').expect("a password").1,
+        )
     }
 
     /// Runs a schedule of `driver` and demands that every test passes.
@@ -29,18 +35,47 @@ impl Target<'_> {
         let output_dir = self.cluster.dir.parent().expect("a parent").join(suite);
         std::fs::create_dir_all(&output_dir).expect("a directory");
         // Some tests let the server write files into the driver's directories.
-        std::os::unix::fs::chown(&output_dir, postgres_user(), None).expect("the directory is Postgres's");
+        std::os::unix::fs::chown(&output_dir, postgres_user(), None)
+            .expect("the directory is Postgres's");
         let mut command = Command::new(inputs.join(driver));
-        command.args(["--host", host, "--port", port, "--user", "postgres", "--max-concurrent-tests=20"]);
-        command.arg("--dlpath").arg(postgres_dir().join("test/regress")).arg("--inputdir").arg(&inputs).arg("--outputdir").arg(&output_dir);
-        command.arg("--bindir").arg(postgres_dir().join("bin")).arg("--schedule").arg(inputs.join(schedule));
+        command.args([
+            "--host",
+            host,
+            "--port",
+            port,
+            "--user",
+            "postgres",
+            "--max-concurrent-tests=20",
+        ]);
+        command
+            .arg("--dlpath")
+            .arg(postgres_dir().join("test/regress"))
+            .arg("--inputdir")
+            .arg(&inputs)
+            .arg("--outputdir")
+            .arg(&output_dir);
+        command
+            .arg("--bindir")
+            .arg(postgres_dir().join("bin"))
+            .arg("--schedule")
+            .arg(inputs.join(schedule));
         postgres_user().map(|user| command.uid(user));
-        let output = command.current_dir(&inputs).env("PGPASSWORD", password).env("LC_ALL", "C").output().expect("the driver runs");
+        let output = command
+            .current_dir(&inputs)
+            .env("PGPASSWORD", password)
+            .env("LC_ALL", "C")
+            .output()
+            .expect("the driver runs");
         let text = String::from_utf8_lossy(&output.stdout);
         let failed: Vec<&str> = text.lines().filter(|line| line.starts_with("not ok")).collect();
         let passed = text.lines().filter(|line| line.starts_with("ok ")).count();
         println!("{suite}: {passed} tests passed");
-        assert!(output.status.success(), "{failed:#?}\n{}\n{}", differences(&output_dir), String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{failed:#?}\n{}\n{}",
+            differences(&output_dir),
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 
     fn database(&self, name: &str) -> String {
@@ -48,10 +83,14 @@ impl Target<'_> {
         format!("{server}/{name}")
     }
 
-    /// Everything as SQL, but for positions of sequences: after a crash they may have skipped some numbers.
+    /// Everything as SQL, but for positions of sequences: after a crash they may have skipped some
+    /// numbers.
     fn dump(&self) -> String {
         let dump = postgres_tool("pg_dumpall", &["--no-unlogged-table-data", "-d", &self.url]);
-        dump.lines().filter(|line| !line.contains("pg_catalog.setval(") && !line.starts_with("\\")).collect::<Vec<_>>().join("\n")
+        dump.lines()
+            .filter(|line| !line.contains("pg_catalog.setval(") && !line.starts_with("\\"))
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 }
 
@@ -78,7 +117,10 @@ async fn the_regression_suite_passes_and_all_of_it_comes_back() {
     assert_eq!(different, None, "the dump is the same after a crash");
     assert_eq!(before.len(), after.len());
     cluster.sql("main", "CREATE EXTENSION IF NOT EXISTS amcheck");
-    postgres_tool("pg_amcheck", &["--heapallindexed", "--install-missing", &target.database("regression")]);
+    postgres_tool(
+        "pg_amcheck",
+        &["--heapallindexed", "--install-missing", &target.database("regression")],
+    );
 }
 
 #[test]

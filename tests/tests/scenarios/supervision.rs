@@ -10,7 +10,8 @@ use serde_json::Value;
 fn living(cluster: &Cluster, id: &str) -> Option<i64> {
     let output = cluster.output(&["status", "--json"]);
     let status: Value = serde_json::from_slice(&output.stdout).ok()?;
-    let process = status["processes"].as_array()?.iter().find(|process| process["id"] == id)?.clone();
+    let process =
+        status["processes"].as_array()?.iter().find(|process| process["id"] == id)?.clone();
     process["pid"].as_i64().filter(|_| process["running"] == true)
 }
 
@@ -25,9 +26,13 @@ fn whatever_dies_comes_back_and_what_was_stopped_stays_so() {
     for id in ["safekeeper-2", "pageserver", "control-plane", "endpoint-dev"] {
         let before = living(&cluster, id).expect("a running process");
         cluster.crash(id);
-        eventually(&format!("{id} runs again"), || living(&cluster, id).is_some_and(|pid| pid != before));
+        eventually(&format!("{id} runs again"), || {
+            living(&cluster, id).is_some_and(|pid| pid != before)
+        });
     }
-    eventually("clients of dev are served under the same address", || query(&urls[1], "SELECT 1") == "1");
+    eventually("clients of dev are served under the same address", || {
+        query(&urls[1], "SELECT 1") == "1"
+    });
     eventually("one death each is no lasting trouble", || cluster.problems() == "[]");
 
     // One safekeeper is taken out for work on its disk; everything is stopped, and starts again.
@@ -35,14 +40,28 @@ fn whatever_dies_comes_back_and_what_was_stopped_stays_so() {
     cluster.crash("control-plane");
     eventually("the control plane is back", || living(&cluster, "control-plane").is_some());
     assert!(living(&cluster, "safekeeper-1").is_none());
-    assert!(cluster.json(&["status"])["problems"][0].as_str().is_some_and(|text| text.contains("stopped on purpose")));
+    assert!(
+        cluster.json(&["status"])["problems"][0]
+            .as_str()
+            .is_some_and(|text| text.contains("stopped on purpose"))
+    );
     cluster.varve(&["down"]);
-    let runs =
-        |id: &str| std::fs::read_to_string(cluster.dir.join(format!("run/{id}.json"))).is_ok_and(|text| text.contains("\"exit_code\""));
-    assert!(["control-plane", "pageserver", "endpoint-main"].into_iter().all(runs), "all of them could say that they end");
+    let runs = |id: &str| {
+        std::fs::read_to_string(cluster.dir.join(format!("run/{id}.json")))
+            .is_ok_and(|text| text.contains("\"exit_code\""))
+    };
+    assert!(
+        ["control-plane", "pageserver", "endpoint-main"].into_iter().all(runs),
+        "all of them could say that they end"
+    );
     cluster.varve(&["up"]);
-    assert!(urls.iter().all(|url| query(url, "SELECT 1") == "1"), "what ran before serves again when 'varve up' returns");
-    assert!(living(&cluster, "safekeeper-1").is_some() && living(&cluster, "endpoint-idle").is_none());
+    assert!(
+        urls.iter().all(|url| query(url, "SELECT 1") == "1"),
+        "what ran before serves again when 'varve up' returns"
+    );
+    assert!(
+        living(&cluster, "safekeeper-1").is_some() && living(&cluster, "endpoint-idle").is_none()
+    );
 }
 
 /// A compute that cannot run is tried again after growing pauses, and everybody can see why.
@@ -51,22 +70,30 @@ fn a_process_that_fails_again_and_again_is_named() {
     let cluster = Cluster::start(&[]);
     // Its configuration cannot be written while a directory is in the way.
     let obstacle = cluster.dir.join("pageserver/config.toml");
-    std::fs::remove_file(&obstacle).and_then(|()| std::fs::create_dir(&obstacle)).expect("a directory");
+    std::fs::remove_file(&obstacle)
+        .and_then(|()| std::fs::create_dir(&obstacle))
+        .expect("a directory");
     cluster.crash("pageserver");
     eventually("status names the reason", || cluster.problems().contains("config.toml"));
     let details = cluster.json(&["status"])["problem_details"].clone();
     assert!(
-        details.as_array().is_some_and(|all| all.iter().any(|found| found["code"] == "start-failed" && found["subject"] == "pageserver")),
+        details.as_array().is_some_and(|all| all
+            .iter()
+            .any(|found| found["code"] == "start-failed" && found["subject"] == "pageserver")),
         "{details}"
     );
     std::fs::remove_dir(&obstacle).expect("a directory");
     eventually("it runs again", || living(&cluster, "pageserver").is_some());
     eventually("nothing is wrong any more", || cluster.problems() == "[]");
 
-    // A branch is gone at once although the pageserver does not answer. Its data there is deleted later.
+    // A branch is gone at once although the pageserver does not answer. Its data there is deleted
+    // later.
     cluster.varve(&["branch", "create", "old"]);
     cluster.kill("pageserver");
-    assert_eq!(cluster.json(&["branch", "delete", "old"]), serde_json::json!({ "deleted": "old", "finished": false }));
+    assert_eq!(
+        cluster.json(&["branch", "delete", "old"]),
+        serde_json::json!({ "deleted": "old", "finished": false })
+    );
     assert_eq!(cluster.json(&["branch", "list"]).as_array().map(Vec::len), Some(1));
     assert!(cluster.problems().contains("the deleted branch 'old'"));
     cluster.varve(&["up"]);
@@ -81,12 +108,23 @@ fn a_start_that_waits_says_what_for() {
     let file = cluster.dir.join("cluster.toml");
     let section = "[configuration.safekeeper]\n";
     let settings = std::fs::read_to_string(&file).expect("settings");
-    std::fs::write(&file, settings.replace(section, &format!("{section}disk_reserve_bytes = {}\n", i64::MAX))).expect("settings");
+    std::fs::write(
+        &file,
+        settings.replace(section, &format!("{section}disk_reserve_bytes = {}\n", i64::MAX)),
+    )
+    .expect("settings");
 
     let mut command = Command::new(harness::varve_binary());
-    let mut up = command.arg("--dir").arg(&cluster.dir).arg("up").stderr(Stdio::piped()).spawn().expect("varve runs");
+    let mut up = command
+        .arg("--dir")
+        .arg(&cluster.dir)
+        .arg("up")
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("varve runs");
     let mut lines = BufReader::new(up.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
-    let is_named = lines.any(|line| line.contains("still waiting") && line.contains("disk_reserve_bytes"));
+    let is_named =
+        lines.any(|line| line.contains("still waiting") && line.contains("disk_reserve_bytes"));
     up.kill().and_then(|()| up.wait()).expect("a child");
     assert!(is_named);
 }

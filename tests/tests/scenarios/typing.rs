@@ -11,12 +11,22 @@ use serde_json::Value;
 
 const QUESTION: &str = "[y/N]";
 
-/// Runs a command on a pseudo-terminal of its own, and types `answer` if it asks. Returns its exit code and all that the terminal shows.
+/// Runs a command on a pseudo-terminal of its own, and types `answer` if it asks. Returns its exit
+/// code and all that the terminal shows.
 fn at_terminal(cluster: &Cluster, arguments: &str, answer: &str) -> (i32, String) {
     let (mut master, mut slave) = (0, 0);
     // SAFETY: openpty fills in two new descriptors, which the files then own.
     let (mut master, slave) = unsafe {
-        assert_eq!(libc::openpty(&raw mut master, &raw mut slave, std::ptr::null_mut(), std::ptr::null(), std::ptr::null()), 0);
+        assert_eq!(
+            libc::openpty(
+                &raw mut master,
+                &raw mut slave,
+                std::ptr::null_mut(),
+                std::ptr::null(),
+                std::ptr::null()
+            ),
+            0
+        );
         for descriptor in [master, slave] {
             libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC);
         }
@@ -25,12 +35,19 @@ fn at_terminal(cluster: &Cluster, arguments: &str, answer: &str) -> (i32, String
 
     let mut command = Command::new(varve_binary());
     command.arg("--dir").arg(&cluster.dir).args(arguments.split(' ')).env_remove("VARVE_YES");
-    command.stdin(slave.try_clone().expect("a terminal")).stdout(slave.try_clone().expect("a terminal")).stderr(slave);
+    command
+        .stdin(slave.try_clone().expect("a terminal"))
+        .stdout(slave.try_clone().expect("a terminal"))
+        .stderr(slave);
     // SAFETY: two plain system calls, which make it the child's controlling terminal.
     unsafe {
         command.pre_exec(|| {
             libc::setsid();
-            if libc::ioctl(0, libc::TIOCSCTTY, 0) == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+            if libc::ioctl(0, libc::TIOCSCTTY, 0) == 0 {
+                Ok(())
+            } else {
+                Err(std::io::Error::last_os_error())
+            }
         });
     }
     let mut child = command.spawn().expect("varve runs");
@@ -44,11 +61,18 @@ fn at_terminal(cluster: &Cluster, arguments: &str, answer: &str) -> (i32, String
             master.write_all(answer.as_bytes()).expect("a terminal");
         }
     }
-    (child.wait().expect("a child").code().expect("an exit code"), String::from_utf8_lossy(&shown).into_owned())
+    (
+        child.wait().expect("a child").code().expect("an exit code"),
+        String::from_utf8_lossy(&shown).into_owned(),
+    )
 }
 
 fn has_mistake(status: &Value) -> bool {
-    status["problem_details"].as_array().expect("problems").iter().any(|problem| problem["code"] == "configuration-invalid")
+    status["problem_details"]
+        .as_array()
+        .expect("problems")
+        .iter()
+        .any(|problem| problem["code"] == "configuration-invalid")
 }
 
 #[test]
@@ -61,7 +85,9 @@ fn at_a_terminal_what_deletes_data_asks_first() {
     cluster.varve(&["branch", "create", "parent"]);
     cluster.varve(&["branch", "create", "orphan", "--from", "parent"]);
     cluster.varve(&["branch", "delete", "parent"]);
-    for arguments in ["branch reset orphan", "branch reset main", "safekeeper remove 3", "safekeeper remove 9"] {
+    for arguments in
+        ["branch reset orphan", "branch reset main", "safekeeper remove 3", "safekeeper remove 9"]
+    {
         let (code, shown) = at_terminal(&cluster, arguments, "n\n");
         assert!(code != 0 && !shown.contains(QUESTION), "{arguments}: {code} {shown}");
     }
@@ -87,11 +113,18 @@ fn at_a_terminal_what_deletes_data_asks_first() {
     ];
     for ((arguments, loss), answer) in commands.into_iter().zip(refusals) {
         let (code, shown) = at_terminal(&cluster, arguments, answer);
-        assert!(code == 1 && shown.contains(QUESTION) && shown.contains(loss), "{arguments}: {code} {shown}");
+        assert!(
+            code == 1 && shown.contains(QUESTION) && shown.contains(loss),
+            "{arguments}: {code} {shown}"
+        );
     }
     assert_eq!(state(), before);
 
-    for arguments in ["branch set dev --history 1y", "branch reset dev --keep-as kept", "branch delete kept --yes"] {
+    for arguments in [
+        "branch set dev --history 1y",
+        "branch reset dev --keep-as kept",
+        "branch delete kept --yes",
+    ] {
         let (code, shown) = at_terminal(&cluster, arguments, "n\n");
         assert!(code == 0 && !shown.contains(QUESTION), "{arguments}: {code} {shown}");
     }
@@ -106,7 +139,11 @@ fn a_typo_stops_neither_commands_nor_restarts() {
     let files = ["cluster.toml", "safekeepers.toml"].map(|name| cluster.dir.join(name));
     for file in &files {
         let text = std::fs::read_to_string(file).expect("settings");
-        std::fs::write(file, format!("{text}[configuration.compute.settings]\nshared_buffers = 1GB\n")).expect("settings");
+        std::fs::write(
+            file,
+            format!("{text}[configuration.compute.settings]\nshared_buffers = 1GB\n"),
+        )
+        .expect("settings");
     }
 
     for id in ["pageserver", "endpoint-main", "control-plane"] {
@@ -117,7 +154,10 @@ fn a_typo_stops_neither_commands_nor_restarts() {
     assert_eq!(cluster.sql("main", "SELECT 1"), "1");
     assert_eq!(cluster.json(&["history"])["seconds"], 30 * 86_400);
     assert!(has_mistake(&cluster.json(&["status"])));
-    assert!(String::from_utf8_lossy(&cluster.output(&["doctor"]).stdout).contains("shared_buffers = \"1GB\""));
+    assert!(
+        String::from_utf8_lossy(&cluster.output(&["doctor"]).stdout)
+            .contains("shared_buffers = \"1GB\"")
+    );
 
     // What would apply the edit refuses, and stops nothing.
     for arguments in [&["endpoint", "restart"][..], &["history", "40d"], &["up"]] {
@@ -128,7 +168,11 @@ fn a_typo_stops_neither_commands_nor_restarts() {
     // An earlier version has left no copy.
     std::fs::remove_file(cluster.dir.join("cluster.toml.good")).expect("a copy");
     cluster.varve(&["down"]);
-    assert!(std::fs::read_to_string(cluster.dir.join("run/pageserver.json")).expect("a record").contains("exit_code"));
+    assert!(
+        std::fs::read_to_string(cluster.dir.join("run/pageserver.json"))
+            .expect("a record")
+            .contains("exit_code")
+    );
 }
 
 /// H-N66
@@ -139,8 +183,15 @@ fn a_wrong_file_as_configuration_is_neither_read_whole_nor_shown() {
 
     for (bytes, reason) in [(2 << 20, "more than 1 MiB"), (100_000, "dump.sql")] {
         std::fs::write(&file, "x".repeat(bytes)).expect("a file");
-        for command in [&["node"][..], &["role", "safekeeper"], &["role", "pageserver"], &["role", "compute"]] {
-            let output = Command::new(varve_binary()).args(command).arg("--config").arg(&file).output().expect("varve runs");
+        for command in
+            [&["node"][..], &["role", "safekeeper"], &["role", "pageserver"], &["role", "compute"]]
+        {
+            let output = Command::new(varve_binary())
+                .args(command)
+                .arg("--config")
+                .arg(&file)
+                .output()
+                .expect("varve runs");
             let said = String::from_utf8_lossy(&output.stderr);
             assert!(said.len() < 2000, "{command:?} prints {} bytes", said.len());
             assert!(!output.status.success() && said.contains(reason), "{command:?}: {said}");
@@ -152,7 +203,8 @@ fn a_wrong_file_as_configuration_is_neither_read_whole_nor_shown() {
 fn a_branch_has_a_name_from_git_and_a_time_from_postgres() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS n");
-    let times = ["ISO", "German", "Postgres"].map(|style| cluster.sql("main", &format!("SET DateStyle = {style}; SELECT now()")));
+    let times = ["ISO", "German", "Postgres"]
+        .map(|style| cluster.sql("main", &format!("SET DateStyle = {style}; SELECT now()")));
     cluster.sql("main", "UPDATE t SET n = 2");
 
     let name = "fix/#1,größe=@+";
@@ -160,12 +212,24 @@ fn a_branch_has_a_name_from_git_and_a_time_from_postgres() {
     cluster.varve(&["branch", "create", name, "--at", &times[0], "--expires", "2099-12-31"]);
     assert_eq!(cluster.varve(&["psql", "-XAtc", "SELECT n FROM t", "--branch", name]), "1");
     for time in &times {
-        assert_eq!(cluster.varve(&["lsn", "--at", time]), cluster.varve(&["lsn", "--at", &times[0]]));
+        assert_eq!(
+            cluster.varve(&["lsn", "--at", time]),
+            cluster.varve(&["lsn", "--at", &times[0]])
+        );
     }
 
     // Its endpoint is started again like any other.
     cluster.varve(&["branch", "rename", name, "feature/x-123"]);
-    assert_eq!(cluster.varve(&["psql", "feature/x-123", "--replica", "-XAtc", "SELECT pg_is_in_recovery()"]), "t");
+    assert_eq!(
+        cluster.varve(&[
+            "psql",
+            "feature/x-123",
+            "--replica",
+            "-XAtc",
+            "SELECT pg_is_in_recovery()"
+        ]),
+        "t"
+    );
     let id = "endpoint-feature%2Fx-123";
     let pid = cluster.process(id)["pid"].clone();
     cluster.crash(id);
@@ -200,7 +264,8 @@ fn a_node_survives_a_typo_and_serves_names_from_git() {
         hosts.kill(3);
         for arguments in [&["status"][..], &["doctor"]] {
             let output = hosts.output(1, arguments);
-            let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+            let said =
+                String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
             assert!(!said.contains("varve up"), "{said}");
         }
     });

@@ -1,4 +1,5 @@
-//! The WAL archive: stock Postgres restores from it, and the quorum copes when its beginning expires.
+//! The WAL archive: stock Postgres restores from it, and the quorum copes when its beginning
+//! expires.
 
 use std::os::fd::AsRawFd as _;
 use std::os::unix::process::CommandExt as _;
@@ -10,14 +11,21 @@ use harness::{Cluster, as_postgres, eventually, free_port, postgres_tool, query,
 async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
     let weed = bucket::testing::Weed::start().await;
     let environment = weed.environment().map(|(name, value)| (name.to_owned(), value));
-    let cluster = Cluster::start_with(&["--object-store", "s3://varve/archive"], environment.into());
+    let cluster =
+        Cluster::start_with(&["--object-store", "s3://varve/archive"], environment.into());
     let dir = cluster.dir.with_file_name("stock");
     let path = |name: &str| dir.join(name).display().to_string();
-    let hand_over = |name: &str| std::os::unix::fs::chown(path(name), harness::postgres_user(), None).expect("a file for Postgres");
+    let hand_over = |name: &str| {
+        std::os::unix::fs::chown(path(name), harness::postgres_user(), None)
+            .expect("a file for Postgres")
+    };
     std::fs::create_dir(&dir).expect("a directory");
     hand_over("");
     let url = cluster.url("main");
-    as_postgres("pg_basebackup", &["-c", "fast", "-X", "none", "--no-sync", "-d", &url, "-D", &path("data")]);
+    as_postgres(
+        "pg_basebackup",
+        &["-c", "fast", "-X", "none", "--no-sync", "-d", &url, "-D", &path("data")],
+    );
     cluster.sql("main", "CREATE TABLE t AS SELECT 'main' AS who");
     cluster.sql("main", "SELECT pg_switch_wal()");
     for (parent, child) in [("main", "dev"), ("dev", "test")] {
@@ -26,24 +34,40 @@ async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
         cluster.sql(child, &format!("INSERT INTO t VALUES ('{child}')"));
     }
     for branch in ["main", "dev", "test"] {
-        eventually("all WAL is archived", || cluster.json(&["archive", "verify", branch])["end_lsn"] == cluster.varve(&["lsn", branch]));
+        eventually("all WAL is archived", || {
+            cluster.json(&["archive", "verify", branch])["end_lsn"]
+                == cluster.varve(&["lsn", branch])
+        });
     }
     cluster.varve(&["branch", "delete", "dev"]);
     cluster.varve(&["down"]);
 
     // Postgres's user may not read the cluster, so the files are fetched for it.
-    let segments = (1..=3).flat_map(|timeline| (1..=5).map(move |number| format!("{timeline:08X}{number:016X}")));
+    let segments = (1..=3)
+        .flat_map(|timeline| (1..=5).map(move |number| format!("{timeline:08X}{number:016X}")));
     for file in segments.chain(["00000003.history".to_owned()]) {
         match cluster.output(&["archive", "fetch", "test", &file, &path(&file)]) {
             output if output.status.success() => hand_over(&file),
             output => assert_eq!(output.status.code(), Some(3), "{output:?}"),
         }
     }
-    assert_eq!(cluster.refused(&["archive", "fetch", "tset", "00000003.history"]).0, 200, "a mistake is not the end of the WAL");
-    assert!(postgres_tool("pg_waldump", &["--limit=1", "--rmgr=Transaction", &path("000000010000000000000003")]).contains("COMMIT"));
+    assert_eq!(
+        cluster.refused(&["archive", "fetch", "tset", "00000003.history"]).0,
+        200,
+        "a mistake is not the end of the WAL"
+    );
+    assert!(
+        postgres_tool(
+            "pg_waldump",
+            &["--limit=1", "--rmgr=Transaction", &path("000000010000000000000003")]
+        )
+        .contains("COMMIT")
+    );
     let port = free_port().to_string();
     let settings = format!(
-        "restore_command = 'cp {} %p'\nrecovery_target_timeline = 3\nport = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\nhot_standby = off\nfsync = off\n",
+        "restore_command = 'cp {} %p'\nrecovery_target_timeline = 3\nport = \
+         {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\nhot_standby = \
+         off\nfsync = off\n",
         path("%f")
     );
     std::fs::write(path("data/postgresql.conf"), settings).expect("settings");
@@ -56,7 +80,8 @@ async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
     assert_eq!(rows, "main dev test");
 }
 
-/// Postgres refuses to run as root. So where root runs Varve, `restore_command` runs as a user who may read nothing but the objects.
+/// Postgres refuses to run as root. So where root runs Varve, `restore_command` runs as a user who
+/// may read nothing but the objects.
 #[test]
 fn a_user_who_may_read_the_objects_can_fetch_wal() {
     const NOBODY: u32 = 65_534;
@@ -66,13 +91,22 @@ fn a_user_who_may_read_the_objects_can_fetch_wal() {
     let segment = cluster.sql("main", "SELECT pg_walfile_name(pg_switch_wal())");
     let expected = cluster.dir.with_file_name("expected").display().to_string();
     let size_of = |file: &str| std::fs::metadata(file).map_or(0, |file| file.len());
-    eventually("it is archived", || cluster.output(&["archive", "fetch", "main", &segment, &expected]).status.success());
+    eventually("it is archived", || {
+        cluster.output(&["archive", "fetch", "main", &segment, &expected]).status.success()
+    });
     cluster.varve(&["down"]);
 
     let restore = cluster.dir.with_file_name("restore");
     std::fs::create_dir(&restore).expect("a directory");
     std::os::unix::fs::chown(&restore, Some(NOBODY), None).expect("this test needs root");
-    assert!(Command::new("chmod").args(["-R", "o+rX"]).arg(cluster.dir.join("objects")).status().expect("chmod runs").success());
+    assert!(
+        Command::new("chmod")
+            .args(["-R", "o+rX"])
+            .arg(cluster.dir.join("objects"))
+            .status()
+            .expect("chmod runs")
+            .success()
+    );
 
     // The program is named by a descriptor, since that user may be unable to enter the checkout.
     let program = std::fs::File::open(varve_binary()).expect("the program");
@@ -98,10 +132,19 @@ fn safekeepers_and_branches_outlive_the_wal_that_they_began_with() {
     cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "INSERT INTO t VALUES (2); CHECKPOINT");
     let file = cluster.dir.with_file_name("segment").display().to_string();
-    let fetch = || String::from_utf8_lossy(&cluster.output(&["archive", "fetch", "main", &missed, &file]).stderr).into_owned();
+    let fetch = || {
+        String::from_utf8_lossy(
+            &cluster.output(&["archive", "fetch", "main", &missed, &file]).stderr,
+        )
+        .into_owned()
+    };
     eventually("the segment expires", || fetch().contains("has already been removed"));
     let has_it = |node: u32| {
-        let timelines = cluster.dir.join(format!("safekeeper-{node}/data/timelines")).read_dir().expect("a directory");
+        let timelines = cluster
+            .dir
+            .join(format!("safekeeper-{node}/data/timelines"))
+            .read_dir()
+            .expect("a directory");
         timelines.flatten().any(|timeline| timeline.path().join(&missed).exists())
     };
     eventually("no donor has it", || !has_it(1) && !has_it(2));
@@ -113,5 +156,8 @@ fn safekeepers_and_branches_outlive_the_wal_that_they_began_with() {
     cluster.sql("main", "INSERT INTO t VALUES (3)");
     cluster.varve(&["archive", "verify"]);
     cluster.varve(&["branch", "create", "new", "--from", "old"]);
-    assert_eq!(["main", "old", "new"].map(|branch| cluster.sql(branch, "SELECT count(*) FROM t")), ["3", "1", "1"]);
+    assert_eq!(
+        ["main", "old", "new"].map(|branch| cluster.sql(branch, "SELECT count(*) FROM t")),
+        ["3", "1", "1"]
+    );
 }

@@ -1,10 +1,12 @@
-//! History has an end: with a window of seconds, what is older goes, and nobody who still needs it notices.
+//! History has an end: with a window of seconds, what is older goes, and nobody who still needs it
+//! notices.
 
 use harness::{Cluster, eventually, query};
 use serde_json::Value;
 
 /// About 10 MB that do not compress.
-const BULK: &str = "CREATE TABLE bulk AS SELECT gen_random_uuid() a, gen_random_uuid() b FROM generate_series(1, 200000)";
+const BULK: &str = "CREATE TABLE bulk AS SELECT gen_random_uuid() a, gen_random_uuid() b FROM \
+                    generate_series(1, 200000)";
 
 fn now(cluster: &Cluster) -> String {
     cluster.sql("main", "SELECT to_json(clock_timestamp()) #>> '{}'")
@@ -35,7 +37,10 @@ fn old_history_goes_and_the_present_stays() {
     let early = now(&cluster);
     let small = bytes(&cluster, "layer_bytes");
     cluster.sql("main", BULK);
-    eventually("the table is stored", || bytes(&cluster, "layer_bytes") > small + 6_000_000 && bytes(&cluster, "wal_bytes") > 6_000_000);
+    eventually("the table is stored", || {
+        bytes(&cluster, "layer_bytes") > small + 6_000_000
+            && bytes(&cluster, "wal_bytes") > 6_000_000
+    });
     cluster.sql("main", "DROP TABLE bulk");
     begin_segment(&cluster);
     eventually("its pages are gone", || bytes(&cluster, "layer_bytes") < small + 3_000_000);
@@ -82,7 +87,10 @@ fn wal_stays_for_pages_and_slots_that_need_it() {
     eventually("the pages of that time are given up", || {
         attempt += 1;
         std::thread::sleep(std::time::Duration::from_secs(1));
-        !cluster.output(&["branch", "create", &format!("attempt{attempt}"), "--at", &end]).status.success()
+        !cluster
+            .output(&["branch", "create", &format!("attempt{attempt}"), "--at", &end])
+            .status
+            .success()
     });
     let held_by = space(&cluster)["held_by"].to_string();
     assert!(held_by.contains("slot 'away'"), "{held_by}");
@@ -90,10 +98,16 @@ fn wal_stays_for_pages_and_slots_that_need_it() {
     cluster.lose("endpoint-main");
     let url = cluster.url("main");
     assert_eq!(query(&url, "SELECT count(*) FROM t"), "3");
-    let changes = "SELECT count(*) FROM pg_logical_slot_peek_changes('away', NULL, NULL) WHERE data LIKE '%4711%'";
+    let changes = "SELECT count(*) FROM pg_logical_slot_peek_changes('away', NULL, NULL) WHERE \
+                   data LIKE '%4711%'";
     eventually("the slot has all its changes", || query(&url, changes) == "3");
     let first = cluster.dir.with_file_name("segment").display().to_string();
-    let is_archived = || cluster.output(&["archive", "fetch", "main", "000000010000000000000001", &first]).status.success();
+    let is_archived = || {
+        cluster
+            .output(&["archive", "fetch", "main", "000000010000000000000001", &first])
+            .status
+            .success()
+    };
     eventually("the archive has the slot's first segment", is_archived);
     cluster.sql("main", "SELECT pg_drop_replication_slot('away')");
     eventually("its WAL goes with the slot", || !is_archived());

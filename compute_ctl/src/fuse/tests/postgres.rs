@@ -19,7 +19,12 @@ struct Cluster {
 
 #[async_trait]
 impl PageSource for Cluster {
-    async fn get_pages(&self, file: FileTag, blocks: &[BlockNumber], _: Lsn) -> Result<Bytes, PageClientError> {
+    async fn get_pages(
+        &self,
+        file: FileTag,
+        blocks: &[BlockNumber],
+        _: Lsn,
+    ) -> Result<Bytes, PageClientError> {
         tokio::time::sleep(self.latency_max.mul_f64(rand::random())).await;
         let path = pagefs::path(crate::testing::major(), file, 0).unwrap();
         // In the cluster itself, tablespaces are where their links lead.
@@ -34,7 +39,11 @@ impl PageSource for Cluster {
 impl Cluster {
     /// Everything in the cluster but WAL, which is on plain disk and linked.
     fn describe(&self, wal: PathBuf) -> DataDirectory {
-        let mut all = DataDirectory { major: crate::testing::major(), links: vec![("pg_wal".into(), wal)], ..DataDirectory::default() };
+        let mut all = DataDirectory {
+            major: crate::testing::major(),
+            links: vec![("pg_wal".into(), wal)],
+            ..DataDirectory::default()
+        };
         self.collect("", &mut all);
         all
     }
@@ -95,16 +104,28 @@ impl Installation {
 
     fn start(&self, data: &Path) {
         let settings = format!(
-            "-c listen_addresses= -c unix_socket_directories={} -c fsync=off -c full_page_writes=off -c shared_buffers=16MB -c autovacuum_naptime=1",
+            "-c listen_addresses= -c unix_socket_directories={} -c fsync=off -c \
+             full_page_writes=off -c shared_buffers=16MB -c autovacuum_naptime=1",
             self.dir.join("run").display()
         );
-        // Not through pg_ctl, which would detach it: only descendants of this process may delete files of the mount.
+        // Not through pg_ctl, which would detach it: only descendants of this process may delete
+        // files of the mount.
         let log = self.dir.join("log");
         let mut command = self.command("postgres");
-        command.arg("-D").arg(data).args(settings.split(' ')).stderr(fs::OpenOptions::new().append(true).open(&log).unwrap());
+        command
+            .arg("-D")
+            .arg(data)
+            .args(settings.split(' '))
+            .stderr(fs::OpenOptions::new().append(true).open(&log).unwrap());
         let mut postmaster = command.spawn().unwrap();
-        while !fs::read_to_string(data.join("postmaster.pid")).is_ok_and(|text| text.contains("\nready")) {
-            assert!(postmaster.try_wait().unwrap().is_none(), "{}", fs::read_to_string(&log).unwrap());
+        while !fs::read_to_string(data.join("postmaster.pid"))
+            .is_ok_and(|text| text.contains("\nready"))
+        {
+            assert!(
+                postmaster.try_wait().unwrap().is_none(),
+                "{}",
+                fs::read_to_string(&log).unwrap()
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
         std::thread::spawn(move || postmaster.wait());
@@ -116,8 +137,22 @@ impl Installation {
 
     fn sql(&self, database: &str, sql: &str) -> String {
         let socket = self.dir.join("run");
-        let arguments =
-            ["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-h", socket.to_str().unwrap(), "-d", database, "-c", sql];
+        let arguments = [
+            "-X",
+            "-q",
+            "-A",
+            "-t",
+            "-v",
+            "ON_ERROR_STOP=1",
+            "-U",
+            "postgres",
+            "-h",
+            socket.to_str().unwrap(),
+            "-d",
+            database,
+            "-c",
+            sql,
+        ];
         String::from_utf8(self.run("psql", &arguments).stdout).unwrap().trim().to_owned()
     }
 }
@@ -125,7 +160,8 @@ impl Installation {
 const LOAD: &str = "
     CREATE EXTENSION amcheck;
     CREATE TABLE t (id int PRIMARY KEY, word text, numbers int[], place point, amount int);
-    INSERT INTO t SELECT i, md5(i::text), ARRAY[i, i % 100], point(i % 300, i / 300), i % 1000 FROM generate_series(1, 20000) i;
+    INSERT INTO t SELECT i, md5(i::text), ARRAY[i, i % 100], point(i % 300, i / 300), i % 1000 \
+                    FROM generate_series(1, 20000) i;
     CREATE INDEX t_hash ON t USING hash (word);
     CREATE INDEX t_gin ON t USING gin (numbers);
     CREATE INDEX t_gist ON t USING gist (place);
@@ -138,7 +174,8 @@ const CHANGE: &[&str] = &[
     "UPDATE t SET amount = amount + 1 WHERE id % 3 = 0",
     "DELETE FROM t WHERE id > 15000",
     "VACUUM t",
-    "INSERT INTO t SELECT i, md5(i::text), ARRAY[i, i % 100], point(i % 300, i / 300), i % 1000 FROM generate_series(30001, 40000) i",
+    "INSERT INTO t SELECT i, md5(i::text), ARRAY[i, i % 100], point(i % 300, i / 300), i % 1000 \
+     FROM generate_series(30001, 40000) i",
     "DROP TABLE gone",
     "CREATE TABLE u AS SELECT * FROM t",
     "VACUUM FULL t",
@@ -158,16 +195,29 @@ fn check(postgres: &Installation, database: &str) -> String {
     assert_eq!(postgres.sql(database, damage), "0");
     postgres.sql(
         database,
-        "SELECT bt_index_check(oid, true) FROM pg_class WHERE relkind = 'i' AND relam = 403 AND relname NOT LIKE 'pg_toast%'",
+        "SELECT bt_index_check(oid, true) FROM pg_class WHERE relkind = 'i' AND relam = 403 AND \
+         relname NOT LIKE 'pg_toast%'",
     );
     let by = |setting: &str, condition: &str| {
         postgres.sql(
             database,
-            &format!("SET enable_seqscan = {setting}; SET enable_indexscan = {setting}; SELECT count(*) FROM t WHERE {condition}"),
+            &format!(
+                "SET enable_seqscan = {setting}; SET enable_indexscan = {setting}; SELECT \
+                 count(*) FROM t WHERE {condition}"
+            ),
         )
     };
-    for condition in ["word = md5('77')", "numbers @> ARRAY[42]", "place <@ box '(10,10),(20,20)'", "amount BETWEEN 5 AND 9"] {
-        assert_eq!(by("on", condition), postgres.sql(database, &format!("SELECT sum((({condition}))::int) FROM t")), "{condition}");
+    for condition in [
+        "word = md5('77')",
+        "numbers @> ARRAY[42]",
+        "place <@ box '(10,10),(20,20)'",
+        "amount BETWEEN 5 AND 9",
+    ] {
+        assert_eq!(
+            by("on", condition),
+            postgres.sql(database, &format!("SELECT sum((({condition}))::int) FROM t")),
+            "{condition}"
+        );
     }
     postgres.sql(database, "SELECT count(*), sum(amount), sum(id) FROM t")
 }
@@ -183,7 +233,11 @@ fn exercise(postgres: &Installation, data: &Path) {
     postgres.sql("postgres", "ALTER TABLE u SET TABLESPACE space");
     let after = check(postgres, "postgres");
     assert_ne!(before, after);
-    assert_eq!(fs::read_dir(&location).unwrap().count(), 0, "the tablespace's files are in the mount");
+    assert_eq!(
+        fs::read_dir(&location).unwrap().count(),
+        0,
+        "the tablespace's files are in the mount"
+    );
     postgres.stop(data);
     postgres.start(data);
     assert_eq!(check(postgres, "postgres"), after);
@@ -192,9 +246,14 @@ fn exercise(postgres: &Installation, data: &Path) {
     postgres.sql("postgres", "DROP DATABASE copied");
     postgres.stop(data);
     let log = fs::read_to_string(postgres.dir.join("log")).unwrap();
-    let bad = |line: &str| ["ERROR", "FATAL", "PANIC", "WARNING"].iter().any(|level| line.contains(level));
+    let bad = |line: &str| {
+        ["ERROR", "FATAL", "PANIC", "WARNING"].iter().any(|level| line.contains(level))
+    };
     // Stopping ends whatever autovacuum is doing.
-    let trouble: Vec<&str> = log.lines().filter(|line| bad(line) && !line.contains("due to administrator command")).collect();
+    let trouble: Vec<&str> = log
+        .lines()
+        .filter(|line| bad(line) && !line.contains("due to administrator command"))
+        .collect();
     assert!(trouble.is_empty(), "{trouble:?}");
 }
 
@@ -202,20 +261,36 @@ fn exercise(postgres: &Installation, data: &Path) {
 async fn stock_postgres_runs_on_a_mount() {
     let installation = postgres_dir();
     available().expect("this test needs FUSE");
-    let dir = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
+    let dir =
+        tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
     let owner = Owner::find("postgres").unwrap();
     let postgres = Installation { bin: installation.join("bin"), owner, dir: dir.path().into() };
     postgres.directory("run");
     fs::File::create(dir.path().join("log")).unwrap();
     chown(dir.path().join("log"), Some(owner.uid), Some(owner.gid)).unwrap();
-    let (stock, wal, mountpoint) = (postgres.directory("stock"), dir.path().join("wal"), postgres.directory("data"));
+    let (stock, wal, mountpoint) =
+        (postgres.directory("stock"), dir.path().join("wal"), postgres.directory("data"));
     let making = postgres.clone();
     let data = stock.clone();
     let waldir = wal.clone();
     spawn_blocking(move || {
-        let arguments = ["-U", "postgres", "--locale=C", "-E", "UTF8", "--no-sync", "--no-instructions", "-A", "trust"];
+        let arguments = [
+            "-U",
+            "postgres",
+            "--locale=C",
+            "-E",
+            "UTF8",
+            "--no-sync",
+            "--no-instructions",
+            "-A",
+            "trust",
+        ];
         making.directory("wal");
-        making.run("initdb", &[&arguments[..], &["-X", waldir.to_str().unwrap(), "-D", data.to_str().unwrap()]].concat());
+        making.run(
+            "initdb",
+            &[&arguments[..], &["-X", waldir.to_str().unwrap(), "-D", data.to_str().unwrap()]]
+                .concat(),
+        );
         making.start(&data);
         making.sql("postgres", LOAD);
         making.stop(&data);

@@ -1,15 +1,19 @@
-//! Physical replication slots at the safekeepers: names with a position, from which on a timeline's archive is not trimmed.
+//! Physical replication slots at the safekeepers: names with a position, from which on a timeline's
+//! archive is not trimmed.
 //!
-//! They are in the object store so that all safekeepers have the same, and so that the pageserver sees them.
+//! They are in the object store so that all safekeepers have the same, and so that the pageserver
+//! sees them.
 //!
 //! # Crash story
-//! A slot exists exactly while the object with its bare name does. A new position is put before the old one is deleted, and the lowest
-//! counts, so a crash keeps too much WAL until the slot moves again. Positions of a slot that does not exist mean nothing, and are deleted
-//! before the name is used again.
+//! A slot exists exactly while the object with its bare name does. A new position is put before the
+//! old one is deleted, and the lowest counts, so a crash keeps too much WAL until the slot moves
+//! again. Positions of a slot that does not exist mean nothing, and are deleted before the name is
+//! used again.
 //!
 //! # Concurrent moves
-//! Each position has a serial number, higher than all that its writer has listed, and a move deletes only what it has listed. So a position
-//! is deleted only after one with a higher number was put, and a slot that has had a position always has one.
+//! Each position has a serial number, higher than all that its writer has listed, and a move
+//! deletes only what it has listed. So a position is deleted only after one with a higher number
+//! was put, and a slot that has had a position always has one.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +35,10 @@ impl Position {
     /// From what follows the slot's name in a key.
     fn parse(text: &str) -> Option<Position> {
         let (serial, lsn) = text.split_once('-')?;
-        Some(Position { serial: u64::from_str_radix(serial, 16).ok()?, lsn: Lsn(u64::from_str_radix(lsn, 16).ok()?) })
+        Some(Position {
+            serial: u64::from_str_radix(serial, 16).ok()?,
+            lsn: Lsn(u64::from_str_radix(lsn, 16).ok()?),
+        })
     }
 }
 
@@ -51,31 +58,53 @@ impl Archive {
         format!("{}.{:016X}-{:016X}", self.slot_key(id, name), position.serial, position.lsn.0)
     }
 
-    async fn slot_objects(&self, id: TimelineId) -> Result<BTreeMap<String, Objects>, ArchiveError> {
+    async fn slot_objects(
+        &self,
+        id: TimelineId,
+    ) -> Result<BTreeMap<String, Objects>, ArchiveError> {
         let prefix = self.slot_key(id, "");
         let mut slots: BTreeMap<String, Objects> = BTreeMap::new();
         for key in self.bucket.list(&prefix, usize::MAX).await? {
             let Some(name) = key.strip_prefix(&prefix) else { continue };
             match name.split_once('.') {
                 None => slots.entry(name.into()).or_default().exists = true,
-                Some((name, position)) => slots.entry(name.into()).or_default().positions.extend(Position::parse(position)),
+                Some((name, position)) => slots
+                    .entry(name.into())
+                    .or_default()
+                    .positions
+                    .extend(Position::parse(position)),
             }
         }
         Ok(slots)
     }
 
-    async fn delete_positions(&self, id: TimelineId, name: &str, positions: &[Position]) -> Result<(), ArchiveError> {
-        let keys: Vec<String> = positions.iter().map(|position| self.position_key(id, name, *position)).collect();
+    async fn delete_positions(
+        &self,
+        id: TimelineId,
+        name: &str,
+        positions: &[Position],
+    ) -> Result<(), ArchiveError> {
+        let keys: Vec<String> =
+            positions.iter().map(|position| self.position_key(id, name, *position)).collect();
         Ok(self.bucket.delete_all(&keys).await?)
     }
 
     /// A timeline's slots, each with the oldest WAL that it needs; `None` if it needs none yet.
-    pub async fn slots(&self, id: TimelineId) -> Result<BTreeMap<String, Option<Lsn>>, ArchiveError> {
-        let existing = self.slot_objects(id).await?.into_iter().filter(|(_, objects)| objects.exists);
-        Ok(existing.map(|(name, objects)| (name, objects.positions.iter().map(|position| position.lsn).min())).collect())
+    pub async fn slots(
+        &self,
+        id: TimelineId,
+    ) -> Result<BTreeMap<String, Option<Lsn>>, ArchiveError> {
+        let existing =
+            self.slot_objects(id).await?.into_iter().filter(|(_, objects)| objects.exists);
+        Ok(existing
+            .map(|(name, objects)| {
+                (name, objects.positions.iter().map(|position| position.lsn).min())
+            })
+            .collect())
     }
 
-    /// Creates a slot without a position. Returns `false` if it exists already. A `name` has only letters, digits and underscores.
+    /// Creates a slot without a position. Returns `false` if it exists already. A `name` has only
+    /// letters, digits and underscores.
     pub async fn create_slot(&self, id: TimelineId, name: &str) -> Result<bool, ArchiveError> {
         let objects = self.slot_objects(id).await?.remove(name).unwrap_or_default();
         if objects.exists {
@@ -86,7 +115,12 @@ impl Archive {
     }
 
     /// Sets a slot's position, forwards or back. Returns `false` if there is no such slot.
-    pub async fn move_slot(&self, id: TimelineId, name: &str, lsn: Lsn) -> Result<bool, ArchiveError> {
+    pub async fn move_slot(
+        &self,
+        id: TimelineId,
+        name: &str,
+        lsn: Lsn,
+    ) -> Result<bool, ArchiveError> {
         let objects = self.slot_objects(id).await?.remove(name).unwrap_or_default();
         if objects.exists {
             self.replace_positions(id, name, &objects.positions, lsn).await?;
@@ -94,13 +128,25 @@ impl Archive {
         Ok(objects.exists)
     }
 
-    async fn replace_positions(&self, id: TimelineId, name: &str, listed: &[Position], lsn: Lsn) -> Result<(), ArchiveError> {
+    async fn replace_positions(
+        &self,
+        id: TimelineId,
+        name: &str,
+        listed: &[Position],
+        lsn: Lsn,
+    ) -> Result<(), ArchiveError> {
         if matches!(listed, [only] if only.lsn == lsn) {
             return Ok(());
         }
 
-        let serial = listed.iter().map(|position| position.serial.saturating_add(1)).max().unwrap_or_default();
-        self.bucket.put_if_absent(&self.position_key(id, name, Position { serial, lsn }), Bytes::new()).await?;
+        let serial = listed
+            .iter()
+            .map(|position| position.serial.saturating_add(1))
+            .max()
+            .unwrap_or_default();
+        self.bucket
+            .put_if_absent(&self.position_key(id, name, Position { serial, lsn }), Bytes::new())
+            .await?;
         self.delete_positions(id, name, listed).await
     }
 
@@ -124,7 +170,10 @@ mod tests {
     #[tokio::test]
     async fn a_slot_keeps_its_lowest_position_and_leaves_none_to_its_successor() {
         let (dir, id) = (tempfile::tempdir().unwrap(), TimelineId([2; 16]));
-        let archive = Archive::new(bucket::open(dir.path().to_str().unwrap()).await.unwrap(), TenantId([1; 16]));
+        let archive = Archive::new(
+            bucket::open(dir.path().to_str().unwrap()).await.unwrap(),
+            TenantId([1; 16]),
+        );
         let position = async |name: &str| archive.slots(id).await.unwrap().get(name).copied();
         let leave_behind = async |lsn| {
             let key = archive.position_key(id, "a", Position { serial: 7, lsn: Lsn(lsn) });
@@ -132,7 +181,10 @@ mod tests {
         };
 
         assert!(!archive.move_slot(id, "a", Lsn(8)).await.unwrap());
-        assert!(archive.create_slot(id, "a").await.unwrap() && archive.create_slot(id, "a_b").await.unwrap());
+        assert!(
+            archive.create_slot(id, "a").await.unwrap()
+                && archive.create_slot(id, "a_b").await.unwrap()
+        );
         assert!(!archive.create_slot(id, "a").await.unwrap());
         assert!(archive.move_slot(id, "a", Lsn(80)).await.unwrap());
         assert_eq!((position("a").await, position("a_b").await), (Some(Some(Lsn(80))), Some(None)));
@@ -151,11 +203,15 @@ mod tests {
         assert_eq!(position("a").await, Some(None));
     }
 
-    /// A reader has come back at another safekeeper, and begins a little before the last position that the first one is still storing.
+    /// A reader has come back at another safekeeper, and begins a little before the last position
+    /// that the first one is still storing.
     #[tokio::test]
     async fn concurrent_moves_leave_a_position() {
         let (dir, id) = (tempfile::tempdir().unwrap(), TimelineId([2; 16]));
-        let archive = Archive::new(bucket::open(dir.path().to_str().unwrap()).await.unwrap(), TenantId([1; 16]));
+        let archive = Archive::new(
+            bucket::open(dir.path().to_str().unwrap()).await.unwrap(),
+            TenantId([1; 16]),
+        );
         archive.create_slot(id, "a").await.unwrap();
 
         for round in 0..20 {
@@ -164,9 +220,16 @@ mod tests {
             // A move that was cut short after its put.
             archive.replace_positions(id, "a", &[], forwards).await.unwrap();
 
-            futures::try_join!(archive.move_slot(id, "a", back), archive.move_slot(id, "a", forwards)).unwrap();
+            futures::try_join!(
+                archive.move_slot(id, "a", back),
+                archive.move_slot(id, "a", forwards)
+            )
+            .unwrap();
             let position = archive.slots(id).await.unwrap()["a"];
-            assert!([Some(back), Some(forwards)].contains(&position), "{position:?} in round {round}");
+            assert!(
+                [Some(back), Some(forwards)].contains(&position),
+                "{position:?} in round {round}"
+            );
         }
     }
 }

@@ -21,7 +21,8 @@ pub struct Answer<'a> {
     pub region: Option<&'a str>,
 }
 
-/// The error for a failed request to the store at `address`. `key` is the object, or the prefix of a listing.
+/// The error for a failed request to the store at `address`. `key` is the object, or the prefix of
+/// a listing.
 pub fn of_request<E>(address: &str, key: &str, error: &SdkError<E, HttpResponse>) -> BucketError
 where
     E: Error + ProvideErrorMetadata + 'static,
@@ -52,10 +53,15 @@ pub fn of_answer(address: &str, key: &str, answer: &Answer<'_>) -> BucketError {
         Some(Cause::WrongRegion) => Cause::WrongRegion.sentence(address, region.unwrap_or(message)),
         Some(cause) => cause.sentence(address, &said),
         None if status == 404 => return BucketError::NotFound(key.into()),
-        None => format!("the object store {address} refuses a request for '{key}': {} ({})", quote(message), quote(&said)),
+        None => format!(
+            "the object store {address} refuses a request for '{key}': {} ({})",
+            quote(message),
+            quote(&said)
+        ),
     };
 
-    // Conflict, too many requests, and everything that the server takes the blame for except "not implemented".
+    // Conflict, too many requests, and everything that the server takes the blame for except "not
+    // implemented".
     if matches!(status, 408 | 409 | 429 | 500 | 502..=599) || code == "RequestTimeout" {
         BucketError::Unavailable(text)
     } else {
@@ -68,9 +74,19 @@ fn cause_of_answer(status: u16, code: &str) -> Option<Cause> {
     Some(match (status, code) {
         (_, "NoSuchBucket" | "InvalidBucketName") => Cause::NoBucket,
         (_, "RequestTimeTooSkewed") => Cause::ClockSkew,
-        (301 | 307, _) | (_, "AuthorizationHeaderMalformed" | "IllegalLocationConstraintException" | "InvalidRegion") => Cause::WrongRegion,
-        (401, _) | (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken" | "InvalidToken") => Cause::CredentialsRejected,
-        (507, _) | (_, "QuotaExceeded" | "XMinioStorageFull" | "XMinioAdminBucketQuotaExceeded") => Cause::Full,
+        (301 | 307, _)
+        | (
+            _,
+            "AuthorizationHeaderMalformed" | "IllegalLocationConstraintException" | "InvalidRegion",
+        ) => Cause::WrongRegion,
+        (401, _)
+        | (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken" | "InvalidToken") => {
+            Cause::CredentialsRejected
+        }
+        (507, _)
+        | (_, "QuotaExceeded" | "XMinioStorageFull" | "XMinioAdminBucketQuotaExceeded") => {
+            Cause::Full
+        }
         (429, _) | (_, "SlowDown") => Cause::Throttled,
         (408, _) | (_, "RequestTimeout") => Cause::Timeout,
         // An object in an archive class: the store itself is well.
@@ -85,12 +101,17 @@ fn cause_of_answer(status: u16, code: &str) -> Option<Cause> {
 
 /// The error for a request that got no whole answer.
 pub fn of_transport(address: &str, error: &(dyn Error + 'static)) -> BucketError {
-    if let Some(credentials) = chain(error).find_map(|link| link.downcast_ref::<CredentialsError>()) {
+    if let Some(credentials) = chain(error).find_map(|link| link.downcast_ref::<CredentialsError>())
+    {
         // They were there at the start, and may come back.
         return BucketError::Unavailable(of_credentials(address, credentials).to_string());
     }
 
-    let has_kind = |kind| chain(error).filter_map(|link| link.downcast_ref::<io::Error>()).any(|link| link.kind() == kind);
+    let has_kind = |kind| {
+        chain(error)
+            .filter_map(|link| link.downcast_ref::<io::Error>())
+            .any(|link| link.kind() == kind)
+    };
     // The HTTP client keeps its types for these to itself.
     let says = |words: &str| chain(error).any(|link| link.to_string().contains(words));
     let detail = innermost(error);
@@ -100,7 +121,16 @@ pub fn of_transport(address: &str, error: &(dyn Error + 'static)) -> BucketError
         Cause::Timeout.sentence(address, "")
     } else if says("dns error") {
         Cause::UnknownHost.sentence(address, &detail)
-    } else if ["certificate", "corrupt message", "fatal alert", "peer is incompatible", "tls handshake"].into_iter().any(says) {
+    } else if [
+        "certificate",
+        "corrupt message",
+        "fatal alert",
+        "peer is incompatible",
+        "tls handshake",
+    ]
+    .into_iter()
+    .any(says)
+    {
         Cause::Tls.sentence(address, &detail)
     } else if says("invalid HTTP") {
         Cause::NotS3.sentence(address, &detail)
@@ -114,7 +144,9 @@ pub fn of_transport(address: &str, error: &(dyn Error + 'static)) -> BucketError
 pub fn of_credentials(address: &str, error: &CredentialsError) -> BucketError {
     let unavailable = || Cause::CredentialsUnavailable.sentence(address, &innermost(error));
     match error {
-        CredentialsError::CredentialsNotLoaded(_) => BucketError::Refused(Cause::NoCredentials.sentence(address, "")),
+        CredentialsError::CredentialsNotLoaded(_) => {
+            BucketError::Refused(Cause::NoCredentials.sentence(address, ""))
+        }
         CredentialsError::InvalidConfiguration(_) => BucketError::Refused(unavailable()),
         _ => BucketError::Unavailable(unavailable()),
     }
@@ -144,8 +176,22 @@ mod tests {
     #[test]
     fn failures_on_the_way_are_told_apart() {
         let cases = [
-            (Layer("dns error", io::Error::other("failed to lookup address information: Name or service not known")), Cause::UnknownHost),
-            (Layer("client error (Connect)", io::Error::other("invalid peer certificate: UnknownIssuer")), Cause::Tls),
+            (
+                Layer(
+                    "dns error",
+                    io::Error::other(
+                        "failed to lookup address information: Name or service not known",
+                    ),
+                ),
+                Cause::UnknownHost,
+            ),
+            (
+                Layer(
+                    "client error (Connect)",
+                    io::Error::other("invalid peer certificate: UnknownIssuer"),
+                ),
+                Cause::Tls,
+            ),
             (Layer("tcp connect error", ErrorKind::TimedOut.into()), Cause::Timeout),
             (Layer("tcp connect error", ErrorKind::NetworkUnreachable.into()), Cause::Network),
         ];

@@ -1,7 +1,9 @@
-//! HTTP for the S3 client: an exchange may take any time as long as bytes move, and proxies are used only for other machines.
+//! HTTP for the S3 client: an exchange may take any time as long as bytes move, and proxies are
+//! used only for other machines.
 //!
-//! The client's own limits do not fit: its read timeout covers the upload of the whole body, and its protection against stalled streams
-//! sees a body that lies in memory leave at once. So bodies are handed over in pieces here, and each piece that is taken is a sign of life.
+//! The client's own limits do not fit: its read timeout covers the upload of the whole body, and
+//! its protection against stalled streams sees a body that lies in memory leave at once. So bodies
+//! are handed over in pieces here, and each piece that is taken is a sign of life.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,23 +26,34 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 
-/// How long nothing may move before the exchange is given up. Stores with much to do let answers wait for some seconds.
+/// How long nothing may move before the exchange is given up. Stores with much to do let answers
+/// wait for some seconds.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// Bodies are handed over in pieces of so many bytes. Each piece that is taken shows that the exchange goes on.
+/// Bodies are handed over in pieces of so many bytes. Each piece that is taken shows that the
+/// exchange goes on.
 const PIECE: usize = 64 << 10;
-/// The kernel takes up to so many bytes (`tcp_wmem`) before they leave, and nobody can see them go. While it may hold all that was sent,
-/// patience is up to twice as long: enough for 35 KiB a second.
+/// The kernel takes up to so many bytes (`tcp_wmem`) before they leave, and nobody can see them go.
+/// While it may hold all that was sent, patience is up to twice as long: enough for 35 KiB a
+/// second.
 const UNSEEN_BYTES: u64 = 4 << 20;
 
 /// A client that gives an exchange up when nothing moves for `timeout`.
 pub fn client(timeout: Duration) -> SharedHttpClient {
     let routes: Mutex<BTreeMap<[Option<Duration>; 2], SharedHttpConnector>> = Mutex::default();
     http_client_fn(move |settings, _| {
-        // One for each kind of request, of which there are few: whoever fetches credentials is less patient. Each keeps its connections.
+        // One for each kind of request, of which there are few: whoever fetches credentials is less
+        // patient. Each keeps its connections.
         let mut routes = routes.lock();
-        let route = routes.entry([settings.connect_timeout(), settings.read_timeout()]).or_insert_with(|| {
-            SharedHttpConnector::new(Route { settings: settings.clone(), timeout, direct: OnceLock::new(), proxied: OnceLock::new() })
-        });
+        let route = routes
+            .entry([settings.connect_timeout(), settings.read_timeout()])
+            .or_insert_with(|| {
+                SharedHttpConnector::new(Route {
+                    settings: settings.clone(),
+                    timeout,
+                    direct: OnceLock::new(),
+                    proxied: OnceLock::new(),
+                })
+            });
         route.clone()
     })
 }
@@ -56,13 +69,16 @@ struct Route {
     proxied: OnceLock<Connector>,
 }
 
-/// Whether an address means this machine, or a service that its cloud gives each machine by itself. A proxy would reach other ones there.
+/// Whether an address means this machine, or a service that its cloud gives each machine by itself.
+/// A proxy would reach other ones there.
 fn is_local(uri: &str) -> bool {
     let uri = uri.parse::<http::Uri>().ok();
     let host = uri.as_ref().and_then(http::Uri::host).unwrap_or_default();
     match host.trim_matches(['[', ']']).parse() {
         Ok(IpAddr::V4(address)) => address.is_loopback() || address.is_link_local(),
-        Ok(IpAddr::V6(address)) => address.is_loopback() || address.segments()[..2] == [0xfd00, 0xec2],
+        Ok(IpAddr::V6(address)) => {
+            address.is_loopback() || address.segments()[..2] == [0xfd00, 0xec2]
+        }
         Err(_) => host == "localhost",
     }
 }
@@ -70,7 +86,9 @@ fn is_local(uri: &str) -> bool {
 impl HttpConnector for Route {
     fn call(&self, mut request: HttpRequest) -> HttpConnectorFuture {
         let connector = |proxies: ProxyConfig| {
-            let builder = Connector::builder().connector_settings(self.settings.clone()).proxy_config(proxies);
+            let builder = Connector::builder()
+                .connector_settings(self.settings.clone())
+                .proxy_config(proxies);
             builder.tls_provider(Provider::Rustls(CryptoMode::Ring)).build()
         };
         let connector = if is_local(request.uri()) {
@@ -79,7 +97,8 @@ impl HttpConnector for Route {
             self.proxied.get_or_init(|| connector(ProxyConfig::from_env()))
         };
         let progress = Arc::new(Mutex::new(Progress { last: Instant::now(), sent_bytes: 0 }));
-        let body = Pieces { body: request.take_body(), rest: Bytes::new(), progress: progress.clone() };
+        let body =
+            Pieces { body: request.take_body(), rest: Bytes::new(), progress: progress.clone() };
         *request.body_mut() = SdkBody::from_body_1_x(body);
         let exchange = connector.call(request);
         let timeout = self.timeout;
@@ -88,7 +107,9 @@ impl HttpConnector for Route {
             loop {
                 let silence = progress.lock().silence_left(timeout);
                 let Some(left) = silence else {
-                    return Err(ConnectorError::timeout(format!("nothing moved for {timeout:?}").into()));
+                    return Err(ConnectorError::timeout(
+                        format!("nothing moved for {timeout:?}").into(),
+                    ));
                 };
                 tokio::select! {
                     answer = &mut exchange => return answer,
@@ -109,7 +130,8 @@ struct Progress {
 impl Progress {
     /// How much longer it may be silent; `None` if that was too long.
     fn silence_left(&self, timeout: Duration) -> Option<Duration> {
-        let unseen = timeout.mul_f64(self.sent_bytes.min(UNSEEN_BYTES) as f64 / UNSEEN_BYTES as f64);
+        let unseen =
+            timeout.mul_f64(self.sent_bytes.min(UNSEEN_BYTES) as f64 / UNSEEN_BYTES as f64);
         (timeout + unseen).checked_sub(self.last.elapsed()).filter(|left| !left.is_zero())
     }
 }
@@ -125,7 +147,10 @@ impl Body for Pieces {
     type Data = Bytes;
     type Error = <SdkBody as Body>::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if self.rest.is_empty() {
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
                 Some(Ok(frame)) => match frame.into_data() {
@@ -165,12 +190,21 @@ mod tests {
 
     #[test]
     fn proxies_are_for_other_machines() {
-        for own in
-            ["http://127.0.0.1:8333/b/k", "http://localhost/", "http://[::1]:80/", "http://169.254.170.2/v2", "http://[fd00:ec2::23]/v1"]
-        {
+        for own in [
+            "http://127.0.0.1:8333/b/k",
+            "http://localhost/",
+            "http://[::1]:80/",
+            "http://169.254.170.2/v2",
+            "http://[fd00:ec2::23]/v1",
+        ] {
             assert!(is_local(own), "{own}");
         }
-        for other in ["https://s3.eu-central-1.amazonaws.com/b", "http://10.0.0.1/", "http://localhost.example/", "http://[2001:db8::1]/"] {
+        for other in [
+            "https://s3.eu-central-1.amazonaws.com/b",
+            "http://10.0.0.1/",
+            "http://localhost.example/",
+            "http://[2001:db8::1]/",
+        ] {
             assert!(!is_local(other), "{other}");
         }
     }

@@ -1,4 +1,5 @@
-//! Sees each request of the S3 client as it leaves: counts it, and notes the server that it goes to.
+//! Sees each request of the S3 client as it leaves: counts it, and notes the server that it goes
+//! to.
 
 use std::sync::{Arc, OnceLock};
 
@@ -15,7 +16,8 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// `scheme://host:port`, as the client has worked it out from its settings; `None` before the first request.
+    /// `scheme://host:port`, as the client has worked it out from its settings; `None` before the
+    /// first request.
     pub fn server(&self) -> Option<&str> {
         self.server.get().map(String::as_str)
     }

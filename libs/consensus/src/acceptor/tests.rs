@@ -19,16 +19,32 @@ fn history(term_starts: &[TermStart]) -> History {
 
 fn acceptor() -> Acceptor {
     let configuration = Configuration::new(GENERATION, (1..=3).map(member).collect()).unwrap();
-    let saved = Saved { configuration, term: Term(0), history: History::new(Lsn(8)), flush_lsn: Lsn(8), commit_lsn: Lsn(8) };
+    let saved = Saved {
+        configuration,
+        term: Term(0),
+        history: History::new(Lsn(8)),
+        flush_lsn: Lsn(8),
+        commit_lsn: Lsn(8),
+    };
     Acceptor::new(member(1), saved, Standing::InStep)
 }
 
 fn elected(term: u64, term_starts: &[TermStart]) -> Event {
-    Event::Received(Request::Elected { generation: GENERATION, term: Term(term), history: history(term_starts) })
+    Event::Received(Request::Elected {
+        generation: GENERATION,
+        term: Term(term),
+        history: history(term_starts),
+    })
 }
 
 fn append(term: u64, from: u64, to: u64, commit: u64) -> Event {
-    Event::Received(Request::Append { generation: GENERATION, term: Term(term), from: Lsn(from), to: Lsn(to), commit_lsn: Lsn(commit) })
+    Event::Received(Request::Append {
+        generation: GENERATION,
+        term: Term(term),
+        from: Lsn(from),
+        to: Lsn(to),
+        commit_lsn: Lsn(commit),
+    })
 }
 
 fn vote(term: u64) -> Event {
@@ -62,7 +78,11 @@ fn a_vote_waits_for_all_earlier_writes_and_tells_of_them() {
     let mut acceptor = follower();
     acceptor.step(append(3, 100, 160, 40));
     let effects = acceptor.step(vote(4));
-    let [Effect::Write { id, .. }, Effect::Reply { after, reply: Reply::Vote { state, .. } }] = &effects[..] else { panic!("{effects:?}") };
+    let [Effect::Write { id, .. }, Effect::Reply { after, reply: Reply::Vote { state, .. } }] =
+        &effects[..]
+    else {
+        panic!("{effects:?}")
+    };
     assert_eq!((*after, *id), (Some(WriteId(2)), WriteId(2)));
     assert_eq!(state.flush_lsn, Lsn(160), "WAL on its way to the disk is part of the promise");
     assert_eq!(acceptor.saved().flush_lsn, Lsn(100));
@@ -79,12 +99,23 @@ fn a_term_is_promised_once() {
 #[test]
 fn a_divergent_tail_goes_before_the_new_history_comes() {
     let mut acceptor = follower();
-    let effects = acceptor.step(elected(5, &[term_start(0, 8), term_start(3, 8), term_start(4, 60), term_start(5, 80)]));
-    let changes: Vec<&Change> =
-        effects.iter().filter_map(|effect| if let Effect::Write { change, .. } = effect { Some(change) } else { None }).collect();
+    let effects = acceptor.step(elected(
+        5,
+        &[term_start(0, 8), term_start(3, 8), term_start(4, 60), term_start(5, 80)],
+    ));
+    let changes: Vec<&Change> = effects
+        .iter()
+        .filter_map(
+            |effect| if let Effect::Write { change, .. } = effect { Some(change) } else { None },
+        )
+        .collect();
     assert_eq!(changes[0], &Change::Truncate { to: Lsn(60) });
     assert!(matches!(changes[1], Change::Control { term: Term(5), .. }));
-    let [.., Effect::Reply { after: Some(WriteId(2)), reply: Reply::Flushed { flush_lsn: Lsn(60), .. } }] = &effects[..] else {
+    let [
+        ..,
+        Effect::Reply { after: Some(WriteId(2)), reply: Reply::Flushed { flush_lsn: Lsn(60), .. } },
+    ] = &effects[..]
+    else {
         panic!("{effects:?}")
     };
 }
@@ -94,14 +125,23 @@ fn committed_wal_is_never_cut_off() {
     let mut acceptor = follower();
     let before = acceptor.clone();
     let effects = acceptor.step(elected(9, &[term_start(0, 8), term_start(9, 30)]));
-    assert_eq!(refusal(&effects), &Refusal::WouldLoseCommitted { commit_lsn: Lsn(40), common_lsn: Lsn(8) });
+    assert_eq!(
+        refusal(&effects),
+        &Refusal::WouldLoseCommitted { commit_lsn: Lsn(40), common_lsn: Lsn(8) }
+    );
     assert_eq!(acceptor, before);
 }
 
 #[test]
 fn terms_cannot_be_used_up() {
     let mut acceptor = acceptor();
-    for event in [vote(u64::MAX), vote(1 << 60), vote(1 << 31), vote((1 << 32) + (1 << 31)), append(u64::MAX, 8, 9, 0)] {
+    for event in [
+        vote(u64::MAX),
+        vote(1 << 60),
+        vote(1 << 31),
+        vote((1 << 32) + (1 << 31)),
+        append(u64::MAX, 8, 9, 0),
+    ] {
         assert!(matches!(refusal(&acceptor.step(event)), Refusal::TermJump { .. }));
     }
     assert_eq!(acceptor.term(), Term(0));
@@ -116,15 +156,24 @@ fn appends_need_the_leaders_history_and_no_gap() {
     assert_eq!(refusal(&acceptor.step(append(3, 101, 120, 0))), &Refusal::NotJoined);
     settle(&mut acceptor, vote(4));
     assert_eq!(refusal(&acceptor.step(append(4, 100, 120, 0))), &Refusal::NotJoined);
-    assert!(matches!(refusal(&acceptor.step(elected(5, &[term_start(0, 8), term_start(4, 30)]))), Refusal::Malformed(_)));
+    assert!(matches!(
+        refusal(&acceptor.step(elected(5, &[term_start(0, 8), term_start(4, 30)]))),
+        Refusal::Malformed(_)
+    ));
 }
 
 #[test]
 fn repeated_wal_is_written_once() {
     let mut acceptor = follower();
     let effects = acceptor.step(append(3, 60, 130, 40));
-    assert_eq!(effects[0], Effect::Write { id: WriteId(1), change: Change::Append { from: Lsn(100), to: Lsn(130) } });
-    assert!(matches!(acceptor.step(append(3, 60, 130, 40))[..], [Effect::Reply { after: Some(WriteId(1)), .. }]));
+    assert_eq!(
+        effects[0],
+        Effect::Write { id: WriteId(1), change: Change::Append { from: Lsn(100), to: Lsn(130) } }
+    );
+    assert!(matches!(
+        acceptor.step(append(3, 60, 130, 40))[..],
+        [Effect::Reply { after: Some(WriteId(1)), .. }]
+    ));
 }
 
 #[test]
@@ -136,8 +185,8 @@ fn commits_reach_no_further_than_the_disk() {
     assert_eq!(acceptor.commit_lsn(), Lsn(160));
 }
 
-/// A leader that is behind our log speaks of its own part only; one that claims more than it sent is not believed, now or under its
-/// successor.
+/// A leader that is behind our log speaks of its own part only; one that claims more than it sent
+/// is not believed, now or under its successor.
 #[test]
 fn a_leader_commits_what_it_sent_and_nothing_later() {
     let mut acceptor = follower();
@@ -176,7 +225,10 @@ fn a_majority_without_a_leader_commits_what_it_flushed() {
 
 #[test]
 fn peers_of_other_terms_disks_or_generations_commit_nothing() {
-    let stranger = PeerState { member: Member { node_id: NodeId(2), incarnation: Incarnation([9; 16]) }, ..peer(2, 3, 3, 100, 100) };
+    let stranger = PeerState {
+        member: Member { node_id: NodeId(2), incarnation: Incarnation([9; 16]) },
+        ..peer(2, 3, 3, 100, 100)
+    };
     let other_generation = PeerState { generation: Generation(2), ..peer(2, 3, 3, 100, 100) };
     let forgetful = PeerState { standing: Standing::Unknown, ..peer(2, 3, 3, 100, 40) };
     for peers in [
@@ -193,7 +245,8 @@ fn peers_of_other_terms_disks_or_generations_commit_nothing() {
     }
 }
 
-/// A disk that may have gone back has everything again once it has all that a leader calls committed.
+/// A disk that may have gone back has everything again once it has all that a leader calls
+/// committed.
 #[test]
 fn a_member_is_in_step_with_a_leader_that_it_follows() {
     let begin = |standing| {
@@ -205,7 +258,11 @@ fn a_member_is_in_step_with_a_leader_that_it_follows() {
     };
     assert_eq!(begin(Standing::Listed).standing(), Standing::InStep);
     let mut acceptor = begin(Standing::Unknown);
-    assert_eq!(acceptor.standing(), Standing::Unknown, "that leader may be deposed, and the promise forgotten");
+    assert_eq!(
+        acceptor.standing(),
+        Standing::Unknown,
+        "that leader may be deposed, and the promise forgotten"
+    );
     settle(&mut acceptor, vote(4));
     settle(&mut acceptor, elected(4, &[term_start(0, 8), term_start(3, 8), term_start(4, 160)]));
     settle(&mut acceptor, append(4, 160, 160, 0));
@@ -227,23 +284,34 @@ fn the_last_log_that_is_left_counts_as_committed() {
     let mut acceptor = follower();
     settle(&mut acceptor, Event::WholeLogCommitted);
     assert_eq!(acceptor.saved().commit_lsn, Lsn(100));
-    let effects = settle(&mut acceptor, elected(4, &[term_start(0, 8), term_start(3, 8), term_start(4, 60)]));
-    assert_eq!(refusal(&effects), &Refusal::WouldLoseCommitted { commit_lsn: Lsn(100), common_lsn: Lsn(60) });
+    let effects =
+        settle(&mut acceptor, elected(4, &[term_start(0, 8), term_start(3, 8), term_start(4, 60)]));
+    assert_eq!(
+        refusal(&effects),
+        &Refusal::WouldLoseCommitted { commit_lsn: Lsn(100), common_lsn: Lsn(60) }
+    );
 }
 
 #[test]
 fn a_new_generation_waits_for_what_was_acknowledged_before() {
     let mut acceptor = follower();
     acceptor.step(append(3, 100, 160, 40));
-    let configuration = acceptor.saved().configuration.joint(vec![member(1), member(2), member(4)]).unwrap();
-    let effects = acceptor.step(Event::Reconfigure { configuration: configuration.clone(), term: Term(7) });
-    let [Effect::Write { id, .. }, Effect::Reply { after, reply: Reply::Greeting { state, .. } }] = &effects[..] else {
+    let configuration =
+        acceptor.saved().configuration.joint(vec![member(1), member(2), member(4)]).unwrap();
+    let effects =
+        acceptor.step(Event::Reconfigure { configuration: configuration.clone(), term: Term(7) });
+    let [Effect::Write { id, .. }, Effect::Reply { after, reply: Reply::Greeting { state, .. } }] =
+        &effects[..]
+    else {
         panic!("{effects:?}")
     };
     assert_eq!((*after, state.term, state.flush_lsn), (Some(*id), Term(7), Lsn(160)));
     acceptor.step(Event::Persisted(*id));
     assert_eq!(acceptor.saved().configuration, configuration);
     let answer = acceptor.step(append(3, 160, 180, 160));
-    assert!(matches!(&answer[..], [Effect::Reply { reply: Reply::Greeting { .. }, .. }]), "{answer:?}");
+    assert!(
+        matches!(&answer[..], [Effect::Reply { reply: Reply::Greeting { .. }, .. }]),
+        "{answer:?}"
+    );
     assert_eq!(acceptor.written_lsn(), Lsn(160));
 }

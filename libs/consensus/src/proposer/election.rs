@@ -1,11 +1,11 @@
-//! How a proposer comes to lead: it campaigns among the members that have greeted it, and takes over the newest log of those that vote for
-//! it.
+//! How a proposer comes to lead: it campaigns among the members that have greeted it, and takes
+//! over the newest log of those that vote for it.
 //!
-//! Whatever was committed is in that log, since a majority has it, as long as no voter has forgotten anything. Where one may have, the
-//! votes must suffice in another way (hazard H-N13).
+//! Whatever was committed is in that log, since a majority has it, as long as no voter has
+//! forgotten anything. Where one may have, the votes must suffice in another way (hazard H-N13).
 //!
-//! When the quorum's members change, a leader campaigns again among the new ones. It goes on leading only if the newest log there is a
-//! beginning of its own.
+//! When the quorum's members change, a leader campaigns again among the new ones. It goes on
+//! leading only if the newest log there is a beginning of its own.
 
 use types::{Lsn, Term};
 
@@ -13,7 +13,12 @@ use super::{CommittedElsewhere, Effect, Follower, Phase, Proposer, Stage};
 use crate::{Committed, Configuration, Member, Request, Standing, State};
 
 impl Proposer {
-    pub(super) fn on_greeting(&mut self, from: Member, configuration: Configuration, state: State) -> Vec<Effect> {
+    pub(super) fn on_greeting(
+        &mut self,
+        from: Member,
+        configuration: Configuration,
+        state: State,
+    ) -> Vec<Effect> {
         let known = self.followers.get(&from).filter(|known| known.configuration == configuration);
         if self.phase == Phase::Candidate && known.is_some() && self.has_voted(from) {
             // Its promise holds; asked again it would refuse.
@@ -21,11 +26,20 @@ impl Proposer {
         }
         let generation = configuration.generation;
         let is_counted = state.standing > Standing::Unknown;
-        // What it acknowledged on an earlier connection may be gone: an older disk may have taken the place of its own.
-        let follower = Follower { stage: Stage::Greeted, configuration, state, flush_lsn: None, announced_lsn: Lsn::INVALID, is_counted };
+        // What it acknowledged on an earlier connection may be gone: an older disk may have taken
+        // the place of its own.
+        let follower = Follower {
+            stage: Stage::Greeted,
+            configuration,
+            state,
+            flush_lsn: None,
+            announced_lsn: Lsn::INVALID,
+            is_counted,
+        };
         self.followers.insert(from, follower);
         let is_in_our_quorum = generation == self.generation();
-        let needs_votes = self.has_newer_quorum() || is_in_our_quorum && !is_counted && self.needs_vote_of_uncounted_member();
+        let needs_votes = self.has_newer_quorum()
+            || is_in_our_quorum && !is_counted && self.needs_vote_of_uncounted_member();
         if self.phase == Phase::Leader && needs_votes {
             self.phase = Phase::Waiting;
             return self.campaign();
@@ -39,28 +53,39 @@ impl Proposer {
 
     /// Whether enough members know of a newer configuration to elect a leader in it.
     fn has_newer_quorum(&self) -> bool {
-        self.newest_configuration_with_quorum().is_some_and(|newest| newest.generation > self.generation())
+        self.newest_configuration_with_quorum()
+            .is_some_and(|newest| newest.generation > self.generation())
     }
 
-    /// Whether a leader should campaign again, so that a member whose acknowledgements do not count can vote for it, and they do.
+    /// Whether a leader should campaign again, so that a member whose acknowledgements do not count
+    /// can vote for it, and they do.
     ///
-    /// Commits wait meanwhile. So it does that only if all members are there to vote, or if commits wait anyway, for a majority that
-    /// counts.
+    /// Commits wait meanwhile. So it does that only if all members are there to vote, or if commits
+    /// wait anyway, for a majority that counts.
     fn needs_vote_of_uncounted_member(&self) -> bool {
         let Some(configuration) = &self.configuration else { return false };
-        let is_counted = |member| self.followers.get(&member).is_some_and(|follower| follower.is_counted);
-        let all_are_present = configuration.voters().into_iter().all(|member| self.is_present(member, configuration));
-        all_are_present || !configuration.has_majority(|member| self.is_present(member, configuration) && is_counted(member))
+        let is_counted =
+            |member| self.followers.get(&member).is_some_and(|follower| follower.is_counted);
+        let all_are_present =
+            configuration.voters().into_iter().all(|member| self.is_present(member, configuration));
+        all_are_present
+            || !configuration
+                .has_majority(|member| self.is_present(member, configuration) && is_counted(member))
     }
 
     fn configurations_of_present_members(&self) -> impl Iterator<Item = &Configuration> {
-        self.followers.values().filter(|follower| follower.stage != Stage::Away).map(|follower| &follower.configuration)
+        self.followers
+            .values()
+            .filter(|follower| follower.stage != Stage::Away)
+            .map(|follower| &follower.configuration)
     }
 
     /// The newest configuration in which the members that are present can decide.
     fn newest_configuration_with_quorum(&self) -> Option<&Configuration> {
         self.configurations_of_present_members()
-            .filter(|configuration| configuration.has_majority(|member| self.is_present(member, configuration)))
+            .filter(|configuration| {
+                configuration.has_majority(|member| self.is_present(member, configuration))
+            })
             .max_by_key(|configuration| configuration.generation)
     }
 
@@ -74,10 +99,14 @@ impl Proposer {
             return vec![];
         }
         let Some(configuration) = self.newest_configuration_with_quorum().cloned() else {
-            // A term belongs to one generation: votes that were given in the last one must not meet those of another.
+            // A term belongs to one generation: votes that were given in the last one must not meet
+            // those of another.
             self.phase = Phase::Waiting;
             // For people who ask which members are missing.
-            let newest = self.configurations_of_present_members().max_by_key(|configuration| configuration.generation).cloned();
+            let newest = self
+                .configurations_of_present_members()
+                .max_by_key(|configuration| configuration.generation)
+                .cloned();
             self.configuration = newest.or(self.configuration.take());
             return vec![];
         };
@@ -86,8 +115,8 @@ impl Proposer {
         let has_successor = self.history.is_some() && highest_term > self.term;
         let has_newer_start = highest_term.generation() > self.term.generation();
         if has_successor || has_newer_start {
-            // A leader does not fight its successor (hazard H-D26), nor does an older start of the endpoint fight a newer one (hazard
-            // H-N10).
+            // A leader does not fight its successor (hazard H-D26), nor does an older start of the
+            // endpoint fight a newer one (hazard H-N10).
             self.phase = Phase::Deposed;
             return vec![Effect::Superseded(highest_term)];
         }
@@ -106,9 +135,15 @@ impl Proposer {
         self.phase = Phase::Candidate;
         self.committed_elsewhere = CommittedElsewhere::NoAnswer;
         let voters = self.present_voters();
-        let is_in_step = |member: Member| voters.contains(&member) && self.followers[&member].state.standing == Standing::InStep;
-        let can_win_alone = self.configuration.as_ref().is_some_and(|configuration| configuration.has_majority(is_in_step));
-        let mut effects: Vec<Effect> = voters.iter().map(|member| self.ask_for_vote(*member)).collect();
+        let is_in_step = |member: Member| {
+            voters.contains(&member) && self.followers[&member].state.standing == Standing::InStep
+        };
+        let can_win_alone = self
+            .configuration
+            .as_ref()
+            .is_some_and(|configuration| configuration.has_majority(is_in_step));
+        let mut effects: Vec<Effect> =
+            voters.iter().map(|member| self.ask_for_vote(*member)).collect();
         if !can_win_alone {
             effects.push(Effect::FindCommitted);
         }
@@ -116,7 +151,10 @@ impl Proposer {
     }
 
     fn ask_for_vote(&self, member: Member) -> Effect {
-        Effect::Send { to: member.node_id, request: Request::Vote { generation: self.generation(), term: self.term } }
+        Effect::Send {
+            to: member.node_id,
+            request: Request::Vote { generation: self.generation(), term: self.term },
+        }
     }
 
     pub(super) fn on_vote(&mut self, from: Member, state: State) -> Vec<Effect> {
@@ -135,7 +173,8 @@ impl Proposer {
     }
 
     pub(super) fn on_compared(&mut self, commits: Option<Vec<Committed>>) -> Vec<Effect> {
-        self.committed_elsewhere = commits.map_or(CommittedElsewhere::Unknown, CommittedElsewhere::Known);
+        self.committed_elsewhere =
+            commits.map_or(CommittedElsewhere::Unknown, CommittedElsewhere::Known);
         self.lead_if_elected()
     }
 
@@ -149,12 +188,15 @@ impl Proposer {
 
     /// Whether the votes suffice (hazard H-N13). They do if they come from
     /// - a majority that has forgotten nothing,
-    /// - a majority that may lack the last minute, if pageserver and archive can say what was committed then,
+    /// - a majority that may lack the last minute, if pageserver and archive can say what was
+    ///   committed then,
     /// - or all members, once pageserver and archive have been asked.
     fn has_enough_votes(&self) -> bool {
         let Some(configuration) = &self.configuration else { return false };
         let majority_voted = |worst_standing: Standing| {
-            configuration.has_majority(|member| self.has_voted(member) && self.followers[&member].state.standing >= worst_standing)
+            configuration.has_majority(|member| {
+                self.has_voted(member) && self.followers[&member].state.standing >= worst_standing
+            })
         };
         let all_voted = || configuration.voters().into_iter().all(|member| self.has_voted(member));
         majority_voted(Standing::InStep)
@@ -169,12 +211,15 @@ impl Proposer {
     fn lead(&mut self) -> Vec<Effect> {
         let highest_term = self.highest_promised_term();
         if highest_term > self.term {
-            // The votes were under way for so long that somebody else has won since, and may have committed more than we know.
+            // The votes were under way for so long that somebody else has won since, and may have
+            // committed more than we know.
             self.phase = Phase::Waiting;
             return vec![Effect::Superseded(highest_term)];
         }
         let voters = self.followers.iter().filter(|(_, follower)| follower.stage == Stage::Voted);
-        let Some((donor, newest)) = voters.max_by_key(|(_, follower)| follower.state.log_position()) else {
+        let Some((donor, newest)) =
+            voters.max_by_key(|(_, follower)| follower.state.log_position())
+        else {
             unreachable!("a majority is at least one")
         };
         let donor = *donor;
@@ -196,36 +241,54 @@ impl Proposer {
         self.begin_term(donor, &newest)
     }
 
-    /// Whether `newest`, the newest log among the voters, shows that another compute has written since we led.
+    /// Whether `newest`, the newest log among the voters, shows that another compute has written
+    /// since we led.
     fn was_succeeded(&self, newest: &State) -> bool {
         let Some(ours) = &self.history else { return false };
         let (last_log_term, end_lsn) = newest.log_position();
-        let is_beginning_of_ours = ours.common_end(self.end_lsn, &newest.history).is_some_and(|common_end| common_end >= end_lsn);
+        let is_beginning_of_ours = ours
+            .common_end(self.end_lsn, &newest.history)
+            .is_some_and(|common_end| common_end >= end_lsn);
         last_log_term > ours.newest().term || !is_beginning_of_ours
     }
 
-    /// Something that was committed and is not in the newest log among the voters: where that log ends or leaves the committed one, and how
-    /// far the committed one went.
+    /// Something that was committed and is not in the newest log among the voters: where that log
+    /// ends or leaves the committed one, and how far the committed one went.
     fn find_lost_commit(&self, newest: &State) -> Option<(Lsn, Lsn)> {
         let end_lsn = newest.flush_lsn;
-        let known_to_members = self.followers.values().map(|follower| follower.state.commit_lsn).max().unwrap_or_default();
+        let known_to_members = self
+            .followers
+            .values()
+            .map(|follower| follower.state.commit_lsn)
+            .max()
+            .unwrap_or_default();
         if known_to_members > end_lsn {
             return Some((end_lsn, known_to_members));
         }
         let CommittedElsewhere::Known(commits) = &self.committed_elsewhere else { return None };
-        let lost = commits.iter().filter(|committed| !newest.history.contains_committed(end_lsn, **committed)).max()?;
+        let lost = commits
+            .iter()
+            .filter(|committed| !newest.history.contains_committed(end_lsn, **committed))
+            .max()?;
         if lost.lsn > end_lsn {
             return Some((end_lsn, lost.lsn));
         }
         // Another term wrote there, so the logs had parted when its reign began.
-        let other_term = newest.history.term_starts().iter().rev().find(|term_start| term_start.start_lsn < lost.lsn);
+        let other_term = newest
+            .history
+            .term_starts()
+            .iter()
+            .rev()
+            .find(|term_start| term_start.start_lsn < lost.lsn);
         Some((other_term.map_or(end_lsn, |term_start| term_start.start_lsn), lost.lsn))
     }
 
     /// Leads, with the log of `donor`.
     fn begin_term(&mut self, donor: Member, newest: &State) -> Vec<Effect> {
         self.phase = Phase::Leader;
-        for follower in self.followers.values_mut().filter(|follower| follower.stage == Stage::Voted) {
+        for follower in
+            self.followers.values_mut().filter(|follower| follower.stage == Stage::Voted)
+        {
             follower.is_counted = true;
         }
         let mut effects = Vec::new();
@@ -253,7 +316,9 @@ impl Proposer {
             Phase::Candidate if term == self.term && self.has_voted(from) => vec![],
             Phase::Candidate if term >= self.term => {
                 self.phase = Phase::Waiting;
-                for follower in self.followers.values_mut().filter(|follower| follower.stage == Stage::Voted) {
+                for follower in
+                    self.followers.values_mut().filter(|follower| follower.stage == Stage::Voted)
+                {
                     follower.stage = Stage::Greeted;
                 }
                 vec![Effect::Superseded(term)]

@@ -1,4 +1,5 @@
-//! What a leader does: it brings each member to the end of its log, sends its own WAL as it comes, and tells everybody what is committed.
+//! What a leader does: it brings each member to the end of its log, sends its own WAL as it comes,
+//! and tells everybody what is committed.
 //!
 //! Whether an acknowledgement commits something is decided in [`commit_lsn_of_leader`].
 
@@ -9,23 +10,28 @@ use types::{Lsn, NodeId};
 use super::{Effect, Follower, Phase, Proposer, Stage};
 use crate::{Member, Request, commit_lsn_of_leader};
 
-/// Most WAL that may be on its way to one member. Past that it counts as slow: it gets the rest in pieces, at its own pace.
+/// Most WAL that may be on its way to one member. Past that it counts as slow: it gets the rest in
+/// pieces, at its own pace.
 const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
 
 impl Proposer {
-    /// Members other than `not` that have our log past `lsn`, with how far they have it, the fullest first: each can give the WAL behind
-    /// `lsn`.
+    /// Members other than `not` that have our log past `lsn`, with how far they have it, the
+    /// fullest first: each can give the WAL behind `lsn`.
     pub fn donors(&self, lsn: Lsn, not: NodeId) -> Vec<(NodeId, Lsn)> {
-        let term_start_lsn = self.history.as_ref().map_or(Lsn::INVALID, |history| history.newest().start_lsn);
+        let term_start_lsn =
+            self.history.as_ref().map_or(Lsn::INVALID, |history| history.newest().start_lsn);
         let end_of_common_log = |member: &Member, follower: &Follower| {
-            // The log that we took over is ours up to our reign, even before its owner has acknowledged anything.
+            // The log that we took over is ours up to our reign, even before its owner has
+            // acknowledged anything.
             let elected = (self.elected_donor == Some(member.node_id)).then_some(term_start_lsn);
             follower.flush_lsn.max(elected)
         };
         let mut donors: Vec<(NodeId, Lsn)> = self
             .followers
             .iter()
-            .filter_map(|(member, follower)| Some((member.node_id, end_of_common_log(member, follower)?)))
+            .filter_map(|(member, follower)| {
+                Some((member.node_id, end_of_common_log(member, follower)?))
+            })
             .filter(|(node_id, end)| *node_id != not && *end > lsn)
             .collect();
         donors.sort_by_key(|(_, end)| Reverse(*end));
@@ -34,9 +40,10 @@ impl Proposer {
 
     /// Whether some member has not been told of the newest commit.
     pub fn has_unannounced_commit(&self) -> bool {
-        self.followers
-            .values()
-            .any(|follower| matches!(follower.stage, Stage::Following { .. }) && follower.announced_lsn < self.commit_lsn)
+        self.followers.values().any(|follower| {
+            matches!(follower.stage, Stage::Following { .. })
+                && follower.announced_lsn < self.commit_lsn
+        })
     }
 
     /// Tells a member which terms wrote our log. It answers with how much of that log it has.
@@ -45,7 +52,10 @@ impl Proposer {
             follower.stage = Stage::Joining;
         }
         let Some(history) = self.history.clone() else { unreachable!("a leader has a log") };
-        Effect::Send { to: member.node_id, request: Request::Elected { generation: self.generation(), term: self.term, history } }
+        Effect::Send {
+            to: member.node_id,
+            request: Request::Elected { generation: self.generation(), term: self.term, history },
+        }
     }
 
     /// A member has not accepted our history, or has less WAL than we took it to have.
@@ -53,7 +63,8 @@ impl Proposer {
         if self.phase != Phase::Leader {
             return vec![];
         }
-        // It may have less than it once acknowledged: a successor of ours cut its log, and it crashed before it promised anything.
+        // It may have less than it once acknowledged: a successor of ours cut its log, and it
+        // crashed before it promised anything.
         if let Some(follower) = self.followers.get_mut(&from) {
             follower.flush_lsn = None;
         }
@@ -86,51 +97,88 @@ impl Proposer {
 
     /// Raises `commit_lsn` to what [`commit_lsn_of_leader`] makes of all acknowledgements so far.
     pub(super) fn advance_commit(&mut self) -> Vec<Effect> {
-        let (Some(configuration), Some(history)) = (&self.configuration, &self.history) else { return vec![] };
-        let flushed = |member| self.followers.get(&member).filter(|follower| follower.is_counted).and_then(|follower| follower.flush_lsn);
+        let (Some(configuration), Some(history)) = (&self.configuration, &self.history) else {
+            return vec![];
+        };
+        let flushed = |member| {
+            self.followers
+                .get(&member)
+                .filter(|follower| follower.is_counted)
+                .and_then(|follower| follower.flush_lsn)
+        };
         let commit_lsn = commit_lsn_of_leader(configuration, history.newest().start_lsn, flushed);
-        let Some(commit_lsn) = commit_lsn.filter(|commit_lsn| *commit_lsn > self.commit_lsn) else { return vec![] };
+        let Some(commit_lsn) = commit_lsn.filter(|commit_lsn| *commit_lsn > self.commit_lsn) else {
+            return vec![];
+        };
         let is_first = !self.commit_lsn.is_valid();
         self.commit_lsn = commit_lsn;
         let mut effects = vec![Effect::Committed(commit_lsn)];
         if is_first {
-            // The pageserver may be waiting for just this, and no WAL of ours will come before the pageserver has it (hazard H-D19).
+            // The pageserver may be waiting for just this, and no WAL of ours will come before the
+            // pageserver has it (hazard H-D19).
             effects.extend(self.announce());
         }
         effects
     }
 
     pub(super) fn on_extended(&mut self, end_lsn: Lsn) -> Vec<Effect> {
-        assert!(self.history.is_some() && end_lsn >= self.end_lsn, "{:?} extends from {} to {end_lsn}", self.phase, self.end_lsn);
+        assert!(
+            self.history.is_some() && end_lsn >= self.end_lsn,
+            "{:?} extends from {} to {end_lsn}",
+            self.phase,
+            self.end_lsn
+        );
         let old_end = std::mem::replace(&mut self.end_lsn, end_lsn);
         let can_take_more = |follower: &Follower| {
             let in_flight = old_end.bytes_since(follower.flush_lsn.unwrap_or_default());
-            follower.stage == Stage::Following { sent_lsn: old_end } && in_flight <= IN_FLIGHT_BYTES_MAX
+            follower.stage == Stage::Following { sent_lsn: old_end }
+                && in_flight <= IN_FLIGHT_BYTES_MAX
         };
         let receivers = self.followers.iter().filter(|(_, follower)| can_take_more(follower));
         let receivers: Vec<Member> = receivers.map(|(member, _)| *member).collect();
-        receivers.into_iter().filter_map(|member| self.send_append(member, old_end, end_lsn)).collect()
+        receivers
+            .into_iter()
+            .filter_map(|member| self.send_append(member, old_end, end_lsn))
+            .collect()
     }
 
     pub(super) fn on_fetched(&mut self, node_id: NodeId, from: Lsn, to: Lsn) -> Vec<Effect> {
-        let waiting = |(member, follower): &(&Member, &Follower)| member.node_id == node_id && follower.stage == Stage::Fetching { from };
-        let Some(member) = self.followers.iter().find(waiting).map(|(member, _)| *member) else { return vec![] };
-        assert!(from <= to && to <= self.end_lsn, "fetched {from}..{to} of a log that ends at {}", self.end_lsn);
+        let waiting = |(member, follower): &(&Member, &Follower)| {
+            member.node_id == node_id && follower.stage == Stage::Fetching { from }
+        };
+        let Some(member) = self.followers.iter().find(waiting).map(|(member, _)| *member) else {
+            return vec![];
+        };
+        assert!(
+            from <= to && to <= self.end_lsn,
+            "fetched {from}..{to} of a log that ends at {}",
+            self.end_lsn
+        );
         self.send_append(member, from, to).into_iter().collect()
     }
 
     /// Sends every follower an append without WAL: it carries `commit_lsn`.
     pub(super) fn announce(&mut self) -> Vec<Effect> {
-        let following = self.followers.iter().filter_map(|(member, follower)| match follower.stage {
-            Stage::Following { sent_lsn } => Some((*member, sent_lsn)),
-            _ => None,
-        });
+        let following =
+            self.followers.iter().filter_map(|(member, follower)| match follower.stage {
+                Stage::Following { sent_lsn } => Some((*member, sent_lsn)),
+                _ => None,
+            });
         let following: Vec<(Member, Lsn)> = following.collect();
-        following.into_iter().filter_map(|(member, sent_lsn)| self.send_append(member, sent_lsn, sent_lsn)).collect()
+        following
+            .into_iter()
+            .filter_map(|(member, sent_lsn)| self.send_append(member, sent_lsn, sent_lsn))
+            .collect()
     }
 
     fn send_append(&mut self, member: Member, from: Lsn, to: Lsn) -> Option<Effect> {
-        let request = Request::Append { generation: self.generation(), term: self.term, from, to, commit_lsn: self.commit_lsn };
+        let request = Request::Append {
+            generation: self.generation(),
+            term: self.term,
+            from,
+            to,
+            commit_lsn: self.commit_lsn,
+        };
         let follower = self.followers.get_mut(&member)?;
         follower.stage = Stage::Following { sent_lsn: to };
         follower.announced_lsn = self.commit_lsn;

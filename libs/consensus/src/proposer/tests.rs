@@ -10,7 +10,10 @@ fn member(node: u32) -> Member {
 }
 
 fn state(term: u64, term_starts: &[(u64, u64)], flush: u64, commit: u64) -> State {
-    let term_starts = term_starts.iter().map(|(term, start)| TermStart { term: Term(*term), start_lsn: Lsn(*start) }).collect();
+    let term_starts = term_starts
+        .iter()
+        .map(|(term, start)| TermStart { term: Term(*term), start_lsn: Lsn(*start) })
+        .collect();
     State {
         term: Term(term),
         history: History::from_term_starts(term_starts).unwrap(),
@@ -22,21 +25,33 @@ fn state(term: u64, term_starts: &[(u64, u64)], flush: u64, commit: u64) -> Stat
 
 fn greet(proposer: &mut Proposer, node: u32, state: State) -> Vec<Effect> {
     let configuration = Configuration::new(GENERATION, (1..=3).map(member).collect()).unwrap();
-    proposer.step(Event::Received { from: member(node), reply: Reply::Greeting { configuration, state } })
+    proposer.step(Event::Received {
+        from: member(node),
+        reply: Reply::Greeting { configuration, state },
+    })
 }
 
 fn vote(proposer: &mut Proposer, node: u32, state: State) -> Vec<Effect> {
     let term = proposer.term();
-    proposer.step(Event::Received { from: member(node), reply: Reply::Vote { generation: GENERATION, term, state } })
+    proposer.step(Event::Received {
+        from: member(node),
+        reply: Reply::Vote { generation: GENERATION, term, state },
+    })
 }
 
 fn flushed(proposer: &mut Proposer, node: u32, lsn: u64) -> Vec<Effect> {
     let term = proposer.term();
-    proposer.step(Event::Received { from: member(node), reply: Reply::Flushed { generation: GENERATION, term, flush_lsn: Lsn(lsn) } })
+    proposer.step(Event::Received {
+        from: member(node),
+        reply: Reply::Flushed { generation: GENERATION, term, flush_lsn: Lsn(lsn) },
+    })
 }
 
 fn sent_to(effects: &[Effect]) -> Vec<u32> {
-    effects.iter().filter_map(|effect| if let Effect::Send { to, .. } = effect { Some(to.0) } else { None }).collect()
+    effects
+        .iter()
+        .filter_map(|effect| if let Effect::Send { to, .. } = effect { Some(to.0) } else { None })
+        .collect()
 }
 
 /// Wins term 5 with member 1 (log up to 60) and member 2 (log of a newer term, up to 50).
@@ -58,7 +73,10 @@ fn winner() -> (Proposer, Vec<Effect>) {
 fn the_newest_log_wins_not_the_longest() {
     let (proposer, effects) = winner();
     assert_eq!(effects[0], Effect::Won { end_lsn: Lsn(50) });
-    assert_eq!(proposer.history().unwrap(), &state(5, &[(0, 8), (2, 8), (3, 30), (5, 50)], 50, 0).history);
+    assert_eq!(
+        proposer.history().unwrap(),
+        &state(5, &[(0, 8), (2, 8), (3, 30), (5, 50)], 50, 0).history
+    );
     assert_eq!(proposer.donors(Lsn(30), NodeId(1)), vec![(NodeId(2), Lsn(50))]);
 }
 
@@ -66,9 +84,15 @@ fn the_newest_log_wins_not_the_longest() {
 fn the_old_tail_is_committed_before_anything_new() {
     let (mut proposer, _) = winner();
     assert_eq!(flushed(&mut proposer, 2, 50), vec![]);
-    assert_eq!(flushed(&mut proposer, 1, 30), vec![Effect::Fetch { node_id: NodeId(1), from: Lsn(30) }]);
+    assert_eq!(
+        flushed(&mut proposer, 1, 30),
+        vec![Effect::Fetch { node_id: NodeId(1), from: Lsn(30) }]
+    );
     assert_eq!(proposer.commit_lsn(), Lsn::INVALID);
-    assert_eq!(sent_to(&proposer.step(Event::Fetched { node_id: NodeId(1), from: Lsn(30), to: Lsn(50) })), vec![1]);
+    assert_eq!(
+        sent_to(&proposer.step(Event::Fetched { node_id: NodeId(1), from: Lsn(30), to: Lsn(50) })),
+        vec![1]
+    );
     let effects = flushed(&mut proposer, 1, 50);
     assert_eq!(effects[0], Effect::Committed(Lsn(50)));
     assert_eq!(sent_to(&effects), vec![1, 2], "an empty append announces it at once");
@@ -83,7 +107,10 @@ fn a_silent_member_delays_nobody() {
     assert_eq!(sent_to(&proposer.step(Event::Extended(Lsn(70)))), vec![1, 2]);
     flushed(&mut proposer, 1, 70);
     assert_eq!(flushed(&mut proposer, 2, 70), vec![Effect::Committed(Lsn(70))]);
-    assert_eq!(flushed(&mut proposer, 3, 8), vec![Effect::Fetch { node_id: NodeId(3), from: Lsn(8) }]);
+    assert_eq!(
+        flushed(&mut proposer, 3, 8),
+        vec![Effect::Fetch { node_id: NodeId(3), from: Lsn(8) }]
+    );
 }
 
 #[test]
@@ -110,14 +137,20 @@ fn a_log_that_lost_committed_wal_is_not_built_upon() {
     greet(&mut proposer, 2, short.clone());
     proposer.step(Event::Campaign);
     vote(&mut proposer, 1, short.clone());
-    assert_eq!(vote(&mut proposer, 2, short), vec![Effect::LostData { end_lsn: Lsn(60), commit_lsn: Lsn(90) }]);
+    assert_eq!(
+        vote(&mut proposer, 2, short),
+        vec![Effect::LostData { end_lsn: Lsn(60), commit_lsn: Lsn(90) }]
+    );
     assert_eq!(proposer.phase(), Phase::Deposed);
 }
 
 #[test]
 fn a_higher_term_deposes_a_leader_for_good() {
     let (mut proposer, _) = winner();
-    let refuse = |term| Event::Received { from: member(1), reply: Reply::Refused(Refusal::StaleTerm { term: Term(term) }) };
+    let refuse = |term| Event::Received {
+        from: member(1),
+        reply: Reply::Refused(Refusal::StaleTerm { term: Term(term) }),
+    };
     assert_eq!(proposer.step(refuse(5)), vec![], "a late refusal of the vote");
     assert_eq!(proposer.step(refuse(6)), vec![Effect::Superseded(Term(6))]);
     assert_eq!(proposer.step(Event::Campaign), vec![]);
@@ -131,7 +164,10 @@ fn a_candidate_that_lost_a_term_tries_a_higher_one() {
     greet(&mut proposer, 2, log.clone());
     proposer.step(Event::Campaign);
     vote(&mut proposer, 1, log.clone());
-    let refused = Event::Received { from: member(2), reply: Reply::Refused(Refusal::StaleTerm { term: Term(7) }) };
+    let refused = Event::Received {
+        from: member(2),
+        reply: Reply::Refused(Refusal::StaleTerm { term: Term(7) }),
+    };
     assert_eq!(proposer.step(refused), vec![Effect::Superseded(Term(7))]);
     assert_eq!(sent_to(&proposer.step(Event::Campaign)), vec![1, 2]);
     assert_eq!(proposer.term(), Term(8));
@@ -139,16 +175,23 @@ fn a_candidate_that_lost_a_term_tries_a_higher_one() {
     assert_eq!(vote(&mut proposer, 2, log)[0], Effect::Won { end_lsn: Lsn(8) });
 }
 
-/// Tells the leader that a member has taken the next configuration, in which member 4 replaces member 3.
+/// Tells the leader that a member has taken the next configuration, in which member 4 replaces
+/// member 3.
 fn regreet(proposer: &mut Proposer, node: u32, state: State) -> Vec<Effect> {
     let configuration = Configuration::new(GENERATION, (1..=3).map(member).collect()).unwrap();
     let configuration = configuration.joint(vec![member(1), member(2), member(4)]).unwrap();
-    proposer.step(Event::Received { from: member(node), reply: Reply::Greeting { configuration, state } })
+    proposer.step(Event::Received {
+        from: member(node),
+        reply: Reply::Greeting { configuration, state },
+    })
 }
 
 fn vote_again(proposer: &mut Proposer, node: u32, state: State) -> Vec<Effect> {
     let term = proposer.term();
-    proposer.step(Event::Received { from: member(node), reply: Reply::Vote { generation: Generation(2), term, state } })
+    proposer.step(Event::Received {
+        from: member(node),
+        reply: Reply::Vote { generation: Generation(2), term, state },
+    })
 }
 
 #[test]
@@ -157,16 +200,27 @@ fn a_leader_goes_on_among_new_members() {
     flushed(&mut proposer, 1, 50);
     flushed(&mut proposer, 2, 50);
     let ours = state(5, &[(0, 8), (2, 8), (3, 30), (5, 50)], 50, 50);
-    assert_eq!(regreet(&mut proposer, 1, ours.clone()), vec![], "one member of the new generation changes nothing");
+    assert_eq!(
+        regreet(&mut proposer, 1, ours.clone()),
+        vec![],
+        "one member of the new generation changes nothing"
+    );
     assert_eq!(sent_to(&regreet(&mut proposer, 2, ours.clone())), vec![1, 2]);
     assert_eq!((proposer.phase(), proposer.term()), (Phase::Candidate, Term(6)));
     assert_eq!(proposer.step(Event::Extended(Lsn(80))), vec![], "Postgres goes on meanwhile");
     vote_again(&mut proposer, 1, ours.clone());
     assert_eq!(sent_to(&vote_again(&mut proposer, 2, ours)), vec![1, 2]);
     assert_eq!((proposer.phase(), proposer.end_lsn()), (Phase::Leader, Lsn(80)));
-    assert_eq!(proposer.history().unwrap().newest(), TermStart { term: Term(6), start_lsn: Lsn(50) });
+    assert_eq!(
+        proposer.history().unwrap().newest(),
+        TermStart { term: Term(6), start_lsn: Lsn(50) }
+    );
     let late = Reply::Flushed { generation: GENERATION, term: Term(5), flush_lsn: Lsn(50) };
-    assert_eq!(proposer.step(Event::Received { from: member(1), reply: late }), vec![], "acknowledged among the old members");
+    assert_eq!(
+        proposer.step(Event::Received { from: member(1), reply: late }),
+        vec![],
+        "acknowledged among the old members"
+    );
 }
 
 #[test]
@@ -190,9 +244,11 @@ fn a_term_is_asked_for_in_one_generation_only() {
     vote(&mut proposer, 1, state(1, &[(0, 8)], 8, 8));
     proposer.step(Event::Disconnected(NodeId(2)));
     let mut greet_next = |node| {
-        let configuration = Configuration::new(Generation(2), [1, 3, 4].map(member).into()).unwrap();
+        let configuration =
+            Configuration::new(Generation(2), [1, 3, 4].map(member).into()).unwrap();
         let greeting = Reply::Greeting { configuration, state: state(0, &[(0, 8)], 8, 8) };
-        let asked = sent_to(&proposer.step(Event::Received { from: member(node), reply: greeting }));
+        let asked =
+            sent_to(&proposer.step(Event::Received { from: member(node), reply: greeting }));
         assert_eq!(asked, vec![], "term 1 was another generation's");
         (sent_to(&proposer.step(Event::Campaign)), proposer.term())
     };
@@ -208,9 +264,13 @@ fn a_member_that_has_less_than_it_acknowledged_gets_it_again() {
     flushed(&mut proposer, 2, 50);
     proposer.step(Event::Extended(Lsn(70)));
     flushed(&mut proposer, 1, 70);
-    let effects = proposer.step(Event::Received { from: member(1), reply: Reply::Refused(Refusal::NotJoined) });
+    let effects = proposer
+        .step(Event::Received { from: member(1), reply: Reply::Refused(Refusal::NotJoined) });
     assert_eq!(sent_to(&effects), vec![1]);
-    assert_eq!(flushed(&mut proposer, 1, 50), vec![Effect::Fetch { node_id: NodeId(1), from: Lsn(50) }]);
+    assert_eq!(
+        flushed(&mut proposer, 1, 50),
+        vec![Effect::Fetch { node_id: NodeId(1), from: Lsn(50) }]
+    );
 }
 
 /// Hazard H-N10: the old host returns, and a member that missed the election would follow it.
@@ -253,9 +313,15 @@ fn members_that_may_have_forgotten_commits_elect_nobody_alone() {
     assert_eq!((proposer.phase(), asked.contains(&Effect::FindCommitted)), (Phase::Leader, false));
 
     let (mut proposer, asked) = candidate(Standing::Listed, Standing::InStep);
-    assert_eq!((proposer.phase(), asked.contains(&Effect::FindCommitted)), (Phase::Candidate, true));
+    assert_eq!(
+        (proposer.phase(), asked.contains(&Effect::FindCommitted)),
+        (Phase::Candidate, true)
+    );
     let applied = Committed { lsn: Lsn(390), term: Term(2) };
-    assert_eq!(proposer.step(Event::FoundCommitted(Some(vec![applied])))[0], Effect::Won { end_lsn: Lsn(400) });
+    assert_eq!(
+        proposer.step(Event::FoundCommitted(Some(vec![applied])))[0],
+        Effect::Won { end_lsn: Lsn(400) }
+    );
 
     for answer in [None, Some(vec![applied])] {
         let (mut proposer, _) = candidate(Standing::Unknown, Standing::InStep);
@@ -266,11 +332,13 @@ fn members_that_may_have_forgotten_commits_elect_nobody_alone() {
     }
 }
 
-/// Hazard H-N3: term 3 committed up to 250 on two members, of which one went back and the other is away.
+/// Hazard H-N3: term 3 committed up to 250 on two members, of which one went back and the other is
+/// away.
 #[test]
 fn a_longer_log_without_the_committed_term_is_not_built_upon() {
     let (mut proposer, _) = candidate(Standing::Listed, Standing::InStep);
-    let archived = [Committed { lsn: Lsn(110), term: Term(2) }, Committed { lsn: Lsn(250), term: Term(3) }];
+    let archived =
+        [Committed { lsn: Lsn(110), term: Term(2) }, Committed { lsn: Lsn(250), term: Term(3) }];
     let effects = proposer.step(Event::FoundCommitted(Some(archived.into())));
     assert_eq!(effects, vec![Effect::LostData { end_lsn: Lsn(100), commit_lsn: Lsn(250) }]);
 }

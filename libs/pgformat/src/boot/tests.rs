@@ -4,8 +4,12 @@ use super::*;
 use crate::encode::WalIdentity;
 
 const SEGMENT: u32 = 16 << 20;
-const IDENTITY: WalIdentity =
-    WalIdentity { major: types::Major::V17, system_id: 0x1122_3344_5566_7788, timeline: PgTimelineId(1), segment_size: SEGMENT };
+const IDENTITY: WalIdentity = WalIdentity {
+    major: types::Major::V17,
+    system_id: 0x1122_3344_5566_7788,
+    timeline: PgTimelineId(1),
+    segment_size: SEGMENT,
+};
 
 fn counters() -> CheckPoint {
     CheckPoint {
@@ -31,7 +35,8 @@ fn hex(bytes: &[u8]) -> String {
 /// Stock Postgres 17.11 started from exactly these bytes.
 #[test]
 fn golden_checkpoint_that_postgres_started_from() {
-    let boot = shutdown_checkpoint(IDENTITY, Lsn(0x634_5678), Lsn(0x30F_0F68), &counters()).unwrap();
+    let boot =
+        shutdown_checkpoint(IDENTITY, Lsn(0x634_5678), Lsn(0x30F_0F68), &counters()).unwrap();
     assert_eq!((boot.lsn, boot.end), (Lsn(0x634_5678), Lsn(0x634_56F0)));
     let expected = "7200000000000000680f0f030000000000000000a47199b0ff58\
         785634060000000001000000010000000000000001000000d806000000000000214000000100000000000000\
@@ -40,8 +45,10 @@ fn golden_checkpoint_that_postgres_started_from() {
     assert_eq!(hex(&boot.bytes), expected);
 
     let pieces = segment_pieces(IDENTITY, Lsn(0x634_5678), &boot.bytes);
-    let found: Vec<_> = pieces.iter().map(|piece| (piece.segment, piece.offset, hex(&piece.bytes))).collect();
-    let long = "16d1020001000000000000060000000000000000000000008877665544332211000000010020 0000".replace(' ', "");
+    let found: Vec<_> =
+        pieces.iter().map(|piece| (piece.segment, piece.offset, hex(&piece.bytes))).collect();
+    let long = "16d1020001000000000000060000000000000000000000008877665544332211000000010020 0000"
+        .replace(' ', "");
     let short = "16d1010001000000004034060000000060160000 00000000".replace(' ', "");
     assert_eq!(found, [(6, 0, long), (6, 0x34_4000, short), (6, 0x34_5678, expected.into())]);
 }
@@ -54,15 +61,21 @@ fn at_a_page_or_segment_start_its_header_is_part_of_the_stream() {
         assert_eq!(boot.check_point.redo, boot.lsn);
         assert_eq!(boot.end.0 - at.0, header + 120);
         let pieces = segment_pieces(IDENTITY, at, &boot.bytes);
-        assert_eq!(pieces.len(), if header == 24 { 2 } else { 1 }, "only the segment's first header is made up");
+        assert_eq!(
+            pieces.len(),
+            if header == 24 { 2 } else { 1 },
+            "only the segment's first header is made up"
+        );
     }
 }
 
 #[test]
 fn a_record_over_a_segment_boundary_goes_to_two_files() {
-    let boot = shutdown_checkpoint(IDENTITY, Lsn(0x700_0000 - 64), Lsn(0x30F_0F68), &counters()).unwrap();
+    let boot =
+        shutdown_checkpoint(IDENTITY, Lsn(0x700_0000 - 64), Lsn(0x30F_0F68), &counters()).unwrap();
     assert_eq!(boot.end, Lsn(0x700_0000 + 40 + 56));
     let pieces = segment_pieces(IDENTITY, Lsn(0x700_0000 - 64), &boot.bytes);
-    let places: Vec<_> = pieces.iter().map(|piece| (piece.segment, piece.offset, piece.bytes.len())).collect();
+    let places: Vec<_> =
+        pieces.iter().map(|piece| (piece.segment, piece.offset, piece.bytes.len())).collect();
     assert_eq!(places, [(6, 0, 40), (6, SEGMENT - 8192, 24), (6, SEGMENT - 64, 64), (7, 0, 96)]);
 }

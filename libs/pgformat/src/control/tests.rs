@@ -8,7 +8,10 @@ const INITDB: &str = "\
     020000200000000000014000000020000000cc07000000080000010000000000000010b2241eeae7a16e99401ce10a5a18ffec97fe6063873107b51e7b24974d419ddb54255100000000";
 
 fn file() -> Vec<u8> {
-    let mut file: Vec<u8> = (0..INITDB.len()).step_by(2).map(|at| u8::from_str_radix(&INITDB[at..at + 2], 16).unwrap()).collect();
+    let mut file: Vec<u8> = (0..INITDB.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&INITDB[at..at + 2], 16).unwrap())
+        .collect();
     file.resize(BLOCK_SIZE, 0);
     file
 }
@@ -19,8 +22,14 @@ fn a_real_control_file_comes_back_as_it_was() {
     assert_eq!(control.system_id, 7_720_365_094_274_794_014);
     assert_eq!((control.state, control.check_point_lsn), (DbState::ShutDown, Lsn(0x147_C948)));
     let counters = &control.check_point;
-    assert_eq!((counters.next_xid, counters.next_oid, counters.oldest_xid, counters.full_page_writes), (738, 12774, 730, true));
-    assert_eq!((control.settings.max_connections, control.settings.max_locks_per_transaction), (100, 64));
+    assert_eq!(
+        (counters.next_xid, counters.next_oid, counters.oldest_xid, counters.full_page_writes),
+        (738, 12774, 730, true)
+    );
+    assert_eq!(
+        (control.settings.max_connections, control.settings.max_locks_per_transaction),
+        (100, 64)
+    );
     assert_eq!((control.segment_size(), control.data_checksums()), (16 << 20, false));
     assert!(control.encode()[..] == file()[..]);
     assert_eq!(Settings::decode(&control.settings.encode()), Ok(control.settings));
@@ -39,13 +48,20 @@ fn damage_and_foreign_clusters_are_refused() {
     let checksum = crc32c::crc32c(&large_blocks[..288]);
     large_blocks[288..292].copy_from_slice(&checksum.to_le_bytes());
     assert_eq!(ControlFile::decode(&large_blocks), Err(ControlError::Build("block size")));
-    (0..300).for_each(|length| assert!(length >= 292 || ControlFile::decode(&file()[..length]).is_err()));
+    (0..300).for_each(|length| {
+        assert!(length >= 292 || ControlFile::decode(&file()[..length]).is_err())
+    });
 }
 
 #[test]
 fn no_checkpoint_is_read_by_the_layout_of_another_major() {
-    let check_point =
-        CheckPoint { next_xid: 7 << 32, next_multi_offset: 5 << 32, logical_decoding: true, time: 9, ..CheckPoint::default() };
+    let check_point = CheckPoint {
+        next_xid: 7 << 32,
+        next_multi_offset: 5 << 32,
+        logical_decoding: true,
+        time: 9,
+        ..CheckPoint::default()
+    };
     let bytes = check_point.encode(Major::V19);
     assert_eq!((bytes[24], bytes[36], bytes[52], bytes[72]), (1, 7, 5, 9));
     assert_eq!(CheckPoint::decode(&bytes, Major::V19), Ok(check_point));

@@ -1,6 +1,8 @@
-//! Numbers and sizes that differ between majors of Postgres: one file for each major, which says what it changed.
+//! Numbers and sizes that differ between majors of Postgres: one file for each major, which says
+//! what it changed.
 //!
-//! Where a major *does* something else with the same bytes, `redo` and `keyspace` ask for the record's major at that place.
+//! Where a major *does* something else with the same bytes, `redo` and `keyspace` ask for the
+//! record's major at that place.
 
 mod v15;
 mod v16;
@@ -15,7 +17,8 @@ use types::Major;
 pub struct Layout {
     /// First bytes of every WAL page (`XLOG_PAGE_MAGIC`).
     pub wal_page_magic: u16,
-    /// Flag of a WAL page: the record that should continue here was lost in a crash (`XLP_FIRST_IS_OVERWRITE_CONTRECORD`).
+    /// Flag of a WAL page: the record that should continue here was lost in a crash
+    /// (`XLP_FIRST_IS_OVERWRITE_CONTRECORD`).
     pub overwrite_contrecord: u16,
     /// All flags of WAL pages (`XLP_ALL_FLAGS`).
     pub wal_page_flags: u16,
@@ -37,7 +40,8 @@ pub struct Layout {
     pub dropped_statistics_size: usize,
     /// Files in `pg_twophase` have the epoch in their names.
     pub prepared_names_have_epoch: bool,
-    /// Places among the members of multixacts have 64 bits and never wrap around. Files of members then have names of 15 digits.
+    /// Places among the members of multixacts have 64 bits and never wrap around. Files of members
+    /// then have names of 15 digits.
     pub has_long_multixact_offsets: bool,
     /// Version in the state file of a replication slot.
     pub slot_version: u32,

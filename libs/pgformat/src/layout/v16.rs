@@ -2,4 +2,5 @@
 
 use super::{Layout, v15};
 
-pub const LAYOUT: Layout = Layout { wal_page_magic: 0xD113, catalog_version: 202_307_071, slot_version: 3, ..v15::LAYOUT };
+pub const LAYOUT: Layout =
+    Layout { wal_page_magic: 0xD113, catalog_version: 202_307_071, slot_version: 3, ..v15::LAYOUT };

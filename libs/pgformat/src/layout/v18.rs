@@ -1,4 +1,5 @@
-//! PostgreSQL 18: the control file says whether `char` is signed, statistics have ids of 64 bits, `pg_class` has `relallfrozen`.
+//! PostgreSQL 18: the control file says whether `char` is signed, statistics have ids of 64 bits,
+//! `pg_class` has `relallfrozen`.
 
 use super::{Layout, v17};
 

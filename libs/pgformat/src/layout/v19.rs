@@ -1,4 +1,5 @@
-//! PostgreSQL 19, as of its first release candidate: multixact offsets of 64 bits, which make the checkpoint longer.
+//! PostgreSQL 19, as of its first release candidate: multixact offsets of 64 bits, which make the
+//! checkpoint longer.
 
 use super::{Layout, v18};
 

@@ -1,4 +1,5 @@
-//! Whole-page images in WAL records: the unused middle of the page is left out, the rest may be compressed.
+//! Whole-page images in WAL records: the unused middle of the page is left out, the rest may be
+//! compressed.
 
 use bytes::Bytes;
 use types::BLOCK_SIZE;
@@ -51,7 +52,8 @@ impl Compression {
 /// A page as it was after the change that its record describes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockImage {
-    /// Redo puts this image in place. Otherwise it is there only for comparison (`wal_consistency_checking`).
+    /// Redo puts this image in place. Otherwise it is there only for comparison
+    /// (`wal_consistency_checking`).
     pub apply: bool,
     /// Where the zeros begin that were left out.
     pub hole_offset: u16,
@@ -67,11 +69,19 @@ impl BlockImage {
     /// An uncompressed image of `page`. Its hole is left out only if it holds nothing but zeros.
     pub fn of(page: &Page) -> BlockImage {
         let free_space = page::lower(page)..page::upper(page);
-        let is_on_page = free_space.start >= HEADER_SIZE && !free_space.is_empty() && free_space.end <= BLOCK_SIZE;
+        let is_on_page = free_space.start >= HEADER_SIZE
+            && !free_space.is_empty()
+            && free_space.end <= BLOCK_SIZE;
         let is_hole = is_on_page && page[free_space.clone()].iter().all(|byte| *byte == 0);
         let hole = if is_hole { free_space } else { 0..0 };
         let data = [&page[..hole.start], &page[hole.end..]].concat().into();
-        BlockImage { apply: true, hole_offset: hole.start as u16, hole_length: hole.len() as u16, compression: Compression::None, data }
+        BlockImage {
+            apply: true,
+            hole_offset: hole.start as u16,
+            hole_length: hole.len() as u16,
+            compression: Compression::None,
+            data,
+        }
     }
 
     /// The page. Never writes more than a page, whatever the compressed bytes claim (hazard H-D24).
@@ -105,7 +115,9 @@ impl BlockImage {
     }
 
     /// Reads an `XLogRecordBlockImageHeader`; gives the image without data and the data's length.
-    pub(crate) fn decode_wal_header(fields: &mut Cursor<'_>) -> Result<(BlockImage, usize), WalError> {
+    pub(crate) fn decode_wal_header(
+        fields: &mut Cursor<'_>,
+    ) -> Result<(BlockImage, usize), WalError> {
         let length = fields.u16()?;
         let hole_offset = fields.u16()?;
         let info = fields.u8()?;
@@ -113,15 +125,31 @@ impl BlockImage {
         let page_size = BLOCK_SIZE as u16;
         let hole_length = match (info & HAS_HOLE != 0, compression) {
             (false, _) => 0,
-            (true, Compression::None) => page_size.checked_sub(length).ok_or(WalError::Malformed("a page image longer than a page"))?,
+            (true, Compression::None) => page_size
+                .checked_sub(length)
+                .ok_or(WalError::Malformed("a page image longer than a page"))?,
             (true, _) => fields.u16()?,
         };
         let hole = info & HAS_HOLE != 0;
-        let plain_size = compression != Compression::None || length == page_size - hole_length.min(page_size);
-        if length > page_size || hole != (hole_length != 0) || (!hole && hole_offset != 0) || !plain_size {
+        let plain_size =
+            compression != Compression::None || length == page_size - hole_length.min(page_size);
+        if length > page_size
+            || hole != (hole_length != 0)
+            || (!hole && hole_offset != 0)
+            || !plain_size
+        {
             return Err(WalError::Malformed("a page image with contradictory lengths"));
         }
-        Ok((BlockImage { apply: info & APPLY != 0, hole_offset, hole_length, compression, data: Bytes::new() }, usize::from(length)))
+        Ok((
+            BlockImage {
+                apply: info & APPLY != 0,
+                hole_offset,
+                hole_length,
+                compression,
+                data: Bytes::new(),
+            },
+            usize::from(length),
+        ))
     }
 
     /// Appends the WAL form of the header.
@@ -148,12 +176,16 @@ impl BlockImage {
         let hole_length = fields.u16()?;
         let length = fields.u16()?;
         let compression = Compression::from_flag(fields.u8()?)?;
-        Ok((BlockImage { apply: true, hole_offset, hole_length, compression, data: Bytes::new() }, usize::from(length)))
+        Ok((
+            BlockImage { apply: true, hole_offset, hole_length, compression, data: Bytes::new() },
+            usize::from(length),
+        ))
     }
 }
 
-/// Undoes `pglz_compress`. A control byte announces eight items, lowest bit first: a literal byte (0), or a copy (1) of 3 to 273 bytes from
-/// up to 4095 bytes back. `None` unless source and target end together.
+/// Undoes `pglz_compress`. A control byte announces eight items, lowest bit first: a literal byte
+/// (0), or a copy (1) of 3 to 273 bytes from up to 4095 bytes back. `None` unless source and target
+/// end together.
 fn pglz_decompress(source: &[u8], target: &mut [u8]) -> Option<usize> {
     let mut source = source.iter().map(|byte| usize::from(*byte));
     let mut written = 0;
@@ -204,7 +236,11 @@ mod tests {
         let plain = BlockImage::of(&page());
         assert_eq!((plain.hole_offset, plain.hole_length), (40, 0x1F00 - 40));
         assert_eq!(*plain.restore().unwrap(), page());
-        let with = |compression, data: Vec<u8>| BlockImage { compression, data: data.into(), ..plain.clone() };
+        let with = |compression, data: Vec<u8>| BlockImage {
+            compression,
+            data: data.into(),
+            ..plain.clone()
+        };
         let lz4 = with(Compression::Lz4, lz4_flex::block::compress(&plain.data));
         assert_eq!(*lz4.restore().unwrap(), page());
         let zstd = with(Compression::Zstd, zstd::bulk::compress(&plain.data, 1).unwrap());
@@ -216,16 +252,31 @@ mod tests {
         // 'a', 'b', then 10 bytes from 2 back, then 'c': control byte 0b0100.
         let mut target = [0; 13];
         assert_eq!(pglz_decompress(&[0b0100, b'a', b'b', 7, 2, b'c'], &mut target), Some(13));
-        assert_eq!(&target, b"abababababab".iter().chain(b"c").copied().collect::<Vec<_>>().as_slice());
-        assert_eq!(pglz_decompress(&[0b0001, 7, 2], &mut target), None, "a copy from before the start");
+        assert_eq!(
+            &target,
+            b"abababababab".iter().chain(b"c").copied().collect::<Vec<_>>().as_slice()
+        );
+        assert_eq!(
+            pglz_decompress(&[0b0001, 7, 2], &mut target),
+            None,
+            "a copy from before the start"
+        );
         assert_eq!(pglz_decompress(&[0, b'a'], &mut target), None, "too short");
     }
 
     #[test]
     fn a_bomb_does_not_grow() {
         let bomb = zstd::bulk::compress(&vec![0; 100 << 20], 1).unwrap();
-        for compression in [Compression::None, Compression::Pglz, Compression::Lz4, Compression::Zstd] {
-            let image = BlockImage { apply: true, hole_offset: 0, hole_length: 0, compression, data: bomb.clone().into() };
+        for compression in
+            [Compression::None, Compression::Pglz, Compression::Lz4, Compression::Zstd]
+        {
+            let image = BlockImage {
+                apply: true,
+                hole_offset: 0,
+                hole_length: 0,
+                compression,
+                data: bomb.clone().into(),
+            };
             assert!(image.restore().is_err(), "{compression:?}");
         }
     }

@@ -13,7 +13,8 @@ use crate::Cursor;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogicalMessage {
-    /// Database that wrote it. SQL always writes its own, so zero means: written by Varve (hazard H-D5).
+    /// Database that wrote it. SQL always writes its own, so zero means: written by Varve (hazard
+    /// H-D5).
     pub database: Oid,
     /// Decoded only if its transaction commits.
     pub transactional: bool,
@@ -35,7 +36,9 @@ impl LogicalMessage {
         let prefix = fields.take(usize::try_from(prefix_length).map_err(|_| crate::Short)?)?;
         let content = fields.take(usize::try_from(content_length).map_err(|_| crate::Short)?)?;
         let prefix = prefix.strip_suffix(&[0]).and_then(|prefix| std::str::from_utf8(prefix).ok());
-        let prefix = prefix.ok_or(WalError::Malformed("the prefix of a logical message is no text"))?.to_owned();
+        let prefix = prefix
+            .ok_or(WalError::Malformed("the prefix of a logical message is no text"))?
+            .to_owned();
         Ok(LogicalMessage { database, transactional, prefix, content: main.slice_ref(content) })
     }
 

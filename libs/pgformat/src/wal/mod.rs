@@ -1,4 +1,5 @@
-//! The write-ahead log: page headers, the decoder that finds records in a stream, records, and the page images in them.
+//! The write-ahead log: page headers, the decoder that finds records in a stream, records, and the
+//! page images in them.
 
 mod image;
 mod message;
@@ -34,8 +35,8 @@ pub enum WalError {
         /// Where the new piece starts.
         got: Lsn,
     },
-    /// Zeros where a record or a page should start. In a preallocated file that is the end of the WAL; in a stream of committed WAL it is
-    /// corruption.
+    /// Zeros where a record or a page should start. In a preallocated file that is the end of the
+    /// WAL; in a stream of committed WAL it is corruption.
     #[error("no WAL at {at}: zeros")]
     Zeros {
         /// Where the zeros are.

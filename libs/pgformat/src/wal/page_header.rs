@@ -48,10 +48,15 @@ impl PageHeader {
 
     /// Bytes of the header of the page that starts at `page`.
     pub const fn size_at(page: Lsn, segment_size: u32) -> usize {
-        if page.segment_offset(segment_size) == 0 { PageHeader::LONG_SIZE } else { PageHeader::SHORT_SIZE }
+        if page.segment_offset(segment_size) == 0 {
+            PageHeader::LONG_SIZE
+        } else {
+            PageHeader::SHORT_SIZE
+        }
     }
 
-    /// Reads and checks the header of the page at `at`. `bytes` holds at least [`PageHeader::size_at`] of them.
+    /// Reads and checks the header of the page at `at`. `bytes` holds at least
+    /// [`PageHeader::size_at`] of them.
     pub fn decode(bytes: &[u8], at: Lsn, segment_size: u32) -> Result<PageHeader, WalError> {
         let wrong = |reason| WalError::PageHeader { at, reason };
         let short = |_| wrong("it ends too early");
@@ -65,7 +70,8 @@ impl PageHeader {
         if magic == 0 && flags == 0 && address.0 == 0 {
             return Err(WalError::Zeros { at });
         }
-        let major = Layout::find(|layout| layout.wal_page_magic == magic).ok_or(wrong("it is not WAL of PostgreSQL 15 to 19"))?;
+        let major = Layout::find(|layout| layout.wal_page_magic == magic)
+            .ok_or(wrong("it is not WAL of PostgreSQL 15 to 19"))?;
         if flags & !Layout::of(major).wal_page_flags != 0 {
             return Err(wrong("unknown flags"));
         }
@@ -92,7 +98,8 @@ impl PageHeader {
         Ok(PageHeader { major, flags: flags & !LONG_HEADER, timeline, address, remaining, long })
     }
 
-    /// Whether the record that should continue here was lost in a crash, and another one begins instead.
+    /// Whether the record that should continue here was lost in a crash, and another one begins
+    /// instead.
     pub const fn overwrites_contrecord(&self) -> bool {
         self.flags & Layout::of(self.major).overwrite_contrecord != 0
     }

@@ -37,7 +37,8 @@ const OTHER_REL: u8 = 0x40;
 /// One page that a record changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockRef {
-    /// Number that the resource manager gave this reference; each kind of record gives its numbers a meaning.
+    /// Number that the resource manager gave this reference; each kind of record gives its numbers
+    /// a meaning.
     pub id: u8,
     /// The relation's file.
     pub file: FileTag,
@@ -54,7 +55,8 @@ pub struct BlockRef {
 /// A decoded WAL record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Whose rules say what it means. The record itself does not tell: the pages of WAL around it do.
+    /// Whose rules say what it means. The record itself does not tell: the pages of WAL around it
+    /// do.
     pub major: Major,
     /// Transaction that wrote it, or zero.
     pub xid: Xid,
@@ -97,7 +99,8 @@ impl Record {
         records::record_name(self.major, self.rmid, self.info)
     }
 
-    /// Takes a whole record apart. Its checksum was checked by [`super::StreamDecoder`]; the parts are slices of `bytes`.
+    /// Takes a whole record apart. Its checksum was checked by [`super::StreamDecoder`]; the parts
+    /// are slices of `bytes`.
     pub fn decode(bytes: Bytes, major: Major) -> Result<Record, WalError> {
         let mut fields = Cursor::new(&bytes);
         let length = fields.u32()? as usize;
@@ -109,10 +112,21 @@ impl Record {
         if length != bytes.len() {
             return Err(WalError::Malformed("its length field is wrong"));
         }
-        let mut record = Record { major, xid, info, rmid, prev, main: Bytes::new(), blocks: Vec::new(), origin: None, toplevel_xid: None };
+        let mut record = Record {
+            major,
+            xid,
+            info,
+            rmid,
+            prev,
+            main: Bytes::new(),
+            blocks: Vec::new(),
+            origin: None,
+            toplevel_xid: None,
+        };
         let mut lengths = [Lengths::default(); BLOCK_ID_MAX as usize + 1];
         let (mut main_length, mut payload) = (0, 0);
-        // As in DecodeXLogRecord: the headers end where the rest is exactly as long as they promise.
+        // As in DecodeXLogRecord: the headers end where the rest is exactly as long as they
+        // promise.
         while fields.rest().len() > payload {
             match fields.u8()? {
                 DATA_SHORT => {
@@ -155,8 +169,8 @@ impl Record {
         Ok(record)
     }
 
-    /// The compact form: all that redo of one block needs. It has the main data, and only the names of the other blocks. `None` if there is
-    /// no such block.
+    /// The compact form: all that redo of one block needs. It has the main data, and only the names
+    /// of the other blocks. `None` if there is no such block.
     pub fn encode_for_block(&self, block_id: u8) -> Option<Bytes> {
         let mut out = Vec::new();
         self.put_for_block(self.block(block_id)?, &mut out);
@@ -177,12 +191,17 @@ impl Record {
         for block in &self.blocks {
             let is_kept = block.id == kept.id;
             let other_rel = block.file.with_fork(Fork::Main) != kept.file.with_fork(Fork::Main);
-            out.push(block.id | if is_kept { KEPT } else { 0 } | if other_rel { OTHER_REL } else { 0 });
+            out.push(
+                block.id | if is_kept { KEPT } else { 0 } | if other_rel { OTHER_REL } else { 0 },
+            );
             let image = image.filter(|_| is_kept);
-            let flags = if image.is_some() { HAS_IMAGE } else { 0 } | if block.will_init { WILL_INIT } else { 0 };
+            let flags = if image.is_some() { HAS_IMAGE } else { 0 }
+                | if block.will_init { WILL_INIT } else { 0 };
             out.push(block.file.fork as u8 | flags);
             if other_rel {
-                [block.file.spc, block.file.db, block.file.rel].iter().for_each(|oid| out.extend_from_slice(&oid.to_le_bytes()));
+                [block.file.spc, block.file.db, block.file.rel]
+                    .iter()
+                    .for_each(|oid| out.extend_from_slice(&oid.to_le_bytes()));
             }
             if !is_kept {
                 out.extend_from_slice(&block.block.to_le_bytes());
@@ -198,8 +217,14 @@ impl Record {
         out.extend_from_slice(&kept.data);
     }
 
-    /// Reads back what [`Record::encode_for_block`] wrote for page `block` of `file`; gives the record and that page's block id.
-    pub fn decode_stored(bytes: &Bytes, major: Major, file: FileTag, block: BlockNumber) -> Result<(Record, u8), WalError> {
+    /// Reads back what [`Record::encode_for_block`] wrote for page `block` of `file`; gives the
+    /// record and that page's block id.
+    pub fn decode_stored(
+        bytes: &Bytes,
+        major: Major,
+        file: FileTag,
+        block: BlockNumber,
+    ) -> Result<(Record, u8), WalError> {
         let mut fields = Cursor::new(bytes);
         let rmid = fields.u8()?;
         let info = fields.u8()?;
@@ -211,7 +236,9 @@ impl Record {
             shift += 7;
             match byte {
                 0..0x80 => break,
-                _ if shift > 28 => return Err(WalError::Malformed("impossible length of main data")),
+                _ if shift > 28 => {
+                    return Err(WalError::Malformed("impossible length of main data"));
+                }
                 _ => {}
             }
         }
@@ -222,9 +249,13 @@ impl Record {
         for _ in 0..count {
             let id = fields.u8()?;
             let flags = fields.u8()?;
-            let fork = Fork::from_number(flags & FORK_MASK).ok_or(WalError::Malformed("unknown fork"))?;
-            let file =
-                if id & OTHER_REL != 0 { FileTag::new(fields.u32()?, fields.u32()?, fields.u32()?, fork) } else { file.with_fork(fork) };
+            let fork =
+                Fork::from_number(flags & FORK_MASK).ok_or(WalError::Malformed("unknown fork"))?;
+            let file = if id & OTHER_REL != 0 {
+                FileTag::new(fields.u32()?, fields.u32()?, fields.u32()?, fork)
+            } else {
+                file.with_fork(fork)
+            };
             let is_kept = id & KEPT != 0;
             let block = if is_kept { block } else { fields.u32()? };
             let id = id & !(KEPT | OTHER_REL);
@@ -237,7 +268,14 @@ impl Record {
             if is_kept {
                 kept = Some((blocks.len(), id));
             }
-            blocks.push(BlockRef { id, file, block, will_init: flags & WILL_INIT != 0, data: Bytes::new(), image });
+            blocks.push(BlockRef {
+                id,
+                file,
+                block,
+                will_init: flags & WILL_INIT != 0,
+                data: Bytes::new(),
+                image,
+            });
         }
         let (index, id) = kept.ok_or(WalError::Malformed("a stored record without its page"))?;
         let main_start = bytes.len() - fields.rest().len();
@@ -251,11 +289,28 @@ impl Record {
             image.data = bytes.slice(image_start..data_start);
         }
         let main = bytes.slice(main_start..image_start);
-        Ok((Record { major, xid, info, rmid, prev: Lsn::INVALID, main, blocks, origin: None, toplevel_xid: None }, id))
+        Ok((
+            Record {
+                major,
+                xid,
+                info,
+                rmid,
+                prev: Lsn::INVALID,
+                main,
+                blocks,
+                origin: None,
+                toplevel_xid: None,
+            },
+            id,
+        ))
     }
 }
 
-fn block_header(id: u8, fields: &mut Cursor<'_>, last: Option<&BlockRef>) -> Result<(BlockRef, Lengths), WalError> {
+fn block_header(
+    id: u8,
+    fields: &mut Cursor<'_>,
+    last: Option<&BlockRef>,
+) -> Result<(BlockRef, Lengths), WalError> {
     if last.is_some_and(|last| last.id >= id) {
         return Err(WalError::Malformed("block references out of order"));
     }
@@ -274,12 +329,17 @@ fn block_header(id: u8, fields: &mut Cursor<'_>, last: Option<&BlockRef>) -> Res
     }
     let file = match last {
         Some(last) if flags & SAME_REL != 0 => last.file.with_fork(fork),
-        None if flags & SAME_REL != 0 => return Err(WalError::Malformed("the first block reference names no relation")),
+        None if flags & SAME_REL != 0 => {
+            return Err(WalError::Malformed("the first block reference names no relation"));
+        }
         _ => FileTag::new(fields.u32()?, fields.u32()?, fields.u32()?, fork),
     };
     let block = fields.u32()?;
     let will_init = flags & WILL_INIT != 0;
-    Ok((BlockRef { id, file, block, will_init, data: Bytes::new(), image }, Lengths { image: image_length as u16, data }))
+    Ok((
+        BlockRef { id, file, block, will_init, data: Bytes::new(), image },
+        Lengths { image: image_length as u16, data },
+    ))
 }
 
 const _: () = assert!(RECORD_HEADER_SIZE == 24);

@@ -1,11 +1,12 @@
 //! Finds whole records in the bytes of a WAL stream, which come in pieces of any size.
 //!
-//! One decoder follows one stream and knows where the next record must start and which record must come before it. It can begin at any
-//! record boundary, so nothing of it has to outlive a crash.
+//! One decoder follows one stream and knows where the next record must start and which record must
+//! come before it. It can begin at any record boundary, so nothing of it has to outlive a crash.
 //!
-//! A record that lies in one page and one piece is a slice of that piece, without a copy. It keeps the whole piece in memory: whoever
-//! stores records copies what it needs. Otherwise the decoder takes as much memory as has arrived of one record, at most
-//! [`RECORD_SIZE_MAX`], and the pieces that were fed and not yet read.
+//! A record that lies in one page and one piece is a slice of that piece, without a copy. It keeps
+//! the whole piece in memory: whoever stores records copies what it needs. Otherwise the decoder
+//! takes as much memory as has arrived of one record, at most [`RECORD_SIZE_MAX`], and the pieces
+//! that were fed and not yet read.
 
 use std::collections::VecDeque;
 
@@ -19,12 +20,15 @@ use crate::{records, segment};
 /// One whole record and its place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawRecord {
-    /// First byte of the record itself, behind page headers: the address that the next record's `xl_prev` names.
+    /// First byte of the record itself, behind page headers: the address that the next record's
+    /// `xl_prev` names.
     pub start: Lsn,
-    /// The record boundary after it, including alignment and, for a segment switch, the rest of the segment.
+    /// The record boundary after it, including alignment and, for a segment switch, the rest of the
+    /// segment.
     pub end: Lsn,
-    /// Header and content, without page headers. Decoders that are made by [`StreamDecoder::boundaries`] or [`StreamDecoder::checked`] give
-    /// only the 24 bytes of the header.
+    /// Header and content, without page headers. Decoders that are made by
+    /// [`StreamDecoder::boundaries`] or [`StreamDecoder::checked`] give only the 24 bytes of the
+    /// header.
     pub bytes: Bytes,
 }
 
@@ -39,12 +43,13 @@ impl RawRecord {
 enum State {
     /// At the start of a page, looking for the first record that begins on it or later.
     Seek,
-    /// Passing over the rest of a record that began before the search did. Either the next record starts at `until`, or the rest goes on
-    /// behind the next page header.
+    /// Passing over the rest of a record that began before the search did. Either the next record
+    /// starts at `until`, or the rest goes on behind the next page header.
     Skip { until: Lsn, ends_there: bool },
     /// A record starts here, or after the next page header.
     Boundary,
-    /// Inside a record of which `done` bytes have been read. `total` is its length, or zero until the four bytes that hold it are here.
+    /// Inside a record of which `done` bytes have been read. `total` is its length, or zero until
+    /// the four bytes that hold it are here.
     Inside { start: Lsn, total: u32, done: u32 },
     /// The record is whole; the padding up to its end boundary is still to come.
     Padding(RawRecord),
@@ -65,7 +70,8 @@ pub struct StreamDecoder {
     checksum: u32,
     /// Start of the record before the next one.
     prev_record_lsn: Option<Lsn>,
-    /// Position of the next byte to read. While a page header is incomplete: the start of that page.
+    /// Position of the next byte to read. While a page header is incomplete: the start of that
+    /// page.
     at: Lsn,
     /// End of what was fed.
     fed_lsn: Lsn,
@@ -103,25 +109,27 @@ impl StreamDecoder {
         }
     }
 
-    /// Finds record boundaries only: `bytes` of a record holds just its header, and no checksum is computed.
+    /// Finds record boundaries only: `bytes` of a record holds just its header, and no checksum is
+    /// computed.
     pub fn boundaries(start: Lsn, segment_size: u32) -> StreamDecoder {
         StreamDecoder { verifies_checksums: false, ..StreamDecoder::checked(start, segment_size) }
     }
 
-    /// Finds record boundaries in WAL that may be damaged: as [`StreamDecoder::boundaries`], with checksums. Memory does not grow with a
-    /// record's length.
+    /// Finds record boundaries in WAL that may be damaged: as [`StreamDecoder::boundaries`], with
+    /// checksums. Memory does not grow with a record's length.
     pub fn checked(start: Lsn, segment_size: u32) -> StreamDecoder {
         StreamDecoder { keeps_content: false, ..StreamDecoder::new(start, segment_size) }
     }
 
-    /// Starts at the beginning of any WAL page, and passes over the rest of a record that began before that.
+    /// Starts at the beginning of any WAL page, and passes over the rest of a record that began
+    /// before that.
     pub fn from_page(page: Lsn, segment_size: u32) -> StreamDecoder {
         debug_assert_eq!(page.0 % PAGE_SIZE as u64, 0);
         StreamDecoder { state: State::Seek, ..StreamDecoder::new(page, segment_size) }
     }
 
-    /// Demands that the first record names the one that started at `prev` as its predecessor. Otherwise the first record may name any
-    /// earlier one.
+    /// Demands that the first record names the one that started at `prev` as its predecessor.
+    /// Otherwise the first record may name any earlier one.
     #[must_use]
     pub fn after(self, prev: Lsn) -> StreamDecoder {
         StreamDecoder { prev_record_lsn: Some(prev), ..self }
@@ -158,7 +166,9 @@ impl StreamDecoder {
         if at != self.fed_lsn {
             return Err(WalError::Gap { expected: self.fed_lsn, got: at });
         }
-        self.fed_lsn = at.checked_add(bytes.len() as u64).ok_or(WalError::Record { at, reason: "past the end of all LSNs" })?;
+        self.fed_lsn = at
+            .checked_add(bytes.len() as u64)
+            .ok_or(WalError::Record { at, reason: "past the end of all LSNs" })?;
         if self.piece.is_empty() {
             self.piece = bytes;
         } else if !bytes.is_empty() {
@@ -167,8 +177,12 @@ impl StreamDecoder {
         Ok(())
     }
 
-    /// The next whole record, or `None` until more is fed. After an error every call gives that error.
-    #[expect(clippy::should_implement_trait, reason = "an iterator that ends and then goes on would surprise")]
+    /// The next whole record, or `None` until more is fed. After an error every call gives that
+    /// error.
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "an iterator that ends and then goes on would surprise"
+    )]
     pub fn next(&mut self) -> Result<Option<RawRecord>, WalError> {
         if let Some(error) = &self.failure {
             return Err(error.clone());
@@ -202,8 +216,15 @@ impl StreamDecoder {
                     None
                 }
                 State::Boundary => self.begin_record()?,
-                State::Inside { start, total, done } => self.continue_record(*start, *total, *done)?,
-                State::Seek => return Err(WalError::Record { at: self.at, reason: "a search must begin at a page's start" }),
+                State::Inside { start, total, done } => {
+                    self.continue_record(*start, *total, *done)?
+                }
+                State::Seek => {
+                    return Err(WalError::Record {
+                        at: self.at,
+                        reason: "a search must begin at a page's start",
+                    });
+                }
             };
             if record.is_some() {
                 return Ok(record);
@@ -255,12 +276,18 @@ impl StreamDecoder {
             State::Seek if continues => {
                 let rest = (u64::from(header.remaining) + 7) & !7;
                 let on_this_page = rest.min(self.left_on_page() as u64);
-                self.state = State::Skip { until: Lsn(self.at.0 + on_this_page), ends_there: on_this_page == rest };
+                self.state = State::Skip {
+                    until: Lsn(self.at.0 + on_this_page),
+                    ends_there: on_this_page == rest,
+                };
             }
             State::Seek => self.state = State::Boundary,
-            // The writer crashed inside this record; after its recovery it marked the place and began anew (hazard H-P20c).
+            // The writer crashed inside this record; after its recovery it marked the place and
+            // began anew (hazard H-P20c).
             State::Inside { .. } if header.overwrites_contrecord() => self.state = State::Boundary,
-            State::Inside { .. } if !continues => return wrong("the record before it is not continued"),
+            State::Inside { .. } if !continues => {
+                return wrong("the record before it is not continued");
+            }
             State::Inside { total, done, .. } if header.remaining != total - done => {
                 return wrong("the record before it has another length");
             }
@@ -273,7 +300,10 @@ impl StreamDecoder {
     fn begin_record(&mut self) -> Result<Option<RawRecord>, WalError> {
         let start = self.at;
         if !start.0.is_multiple_of(8) {
-            return Err(WalError::Record { at: start, reason: "records start at multiples of eight" });
+            return Err(WalError::Record {
+                at: start,
+                reason: "records start at multiples of eight",
+            });
         }
         if let Some(length) = self.piece.first_chunk::<4>() {
             let total = self.checked_length(start, *length)?;
@@ -294,7 +324,8 @@ impl StreamDecoder {
         Ok(None)
     }
 
-    /// Adds bytes of a record to the checksum of its content. `done` bytes of the record came before them.
+    /// Adds bytes of a record to the checksum of its content. `done` bytes of the record came
+    /// before them.
     fn add_to_checksum(&mut self, bytes: &[u8], done: usize) {
         if self.verifies_checksums
             && let Some(content) = bytes.get(RECORD_HEADER_SIZE.saturating_sub(done)..)
@@ -303,10 +334,20 @@ impl StreamDecoder {
         }
     }
 
-    fn continue_record(&mut self, start: Lsn, total: u32, done: u32) -> Result<Option<RawRecord>, WalError> {
+    fn continue_record(
+        &mut self,
+        start: Lsn,
+        total: u32,
+        done: u32,
+    ) -> Result<Option<RawRecord>, WalError> {
         let missing = if total == 0 { 4 } else { total } - done;
-        let here = self.piece.split_to(self.left_on_page().min(self.piece.len()).min(missing as usize));
-        let kept = if self.keeps_content { here.len() } else { here.len().min(RECORD_HEADER_SIZE.saturating_sub(done as usize)) };
+        let here =
+            self.piece.split_to(self.left_on_page().min(self.piece.len()).min(missing as usize));
+        let kept = if self.keeps_content {
+            here.len()
+        } else {
+            here.len().min(RECORD_HEADER_SIZE.saturating_sub(done as usize))
+        };
         self.gathered.extend_from_slice(&here[..kept]);
         self.add_to_checksum(&here, done as usize);
         self.at.0 += here.len() as u64;
@@ -341,11 +382,14 @@ impl StreamDecoder {
         let rmid = fields.u8()?;
         fields.take(2)?;
         let checksum = fields.u32()?;
-        if self.verifies_checksums && checksum != crc32c::crc32c_append(self.checksum, &bytes[..20]) {
+        if self.verifies_checksums && checksum != crc32c::crc32c_append(self.checksum, &bytes[..20])
+        {
             return Err(wrong("wrong checksum"));
         }
         match self.prev_record_lsn {
-            Some(expected) if expected != found => return Err(WalError::Prev { at: start, expected, found }),
+            Some(expected) if expected != found => {
+                return Err(WalError::Prev { at: start, expected, found });
+            }
             None if found >= start => return Err(wrong("it follows a later one")),
             _ => self.prev_record_lsn = Some(start),
         }

@@ -1,6 +1,8 @@
-//! Posting lists of B-tree leaf pages (Postgres's `nbtdedup.c`): one key with the tuple ids of many rows.
+//! Posting lists of B-tree leaf pages (Postgres's `nbtdedup.c`): one key with the tuple ids of many
+//! rows.
 //!
-//! Such a tuple's own tuple id holds where the list starts (as block number) and how many entries it has (offset number, with a flag bit).
+//! Such a tuple's own tuple id holds where the list starts (as block number) and how many entries
+//! it has (offset number, with a flag bit).
 
 use std::ops::Range;
 
@@ -22,7 +24,11 @@ fn tids(tuple: &[u8]) -> Result<Range<usize>, Fault> {
     }
     let start = block_of(tuple.array_at(0)?) as usize;
     let range = start..start.saturating_add(usize::from(number & COUNT_MASK) * TID_SIZE);
-    if start < 8 || range.end > tuple.len() { Err(Fault::Other("a posting list outside its tuple")) } else { Ok(range) }
+    if start < 8 || range.end > tuple.len() {
+        Err(Fault::Other("a posting list outside its tuple"))
+    } else {
+        Ok(range)
+    }
 }
 
 /// Bytes of a tuple before its posting list.
@@ -51,7 +57,8 @@ fn form(key: &[u8], tids: &[u8]) -> Result<Vec<u8>, Fault> {
     Ok(tuple)
 }
 
-/// Puts the tuple id of `new` at `position` of the posting list of `old`, and the one that falls out at the end into `new`.
+/// Puts the tuple id of `new` at `position` of the posting list of `old`, and the one that falls
+/// out at the end into `new`.
 pub fn swap(new: &mut [u8], old: &mut [u8], position: usize) -> Result<(), Fault> {
     let range = tids(old)?;
     let list = old.part_mut(range.start, range.len())?;
@@ -81,14 +88,16 @@ pub fn without(tuple: &[u8], places: impl Iterator<Item = u16>) -> Result<Vec<u8
     form(key(tuple, &range)?, &kept)
 }
 
-/// Merges runs of items with equal keys. Main data: number of runs u16; the block's data: `first item u16 | items u16` of each.
+/// Merges runs of items with equal keys. Main data: number of runs u16; the block's data:
+/// `first item u16 | items u16` of each.
 pub fn deduplicate(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let count = target.main().u16()?;
     let mut data = target.data();
     let special = page::special(page, SPECIAL_SIZE)?;
     let rightmost = page.u32_at(special + NEXT)? == 0;
     let old = page::reinit(page)?;
-    let mut add = |item: &[u8]| page::add_item(page, page::item_count(page) + 1, item, Place::Insert);
+    let mut add =
+        |item: &[u8]| page::add_item(page, page::item_count(page) + 1, item, Place::Insert);
     let mut next = 1;
     if !rightmost {
         add(page::item(&old, 1)?)?;

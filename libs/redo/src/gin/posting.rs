@@ -1,5 +1,7 @@
-//! Compressed posting lists of GIN (Postgres's `ginpostinglist.c`): `first tuple id 6 | bytes u16 | bytes`, padded to two bytes. The bytes
-//! are the distances between tuple ids, seven bits each, low ones first. A tuple id is the number `block << 11 | offset` there.
+//! Compressed posting lists of GIN (Postgres's `ginpostinglist.c`):
+//! `first tuple id 6 | bytes u16 | bytes`, padded to two bytes. The bytes are the distances between
+//! tuple ids, seven bits each, low ones first. A tuple id is the number `block << 11 | offset`
+//! there.
 
 use pgformat::{Cursor, Page};
 
@@ -54,12 +56,16 @@ fn decode(list: &[u8]) -> Result<Vec<u64>, Fault> {
 /// Compresses tuple ids, which must ascend, into one list.
 fn encode(numbers: &[u64]) -> Result<Vec<u8>, Fault> {
     let (first, rest) = numbers.split_first().ok_or(Fault::Other("an empty posting list"))?;
-    let block = u32::try_from(first >> OFFSET_BITS).map_err(|_| Fault::Other("an impossible tuple id in a posting list"))?;
+    let block = u32::try_from(first >> OFFSET_BITS)
+        .map_err(|_| Fault::Other("an impossible tuple id in a posting list"))?;
     let mut list = tid(block, (first & ((1 << OFFSET_BITS) - 1)) as u16).to_vec();
     list.extend_from_slice(&[0; 2]);
     let mut last = *first;
     for number in rest {
-        let mut distance = number.checked_sub(last).filter(|distance| *distance != 0).ok_or(Fault::Other("a posting list out of order"))?;
+        let mut distance = number
+            .checked_sub(last)
+            .filter(|distance| *distance != 0)
+            .ok_or(Fault::Other("a posting list out of order"))?;
         while distance > 0x7F {
             list.push(distance as u8 | 0x80);
             distance >>= 7;
@@ -73,7 +79,8 @@ fn encode(numbers: &[u64]) -> Result<Vec<u8>, Fault> {
     Ok(list)
 }
 
-/// Changes lists of a leaf page: `actions u16`, then for each `list u8 | action u8` and a list, or `tuple ids u16` and these.
+/// Changes lists of a leaf page: `actions u16`, then for each `list u8 | action u8` and a list, or
+/// `tuple ids u16` and these.
 pub fn recompress(page: &mut Page, mut data: Cursor<'_>) -> Result<(), Fault> {
     let special = page::special(page, SPECIAL_SIZE)?;
     let old = if page.u16_at(special + super::FLAGS)? & COMPRESSED != 0 {

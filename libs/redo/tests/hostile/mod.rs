@@ -19,7 +19,8 @@ impl Spoiler {
         self.0
     }
 
-    /// Changes a few bytes, mostly to small values, which are more often lengths and offsets that nearly fit.
+    /// Changes a few bytes, mostly to small values, which are more often lengths and offsets that
+    /// nearly fit.
     fn spoil(&mut self, bytes: &mut [u8]) {
         for _ in 0..3 {
             let random = self.next();
@@ -30,8 +31,8 @@ impl Spoiler {
     }
 }
 
-/// Takes one in four of the records in `wal` that carry images of their pages: decodes it spoiled, applies it spoiled to a good page, and
-/// unspoiled to a spoiled page. Returns how many that were.
+/// Takes one in four of the records in `wal` that carry images of their pages: decodes it spoiled,
+/// applies it spoiled to a good page, and unspoiled to a spoiled page. Returns how many that were.
 pub fn mutate(wal: &Path, seed: u64) -> u64 {
     let mut spoiler = Spoiler(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
     let mut count = 0;
@@ -49,10 +50,14 @@ pub fn mutate(wal: &Path, seed: u64) -> u64 {
             let spoiled = Record::decode(bytes.freeze(), major);
             let mut record = Record::decode(raw.bytes, major).unwrap();
             for index in 0..record.blocks.len() {
-                let Some(image) = record.blocks[index].image.take().filter(|image| !image.apply) else { continue };
+                let Some(image) = record.blocks[index].image.take().filter(|image| !image.apply)
+                else {
+                    continue;
+                };
                 let mut page = image.restore().unwrap();
                 if let Ok(spoiled) = &spoiled {
-                    let _ = redo::apply(spoiled, record.blocks[index].id, Lsn::MAX, &mut page.clone());
+                    let _ =
+                        redo::apply(spoiled, record.blocks[index].id, Lsn::MAX, &mut page.clone());
                 }
                 let main = record.main.clone();
                 let data = record.blocks[index].data.clone();

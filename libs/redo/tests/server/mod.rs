@@ -23,19 +23,39 @@ impl Server {
     /// A new cluster with these settings.
     pub fn new(postgres: &Path, settings: &[&str]) -> Server {
         let dir = tempfile::tempdir().unwrap();
-        let id = |flag| String::from_utf8(Command::new("id").args([flag, "postgres"]).output().unwrap().stdout).unwrap();
+        let id = |flag| {
+            String::from_utf8(Command::new("id").args([flag, "postgres"]).output().unwrap().stdout)
+                .unwrap()
+        };
         let root = std::fs::metadata(dir.path()).unwrap().uid() == 0;
-        let user = root.then(|| (id("-u").trim().parse().unwrap(), id("-g").trim().parse().unwrap()));
+        let user =
+            root.then(|| (id("-u").trim().parse().unwrap(), id("-g").trim().parse().unwrap()));
         if let Some((uid, gid)) = user {
             chown(dir.path(), Some(uid), Some(gid)).unwrap();
         }
         let server = Server { bin: postgres.join("bin"), dir, user };
-        server
-            .run("initdb", &["-D", "data", "-U", "postgres", "-A", "trust", "--no-sync", "--no-instructions", "--no-locale", "-E", "UTF8"]);
+        server.run(
+            "initdb",
+            &[
+                "-D",
+                "data",
+                "-U",
+                "postgres",
+                "-A",
+                "trust",
+                "--no-sync",
+                "--no-instructions",
+                "--no-locale",
+                "-E",
+                "UTF8",
+            ],
+        );
         let file = server.path("data/postgresql.conf");
         let lines = settings.iter().map(|setting| format!("{}'\n", setting.replacen('=', "='", 1)));
-        std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &lines.collect::<String>()).unwrap();
-        // With checksums hints move LSNs, which recovery leaves alone: far fewer pages could be compared.
+        std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &lines.collect::<String>())
+            .unwrap();
+        // With checksums hints move LSNs, which recovery leaves alone: far fewer pages could be
+        // compared.
         if server.control_file().data_checksums() {
             server.run("pg_checksums", &["--disable", "--no-sync", "data"]);
         }
@@ -51,7 +71,11 @@ impl Server {
     /// One of its programs, not started yet.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.bin.join(program));
-        command.current_dir(self.dir.path()).env("PGHOST", self.dir.path()).env("PGUSER", "postgres").env("PGDATABASE", "postgres");
+        command
+            .current_dir(self.dir.path())
+            .env("PGHOST", self.dir.path())
+            .env("PGUSER", "postgres")
+            .env("PGDATABASE", "postgres");
         if let Some((uid, gid)) = self.user {
             command.uid(uid).gid(gid);
         }
@@ -61,7 +85,11 @@ impl Server {
     /// Runs a program, which must succeed.
     pub fn run(&self, program: &str, arguments: &[&str]) {
         let output = self.command(program).args(arguments).stdin(Stdio::null()).output().unwrap();
-        assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{program} {arguments:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 
     /// Starts it.
@@ -88,13 +116,17 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _ = self.command("pg_ctl").args(["-D", "data", "-w", "-m", "immediate", "stop"]).output();
+        let _ =
+            self.command("pg_ctl").args(["-D", "data", "-w", "-m", "immediate", "stop"]).output();
     }
 }
 
 /// Reads segments in order, until there is no more WAL or `each` (start, size, content) says false.
 pub fn for_each_segment(wal: &Path, mut each: impl FnMut(Lsn, u32, &[u8]) -> bool) {
-    let mut names: Vec<String> = std::fs::read_dir(wal).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    let mut names: Vec<String> = std::fs::read_dir(wal)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect();
     names.retain(|name| name.len() == 24);
     names.sort();
     for name in names {

@@ -1,6 +1,9 @@
 //! A stock Postgres in a temporary directory, reached through a socket there.
 
-#![expect(clippy::disallowed_methods, reason = "a test of a core crate against the real thing has to find and run it")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a test of a core crate against the real thing has to find and run it"
+)]
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -19,15 +22,35 @@ pub struct Cluster {
 impl Cluster {
     /// `options` are for `initdb`.
     pub fn new(options: &[&str]) -> Cluster {
-        let install = std::env::var("VARVE_TEST_POSTGRES").expect("set VARVE_TEST_POSTGRES to what `vendor/postgres/build --tests` prints");
-        let directory = tempfile::Builder::new().prefix("varve-ingest-").tempdir_in("/tmp").unwrap();
+        let install = std::env::var("VARVE_TEST_POSTGRES")
+            .expect("set VARVE_TEST_POSTGRES to what `vendor/postgres/build --tests` prints");
+        let directory =
+            tempfile::Builder::new().prefix("varve-ingest-").tempdir_in("/tmp").unwrap();
         let cluster = Cluster { install: install.into(), directory };
         if cluster.is_root() {
-            let owned = Command::new("chown").args(["postgres"]).arg(cluster.directory.path()).status().unwrap();
-            assert!(owned.success(), "Postgres refuses to run as root: a user `postgres` is needed");
+            let owned = Command::new("chown")
+                .args(["postgres"])
+                .arg(cluster.directory.path())
+                .status()
+                .unwrap();
+            assert!(
+                owned.success(),
+                "Postgres refuses to run as root: a user `postgres` is needed"
+            );
         }
         let data = cluster.data_text();
-        let always = ["-U", "postgres", "-A", "trust", "--no-sync", "--no-locale", "-E", "UTF8", "-D", &data];
+        let always = [
+            "-U",
+            "postgres",
+            "-A",
+            "trust",
+            "--no-sync",
+            "--no-locale",
+            "-E",
+            "UTF8",
+            "-D",
+            &data,
+        ];
         cluster.run("initdb", &[&always, options].concat(), "");
         cluster
     }
@@ -61,14 +84,17 @@ impl Cluster {
         std::fs::write(&input_file, input).unwrap();
         let output = self.directory.path().join("output");
         // Into files, not pipes: the server that pg_ctl starts keeps them open.
-        let open = |path: &Path| Stdio::from(std::fs::OpenOptions::new().create(true).append(true).open(path).unwrap());
+        let open = |path: &Path| {
+            Stdio::from(std::fs::OpenOptions::new().create(true).append(true).open(path).unwrap())
+        };
         std::fs::write(&output, "").unwrap();
         let stdin = std::fs::OpenOptions::new().read(true).open(&input_file).unwrap();
         command.args(arguments).current_dir("/tmp").stdin(stdin).stdout(open(&output));
         let errors = self.directory.path().join("errors");
         std::fs::write(&errors, "").unwrap();
         let status = command.stderr(open(&errors)).status().unwrap();
-        let read = |path: &Path| String::from_utf8_lossy(&std::fs::read(path).unwrap()).into_owned();
+        let read =
+            |path: &Path| String::from_utf8_lossy(&std::fs::read(path).unwrap()).into_owned();
         assert!(status.success(), "{} {arguments:?}: {}", program.display(), read(&errors));
         read(&output)
     }
@@ -77,7 +103,11 @@ impl Cluster {
         let socket = self.directory.path().display();
         let options = format!("-k {socket} -c listen_addresses='' {options}");
         let log = self.directory.path().join("data/log").display().to_string();
-        self.run("pg_ctl", &["start", "-w", "-D", &self.data_text(), "-l", &log, "-o", &options], "");
+        self.run(
+            "pg_ctl",
+            &["start", "-w", "-D", &self.data_text(), "-l", &log, "-o", &options],
+            "",
+        );
     }
 
     pub fn stop(&self) {
@@ -91,11 +121,30 @@ impl Cluster {
 
     pub fn sql(&self, database: &str, text: &str) -> String {
         let socket = self.directory.path().display().to_string();
-        self.run("psql", &["-X", "-q", "-At", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-h", &socket, "-d", database], text)
+        self.run(
+            "psql",
+            &[
+                "-X",
+                "-q",
+                "-At",
+                "-v",
+                "ON_ERROR_STOP=1",
+                "-U",
+                "postgres",
+                "-h",
+                &socket,
+                "-d",
+                database,
+            ],
+            text,
+        )
     }
 
     pub fn rows(&self, database: &str, query: &str) -> Vec<Vec<String>> {
-        self.sql(database, query).lines().map(|line| line.split('|').map(str::to_owned).collect()).collect()
+        self.sql(database, query)
+            .lines()
+            .map(|line| line.split('|').map(str::to_owned).collect())
+            .collect()
     }
 
     /// Oid and name of each database that one can connect to.
@@ -108,11 +157,13 @@ impl Cluster {
     pub fn commits_around_a_time(&self) -> (Lsn, i64, Lsn) {
         let rows = self.rows(
             "postgres",
-            "insert into t values (-10, '', 0); select pg_current_wal_insert_lsn(); select pg_sleep(0.02);
+            "insert into t values (-10, '', 0); select pg_current_wal_insert_lsn(); select \
+             pg_sleep(0.02);
              select (extract(epoch from clock_timestamp()) * 1000000)::int8; select pg_sleep(0.02);
              insert into t values (-11, '', 0); select pg_current_wal_insert_lsn();",
         );
-        let rows: Vec<_> = rows.iter().map(|row| row[0].as_str()).filter(|text| !text.is_empty()).collect();
+        let rows: Vec<_> =
+            rows.iter().map(|row| row[0].as_str()).filter(|text| !text.is_empty()).collect();
         (rows[0].parse().unwrap(), rows[1].parse().unwrap(), rows[2].parse().unwrap())
     }
 
@@ -177,7 +228,9 @@ impl Cluster {
         loop {
             let at = decoder.position();
             let name = segment::file_name(PgTimelineId(1), at.segment_number(size), size);
-            let Ok(bytes) = std::fs::read(self.data().join("pg_wal").join(name)) else { return records };
+            let Ok(bytes) = std::fs::read(self.data().join("pg_wal").join(name)) else {
+                return records;
+            };
             decoder.feed(at, &bytes[at.segment_offset(size) as usize..]).unwrap();
             loop {
                 match decoder.next() {

@@ -1,4 +1,5 @@
-//! What no ordinary workload shows: WAL of older releases, forged records, crashes at the wrong moment.
+//! What no ordinary workload shows: WAL of older releases, forged records, crashes at the wrong
+//! moment.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
@@ -25,7 +26,16 @@ fn control_file() -> Vec<u8> {
     let mut file = vec![0; BLOCK_SIZE];
     let mut put = |at: usize, number: u32| file[at..at + 4].copy_from_slice(&number.to_le_bytes());
     let sizes = [(204, 8), (216, 8192), (220, 131_072), (224, 8192), (228, 16 << 20)];
-    let counters = [(8, 1700), (12, 202_406_281), (16, 1), (64, 800), (72, 20_000), (76, 1), (84, 730), (92, 1)];
+    let counters = [
+        (8, 1700),
+        (12, 202_406_281),
+        (16, 1),
+        (64, 800),
+        (72, 20_000),
+        (76, 1),
+        (84, 730),
+        (92, 1),
+    ];
     sizes.into_iter().chain(counters).for_each(|(at, number)| put(at, number));
     let checksum = crc32c::crc32c(&file[..288]);
     file[288..292].copy_from_slice(&checksum.to_le_bytes());
@@ -38,12 +48,29 @@ fn store(files: Vec<(FileTag, Vec<u8>)>) -> Store {
 
 fn record(rmid: u8, info: u8, main: &[u8]) -> Record {
     let main = Bytes::copy_from_slice(main);
-    Record { major: Major::V17, xid: 0, info, rmid, prev: Lsn::INVALID, main, blocks: Vec::new(), origin: None, toplevel_xid: None }
+    Record {
+        major: Major::V17,
+        xid: 0,
+        info,
+        rmid,
+        prev: Lsn::INVALID,
+        main,
+        blocks: Vec::new(),
+        origin: None,
+        toplevel_xid: None,
+    }
 }
 
 fn with_block(mut record: Record, file: FileTag, block: u32) -> Record {
     let id = record.blocks.len() as u8;
-    record.blocks.push(BlockRef { id, file, block, will_init: false, data: Bytes::new(), image: None });
+    record.blocks.push(BlockRef {
+        id,
+        file,
+        block,
+        will_init: false,
+        data: Bytes::new(),
+        image: None,
+    });
     record
 }
 
@@ -117,7 +144,8 @@ fn old_heap_records_clear_the_map_by_a_flag() {
     assert_eq!(keys.iter().filter(|key| key.file() == Some(VM)).count(), 1);
 }
 
-/// An update clears the bits of both heap pages, mostly on one page of the map, with one record. Releases before 17.11 name neither.
+/// An update clears the bits of both heap pages, mostly on one page of the map, with one record.
+/// Releases before 17.11 name neither.
 #[test]
 fn an_update_clears_the_bits_of_both_pages() {
     let far = vm::HEAP_BLOCKS_PER_PAGE;
@@ -128,10 +156,14 @@ fn an_update_clears_the_bits_of_both_pages() {
     };
     apply(&mut store, &update(3, 4));
     apply(&mut store, &update(6, far + 6));
-    assert_eq!([2, 3, 4, 5, 6, 7, far + 5, far + 6].map(|block| visibility(&store, block)), [3, 0, 0, 3, 0, 3, 3, 0]);
+    assert_eq!(
+        [2, 3, 4, 5, 6, 7, far + 5, far + 6].map(|block| visibility(&store, block)),
+        [3, 0, 0, 3, 0, 3, 3, 0]
+    );
 }
 
-/// `REPLICA IDENTITY FULL` puts the old row behind a record's own data: up to a gigabyte that no page needs.
+/// `REPLICA IDENTITY FULL` puts the old row behind a record's own data: up to a gigabyte that no
+/// page needs.
 #[test]
 fn old_rows_for_logical_decoding_are_not_stored() {
     let mut store = store(vec![(HEAP, vec![7; 2 * BLOCK_SIZE])]);
@@ -145,7 +177,8 @@ fn commit(time: i64) -> Record {
     Record { xid: 801, ..record(rmgr::XACT, xact::COMMIT, &time.to_le_bytes()) }
 }
 
-/// `DROP DATABASE` removes the files before it commits: a moment before that commit must still have them.
+/// `DROP DATABASE` removes the files before it commits: a moment before that commit must still have
+/// them.
 #[test]
 fn a_moment_is_right_after_the_last_commit() {
     let mut store = store(Vec::new());
@@ -168,13 +201,18 @@ fn a_moment_is_right_after_the_last_commit() {
     assert_eq!(store.last_commit(), Some(store.end), "a clean stop leaves nothing half done");
 }
 
-/// H-P1, H-P20e: with checksums or `wal_log_hints` the heap page gets the record's LSN, and only then.
+/// H-P1, H-P20e: with checksums or `wal_log_hints` the heap page gets the record's LSN, and only
+/// then.
 #[test]
 fn visible_moves_the_heap_page_only_if_hints_are_logged() {
     let mut heap_page = [0; BLOCK_SIZE];
     redo::page::init(&mut heap_page, 0);
     let mut store = store(vec![(HEAP, heap_page.to_vec())]);
-    let visible = with_block(with_block(record(rmgr::HEAP2, heap2::VISIBLE, &[0, 0, 0, 0, 3]), VM, 0), HEAP, 0);
+    let visible = with_block(
+        with_block(record(rmgr::HEAP2, heap2::VISIBLE, &[0, 0, 0, 0, 3]), VM, 0),
+        HEAP,
+        0,
+    );
     apply(&mut store, &visible);
     let lsn = |store: &Store| page::lsn(&store.read(HEAP, 0).unwrap());
     assert_eq!((lsn(&store), visibility(&store, 0)), (Lsn::INVALID, 3));
@@ -184,24 +222,36 @@ fn visible_moves_the_heap_page_only_if_hints_are_logged() {
     assert_eq!(lsn(&store), store.end);
 }
 
-/// Pages of an extension's own resource manager cannot be read, and are never guessed. All others can.
+/// Pages of an extension's own resource manager cannot be read, and are never guessed. All others
+/// can.
 #[test]
 fn custom_resource_managers_make_their_pages_unreadable() {
     let mut store = store(vec![(HEAP, vec![7; 2 * BLOCK_SIZE])]);
     apply(&mut store, &with_block(record(130, 0, &[]), HEAP, 1));
     assert_eq!(store.read(HEAP, 0).unwrap()[0], 7);
-    assert!(store.read(HEAP, 1).unwrap_err().ends_with("unsupported WAL record custom_rmgr_130/00 at 0/1000100"));
+    assert!(
+        store
+            .read(HEAP, 1)
+            .unwrap_err()
+            .ends_with("unsupported WAL record custom_rmgr_130/00 at 0/1000100")
+    );
 }
 
 fn message(prefix: &str, content: &[u8]) -> Record {
-    Record::decode(NewRecord::message(prefix, content).encode(Lsn(8)).unwrap().into(), Major::V17).unwrap()
+    Record::decode(NewRecord::message(prefix, content).encode(Lsn(8)).unwrap().into(), Major::V17)
+        .unwrap()
 }
 
 fn checkpoint() -> Record {
-    record(rmgr::XLOG, xlog::CHECKPOINT_SHUTDOWN, &CheckPoint { next_xid: 900, ..CheckPoint::default() }.encode(Major::V17))
+    record(
+        rmgr::XLOG,
+        xlog::CHECKPOINT_SHUTDOWN,
+        &CheckPoint { next_xid: 900, ..CheckPoint::default() }.encode(Major::V17),
+    )
 }
 
-/// H-D5, H-D35: an epilogue counts only if it is complete and cannot have been written with SQL, and only for known paths.
+/// H-D5, H-D35: an epilogue counts only if it is complete and cannot have been written with SQL,
+/// and only for known paths.
 #[test]
 fn only_a_complete_epilogue_replaces_files() {
     let mut store = store(Vec::new());
@@ -211,7 +261,8 @@ fn only_a_complete_epilogue_replaces_files() {
     apply(&mut store, &message("varve-epilogue:done", b""));
     assert_eq!(file(&store).unwrap(), b"one");
 
-    // This compute dies in its epilogue; the next one begins with a checkpoint and has nothing to say about the file.
+    // This compute dies in its epilogue; the next one begins with a checkpoint and has nothing to
+    // say about the file.
     apply(&mut store, &message("varve-file:postgresql.auto.conf", b"two"));
     apply(&mut store, &checkpoint());
     apply(&mut store, &message("varve-epilogue:done", b""));
@@ -231,21 +282,34 @@ fn only_a_complete_epilogue_replaces_files() {
 #[test]
 fn commit_timestamps_begin_and_end_with_their_setting() {
     let mut store = store(Vec::new());
-    let set = |on| record(rmgr::XLOG, xlog::PARAMETER_CHANGE, &Settings { track_commit_timestamp: on, ..Settings::default() }.encode());
+    let set = |on| {
+        record(
+            rmgr::XLOG,
+            xlog::PARAMETER_CHANGE,
+            &Settings { track_commit_timestamp: on, ..Settings::default() }.encode(),
+        )
+    };
     let segment = FileTag::slru(SlruKind::CommitTs, 0);
     apply(&mut store, &set(true));
     let counters = store.control_file().check_point;
     assert_eq!((store.blocks(segment), counters.oldest_commit_ts_xid), (Some(1), 800));
     apply(&mut store, &set(false));
-    assert_eq!((store.blocks(segment), store.control_file().check_point.oldest_commit_ts_xid), (None, 0));
+    assert_eq!(
+        (store.blocks(segment), store.control_file().check_point.oldest_commit_ts_xid),
+        (None, 0)
+    );
 }
 
-/// Older releases create the next page of offsets only with its first multixact, after we had to write to it.
+/// Older releases create the next page of offsets only with its first multixact, after we had to
+/// write to it.
 #[test]
 fn an_offsets_page_made_early_is_not_wiped() {
     let offsets = FileTag::slru(SlruKind::MultiOffsets, 0);
     let mut store = store(vec![(offsets, vec![0; BLOCK_SIZE])]);
-    apply(&mut store, &record(rmgr::MULTIXACT, multixact::CREATE_ID, &numbers(&[2047, 10, 2, 801, 0, 802, 5])));
+    apply(
+        &mut store,
+        &record(rmgr::MULTIXACT, multixact::CREATE_ID, &numbers(&[2047, 10, 2, 801, 0, 802, 5])),
+    );
     let next = |store: &Store| store.read(offsets, 1).unwrap()[..4].to_vec();
     assert_eq!(next(&store), 12_u32.to_le_bytes());
     apply(&mut store, &record(rmgr::MULTIXACT, multixact::ZERO_OFF_PAGE, &1_i64.to_le_bytes()));
@@ -255,7 +319,8 @@ fn an_offsets_page_made_early_is_not_wiped() {
     assert!(counters.next_xid > 802, "members are transactions too");
 }
 
-/// H-P24, H-D23: clocks step back. "As of T" ends before the first transaction, in the order of WAL, that ended later than T.
+/// H-P24, H-D23: clocks step back. "As of T" ends before the first transaction, in the order of
+/// WAL, that ended later than T.
 #[test]
 fn a_time_means_the_first_later_commit_in_the_order_of_wal() {
     let mut store = store(Vec::new());
@@ -268,7 +333,8 @@ fn a_time_means_the_first_later_commit_in_the_order_of_wal() {
         wal.push((start, store.end, commit));
     }
     let start = |index: usize| Some(wal[index].0);
-    let late = [(3_000_199, start(2)), (3_000_200, start(4)), (9_000_000, start(6)), (9_000_001, None)];
+    let late =
+        [(3_000_199, start(2)), (3_000_200, start(4)), (9_000_000, start(6)), (9_000_001, None)];
     let expected = [(0, start(0)), (10, start(1)), (3_000_060, start(1)), (3_000_100, start(2))];
     for (time, boundary) in expected.into_iter().chain(late) {
         assert_eq!(store.boundary_before(epoch + time), boundary, "as of {time}");
@@ -284,24 +350,40 @@ fn a_time_means_the_first_later_commit_in_the_order_of_wal() {
 fn replication_progress_is_kept() {
     let mut store = store(Vec::new());
     // A commit with xinfo HAS_ORIGIN: time, flags, remote LSN, remote time.
-    let main = [&5_i64.to_le_bytes()[..], &(1_u32 << 5).to_le_bytes(), &77_u64.to_le_bytes(), &4_i64.to_le_bytes()].concat();
-    let commit = Record { xid: 801, origin: Some(3), ..record(rmgr::XACT, xact::COMMIT | 0x80, &main) };
+    let main = [
+        &5_i64.to_le_bytes()[..],
+        &(1_u32 << 5).to_le_bytes(),
+        &77_u64.to_le_bytes(),
+        &4_i64.to_le_bytes(),
+    ]
+    .concat();
+    let commit =
+        Record { xid: 801, origin: Some(3), ..record(rmgr::XACT, xact::COMMIT | 0x80, &main) };
     apply(&mut store, &commit);
     let file = store.small_files().remove("pg_logical/replorigin_checkpoint").unwrap();
     assert_eq!(file[4..20], [3, 0, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0]);
-    assert_eq!(keyspace::import(Major::V17, "pg_logical/replorigin_checkpoint", &file).unwrap().len(), 1);
+    assert_eq!(
+        keyspace::import(Major::V17, "pg_logical/replorigin_checkpoint", &file).unwrap().len(),
+        1
+    );
     apply(&mut store, &record(rmgr::REPLORIGIN, replorigin::DROP, &[3, 0]));
     assert!(!store.small_files().contains_key("pg_logical/replorigin_checkpoint"));
 }
 
-/// A next xid that is too low loses data; one on a missing page of `pg_xact` keeps Postgres from starting.
+/// A next xid that is too low loses data; one on a missing page of `pg_xact` keeps Postgres from
+/// starting.
 #[test]
 fn next_xid_survives_the_end_of_the_numbers() {
     let mut store = store(Vec::new());
     let next = |store: &Store| store.control_file().check_point.next_xid;
-    for (seen, expected) in
-        [(799, 800), (800, 896), (895, 896), (32_760, 32_768), (0x7FFF_FFF0, 0x8000_0000), (u32::MAX - 5, 0x1_0000_0003)]
-    {
+    for (seen, expected) in [
+        (799, 800),
+        (800, 896),
+        (895, 896),
+        (32_760, 32_768),
+        (0x7FFF_FFF0, 0x8000_0000),
+        (u32::MAX - 5, 0x1_0000_0003),
+    ] {
         apply(&mut store, &Record { xid: seen, ..record(rmgr::XLOG, xlog::NOOP, &[]) });
         assert_eq!(next(&store), expected, "after {seen}");
     }
@@ -309,8 +391,8 @@ fn next_xid_survives_the_end_of_the_numbers() {
     assert_eq!(next(&store), 0x1_0000_0080);
 }
 
-/// H-P51: a standby stops at a commit whose page of `pg_commit_ts` no record has created. So after a crash the next transaction is on a page
-/// that exists, or the first one of its page.
+/// H-P51: a standby stops at a commit whose page of `pg_commit_ts` no record has created. So after
+/// a crash the next transaction is on a page that exists, or the first one of its page.
 #[test]
 fn next_xid_skips_no_page_of_commit_times() {
     let mut store = store(Vec::new());
@@ -323,7 +405,8 @@ fn next_xid_skips_no_page_of_commit_times() {
     }
 }
 
-/// Postgres answers "unknown" for transactions before these counters, and looks for the files of all others.
+/// Postgres answers "unknown" for transactions before these counters, and looks for the files of
+/// all others.
 #[test]
 fn the_oldest_transactions_move_with_truncations_and_checkpoints() {
     let mut store = store(Vec::new());
@@ -343,8 +426,12 @@ fn the_oldest_transactions_move_with_truncations_and_checkpoints() {
 #[test]
 fn unknown_records_of_the_system_stop_ingest() {
     let mut store = store(Vec::new());
-    let error = store.apply(Lsn(0x200_0000), Lsn(0x200_0040), &record(rmgr::SMGR, 0x40, &[])).unwrap_err();
-    assert_eq!(error.to_string(), "unsupported WAL record Storage/40 at 0/2000000: it was written by a newer PostgreSQL");
+    let error =
+        store.apply(Lsn(0x200_0000), Lsn(0x200_0040), &record(rmgr::SMGR, 0x40, &[])).unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "unsupported WAL record Storage/40 at 0/2000000: it was written by a newer PostgreSQL"
+    );
 }
 
 proptest::proptest! {
@@ -361,18 +448,27 @@ proptest::proptest! {
     }
 }
 
-/// A copied sequence is logged with numbers in hand, which it then gives out without a record. Snapshots say how many, until the next
-/// record about the sequence.
+/// A copied sequence is logged with numbers in hand, which it then gives out without a record.
+/// Snapshots say how many, until the next record about the sequence.
 #[test]
 fn sequences_with_numbers_in_hand_are_listed() {
     let mut store = store(Vec::new());
     let logged = |file: FileTag, log_cnt: i64| {
         let tuple = [&[0; 24][..], &7_i64.to_le_bytes(), &log_cnt.to_le_bytes(), &[1]].concat();
-        let mut record = with_block(record(rmgr::SEQ, 0, &[&numbers(&[file.spc, file.db, file.rel])[..], &tuple].concat()), file, 0);
+        let mut record = with_block(
+            record(rmgr::SEQ, 0, &[&numbers(&[file.spc, file.db, file.rel])[..], &tuple].concat()),
+            file,
+            0,
+        );
         record.blocks[0].will_init = true;
         record
     };
-    let listed = |store: &Store| store.small_files().remove(keyspace::SEQUENCES_PATH).map(|content| String::from_utf8(content).unwrap());
+    let listed = |store: &Store| {
+        store
+            .small_files()
+            .remove(keyspace::SEQUENCES_PATH)
+            .map(|content| String::from_utf8(content).unwrap())
+    };
     let other = FileTag { rel: 16390, ..HEAP };
     apply(&mut store, &logged(HEAP, 0));
     assert_eq!(listed(&store), None);
@@ -388,7 +484,15 @@ fn sequences_with_numbers_in_hand_are_listed() {
 
     let mut content = [0_u8; BLOCK_SIZE];
     let tuple = 8128_u16;
-    for (at, number) in [(12_usize, 28), (14, tuple), (16, 8184), (24, tuple | 0x8000), (8128 + 32, 9), (8128 + 40, 1), (8184, 0x1717)] {
+    for (at, number) in [
+        (12_usize, 28),
+        (14, tuple),
+        (16, 8184),
+        (24, tuple | 0x8000),
+        (8128 + 32, 9),
+        (8128 + 40, 1),
+        (8184, 0x1717),
+    ] {
         content[at..at + 2].copy_from_slice(&number.to_le_bytes());
     }
     let image = |kind| {

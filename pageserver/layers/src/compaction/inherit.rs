@@ -1,12 +1,15 @@
-//! A timeline copies what it still needs from its ancestor and moves its pin down, so that the rest can go (hazard H-S20). `plan` decides
-//! when, from what `estimate` finds.
+//! A timeline copies what it still needs from its ancestor and moves its pin down, so that the rest
+//! can go (hazard H-S20). `plan` decides when, from what `estimate` finds.
 //!
-//! 1. The ancestor *holds* the position that is copied, in memory. While it does, neither of the two forgets that a file was dropped, the
-//!    ancestor does not inherit itself, and nobody inherits from the child.
+//! 1. The ancestor *holds* the position that is copied, in memory. While it does, neither of the
+//!    two forgets that a file was dropped, the ancestor does not inherit itself, and nobody
+//!    inherits from the child.
 //! 2. The values are copied into new layers, some keys at a time. No manifest names these yet.
-//! 3. One edit puts them below the child's own layers, and the pin moves: see [`Timeline::leave`] and [`Timeline::lower`].
+//! 3. One edit puts them below the child's own layers, and the pin moves: see [`Timeline::leave`]
+//!    and [`Timeline::lower`].
 //!
-//! Dying before step 3 leaves layers that the next writer removes; it decides anew, and the copy begins again.
+//! Dying before step 3 leaves layers that the next writer removes; it decides anew, and the copy
+//! begins again.
 
 mod estimate;
 mod plan;
@@ -32,7 +35,8 @@ use crate::tree::Tree;
 use estimate::ANCESTORS_MAX;
 use plan::{Child, Limits, Move};
 
-/// How long a copy pauses after it has met damage: the first time, and at most. Each attempt may read a gigabyte before it gets there.
+/// How long a copy pauses after it has met damage: the first time, and at most. Each attempt may
+/// read a gigabyte before it gets there.
 const DAMAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
 
 /// A copy that is under way. The ancestor holds its position for as long as this value lives.
@@ -42,7 +46,8 @@ pub struct Inheritance {
     /// Where the child stood at the beginning.
     lsn: Lsn,
     goal: Move,
-    /// The child's first reader at the beginning. The copy lacks what the child had replaced by then.
+    /// The child's first reader at the beginning. The copy lacks what the child had replaced by
+    /// then.
     reader: Lsn,
     /// The keys before this place have been copied.
     next: KeyLsn,
@@ -78,8 +83,9 @@ impl Drop for Inheritance {
 }
 
 impl Timeline {
-    /// Whether it holds data in an ancestor that it does not need, and stays there only because others hold that data too. Their letting go
-    /// does not wake it, so it should be opened again now and then.
+    /// Whether it holds data in an ancestor that it does not need, and stays there only because
+    /// others hold that data too. Their letting go does not wake it, so it should be opened again
+    /// now and then.
     pub fn may_inherit_later(&self) -> bool {
         self.state().ancestry_check.as_ref().is_some_and(|check| check.may_move_later)
     }
@@ -88,24 +94,30 @@ impl Timeline {
     pub(crate) fn is_ancestry_check_due(&self) -> bool {
         let now = self.ancestry_now();
         let state = self.state();
-        let is_same = |now: &AncestryCheck| state.ancestry_check.as_ref().is_some_and(|last| last.releases == now.releases);
+        let is_same = |now: &AncestryCheck| {
+            state.ancestry_check.as_ref().is_some_and(|last| last.releases == now.releases)
+        };
         state.former_ancestor.is_some() || now.is_some_and(|now| !is_same(&now))
     }
 
-    /// The same, but only for the changes that must keep the timeline awake. The cutoff of a busy ancestor moves all the time.
+    /// The same, but only for the changes that must keep the timeline awake. The cutoff of a busy
+    /// ancestor moves all the time.
     pub(crate) fn is_ancestry_check_urgent(&self) -> bool {
         let now = self.ancestry_now();
         let state = self.state();
         let own = |check: &AncestryCheck| (check.releases[0], check.is_only_child);
-        state.former_ancestor.is_some() || now.is_some_and(|now| state.ancestry_check.as_ref().map(own) != Some(own(&now)))
+        state.former_ancestor.is_some()
+            || now.is_some_and(|now| state.ancestry_check.as_ref().map(own) != Some(own(&now)))
     }
 
     /// What a decision would rest on now; `None` if there is nothing to decide.
     fn ancestry_now(&self) -> Option<AncestryCheck> {
         let state = self.state();
-        // Until then somebody may read this timeline's past in its ancestor. A hidden one without children is about to be deleted.
+        // Until then somebody may read this timeline's past in its ancestor. A hidden one without
+        // children is about to be deleted.
         let first_pin = state.pins.since(Lsn::INVALID).next().map(|(lsn, _)| lsn);
-        let reads_ancestors_past = state.gc_cutoff < self.origin().lsn() || first_pin.is_some_and(|pin| pin < state.base.lsn());
+        let reads_ancestors_past = state.gc_cutoff < self.origin().lsn()
+            || first_pin.is_some_and(|pin| pin < state.base.lsn());
         if reads_ancestors_past || (state.hidden && first_pin.is_none()) {
             return None;
         }
@@ -114,14 +126,18 @@ impl Timeline {
         drop(state);
 
         let is_only_child = ancestor.is_hidden() && ancestor.state().pins.by_child().len() == 1;
-        let lineage = std::iter::successors(Some(ancestor), |timeline| timeline.state().ancestor.clone());
+        let lineage =
+            std::iter::successors(Some(ancestor), |timeline| timeline.state().ancestor.clone());
         releases.extend(lineage.take(ANCESTORS_MAX).map(|timeline| timeline.state().releases));
         Some(AncestryCheck { releases, is_only_child, may_move_later: false })
     }
 
-    /// Takes the next step, and returns whether there was one. `current` is what the last call has left there. The step before must have
-    /// been published.
-    pub(super) async fn inherit_next(&self, current: &mut Option<Inheritance>) -> Result<bool, StorageError> {
+    /// Takes the next step, and returns whether there was one. `current` is what the last call has
+    /// left there. The step before must have been published.
+    pub(super) async fn inherit_next(
+        &self,
+        current: &mut Option<Inheritance>,
+    ) -> Result<bool, StorageError> {
         let Some(inheritance) = current else {
             let former = self.state().former_ancestor.clone();
             if let Some(former) = former {
@@ -154,24 +170,31 @@ impl Timeline {
         Ok(true)
     }
 
-    /// Decides whether to inherit, and begins. While a neighbour in the lineage inherits, the check stays due.
+    /// Decides whether to inherit, and begins. While a neighbour in the lineage inherits, the check
+    /// stays due.
     async fn check_ancestry(&self) -> Result<Option<Inheritance>, StorageError> {
         if !self.is_ancestry_check_due() {
             return Ok(None);
         }
-        let (Some(mut check), Some((ancestor, lsn))) = (self.ancestry_now(), self.ancestor()) else { return Ok(None) };
+        let (Some(mut check), Some((ancestor, lsn))) = (self.ancestry_now(), self.ancestor())
+        else {
+            return Ok(None);
+        };
         let is_held = self.state().pins.has_holds();
         if is_held || ancestor.is_inheriting() || ancestor.lsns().ingest_lsn < lsn {
             return Ok(None);
         }
         // Both the estimate and the copy look only at files.
-        if ancestor.lsns().remote_consistent_lsn < lsn || ancestor.origin() == (Origin::Root { lsn }) {
+        if ancestor.lsns().remote_consistent_lsn < lsn
+            || ancestor.origin() == (Origin::Root { lsn })
+        {
             ancestor.flush().await?;
         }
 
         let mut goal = self.decide(&ancestor, lsn, &mut check).await?;
         check.may_move_later |= goal.is_some();
-        // The ancestor stands before the beginning of its own ancestor. It moves on from there by itself.
+        // The ancestor stands before the beginning of its own ancestor. It moves on from there by
+        // itself.
         if goal == Some(Move::Leave) && self.missing_pins(&ancestor, lsn).len() > 1 {
             goal = None;
         }
@@ -188,18 +211,32 @@ impl Timeline {
         Ok(inheritance)
     }
 
-    async fn decide(&self, ancestor: &Timeline, lsn: Lsn, check: &mut AncestryCheck) -> Result<Option<Move>, StorageError> {
+    async fn decide(
+        &self,
+        ancestor: &Timeline,
+        lsn: Lsn,
+        check: &mut AncestryCheck,
+    ) -> Result<Option<Move>, StorageError> {
         let limits = Limits::new(self.context.config.merge_bytes);
         let tree = self.files().tree.clone();
         let below = ancestor.ancestor();
         let is_only_child = check.is_only_child;
-        let child = Child { bytes: tree.bytes(), is_hidden: self.is_hidden(), is_only_child, has_grandparent: below.is_some() };
+        let child = Child {
+            bytes: tree.bytes(),
+            is_hidden: self.is_hidden(),
+            is_only_child,
+            has_grandparent: below.is_some(),
+        };
 
         // The cases that need no estimate.
         let is_before_ancestor = below.is_some_and(|(_, base)| lsn < base);
-        // Versions up to its base are copies: from a move that was given up, or from an earlier release, which made each part durable.
+        // Versions up to its base are copies: from a move that was given up, or from an earlier
+        // release, which made each part durable.
         let was_interrupted = is_only_child && tree.has_versions_until(lsn);
-        if is_before_ancestor || was_interrupted || plan::shortens_lineage(&child, ancestor.files().tree.bytes(), limits) {
+        if is_before_ancestor
+            || was_interrupted
+            || plan::shortens_lineage(&child, ancestor.files().tree.bytes(), limits)
+        {
             return Ok(Some(Move::Leave));
         }
         if tree.layers.is_empty() && !is_only_child {
@@ -213,15 +250,28 @@ impl Timeline {
     }
 
     /// Step 1. Returns `None` if the lineage has changed too much since the decision.
-    fn begin_inheriting(&self, ancestor: Arc<Timeline>, lsn: Lsn, goal: Move) -> Option<Inheritance> {
+    fn begin_inheriting(
+        &self,
+        ancestor: Arc<Timeline>,
+        lsn: Lsn,
+        goal: Move,
+    ) -> Option<Inheritance> {
         let reader = self.state().retention().first_reader(lsn)?;
-        // Under the locks of both, so that of two neighbours who begin at the same moment one sees the other's hold.
+        // Under the locks of both, so that of two neighbours who begin at the same moment one sees
+        // the other's hold.
         self.change(|state| {
             let distrusted_until = ancestor.change(|theirs| {
-                // The pin to which ours moves may be removed during the copy, so that position is held from now on.
+                // The pin to which ours moves may be removed during the copy, so that position is
+                // held from now on.
                 let held = if let Move::Lower(earlier) = goal { earlier } else { lsn };
-                let is_own = matches!(theirs.base, Origin::Root { .. }) || goal == Move::Leave || held > theirs.base.lsn();
-                if state.pins.has_holds() || theirs.is_inheriting(ancestor.id()) || !is_own || theirs.check_kept(held).is_err() {
+                let is_own = matches!(theirs.base, Origin::Root { .. })
+                    || goal == Move::Leave
+                    || held > theirs.base.lsn();
+                if state.pins.has_holds()
+                    || theirs.is_inheriting(ancestor.id())
+                    || !is_own
+                    || theirs.check_kept(held).is_err()
+                {
                     return None;
                 }
                 theirs.pins.hold(self.id(), held);
@@ -243,7 +293,8 @@ impl Timeline {
         })
     }
 
-    /// The timelines in which this one needs a new pin to leave `ancestor`, where it stands at `lsn`.
+    /// The timelines in which this one needs a new pin to leave `ancestor`, where it stands at
+    /// `lsn`.
     fn missing_pins(&self, ancestor: &Timeline, lsn: Lsn) -> Vec<Arc<Timeline>> {
         let Some((below, base)) = ancestor.ancestor() else { return Vec::new() };
         let mut holders = below.holders(base.min(lsn));
@@ -254,13 +305,15 @@ impl Timeline {
     /// Step 2, for the next keys.
     async fn copy_next(&self, inheritance: &mut Inheritance) -> Result<(), StorageError> {
         let _permit = self.context.merges.acquire().await;
-        let after = if let Move::Lower(earlier) = inheritance.goal { earlier } else { Lsn::INVALID };
+        let after =
+            if let Move::Lower(earlier) = inheritance.goal { earlier } else { Lsn::INVALID };
         let until = inheritance.lsn;
 
         let files = inheritance.ancestor.files();
         let sizes = Sizes::new(self.context.config.merge_bytes, files.tree.bytes());
         let span = next_keys(&files.tree, inheritance.next, sizes.partition);
-        let mut inputs: Vec<_> = files.tree.runs_in(&span).map(|run| files.open(run, &span)).collect();
+        let mut inputs: Vec<_> =
+            files.tree.runs_in(&span).map(|run| files.open(run, &span)).collect();
         for run in &mut inputs {
             run.retain(|(layer, _)| layer.meta.max_lsn > after && layer.meta.min_lsn <= until);
         }
@@ -285,9 +338,11 @@ impl Timeline {
         Ok(())
     }
 
-    /// Step 3, to where the ancestor stands. The new pin comes first; then one edit has the copy and the new base; the old pin goes last.
+    /// Step 3, to where the ancestor stands. The new pin comes first; then one edit has the copy
+    /// and the new base; the old pin goes last.
     ///
-    /// At each moment `former_ancestor` names the timeline whose pin is too much, so the next step removes that one, also after a crash.
+    /// At each moment `former_ancestor` names the timeline whose pin is too much, so the next step
+    /// removes that one, also after a crash.
     async fn leave(&self, inheritance: &mut Inheritance) -> Result<(), StorageError> {
         if let Some(holder) = self.missing_pins(&inheritance.ancestor, inheritance.lsn).pop() {
             self.change(|state| state.former_ancestor = Some(holder));
@@ -313,11 +368,12 @@ impl Timeline {
         Ok(())
     }
 
-    /// Step 3, to an earlier position of the same ancestor. A manifest has one pin for each child, so the copy comes first, then the pin
-    /// moves, and the base follows it.
+    /// Step 3, to an earlier position of the same ancestor. A manifest has one pin for each child,
+    /// so the copy comes first, then the pin moves, and the base follows it.
     ///
-    /// Dying in between leaves versions in both timelines, which readers count once. The manifest names that overlap, so earlier releases
-    /// refuse the timeline, and [`Timeline::resume_lowering`] does the rest.
+    /// Dying in between leaves versions in both timelines, which readers count once. The manifest
+    /// names that overlap, so earlier releases refuse the timeline, and
+    /// [`Timeline::resume_lowering`] does the rest.
     async fn lower(&self, inheritance: &mut Inheritance, lsn: Lsn) -> Result<(), StorageError> {
         self.change(|state| {
             put_below(state, inheritance);
@@ -342,7 +398,11 @@ impl Timeline {
         let overlap = self.state().overlap;
         let goal = match (overlap, pin) {
             (Some(Overlap::Lowering(goal)), _) => goal,
-            (Some(Overlap::Lasting), Some(pin)) if pin < base && self.gc_cutoff() >= self.origin().lsn() => pin,
+            (Some(Overlap::Lasting), Some(pin))
+                if pin < base && self.gc_cutoff() >= self.origin().lsn() =>
+            {
+                pin
+            }
             _ => return Ok(()),
         };
 
@@ -355,7 +415,9 @@ impl Timeline {
                 ancestor.change(State::note_release);
             }
             // The branch that stood there was deleted before our pin had moved.
-            Err(StorageError::Expired { .. }) => self.change(|state| state.overlap = Some(Overlap::Lasting)),
+            Err(StorageError::Expired { .. }) => {
+                self.change(|state| state.overlap = Some(Overlap::Lasting))
+            }
             Err(error) => return Err(error),
         }
         self.publish().await
@@ -369,34 +431,44 @@ impl Timeline {
         });
     }
 
-    /// Whether an earlier release has copied a part of this timeline into its child, and would copy only the rest if it came back. That rest
-    /// would lack what this timeline inherits meanwhile. Opening the child here takes the note of that part out of its manifest.
+    /// Whether an earlier release has copied a part of this timeline into its child, and would copy
+    /// only the rest if it came back. That rest would lack what this timeline inherits meanwhile.
+    /// Opening the child here takes the note of that part out of its manifest.
     async fn is_partly_copied(&self) -> Result<bool, StorageError> {
         // Earlier releases copied only into the one child of a hidden timeline.
-        let children: Vec<TimelineId> = self.state().pins.by_child().keys().take(2).copied().collect();
+        let children: Vec<TimelineId> =
+            self.state().pins.by_child().keys().take(2).copied().collect();
         let (true, [child]) = (self.is_hidden(), &children[..]) else { return Ok(false) };
 
-        let newest = unless_damaged(read_newest(&*self.context.bucket, &self.context.prefix(*child)).await)?;
+        let newest =
+            unless_damaged(read_newest(&*self.context.bucket, &self.context.prefix(*child)).await)?;
         Ok(newest.is_some_and(|newest| newest.content.head.inherited_until.is_some()))
     }
 }
 
-/// The keys from `from` on that have about `bytes`. All versions of a key are copied together, since the ancestor may merge them between
-/// two steps.
+/// The keys from `from` on that have about `bytes`. All versions of a key are copied together,
+/// since the ancestor may merge them between two steps.
 fn next_keys(tree: &Tree, from: KeyLsn, bytes: u64) -> Span {
     let mut samples = sorted_samples(tree, tree.runs_in(&(from..KeyLsn::END)));
     samples.retain(|(key_lsn, _)| *key_lsn >= from);
     from..key_lsn_after(&samples, bytes).map_or(KeyLsn::END, |last| last.key_span().end)
 }
 
-/// Makes the copy the oldest run of each cell. Up to its first reader, the child's versions need no merge with it (hazard H-S62).
+/// Makes the copy the oldest run of each cell. Up to its first reader, the child's versions need no
+/// merge with it (hazard H-S62).
 fn put_below(state: &mut State, inheritance: &mut Inheritance) {
-    let merged_until = if state.files.tree.has_versions_until(inheritance.lsn) { Lsn::INVALID } else { inheritance.reader };
+    let merged_until = if state.files.tree.has_versions_until(inheritance.lsn) {
+        Lsn::INVALID
+    } else {
+        inheritance.reader
+    };
     let cutoff = state.gc_cutoff;
     state.edit_tree(std::mem::take(&mut inheritance.layers), |tree, mut copy| {
         copy.iter_mut().for_each(|slice| slice.cutoff = cutoff);
         tree.spread(&copy, |runs, part| {
-            runs.iter_mut().flatten().for_each(|slice| slice.cutoff = slice.cutoff.min(merged_until));
+            runs.iter_mut()
+                .flatten()
+                .for_each(|slice| slice.cutoff = slice.cutoff.min(merged_until));
             runs.insert(0, part);
         });
     });

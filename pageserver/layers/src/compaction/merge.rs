@@ -60,7 +60,10 @@ pub struct MergedRuns {
 impl MergedRuns {
     /// At the first entry of all.
     pub async fn new(runs: Vec<OpenRun>) -> Result<MergedRuns, StorageError> {
-        let cursors = runs.into_iter().map(|run| Cursor { slices: run.into(), blocks: VecDeque::new(), value: None }).collect();
+        let cursors = runs
+            .into_iter()
+            .map(|run| Cursor { slices: run.into(), blocks: VecDeque::new(), value: None })
+            .collect();
         let mut merged = MergedRuns { cursors, key_lsns: BinaryHeap::new() };
         for number in 0..merged.cursors.len() {
             merged.advance(number).await?;
@@ -75,7 +78,8 @@ impl MergedRuns {
         Ok(())
     }
 
-    /// The next entries; none at the end. A version that lies in several runs comes once, whole if it is whole in one.
+    /// The next entries; none at the end. A version that lies in several runs comes once, whole if
+    /// it is whole in one.
     pub async fn piece(&mut self) -> Result<Vec<Entry>, StorageError> {
         let mut piece: Vec<Entry> = Vec::new();
         let mut bytes = 0;
@@ -84,7 +88,8 @@ impl MergedRuns {
             && (bytes < PIECE_BYTES || last == Some(key_lsn))
         {
             self.key_lsns.pop();
-            let (Some(key), Some(value)) = (key_lsn.key(), self.cursors[number].value.take()) else {
+            let (Some(key), Some(value)) = (key_lsn.key(), self.cursors[number].value.take())
+            else {
                 return Err(StorageError::Corrupt(format!("entry {key_lsn} has no valid key")));
             };
             bytes += value.bytes().len() + KeyLsn::LEN;

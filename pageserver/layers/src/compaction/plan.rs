@@ -1,7 +1,9 @@
-//! Decides what compaction does next, and what the tree looks like afterwards. Pure: values in, values out.
+//! Decides what compaction does next, and what the tree looks like afterwards. Pure: values in,
+//! values out.
 //!
-//! Two things are bounded here. *Depth*: there are at most four shared runs and six in a cell, and one more of each until its merge has
-//! ended, so a read meets twelve at most. *Garbage*: a cell is written anew when a quarter of it may be of no use to anybody.
+//! Two things are bounded here. *Depth*: there are at most four shared runs and six in a cell, and
+//! one more of each until its merge has ended, so a read meets twelve at most. *Garbage*: a cell is
+//! written anew when a quarter of it may be of no use to anybody.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,14 +20,17 @@ use crate::tree::{Run, SharedRun, Slice, Tree, bytes_of};
 pub const SHARED_RUNS_MAX: usize = 4;
 /// Most runs of a cell at rest.
 const PARTITION_RUNS_MAX: usize = 6;
-/// A cell's merge for depth may read so many times its two newest runs at once. A larger merge waits for its turn.
+/// A cell's merge for depth may read so many times its two newest runs at once. A larger merge
+/// waits for its turn.
 const MERGE_AT_ONCE: u64 = 4;
-/// A cell is written anew when one of so many bytes is garbage: at most three bytes are written for each that is freed.
+/// A cell is written anew when one of so many bytes is garbage: at most three bytes are written for
+/// each that is freed.
 const PARTITION_GARBAGE_ONE_IN: u64 = 4;
 /// Shared runs are cut into cells when their garbage is one of so many bytes of the timeline.
 const SHARED_GARBAGE_ONE_IN: u64 = 16;
 
-/// How large things may grow, in bytes. Smaller for small timelines, so that no merge holds much of one twice.
+/// How large things may grow, in bytes. Smaller for small timelines, so that no merge holds much of
+/// one twice.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
     /// What one merge reads.
@@ -37,13 +42,15 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// For a timeline of `bytes`, if a merge may read `merge`. The margins are for the next flush, and because slices are only estimated.
+    /// For a timeline of `bytes`, if a merge may read `merge`. The margins are for the next flush,
+    /// and because slices are only estimated.
     pub fn new(merge: u64, bytes: u64) -> Sizes {
         let unit = (bytes / 6).clamp(merge / 128, merge);
         Sizes { merge, shared: unit / 8 * 7, partition: unit / 4 * 3 }
     }
 
-    /// Size of the files that a merge writes. A cell has several, so that little of it lies across the border when it is split.
+    /// Size of the files that a merge writes. A cell has several, so that little of it lies across
+    /// the border when it is split.
     pub const fn file(&self) -> u64 {
         self.partition / 4
     }
@@ -69,27 +76,43 @@ impl Merge {
     /// The runs that it reads.
     pub fn inputs<'a>(&self, tree: &'a Tree) -> Vec<&'a Run> {
         match self {
-            Merge::Shared(range) => tree.shared[range.clone()].iter().map(|shared| &shared.run).collect(),
+            Merge::Shared(range) => {
+                tree.shared[range.clone()].iter().map(|shared| &shared.run).collect()
+            }
             Merge::Cut(count) => Merge::Shared(0..*count).inputs(tree),
-            Merge::Partition { span, kept } => tree.partitions[&span.start][*kept..].iter().collect(),
+            Merge::Partition { span, kept } => {
+                tree.partitions[&span.start][*kept..].iter().collect()
+            }
         }
     }
 
     /// The places at which its output goes on in a new file.
     pub fn borders(&self, tree: &Tree) -> Vec<KeyLsn> {
-        if let Merge::Cut(_) = self { tree.partitions.keys().copied().collect() } else { Vec::new() }
+        if let Merge::Cut(_) = self {
+            tree.partitions.keys().copied().collect()
+        } else {
+            Vec::new()
+        }
     }
 
-    /// Puts its output, which may be empty, in the place of its inputs. It was written with this `cutoff`.
+    /// Puts its output, which may be empty, in the place of its inputs. It was written with this
+    /// `cutoff`.
     pub fn apply(&self, tree: &mut Tree, output: Run, cutoff: Lsn) {
         match self {
             Merge::Shared(range) => {
-                let merged = SharedRun { start: tree.shared[range.start].start, end: tree.shared[range.end - 1].end, run: output };
-                tree.shared.splice(range.clone(), Some(merged).filter(|merged| !merged.run.is_empty()));
+                let merged = SharedRun {
+                    start: tree.shared[range.start].start,
+                    end: tree.shared[range.end - 1].end,
+                    run: output,
+                };
+                tree.shared
+                    .splice(range.clone(), Some(merged).filter(|merged| !merged.run.is_empty()));
                 return;
             }
             Merge::Cut(count) => drop(tree.shared.drain(..count)),
-            Merge::Partition { span, kept } => tree.partitions.entry(span.start).or_default().truncate(*kept),
+            Merge::Partition { span, kept } => {
+                tree.partitions.entry(span.start).or_default().truncate(*kept)
+            }
         }
         tree.spread(&output, |runs, mut part| {
             if runs.is_empty() {
@@ -141,7 +164,8 @@ pub struct Survey {
     pub retention: Retention,
     /// Samples that a truncation or a drop has ended before anybody can read them.
     pub ended: BTreeSet<KeyLsn>,
-    /// Layers that were written for the sake of garbage under it. Doing so again would free nothing, whatever their samples say.
+    /// Layers that were written for the sake of garbage under it. Doing so again would free
+    /// nothing, whatever their samples say.
     pub rewritten: BTreeSet<LayerName>,
 }
 
@@ -151,19 +175,24 @@ impl Survey {
         let lsn = sample.key_lsn.lsn();
         let Some(reader) = self.retention.first_reader(lsn) else { return true };
         let has_left_the_window = slice.cutoff < lsn && lsn <= self.retention.cutoff;
-        has_left_the_window || sample.until.is_some_and(|until| until <= reader) || self.ended.contains(&sample.key_lsn)
+        has_left_the_window
+            || sample.until.is_some_and(|until| until <= reader)
+            || self.ended.contains(&sample.key_lsn)
     }
 
     fn garbage(&self, tree: &Tree, slice: &Slice) -> u64 {
         if self.rewritten.contains(&slice.layer) {
             return 0;
         }
-        tree.samples(slice).filter(|(sample, _)| self.is_garbage(slice, sample)).map(|(_, bytes)| bytes).sum()
+        tree.samples(slice)
+            .filter(|(sample, _)| self.is_garbage(slice, sample))
+            .map(|(_, bytes)| bytes)
+            .sum()
     }
 }
 
-/// Plans for one tree. The caller takes a [reshape](Planner::reshape) first, then merges [for depth](Planner::for_depth), then [for
-/// garbage](Planner::for_garbage).
+/// Plans for one tree. The caller takes a [reshape](Planner::reshape) first, then merges [for
+/// depth](Planner::for_depth), then [for garbage](Planner::for_garbage).
 pub struct Planner<'a> {
     /// The tree.
     pub tree: &'a Tree,
@@ -186,26 +215,39 @@ impl Planner<'_> {
     }
 
     fn damage_in(&self, run: &Run) -> impl Iterator<Item = &Unreadable> {
-        let hits = |damage: &Unreadable, slice: &Slice| slice.layer == damage.layer && overlap(&slice.span, &damage.span).is_some();
+        let hits = |damage: &Unreadable, slice: &Slice| {
+            slice.layer == damage.layer && overlap(&slice.span, &damage.span).is_some()
+        };
         self.unreadable.iter().filter(move |damage| run.iter().any(|slice| hits(damage, slice)))
     }
 
     /// How many of a cell's oldest runs cannot be merged now.
     fn blocked(&self, runs: &[Run]) -> usize {
-        runs.iter().rposition(|run| self.damage_in(run).any(|damage| damage.is_paused)).map_or(0, |newest| newest + 1)
+        runs.iter()
+            .rposition(|run| self.damage_in(run).any(|damage| damage.is_paused))
+            .map_or(0, |newest| newest + 1)
     }
 
-    /// Keeps cells at their size, and gives damage a cell of its own, so that it holds up no other keys.
+    /// Keeps cells at their size, and gives damage a cell of its own, so that it holds up no other
+    /// keys.
     pub fn reshape(&self) -> Option<Reshape> {
-        if self.shared().any(|run| self.damage_in(run).next().is_some() || bytes_of(run) > self.sizes.merge) {
+        if self
+            .shared()
+            .any(|run| self.damage_in(run).next().is_some() || bytes_of(run) > self.sizes.merge)
+        {
             return Some(Reshape::Lower);
         }
         // The cell before this one, unless it is damaged: its bytes and its number of runs.
         let mut before: Option<(u64, usize)> = None;
         for (span, runs) in self.partitions() {
             let is_inside = |key_lsn: &KeyLsn| span.start < *key_lsn && *key_lsn < span.end;
-            let damage: Vec<&Unreadable> = runs.iter().flat_map(|run| self.damage_in(run)).collect();
-            if let Some(edge) = damage.iter().flat_map(|damage| [damage.span.start, damage.span.end]).find(is_inside) {
+            let damage: Vec<&Unreadable> =
+                runs.iter().flat_map(|run| self.damage_in(run)).collect();
+            if let Some(edge) = damage
+                .iter()
+                .flat_map(|damage| [damage.span.start, damage.span.end])
+                .find(is_inside)
+            {
                 return Some(Reshape::Split(edge));
             }
             let bytes: u64 = runs.iter().map(bytes_of).sum();
@@ -216,7 +258,10 @@ impl Planner<'_> {
             }
             let is_between_keys = span.start.lsn() == Lsn::INVALID;
             let is_small = |other: u64| other + bytes <= self.sizes.partition / 2;
-            if damage.is_empty() && before.is_some_and(|(other, runs)| is_small(other) && (is_between_keys || runs <= 1)) {
+            if damage.is_empty()
+                && before
+                    .is_some_and(|(other, runs)| is_small(other) && (is_between_keys || runs <= 1))
+            {
                 return Some(Reshape::Join(span.start));
             }
             before = damage.is_empty().then_some((bytes, runs.len()));
@@ -224,19 +269,26 @@ impl Planner<'_> {
         None
     }
 
-    /// The merges that bring the number of runs back to its bounds. None of them changes the inputs of another.
+    /// The merges that bring the number of runs back to its bounds. None of them changes the inputs
+    /// of another.
     pub fn for_depth(&self) -> Vec<Merge> {
         let shared: Vec<u64> = self.shared().map(bytes_of).collect();
         let is_full = shared.iter().sum::<u64>() > self.sizes.shared;
         if !is_full && shared.len() > SHARED_RUNS_MAX {
             return vec![Merge::Shared(runs_to_keep(&shared, SHARED_RUNS_MAX)..shared.len())];
         }
-        let too_deep = self.partitions().filter(|(_, runs)| runs.len() > PARTITION_RUNS_MAX).filter_map(|(span, runs)| {
-            let sizes: Vec<u64> = runs.iter().map(bytes_of).collect();
-            let untouched = runs_out_of_turn(&sizes, PARTITION_RUNS_MAX, draw(span.start, runs));
-            let kept = (untouched + runs_to_keep(&sizes[untouched..], PARTITION_RUNS_MAX - untouched)).max(self.blocked(runs));
-            (kept + 1 < runs.len()).then_some(Merge::Partition { span, kept })
-        });
+        let too_deep = self
+            .partitions()
+            .filter(|(_, runs)| runs.len() > PARTITION_RUNS_MAX)
+            .filter_map(|(span, runs)| {
+                let sizes: Vec<u64> = runs.iter().map(bytes_of).collect();
+                let untouched =
+                    runs_out_of_turn(&sizes, PARTITION_RUNS_MAX, draw(span.start, runs));
+                let kept = (untouched
+                    + runs_to_keep(&sizes[untouched..], PARTITION_RUNS_MAX - untouched))
+                .max(self.blocked(runs));
+                (kept + 1 < runs.len()).then_some(Merge::Partition { span, kept })
+            });
         let merges: Vec<Merge> = too_deep.collect();
         // Cells first: a cut adds a run to each of them.
         if merges.is_empty() && is_full { vec![self.cut()] } else { merges }
@@ -257,7 +309,8 @@ impl Planner<'_> {
         if in_shared * SHARED_GARBAGE_ONE_IN > tree.bytes() {
             return Some(self.cut());
         }
-        // A file stays whole until its last slice is replaced. What is replaced already counts as garbage of the others.
+        // A file stays whole until its last slice is replaced. What is replaced already counts as
+        // garbage of the others.
         let mut named: BTreeMap<LayerName, (u64, u64)> = BTreeMap::new();
         for slice in tree.slices() {
             let (bytes, slices) = named.entry(slice.layer).or_default();
@@ -268,20 +321,32 @@ impl Planner<'_> {
             let (bytes, slices) = named[&slice.layer];
             tree.layers[&slice.layer].size.saturating_sub(bytes) / slices
         };
-        let shares = self.partitions().filter(|(_, runs)| self.blocked(runs) == 0).filter_map(|(span, runs)| {
-            let garbage: u64 = runs.iter().flatten().map(|slice| survey.garbage(tree, slice) + replaced_beside(slice)).sum();
-            let bytes: u64 = runs.iter().flatten().map(|slice| slice.bytes + replaced_beside(slice)).sum();
-            (garbage > 0 && garbage * PARTITION_GARBAGE_ONE_IN >= bytes).then(|| (garbage * 100 / bytes.max(1), span))
-        });
-        shares.max_by_key(|(percent, _)| *percent).map(|(_, span)| Merge::Partition { span, kept: 0 })
+        let shares = self.partitions().filter(|(_, runs)| self.blocked(runs) == 0).filter_map(
+            |(span, runs)| {
+                let garbage: u64 = runs
+                    .iter()
+                    .flatten()
+                    .map(|slice| survey.garbage(tree, slice) + replaced_beside(slice))
+                    .sum();
+                let bytes: u64 =
+                    runs.iter().flatten().map(|slice| slice.bytes + replaced_beside(slice)).sum();
+                (garbage > 0 && garbage * PARTITION_GARBAGE_ONE_IN >= bytes)
+                    .then(|| (garbage * 100 / bytes.max(1), span))
+            },
+        );
+        shares
+            .max_by_key(|(percent, _)| *percent)
+            .map(|(_, span)| Merge::Partition { span, kept: 0 })
     }
 }
 
-/// How many of the oldest runs stay as they are when there are more than `runs_max`. `sizes` are their bytes, oldest first.
+/// How many of the oldest runs stay as they are when there are more than `runs_max`. `sizes` are
+/// their bytes, oldest first.
 ///
-/// This is Bentley and Saxe's binomial transform, told by sizes so that runs need not arrive in equal portions. In it the run that is `i`th
-/// from the top has `d / i` times the bytes of all above it when its turn comes, and `d` grows by one with each merge that it has seen. The
-/// run with the lowest `d` is merged with all above it.
+/// This is Bentley and Saxe's binomial transform, told by sizes so that runs need not arrive in
+/// equal portions. In it the run that is `i`th from the top has `d / i` times the bytes of all
+/// above it when its turn comes, and `d` grows by one with each merge that it has seen. The run
+/// with the lowest `d` is merged with all above it.
 pub fn runs_to_keep(sizes: &[u64], runs_max: usize) -> usize {
     let merges_seen = |run: &usize| {
         let above: u64 = sizes[run + 1..].iter().sum::<u64>().max(1);
@@ -290,16 +355,21 @@ pub fn runs_to_keep(sizes: &[u64], runs_max: usize) -> usize {
     (0..runs_max).min_by_key(merges_seen).unwrap_or(0)
 }
 
-/// How many of a cell's oldest runs take no part in its next merge, even if they are due. `draw` is evenly spread over all its values.
+/// How many of a cell's oldest runs take no part in its next merge, even if they are due. `draw` is
+/// evenly spread over all its values.
 ///
-/// Evenly written cells have runs of the same sizes, so all would be due for their largest merge after the same cut, and the next cut would
-/// wait until the whole timeline is written anew (hazard H-S64). So a merge that is `n` times as large as allowed gets its turn after one cut
-/// in `n`, and the cell makes a smaller one meanwhile. The work between two cuts then does not grow with the timeline.
+/// Evenly written cells have runs of the same sizes, so all would be due for their largest merge
+/// after the same cut, and the next cut would wait until the whole timeline is written anew (hazard
+/// H-S64). So a merge that is `n` times as large as allowed gets its turn after one cut in `n`, and
+/// the cell makes a smaller one meanwhile. The work between two cuts then does not grow with the
+/// timeline.
 fn runs_out_of_turn(sizes: &[u64], runs_max: usize, draw: u32) -> usize {
     let bytes_from = |run: usize| u128::from(sizes[run..].iter().sum::<u64>());
     let smallest = runs_max - 1;
     let allowed = bytes_from(smallest) * u128::from(MERGE_AT_ONCE);
-    (0..smallest).find(|run| (bytes_from(*run) * u128::from(draw)) >> u32::BITS <= allowed).unwrap_or(smallest)
+    (0..smallest)
+        .find(|run| (bytes_from(*run) * u128::from(draw)) >> u32::BITS <= allowed)
+        .unwrap_or(smallest)
 }
 
 /// A number that differs from cell to cell and from cut to cut: the names of layers are random.
@@ -310,7 +380,8 @@ fn draw(partition: KeyLsn, runs: &[Run]) -> u32 {
     hasher.finish() as u32
 }
 
-/// The place that divides the bytes of a cell in two, between keys if that leaves something on both sides.
+/// The place that divides the bytes of a cell in two, between keys if that leaves something on both
+/// sides.
 fn middle(tree: &Tree, runs: &[Run]) -> Option<KeyLsn> {
     let samples = sorted_samples(tree, runs.iter());
     let first = samples.first()?.0;
@@ -320,7 +391,11 @@ fn middle(tree: &Tree, runs: &[Run]) -> Option<KeyLsn> {
 
 /// The places of the samples of `runs` in order, with the bytes that each stands for.
 pub fn sorted_samples<'a>(tree: &Tree, runs: impl Iterator<Item = &'a Run>) -> Vec<(KeyLsn, u64)> {
-    let mut samples: Vec<_> = runs.flatten().flat_map(|slice| tree.samples(slice)).map(|(sample, bytes)| (sample.key_lsn, bytes)).collect();
+    let mut samples: Vec<_> = runs
+        .flatten()
+        .flat_map(|slice| tree.samples(slice))
+        .map(|(sample, bytes)| (sample.key_lsn, bytes))
+        .collect();
     samples.sort_unstable();
     samples
 }

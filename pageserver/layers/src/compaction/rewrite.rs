@@ -1,4 +1,5 @@
-//! Turns runs into new layers: reads them as one stream, prunes it, shortens its chains and writes it.
+//! Turns runs into new layers: reads them as one stream, prunes it, shortens its chains and writes
+//! it.
 
 use std::sync::Arc;
 
@@ -35,9 +36,12 @@ pub struct Rewrite<'a> {
 }
 
 impl Timeline {
-    /// Writes the new layers and uploads each when it is finished, so that the local disk holds one at a time. Layers that the caller does
-    /// not put into the tree are deleted again.
-    pub(crate) async fn rewrite(&self, rewrite: Rewrite<'_>) -> Result<Vec<Arc<Layer>>, StorageError> {
+    /// Writes the new layers and uploads each when it is finished, so that the local disk holds one
+    /// at a time. Layers that the caller does not put into the tree are deleted again.
+    pub(crate) async fn rewrite(
+        &self,
+        rewrite: Rewrite<'_>,
+    ) -> Result<Vec<Arc<Layer>>, StorageError> {
         let Rewrite { inputs, retention, oldest_from, inherited, borders, file_bytes } = rewrite;
         let work = async {
             let mut entries = MergedRuns::new(inputs).await?;
@@ -72,7 +76,8 @@ impl Timeline {
             if !layer.local.path().exists() {
                 return Err(error);
             }
-            // The work is done: an object store that is away for a while does not make us do it again.
+            // The work is done: an object store that is away for a while does not make us do it
+            // again.
             self.report(MERGING, Some(&error));
             tokio::time::sleep(backoff.next_delay()).await;
         }

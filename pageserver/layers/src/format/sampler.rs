@@ -5,7 +5,8 @@ use crate::layer_meta::Sample;
 
 /// Samples of one file. Each stands for 6 percent of it, and takes some 70 bytes of a manifest.
 const SAMPLES: u64 = 16;
-/// At so many candidates every second one is dropped. Enough to follow blocks that compress a hundred times better than others.
+/// At so many candidates every second one is dropped. Enough to follow blocks that compress a
+/// hundred times better than others.
 const CANDIDATES_MAX: usize = 4096;
 
 /// Sees all entries of one file, in their order.
@@ -29,7 +30,9 @@ impl Sampler {
     pub fn add_entry(&mut self, key_lsn: KeyLsn, is_whole: bool, bytes: usize) {
         if is_whole {
             let earlier = self.candidates.iter_mut().rev();
-            for replaced in earlier.take_while(|other| other.until.is_none() && other.key_lsn.key_bytes() == key_lsn.key_bytes()) {
+            for replaced in earlier.take_while(|other| {
+                other.until.is_none() && other.key_lsn.key_bytes() == key_lsn.key_bytes()
+            }) {
                 replaced.until = Some(key_lsn.lsn());
             }
         }

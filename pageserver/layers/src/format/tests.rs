@@ -11,7 +11,11 @@ fn file() -> (Vec<u8>, LayerMeta) {
     for block in 0..20 {
         for lsn in 1..=3 {
             let bytes = Bytes::from(vec![(block * 3 + lsn) as u8; 3000]);
-            encoder.push(&key(block * 2), Lsn(u64::from(lsn)), &if lsn == 1 { Value::Whole(bytes) } else { Value::Delta(bytes) });
+            encoder.push(
+                &key(block * 2),
+                Lsn(u64::from(lsn)),
+                &if lsn == 1 { Value::Whole(bytes) } else { Value::Delta(bytes) },
+            );
         }
     }
     let mut bytes = encoder.take();
@@ -28,7 +32,9 @@ fn versions(file: &[u8], meta: &LayerMeta, key: Key) -> Result<Vec<crate::Versio
     let span = search.span(Lsn::MAX);
     if index.may_contain(&key) {
         for block in index.blocks.iter().rev() {
-            if Block::decode(&file[block.range.start as usize..block.range.end as usize], block)?.search(&mut search, &span) {
+            if Block::decode(&file[block.range.start as usize..block.range.end as usize], block)?
+                .search(&mut search, &span)
+            {
                 break;
             }
         }
@@ -43,9 +49,8 @@ fn what_is_written_is_read() {
         let found = versions(&file, &meta, key(block * 2)).unwrap();
         let lsns: Vec<u64> = found.iter().map(|version| version.lsn.0).collect();
         assert_eq!(lsns, [1, 2, 3]);
-        assert!(
-            found.iter().enumerate().all(|(index, version)| version.value.bytes()[..] == vec![(block * 3) as u8 + index as u8 + 1; 3000])
-        );
+        assert!(found.iter().enumerate().all(|(index, version)| version.value.bytes()[..]
+            == vec![(block * 3) as u8 + index as u8 + 1; 3000]));
         assert_eq!(versions(&file, &meta, key(block * 2 + 1)).unwrap(), []);
     }
 }
@@ -54,7 +59,8 @@ fn what_is_written_is_read() {
 #[test]
 fn damage_is_noticed() {
     let (file, meta) = file();
-    let good: Vec<_> = (0..20).map(|block| versions(&file, &meta, key(block * 2)).unwrap()).collect();
+    let good: Vec<_> =
+        (0..20).map(|block| versions(&file, &meta, key(block * 2)).unwrap()).collect();
     let mut errors = 0;
     for at in 0..file.len() {
         let mut bad = file.clone();
@@ -76,7 +82,11 @@ fn damage_is_noticed() {
 #[test]
 fn samples_follow_the_stored_bytes() {
     let mut encoder = Encoder::new();
-    let noise = |seed: u32| (0..250).flat_map(|n| hash(&key(seed * 250 + n).encode()).to_le_bytes()).collect::<Vec<u8>>();
+    let noise = |seed: u32| {
+        (0..250)
+            .flat_map(|n| hash(&key(seed * 250 + n).encode()).to_le_bytes())
+            .collect::<Vec<u8>>()
+    };
     for block in 0..1000 {
         let old = if block < 500 { vec![0; 2000] } else { noise(block) };
         encoder.push(&key(block), Lsn(1), &Value::Whole(old.into()));
@@ -85,7 +95,11 @@ fn samples_follow_the_stored_bytes() {
     let (_, meta) = encoder.finish(LayerName { epoch: 1, number: 7 }).unwrap();
     let from = |block| meta.samples_in(&(KeyLsn::new(&key(block), Lsn(0))..KeyLsn::END)).len();
     assert_eq!([0, 500, 750].map(from), [16, 16, 8]);
-    assert!(meta.samples.iter().all(|sample| sample.until == (sample.key_lsn.lsn() == Lsn(1)).then_some(Lsn(2))));
+    assert!(
+        meta.samples
+            .iter()
+            .all(|sample| sample.until == (sample.key_lsn.lsn() == Lsn(1)).then_some(Lsn(2)))
+    );
 }
 
 proptest::proptest! {

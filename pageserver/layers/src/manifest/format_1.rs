@@ -1,4 +1,5 @@
-//! Reads manifests of format 1, each of which says everything. Their runs become the stack of one cell, which merges then split.
+//! Reads manifests of format 1, each of which says everything. Their runs become the stack of one
+//! cell, which merges then split.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,11 +41,17 @@ pub fn decode(bytes: &[u8]) -> serde_json::Result<(Stamp, Content)> {
     let old: Manifest = serde_json::from_slice(bytes)?;
     // Of these files only two entries are known, until they are merged for the first time.
     let with_samples = |layer: LayerMeta| {
-        let samples = [layer.first, layer.last].map(|key_lsn| Sample { key_lsn, until: None }).to_vec();
+        let samples =
+            [layer.first, layer.last].map(|key_lsn| Sample { key_lsn, until: None }).to_vec();
         Arc::new(LayerMeta { samples, ..layer })
     };
     let mut tree = Tree::default();
-    let runs = old.runs.into_iter().rev().map(|run| tree.add(run.layers.into_iter().map(with_samples))).collect();
+    let runs = old
+        .runs
+        .into_iter()
+        .rev()
+        .map(|run| tree.add(run.layers.into_iter().map(with_samples)))
+        .collect();
     tree.partitions.insert(KeyLsn::MIN, runs);
     let empty = Content::empty(old.origin, old.attributes);
     let head = Head {

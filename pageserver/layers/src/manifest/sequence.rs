@@ -1,8 +1,10 @@
-//! The sequence of a timeline's manifests in the object store: reads its end and adds to it, by the rules in `rules`.
+//! The sequence of a timeline's manifests in the object store: reads its end and adds to it, by the
+//! rules in `rules`.
 //!
-//! Dying before a put: the old manifest holds, and layers that only the new one names are left over; the next writer to attach removes
-//! them. Dying after it: the new one holds. A caller that goes away in the middle, or an unknown outcome: the manifest stays unresolved,
-//! and whoever comes next repeats that very put before anything else.
+//! Dying before a put: the old manifest holds, and layers that only the new one names are left
+//! over; the next writer to attach removes them. Dying after it: the new one holds. A caller that
+//! goes away in the middle, or an unknown outcome: the manifest stays unresolved, and whoever comes
+//! next repeats that very put before anything else.
 
 use std::sync::Arc;
 
@@ -43,14 +45,31 @@ pub enum Outcome {
 
 impl ManifestSequence {
     /// Puts the first manifest of a new timeline; `None` if somebody else has done so.
-    pub async fn begin(bucket: Arc<dyn Bucket>, prefix: String, content: Content) -> Result<Option<ManifestSequence>, StorageError> {
+    pub async fn begin(
+        bucket: Arc<dyn Bucket>,
+        prefix: String,
+        content: Content,
+    ) -> Result<Option<ManifestSequence>, StorageError> {
         let (first, body) = encode(None, Stamp::first(rand::random()), content)?;
-        let is_created = bucket::put_once(&*bucket, &key(&prefix, first.stamp.sequence), body).await?;
-        Ok(is_created.then_some(ManifestSequence { bucket, prefix, newest: first, is_ours: true, unresolved: None }))
+        let is_created =
+            bucket::put_once(&*bucket, &key(&prefix, first.stamp.sequence), body).await?;
+        Ok(is_created.then_some(ManifestSequence {
+            bucket,
+            prefix,
+            newest: first,
+            is_ours: true,
+            unresolved: None,
+        }))
     }
 
-    /// Goes on after `newest`. `is_ours` says that this process has put it and left nothing unfinished; otherwise the next manifest attaches.
-    pub const fn resume(bucket: Arc<dyn Bucket>, prefix: String, newest: Manifest, is_ours: bool) -> ManifestSequence {
+    /// Goes on after `newest`. `is_ours` says that this process has put it and left nothing
+    /// unfinished; otherwise the next manifest attaches.
+    pub const fn resume(
+        bucket: Arc<dyn Bucket>,
+        prefix: String,
+        newest: Manifest,
+        is_ours: bool,
+    ) -> ManifestSequence {
         ManifestSequence { bucket, prefix, newest, is_ours, unresolved: None }
     }
 
@@ -66,7 +85,11 @@ impl ManifestSequence {
 
     /// The epoch under which we write.
     pub const fn epoch(&self) -> u32 {
-        if self.is_ours { self.newest.stamp.writer_epoch } else { self.newest.stamp.writer_epoch + 1 }
+        if self.is_ours {
+            self.newest.stamp.writer_epoch
+        } else {
+            self.newest.stamp.writer_epoch + 1
+        }
     }
 
     /// Whether the newest manifest is ours and no put is unresolved.
@@ -74,9 +97,11 @@ impl ManifestSequence {
         self.is_ours && self.unresolved.is_none()
     }
 
-    /// Prepares a manifest that says `content`. Returns whether there is one to put: not if the newest already says so.
+    /// Prepares a manifest that says `content`. Returns whether there is one to put: not if the
+    /// newest already says so.
     ///
-    /// If a put is unresolved, that manifest has to come first: nothing else is prepared, and the caller repeats this call after it.
+    /// If a put is unresolved, that manifest has to come first: nothing else is prepared, and the
+    /// caller repeats this call after it.
     pub fn prepare(&mut self, content: Content) -> Result<bool, StorageError> {
         if !rules::can_begin_put(self.unresolved.as_ref().map(|(manifest, _)| &manifest.stamp)) {
             return Ok(true);
@@ -88,7 +113,10 @@ impl ManifestSequence {
         let newest = self.newest.stamp;
         let next = if self.is_ours { newest.next(nonce) } else { newest.attaching(nonce) };
         if !rules::can_follow(&newest, &next, self.is_ours) {
-            return Err(StorageError::Invalid(format!("manifest {} would break the order of writers", next.sequence)));
+            return Err(StorageError::Invalid(format!(
+                "manifest {} would break the order of writers",
+                next.sequence
+            )));
         }
         self.unresolved = Some(encode(Some(&self.newest), next, content)?);
         Ok(true)
@@ -99,7 +127,8 @@ impl ManifestSequence {
         self.unresolved.as_ref().filter(|_| !self.is_ours).map(|(manifest, _)| manifest.stamp.nonce)
     }
 
-    /// Puts the prepared manifest. After an error its outcome is unknown, and the next call repeats the same put.
+    /// Puts the prepared manifest. After an error its outcome is unknown, and the next call repeats
+    /// the same put.
     pub async fn put(&mut self) -> Result<Outcome, StorageError> {
         // It stays in its place while we wait: the caller may go away.
         let Some((next, body)) = self.unresolved.clone() else { return Ok(Outcome::Durable) };
@@ -107,7 +136,9 @@ impl ManifestSequence {
         let key = key(&self.prefix, number);
         let is_created = bucket::put_once(&*self.bucket, &key, body).await?;
         // Rule 3: another writer may have gone on and deleted this number since we looked.
-        if !is_created || newest_key(&*self.bucket, &self.prefix).await?.is_some_and(|newest| newest < key) {
+        if !is_created
+            || newest_key(&*self.bucket, &self.prefix).await?.is_some_and(|newest| newest < key)
+        {
             return Ok(Outcome::Refused { number });
         }
         self.newest = next;
@@ -116,17 +147,23 @@ impl ManifestSequence {
         Ok(Outcome::Durable)
     }
 
-    /// Deletes the manifests that the newest has made obsolete. If that fails, some kilobytes stay that nobody reads.
+    /// Deletes the manifests that the newest has made obsolete. If that fails, some kilobytes stay
+    /// that nobody reads.
     pub async fn delete_obsolete(&self) {
-        let keys: Vec<String> = self.newest.obsolete().iter().map(|number| key(&self.prefix, *number)).collect();
+        let keys: Vec<String> =
+            self.newest.obsolete().iter().map(|number| key(&self.prefix, *number)).collect();
         if let Err(error) = self.bucket.delete_all(&keys).await {
             tracing::warn!(prefix = self.prefix, %error, "cannot delete old manifests");
         }
     }
 }
 
-/// Reads the newest manifest of the timeline whose objects lie below `prefix`; `None` if there is none.
-pub async fn read_newest(bucket: &dyn Bucket, prefix: &str) -> Result<Option<Manifest>, StorageError> {
+/// Reads the newest manifest of the timeline whose objects lie below `prefix`; `None` if there is
+/// none.
+pub async fn read_newest(
+    bucket: &dyn Bucket,
+    prefix: &str,
+) -> Result<Option<Manifest>, StorageError> {
     let mut newest = newest_key(bucket, prefix).await?;
     while let Some(key) = newest {
         let damage = match read_chain(bucket, prefix, &key).await {
@@ -147,7 +184,11 @@ async fn newest_key(bucket: &dyn Bucket, prefix: &str) -> Result<Option<String>,
 }
 
 /// Reads the manifest at `last_key` with the snapshot and the edits on which it builds.
-async fn read_chain(bucket: &dyn Bucket, prefix: &str, last_key: &str) -> Result<Manifest, StorageError> {
+async fn read_chain(
+    bucket: &dyn Bucket,
+    prefix: &str,
+    last_key: &str,
+) -> Result<Manifest, StorageError> {
     let damaged = |key: &str, damage: String| StorageError::Corrupt(format!("{key}: {damage}"));
     let last = bucket.get(last_key).await?;
     let numbers = Manifest::builds_on(&last).map_err(|damage| damaged(last_key, damage))?;
@@ -162,19 +203,28 @@ async fn read_chain(bucket: &dyn Bucket, prefix: &str, last_key: &str) -> Result
     }
     let manifest = Manifest::decode(before, &last).map_err(|damage| damaged(last_key, damage))?;
     if key(prefix, manifest.stamp.sequence) != last_key {
-        return Err(damaged(last_key, format!("it is a copy of manifest {}", manifest.stamp.sequence)));
+        return Err(damaged(
+            last_key,
+            format!("it is a copy of manifest {}", manifest.stamp.sequence),
+        ));
     }
     manifest.content.tree.check().map_err(|damage| damaged(last_key, damage))?;
     Ok(manifest)
 }
 
-/// The key of a manifest. Numbers count down in it, so the newest sorts first and one listing of one key finds it.
+/// The key of a manifest. Numbers count down in it, so the newest sorts first and one listing of
+/// one key finds it.
 fn key(prefix: &str, number: u64) -> String {
     format!("{prefix}manifests/{:016x}", u64::MAX - number)
 }
 
-fn encode(before: Option<&Manifest>, stamp: Stamp, content: Content) -> Result<(Manifest, Bytes), StorageError> {
-    let refused = |reason: String| StorageError::Invalid(format!("a manifest cannot be written: {reason}"));
+fn encode(
+    before: Option<&Manifest>,
+    stamp: Stamp,
+    content: Content,
+) -> Result<(Manifest, Bytes), StorageError> {
+    let refused =
+        |reason: String| StorageError::Invalid(format!("a manifest cannot be written: {reason}"));
     // What could not be read again must not be written.
     if before.is_none_or(|before| before.content.tree != content.tree) {
         content.tree.check().map_err(refused)?;

@@ -3,14 +3,17 @@
 //! ```text
 //! {"format": 2, "checksum": CRC-32C of the text of the edit, "edit": {..}}
 //! ```
-//! A manifest is an *edit*: it says what has changed since the one before, and names that one's checksum, so that a lost or foreign edit is
-//! noticed (hazard H-S12). Now and then it is a *snapshot*: an edit of an empty timeline, after which the earlier ones are not needed.
+//! A manifest is an *edit*: it says what has changed since the one before, and names that one's
+//! checksum, so that a lost or foreign edit is noticed (hazard H-S12). Now and then it is a
+//! *snapshot*: an edit of an empty timeline, after which the earlier ones are not needed.
 //!
-//! The first manifest after one of format 1 is a snapshot with which a writer attaches. So it is never deleted, and programs that only know
-//! format 1 find the next number taken by something that they refuse (hazard H-S6).
+//! The first manifest after one of format 1 is a snapshot with which a writer attaches. So it is
+//! never deleted, and programs that only know format 1 find the next number taken by something that
+//! they refuse (hazard H-S6).
 //!
-//! Format 3 has the same bytes. It marks a manifest with an [`Overlap`](super::Overlap), which programs that only know format 2 would
-//! misread. The next manifest without one is a snapshot, so that they can open the timeline again.
+//! Format 3 has the same bytes. It marks a manifest with an [`Overlap`](super::Overlap), which
+//! programs that only know format 2 would misread. The next manifest without one is a snapshot, so
+//! that they can open the timeline again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -99,17 +102,28 @@ struct Chain {
 
 impl Manifest {
     /// The manifest that says `content` after `before`, and its bytes.
-    pub fn encode(before: Option<&Manifest>, stamp: Stamp, content: Content) -> serde_json::Result<(Manifest, Bytes)> {
-        let has_room = |before: &&Manifest| before.chain.room > 0 && stamp.sequence - before.chain.snapshot <= EDITS_MAX;
+    pub fn encode(
+        before: Option<&Manifest>,
+        stamp: Stamp,
+        content: Content,
+    ) -> serde_json::Result<(Manifest, Bytes)> {
+        let has_room = |before: &&Manifest| {
+            before.chain.room > 0 && stamp.sequence - before.chain.snapshot <= EDITS_MAX
+        };
         let has_overlap = content.head.overlap.is_some();
-        let ends_overlap = !has_overlap && before.is_some_and(|before| before.content.head.overlap.is_some());
-        let base = if content.head.deleted || ends_overlap { None } else { before.filter(has_room) };
+        let ends_overlap =
+            !has_overlap && before.is_some_and(|before| before.content.head.overlap.is_some());
+        let base =
+            if content.head.deleted || ends_overlap { None } else { before.filter(has_room) };
 
         let edit = Edit {
             stamp,
             snapshot: base.map_or(stamp.sequence, |base| base.chain.snapshot),
             previous: base.and_then(|base| base.chain.checksum),
-            obsolete: before.filter(|_| base.is_none()).map(|before| before.deletable(&stamp)).unwrap_or_default(),
+            obsolete: before
+                .filter(|_| base.is_none())
+                .map(|before| before.deletable(&stamp))
+                .unwrap_or_default(),
             head: content.head,
             changes: changes(base.map_or(&blank(content.head), |base| &base.content), &content),
         };
@@ -118,7 +132,10 @@ impl Manifest {
         let text = serde_json::value::to_raw_value(&edit)?;
         let checksum = crc32c::crc32c(text.get().as_bytes());
         let bytes = serde_json::to_vec(&Envelope { format, checksum, edit: text })?;
-        Ok((Manifest { stamp, content, chain: chain(base, &edit, checksum, bytes.len()) }, bytes.into()))
+        Ok((
+            Manifest { stamp, content, chain: chain(base, &edit, checksum, bytes.len()) },
+            bytes.into(),
+        ))
     }
 
     /// The numbers of the manifests that have to be decoded before this one.
@@ -138,15 +155,22 @@ impl Manifest {
             return Err("it does not follow the manifest before it".into());
         }
         let chain = chain(before.as_ref(), &edit, checksum, bytes.len());
-        let mut content = before.map_or_else(|| blank(edit.head), |before| Content { head: edit.head, ..before.content });
+        let mut content = before.map_or_else(
+            || blank(edit.head),
+            |before| Content { head: edit.head, ..before.content },
+        );
         edit.changes.into_iter().for_each(|change| apply(&mut content, change));
         Ok(Manifest { stamp: edit.stamp, content, chain })
     }
 
-    /// The numbers of the manifests that are to be deleted once this one is durable. A writer that attaches repeats the last deletion: its
-    /// predecessor may have died before it.
+    /// The numbers of the manifests that are to be deleted once this one is durable. A writer that
+    /// attaches repeats the last deletion: its predecessor may have died before it.
     pub fn obsolete(&self) -> &[u64] {
-        if [self.chain.snapshot, self.stamp.attached_at].contains(&self.stamp.sequence) { &self.chain.obsolete } else { &[] }
+        if [self.chain.snapshot, self.stamp.attached_at].contains(&self.stamp.sequence) {
+            &self.chain.obsolete
+        } else {
+            &[]
+        }
     }
 
     /// The manifests up to this one that a snapshot makes obsolete, if `next` follows it.
@@ -179,7 +203,10 @@ fn read_edit(bytes: &[u8]) -> Result<Option<(Edit, u32)>, String> {
         1 => return Ok(None),
         FORMAT | OVERLAP_FORMAT => {}
         other => {
-            return Err(format!("it has format {other}, and this version of Varve reads formats 1 to {OVERLAP_FORMAT}: use a newer one"));
+            return Err(format!(
+                "it has format {other}, and this version of Varve reads formats 1 to \
+                 {OVERLAP_FORMAT}: use a newer one"
+            ));
         }
     }
     let Envelope { checksum, edit, .. } = serde_json::from_slice(bytes).map_err(text)?;
@@ -191,10 +218,14 @@ fn read_edit(bytes: &[u8]) -> Result<Option<(Edit, u32)>, String> {
 
 fn changes(old: &Content, new: &Content) -> Vec<Change> {
     let mut changes = Vec::new();
-    changes.extend((old.attributes != new.attributes).then(|| Change::Attributes(new.attributes.clone())));
+    changes.extend(
+        (old.attributes != new.attributes).then(|| Change::Attributes(new.attributes.clone())),
+    );
     changes.extend(differences(&old.pins, &new.pins, Change::Pin));
     changes.extend(differences(&old.tree.layers, &new.tree.layers, Change::Layer));
-    changes.extend((old.tree.shared != new.tree.shared).then(|| Change::Shared(new.tree.shared.clone())));
+    changes.extend(
+        (old.tree.shared != new.tree.shared).then(|| Change::Shared(new.tree.shared.clone())),
+    );
     changes.extend(differences(&old.tree.partitions, &new.tree.partitions, Change::Partition));
     changes
 }
@@ -213,7 +244,10 @@ fn differences<K: Copy + Ord, V: Clone + Eq>(
         while let Some((removed, _)) = old.next_if(|(old_key, _)| *old_key < key) {
             changes.push(change(*removed, None));
         }
-        if old.next_if(|(old_key, _)| *old_key == key).is_none_or(|(_, old_value)| old_value != value) {
+        if old
+            .next_if(|(old_key, _)| *old_key == key)
+            .is_none_or(|(_, old_value)| old_value != value)
+        {
             changes.push(change(*key, Some(value.clone())));
         }
     }
@@ -231,8 +265,12 @@ fn apply(content: &mut Content, change: Change) {
     match change {
         Change::Attributes(attributes) => content.attributes = attributes,
         Change::Pin(child, lsn) => set(Arc::make_mut(&mut content.pins), child, lsn),
-        Change::Layer(name, layer) => set(&mut Arc::make_mut(&mut content.tree).layers, name, layer),
+        Change::Layer(name, layer) => {
+            set(&mut Arc::make_mut(&mut content.tree).layers, name, layer)
+        }
         Change::Shared(runs) => Arc::make_mut(&mut content.tree).shared = runs,
-        Change::Partition(start, runs) => set(&mut Arc::make_mut(&mut content.tree).partitions, start, runs),
+        Change::Partition(start, runs) => {
+            set(&mut Arc::make_mut(&mut content.tree).partitions, start, runs)
+        }
     }
 }

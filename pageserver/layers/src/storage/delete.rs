@@ -1,7 +1,8 @@
 //! Deletes timelines, and forgets what was promised to branches that are gone.
 //!
-//! Order: a last manifest says "deleted"; the layers go; the ancestor's pin goes (rule 7 of `manifest::rules`). Dying in between leaves a
-//! timeline that does not open any more, and repeating the call does what is left.
+//! Order: a last manifest says "deleted"; the layers go; the ancestor's pin goes (rule 7 of
+//! `manifest::rules`). Dying in between leaves a timeline that does not open any more, and
+//! repeating the call does what is left.
 
 use std::io;
 use std::sync::Arc;
@@ -21,15 +22,22 @@ impl Storage {
         let _opening = self.opening.read().await;
         let last = self.write_last_manifest(id).await?;
         if !rules::can_delete_all_layers(&last) {
-            return Err(StorageError::Conflict(format!("another pageserver works with timeline {id}")));
+            return Err(StorageError::Conflict(format!(
+                "another pageserver works with timeline {id}"
+            )));
         }
         let layers = self.context.bucket.list(&self.context.layers_prefix(id), usize::MAX).await?;
         self.context.bucket.delete_all(&layers).await?;
-        let base = if let Origin::Branch { ancestor, .. } = last.head.base { Some(ancestor) } else { None };
+        let base = if let Origin::Branch { ancestor, .. } = last.head.base {
+            Some(ancestor)
+        } else {
+            None
+        };
         for ancestor in [last.head.former_ancestor, base].into_iter().flatten() {
             match self.open_timeline(ancestor).await {
                 Ok(ancestor) => {
-                    // The furthest first: once the nearest has lost its pin it may be deleted, and the way to the others with it.
+                    // The furthest first: once the nearest has lost its pin it may be deleted, and
+                    // the way to the others with it.
                     for holder in ancestor.lineage().into_iter().rev() {
                         holder.unpin(id).await?;
                     }
@@ -74,28 +82,48 @@ impl Storage {
                     halted.publish().await?;
                 }
                 let newest = self.newest_manifest(id).await?.ok_or(StorageError::NotFound(id))?;
-                if newest.content.head.deleted { Ok(newest.content) } else { self.end_orphan(id, newest).await }
+                if newest.content.head.deleted {
+                    Ok(newest.content)
+                } else {
+                    self.end_orphan(id, newest).await
+                }
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Writes the last manifest of a timeline that cannot be opened, since the object store has lost its ancestor. Returns what it says.
+    /// Writes the last manifest of a timeline that cannot be opened, since the object store has
+    /// lost its ancestor. Returns what it says.
     async fn end_orphan(&self, id: TimelineId, newest: Manifest) -> Result<Content, StorageError> {
         if let Some(child) = newest.content.pins.keys().next() {
-            return Err(StorageError::Conflict(format!("timeline {id} has branches, for example {child}: delete them first")));
+            return Err(StorageError::Conflict(format!(
+                "timeline {id} has branches, for example {child}: delete them first"
+            )));
         }
         let last = Content::deleted(newest.content.head);
-        let mut manifests = ManifestSequence::resume(self.context.bucket.clone(), self.context.prefix(id), newest, false);
+        let mut manifests = ManifestSequence::resume(
+            self.context.bucket.clone(),
+            self.context.prefix(id),
+            newest,
+            false,
+        );
         manifests.prepare(last)?;
         match manifests.put().await? {
             Outcome::Durable => Ok(manifests.content().clone()),
-            Outcome::Refused { .. } => Err(StorageError::Conflict(format!("another pageserver works with timeline {id}"))),
+            Outcome::Refused { .. } => {
+                Err(StorageError::Conflict(format!("another pageserver works with timeline {id}")))
+            }
         }
     }
 
-    /// Forgets the pin of a branch that was never completed, or not completely deleted. Returns whether it did.
-    pub(super) async fn unpin_if_orphan(&self, timeline: &Timeline, child: TimelineId, lsn: Lsn) -> Result<bool, StorageError> {
+    /// Forgets the pin of a branch that was never completed, or not completely deleted. Returns
+    /// whether it did.
+    pub(super) async fn unpin_if_orphan(
+        &self,
+        timeline: &Timeline,
+        child: TimelineId,
+        lsn: Lsn,
+    ) -> Result<bool, StorageError> {
         if self.sleepers().contains_key(&child) {
             return Ok(false);
         }
@@ -104,11 +132,23 @@ impl Storage {
             newest => newest?.map(|newest| newest.content),
         };
         // Whoever makes a timeline holds its slot.
-        let is_being_made = self.slots().get(&child).is_some_and(|slot| slot.initialized() || Arc::strong_count(slot) > 1);
+        let is_being_made = self
+            .slots()
+            .get(&child)
+            .is_some_and(|slot| slot.initialized() || Arc::strong_count(slot) > 1);
         if newest.is_none() && !is_being_made {
             // Its first manifest may still be on the way, so we take that number.
-            let head = Content::empty(Origin::Branch { ancestor: timeline.id(), lsn }, serde_json::Value::Null).head;
-            let taken = ManifestSequence::begin(self.context.bucket.clone(), self.context.prefix(child), Content::deleted(head)).await?;
+            let head = Content::empty(
+                Origin::Branch { ancestor: timeline.id(), lsn },
+                serde_json::Value::Null,
+            )
+            .head;
+            let taken = ManifestSequence::begin(
+                self.context.bucket.clone(),
+                self.context.prefix(child),
+                Content::deleted(head),
+            )
+            .await?;
             newest = taken.map(|manifests| manifests.content().clone());
         }
         let is_orphan = rules::is_orphan_pin(newest.as_ref());

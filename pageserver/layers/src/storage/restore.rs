@@ -1,4 +1,5 @@
-//! Makes a timeline out of its newest manifest and of the local copies of layers that are still good.
+//! Makes a timeline out of its newest manifest and of the local copies of layers that are still
+//! good.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,7 +20,8 @@ use crate::manifest::sequence::ManifestSequence;
 use crate::timeline::Timeline;
 use crate::timeline::state::State;
 
-/// The timeline as its newest manifest describes it. Local files that this does not name are removed: their WAL comes again (hazard H-D22).
+/// The timeline as its newest manifest describes it. Local files that this does not name are
+/// removed: their WAL comes again (hazard H-D22).
 pub async fn restore(
     context: &Arc<Context>,
     id: TimelineId,
@@ -39,21 +41,30 @@ pub async fn restore(
     Ok(Arc::new(Timeline::new(context.clone(), id, manifests, state)))
 }
 
-/// Names of the layers of which the local disk has a copy. All other local files of the timeline are removed.
-async fn find_copies(context: &Context, id: TimelineId, content: &Content) -> Result<BTreeSet<String>, StorageError> {
+/// Names of the layers of which the local disk has a copy. All other local files of the timeline
+/// are removed.
+async fn find_copies(
+    context: &Context,
+    id: TimelineId,
+    content: &Content,
+) -> Result<BTreeSet<String>, StorageError> {
     let mut sizes = BTreeMap::new();
     // Beside a local object store copies would gain nothing.
     if !context.bucket.is_local() {
-        sizes.extend(content.tree.layers.values().map(|layer| (layer.name.to_string(), layer.size)));
+        sizes
+            .extend(content.tree.layers.values().map(|layer| (layer.name.to_string(), layer.size)));
     }
     let dir = context.dir(id);
     let path = dir.clone();
-    let swept = tokio::task::spawn_blocking(move || sweep(&path, &sizes)).await.map_err(io::Error::other).and_then(|swept| swept);
+    let swept = tokio::task::spawn_blocking(move || sweep(&path, &sizes))
+        .await
+        .map_err(io::Error::other)
+        .and_then(|swept| swept);
     swept.map_err(|error| StorageError::Unavailable(format!("{}: {error}", dir.display())))
 }
 
-/// Removes every file in `dir` that is not a whole copy of a layer, and returns the names of those that are. `sizes` are the bytes of each
-/// layer.
+/// Removes every file in `dir` that is not a whole copy of a layer, and returns the names of those
+/// that are. `sizes` are the bytes of each layer.
 fn sweep(dir: &Path, sizes: &BTreeMap<String, u64>) -> io::Result<BTreeSet<String>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
@@ -72,7 +83,9 @@ fn sweep(dir: &Path, sizes: &BTreeMap<String, u64>) -> io::Result<BTreeSet<Strin
             Err(error) => Err(error),
         };
         // A timeline that was open in this process until now removes its own files, too.
-        outcome.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+        outcome.or_else(|error| {
+            if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
+        })?;
     }
     Ok(copies)
 }

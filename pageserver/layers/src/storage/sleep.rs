@@ -1,7 +1,9 @@
-//! Closes timelines that have nothing to do. Of a sleeping one 32 bytes are left in memory, and nothing runs.
+//! Closes timelines that have nothing to do. Of a sleeping one 32 bytes are left in memory, and
+//! nothing runs.
 //!
-//! Nothing is written for it, so a crash changes nothing. If its newest manifest is still ours when it is opened again, its epoch goes on:
-//! attaching each time would leave two manifests for ever (hazard H-S19).
+//! Nothing is written for it, so a crash changes nothing. If its newest manifest is still ours when
+//! it is opened again, its epoch goes on: attaching each time would leave two manifests for ever
+//! (hazard H-S19).
 
 use types::TimelineId;
 
@@ -11,17 +13,23 @@ use crate::manifest::Stamp;
 use crate::timeline::Timeline;
 
 impl Storage {
-    /// Closes a timeline, unless it has work left or an open timeline stands on it. Returns whether it is closed now. Whoever still has it
-    /// gets [`StorageError::Unavailable`], and opens it again.
+    /// Closes a timeline, unless it has work left or an open timeline stands on it. Returns whether
+    /// it is closed now. Whoever still has it gets [`StorageError::Unavailable`], and opens it
+    /// again.
     pub async fn sleep(&self, id: TimelineId) -> bool {
         let timeline = {
             let Ok(_nobody_opens) = self.opening.try_write() else { return false };
             let Some(timeline) = self.open_one(id) else { return true };
             let needs_it = |other: &Timeline| {
                 let state = other.state();
-                state.ancestor.iter().chain(&state.former_ancestor).any(|ancestor| ancestor.id() == id)
+                state
+                    .ancestor
+                    .iter()
+                    .chain(&state.former_ancestor)
+                    .any(|ancestor| ancestor.id() == id)
             };
-            let has_open_branches = timeline.highest_pin().is_some() && self.open_timelines().iter().any(|other| needs_it(other));
+            let has_open_branches = timeline.highest_pin().is_some()
+                && self.open_timelines().iter().any(|other| needs_it(other));
             if has_open_branches || !timeline.is_idle() {
                 return false;
             }
@@ -36,12 +44,23 @@ impl Storage {
         true
     }
 
-    /// Whether `newest` is the manifest with which a timeline fell asleep here. If another pageserver has attached since, we are fenced as
-    /// if it had been awake: work that falls due must not take it back.
-    pub(super) fn is_still_ours(&self, id: TimelineId, newest: &Stamp) -> Result<bool, StorageError> {
+    /// Whether `newest` is the manifest with which a timeline fell asleep here. If another
+    /// pageserver has attached since, we are fenced as if it had been awake: work that falls due
+    /// must not take it back.
+    pub(super) fn is_still_ours(
+        &self,
+        id: TimelineId,
+        newest: &Stamp,
+    ) -> Result<bool, StorageError> {
         match self.sleepers().get(&id) {
-            Some(ours) if newest.writer_epoch > ours.writer_epoch && !self.context.is_attempt(newest.nonce) => {
-                Err(StorageError::Fenced { timeline: id, reason: format!("another pageserver wrote manifest {}", newest.sequence) })
+            Some(ours)
+                if newest.writer_epoch > ours.writer_epoch
+                    && !self.context.is_attempt(newest.nonce) =>
+            {
+                Err(StorageError::Fenced {
+                    timeline: id,
+                    reason: format!("another pageserver wrote manifest {}", newest.sequence),
+                })
             }
             ours => Ok(ours == Some(newest)),
         }
@@ -49,16 +68,22 @@ impl Storage {
 }
 
 impl Timeline {
-    /// Halts the timeline if its newest manifest says all about it, and returns that manifest's stamp.
+    /// Halts the timeline if its newest manifest says all about it, and returns that manifest's
+    /// stamp.
     fn halt_if_idle(&self) -> Option<Stamp> {
-        let manifests = self.manifests.try_lock().ok().filter(|manifests| manifests.is_settled())?;
+        let manifests =
+            self.manifests.try_lock().ok().filter(|manifests| manifests.is_settled())?;
         self.change(|state| {
             if state.content(self.origin()) != *manifests.content() {
-                // Somebody has given up publishing a change. Each step of compaction does that first.
+                // Somebody has given up publishing a change. Each step of compaction does that
+                // first.
                 state.compaction.ask();
             }
             state.is_idle().then(|| {
-                state.halted = Some(StorageError::Unavailable(format!("timeline {} was idle and has been closed", self.id())));
+                state.halted = Some(StorageError::Unavailable(format!(
+                    "timeline {} was idle and has been closed",
+                    self.id()
+                )));
                 manifests.stamp()
             })
         })

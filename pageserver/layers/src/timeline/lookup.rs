@@ -1,8 +1,8 @@
-//! Looks for versions where a timeline has them: in memory, then in files from the newest run to the oldest, then in the ancestor as of the
-//! branch point.
+//! Looks for versions where a timeline has them: in memory, then in files from the newest run to
+//! the oldest, then in the ancestor as of the branch point.
 //!
-//! Whether a position is still kept is checked under the lock under which the files are taken. Those files stay for as long as the read
-//! needs them, wherever the cutoff goes meanwhile.
+//! Whether a position is still kept is checked under the lock under which the files are taken.
+//! Those files stay for as long as the read needs them, wherever the cutoff goes meanwhile.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::key_lsn::KeyLsn;
 use crate::search::{Scan, Search};
 use crate::{StorageError, Version};
 
-/// How long a branch waits for its ancestor to read WAL up to the branch point again after a restart.
+/// How long a branch waits for its ancestor to read WAL up to the branch point again after a
+/// restart.
 const ANCESTOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Who looks.
@@ -36,10 +37,17 @@ type Below = Option<(Arc<Timeline>, Lsn)>;
 
 impl Timeline {
     /// Gathers the versions up to `at` that `searches` need.
-    pub(crate) fn search<'a>(&'a self, searches: &'a mut [Search], at: Lsn, looker: Looker) -> BoxFuture<'a, Result<(), StorageError>> {
+    pub(crate) fn search<'a>(
+        &'a self,
+        searches: &'a mut [Search],
+        at: Lsn,
+        looker: Looker,
+    ) -> BoxFuture<'a, Result<(), StorageError>> {
         async move {
             let mut below = self.search_here(searches, at, looker).await?;
-            while let Some((ancestor, at)) = below.filter(|(_, at)| searches.iter().any(|search| search.goes_on(*at))) {
+            while let Some((ancestor, at)) =
+                below.filter(|(_, at)| searches.iter().any(|search| search.goes_on(*at)))
+            {
                 ancestor.wait_for_lsn(at).await?;
                 below = ancestor.search_here(searches, at, Looker::Reader).await?;
             }
@@ -48,8 +56,14 @@ impl Timeline {
         .boxed()
     }
 
-    /// For background work: the versions of one key with `floor < lsn <= at`, from the newest whole one on.
-    pub(crate) async fn search_one(&self, key: Key, floor: Lsn, at: Lsn) -> Result<Vec<Version>, StorageError> {
+    /// For background work: the versions of one key with `floor < lsn <= at`, from the newest whole
+    /// one on.
+    pub(crate) async fn search_one(
+        &self,
+        key: Key,
+        floor: Lsn,
+        at: Lsn,
+    ) -> Result<Vec<Version>, StorageError> {
         let mut search = [Search::new(key, floor)];
         self.wait_for_lsn(at).await?;
         self.search(&mut search, at, Looker::Owner).await?;
@@ -57,23 +71,34 @@ impl Timeline {
         Ok(search.into_versions())
     }
 
-    async fn search_here(&self, searches: &mut [Search], at: Lsn, looker: Looker) -> Result<Below, StorageError> {
+    async fn search_here(
+        &self,
+        searches: &mut [Search],
+        at: Lsn,
+        looker: Looker,
+    ) -> Result<Below, StorageError> {
         let (files, below) = {
             let state = self.state();
             if looker == Looker::Reader {
                 state.check_kept(at)?;
             }
-            searches.iter_mut().filter(|search| !search.is_done()).for_each(|search| self.search_memory(&state, search, at));
+            searches
+                .iter_mut()
+                .filter(|search| !search.is_done())
+                .for_each(|search| self.search_memory(&state, search, at));
             (state.files.clone(), below(&state, at))
         };
         let unfinished = searches.iter_mut().filter(|search| search.goes_on(at));
-        let reads: FuturesUnordered<_> = unfinished.map(|search| files.search(search, at)).collect();
+        let reads: FuturesUnordered<_> =
+            unfinished.map(|search| files.search(search, at)).collect();
         reads.try_collect::<()>().await?;
         Ok(below)
     }
 
     fn search_memory(&self, state: &State, search: &mut Search, at: Lsn) {
-        if state.distrusted_until > search.floor && self.context.materialize.is_distrusted(&search.key) {
+        if state.distrusted_until > search.floor
+            && self.context.materialize.is_distrusted(&search.key)
+        {
             // It also keeps out the versions of ancestors, which are older still.
             search.floor = state.distrusted_until;
         }
@@ -84,14 +109,22 @@ impl Timeline {
         }
     }
 
-    /// The newest whole version up to `at` of the first `limit` keys in a range that have one, here or in an ancestor. It may be distrusted.
-    pub(crate) async fn newest_whole(&self, from: Bound<Key>, to: Key, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, StorageError> {
+    /// The newest whole version up to `at` of the first `limit` keys in a range that have one, here
+    /// or in an ancestor. It may be distrusted.
+    pub(crate) async fn newest_whole(
+        &self,
+        from: Bound<Key>,
+        to: Key,
+        at: Lsn,
+        limit: usize,
+    ) -> Result<Vec<(Key, Version)>, StorageError> {
         let start = match from {
             Bound::Included(key) => KeyLsn::new(&key, Lsn::INVALID),
             Bound::Excluded(key) => KeyLsn::new(&key, Lsn::MAX).next(),
             Bound::Unbounded => KeyLsn::MIN,
         };
-        let mut scan = Scan { span: start..KeyLsn::new(&to, Lsn::INVALID), limit, found: Vec::new() };
+        let mut scan =
+            Scan { span: start..KeyLsn::new(&to, Lsn::INVALID), limit, found: Vec::new() };
         let mut below = self.scan_here(&mut scan, from, to, at).await?;
         while let Some((ancestor, at)) = below {
             ancestor.wait_for_lsn(at).await?;
@@ -100,25 +133,38 @@ impl Timeline {
         Ok(scan.found)
     }
 
-    async fn scan_here(&self, scan: &mut Scan, from: Bound<Key>, to: Key, at: Lsn) -> Result<Below, StorageError> {
+    async fn scan_here(
+        &self,
+        scan: &mut Scan,
+        from: Bound<Key>,
+        to: Key,
+        at: Lsn,
+    ) -> Result<Below, StorageError> {
         let (files, below) = {
             let state = self.state();
             state.check_kept(at)?;
-            state.memory_layers().for_each(|layer| scan.add(layer.scan(from, to, at).take(scan.limit)));
+            state
+                .memory_layers()
+                .for_each(|layer| scan.add(layer.scan(from, to, at).take(scan.limit)));
             (state.files.clone(), below(&state, at))
         };
         files.scan(scan, at).await?;
         Ok(below)
     }
 
-    /// After a restart an ancestor may have to read WAL again before it knows everything that its branches stand on.
+    /// After a restart an ancestor may have to read WAL again before it knows everything that its
+    /// branches stand on.
     async fn wait_for_lsn(&self, lsn: Lsn) -> Result<(), StorageError> {
         let reached = self.wait_for(self.arrivals.subscribe(), |state| match &state.halted {
             Some(error) => Some(Err(error.clone())),
             None => (state.lsns.ingest_lsn >= lsn).then_some(Ok(())),
         });
-        let too_late =
-            |_| StorageError::Unavailable(format!("timeline {} has not read its WAL up to {lsn} yet, where a branch begins", self.id));
+        let too_late = |_| {
+            StorageError::Unavailable(format!(
+                "timeline {} has not read its WAL up to {lsn} yet, where a branch begins",
+                self.id
+            ))
+        };
         tokio::time::timeout(ANCESTOR_TIMEOUT, reached).await.map_err(too_late)?
     }
 }

@@ -1,4 +1,5 @@
-//! Makes a timeline's state durable: a manifest says what the object store holds, and what must not be forgotten.
+//! Makes a timeline's state durable: a manifest says what the object store holds, and what must not
+//! be forgotten.
 
 use types::{Lsn, TimelineId};
 
@@ -14,7 +15,9 @@ impl Timeline {
         loop {
             let content = {
                 let state = self.state();
-                if let Some(error @ (StorageError::Fenced { .. } | StorageError::Unavailable(_))) = &state.halted {
+                if let Some(error @ (StorageError::Fenced { .. } | StorageError::Unavailable(_))) =
+                    &state.halted
+                {
                     return Err(error.clone());
                 }
                 state.content(self.origin)
@@ -28,7 +31,10 @@ impl Timeline {
             match manifests.put().await? {
                 Outcome::Durable => {
                     let durable = manifests.content().head.remote_consistent_lsn;
-                    self.change(|state| state.lsns.remote_consistent_lsn = state.lsns.remote_consistent_lsn.max(durable));
+                    self.change(|state| {
+                        state.lsns.remote_consistent_lsn =
+                            state.lsns.remote_consistent_lsn.max(durable)
+                    });
                     manifests.delete_obsolete().await;
                 }
                 Outcome::Refused { number } => {
@@ -48,34 +54,44 @@ impl Timeline {
         self.publish().await
     }
 
-    /// Keeps the timeline for its branches only: it takes no more versions, and drops those after its highest pin. It must have ingested up
-    /// to there. Durable when this returns; repeat it after an error.
+    /// Keeps the timeline for its branches only: it takes no more versions, and drops those after
+    /// its highest pin. It must have ingested up to there. Durable when this returns; repeat it
+    /// after an error.
     ///
-    /// All that branches stand on is uploaded first, since no WAL is read for a hidden timeline after a crash (hazard H-S8).
+    /// All that branches stand on is uploaded first, since no WAL is read for a hidden timeline
+    /// after a crash (hazard H-S8).
     pub async fn hide(&self) -> Result<(), StorageError> {
         self.flush().await?;
-        self.change(|state| match state.pins.highest().filter(|pin| *pin > state.lsns.remote_consistent_lsn) {
-            Some(lsn) => Err(StorageError::Ahead { lsn, ingest_lsn: state.lsns.remote_consistent_lsn }),
-            None => {
-                state.hidden = true;
-                state.note_release();
-                Ok(())
+        self.change(|state| {
+            match state.pins.highest().filter(|pin| *pin > state.lsns.remote_consistent_lsn) {
+                Some(lsn) => {
+                    Err(StorageError::Ahead { lsn, ingest_lsn: state.lsns.remote_consistent_lsn })
+                }
+                None => {
+                    state.hidden = true;
+                    state.note_release();
+                    Ok(())
+                }
             }
         })?;
         self.publish().await
     }
 
-    /// Promises a branch that everything it can see at `lsn` stays (hazard H-D8). Durable when this returns.
+    /// Promises a branch that everything it can see at `lsn` stays (hazard H-D8). Durable when this
+    /// returns.
     pub(crate) async fn pin(&self, child: TimelineId, lsn: Lsn) -> Result<(), StorageError> {
         self.change(|state| state.check_readable(lsn).map(|()| state.pins.insert(child, lsn)))?;
         self.publish().await?;
         if !rules::is_pinned(self.manifests.lock().await.content(), child, lsn) {
-            return Err(StorageError::Conflict(format!("timeline {child} is being deleted: use a new id")));
+            return Err(StorageError::Conflict(format!(
+                "timeline {child} is being deleted: use a new id"
+            )));
         }
         Ok(())
     }
 
-    /// Takes back what was promised to a branch that is gone, and lets merges free what only that one saw.
+    /// Takes back what was promised to a branch that is gone, and lets merges free what only that
+    /// one saw.
     pub(crate) async fn unpin(&self, child: TimelineId) -> Result<(), StorageError> {
         self.change(|state| {
             if state.pins.remove(child).is_some_and(|lsn| lsn < state.gc_cutoff || state.hidden) {

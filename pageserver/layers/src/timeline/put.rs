@@ -15,39 +15,54 @@ use crate::format::VALUE_BYTES_MAX;
 use crate::key_lsn::Entry;
 use crate::manifest::Origin;
 
-/// Full layers that wait to be written. With the one that fills, a timeline holds at most three times its share of memory.
+/// Full layers that wait to be written. With the one that fills, a timeline holds at most three
+/// times its share of memory.
 const FROZEN_MAX: usize = 2;
-/// What is put ahead fills layers of a fraction of the usual size: a change larger than memory shall leave most of it to others.
+/// What is put ahead fills layers of a fraction of the usual size: a change larger than memory
+/// shall leave most of it to others.
 const AHEAD_FRACTION: usize = 4;
 /// How often a `put` that waits for room on the local disk looks again.
 const DISK_DELAY: Duration = Duration::from_millis(100);
 
 impl Timeline {
-    /// Adds versions with `ingest_lsn < lsn <= end`; they become visible together, and `ingest_lsn` becomes `end`. An empty batch only
-    /// moves `ingest_lsn`. Waits while too much is in memory only. Where a root begins there may be many batches at one LSN: an import.
+    /// Adds versions with `ingest_lsn < lsn <= end`; they become visible together, and `ingest_lsn`
+    /// becomes `end`. An empty batch only moves `ingest_lsn`. Waits while too much is in memory
+    /// only. Where a root begins there may be many batches at one LSN: an import.
     ///
     /// A key has one value at an LSN. A second one is refused, and nothing of its batch is stored.
     ///
-    /// Waiting ends when a layer has been written to the local disk. That needs nothing that a waiting `put` holds, and no object store
-    /// (hazard H-D21), until the layers that wait for it have filled their share of the disk (hazard H-S15).
+    /// Waiting ends when a layer has been written to the local disk. That needs nothing that a
+    /// waiting `put` holds, and no object store (hazard H-D21), until the layers that wait for it
+    /// have filled their share of the disk (hazard H-S15).
     pub async fn put(&self, end: Lsn, batch: Vec<(Key, Lsn, Value)>) -> Result<(), StorageError> {
         self.put_when_there_is_room(Some(end), end, &batch).await
     }
 
-    /// Adds a part of the versions at `lsn`, which is after `ingest_lsn`. Nobody sees them before a [`Timeline::put`] has reached `lsn`, so
-    /// one change can be larger than memory. Dying in between leaves versions that nobody sees, and that come again with the same values.
-    pub async fn put_ahead(&self, lsn: Lsn, batch: Vec<(Key, Lsn, Value)>) -> Result<(), StorageError> {
+    /// Adds a part of the versions at `lsn`, which is after `ingest_lsn`. Nobody sees them before a
+    /// [`Timeline::put`] has reached `lsn`, so one change can be larger than memory. Dying in
+    /// between leaves versions that nobody sees, and that come again with the same values.
+    pub async fn put_ahead(
+        &self,
+        lsn: Lsn,
+        batch: Vec<(Key, Lsn, Value)>,
+    ) -> Result<(), StorageError> {
         self.put_when_there_is_room(None, lsn, &batch).await
     }
 
     /// Adds versions up to `last`. `ingest_lsn` becomes `end`, or stays if that is `None`.
-    async fn put_when_there_is_room(&self, end: Option<Lsn>, last: Lsn, batch: &[Entry]) -> Result<(), StorageError> {
+    async fn put_when_there_is_room(
+        &self,
+        end: Option<Lsn>,
+        last: Lsn,
+        batch: &[Entry],
+    ) -> Result<(), StorageError> {
         while self.is_disk_full() {
             self.state().check_running()?;
             tokio::time::sleep(DISK_DELAY).await;
         }
         let now = self.context.merge_clock.nanos();
-        let merges_busy = Duration::from_nanos(now.saturating_sub(self.merge_nanos.swap(now, Relaxed)));
+        let merges_busy =
+            Duration::from_nanos(now.saturating_sub(self.merge_nanos.swap(now, Relaxed)));
         let pause = backpressure::pause(self.depth_to_merge(), merges_busy);
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
@@ -56,32 +71,51 @@ impl Timeline {
             if let Some(outcome) = self.try_put(end, last, batch) {
                 return outcome;
             }
-            self.wait(|state| (state.frozen.len() < FROZEN_MAX || state.halted.is_some()).then_some(())).await;
+            self.wait(|state| {
+                (state.frozen.len() < FROZEN_MAX || state.halted.is_some()).then_some(())
+            })
+            .await;
         }
     }
 
     /// Whether too many layers wait for the object store, and some of them are this timeline's.
     fn is_disk_full(&self) -> bool {
-        self.context.unsent_bytes.load(Relaxed) >= self.context.config.unsent_bytes && !self.files().unsent().is_empty()
+        self.context.unsent_bytes.load(Relaxed) >= self.context.config.unsent_bytes
+            && !self.files().unsent().is_empty()
     }
 
     /// The uploaded layers that a read may meet; zero if merges can do nothing about it.
     fn depth_to_merge(&self) -> usize {
         let state = self.state();
-        if state.compaction.is_wanted() { state.files.depth - state.files.unsent().len() } else { 0 }
+        if state.compaction.is_wanted() {
+            state.files.depth - state.files.unsent().len()
+        } else {
+            0
+        }
     }
 
-    /// See [`crate::TimelineStats::slowed`]. The first step of slowing down belongs to ordinary work.
+    /// See [`crate::TimelineStats::slowed`]. The first step of slowing down belongs to ordinary
+    /// work.
     pub(super) fn why_slowed(&self) -> Option<String> {
         if self.is_disk_full() {
-            return Some(format!("{} MiB of layers wait for the object store", self.context.unsent_bytes.load(Relaxed) >> 20));
+            return Some(format!(
+                "{} MiB of layers wait for the object store",
+                self.context.unsent_bytes.load(Relaxed) >> 20
+            ));
         }
         let depth = self.depth_to_merge();
-        (depth > backpressure::SLOW_DEPTH).then(|| format!("merges are behind, and a read may have to look through {depth} layers"))
+        (depth > backpressure::SLOW_DEPTH).then(|| {
+            format!("merges are behind, and a read may have to look through {depth} layers")
+        })
     }
 
     /// Returns `None` while there is no room.
-    fn try_put(&self, end: Option<Lsn>, last: Lsn, batch: &[Entry]) -> Option<Result<(), StorageError>> {
+    fn try_put(
+        &self,
+        end: Option<Lsn>,
+        last: Lsn,
+        batch: &[Entry],
+    ) -> Option<Result<(), StorageError>> {
         let layer_bytes = self.context.layer_bytes.load(Relaxed);
         let layer_bytes = if end.is_none() { layer_bytes / AHEAD_FRACTION } else { layer_bytes };
         let mut state = self.state_mut();
@@ -89,15 +123,23 @@ impl Timeline {
             return Some(Err(error.clone()));
         }
         if state.hidden {
-            return Some(Err(StorageError::Conflict(format!("timeline {} is only kept for its branches", self.id))));
+            return Some(Err(StorageError::Conflict(format!(
+                "timeline {} is only kept for its branches",
+                self.id
+            ))));
         }
         let ingest_lsn = state.lsns.ingest_lsn;
         let end = end.unwrap_or(ingest_lsn);
         let is_import = self.origin == Origin::Root { lsn: ingest_lsn };
         let is_new = |lsn: Lsn| lsn > ingest_lsn || (is_import && lsn == ingest_lsn);
-        let fits = |(_, lsn, value): &Entry| is_new(*lsn) && *lsn <= last && value.bytes().len() <= VALUE_BYTES_MAX;
+        let fits = |(_, lsn, value): &Entry| {
+            is_new(*lsn) && *lsn <= last && value.bytes().len() <= VALUE_BYTES_MAX
+        };
         if end < ingest_lsn || !batch.iter().all(fits) {
-            let message = format!("a batch up to {last} after {ingest_lsn} holds versions outside of that, or enormous ones");
+            let message = format!(
+                "a batch up to {last} after {ingest_lsn} holds versions outside of that, or \
+                 enormous ones"
+            );
             return Some(Err(StorageError::Invalid(message)));
         }
         let is_full = state.open.bytes() >= layer_bytes;
@@ -121,10 +163,12 @@ impl Timeline {
         Some(outcome)
     }
 
-    /// Writes everything that was put before this call to the object store. When it returns, `remote_consistent_lsn` is at least what
-    /// `ingest_lsn` was. While the object store is away it waits.
+    /// Writes everything that was put before this call to the object store. When it returns,
+    /// `remote_consistent_lsn` is at least what `ingest_lsn` was. While the object store is away it
+    /// waits.
     pub async fn flush(&self) -> Result<(), StorageError> {
-        // Several puts may end at one LSN, so the LSN alone does not say that all of them are stored: their layers must be, too.
+        // Several puts may end at one LSN, so the LSN alone does not say that all of them are
+        // stored: their layers must be, too.
         let (end, last) = self.change(|state| {
             state.freeze();
             (state.lsns.ingest_lsn, state.frozen.back().cloned())
@@ -133,9 +177,12 @@ impl Timeline {
             if let Some(error) = &state.halted {
                 return Some(Err(error.clone()));
             }
-            let is_written = last.as_ref().is_none_or(|last| !state.frozen.iter().any(|frozen| Arc::ptr_eq(frozen, last)));
+            let is_written = last
+                .as_ref()
+                .is_none_or(|last| !state.frozen.iter().any(|frozen| Arc::ptr_eq(frozen, last)));
             let is_uploaded = || state.files.unsent().iter().all(|run| run.end > end);
-            (is_written && is_uploaded() && state.lsns.remote_consistent_lsn >= end).then_some(Ok(()))
+            (is_written && is_uploaded() && state.lsns.remote_consistent_lsn >= end)
+                .then_some(Ok(()))
         })
         .await?;
         // If the LSN had not moved, the uploaded layers may not be in a manifest yet.
@@ -146,8 +193,10 @@ impl Timeline {
 /// Adds all versions to the open layer, or none if a key gets a second value at an LSN.
 fn insert(state: &mut State, batch: &[Entry], is_import: bool) -> Result<(), StorageError> {
     for (index, (key, lsn, value)) in batch.iter().enumerate() {
-        // An import puts many batches at one LSN, so a layer that is full already may have this version.
-        let is_frozen = is_import && state.frozen.iter().any(|frozen| frozen.layer.contains(*key, *lsn));
+        // An import puts many batches at one LSN, so a layer that is full already may have this
+        // version.
+        let is_frozen =
+            is_import && state.frozen.iter().any(|frozen| frozen.layer.contains(*key, *lsn));
         if is_frozen || !state.open.insert(*key, *lsn, value) {
             batch[..index].iter().for_each(|(key, lsn, _)| state.open.remove(*key, *lsn));
             return Err(StorageError::Invalid(format!("{key:?} got a second value at {lsn}")));

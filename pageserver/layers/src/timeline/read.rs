@@ -16,14 +16,24 @@ use crate::{StorageError, Version};
 const CHAIN_MAX: usize = 4;
 
 impl Timeline {
-    /// For each `(key, floor)` its versions with `floor < lsn <= at`, oldest first, beginning with the newest whole one if there is one.
-    /// Looks through ancestors. `at` must not be above `ingest_lsn`.
-    pub async fn versions(&self, keys: &[(Key, Lsn)], at: Lsn) -> Result<Vec<Vec<Version>>, StorageError> {
+    /// For each `(key, floor)` its versions with `floor < lsn <= at`, oldest first, beginning with
+    /// the newest whole one if there is one. Looks through ancestors. `at` must not be above
+    /// `ingest_lsn`.
+    pub async fn versions(
+        &self,
+        keys: &[(Key, Lsn)],
+        at: Lsn,
+    ) -> Result<Vec<Vec<Version>>, StorageError> {
         self.read(at, || self.try_versions(keys, at)).await
     }
 
-    /// Repeats a read that may have failed because it went on to an ancestor which was left meanwhile.
-    async fn read<T, F: Future<Output = Result<T, StorageError>>>(&self, at: Lsn, attempt: impl Fn() -> F) -> Result<T, StorageError> {
+    /// Repeats a read that may have failed because it went on to an ancestor which was left
+    /// meanwhile.
+    async fn read<T, F: Future<Output = Result<T, StorageError>>>(
+        &self,
+        at: Lsn,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, StorageError> {
         loop {
             self.state().check_readable(at)?;
             let ancestors_left = self.context.ancestors_left.load(SeqCst);
@@ -34,8 +44,13 @@ impl Timeline {
         }
     }
 
-    async fn try_versions(&self, keys: &[(Key, Lsn)], at: Lsn) -> Result<Vec<Vec<Version>>, StorageError> {
-        let mut searches: Vec<Search> = keys.iter().map(|(key, floor)| Search::new(*key, *floor)).collect();
+    async fn try_versions(
+        &self,
+        keys: &[(Key, Lsn)],
+        at: Lsn,
+    ) -> Result<Vec<Vec<Version>>, StorageError> {
+        let mut searches: Vec<Search> =
+            keys.iter().map(|(key, floor)| Search::new(*key, *floor)).collect();
         self.search(&mut searches, at, Looker::Reader).await?;
         let found: Vec<Vec<Version>> = searches.into_iter().map(Search::into_versions).collect();
         for ((key, _), versions) in keys.iter().zip(&found) {
@@ -48,8 +63,8 @@ impl Timeline {
         Ok(found)
     }
 
-    /// Makes a version whole that is still in the open layer, so that the next reader of a hot page does not go through all that this one
-    /// did.
+    /// Makes a version whole that is still in the open layer, so that the next reader of a hot page
+    /// does not go through all that this one did.
     async fn make_whole_in_memory(&self, key: Key, lsn: Lsn) {
         if !self.state().open.contains(key, lsn) {
             return;
@@ -67,12 +82,25 @@ impl Timeline {
         }
     }
 
-    /// The newest whole version at `at` of each key in `from..to`: the first `limit` of them, in the order of the keys.
-    pub async fn scan(&self, from: Key, to: Key, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, StorageError> {
+    /// The newest whole version at `at` of each key in `from..to`: the first `limit` of them, in
+    /// the order of the keys.
+    pub async fn scan(
+        &self,
+        from: Key,
+        to: Key,
+        at: Lsn,
+        limit: usize,
+    ) -> Result<Vec<(Key, Version)>, StorageError> {
         self.read(at, || self.try_scan(from, to, at, limit)).await
     }
 
-    async fn try_scan(&self, from: Key, to: Key, at: Lsn, limit: usize) -> Result<Vec<(Key, Version)>, StorageError> {
+    async fn try_scan(
+        &self,
+        from: Key,
+        to: Key,
+        at: Lsn,
+        limit: usize,
+    ) -> Result<Vec<(Key, Version)>, StorageError> {
         let mut found = Vec::new();
         let mut from = Bound::Included(from);
         while found.len() < limit {
@@ -85,8 +113,15 @@ impl Timeline {
                     continue;
                 }
                 // Only a search knows from where on each timeline trusts it.
-                let oldest = self.try_versions(&[(key, Lsn::INVALID)], at).await?.into_iter().flatten().next();
-                found.extend(oldest.filter(|version| version.value.is_whole()).map(|whole| (key, whole)));
+                let oldest = self
+                    .try_versions(&[(key, Lsn::INVALID)], at)
+                    .await?
+                    .into_iter()
+                    .flatten()
+                    .next();
+                found.extend(
+                    oldest.filter(|version| version.value.is_whole()).map(|whole| (key, whole)),
+                );
             }
             let Some(last) = last else { break };
             from = Bound::Excluded(last);

@@ -9,12 +9,14 @@ use crate::key_lsn::KeyLsn;
 use crate::retention::Retention;
 use crate::{Meaning, StorageError};
 
-/// Entries that are looked at, at equal distances: each share is right to some percent of the whole.
+/// Entries that are looked at, at equal distances: each share is right to some percent of the
+/// whole.
 const PROBES: u64 = 256;
 /// Entries that are looked at at the same time.
 const PROBES_AT_ONCE: usize = 16;
 
-/// Bytes of a timeline's layers, without its ancestors'. The first number is exact; the others are estimates that add up to it.
+/// Bytes of a timeline's layers, without its ancestors'. The first number is exact; the others are
+/// estimates that add up to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
     /// All of them.
@@ -50,11 +52,18 @@ impl Timeline {
             sum += bytes;
             probes.resize((sum * PROBES).div_ceil(named_bytes.max(1)) as usize, sample.key_lsn);
         }
-        let uses = stream::iter(probes).map(|key_lsn| self.use_of(key_lsn, &retention)).buffer_unordered(PROBES_AT_ONCE);
+        let uses = stream::iter(probes)
+            .map(|key_lsn| self.use_of(key_lsn, &retention))
+            .buffer_unordered(PROBES_AT_ONCE);
         let uses: Vec<Use> = uses.try_collect().await?;
-        let share = |wanted: Use| named_bytes * uses.iter().filter(|found| **found == wanted).count() as u64 / uses.len().max(1) as u64;
-        let [present_bytes, history_bytes, branch_bytes] = [Use::Present, Use::History, Use::Branch].map(share);
-        let reclaimable_bytes = stored_bytes.saturating_sub(present_bytes + history_bytes + branch_bytes);
+        let share = |wanted: Use| {
+            named_bytes * uses.iter().filter(|found| **found == wanted).count() as u64
+                / uses.len().max(1) as u64
+        };
+        let [present_bytes, history_bytes, branch_bytes] =
+            [Use::Present, Use::History, Use::Branch].map(share);
+        let reclaimable_bytes =
+            stored_bytes.saturating_sub(present_bytes + history_bytes + branch_bytes);
         Ok(Space { stored_bytes, present_bytes, history_bytes, branch_bytes, reclaimable_bytes })
     }
 
@@ -73,12 +82,20 @@ impl Timeline {
     }
 
     /// Whether the state at `at` is built from the version at `key_lsn`.
-    pub(crate) async fn is_seen(&self, key_lsn: KeyLsn, at: Lsn, retention: &Retention) -> Result<bool, StorageError> {
+    pub(crate) async fn is_seen(
+        &self,
+        key_lsn: KeyLsn,
+        at: Lsn,
+        retention: &Retention,
+    ) -> Result<bool, StorageError> {
         let Some(key) = key_lsn.key() else { return Ok(false) };
-        let floor = WholeValues::new(self, retention, None).floor(&key, at).await?.unwrap_or(Lsn::INVALID);
+        let floor =
+            WholeValues::new(self, retention, None).floor(&key, at).await?.unwrap_or(Lsn::INVALID);
         let versions = self.search_one(key, floor, at).await?;
         let found = versions.iter().find(|version| version.lsn == key_lsn.lsn());
-        Ok(found
-            .is_some_and(|found| !found.value.is_whole() || self.context.materialize.meaning(&key, found.value.bytes()) != Meaning::Event))
+        Ok(found.is_some_and(|found| {
+            !found.value.is_whole()
+                || self.context.materialize.meaning(&key, found.value.bytes()) != Meaning::Event
+        }))
     }
 }

@@ -1,6 +1,8 @@
-//! Everything about a timeline that changes, in one value under one lock that is never held across IO.
+//! Everything about a timeline that changes, in one value under one lock that is never held across
+//! IO.
 //!
-//! Sums, such as the memory in use, are worked out from it when they are needed: no counter runs beside the data that could drift from it.
+//! Sums, such as the memory in use, are worked out from it when they are needed: no counter runs
+//! beside the data that could drift from it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,8 +26,8 @@ use crate::tree::{Run, Tree};
 pub struct TimelineLsns {
     /// Up to here versions are in memory, and visible to readers.
     pub ingest_lsn: Lsn,
-    /// Up to here versions are in files on the local disk. They do not survive a restart, so WAL must be kept from `remote_consistent_lsn`
-    /// on.
+    /// Up to here versions are in files on the local disk. They do not survive a restart, so WAL
+    /// must be kept from `remote_consistent_lsn` on.
     pub disk_consistent_lsn: Lsn,
     /// Up to here versions are in the object store.
     pub remote_consistent_lsn: Lsn,
@@ -41,7 +43,8 @@ pub struct Frozen {
     pub end: Lsn,
 }
 
-/// A layer that the object store may have and the tree has not: a merge has replaced it, or has written it and is not finished.
+/// A layer that the object store may have and the tree has not: a merge has replaced it, or has
+/// written it and is not finished.
 pub struct Replaced {
     /// When it was replaced.
     pub since: Instant,
@@ -113,7 +116,8 @@ pub struct State {
     pub lsns: TimelineLsns,
     /// See [`Head::base`].
     pub base: Origin,
-    /// The timeline that `base` names. Its state may be locked while this one is, never the other way round.
+    /// The timeline that `base` names. Its state may be locked while this one is, never the other
+    /// way round.
     pub ancestor: Option<Arc<Timeline>>,
     /// See [`Head::overlap`].
     pub overlap: Option<Overlap>,
@@ -140,23 +144,39 @@ pub struct State {
 }
 
 impl State {
-    /// The state of a timeline of which nothing is in memory: `content` is what its newest manifest says, and `files` are the layers in it.
-    pub fn restored(content: &Content, files: Files, ancestor: Option<Arc<Timeline>>, is_attached: bool) -> State {
-        let Head { base, remote_consistent_lsn: lsn, gc_cutoff, distrusted_until, hidden, .. } = content.head;
+    /// The state of a timeline of which nothing is in memory: `content` is what its newest manifest
+    /// says, and `files` are the layers in it.
+    pub fn restored(
+        content: &Content,
+        files: Files,
+        ancestor: Option<Arc<Timeline>>,
+        is_attached: bool,
+    ) -> State {
+        let Head { base, remote_consistent_lsn: lsn, gc_cutoff, distrusted_until, hidden, .. } =
+            content.head;
 
         // An earlier release has left a part of a copy. No move of ours completes that one.
-        let has_copies = content.head.inherited_until.is_some() && content.tree.has_versions_until(base.lsn());
+        let has_copies =
+            content.head.inherited_until.is_some() && content.tree.has_versions_until(base.lsn());
         let overlap = content.head.overlap.or(has_copies.then_some(Overlap::Lasting));
 
         State {
             open: MemoryLayer::default(),
             dirty_since: None,
             frozen: VecDeque::new(),
-            compaction: CompactionRequests { asked: u64::from(!files.layers.is_empty()), done: 0, retry_at: None },
+            compaction: CompactionRequests {
+                asked: u64::from(!files.layers.is_empty()),
+                done: 0,
+                retry_at: None,
+            },
             files: Arc::new(files),
             replaced: Vec::new(),
             is_attached,
-            lsns: TimelineLsns { ingest_lsn: lsn, disk_consistent_lsn: lsn, remote_consistent_lsn: lsn },
+            lsns: TimelineLsns {
+                ingest_lsn: lsn,
+                disk_consistent_lsn: lsn,
+                remote_consistent_lsn: lsn,
+            },
             base,
             ancestor,
             overlap,
@@ -173,7 +193,8 @@ impl State {
         }
     }
 
-    /// Notes that less has to be kept: merges may free space now, and so may children by inheriting.
+    /// Notes that less has to be kept: merges may free space now, and so may children by
+    /// inheriting.
     pub const fn note_release(&mut self) {
         self.releases += 1;
         self.compaction.ask();
@@ -199,21 +220,29 @@ impl State {
         let start = self.frozen.back().map_or(self.lsns.disk_consistent_lsn, |frozen| frozen.end);
         let end = self.lsns.ingest_lsn;
         if end > start || !self.open.is_empty() {
-            self.frozen.push_back(Arc::new(Frozen { layer: std::mem::take(&mut self.open), start, end }));
+            self.frozen.push_back(Arc::new(Frozen {
+                layer: std::mem::take(&mut self.open),
+                start,
+                end,
+            }));
         }
         self.dirty_since = None;
     }
 
-    /// Changes the tree: `edit` gets the `new` layers as a run, and puts it in its place. Layers that it leaves without a slice are deleted.
+    /// Changes the tree: `edit` gets the `new` layers as a run, and puts it in its place. Layers
+    /// that it leaves without a slice are deleted.
     pub fn edit_tree(&mut self, new: Vec<Arc<Layer>>, edit: impl FnOnce(&mut Tree, Run)) {
         let mut tree = Tree::clone(&self.files.tree);
         let run = tree.add(new.iter().map(|layer| layer.meta.clone()));
         edit(&mut tree, run);
         tree.sweep();
         let is_named = |layer: &Arc<Layer>| tree.layers.contains_key(&layer.meta.name);
-        let (named, others): (Vec<_>, Vec<_>) = self.files.layers.values().cloned().chain(new).partition(is_named);
+        let (named, others): (Vec<_>, Vec<_>) =
+            self.files.layers.values().cloned().chain(new).partition(is_named);
         self.replaced.retain(|replaced| !is_named(&replaced.layer));
-        self.replaced.extend(others.into_iter().filter(|layer| layer.uploaded.load(Relaxed)).map(Replaced::new));
+        self.replaced.extend(
+            others.into_iter().filter(|layer| layer.uploaded.load(Relaxed)).map(Replaced::new),
+        );
         self.files = Arc::new(Files::new(Arc::new(tree), named));
     }
 
@@ -224,7 +253,10 @@ impl State {
         let head = Head {
             origin,
             base: self.base,
-            remote_consistent_lsn: tree.shared.get(sent).map_or(self.lsns.disk_consistent_lsn, |missing| missing.start),
+            remote_consistent_lsn: tree
+                .shared
+                .get(sent)
+                .map_or(self.lsns.disk_consistent_lsn, |missing| missing.start),
             gc_cutoff: self.gc_cutoff,
             distrusted_until: self.distrusted_until,
             overlap: self.overlap,
@@ -241,13 +273,19 @@ impl State {
             tree.shared.truncate(sent);
             tree.sweep();
         }
-        Content { head, attributes: self.attributes.clone(), pins: self.pins.by_child().clone(), tree }
+        Content {
+            head,
+            attributes: self.attributes.clone(),
+            pins: self.pins.by_child().clone(),
+            tree,
+        }
     }
 
     /// Whether the object store has everything, and no background work is left.
     pub fn is_idle(&self) -> bool {
         let is_written = self.open.is_empty() && self.frozen.is_empty();
-        let is_uploaded = self.files.unsent().is_empty() && self.lsns.remote_consistent_lsn == self.lsns.ingest_lsn;
+        let is_uploaded = self.files.unsent().is_empty()
+            && self.lsns.remote_consistent_lsn == self.lsns.ingest_lsn;
         let is_tidy = self.is_attached && self.replaced.is_empty() && !self.compaction.is_wanted();
         is_written && is_uploaded && is_tidy && self.halted.is_none()
     }
@@ -259,13 +297,23 @@ impl State {
 
     /// What must stay readable.
     pub fn retention(&self) -> Retention {
-        Retention::new(self.gc_cutoff, self.ceiling(), self.pins.since(Lsn::INVALID).map(|(lsn, _)| lsn))
+        Retention::new(
+            self.gc_cutoff,
+            self.ceiling(),
+            self.pins.since(Lsn::INVALID).map(|(lsn, _)| lsn),
+        )
     }
 
-    /// Refuses a position outside of [`State::retention`], and one before a root's first: "nothing" would be a guess there.
+    /// Refuses a position outside of [`State::retention`], and one before a root's first: "nothing"
+    /// would be a guess there.
     pub fn check_kept(&self, at: Lsn) -> Result<(), StorageError> {
-        let oldest = if let Origin::Root { lsn } = self.base { lsn.max(self.gc_cutoff) } else { self.gc_cutoff };
-        let is_kept = (oldest..=self.ceiling()).contains(&at) || self.pins.since(at).next().is_some_and(|(pin, _)| pin == at);
+        let oldest = if let Origin::Root { lsn } = self.base {
+            lsn.max(self.gc_cutoff)
+        } else {
+            self.gc_cutoff
+        };
+        let is_kept = (oldest..=self.ceiling()).contains(&at)
+            || self.pins.since(at).next().is_some_and(|(pin, _)| pin == at);
         if is_kept { Ok(()) } else { Err(StorageError::Expired { lsn: at, oldest }) }
     }
 
@@ -274,10 +322,15 @@ impl State {
         self.halted.clone().map_or(Ok(()), Err)
     }
 
-    /// Refuses a position that is not here yet, or not any more, and everything once the timeline has stopped.
+    /// Refuses a position that is not here yet, or not any more, and everything once the timeline
+    /// has stopped.
     pub fn check_readable(&self, at: Lsn) -> Result<(), StorageError> {
         self.check_running()?;
         let ingest_lsn = self.lsns.ingest_lsn;
-        if at > ingest_lsn { Err(StorageError::Ahead { lsn: at, ingest_lsn }) } else { self.check_kept(at) }
+        if at > ingest_lsn {
+            Err(StorageError::Ahead { lsn: at, ingest_lsn })
+        } else {
+            self.check_kept(at)
+        }
     }
 }

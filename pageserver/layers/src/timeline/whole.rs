@@ -1,4 +1,5 @@
-//! Builds whole values from deltas, so that no read has to go through a long chain of them (hazard H-D25).
+//! Builds whole values from deltas, so that no read has to go through a long chain of them (hazard
+//! H-D25).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use crate::key_lsn::Entry;
 use crate::retention::Retention;
 use crate::{StorageError, Value, Version};
 
-/// How long older layers may be read while ingest or a reader waits. Ingest needs its memory, also while the object store hangs
-/// (hazard H-D21).
+/// How long older layers may be read while ingest or a reader waits. Ingest needs its memory, also
+/// while the object store hangs (hazard H-D21).
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Builds whole values of a timeline's keys.
@@ -23,21 +24,33 @@ pub struct WholeValues<'a> {
     retention: &'a Retention,
     /// How much longer reading older layers may take, if that has a limit.
     time_limit: Option<Duration>,
-    /// The values of the last guard at pins and at the cutoff. All pages of a file ask for the same ones.
+    /// The values of the last guard at pins and at the cutoff. All pages of a file ask for the same
+    /// ones.
     guards: BTreeMap<(Key, Lsn), Option<Bytes>>,
 }
 
 impl<'a> WholeValues<'a> {
-    /// Nothing that `retention` keeps may have been dropped. Reading older layers may take as long as `time_limit` in all.
-    pub const fn new(timeline: &'a Timeline, retention: &'a Retention, time_limit: Option<Duration>) -> WholeValues<'a> {
+    /// Nothing that `retention` keeps may have been dropped. Reading older layers may take as long
+    /// as `time_limit` in all.
+    pub const fn new(
+        timeline: &'a Timeline,
+        retention: &'a Retention,
+        time_limit: Option<Duration>,
+    ) -> WholeValues<'a> {
         WholeValues { timeline, retention, time_limit, guards: BTreeMap::new() }
     }
 
-    /// The whole value of `key` at `lsn`; `None` if it holds nothing there, or if that is not certain. `newest` are its newest versions up
-    /// to then, oldest first; if they do not begin with a whole value, the timeline is searched.
-    pub async fn build(&mut self, key: &Key, lsn: Lsn, newest: &[Version]) -> Result<Option<Value>, StorageError> {
-        // Not the floor at `lsn`: before the cutoff the guard's version of that time may be gone, and an older one would bring back what
-        // was truncated.
+    /// The whole value of `key` at `lsn`; `None` if it holds nothing there, or if that is not
+    /// certain. `newest` are its newest versions up to then, oldest first; if they do not begin
+    /// with a whole value, the timeline is searched.
+    pub async fn build(
+        &mut self,
+        key: &Key,
+        lsn: Lsn,
+        newest: &[Version],
+    ) -> Result<Option<Value>, StorageError> {
+        // Not the floor at `lsn`: before the cutoff the guard's version of that time may be gone,
+        // and an older one would bring back what was truncated.
         let Some(reader) = self.retention.first_reader(lsn) else { return Ok(None) };
         let Some(floor) = self.floor(key, reader).await? else { return Ok(None) };
         let found;
@@ -55,13 +68,19 @@ impl<'a> WholeValues<'a> {
         if counting.is_empty() {
             return Ok(None);
         }
-        let whole = self.timeline.context.materialize.materialize(key, counting).map_err(StorageError::Corrupt)?;
+        let whole = self
+            .timeline
+            .context
+            .materialize
+            .materialize(key, counting)
+            .map_err(StorageError::Corrupt)?;
         // A merge builds thousands in a row, on a thread that readers need, too.
         tokio::task::consume_budget().await;
         Ok(Some(Value::Whole(whole)))
     }
 
-    /// The LSN above which versions of `key` count for a reader at `at`; `None` if its guard has no value there, so that nothing is known.
+    /// The LSN above which versions of `key` count for a reader at `at`; `None` if its guard has no
+    /// value there, so that nothing is known.
     pub async fn floor(&mut self, key: &Key, at: Lsn) -> Result<Option<Lsn>, StorageError> {
         let trusted_after = self.timeline.trusted_after(key);
         let user = &self.timeline.context.materialize;
@@ -75,7 +94,11 @@ impl<'a> WholeValues<'a> {
         if let Some(known) = self.guards.get(&(key, at)) {
             return Ok(known.clone());
         }
-        let newest = self.search(key, Lsn::INVALID, at).await?.pop().filter(|newest| newest.value.is_whole());
+        let newest = self
+            .search(key, Lsn::INVALID, at)
+            .await?
+            .pop()
+            .filter(|newest| newest.value.is_whole());
         let value = newest.map(|newest| Bytes::copy_from_slice(newest.value.bytes()));
         if self.guards.first_key_value().is_some_and(|((other, _), _)| *other != key) {
             self.guards.clear();
@@ -86,9 +109,16 @@ impl<'a> WholeValues<'a> {
         Ok(value)
     }
 
-    async fn search(&mut self, key: Key, floor: Lsn, at: Lsn) -> Result<Vec<Version>, StorageError> {
+    async fn search(
+        &mut self,
+        key: Key,
+        floor: Lsn,
+        at: Lsn,
+    ) -> Result<Vec<Version>, StorageError> {
         let timeline = self.timeline;
-        let Some(time_limit) = &mut self.time_limit else { return retry(|| timeline.search_one(key, floor, at)).await };
+        let Some(time_limit) = &mut self.time_limit else {
+            return retry(|| timeline.search_one(key, floor, at)).await;
+        };
         let begun = Instant::now();
         let read = timeout(*time_limit, timeline.search_one(key, floor, at)).await;
         *time_limit = time_limit.saturating_sub(begun.elapsed());
@@ -101,7 +131,8 @@ impl<'a> WholeValues<'a> {
     }
 }
 
-/// Shortens the chains of deltas in a layer that is being written. It sees all entries of the layer, in their order.
+/// Shortens the chains of deltas in a layer that is being written. It sees all entries of the
+/// layer, in their order.
 pub struct ChainShortener<'a> {
     whole_values: WholeValues<'a>,
     /// The key of the last entry.
@@ -115,13 +146,25 @@ pub struct ChainShortener<'a> {
 }
 
 impl<'a> ChainShortener<'a> {
-    /// For one layer. Reading older layers may take as long as `time_limit` in all; then chains stay long until a merge sees them.
-    pub const fn new(timeline: &'a Timeline, retention: &'a Retention, time_limit: Option<Duration>) -> ChainShortener<'a> {
+    /// For one layer. Reading older layers may take as long as `time_limit` in all; then chains
+    /// stay long until a merge sees them.
+    pub const fn new(
+        timeline: &'a Timeline,
+        retention: &'a Retention,
+        time_limit: Option<Duration>,
+    ) -> ChainShortener<'a> {
         let whole_values = WholeValues::new(timeline, retention, time_limit);
-        ChainShortener { whole_values, key: None, chain: Vec::new(), skips_key: false, has_given_up: false }
+        ChainShortener {
+            whole_values,
+            key: None,
+            chain: Vec::new(),
+            skips_key: false,
+            has_given_up: false,
+        }
     }
 
-    /// Makes the delta whole that follows each `deltas_max` versions of a key, counted from its newest whole one.
+    /// Makes the delta whole that follows each `deltas_max` versions of a key, counted from its
+    /// newest whole one.
     pub async fn shorten(&mut self, entries: &mut [Entry]) {
         let deltas_max = self.whole_values.timeline.context.config.deltas_max;
         for (key, lsn, value) in entries {

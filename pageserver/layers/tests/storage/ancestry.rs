@@ -1,4 +1,5 @@
-//! Space and depth of ancestry are bounded by what can still be read, and getting there copies little (hazards H-S60 to H-S62).
+//! Space and depth of ancestry are bounded by what can still be read, and getting there copies
+//! little (hazards H-S60 to H-S62).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,12 +22,16 @@ fn other_page(block: u32) -> Key {
 }
 
 async fn write_other(timeline: &Timeline, blocks: Range<u32>) -> Lsn {
-    put(timeline, blocks.map(|block| (other_page(block), Value::Whole(content(block, 0).into())))).await
+    put(timeline, blocks.map(|block| (other_page(block), Value::Whole(content(block, 0).into()))))
+        .await
 }
 
 async fn assert_other(timeline: &Timeline, blocks: Range<u32>) {
     for block in blocks {
-        let versions = timeline.versions(&[(other_page(block), Lsn::INVALID)], timeline.lsns().ingest_lsn).await.unwrap();
+        let versions = timeline
+            .versions(&[(other_page(block), Lsn::INVALID)], timeline.lsns().ingest_lsn)
+            .await
+            .unwrap();
         assert!(crate::support::content(&versions[0]) == content(block, 0), "block {block}");
     }
 }
@@ -45,7 +50,8 @@ async fn drop_file(timeline: &Timeline) {
 impl Site {
     /// The windows of these timelines pass, and the work that follows ends.
     pub async fn expire(&self, timelines: &[&Arc<Timeline>]) {
-        let timelines: Vec<Arc<Timeline>> = timelines.iter().map(|timeline| Arc::clone(timeline)).collect();
+        let timelines: Vec<Arc<Timeline>> =
+            timelines.iter().map(|timeline| Arc::clone(timeline)).collect();
         for timeline in &timelines {
             timeline.flush().await.unwrap();
             self.storage.advance_cutoff(timeline, Lsn::MAX).await.unwrap();
@@ -90,7 +96,8 @@ async fn ten_restores_leave_one_copy() {
     assert_content(&timeline, 90..110, 0).await;
 }
 
-/// The branch is restored more often than once a window, so its own window never passes its beginning.
+/// The branch is restored more often than once a window, so its own window never passes its
+/// beginning.
 #[tokio::test(start_paused = true)]
 async fn a_chain_that_keeps_growing_stays_short_and_copies_little() {
     const WINDOW: usize = 3;
@@ -110,12 +117,19 @@ async fn a_chain_that_keeps_growing_stays_short_and_copies_little() {
 
         site.expire(&hidden.iter().skip(WINDOW).collect::<Vec<_>>()).await;
         site.delete_unused(&mut hidden).await;
-        assert!(hidden.len() <= WINDOW + 4 && depth(&timeline) == hidden.len(), "{} ancestors in round {round}", hidden.len());
+        assert!(
+            hidden.len() <= WINDOW + 4 && depth(&timeline) == hidden.len(),
+            "{} ancestors in round {round}",
+            hidden.len()
+        );
     }
 
     site.assert_pages(500 + ROUNDS as usize + 5 * WINDOW);
     let written = site.take_pages_written();
-    assert!(written <= 6 * 6 * ROUNDS as usize, "{written} pages were written, for six in each round");
+    assert!(
+        written <= 6 * 6 * ROUNDS as usize,
+        "{written} pages were written, for six in each round"
+    );
     assert_other(&timeline, 0..500).await;
     assert_content(&timeline, 10..15, u64::from(ROUNDS) - 1).await;
     assert_content(&timeline, 100..100 + ROUNDS, 0).await;
@@ -131,7 +145,10 @@ async fn a_long_lineage_opens_within_the_stack() {
     let mut ancestor = root.id();
     for number in 0..DEPTH as u128 {
         let child = TimelineId(number.to_be_bytes());
-        site.storage.create(child, Origin::Branch { ancestor, lsn }, serde_json::Value::Null).await.unwrap();
+        site.storage
+            .create(child, Origin::Branch { ancestor, lsn }, serde_json::Value::Null)
+            .await
+            .unwrap();
         ancestor = child;
     }
 
@@ -142,7 +159,8 @@ async fn a_long_lineage_opens_within_the_stack() {
     assert_content(&youngest, 10..11, 0).await;
 }
 
-/// A hidden timeline with an early branch, which never saw the file, and a late one that has dropped it.
+/// A hidden timeline with an early branch, which never saw the file, and a late one that has
+/// dropped it.
 async fn dropped_after_a_restore() -> (Site, [Arc<Timeline>; 3]) {
     let (site, old) = site().await;
     let early = site.branch(2, &old, write_other(&old, 0..200).await).await;
@@ -184,7 +202,10 @@ async fn pins_let_go_of_what_no_branch_reads() {
     }
     site.expire(&all).await;
     let stored = site.bucket.sizes("/layers/").iter().sum::<usize>() / PAGE;
-    assert!(stored <= 40, "{stored} pages are stored, and each of four branches reads seven at most");
+    assert!(
+        stored <= 40,
+        "{stored} pages are stored, and each of four branches reads seven at most"
+    );
     assert_other(&grandchild, 0..7).await;
     assert!(read(&grandchild, 0, grandchild.lsns().ingest_lsn).await.is_empty());
 }
@@ -206,7 +227,10 @@ async fn branches_go_on_sharing_where_copies_would_take_more() {
     }
     site.expire(&branches.iter().chain([&main]).collect::<Vec<_>>()).await;
     site.assert_pages(125);
-    assert!(branches.iter().all(|branch| branch.may_inherit_later()), "nothing wakes the last ones when the others are deleted");
+    assert!(
+        branches.iter().all(|branch| branch.may_inherit_later()),
+        "nothing wakes the last ones when the others are deleted"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -226,14 +250,18 @@ async fn a_restore_copies_nothing_until_that_frees_space_and_then_once() {
     // The flush, the cut into cells and one merge write each changed page.
     assert_eq!(change(10..30).await, 0);
     let copied = change(30..210).await;
-    assert!(restored.ancestor().is_none() && copied <= 220, "{copied} pages were copied, and 200 are needed");
+    assert!(
+        restored.ancestor().is_none() && copied <= 220,
+        "{copied} pages were copied, and 200 are needed"
+    );
     site.storage.delete(id(1)).await.unwrap();
     site.assert_pages(400);
     assert_content(&restored, 10..210, 1).await;
     assert_content(&restored, 210..410, 0).await;
 }
 
-/// The copy has pages that only the grandchild sees. No later write says that they are garbage when it goes.
+/// The copy has pages that only the grandchild sees. No later write says that they are garbage when
+/// it goes.
 #[tokio::test(start_paused = true)]
 async fn what_was_inherited_for_a_grandchild_goes_with_it() {
     let (site, old) = site().await;
@@ -253,7 +281,8 @@ async fn what_was_inherited_for_a_grandchild_goes_with_it() {
     site.assert_pages(40);
 }
 
-/// Lets the restored branch inherit, and kills the process at one put of that. Returns whether there were so many puts.
+/// Lets the restored branch inherit, and kills the process at one put of that. Returns whether
+/// there were so many puts.
 async fn die_while_inheriting(puts: u32, leaves: bool) -> bool {
     let (site, [old, early, restored]) = dropped_after_a_restore().await;
     // With a root below it, leaving the ancestor takes a new pin, too.

@@ -1,4 +1,5 @@
-//! A release that knows only manifests of format 2 may take the object store over at any moment (hazard H-S80).
+//! A release that knows only manifests of format 2 may take the object store over at any moment
+//! (hazard H-S80).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,15 +30,20 @@ fn read_format_2(bucket: &FaultyBucket, timeline: TimelineId) -> Option<Stored> 
     let folder = format!("/{timeline}/manifests/");
     let objects = bucket.objects.lock();
     let manifests = objects.iter().filter(|(key, _)| key.contains(&folder));
-    let mut chain: Vec<Json> = manifests.map(|(_, bytes)| serde_json::from_slice(bytes).unwrap()).collect();
-    chain.truncate(1 + chain.iter().position(|manifest| manifest["edit"]["previous"].is_null()).unwrap());
+    let mut chain: Vec<Json> =
+        manifests.map(|(_, bytes)| serde_json::from_slice(bytes).unwrap()).collect();
+    chain.truncate(
+        1 + chain.iter().position(|manifest| manifest["edit"]["previous"].is_null()).unwrap(),
+    );
     if chain.iter().any(|manifest| manifest["format"] != 2) {
         return None;
     }
 
     let base = chain[0]["edit"]["head"]["base"].as_object().unwrap().values().next().unwrap();
     let mut stored = Stored { base: lsn(&base["lsn"]), ..Stored::default() };
-    for change in chain.iter().rev().flat_map(|manifest| manifest["edit"]["changes"].as_array().unwrap()) {
+    for change in
+        chain.iter().rev().flat_map(|manifest| manifest["edit"]["changes"].as_array().unwrap())
+    {
         for (kind, map) in [("pin", &mut stored.pins), ("layer", &mut stored.layers)] {
             match change[kind].as_array().map(Vec::as_slice) {
                 Some([name, Json::Null]) => drop(map.remove(&name.to_string())),
@@ -49,22 +55,34 @@ fn read_format_2(bucket: &FaultyBucket, timeline: TimelineId) -> Option<Stored> 
     Some(stored)
 }
 
-/// Returns whether that release opens `child`. If so, it must find the pin where the child stands, and no version in both timelines.
+/// Returns whether that release opens `child`. If so, it must find the pin where the child stands,
+/// and no version in both timelines.
 fn opens_and_is_plain(bucket: &FaultyBucket, child: TimelineId) -> bool {
     let ancestor = read_format_2(bucket, id(1)).expect("only the timeline that moves is refused");
     let Some(stored) = read_format_2(bucket, child) else { return false };
 
-    assert_eq!(lsn(&ancestor.pins[&format!("\"{child}\"")]), stored.base, "its reads would be refused");
-    assert!(stored.layers.values().all(|layer| lsn(&layer["min_lsn"]) > stored.base), "a merge in the ancestor would hide a page's base");
+    assert_eq!(
+        lsn(&ancestor.pins[&format!("\"{child}\"")]),
+        stored.base,
+        "its reads would be refused"
+    );
+    assert!(
+        stored.layers.values().all(|layer| lsn(&layer["min_lsn"]) > stored.base),
+        "a merge in the ancestor would hide a page's base"
+    );
     true
 }
 
 async fn write_odd_pages(timeline: &Timeline, round: u64) -> Lsn {
-    put(timeline, (11..210).step_by(2).map(|block| (page(block), Value::Whole(content(block, round).into())))).await
+    put(
+        timeline,
+        (11..210).step_by(2).map(|block| (page(block), Value::Whole(content(block, round).into()))),
+    )
+    .await
 }
 
-/// Lets a branch lower its pin to that of its sibling, and returns each state that the object store has meanwhile. The copy has two deltas
-/// of a page.
+/// Lets a branch lower its pin to that of its sibling, and returns each state that the object store
+/// has meanwhile. The copy has two deltas of a page.
 async fn states_while_lowering() -> Vec<BTreeMap<String, Bytes>> {
     let (site, old) = site().await;
     put(&old, [(SIZE, Size { blocks: Some(210), ..Size::default() }.encode())]).await;
@@ -85,7 +103,8 @@ async fn states_while_lowering() -> Vec<BTreeMap<String, Bytes>> {
     site.bucket.states.lock().take().unwrap()
 }
 
-/// Returns whether the earlier release opens the branch in this state, and whether it does after this one has opened it again.
+/// Returns whether the earlier release opens the branch in this state, and whether it does after
+/// this one has opened it again.
 async fn go_on_from(state: &BTreeMap<String, Bytes>, loses_sibling: bool) -> (bool, bool) {
     let (dir, bucket) = (tempfile::tempdir().unwrap(), Arc::new(FaultyBucket::default()));
     *bucket.objects.lock() = state.clone();
@@ -109,7 +128,8 @@ async fn go_on_from(state: &BTreeMap<String, Bytes>, loses_sibling: bool) -> (bo
 async fn an_earlier_release_refuses_a_branch_whose_pin_is_being_lowered() {
     let states = states_while_lowering().await;
 
-    // It refuses the state after the copy and the one after the pin. Only the first needs the sibling for the move to be completed.
+    // It refuses the state after the copy and the one after the pin. Only the first needs the
+    // sibling for the move to be completed.
     let with_sibling = vec![(true, true), (false, true), (true, true)];
     let without_sibling = vec![(true, true), (false, false), (false, true), (true, true)];
     for (loses_sibling, expected) in [(false, with_sibling), (true, without_sibling)] {
@@ -122,7 +142,8 @@ async fn an_earlier_release_refuses_a_branch_whose_pin_is_being_lowered() {
     }
 }
 
-/// The earlier release has come to the last key of the hidden timeline. What that inherited now would never reach the child.
+/// The earlier release has come to the last key of the hidden timeline. What that inherited now
+/// would never reach the child.
 #[tokio::test(start_paused = true)]
 async fn a_timeline_that_an_earlier_release_has_partly_copied_inherits_nothing() {
     let (site, root) = site().await;

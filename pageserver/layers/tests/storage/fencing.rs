@@ -19,12 +19,15 @@ async fn sleep_through(manifests: u64, unresolved: bool) {
         let before = bucket.objects.lock().len();
         bucket.loses_manifest_answers.store(true, Relaxed);
         old.put(Lsn(3), vec![delta(0, 3)]).await.unwrap();
-        assert!(tokio::time::timeout(std::time::Duration::from_secs(5), old.flush()).await.is_err());
+        assert!(
+            tokio::time::timeout(std::time::Duration::from_secs(5), old.flush()).await.is_err()
+        );
         assert!(bucket.objects.lock().len() >= before + 2, "a layer and a manifest");
         bucket.is_away.store(true, Relaxed);
         bucket.loses_manifest_answers.store(false, Relaxed);
     }
-    // Asleep: it does nothing while the other one works. Its timers are far in the future or fail on the first request.
+    // Asleep: it does nothing while the other one works. Its timers are far in the future or fail
+    // on the first request.
     bucket.is_away.store(false, Relaxed);
     let new_dir = tempfile::tempdir().unwrap();
     let new_storage = open(new_dir.path(), &bucket).await;
@@ -43,9 +46,15 @@ async fn sleep_through(manifests: u64, unresolved: bool) {
         refused => refused,
     };
     assert!(matches!(outcome, Err(StorageError::Fenced { .. })), "{outcome:?}");
-    assert!(matches!(old.put(Lsn(1001), vec![]).await, Err(StorageError::Fenced { .. })), "ingest stops too");
+    assert!(
+        matches!(old.put(Lsn(1001), vec![]).await, Err(StorageError::Fenced { .. })),
+        "ingest stops too"
+    );
     assert!(matches!(old.versions(&[], Lsn(2)).await, Err(StorageError::Fenced { .. })));
-    assert!(matches!(old_site.storage.open_timeline(id(1)).await, Err(StorageError::Fenced { .. })));
+    assert!(matches!(
+        old_site.storage.open_timeline(id(1)).await,
+        Err(StorageError::Fenced { .. })
+    ));
 
     let third_dir = tempfile::tempdir().unwrap();
     let third = open(third_dir.path(), &bucket).await.open_timeline(id(1)).await.unwrap();
@@ -77,8 +86,14 @@ async fn branches_hold_their_parent() {
     assert!(matches!(ahead, Some(StorageError::Ahead { .. })), "{ahead:?}");
     let child = storage.create(id(2), branch(5), serde_json::Value::Null).await.unwrap();
     assert_eq!(read(&child, 0, Lsn(5)).await, b"5,", "a branch at L holds what ends at L");
-    assert!(Arc::ptr_eq(&child, &storage.create(id(2), branch(5), serde_json::Value::Null).await.unwrap()));
-    assert!(matches!(storage.create(id(2), branch(9), serde_json::Value::Null).await.err(), Some(StorageError::Conflict(_))));
+    assert!(Arc::ptr_eq(
+        &child,
+        &storage.create(id(2), branch(5), serde_json::Value::Null).await.unwrap()
+    ));
+    assert!(matches!(
+        storage.create(id(2), branch(9), serde_json::Value::Null).await.err(),
+        Some(StorageError::Conflict(_))
+    ));
 
     assert!(matches!(storage.delete(id(1)).await, Err(StorageError::Conflict(_))));
     // Also after a restart: the pin is in the manifest.
@@ -90,7 +105,10 @@ async fn branches_hold_their_parent() {
     storage.delete(id(1)).await.unwrap();
     assert_eq!(storage.open_timeline(id(1)).await.err(), Some(StorageError::NotFound(id(1))));
     assert!(
-        matches!(storage.create(id(1), ROOT, serde_json::Value::Null).await.err(), Some(StorageError::Conflict(_))),
+        matches!(
+            storage.create(id(1), ROOT, serde_json::Value::Null).await.err(),
+            Some(StorageError::Conflict(_))
+        ),
         "ids are not used again"
     );
     assert!(bucket.objects.lock().keys().all(|key| !key.contains("/layers/")));
@@ -102,7 +120,14 @@ async fn what_a_crash_left_behind_is_removed() {
     timeline.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
     timeline.flush().await.unwrap();
     let (dir, bucket) = site.die(timeline);
-    let named = |wanted: &str| bucket.objects.lock().keys().filter(|key| key.contains("/layers/") && key.contains(wanted)).count();
+    let named = |wanted: &str| {
+        bucket
+            .objects
+            .lock()
+            .keys()
+            .filter(|key| key.contains("/layers/") && key.contains(wanted))
+            .count()
+    };
     assert_eq!(named(""), 1);
     let layer = bucket.objects.lock().keys().find(|key| key.contains("/layers/")).unwrap().clone();
     let left = format!("{}00000001-00000000deadbeef", &layer[..layer.len() - 25]);
@@ -114,20 +139,25 @@ async fn what_a_crash_left_behind_is_removed() {
     assert_eq!(read(&timeline, 0, Lsn(2)).await, b"2,");
 }
 
-/// The object store was slow: the old writer's last manifest lands after the new one has begun to work. It counts, and the new one goes on
-/// from it.
+/// The object store was slow: the old writer's last manifest lands after the new one has begun to
+/// work. It counts, and the new one goes on from it.
 #[tokio::test(start_paused = true)]
 async fn a_predecessors_late_manifest_is_no_end() {
     let (old_site, old) = Site::new().await;
     old.put(Lsn(3), vec![delta(0, 2), delta(0, 3)]).await.unwrap();
     old.flush().await.unwrap();
-    old_site.storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(2) }, serde_json::Value::Null).await.unwrap();
+    old_site
+        .storage
+        .create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(2) }, serde_json::Value::Null)
+        .await
+        .unwrap();
     let (_, bucket) = old_site.die(old);
 
     bucket.refuses_manifests.store(true, Relaxed);
     let new_dir = tempfile::tempdir().unwrap();
     let storage = open(new_dir.path(), &bucket).await;
-    let (new, child) = (storage.open_timeline(id(1)).await.unwrap(), storage.open_timeline(id(2)).await.unwrap());
+    let (new, child) =
+        (storage.open_timeline(id(1)).await.unwrap(), storage.open_timeline(id(2)).await.unwrap());
     assert_eq!(new.lsns().ingest_lsn, Lsn(3));
     bucket.land_next_manifest(id(1), |_| ());
     bucket.refuses_manifests.store(false, Relaxed);
@@ -136,16 +166,23 @@ async fn a_predecessors_late_manifest_is_no_end() {
 
     assert_eq!(storage.close_overtaken(id(1)).await.unwrap(), [id(1), id(2)]);
     assert!(!storage.is_fenced(id(1)));
-    assert!(matches!(child.put(Lsn(9), Vec::new()).await, Err(StorageError::Unavailable(_))), "whoever knows the old one must look again");
-    let (new, child) = (storage.open_timeline(id(1)).await.unwrap(), storage.open_timeline(id(2)).await.unwrap());
+    assert!(
+        matches!(child.put(Lsn(9), Vec::new()).await, Err(StorageError::Unavailable(_))),
+        "whoever knows the old one must look again"
+    );
+    let (new, child) =
+        (storage.open_timeline(id(1)).await.unwrap(), storage.open_timeline(id(2)).await.unwrap());
     new.put(Lsn(9), vec![delta(0, 9)]).await.unwrap();
     new.flush().await.unwrap();
-    assert_eq!((read(&new, 0, Lsn(9)).await, read(&child, 0, Lsn(2)).await), (b"2,3,9,".to_vec(), b"2,".to_vec()));
+    assert_eq!(
+        (read(&new, 0, Lsn(9)).await, read(&child, 0, Lsn(2)).await),
+        (b"2,3,9,".to_vec(), b"2,".to_vec())
+    );
     assert_eq!(storage.close_overtaken(id(1)).await.unwrap(), []);
 }
 
-/// Whoever asked for the timeline went away while its attaching manifest was on the way. That lands when the next attempt has begun to
-/// work.
+/// Whoever asked for the timeline went away while its attaching manifest was on the way. That lands
+/// when the next attempt has begun to work.
 #[tokio::test(start_paused = true)]
 async fn an_attempt_of_our_own_is_no_other_pageserver() {
     let (site, timeline) = Site::new().await;
@@ -155,7 +192,11 @@ async fn an_attempt_of_our_own_is_no_other_pageserver() {
 
     let storage = open(dir.path(), &bucket).await;
     bucket.holds_manifest_puts.store(true, Relaxed);
-    assert!(tokio::time::timeout(std::time::Duration::from_secs(1), storage.open_timeline(id(1))).await.is_err());
+    assert!(
+        tokio::time::timeout(std::time::Duration::from_secs(1), storage.open_timeline(id(1)))
+            .await
+            .is_err()
+    );
     bucket.holds_manifest_puts.store(false, Relaxed);
     let key = bucket.objects.lock().keys().find(|key| key.contains("/manifests/")).unwrap().clone();
     let late = bucket.objects.lock().remove(&key).unwrap();
@@ -172,13 +213,17 @@ async fn an_attempt_of_our_own_is_no_other_pageserver() {
     assert_eq!(read(&timeline, 0, Lsn(3)).await, b"2,3,");
 }
 
-/// A branch whose ancestor the object store has lost cannot be opened, but it can be deleted for good.
+/// A branch whose ancestor the object store has lost cannot be opened, but it can be deleted for
+/// good.
 #[tokio::test(start_paused = true)]
 async fn an_orphan_can_be_deleted() {
     let (dir, bucket) = (tempfile::tempdir().unwrap(), Arc::new(FaultyBucket::default()));
     let storage = open(dir.path(), &bucket).await;
     storage.create(id(1), ROOT, serde_json::Value::Null).await.unwrap();
-    storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, serde_json::Value::Null).await.unwrap();
+    storage
+        .create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, serde_json::Value::Null)
+        .await
+        .unwrap();
     drop(storage);
     bucket.objects.lock().retain(|key, _| !key.contains(&format!("/timelines/{}/", id(1))));
     let storage = open(dir.path(), &bucket).await;

@@ -7,7 +7,9 @@ use layers::{StorageError, Value};
 use types::{Key, KeyKind, Lsn};
 
 use crate::pages::{PAGE, assert_content, content, put, site, write};
-use crate::support::{DISTRUSTED, SIZE, Site, Size, delta, id, noise, note, open, page, read, until};
+use crate::support::{
+    DISTRUSTED, SIZE, Site, Size, delta, id, noise, note, open, page, read, until,
+};
 
 /// Also without any further write: a cutoff that moves, or a pin that goes, is reason enough.
 #[tokio::test(start_paused = true)]
@@ -23,24 +25,30 @@ async fn space_comes_back() {
     until("the merges end", || timeline.is_idle()).await;
     site.assert_pages(400);
     let space = timeline.space().await.unwrap();
-    let rounds = [space.present_bytes, space.history_bytes, space.branch_bytes].map(|bytes| (bytes as usize / PAGE + 50) / 100);
+    let rounds = [space.present_bytes, space.history_bytes, space.branch_bytes]
+        .map(|bytes| (bytes as usize / PAGE + 50) / 100);
     assert_eq!(rounds, [1, 2, 1], "{space:?}");
 
     site.forget(&timeline).await;
     site.assert_pages(200);
     assert_content(&child, 10..110, 2).await;
-    assert!(matches!(child.versions(&[(page(10), Lsn::INVALID)], ends[1]).await, Err(StorageError::Expired { .. })));
+    assert!(matches!(
+        child.versions(&[(page(10), Lsn::INVALID)], ends[1]).await,
+        Err(StorageError::Expired { .. })
+    ));
     site.storage.delete(id(2)).await.unwrap();
     until("the merges end", || timeline.is_idle()).await;
     site.assert_pages(100);
     assert_content(&timeline, 10..110, 7).await;
 }
 
-/// Nothing is written to the cells of a dropped file, and no newer version replaces a commit's time or a finished transaction.
+/// Nothing is written to the cells of a dropped file, and no newer version replaces a commit's time
+/// or a finished transaction.
 #[tokio::test(start_paused = true)]
 async fn nothing_is_left_of_what_has_ended() {
     let (site, timeline) = site().await;
-    let event = |number| (Key { kind: KeyKind::Time, ..note(number) }, Value::Whole(noise(1, 100).into()));
+    let event =
+        |number| (Key { kind: KeyKind::Time, ..note(number) }, Value::Whole(noise(1, 100).into()));
     let mut size = Size { blocks: Some(200), ..Size::default() };
     put(&timeline, [(SIZE, size.encode()), (note(0), Value::Whole("note".into())), event(0)]).await;
     let written = write(&timeline, 0..200, 0).await;
@@ -51,15 +59,25 @@ async fn nothing_is_left_of_what_has_ended() {
     site.assert_pages(0);
     let end = put(&timeline, [event(1), (note(1), Value::Whole(noise(1, 1000).into()))]).await;
     site.forget(&timeline).await;
-    let keys: Vec<Key> = timeline.scan(Key::MIN, Key::MAX, end, 1000).await.unwrap().into_iter().map(|(key, _)| key).collect();
+    let keys: Vec<Key> = timeline
+        .scan(Key::MIN, Key::MAX, end, 1000)
+        .await
+        .unwrap()
+        .into_iter()
+        .map(|(key, _)| key)
+        .collect();
     assert_eq!(keys, [note(1)]);
 }
 
-/// H-S11. The pages of the dropped file lie in a cell that is not worth a merge, while the cell with its size is merged again and again.
+/// H-S11. The pages of the dropped file lie in a cell that is not worth a merge, while the cell
+/// with its size is merged again and again.
 #[tokio::test(start_paused = true)]
 async fn a_drop_is_remembered_while_its_pages_are_stored() {
     let (site, timeline) = site().await;
-    let others = |rel: u32| (0..100).map(move |block| (Key { rel, ..page(block) }, Value::Whole(content(block, 0).into())));
+    let others = |rel: u32| {
+        (0..100)
+            .map(move |block| (Key { rel, ..page(block) }, Value::Whole(content(block, 0).into())))
+    };
     let mut size = Size { blocks: Some(1), ..Size::default() };
     let file = [(SIZE, size.encode()), (page(0), Value::Whole("old rows".into()))];
     size.shrink(None, put(&timeline, others(1).chain(others(u32::MAX)).chain(file)).await);
@@ -70,14 +88,20 @@ async fn a_drop_is_remembered_while_its_pages_are_stored() {
         site.forget(&timeline).await;
     }
     let end = timeline.lsns().ingest_lsn;
-    assert_eq!(timeline.versions(&[(page(0), Lsn::INVALID)], end).await.unwrap()[0].len(), 1, "this test needs the page to stay");
+    assert_eq!(
+        timeline.versions(&[(page(0), Lsn::INVALID)], end).await.unwrap()[0].len(),
+        1,
+        "this test needs the page to stay"
+    );
     assert_eq!(read(&timeline, 0, end).await, b"");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_scan_that_the_cutoff_overtakes_ends_with_what_it_began_on() {
-    let (site, timeline) = Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
-    let first = put(&timeline, (0..10).map(|number| (note(number), Value::Whole("note".into())))).await;
+    let (site, timeline) =
+        Site::with(|config| (config.disk_bytes, config.cache_bytes) = (0, 0)).await;
+    let first =
+        put(&timeline, (0..10).map(|number| (note(number), Value::Whole("note".into())))).await;
     put(&timeline, (0..10).map(|number| (note(number), Value::Whole("".into())))).await;
     timeline.flush().await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -85,9 +109,13 @@ async fn a_scan_that_the_cutoff_overtakes_ends_with_what_it_began_on() {
     let mut scan = Box::pin(timeline.scan(note(0), note(10), first, 100));
     assert!(futures::poll!(&mut scan).is_pending());
     site.storage.advance_cutoff(&timeline, Lsn::MAX).await.unwrap();
-    let found: Vec<Value> = scan.await.unwrap().into_iter().map(|(_, version)| version.value).collect();
+    let found: Vec<Value> =
+        scan.await.unwrap().into_iter().map(|(_, version)| version.value).collect();
     assert_eq!(found, vec![Value::Whole("note".into()); 10]);
-    assert!(matches!(timeline.scan(note(0), note(10), first, 100).await, Err(StorageError::Expired { .. })));
+    assert!(matches!(
+        timeline.scan(note(0), note(10), first, 100).await,
+        Err(StorageError::Expired { .. })
+    ));
 }
 
 /// H-S8.
@@ -142,7 +170,14 @@ async fn an_heir_waits_for_a_damaged_ancestor_to_be_repaired() {
     let child = site.branch(2, &old, write(&old, 10..20, 0).await).await;
     old.hide().await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let (key, good) = site.bucket.objects.lock().clone().into_iter().find(|(key, _)| key.contains("/layers/")).unwrap();
+    let (key, good) = site
+        .bucket
+        .objects
+        .lock()
+        .clone()
+        .into_iter()
+        .find(|(key, _)| key.contains("/layers/"))
+        .unwrap();
     site.bucket.objects.lock().insert(key.clone(), vec![0; good.len()].into());
     site.forget(&child).await;
     assert!(child.ancestor().is_some() && old.stats().damage.len() == 1);
@@ -151,7 +186,8 @@ async fn an_heir_waits_for_a_damaged_ancestor_to_be_repaired() {
     assert_content(&child, 10..20, 0).await;
 }
 
-/// H-S11. While the heir reads its ancestor's files, that one merges the pages of a dropped file away, and then the cell with its size.
+/// H-S11. While the heir reads its ancestor's files, that one merges the pages of a dropped file
+/// away, and then the cell with its size.
 #[tokio::test(start_paused = true)]
 async fn a_slow_heir_inherits_no_page_of_a_dropped_file() {
     let (site, old) = Site::with(|config| config.disk_bytes = 0).await;
@@ -165,7 +201,8 @@ async fn a_slow_heir_inherits_no_page_of_a_dropped_file() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     // Indexes into the cache: else the ancestor would wait for the same reads as its heir.
     child.scan(Key::MIN, Key::MAX, end, 10).await.unwrap();
-    for (timeline, cutoff, delay_ms) in [(&child, end, 60_000), (&old, dropped, 0), (&old, end, 0)] {
+    for (timeline, cutoff, delay_ms) in [(&child, end, 60_000), (&old, dropped, 0), (&old, end, 0)]
+    {
         site.bucket.delay_ms.store(delay_ms, Relaxed);
         site.storage.advance_cutoff(timeline, cutoff).await.unwrap();
         tokio::time::sleep(Duration::from_secs(3)).await;
@@ -188,7 +225,11 @@ async fn steady_changes_cost_bounded_space_and_writes() {
     let (mut stored_max, mut runs_max) = (0, 0);
     for round in 1..=ROUNDS {
         let blocks = (0..CHANGED).map(|n| 10 + (round as u32 * CHANGED + n) * 773 % PAGES);
-        let lsn = put(&timeline, blocks.map(|block| (page(block), Value::Whole(content(block, round).into())))).await;
+        let lsn = put(
+            &timeline,
+            blocks.map(|block| (page(block), Value::Whole(content(block, round).into()))),
+        )
+        .await;
         timeline.flush().await.unwrap();
         site.storage.advance_cutoff(&timeline, Lsn(lsn.0.saturating_sub(WINDOW))).await.unwrap();
         until("the merges end", || timeline.is_idle()).await;
@@ -197,7 +238,11 @@ async fn steady_changes_cost_bounded_space_and_writes() {
     }
     let pages = |count: u64| (count * PAGE as u64) as f64;
     let space = stored_max as f64 / pages(u64::from(PAGES) + WINDOW * u64::from(CHANGED));
-    let written = site.bucket.layer_bytes_put.load(Relaxed) as f64 / pages(ROUNDS * u64::from(CHANGED));
-    println!("{space:.2} bytes stored a byte needed, {written:.2} written a byte ingested, {runs_max} layers a read");
+    let written =
+        site.bucket.layer_bytes_put.load(Relaxed) as f64 / pages(ROUNDS * u64::from(CHANGED));
+    println!(
+        "{space:.2} bytes stored a byte needed, {written:.2} written a byte ingested, {runs_max} \
+         layers a read"
+    );
     assert!(space <= 1.45 && written <= 10.0 && runs_max <= 10);
 }

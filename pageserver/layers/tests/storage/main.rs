@@ -1,4 +1,5 @@
-//! The storage engine through its public interface: against a model, against other writers, against a failing object store.
+//! The storage engine through its public interface: against a model, against other writers, against
+//! a failing object store.
 
 #![expect(clippy::unwrap_used, reason = "tests: the lint's own exception does not reach helpers")]
 

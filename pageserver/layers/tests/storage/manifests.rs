@@ -13,7 +13,14 @@ use crate::support::{FaultyBucket, Site, delta, id, open, read, until};
 
 fn manifests(bucket: &FaultyBucket) -> Vec<(String, Bytes)> {
     let folder = format!("{}/manifests/", id(1));
-    bucket.objects.lock().clone().into_iter().filter(|(key, _)| key.contains(&folder)).rev().collect()
+    bucket
+        .objects
+        .lock()
+        .clone()
+        .into_iter()
+        .filter(|(key, _)| key.contains(&folder))
+        .rev()
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -21,14 +28,20 @@ async fn a_branch_costs_a_small_edit_however_many_there_are() {
     let (site, parent) = Site::new().await;
     for number in 0..1000_u128 {
         let child = TimelineId(number.to_be_bytes());
-        site.storage.create(child, Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, Value::Null).await.unwrap();
+        site.storage
+            .create(child, Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, Value::Null)
+            .await
+            .unwrap();
         assert!(site.storage.sleep(child).await);
     }
     let stored = manifests(&site.bucket);
     assert!(stored.len() <= 130, "{} manifests", stored.len());
     assert!(stored.len() > 2 && stored[2..].iter().all(|(_, edit)| edit.len() < 600));
     let (dir, bucket) = site.die(parent);
-    assert_eq!(open(dir.path(), &bucket).await.open_timeline(id(1)).await.unwrap().pins().len(), 1000);
+    assert_eq!(
+        open(dir.path(), &bucket).await.open_timeline(id(1)).await.unwrap().pins().len(),
+        1000
+    );
 }
 
 /// H-S12.
@@ -44,15 +57,25 @@ async fn a_lost_or_changed_edit_is_refused() {
     let stored = manifests(&bucket);
     assert_eq!(stored.len(), 4);
     for (number, (key, good)) in stored.iter().enumerate() {
-        let changed = |from: &str, to: &str| Some(Bytes::from(String::from_utf8_lossy(good).replace(from, to)));
-        let mut faults = vec![(changed("0/1", "0/2"), "checksum"), (changed("\"format\":2", "\"format\":4"), "it has format 4")];
-        faults.extend(number.checked_sub(1).map(|before| (Some(stored[before].1.clone()), "manifest")));
+        let changed = |from: &str, to: &str| {
+            Some(Bytes::from(String::from_utf8_lossy(good).replace(from, to)))
+        };
+        let mut faults = vec![
+            (changed("0/1", "0/2"), "checksum"),
+            (changed("\"format\":2", "\"format\":4"), "it has format 4"),
+        ];
+        faults.extend(
+            number.checked_sub(1).map(|before| (Some(stored[before].1.clone()), "manifest")),
+        );
         faults.extend((number + 1 < stored.len()).then_some((None, "has lost")));
         for (bad, reason) in faults {
             bucket.objects.lock().remove(key);
             bucket.objects.lock().extend(bad.map(|bad| (key.clone(), bad)));
             let error = storage.open_timeline(id(1)).await.err();
-            assert!(matches!(&error, Some(StorageError::Corrupt(message)) if message.contains(reason)), "{number}, {reason}: {error:?}");
+            assert!(
+                matches!(&error, Some(StorageError::Corrupt(message)) if message.contains(reason)),
+                "{number}, {reason}: {error:?}"
+            );
         }
         bucket.objects.lock().insert(key.clone(), good.clone());
     }
@@ -72,7 +95,11 @@ async fn the_number_after_a_manifest_of_format_1_stays_taken() {
     bucket.objects.lock().insert(key, old.to_string().into());
     let storage = open(dir.path(), &bucket).await;
     let timeline = storage.open_timeline(id(1)).await.unwrap();
-    assert!(timeline.is_distrusted() && timeline.attributes() == 5 && timeline.lsns().ingest_lsn == Lsn(9));
+    assert!(
+        timeline.is_distrusted()
+            && timeline.attributes() == 5
+            && timeline.lsns().ingest_lsn == Lsn(9)
+    );
     for number in 0..200 {
         timeline.set_attributes(number.into()).await.unwrap();
     }
@@ -86,7 +113,10 @@ async fn waking_a_timeline_writes_nothing() {
     let (site, parent) = Site::new().await;
     parent.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
     assert!(!site.storage.sleep(id(1)).await, "it has something in memory");
-    site.storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(2) }, Value::Null).await.unwrap();
+    site.storage
+        .create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(2) }, Value::Null)
+        .await
+        .unwrap();
     until("it is uploaded", || parent.is_idle()).await;
     let objects = site.bucket.sizes("");
     for _ in 0..1000 {
@@ -104,7 +134,14 @@ async fn waking_a_timeline_writes_nothing() {
 async fn start(bucket: &Arc<FaultyBucket>, times: usize) {
     let dir = tempfile::tempdir().unwrap();
     for _ in 0..times {
-        open(dir.path(), bucket).await.open_timeline(id(1)).await.unwrap().set_attributes(times.into()).await.unwrap();
+        open(dir.path(), bucket)
+            .await
+            .open_timeline(id(1))
+            .await
+            .unwrap()
+            .set_attributes(times.into())
+            .await
+            .unwrap();
     }
 }
 
@@ -124,11 +161,18 @@ async fn starts_leave_no_manifests_behind() {
 async fn a_writer_that_slept_through_many_starts_is_fenced() {
     let (site, old) = Site::new().await;
     start(&site.bucket, 100).await;
-    assert!(!manifests(&site.bucket).iter().any(|(key, _)| key.ends_with(&format!("{:016x}", u64::MAX - 2))));
+    assert!(
+        !manifests(&site.bucket)
+            .iter()
+            .any(|(key, _)| key.ends_with(&format!("{:016x}", u64::MAX - 2)))
+    );
 
     assert!(matches!(old.set_attributes("stale".into()).await, Err(StorageError::Fenced { .. })));
     let dir = tempfile::tempdir().unwrap();
-    assert_eq!(open(dir.path(), &site.bucket).await.open_timeline(id(1)).await.unwrap().attributes(), 100);
+    assert_eq!(
+        open(dir.path(), &site.bucket).await.open_timeline(id(1)).await.unwrap().attributes(),
+        100
+    );
 }
 
 /// H-D1, H-S63. Earlier releases take a put that succeeds as proof that they own the timeline.
@@ -136,13 +180,22 @@ async fn a_writer_that_slept_through_many_starts_is_fenced() {
 async fn the_numbers_that_fence_an_earlier_release_stay_taken() {
     let (site, timeline) = Site::new().await;
     let (_dir, bucket) = site.die(timeline);
-    bucket.land_next_edit(id(1), |edit| edit["stamp"] = json!({ "sequence": 2, "writer_epoch": 2, "attached_at": 2, "nonce": 7 }));
+    bucket.land_next_edit(id(1), |edit| {
+        edit["stamp"] = json!({ "sequence": 2, "writer_epoch": 2, "attached_at": 2, "nonce": 7 })
+    });
     bucket.land_next_manifest(id(1), |_| ());
     start(&bucket, 100).await;
 
-    let number = |(key, _): &(String, Bytes)| u64::MAX - u64::from_str_radix(&key[key.len() - 16..], 16).unwrap();
-    let kept: Vec<u64> = manifests(&bucket).iter().map(number).take_while(|number| *number < 50).collect();
-    assert_eq!(kept, [1, 2, 3, 4], "its last manifest is the third, and it may put that or the next");
+    let number = |(key, _): &(String, Bytes)| {
+        u64::MAX - u64::from_str_radix(&key[key.len() - 16..], 16).unwrap()
+    };
+    let kept: Vec<u64> =
+        manifests(&bucket).iter().map(number).take_while(|number| *number < 50).collect();
+    assert_eq!(
+        kept,
+        [1, 2, 3, 4],
+        "its last manifest is the third, and it may put that or the next"
+    );
 }
 
 /// H-S7.
@@ -154,11 +207,15 @@ async fn a_former_owner_makes_no_branch_behind_the_cutoff() {
     let dir = tempfile::tempdir().unwrap();
     let storage = open(dir.path(), &old_site.bucket).await;
     storage.advance_cutoff(&storage.open_timeline(id(1)).await.unwrap(), Lsn(3)).await.unwrap();
-    let made = old_site.storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(2) }, Value::Null).await;
+    let made = old_site
+        .storage
+        .create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(2) }, Value::Null)
+        .await;
     assert!(matches!(made, Err(StorageError::Fenced { .. })));
 }
 
-/// H-D1. It read the newest manifest and slept before its put. The owner has gone on, and has deleted the number that it wants.
+/// H-D1. It read the newest manifest and slept before its put. The owner has gone on, and has
+/// deleted the number that it wants.
 #[tokio::test(start_paused = true)]
 async fn a_writer_that_slept_while_attaching_is_fenced() {
     let (site, owner) = Site::new().await;
@@ -186,7 +243,10 @@ async fn a_sleeping_timeline_is_not_taken_back_from_its_new_owner() {
     let storage = open(dir.path(), &site.bucket).await;
     let new = storage.open_timeline(id(1)).await.unwrap();
     for _ in 0..2 {
-        assert!(matches!(site.storage.open_timeline(id(1)).await, Err(StorageError::Fenced { .. })));
+        assert!(matches!(
+            site.storage.open_timeline(id(1)).await,
+            Err(StorageError::Fenced { .. })
+        ));
     }
     new.set_attributes(1.into()).await.unwrap();
 }
@@ -194,7 +254,10 @@ async fn a_sleeping_timeline_is_not_taken_back_from_its_new_owner() {
 #[tokio::test(start_paused = true)]
 async fn a_pin_without_a_branch_goes_and_the_branch_cannot_come_later() {
     let (site, parent) = Site::new().await;
-    site.storage.create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, Value::Null).await.unwrap();
+    site.storage
+        .create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, Value::Null)
+        .await
+        .unwrap();
     parent.hide().await.unwrap();
     let (dir, bucket) = site.die(parent);
     let (on_its_way, _) = bucket.objects.lock().pop_last().unwrap();

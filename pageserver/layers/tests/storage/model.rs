@@ -1,9 +1,11 @@
 //! Random histories against the simplest model there is: a copy of everything after each change.
 //!
-//! The store holds one file that grows, shrinks and is dropped, and some notes that come and go as prepared transactions do. Cells and
-//! layers are so small that the file's size and its pages are merged apart from each other.
+//! The store holds one file that grows, shrinks and is dropped, and some notes that come and go as
+//! prepared transactions do. Cells and layers are so small that the file's size and its pages are
+//! merged apart from each other.
 //!
-//! Beside every page, the model checks the bounds on space and on the depth of ancestry: see [`World::check_bounds`].
+//! Beside every page, the model checks the bounds on space and on the depth of ancestry: see
+//! [`World::check_bounds`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +19,10 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::{RngSeed, TestRunner};
 use types::{Key, Lsn, TimelineId};
 
-use crate::support::{Append, DISTRUSTED, FaultyBucket, SIZE, Size, config, delta, id, noise, note, page, read_size, settle, try_read};
+use crate::support::{
+    Append, DISTRUSTED, FaultyBucket, SIZE, Size, config, delta, id, noise, note, page, read_size,
+    settle, try_read,
+};
 
 const BLOCKS: u32 = 6;
 const NOTES: u32 = 3;
@@ -26,7 +31,8 @@ const START: Lsn = Lsn(100);
 const LARGE: usize = 3000;
 /// Bytes that a timeline may keep for nothing: indexes, sizes and notes.
 const OVERHEAD: usize = 1600;
-/// With merges of this size, a cell holds several pages, and all whole pages are large: as outside of tests.
+/// With merges of this size, a cell holds several pages, and all whole pages are large: as outside
+/// of tests.
 const ROOMY_MERGE: u64 = 4 << 20;
 /// With merges of this size, most keys have cells of their own.
 const TIGHT_MERGE: u64 = 128 << 10;
@@ -40,7 +46,8 @@ enum Step {
     Whole(u32),
     /// Large whole pages.
     Load(BTreeSet<u32>),
-    /// Whole pages at one position, first those that are put ahead. The process may die between the two, and do all of it again.
+    /// Whole pages at one position, first those that are put ahead. The process may die between the
+    /// two, and do all of it again.
     Ahead {
         first: BTreeSet<u32>,
         dies: bool,
@@ -54,13 +61,14 @@ enum Step {
     Rest,
     /// All timelines that can are closed.
     Sleep,
-    /// The process dies. The next one ingests what storage says is missing. If it was of the first release, what it stored for the page
-    /// [`DISTRUSTED`] does not count.
+    /// The process dies. The next one ingests what storage says is missing. If it was of the first
+    /// release, what it stored for the page [`DISTRUSTED`] does not count.
     Crash {
         lose_local_files: bool,
         first_release: bool,
     },
-    /// A new timeline. If it is a restore, the old one is deleted and the new one is the current one.
+    /// A new timeline. If it is a restore, the old one is deleted and the new one is the current
+    /// one.
     Branch {
         percent: u64,
         is_restore: bool,
@@ -73,7 +81,8 @@ enum Step {
     Forget {
         percent: u64,
     },
-    /// All timelines give up all history, and the process dies at this put of the work that follows.
+    /// All timelines give up all history, and the process dies at this put of the work that
+    /// follows.
     Interrupt(u32),
     /// All timelines give up all history, and the work that follows ends.
     Expire,
@@ -158,7 +167,11 @@ struct World {
     timelines_made: u8,
 }
 
-async fn open(dir: &tempfile::TempDir, bucket: &Arc<FaultyBucket>, merge_bytes: u64) -> Arc<Storage> {
+async fn open(
+    dir: &tempfile::TempDir,
+    bucket: &Arc<FaultyBucket>,
+    merge_bytes: u64,
+) -> Arc<Storage> {
     let config = StorageConfig { merge_bytes, cache_bytes: 0, disk_bytes: 0, ..config(dir.path()) };
     Storage::open(config, bucket.clone(), Arc::new(Append)).await.unwrap()
 }
@@ -168,13 +181,18 @@ fn small(block: u32, lsn: u64) -> Entry {
 }
 
 fn large(block: u32, lsn: u64) -> Entry {
-    let text: Vec<u8> = noise(lsn << 8 | u64::from(block), LARGE).iter().map(|byte| byte % 128).collect();
+    let text: Vec<u8> =
+        noise(lsn << 8 | u64::from(block), LARGE).iter().map(|byte| byte % 128).collect();
     (page(block), Lsn(lsn), Value::Whole(text.into()))
 }
 
 async fn notes(timeline: &Timeline, at: Lsn) -> Result<BTreeSet<Key>, StorageError> {
     let notes = timeline.scan(note(0), note(NOTES), at, usize::MAX).await?;
-    Ok(notes.into_iter().filter(|(_, version)| !version.value.bytes().is_empty()).map(|(key, _)| key).collect())
+    Ok(notes
+        .into_iter()
+        .filter(|(_, version)| !version.value.bytes().is_empty())
+        .map(|(key, _)| key)
+        .collect())
 }
 
 impl World {
@@ -184,7 +202,15 @@ impl World {
         storage.create(id(1), Origin::Root { lsn: START }, serde_json::Value::Null).await.unwrap();
         let batches = vec![Batch { end: START, entries: Vec::new(), after: Truth::default() }];
         let wal = Wal { batches, cutoff: Lsn::INVALID, trusted: Lsn::INVALID, is_hidden: false };
-        World { merge_bytes, dir, bucket, storage, wals: BTreeMap::from([(id(1), wal)]), current: id(1), timelines_made: 1 }
+        World {
+            merge_bytes,
+            dir,
+            bucket,
+            storage,
+            wals: BTreeMap::from([(id(1), wal)]),
+            current: id(1),
+            timelines_made: 1,
+        }
     }
 
     async fn timeline(&self) -> Arc<Timeline> {
@@ -203,7 +229,8 @@ impl World {
         self.wals.iter().filter(|(_, wal)| !wal.is_hidden).map(|(id, _)| *id).collect()
     }
 
-    /// The batch that writes these pages. As ingest does, it takes the old size from storage, which may have forgotten a dropped file.
+    /// The batch that writes these pages. As ingest does, it takes the old size from storage, which
+    /// may have forgotten a dropped file.
     async fn writing(&mut self, pages: Vec<Entry>) -> Batch {
         let Batch { mut end, mut after, .. } = self.wal().at(100).clone();
         let mut size = read_size(&*self.timeline().await, end).await.unwrap();
@@ -229,7 +256,11 @@ impl World {
     }
 
     async fn put_ahead(&mut self, first: BTreeSet<u32>, lsn: u64, dies: bool) {
-        let batch = self.writing(first.iter().chain([&(BLOCKS - 1)]).map(|block| self.whole(*block, lsn)).collect()).await;
+        let batch = self
+            .writing(
+                first.iter().chain([&(BLOCKS - 1)]).map(|block| self.whole(*block, lsn)).collect(),
+            )
+            .await;
         let (ahead, last) = batch.entries.split_at(first.len());
         self.timeline().await.put_ahead(batch.end, ahead.to_vec()).await.unwrap();
         self.check(100).await;
@@ -248,7 +279,8 @@ impl World {
         let mut size: Size = read_size(&*self.timeline().await, last).await.unwrap();
         if blocks < size.blocks {
             size.shrink(blocks, last);
-            after.file = after.file.zip(blocks).map(|(file, blocks)| file[..blocks as usize].to_vec());
+            after.file =
+                after.file.zip(blocks).map(|(file, blocks)| file[..blocks as usize].to_vec());
             let end = Lsn(last.0 + 1);
             self.put(Batch { end, entries: vec![(SIZE, end, size.encode())], after }).await;
         }
@@ -256,16 +288,25 @@ impl World {
 
     /// The process dies, and another one reads the WAL again from where storage ends.
     async fn crash(&mut self, lose_local_files: bool, first_release: bool) {
-        let dir = if lose_local_files { Some(std::mem::replace(&mut self.dir, tempfile::tempdir().unwrap())) } else { None };
+        let dir = if lose_local_files {
+            Some(std::mem::replace(&mut self.dir, tempfile::tempdir().unwrap()))
+        } else {
+            None
+        };
         self.storage = open(&self.dir, &self.bucket, self.merge_bytes).await;
         drop(dir);
         for id in self.wals.keys().filter(|_| first_release) {
-            self.bucket.land_next_manifest(*id, |head| head["distrusted_until"] = Lsn::MAX.to_string().into());
+            self.bucket.land_next_manifest(*id, |head| {
+                head["distrusted_until"] = Lsn::MAX.to_string().into()
+            });
         }
         for (id, wal) in &mut self.wals {
             let timeline = self.storage.open_timeline(*id).await.unwrap();
             let from = timeline.lsns().ingest_lsn;
-            assert!(wal.batches.iter().any(|batch| batch.end == from), "not the end of a put: {from}");
+            assert!(
+                wal.batches.iter().any(|batch| batch.end == from),
+                "not the end of a put: {from}"
+            );
             assert_eq!(timeline.is_hidden(), wal.is_hidden);
             if !wal.is_hidden {
                 read_size(&timeline, from).await.expect("ingest reads where it goes on");
@@ -287,7 +328,15 @@ impl World {
         let child = id(self.timelines_made);
         let mut wal = self.wal().clone();
         let lsn = wal.at(percent).end;
-        match self.storage.create(child, Origin::Branch { ancestor: self.current, lsn }, serde_json::json!({ "n": 1 })).await {
+        match self
+            .storage
+            .create(
+                child,
+                Origin::Branch { ancestor: self.current, lsn },
+                serde_json::json!({ "n": 1 }),
+            )
+            .await
+        {
             Err(StorageError::Expired { .. }) if lsn < wal.cutoff => return,
             created => drop(created.unwrap()),
         }
@@ -310,7 +359,14 @@ impl World {
 
     /// Deletes all hidden timelines that storage lets go.
     async fn delete_hidden(&mut self) {
-        for id in self.wals.iter().rev().filter(|(_, wal)| wal.is_hidden).map(|(id, _)| *id).collect::<Vec<_>>() {
+        for id in self
+            .wals
+            .iter()
+            .rev()
+            .filter(|(_, wal)| wal.is_hidden)
+            .map(|(id, _)| *id)
+            .collect::<Vec<_>>()
+        {
             match self.storage.delete(id).await {
                 Err(StorageError::Conflict(_)) => {}
                 outcome => outcome.map(|()| drop(self.wals.remove(&id))).unwrap(),
@@ -330,7 +386,10 @@ impl World {
         self.wal().cutoff = self.storage.advance_cutoff(&timeline, cutoff).await.unwrap();
         // Time passes for hidden timelines, too.
         for (id, _) in self.wals.iter().filter(|(_, wal)| wal.is_hidden) {
-            self.storage.advance_cutoff(&self.storage.open_timeline(*id).await.unwrap(), cutoff).await.unwrap();
+            self.storage
+                .advance_cutoff(&self.storage.open_timeline(*id).await.unwrap(), cutoff)
+                .await
+                .unwrap();
         }
         scan.as_mut().await;
         match scan.as_mut().take_output().unwrap() {
@@ -348,7 +407,8 @@ impl World {
         timelines
     }
 
-    /// Moves each cutoff to the end of its timeline, as the pageserver does when the window has passed. `before` runs when all is uploaded.
+    /// Moves each cutoff to the end of its timeline, as the pageserver does when the window has
+    /// passed. `before` runs when all is uploaded.
     async fn forget_all(&mut self, before: impl FnOnce(&FaultyBucket)) {
         let timelines = self.timelines().await;
         for timeline in &timelines {
@@ -358,7 +418,11 @@ impl World {
         before(&self.bucket);
         for timeline in &timelines {
             let wal = self.wals.get_mut(&timeline.id()).unwrap();
-            let end = if wal.is_hidden { timeline.highest_pin().unwrap_or_default() } else { wal.at(100).end };
+            let end = if wal.is_hidden {
+                timeline.highest_pin().unwrap_or_default()
+            } else {
+                wal.at(100).end
+            };
             wal.cutoff = wal.cutoff.max(end);
             let outcome = self.storage.advance_cutoff(timeline, end).await;
             assert!(outcome.is_ok() || self.bucket.is_away.load(Relaxed), "{outcome:?}");
@@ -391,7 +455,8 @@ impl World {
         self.check_bounds().await;
     }
 
-    /// Without history, space and depth depend on the present of the branches alone, however many timelines there have been.
+    /// Without history, space and depth depend on the present of the branches alone, however many
+    /// timelines there have been.
     async fn check_bounds(&self) {
         let timelines = self.timelines().await;
         let describe = |timeline: &Arc<Timeline>| {
@@ -401,29 +466,45 @@ impl World {
         let described: Vec<_> = timelines.iter().map(describe).collect();
 
         let visible = self.visible();
-        let versions = visible.iter().flat_map(|id| self.wals[id].at(100).after.file.iter().flatten().flatten());
+        let versions = visible
+            .iter()
+            .flat_map(|id| self.wals[id].at(100).after.file.iter().flatten().flatten());
         // A delta brings its key and LSN along.
         let readable: usize = versions.map(|(_, value)| value.bytes().len() + 20).sum();
         let stored: usize = self.bucket.sizes("/layers/").iter().sum();
         // The estimates of garbage take pages to be of one size, and much smaller than a cell.
         if self.merge_bytes == ROOMY_MERGE || (readable == 0 && timelines.len() == 1) {
-            // A quarter of a cell may be garbage, and a pin may hold a third more than its timeline needs. Together that is 16/9 of what
-            // can be read, and both shares are estimated from samples.
+            // A quarter of a cell may be garbage, and a pin may hold a third more than its timeline
+            // needs. Together that is 16/9 of what can be read, and both shares are estimated from
+            // samples.
             //
-            // No pin moves for less than a 2048th of a merge. A cell that ends inside the history of a key keeps one version of it.
+            // No pin moves for less than a 2048th of a merge. A cell that ends inside the history
+            // of a key keeps one version of it.
             let slack = OVERHEAD + self.merge_bytes as usize / 2048;
-            assert!(stored <= 2 * readable + slack * timelines.len(), "{stored} bytes for {readable} in {described:?}");
+            assert!(
+                stored <= 2 * readable + slack * timelines.len(),
+                "{stored} bytes for {readable} in {described:?}"
+            );
         }
 
-        // Fewer hidden timelines than branches can have several children. Between those, each is at least four times as large as its child.
+        // Fewer hidden timelines than branches can have several children. Between those, each is at
+        // least four times as large as its child.
         for timeline in timelines.iter().filter(|timeline| timeline.is_hidden()) {
-            let lineage = std::iter::successors(Some(timeline.clone()), |timeline| Some(timeline.ancestor()?.0));
-            let in_a_row = lineage.take_while(|timeline| timeline.is_hidden() && timeline.pins().len() == 1).count();
-            assert!(in_a_row <= 3, "{in_a_row} hidden timelines in a row have one child each in {described:?}");
+            let lineage = std::iter::successors(Some(timeline.clone()), |timeline| {
+                Some(timeline.ancestor()?.0)
+            });
+            let in_a_row = lineage
+                .take_while(|timeline| timeline.is_hidden() && timeline.pins().len() == 1)
+                .count();
+            assert!(
+                in_a_row <= 3,
+                "{in_a_row} hidden timelines in a row have one child each in {described:?}"
+            );
         }
     }
 
-    /// One branch after the other drops its file. Then all but the oldest go. Next to nothing may be left.
+    /// One branch after the other drops its file. Then all but the oldest go. Next to nothing may
+    /// be left.
     async fn clear(&mut self) {
         let visible = self.visible();
         for id in &visible {
@@ -457,11 +538,21 @@ impl World {
         let (timeline, wal) = (self.timeline().await, &self.wals[&self.current]);
         let Batch { end: at, after, .. } = wal.at(percent);
         let compare = async {
-            assert_eq!(read_size(&timeline, *at).await?.blocks, after.file.as_ref().map(|file| file.len() as u32), "size at {at}");
+            assert_eq!(
+                read_size(&timeline, *at).await?.blocks,
+                after.file.as_ref().map(|file| file.len() as u32),
+                "size at {at}"
+            );
             for (block, written) in (0..).zip(after.file.iter().flatten()) {
-                let counting = written.iter().filter(|(lsn, _)| block != DISTRUSTED || *lsn > wal.trusted);
-                let expected: String = counting.map(|(_, value)| String::from_utf8_lossy(value.bytes())).collect();
-                assert_eq!(String::from_utf8_lossy(&try_read(&timeline, block, *at).await?), expected, "block {block} at {at}");
+                let counting =
+                    written.iter().filter(|(lsn, _)| block != DISTRUSTED || *lsn > wal.trusted);
+                let expected: String =
+                    counting.map(|(_, value)| String::from_utf8_lossy(value.bytes())).collect();
+                assert_eq!(
+                    String::from_utf8_lossy(&try_read(&timeline, block, *at).await?),
+                    expected,
+                    "block {block} at {at}"
+                );
             }
             assert_eq!(notes(&timeline, *at).await?, after.notes, "notes at {at}");
             Ok(())
@@ -477,7 +568,11 @@ impl World {
         let visible = self.visible();
         match step {
             Step::Put(blocks) => {
-                let batch = self.writing(blocks.iter().zip(lsn..).map(|(block, lsn)| delta(*block, lsn)).collect()).await;
+                let batch = self
+                    .writing(
+                        blocks.iter().zip(lsn..).map(|(block, lsn)| delta(*block, lsn)).collect(),
+                    )
+                    .await;
                 self.put(batch).await;
             }
             Step::Whole(block) => {
@@ -485,16 +580,23 @@ impl World {
                 self.put(batch).await;
             }
             Step::Load(blocks) => {
-                let batch = self.writing(blocks.into_iter().map(|block| large(block, lsn)).collect()).await;
+                let batch =
+                    self.writing(blocks.into_iter().map(|block| large(block, lsn)).collect()).await;
                 self.put(batch).await;
             }
             Step::Ahead { first, dies } => self.put_ahead(first, lsn, dies).await,
             Step::Shrink(blocks) => self.shrink(blocks).await,
             Step::Note(number) => {
                 let mut after = self.wal().at(100).after.clone();
-                let is_present = !after.notes.remove(&note(number)) && after.notes.insert(note(number));
+                let is_present =
+                    !after.notes.remove(&note(number)) && after.notes.insert(note(number));
                 let value = Value::Whole(if is_present { "note" } else { "" }.into());
-                self.put(Batch { end: Lsn(lsn), entries: vec![(note(number), Lsn(lsn), value)], after }).await;
+                self.put(Batch {
+                    end: Lsn(lsn),
+                    entries: vec![(note(number), Lsn(lsn), value)],
+                    after,
+                })
+                .await;
             }
             Step::Flush => {
                 let timeline = self.timeline().await;
@@ -502,7 +604,8 @@ impl World {
                 assert_eq!(timeline.lsns().remote_consistent_lsn, Lsn(lsn - 1));
             }
             Step::Rest => {
-                // Only background work meets the failures: the other steps report them to their caller, and must succeed here.
+                // Only background work meets the failures: the other steps report them to their
+                // caller, and must succeed here.
                 self.bucket.failing_percent.store(failing_percent, Relaxed);
                 tokio::time::sleep(Duration::from_secs(5)).await;
                 self.bucket.failing_percent.store(0, Relaxed);
@@ -512,7 +615,9 @@ impl World {
                     self.storage.sleep(*id).await;
                 }
             }
-            Step::Crash { lose_local_files, first_release } => self.crash(lose_local_files, first_release).await,
+            Step::Crash { lose_local_files, first_release } => {
+                self.crash(lose_local_files, first_release).await
+            }
             Step::Branch { percent, is_restore } => self.branch(percent, is_restore).await,
             Step::Switch(number) => self.current = visible[number % visible.len()],
             Step::Delete(number) if visible[number % visible.len()] == self.current => {}
@@ -526,7 +631,11 @@ impl World {
 }
 
 fn run(steps: Vec<Step>, merge_bytes: u64, failing_percent: u32) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build()
+        .unwrap();
     runtime.block_on(async {
         let mut world = World::new(merge_bytes).await;
         world.bucket.is_uneven.store(failing_percent > 0, Relaxed);
@@ -545,7 +654,8 @@ fn run(steps: Vec<Step>, merge_bytes: u64, failing_percent: u32) {
     });
 }
 
-/// The slack of [`World::check_bounds`] would hide a small leak in a short history. In this one, two bytes for each step exceed it.
+/// The slack of [`World::check_bounds`] would hide a small leak in a short history. In this one,
+/// two bytes for each step exceed it.
 #[test]
 fn space_does_not_grow_with_the_number_of_steps() {
     const ROUNDS: usize = 50;

@@ -11,13 +11,19 @@ use crate::support::{Site, id, noise, page, read, until};
 pub const PAGE: usize = 4000;
 
 pub async fn site() -> (Site, Arc<Timeline>) {
-    Site::with(|config| (config.layer_bytes, config.file_bytes, config.merge_bytes) = (64 << 10, 64 << 10, 8 << 20)).await
+    Site::with(|config| {
+        (config.layer_bytes, config.file_bytes, config.merge_bytes) = (64 << 10, 64 << 10, 8 << 20)
+    })
+    .await
 }
 
 /// Puts values at the next position, and returns that.
 pub async fn put(timeline: &Timeline, values: impl IntoIterator<Item = (Key, Value)>) -> Lsn {
     let lsn = Lsn(timeline.lsns().ingest_lsn.0 + 1);
-    timeline.put(lsn, values.into_iter().map(|(key, value)| (key, lsn, value)).collect()).await.unwrap();
+    timeline
+        .put(lsn, values.into_iter().map(|(key, value)| (key, lsn, value)).collect())
+        .await
+        .unwrap();
     lsn
 }
 
@@ -26,12 +32,16 @@ pub fn content(block: u32, round: u64) -> Vec<u8> {
 }
 
 pub async fn write(timeline: &Timeline, blocks: Range<u32>, round: u64) -> Lsn {
-    put(timeline, blocks.map(|block| (page(block), Value::Whole(content(block, round).into())))).await
+    put(timeline, blocks.map(|block| (page(block), Value::Whole(content(block, round).into()))))
+        .await
 }
 
 pub async fn assert_content(timeline: &Timeline, blocks: Range<u32>, round: u64) {
     for block in blocks {
-        assert!(read(timeline, block, timeline.lsns().ingest_lsn).await == content(block, round), "block {block} of round {round}");
+        assert!(
+            read(timeline, block, timeline.lsns().ingest_lsn).await == content(block, round),
+            "block {block} of round {round}"
+        );
     }
 }
 
@@ -47,10 +57,20 @@ impl Site {
     #[track_caller]
     pub fn assert_pages(&self, pages: usize) {
         let stored = self.bucket.sizes("/layers/").iter().sum::<usize>() / PAGE;
-        assert!((pages..=pages * 14 / 10).contains(&stored), "{stored} pages are stored for {pages}");
+        assert!(
+            (pages..=pages * 14 / 10).contains(&stored),
+            "{stored} pages are stored for {pages}"
+        );
     }
 
     pub async fn branch(&self, number: u8, parent: &Timeline, lsn: Lsn) -> Arc<Timeline> {
-        self.storage.create(id(number), Origin::Branch { ancestor: parent.id(), lsn }, serde_json::Value::Null).await.unwrap()
+        self.storage
+            .create(
+                id(number),
+                Origin::Branch { ancestor: parent.id(), lsn },
+                serde_json::Value::Null,
+            )
+            .await
+            .unwrap()
     }
 }

@@ -1,4 +1,5 @@
-//! An object store in memory that can fail as a real one does, and a format of values simple enough to check by eye.
+//! An object store in memory that can fail as a real one does, and a format of values simple enough
+//! to check by eye.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,15 +11,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bucket::{Bucket, BucketError, Put};
 use bytes::Bytes;
-use layers::{Materialize, Meaning, Origin, Storage, StorageConfig, StorageError, Timeline, Value, Version};
+use layers::{
+    Materialize, Meaning, Origin, Storage, StorageConfig, StorageError, Timeline, Value, Version,
+};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use tempfile::TempDir;
 use types::{FileTag, Fork, Key, KeyKind, Lsn, TenantId, TimelineId};
 
-/// An object store in memory. A request can fail before or after it took effect, and the answer is the same. Nothing that was stored is
-/// ever lost or changed.
+/// An object store in memory. A request can fail before or after it took effect, and the answer is
+/// the same. Nothing that was stored is ever lost or changed.
 #[derive(Default)]
 pub struct FaultyBucket {
     pub objects: Mutex<BTreeMap<String, Bytes>>,
@@ -26,7 +29,8 @@ pub struct FaultyBucket {
     pub failing_percent: AtomicU32,
     /// All requests fail, and none takes effect.
     pub is_away: AtomicBool,
-    /// The store goes away after so many more puts, of which the last takes effect without an answer. Zero for never.
+    /// The store goes away after so many more puts, of which the last takes effect without an
+    /// answer. Zero for never.
     pub puts_until_away: AtomicU32,
     /// Puts of manifests take effect, but no answer comes back.
     pub loses_manifest_answers: AtomicBool,
@@ -44,7 +48,8 @@ pub struct FaultyBucket {
     pub bytes_read: AtomicU64,
     /// Bytes of all layers that were stored.
     pub layer_bytes_put: AtomicU64,
-    /// Unless `None`, it gets a copy of all objects after each put of a manifest: what a crash at that moment would leave.
+    /// Unless `None`, it gets a copy of all objects after each put of a manifest: what a crash at
+    /// that moment would leave.
     pub states: Mutex<Option<Vec<BTreeMap<String, Bytes>>>>,
     dice: AtomicU32,
 }
@@ -54,13 +59,22 @@ impl FaultyBucket {
         BucketError::Unavailable("injected".into())
     }
 
-    /// Stores one more manifest of a timeline's last writer, as if its put had been on the way for long.
-    pub fn land_next_manifest(&self, timeline: TimelineId, change_head: impl FnOnce(&mut serde_json::Value)) {
+    /// Stores one more manifest of a timeline's last writer, as if its put had been on the way for
+    /// long.
+    pub fn land_next_manifest(
+        &self,
+        timeline: TimelineId,
+        change_head: impl FnOnce(&mut serde_json::Value),
+    ) {
         self.land_next_edit(timeline, |edit| change_head(&mut edit["head"]));
     }
 
     /// The same, with a change to any part of the manifest.
-    pub fn land_next_edit(&self, timeline: TimelineId, change: impl FnOnce(&mut serde_json::Value)) {
+    pub fn land_next_edit(
+        &self,
+        timeline: TimelineId,
+        change: impl FnOnce(&mut serde_json::Value),
+    ) {
         let mut objects = self.objects.lock();
         let folder = format!("/{timeline}/manifests/");
         let (key, newest) = objects.iter().find(|(key, _)| key.contains(&folder)).unwrap();
@@ -79,12 +93,22 @@ impl FaultyBucket {
 
     /// The sizes of the objects whose keys contain `part`.
     pub fn sizes(&self, part: &str) -> Vec<usize> {
-        self.objects.lock().iter().filter(|(key, _)| key.contains(part)).map(|(_, bytes)| bytes.len()).collect()
+        self.objects
+            .lock()
+            .iter()
+            .filter(|(key, _)| key.contains(part))
+            .map(|(_, bytes)| bytes.len())
+            .collect()
     }
 
     /// A linear congruential generator: the same faults in each run.
     fn roll(&self) -> u32 {
-        self.dice.fetch_update(Relaxed, Relaxed, |state| Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223))).unwrap() >> 8
+        self.dice
+            .fetch_update(Relaxed, Relaxed, |state| {
+                Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223))
+            })
+            .unwrap()
+            >> 8
     }
 
     async fn dawdle(&self) {
@@ -96,7 +120,10 @@ impl FaultyBucket {
     }
 
     /// Runs `request`, or fails before or after it.
-    fn serve<T>(&self, request: impl FnOnce(&mut BTreeMap<String, Bytes>) -> Result<T, BucketError>) -> Result<T, BucketError> {
+    fn serve<T>(
+        &self,
+        request: impl FnOnce(&mut BTreeMap<String, Bytes>) -> Result<T, BucketError>,
+    ) -> Result<T, BucketError> {
         let dice = self.roll();
         let fails = self.is_away.load(Relaxed) || dice % 100 < self.failing_percent.load(Relaxed);
         if self.is_away.load(Relaxed) || (fails && dice.is_multiple_of(2)) {
@@ -118,7 +145,8 @@ impl Bucket for FaultyBucket {
             if objects.contains_key(key) {
                 return Ok(Put::Exists);
             }
-            self.layer_bytes_put.fetch_add(if key.contains("/layers/") { bytes.len() as u64 } else { 0 }, Relaxed);
+            self.layer_bytes_put
+                .fetch_add(if key.contains("/layers/") { bytes.len() as u64 } else { 0 }, Relaxed);
             objects.insert(key.into(), bytes);
             if let Some(states) = self.states.lock().as_mut()
                 && key.contains("/manifests/")
@@ -127,18 +155,25 @@ impl Bucket for FaultyBucket {
             }
             Ok(Put::Created)
         });
-        if self.puts_until_away.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1) {
+        if self.puts_until_away.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1)
+        {
             self.is_away.store(true, Relaxed);
             return Err(FaultyBucket::trouble());
         }
         if self.holds_manifest_puts.load(Relaxed) && key.contains("/manifests/") {
             std::future::pending::<()>().await;
         }
-        if self.loses_manifest_answers.load(Relaxed) && key.contains("/manifests/") { Err(FaultyBucket::trouble()) } else { outcome }
+        if self.loses_manifest_answers.load(Relaxed) && key.contains("/manifests/") {
+            Err(FaultyBucket::trouble())
+        } else {
+            outcome
+        }
     }
 
     async fn get(&self, key: &str) -> Result<Bytes, BucketError> {
-        self.serve(|objects| objects.get(key).cloned().ok_or_else(|| BucketError::NotFound(key.into())))
+        self.serve(|objects| {
+            objects.get(key).cloned().ok_or_else(|| BucketError::NotFound(key.into()))
+        })
     }
 
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
@@ -163,7 +198,10 @@ impl Bucket for FaultyBucket {
 
     async fn folders(&self, folder: &str) -> Result<Vec<String>, BucketError> {
         let mut names: Vec<String> = self.list(folder, usize::MAX).await?;
-        names = names.iter().filter_map(|key| Some(key[folder.len()..].split_once('/')?.0.to_owned())).collect();
+        names = names
+            .iter()
+            .filter_map(|key| Some(key[folder.len()..].split_once('/')?.0.to_owned()))
+            .collect();
         names.dedup();
         Ok(names)
     }
@@ -180,7 +218,8 @@ impl Bucket for FaultyBucket {
     }
 }
 
-/// A delta appends its bytes to what was there. One file has a [`Size`]; an empty value says that a note is gone.
+/// A delta appends its bytes to what was there. One file has a [`Size`]; an empty value says that a
+/// note is gone.
 pub struct Append;
 
 impl Materialize for Append {
@@ -326,12 +365,18 @@ impl Site {
 
 /// The files of the timeline `id(1)` on a local disk.
 pub fn local_files(dir: &TempDir) -> Vec<PathBuf> {
-    std::fs::read_dir(dir.path().join(id(1).to_string())).unwrap().map(|entry| entry.unwrap().path()).collect()
+    std::fs::read_dir(dir.path().join(id(1).to_string()))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect()
 }
 
 pub async fn read_size(timeline: &Timeline, at: Lsn) -> Result<Size, StorageError> {
     let versions = timeline.versions(&[(SIZE, Lsn::INVALID)], at).await?.remove(0);
-    Ok(versions.last().map(|size| serde_json::from_slice(size.value.bytes()).unwrap()).unwrap_or_default())
+    Ok(versions
+        .last()
+        .map(|size| serde_json::from_slice(size.value.bytes()).unwrap())
+        .unwrap_or_default())
 }
 
 /// The content of a page as a pageserver reads it: first the floor, then what lies above.
@@ -350,10 +395,14 @@ pub fn delta(block: u32, lsn: u64) -> (Key, Lsn, Value) {
     (page(block), Lsn(lsn), Value::Delta(format!("{lsn},").into_bytes().into()))
 }
 
-/// Lets the background work of `timelines` end. One may make work for another, which notices that within a second.
+/// Lets the background work of `timelines` end. One may make work for another, which notices that
+/// within a second.
 pub async fn settle(timelines: &[Arc<Timeline>]) {
-    let is_idle = || timelines.iter().all(|timeline| timeline.is_idle() && timeline.stats().trouble.is_empty());
-    let stored = || timelines.iter().map(|timeline| (timeline.pins(), timeline.stats())).collect::<Vec<_>>();
+    let is_idle = || {
+        timelines.iter().all(|timeline| timeline.is_idle() && timeline.stats().trouble.is_empty())
+    };
+    let stored =
+        || timelines.iter().map(|timeline| (timeline.pins(), timeline.stats())).collect::<Vec<_>>();
     loop {
         until("all work ends", is_idle).await;
         let before = stored();

@@ -1,4 +1,5 @@
-//! What happens to disks: writes settle, nodes crash, and disks are lost or return to an earlier state.
+//! What happens to disks: writes settle, nodes crash, and disks are lost or return to an earlier
+//! state.
 
 use consensus::{Change, Event, ProposerEvent, Standing};
 use types::{Lsn, NodeId};
@@ -15,12 +16,14 @@ impl World {
         copy.disk.apply(&change, &content, bounds.mutation);
         copy.acceptor.step(Event::Persisted(id));
         let replies = std::mem::take(&mut copy.held_replies);
-        let (free, held): (Vec<_>, Vec<_>) = replies.into_iter().partition(|(after, ..)| *after <= id);
+        let (free, held): (Vec<_>, Vec<_>) =
+            replies.into_iter().partition(|(after, ..)| *after <= id);
         copy.held_replies = held;
         free.into_iter().for_each(|(_, party, reply)| self.answer(node, party, reply, bounds));
     }
 
-    /// A node loses all writes that have not settled, but for `kept` records of the oldest, and starts again.
+    /// A node loses all writes that have not settled, but for `kept` records of the oldest, and
+    /// starts again.
     pub(super) fn crash(&mut self, node: usize, kept: u64, bounds: &Bounds) {
         self.crashes += 1;
         let Some(mut copy) = self.nodes[node].copy.take() else { return };
@@ -30,7 +33,9 @@ impl World {
                 let torn = Change::Append { from, to: Lsn(from.0 + kept) };
                 copy.disk.apply(&torn, &content[..kept as usize].to_vec(), bounds.mutation);
             }
-            Some((_, change, content)) if kept > 0 => copy.disk.apply(&change, &content, bounds.mutation),
+            Some((_, change, content)) if kept > 0 => {
+                copy.disk.apply(&change, &content, bounds.mutation)
+            }
             _ => {}
         }
         copy.disk.recover(bounds.mutation);
@@ -54,7 +59,10 @@ impl World {
     pub(super) fn wipe(&mut self, node: usize, bounds: &Bounds) {
         self.wipes += 1;
         if bounds.mutation == Some(Mutation::WipedDiskVotes) {
-            let empty = self.nodes[node].copy.as_ref().map(|copy| Disk::empty(copy.disk.saved.configuration.clone()));
+            let empty = self.nodes[node]
+                .copy
+                .as_ref()
+                .map(|copy| Disk::empty(copy.disk.saved.configuration.clone()));
             return self.restart(node, empty, bounds);
         }
         self.become_new_member(node, bounds);
@@ -73,10 +81,13 @@ impl World {
 
     /// A node comes back with an earlier state of its disk.
     pub(super) fn restore_snapshot(&mut self, node: usize, bounds: &Bounds) {
-        let Node { member, copy: Some(copy), snapshot: Some(snapshot) } = &self.nodes[node] else { return };
+        let Node { member, copy: Some(copy), snapshot: Some(snapshot) } = &self.nodes[node] else {
+            return;
+        };
         let member = *member;
         let mut snapshot = snapshot.clone();
-        // So little is missing that the object store may not have noticed: its newest number can be from before the snapshot.
+        // So little is missing that the object store may not have noticed: its newest number can be
+        // from before the snapshot.
         let is_recent = snapshot.saved.term == copy.disk.saved.term
             && snapshot.saved.configuration == copy.disk.saved.configuration
             && self.applied.lsn == self.committed_lsn();
@@ -84,7 +95,10 @@ impl World {
         // What it said before reaches nobody any more.
         self.network.retain(|message| message.member != member);
         self.recorded_peer_states.retain(|state| state.member != member);
-        if bounds.object_store_answers && !is_recent && bounds.mutation != Some(Mutation::OldDiskVotes) {
+        if bounds.object_store_answers
+            && !is_recent
+            && bounds.mutation != Some(Mutation::OldDiskVotes)
+        {
             return self.become_new_member(node, bounds);
         }
         snapshot.recover(bounds.mutation);

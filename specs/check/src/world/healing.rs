@@ -10,7 +10,8 @@ use crate::bounds::Bounds;
 const ROUNDS_MAX: usize = 200;
 
 impl World {
-    /// A timeline that the first compute leads, and nothing is under way: where the interesting part of most stories begins.
+    /// A timeline that the first compute leads, and nothing is under way: where the interesting
+    /// part of most stories begins.
     pub fn with_leader(bounds: &Bounds) -> World {
         let mut world = World::new(bounds);
         world.perform(&Action::Campaign { compute: 0 }, bounds);
@@ -18,10 +19,12 @@ impl World {
         world
     }
 
-    /// All writes settle, and all messages arrive. With nobody asking for anything that comes to an end.
+    /// All writes settle, and all messages arrive. With nobody asking for anything that comes to an
+    /// end.
     fn calm_down(&mut self, bounds: &Bounds) {
         for _ in 0..10_000 {
-            let writing = self.copies().find(|(_, copy)| !copy.writes.is_empty()).map(|(node, _)| node);
+            let writing =
+                self.copies().find(|(_, copy)| !copy.writes.is_empty()).map(|(node, _)| node);
             if let Some(node) = writing {
                 self.perform(&Action::Settle { node, writes: 1 }, bounds);
             } else if !self.network.is_empty() {
@@ -33,11 +36,12 @@ impl World {
         self.note_fault("messages without end");
     }
 
-    /// Ends all trouble and demands that a change of members comes to its end, that a new compute can write, and that every member gets all
-    /// of it. Returns what is missing, if anything.
+    /// Ends all trouble and demands that a change of members comes to its end, that a new compute
+    /// can write, and that every member gets all of it. Returns what is missing, if anything.
     pub fn heal(&mut self, bounds: &Bounds) -> Option<&'static str> {
         // Nobody can bring back what no disk holds any more.
-        let is_somewhere = self.copies().any(|(_, copy)| copy.disk.wal.starts_with(&self.committed));
+        let is_somewhere =
+            self.copies().any(|(_, copy)| copy.disk.wal.starts_with(&self.committed));
         if !self.has_quorum() || !is_somewhere {
             return None;
         }
@@ -56,10 +60,14 @@ impl World {
             } else if all_is_committed && written < 2 {
                 written += 1;
                 self.perform(&Action::Extend { compute }, bounds);
-            } else if all_is_committed && self.is_settled() && self.acceptors().all(|acceptor| acceptor.commit_lsn() == end) {
+            } else if all_is_committed
+                && self.is_settled()
+                && self.acceptors().all(|acceptor| acceptor.commit_lsn() == end)
+            {
                 return None;
             } else if round % 5 == 4 {
-                (0..self.nodes.len()).for_each(|node| self.perform(&Action::Connect { compute, node }, bounds));
+                (0..self.nodes.len())
+                    .for_each(|node| self.perform(&Action::Connect { compute, node }, bounds));
             } else {
                 self.perform(&Action::Announce { compute }, bounds);
             }

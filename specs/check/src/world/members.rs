@@ -1,4 +1,5 @@
-//! Changes of the quorum's members, as the control plane makes them (`docs/rfcs/0002-membership.md`).
+//! Changes of the quorum's members, as the control plane makes them
+//! (`docs/rfcs/0002-membership.md`).
 
 use consensus::{Configuration, Event, Member, Reply, Report, Standing, check_handover};
 use types::{Lsn, Term};
@@ -8,7 +9,8 @@ use crate::action::Action;
 use crate::bounds::{Bounds, Mutation, START};
 use crate::disk::{Disk, records};
 
-/// Whoever changes the members: what the object store holds for it, and what it has heard since it started.
+/// Whoever changes the members: what the object store holds for it, and what it has heard since it
+/// started.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ControlPlane {
     /// The newest configuration that was decided, and the term that comes with it.
@@ -29,7 +31,12 @@ impl ControlPlane {
     pub(super) fn hear(&mut self, member: Member, reply: &Reply) {
         let Reply::Greeting { configuration, state } = reply else { return };
         self.reports.retain(|report| report.member != member);
-        self.reports.push(Report { member, generation: configuration.generation, term: state.term, log_position: state.log_position() });
+        self.reports.push(Report {
+            member,
+            generation: configuration.generation,
+            term: state.term,
+            log_position: state.log_position(),
+        });
     }
 
     /// It comes back without what members told it.
@@ -54,7 +61,8 @@ impl World {
         let absent = || self.nodes.iter().enumerate().filter(|(_, node)| node.copy.is_none());
         if !self.control_plane.is_changing() && self.control_plane.changes < bounds.member_changes {
             for (joining, _) in absent() {
-                let possible = (0..configuration.members.len()).filter(|leaving| self.joint_configuration(*leaving, joining).is_some());
+                let possible = (0..configuration.members.len())
+                    .filter(|leaving| self.joint_configuration(*leaving, joining).is_some());
                 actions.extend(possible.map(|leaving| Action::Replace { leaving, joining }));
             }
         }
@@ -65,7 +73,9 @@ impl World {
             actions.extend([Action::HandOver, Action::RestartControlPlane]);
         }
         for (node, copy) in self.copies() {
-            if copy.acceptor.saved().configuration.generation < configuration.generation || self.control_plane.is_changing() {
+            if copy.acceptor.saved().configuration.generation < configuration.generation
+                || self.control_plane.is_changing()
+            {
                 actions.push(Action::Tell { node });
             }
             if self.may_retire(node) {
@@ -75,7 +85,8 @@ impl World {
         actions
     }
 
-    /// The configuration in which the node `joining` is to take the place of the member with the number `leaving`, if that makes a quorum.
+    /// The configuration in which the node `joining` is to take the place of the member with the
+    /// number `leaving`, if that makes a quorum.
     fn joint_configuration(&self, leaving: usize, joining: usize) -> Option<Configuration> {
         let (configuration, _) = &self.control_plane.decided;
         let mut successors = configuration.members.clone();
@@ -88,10 +99,12 @@ impl World {
         let (configuration, _) = &self.control_plane.decided;
         let has_newest_configuration = |member: Member| {
             self.copies().any(|(index, copy)| {
-                self.nodes[index].member == member && copy.disk.saved.configuration.generation == configuration.generation
+                self.nodes[index].member == member
+                    && copy.disk.saved.configuration.generation == configuration.generation
             })
         };
-        !configuration.contains(self.nodes[node].member) && configuration.has_majority(has_newest_configuration)
+        !configuration.contains(self.nodes[node].member)
+            && configuration.has_majority(has_newest_configuration)
     }
 
     /// Decides that one member shall be replaced.
@@ -99,9 +112,11 @@ impl World {
         let Some(joint) = self.joint_configuration(leaving, joining) else { return };
         self.control_plane.changes += 1;
         self.control_plane.decided.0 = match bounds.mutation {
-            Some(Mutation::NoJointMajority) => {
-                Configuration { generation: joint.generation, members: joint.successors, successors: vec![] }
-            }
+            Some(Mutation::NoJointMajority) => Configuration {
+                generation: joint.generation,
+                members: joint.successors,
+                successors: vec![],
+            },
             _ => joint,
         };
         if bounds.mutation != Some(Mutation::EarlyReportsCount) {
@@ -109,7 +124,8 @@ impl World {
         }
     }
 
-    /// A new member copies what is committed. An uncommitted tail would look like an acknowledgement that nobody gave.
+    /// A new member copies what is committed. An uncommitted tail would look like an
+    /// acknowledgement that nobody gave.
     pub(super) fn join(&mut self, node: usize, donor: usize, bounds: &Bounds) {
         let (configuration, term) = self.control_plane.decided.clone();
         let Some(from) = &self.nodes[donor].copy else { return };
@@ -123,7 +139,8 @@ impl World {
             _ => saved.term.max(term),
         };
         let disk = Disk { wal: from.disk.wal[records(Lsn(START), commit_lsn)].to_vec(), saved };
-        self.nodes[node].copy = Some(TimelineCopy::open(self.nodes[node].member, disk, Standing::InStep));
+        self.nodes[node].copy =
+            Some(TimelineCopy::open(self.nodes[node].member, disk, Standing::InStep));
     }
 
     /// Tells a member of the newest configuration. Its answer goes to the control plane.
@@ -132,7 +149,12 @@ impl World {
         if !configuration.contains(self.nodes[node].member) {
             return;
         }
-        self.tell_node(node, Party::ControlPlane, Event::Reconfigure { configuration, term }, bounds);
+        self.tell_node(
+            node,
+            Party::ControlPlane,
+            Event::Reconfigure { configuration, term },
+            bounds,
+        );
         // The member greets all computes that are connected to it anew.
         for compute in 0..self.computes.len() {
             self.tell_node(node, Party::Compute(compute), Event::Connected, bounds);
@@ -153,7 +175,8 @@ impl World {
             }
         }
         if let Ok(term) = check_handover(joint, &reports) {
-            let term = if bounds.mutation == Some(Mutation::JoinersForgetTerms) { Term(0) } else { term };
+            let term =
+                if bounds.mutation == Some(Mutation::JoinersForgetTerms) { Term(0) } else { term };
             self.control_plane.decided = (joint.settled(), term);
             self.control_plane.reports.clear();
         }
@@ -162,15 +185,20 @@ impl World {
     /// Whether enough members are left to go on.
     pub(super) fn has_quorum(&self) -> bool {
         let (configuration, _) = &self.control_plane.decided;
-        let is_there = |member: &Member| self.copies().any(|(index, _)| self.nodes[index].member == *member);
-        configuration.members.iter().filter(|member| is_there(member)).count() > configuration.members.len() / 2
+        let is_there =
+            |member: &Member| self.copies().any(|(index, _)| self.nodes[index].member == *member);
+        configuration.members.iter().filter(|member| is_there(member)).count()
+            > configuration.members.len() / 2
     }
 
     /// Whether every member has the newest configuration, and nobody else has the timeline.
     pub(super) fn is_settled(&self) -> bool {
         let (newest, _) = &self.control_plane.decided;
         !self.control_plane.is_changing()
-            && self.copies().all(|(index, copy)| copy.disk.saved.configuration == *newest && newest.contains(self.nodes[index].member))
+            && self.copies().all(|(index, copy)| {
+                copy.disk.saved.configuration == *newest
+                    && newest.contains(self.nodes[index].member)
+            })
     }
 
     /// One round of the change that is under way: everything that can be done for it.
@@ -179,10 +207,15 @@ impl World {
             self.perform(&Action::HandOver, bounds);
         }
         // No further change begins.
-        let actions = self.member_actions(&Bounds { member_changes: self.control_plane.changes, ..*bounds });
-        for action in actions.into_iter().filter(|action| !matches!(action, Action::RestartControlPlane | Action::HandOver)) {
+        let actions =
+            self.member_actions(&Bounds { member_changes: self.control_plane.changes, ..*bounds });
+        for action in actions
+            .into_iter()
+            .filter(|action| !matches!(action, Action::RestartControlPlane | Action::HandOver))
+        {
             // A node joins once, from the first donor.
-            let has_joined = matches!(action, Action::Join { node, .. } if self.nodes[node].copy.is_some());
+            let has_joined =
+                matches!(action, Action::Join { node, .. } if self.nodes[node].copy.is_some());
             if !has_joined {
                 self.perform(&action, bounds);
             }

@@ -1,15 +1,20 @@
-//! Carries messages between computes, nodes and the control plane, and does what the state machines want done.
+//! Carries messages between computes, nodes and the control plane, and does what the state machines
+//! want done.
 
 use std::collections::VecDeque;
 
-use consensus::{Acceptor, Change, Effect, Event, History, PeerState, ProposerEffect, ProposerEvent, Reply, Request};
+use consensus::{
+    Acceptor, Change, Effect, Event, History, PeerState, ProposerEffect, ProposerEvent, Reply,
+    Request,
+};
 use types::{Lsn, NodeId, Term};
 
 use super::{Body, Compute, Message, Party, TimelineCopy, World};
 use crate::bounds::{Bounds, Mutation, START};
 use crate::disk::{Wal, records};
 
-/// Most records that a node gives at once: a member that lags catches up in pieces, and may stop in the middle.
+/// Most records that a node gives at once: a member that lags catches up in pieces, and may stop in
+/// the middle.
 const DONATED_MAX: usize = 2;
 
 impl World {
@@ -41,10 +46,19 @@ impl World {
         let Message { compute, node, member, body } = message;
         match body {
             Body::Request(..) | Body::Donation(..) if self.nodes[node].member != member => {}
-            Body::Donation(term, from, wal) => self.deliver_donation(compute, node, term, from, wal, bounds),
+            Body::Donation(term, from, wal) => {
+                self.deliver_donation(compute, node, term, from, wal, bounds)
+            }
             Body::Request(request, wal) => {
-                let from = if let Request::Append { from, .. } = &request { *from } else { Lsn(START) };
-                self.tell_node_with_wal(node, Party::Compute(compute), Event::Received(request), (from, &wal), bounds);
+                let from =
+                    if let Request::Append { from, .. } = &request { *from } else { Lsn(START) };
+                self.tell_node_with_wal(
+                    node,
+                    Party::Compute(compute),
+                    Event::Received(request),
+                    (from, &wal),
+                    bounds,
+                );
             }
             Body::Reply(reply, wal) => {
                 if let Reply::Vote { state, term, .. } = &reply
@@ -57,18 +71,33 @@ impl World {
         }
     }
 
-    fn deliver_donation(&mut self, compute: usize, node: usize, term: Term, from: Lsn, mut wal: Wal, bounds: &Bounds) {
+    fn deliver_donation(
+        &mut self,
+        compute: usize,
+        node: usize,
+        term: Term,
+        from: Lsn,
+        mut wal: Wal,
+        bounds: &Bounds,
+    ) {
         let newest_term_start = self.computes[compute].core.history().map(History::newest);
         if let Some(term_start) = newest_term_start.filter(|term_start| term_start.term != term) {
-            // The compute has won another term since it asked. The same bytes belong to its new reign by now: see `note_term_start`.
+            // The compute has won another term since it asked. The same bytes belong to its new
+            // reign by now: see `note_term_start`.
             let records_with_positions = wal.iter_mut().zip(from.0..);
-            for (record, _) in records_with_positions.filter(|(_, position)| *position >= term_start.start_lsn.0) {
+            for (record, _) in
+                records_with_positions.filter(|(_, position)| *position >= term_start.start_lsn.0)
+            {
                 *record = term_start.term.0;
             }
         }
         let to = Lsn(from.0 + wal.len() as u64);
         self.computes[compute].fetched = Some((node, from, wal));
-        self.tell_compute(compute, ProposerEvent::Fetched { node_id: NodeId(node as u32), from, to }, bounds);
+        self.tell_compute(
+            compute,
+            ProposerEvent::Fetched { node_id: NodeId(node as u32), from, to },
+            bounds,
+        );
     }
 
     /// Lets a node see an event, and does what its state machine says.
@@ -77,20 +106,31 @@ impl World {
     }
 
     /// As [`World::tell_node`], with the WAL that came with the event, and where that begins.
-    fn tell_node_with_wal(&mut self, node: usize, party: Party, event: Event, (wal_start, wal): (Lsn, &Wal), bounds: &Bounds) {
+    fn tell_node_with_wal(
+        &mut self,
+        node: usize,
+        party: Party,
+        event: Event,
+        (wal_start, wal): (Lsn, &Wal),
+        bounds: &Bounds,
+    ) {
         let Some(copy) = &mut self.nodes[node].copy else { return };
         for effect in copy.acceptor.step(event) {
             let Some(copy) = &mut self.nodes[node].copy else { return };
             match effect {
                 Effect::Write { id, change } => {
                     let content = match &change {
-                        Change::Append { from, to } => wal[(from.0 - wal_start.0) as usize..(to.0 - wal_start.0) as usize].to_vec(),
+                        Change::Append { from, to } => wal
+                            [(from.0 - wal_start.0) as usize..(to.0 - wal_start.0) as usize]
+                            .to_vec(),
                         _ => vec![],
                     };
                     copy.writes.push_back((id, change, content));
                 }
                 Effect::Reply { after, reply } => match (after, mutate_vote(copy, reply, bounds)) {
-                    (Some(_), vote @ Reply::Vote { .. }) if bounds.mutation == Some(Mutation::VoteBeforeDurable) => {
+                    (Some(_), vote @ Reply::Vote { .. })
+                        if bounds.mutation == Some(Mutation::VoteBeforeDurable) =>
+                    {
                         self.answer(node, party, vote, bounds);
                     }
                     (Some(id), reply) => copy.held_replies.push((id, party, reply)),
@@ -100,14 +140,23 @@ impl World {
         }
     }
 
-    /// A reply leaves its node. Greetings arrive at once: they promise nothing, and worlds stay smaller.
+    /// A reply leaves its node. Greetings arrive at once: they promise nothing, and worlds stay
+    /// smaller.
     pub(super) fn answer(&mut self, node: usize, party: Party, reply: Reply, bounds: &Bounds) {
         let member = self.nodes[node].member;
         let Some(copy) = &self.nodes[node].copy else { return };
         let Party::Compute(compute) = party else { return self.control_plane.hear(member, &reply) };
         let wal = match &reply {
-            Reply::Greeting { .. } => return self.tell_compute(compute, ProposerEvent::Received { from: member, reply }, bounds),
-            Reply::Vote { state, .. } => copy.disk.wal[records(Lsn(START), state.flush_lsn)].to_vec(),
+            Reply::Greeting { .. } => {
+                return self.tell_compute(
+                    compute,
+                    ProposerEvent::Received { from: member, reply },
+                    bounds,
+                );
+            }
+            Reply::Vote { state, .. } => {
+                copy.disk.wal[records(Lsn(START), state.flush_lsn)].to_vec()
+            }
             _ => vec![],
         };
         self.send(compute, node, Body::Reply(reply, wal));
@@ -138,7 +187,12 @@ impl World {
     }
 
     /// Does what a compute's state machine wants done. Returns the answer, if one comes at once.
-    fn carry_out(&mut self, compute: usize, effect: ProposerEffect, bounds: &Bounds) -> Option<ProposerEvent> {
+    fn carry_out(
+        &mut self,
+        compute: usize,
+        effect: ProposerEffect,
+        bounds: &Bounds,
+    ) -> Option<ProposerEvent> {
         match effect {
             ProposerEffect::Send { to, request } => {
                 let node = to.0 as usize;
@@ -151,25 +205,36 @@ impl World {
             }
             ProposerEffect::Committed(lsn) => {
                 let Compute { core, wal, .. } = &self.computes[compute];
-                let Some(history) = core.history().cloned() else { unreachable!("a leader has a log") };
+                let Some(history) = core.history().cloned() else {
+                    unreachable!("a leader has a log")
+                };
                 let content = wal[records(Lsn(START), lsn)].to_vec();
                 self.note_commit(&content, &history);
             }
             ProposerEffect::FindCommitted => {
-                let known = if bounds.mutation == Some(Mutation::NothingCompared) { vec![] } else { vec![self.applied] };
+                let known = if bounds.mutation == Some(Mutation::NothingCompared) {
+                    vec![]
+                } else {
+                    vec![self.applied]
+                };
                 return Some(ProposerEvent::FoundCommitted(Some(known)));
             }
-            // The alarm is right if disks have returned to an earlier state, or were wiped and still vote.
+            // The alarm is right if disks have returned to an earlier state, or were wiped and
+            // still vote.
             ProposerEffect::LostData { .. } if self.rollbacks > 0 => {}
-            ProposerEffect::LostData { .. } if self.wipes > 0 && self.copies().count() == self.nodes.len() => {}
+            ProposerEffect::LostData { .. }
+                if self.wipes > 0 && self.copies().count() == self.nodes.len() => {}
             ProposerEffect::LostData { .. } => self.note_fault("an alarm without a loss"),
-            ProposerEffect::MemberRefused { .. } => self.note_fault("a member refuses an honest leader"),
+            ProposerEffect::MemberRefused { .. } => {
+                self.note_fault("a member refuses an honest leader")
+            }
             ProposerEffect::Won { .. } | ProposerEffect::Superseded(_) => {}
         }
         None
     }
 
-    /// The records that go with a request: those that were fetched for this very append, or the compute's own.
+    /// The records that go with a request: those that were fetched for this very append, or the
+    /// compute's own.
     fn wal_of_request(&mut self, compute: usize, node: usize, request: &Request) -> Wal {
         let Request::Append { from, to, .. } = request else { return vec![] };
         let Compute { wal, fetched, .. } = &mut self.computes[compute];
@@ -183,8 +248,15 @@ impl World {
         }
     }
 
-    /// Gets WAL for a member that lags, from the compute itself if it wrote that, or else from another node.
-    fn fetch(&mut self, compute: usize, node_id: NodeId, from: Lsn, bounds: &Bounds) -> Option<ProposerEvent> {
+    /// Gets WAL for a member that lags, from the compute itself if it wrote that, or else from
+    /// another node.
+    fn fetch(
+        &mut self,
+        compute: usize,
+        node_id: NodeId,
+        from: Lsn,
+        bounds: &Bounds,
+    ) -> Option<ProposerEvent> {
         let core = &self.computes[compute].core;
         let is_own = core.history().is_some_and(|history| history.newest().start_lsn <= from);
         // The model checker's worlds would grow too large with donations.
@@ -192,26 +264,37 @@ impl World {
             return Some(ProposerEvent::Fetched { node_id, from, to: core.end_lsn() });
         }
         let term = core.term();
-        let Some(wal) = self.donation(compute, node_id, from) else { return Some(ProposerEvent::Disconnected(node_id)) };
+        let Some(wal) = self.donation(compute, node_id, from) else {
+            return Some(ProposerEvent::Disconnected(node_id));
+        };
         self.send(compute, node_id.0 as usize, Body::Donation(term, from, wal));
         None
     }
 
-    /// WAL for a member that lags, from a node that has promised nobody a higher term than the compute's.
+    /// WAL for a member that lags, from a node that has promised nobody a higher term than the
+    /// compute's.
     fn donation(&self, compute: usize, receiver: NodeId, from: Lsn) -> Option<Wal> {
         let core = &self.computes[compute].core;
         core.donors(from, receiver).into_iter().find_map(|(donor, end)| {
-            let copy = self.nodes[donor.0 as usize].copy.as_ref().filter(|copy| copy.acceptor.term() == core.term())?;
+            let copy = self.nodes[donor.0 as usize]
+                .copy
+                .as_ref()
+                .filter(|copy| copy.acceptor.term() == core.term())?;
             let asked = records(from, end);
-            let given = copy.disk.wal.get(asked.start..asked.end.min(copy.disk.wal.len()).min(asked.start + DONATED_MAX))?;
+            let given = copy.disk.wal.get(
+                asked.start..asked.end.min(copy.disk.wal.len()).min(asked.start + DONATED_MAX),
+            )?;
             (!given.is_empty()).then(|| given.to_vec())
         })
     }
 
     /// A node hears where the other members stand, or if `late`, where they stood some time ago.
     pub(super) fn gossip(&mut self, node: usize, late: bool, bounds: &Bounds) {
-        let mut peers: Vec<PeerState> =
-            if late { self.recorded_peer_states.clone() } else { self.acceptors().map(Acceptor::peer_state).collect() };
+        let mut peers: Vec<PeerState> = if late {
+            self.recorded_peer_states.clone()
+        } else {
+            self.acceptors().map(Acceptor::peer_state).collect()
+        };
         let Some(copy) = &mut self.nodes[node].copy else { return };
         let ours = copy.acceptor.peer_state();
         peers.retain(|peer| peer.member != ours.member);
@@ -229,7 +312,10 @@ impl World {
 /// A vote as it would be without the rules that it waits for earlier writes and speaks of them.
 fn mutate_vote(copy: &TimelineCopy, mut reply: Reply, bounds: &Bounds) -> Reply {
     if let Reply::Vote { state, .. } = &mut reply
-        && matches!(bounds.mutation, Some(Mutation::VoteBeforeDurable | Mutation::VoteForgetsWritesUnderWay))
+        && matches!(
+            bounds.mutation,
+            Some(Mutation::VoteBeforeDurable | Mutation::VoteForgetsWritesUnderWay)
+        )
     {
         state.flush_lsn = copy.acceptor.saved().flush_lsn;
     }

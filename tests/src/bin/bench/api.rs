@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use harness::Cluster;
 use reqwest::{Method, RequestBuilder};
 
-/// A client of the management API. Every request must succeed, and returns how long it took. Its token lasts for an hour.
+/// A client of the management API. Every request must succeed, and returns how long it took. Its
+/// token lasts for an hour.
 pub struct Api {
     url: String,
     token: String,
@@ -14,7 +15,10 @@ pub struct Api {
 
 impl Api {
     pub fn of(cluster: &Cluster) -> Api {
-        let url = format!("http://{}", cluster.process("control-plane")["listen_http"].as_str().expect("an address"));
+        let url = format!(
+            "http://{}",
+            cluster.process("control-plane")["listen_http"].as_str().expect("an address")
+        );
         Api { url, token: cluster.varve(&["token"]), http: reqwest::Client::new() }
     }
 
@@ -25,7 +29,8 @@ impl Api {
 
     /// Makes a branch from the present of main.
     pub async fn create_branch(&self, name: &str) -> Duration {
-        time(self.request(Method::POST, "/v1/branches").json(&serde_json::json!({ "name": name }))).await
+        time(self.request(Method::POST, "/v1/branches").json(&serde_json::json!({ "name": name })))
+            .await
     }
 
     pub async fn delete_branch(&self, name: &str) -> Duration {

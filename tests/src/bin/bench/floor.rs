@@ -22,7 +22,11 @@ impl Floor {
     /// Into a file of zeros with room for `count` writes of `len` bytes: as Postgres writes WAL.
     pub fn new(dir: &Path, len: usize, count: usize) -> Floor {
         let floor = Floor::growing(dir, len);
-        floor.file.write_all_at(&vec![0; len * count], 0).and_then(|()| floor.file.sync_all()).expect("zeros");
+        floor
+            .file
+            .write_all_at(&vec![0; len * count], 0)
+            .and_then(|()| floor.file.sync_all())
+            .expect("zeros");
         floor
     }
 
@@ -34,7 +38,10 @@ impl Floor {
     /// The time for the next one.
     pub fn write(&mut self) -> Duration {
         let start = Instant::now();
-        self.file.write_all_at(&self.content, self.at).and_then(|()| self.file.sync_data()).expect("a durable write");
+        self.file
+            .write_all_at(&self.content, self.at)
+            .and_then(|()| self.file.sync_data())
+            .expect("a durable write");
         self.at += self.content.len() as u64;
         start.elapsed()
     }
@@ -55,7 +62,8 @@ pub fn files_floor(dir: &Path, files: usize, time: Duration) -> f64 {
         let mut floor = Floor::new(dir, 512, COUNT);
         begin.wait();
         let start = Instant::now();
-        (0..COUNT).take_while(|_| start.elapsed() < time).map(|_| floor.write()).count() as f64 / start.elapsed().as_secs_f64()
+        (0..COUNT).take_while(|_| start.elapsed() < time).map(|_| floor.write()).count() as f64
+            / start.elapsed().as_secs_f64()
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..files).map(|_| scope.spawn(write)).collect();
@@ -69,7 +77,8 @@ pub fn fdatasync_floor(dir: &Path, size: Size) -> Duration {
     median((0..size.samples).map(|_| floor.write()).collect())
 }
 
-/// The same in three files at once, until the second is done: what a majority of three costs when all share this machine's disk.
+/// The same in three files at once, until the second is done: what a majority of three costs when
+/// all share this machine's disk.
 pub fn quorum_floor(dir: &Path, size: Size) -> Duration {
     let begin = Barrier::new(4);
     let end = Barrier::new(4);
@@ -100,7 +109,8 @@ pub fn quorum_floor(dir: &Path, size: Size) -> Duration {
 /// A question to another thread over loopback, and its answer, each of so many bytes.
 pub fn round_trip_floor(question_len: usize, answer_len: usize, size: Size) -> Duration {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let mut near = TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
+    let mut near =
+        TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
     let (mut far, _) = listener.accept().expect("a connection");
     [&near, &far].into_iter().for_each(wire::tcp::send_unpaced);
     std::thread::scope(|scope| {
@@ -115,7 +125,9 @@ pub fn round_trip_floor(question_len: usize, answer_len: usize, size: Size) -> D
         let mut answer = vec![0; answer_len];
         let mut sample = |_| {
             let start = Instant::now();
-            near.write_all(&question).and_then(|()| near.read_exact(&mut answer)).expect("an answer");
+            near.write_all(&question)
+                .and_then(|()| near.read_exact(&mut answer))
+                .expect("an answer");
             start.elapsed()
         };
         let time = median((0..size.samples).map(&mut sample).collect());

@@ -1,7 +1,9 @@
-//! How costs grow with the number of relations in one database, of branches of one parent, and of restores of one branch.
+//! How costs grow with the number of relations in one database, of branches of one parent, and of
+//! restores of one branch.
 //!
-//! One cluster grows from size to size. Beside each figure stands its exponent since the size before: 0 for a cost that does not grow, 1
-//! for one that grows in proportion, 2 for one that grows with the square.
+//! One cluster grows from size to size. Beside each figure stands its exponent since the size
+//! before: 0 for a cost that does not grow, 1 for one that grows in proportion, 2 for one that
+//! grows with the square.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +21,8 @@ const TABLES_PER_COMMIT: usize = 100;
 const REPEATS: usize = 5;
 /// The time to create a branch is the median of so many, the last ones before a size is reached.
 const LAST_BRANCHES: usize = 100;
-/// The times of a restore and of a test are the medians of so many, the last ones before a size is reached.
+/// The times of a restore and of a test are the medians of so many, the last ones before a size is
+/// reached.
 const LAST_RESTORES: usize = 50;
 const STORAGE_ROLES: [&str; 3] = ["control-plane", "pageserver", "safekeeper-1"];
 
@@ -35,8 +38,11 @@ struct Figures {
 impl Figures {
     fn print(&mut self, name: &str, value: f64, unit: &str) {
         let earlier = self.earlier.insert(name.to_owned(), (self.count, value));
-        let exponent = earlier.map(|(count, before)| (value / before).log(self.count as f64 / count as f64));
-        let growth = exponent.filter(|exponent| exponent.is_finite()).map(|exponent| format!("exponent {exponent:5.2}"));
+        let exponent =
+            earlier.map(|(count, before)| (value / before).log(self.count as f64 / count as f64));
+        let growth = exponent
+            .filter(|exponent| exponent.is_finite())
+            .map(|exponent| format!("exponent {exponent:5.2}"));
         println!("  {name:48} {value:10.1} {unit:5} {}", growth.unwrap_or_default());
     }
 
@@ -102,11 +108,17 @@ pub async fn relations(counts: &[usize]) {
         let client = Cluster::connect(&url).await.expect("a connection");
         let read = async |number| {
             let table = number * count / REPEATS;
-            let row = client.query_one(&format!("SELECT a FROM t{table}"), &[]).await.expect("a row");
+            let row =
+                client.query_one(&format!("SELECT a FROM t{table}"), &[]).await.expect("a row");
             assert_eq!(row.get::<_, i32>(0) as usize, table);
         };
         figures.time("first read of a table", median_of(read).await);
-        let create_and_drop = async |_| client.batch_execute("CREATE TABLE brief AS SELECT 1; DROP TABLE brief").await.expect("a table");
+        let create_and_drop = async |_| {
+            client
+                .batch_execute("CREATE TABLE brief AS SELECT 1; DROP TABLE brief")
+                .await
+                .expect("a table")
+        };
         figures.time("create and drop one table", median_of(create_and_drop).await);
         figures.command(&cluster, &["branch", "create", "child"]);
         figures.command(&cluster, &["branch", "delete", "child"]);
@@ -127,7 +139,10 @@ pub async fn create_tables(url: &str, numbers: std::ops::Range<usize>) {
     for of_backend in numbers.chunks(10 * TABLES_PER_COMMIT) {
         let client = Cluster::connect(url).await.expect("a connection");
         for of_commit in of_backend.chunks(TABLES_PER_COMMIT) {
-            let statements: Vec<String> = of_commit.iter().map(|number| format!("CREATE TABLE t{number} AS SELECT {number} a")).collect();
+            let statements: Vec<String> = of_commit
+                .iter()
+                .map(|number| format!("CREATE TABLE t{number} AS SELECT {number} a"))
+                .collect();
             client.batch_execute(&statements.join(";")).await.expect("tables");
         }
     }
@@ -145,11 +160,17 @@ pub async fn branches(counts: &[usize], size: Size) {
         let client = Cluster::connect(&cluster.url("main")).await.expect("a connection");
         let mut times = Vec::new();
         for number in before + 1..=count {
-            client.batch_execute(&format!("UPDATE counter SET branches = {number}")).await.expect("a commit");
+            client
+                .batch_execute(&format!("UPDATE counter SET branches = {number}"))
+                .await
+                .expect("a commit");
             times.push(api.create_branch(&format!("b{number}")).await);
         }
         figures.time("create a branch, mean", times.iter().sum::<Duration>() / times.len() as u32);
-        figures.time("create a branch, median of the last", median(times.into_iter().rev().take(LAST_BRANCHES).collect()));
+        figures.time(
+            "create a branch, median of the last",
+            median(times.into_iter().rev().take(LAST_BRANCHES).collect()),
+        );
         let mut deletions = Vec::new();
         for number in 0..REPEATS {
             let name = format!("brief-{count}-{number}");
@@ -174,7 +195,8 @@ pub async fn branches(counts: &[usize], size: Size) {
     }
 }
 
-/// A test suite that restores main to one moment before each test, after each of the rising `counts` of tests.
+/// A test suite that restores main to one moment before each test, after each of the rising
+/// `counts` of tests.
 pub async fn restores(counts: &[usize]) {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE fixture AS SELECT generate_series(1, 1000) AS a");
@@ -192,26 +214,54 @@ pub async fn restores(counts: &[usize]) {
 
             let start = Instant::now();
             let client = Cluster::connect(&url).await.expect("a connection");
-            let written = client.execute("INSERT INTO fixture SELECT -a FROM fixture", &[]).await.expect("a commit");
+            let written = client
+                .execute("INSERT INTO fixture SELECT -a FROM fixture", &[])
+                .await
+                .expect("a commit");
             assert_eq!(written, 1000, "the rows of the test before are gone");
             tests.push(start.elapsed());
         }
-        for (name, times) in [("varve branch restore, median of the last", restores), ("one test, median of the last", tests)] {
+        for (name, times) in [
+            ("varve branch restore, median of the last", restores),
+            ("one test, median of the last", tests),
+        ] {
             figures.time(name, median(times.into_iter().rev().take(LAST_RESTORES).collect()));
         }
 
         let space = cluster.json(&["branch", "space", "main"]);
-        figures.print("timelines that main stands on", space.as_array().expect("timelines").len() as f64 - 1.0, "");
+        figures.print(
+            "timelines that main stands on",
+            space.as_array().expect("timelines").len() as f64 - 1.0,
+            "",
+        );
         let space = cluster.json(&["branch", "space"]);
-        let catalog_bytes = space.as_array().into_iter().flatten().find_map(|branch| branch["cluster"]["catalog_bytes"].as_f64());
-        figures.print("catalog, with its edits", catalog_bytes.expect("the catalog's size") / 1024.0, "KiB");
-        figures.print("object store: files and folders", entries_below(&cluster.dir.join("objects")) as f64, "");
-        figures.print("safekeeper-1: files and folders", entries_below(&cluster.dir.join("safekeeper-1/data")) as f64, "");
+        let catalog_bytes = space
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find_map(|branch| branch["cluster"]["catalog_bytes"].as_f64());
+        figures.print(
+            "catalog, with its edits",
+            catalog_bytes.expect("the catalog's size") / 1024.0,
+            "KiB",
+        );
+        figures.print(
+            "object store: files and folders",
+            entries_below(&cluster.dir.join("objects")) as f64,
+            "",
+        );
+        figures.print(
+            "safekeeper-1: files and folders",
+            entries_below(&cluster.dir.join("safekeeper-1/data")) as f64,
+            "",
+        );
         for id in STORAGE_ROLES {
             figures.resources(id, pid(&cluster, id));
         }
 
-        for command in [&["status"][..], &["branch", "list"], &["branch", "space"], &["endpoint", "stop"]] {
+        for command in
+            [&["status"][..], &["branch", "list"], &["branch", "space"], &["endpoint", "stop"]]
+        {
             figures.command(&cluster, command);
         }
         figures.first_query(&cluster, "main");
@@ -222,7 +272,12 @@ pub async fn restores(counts: &[usize]) {
 }
 
 fn entries_below(path: &Path) -> usize {
-    std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| 1 + entries_below(&entry.path())).sum()
+    std::fs::read_dir(path)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| 1 + entries_below(&entry.path()))
+        .sum()
 }
 
 /// What the storage roles use while nobody asks them anything.

@@ -1,7 +1,9 @@
-//! Benchmarks against stock Postgres and against the machine itself, in one run: `cargo xtask bench`.
+//! Benchmarks against stock Postgres and against the machine itself, in one run:
+//! `cargo xtask bench`.
 //!
-//! Absolute figures change with the machine and with what else runs there; the ratios count. Without arguments this prints the table of
-//! `docs/performance.md`. Some parts look closer at one role, and run only if they are named.
+//! Absolute figures change with the machine and with what else runs there; the ratios count.
+//! Without arguments this prints the table of `docs/performance.md`. Some parts look closer at one
+//! role, and run only if they are named.
 
 mod api;
 mod floor;
@@ -42,7 +44,8 @@ struct Arguments {
     /// How many tests the part `restores` runs.
     #[arg(long, default_value_t = REAL.restores, value_parser = clap::builder::RangedU64ValueParser::<usize>::from(100..=1_000_000))]
     restores: usize,
-    /// Measure once under `perf`, say where the CPU time went, and leave the recordings in this directory.
+    /// Measure once under `perf`, say where the CPU time went, and leave the recordings in this
+    /// directory.
     #[arg(long, value_name = "DIR")]
     profile: Option<PathBuf>,
 }
@@ -101,16 +104,23 @@ struct Size {
     wants_quiet: bool,
 }
 
-const REAL: Size = Size { rounds: 5, samples: 2000, seconds: 2, scale: 20, restores: 5000, wants_quiet: true };
-const TINY: Size = Size { rounds: 1, samples: 10, seconds: 1, scale: 1, restores: 3, wants_quiet: false };
+const REAL: Size =
+    Size { rounds: 5, samples: 2000, seconds: 2, scale: 20, restores: 5000, wants_quiet: true };
+const TINY: Size =
+    Size { rounds: 1, samples: 10, seconds: 1, scale: 1, restores: 3, wants_quiet: false };
 
 fn main() {
     let Arguments { mut parts, tiny, rounds, restores, profile } = Arguments::parse();
     if parts.is_empty() {
-        parts.extend(Part::value_variants().iter().filter(|part| tiny || **part <= Part::Branching));
+        parts
+            .extend(Part::value_variants().iter().filter(|part| tiny || **part <= Part::Branching));
     }
     parts.sort_unstable();
-    let size = if tiny { TINY } else { Size { rounds: if profile.is_some() { 1 } else { rounds }, restores, ..REAL } };
+    let size = if tiny {
+        TINY
+    } else {
+        Size { rounds: if profile.is_some() { 1 } else { rounds }, restores, ..REAL }
+    };
     let bench = Bench::new(size, profile);
     // Parts that follow each other share their servers. A machine has one cluster at a time.
     let mut servers = None;
@@ -146,8 +156,13 @@ fn run(part: Part, bench: &Bench, servers: &mut Option<Servers>, is_tiny: bool) 
             bench.block_on(timelines::idle(size));
             bench.block_on(timelines::busy(size));
         }
-        Part::Relations => bench.block_on(growth::relations(if is_tiny { &[20] } else { &[1000, 10_000, 100_000] })),
-        Part::Branches => bench.block_on(growth::branches(if is_tiny { &[5] } else { &[100, 1000, 10_000] }, size)),
+        Part::Relations => bench.block_on(growth::relations(if is_tiny {
+            &[20]
+        } else {
+            &[1000, 10_000, 100_000]
+        })),
+        Part::Branches => bench
+            .block_on(growth::branches(if is_tiny { &[5] } else { &[100, 1000, 10_000] }, size)),
         Part::Restores => {
             let earlier = [50, 500].into_iter().filter(|count| *count < size.restores);
             bench.block_on(growth::restores(&earlier.chain([size.restores]).collect::<Vec<_>>()));

@@ -1,4 +1,5 @@
-//! One safekeeper process without a cluster around it, driven as by the control plane and a walproposer.
+//! One safekeeper process without a cluster around it, driven as by the control plane and a
+//! walproposer.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -35,20 +36,29 @@ impl Node {
         std::fs::create_dir(&dir).expect("a directory");
         let token = issuer.issue("bench", Scope::Admin, TENANT, None, 24 * 3600);
         std::fs::write(dir.join("token"), &token).expect("a token");
-        let [listen_pg, listen_http] = [(); 2].map(|()| format!("127.0.0.1:{}", harness::free_port()));
-        let peers = format!("[[safekeepers]]\nnode_id = {number}\nlisten_pg = '{listen_pg}'\nlisten_http = '{listen_http}'\n");
+        let [listen_pg, listen_http] =
+            [(); 2].map(|()| format!("127.0.0.1:{}", harness::free_port()));
+        let peers = format!(
+            "[[safekeepers]]\nnode_id = {number}\nlisten_pg = '{listen_pg}'\nlisten_http = \
+             '{listen_http}'\n"
+        );
         std::fs::write(dir.join("safekeepers.toml"), peers).expect("a list of safekeepers");
         let config = [
-            format!("node_id = {number}\ntenant_id = '{TENANT}'\nauth_public_key = '{}'", issuer.verifier(TENANT).to_hex()),
             format!(
-                "token_file = '{0}/token'\nsafekeepers_file = '{0}/safekeepers.toml'\ndata_dir = '{0}/data'\nobject_store = '{0}/store'",
+                "node_id = {number}\ntenant_id = '{TENANT}'\nauth_public_key = '{}'",
+                issuer.verifier(TENANT).to_hex()
+            ),
+            format!(
+                "token_file = '{0}/token'\nsafekeepers_file = '{0}/safekeepers.toml'\ndata_dir = \
+                 '{0}/data'\nobject_store = '{0}/store'",
                 dir.display()
             ),
             format!("listen_pg = '{listen_pg}'\nlisten_http = '{listen_http}'\n"),
         ];
         std::fs::write(dir.join("config"), config.join("\n")).expect("a configuration");
         let process = run(&dir);
-        let node = Node { dir, listen_pg, listen_http, token, http: reqwest::Client::new(), process };
+        let node =
+            Node { dir, listen_pg, listen_http, token, http: reqwest::Client::new(), process };
         node.ready().await;
         node
     }
@@ -83,9 +93,17 @@ impl Node {
 
     /// Its identity in a quorum.
     pub async fn member(&self) -> Member {
-        let answer = self.http.get(format!("http://{}/v1/status", self.listen_http)).bearer_auth(&self.token).send().await;
+        let answer = self
+            .http
+            .get(format!("http://{}/v1/status", self.listen_http))
+            .bearer_auth(&self.token)
+            .send()
+            .await;
         let status: Value = answer.expect("an answer").json().await.expect("a status");
-        serde_json::from_value(json!({ "node_id": status["node_id"], "incarnation": status["incarnation"] })).expect("a member")
+        serde_json::from_value(
+            json!({ "node_id": status["node_id"], "incarnation": status["incarnation"] }),
+        )
+        .expect("a member")
     }
 
     /// Makes a timeline.
@@ -95,7 +113,14 @@ impl Node {
             "configuration": { "generation": 1, "members": members },
         });
         let url = format!("http://{}/v1/timelines/{id}", self.listen_http);
-        let answer = self.http.put(url).bearer_auth(&self.token).json(&body).send().await.expect("an answer");
+        let answer = self
+            .http
+            .put(url)
+            .bearer_auth(&self.token)
+            .json(&body)
+            .send()
+            .await
+            .expect("an answer");
         assert!(answer.status().is_success(), "{}", answer.text().await.unwrap_or_default());
     }
 
@@ -103,14 +128,27 @@ impl Node {
     pub async fn lead(&self, id: TimelineId) -> Leader {
         let address = Address::Tcp(self.listen_pg.clone());
         let options = format!("timeline_id={id}");
-        let client = Client::connect(&address, &[("user", "bench"), ("options", &options)], &self.token).await.expect("a connection");
-        let (reader, writer) = client.copy_both("START_PROPOSER").await.expect("a proposer's connection");
-        let mut leader = Leader { reader, writer, generation: Generation(0), term: Term(0), end: Lsn(0) };
+        let client =
+            Client::connect(&address, &[("user", "bench"), ("options", &options)], &self.token)
+                .await
+                .expect("a connection");
+        let (reader, writer) =
+            client.copy_both("START_PROPOSER").await.expect("a proposer's connection");
+        let mut leader =
+            Leader { reader, writer, generation: Generation(0), term: Term(0), end: Lsn(0) };
         let FromSafekeeper::Hello { .. } = leader.receive().await else { panic!("no hello") };
-        let FromSafekeeper::Reply(Reply::Greeting { configuration, state }) = leader.receive().await else { panic!("no greeting") };
-        (leader.generation, leader.term, leader.end) = (configuration.generation, Term(state.term.0 + 1), state.flush_lsn);
+        let FromSafekeeper::Reply(Reply::Greeting { configuration, state }) =
+            leader.receive().await
+        else {
+            panic!("no greeting")
+        };
+        (leader.generation, leader.term, leader.end) =
+            (configuration.generation, Term(state.term.0 + 1), state.flush_lsn);
         let history = state.history.succeeded_by(leader.term, leader.end);
-        leader.send(Request::Elected { generation: leader.generation, term: leader.term, history }, Bytes::new());
+        leader.send(
+            Request::Elected { generation: leader.generation, term: leader.term, history },
+            Bytes::new(),
+        );
         leader.flushed().await;
         leader
     }
@@ -153,7 +191,16 @@ impl Leader {
     pub fn append(&mut self, wal: &Bytes, commit_lsn: Lsn) {
         let from = self.end;
         self.end = Lsn(from.0 + wal.len() as u64);
-        self.send(Request::Append { generation: self.generation, term: self.term, from, to: self.end, commit_lsn }, wal.clone());
+        self.send(
+            Request::Append {
+                generation: self.generation,
+                term: self.term,
+                from,
+                to: self.end,
+                commit_lsn,
+            },
+            wal.clone(),
+        );
     }
 
     /// Sends what is queued.

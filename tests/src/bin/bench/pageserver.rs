@@ -32,24 +32,35 @@ struct Reader {
 
 impl Reader {
     async fn connect(cluster: &Cluster) -> Reader {
-        let place = "SELECT '1663/' || d.oid || '/' || pg_relation_filenode('pgbench_accounts') || ' ' || pg_relation_size('pgbench_accounts') / 8192 \
-                     FROM pg_database d WHERE datname = current_database()";
+        let place = "SELECT '1663/' || d.oid || '/' || pg_relation_filenode('pgbench_accounts') \
+                     || ' ' || pg_relation_size('pgbench_accounts') / 8192 FROM pg_database d \
+                     WHERE datname = current_database()";
         let place = cluster.sql("main", place);
         let (file, blocks) = place.split_once(' ').expect("a file and its size");
         let blocks = blocks.parse::<u32>().expect("a number").min(PAGES);
         let (reader, writer) = cluster.page_stream("main").await;
         let lsn = cluster.varve(&["lsn"]).parse().expect("an LSN");
-        Reader { reader, writer, file: file.parse().expect("a file"), blocks, random: rand::rngs::SmallRng::seed_from_u64(1), lsn }
+        Reader {
+            reader,
+            writer,
+            file: file.parse().expect("a file"),
+            blocks,
+            random: rand::rngs::SmallRng::seed_from_u64(1),
+            lsn,
+        }
     }
 
     fn ask(&mut self, id: u64, count: u32) {
         let first = self.random.random_range(0..=self.blocks - count);
-        let body = RequestBody::GetPages { file: self.file, blocks: (first..first + count).collect() };
-        let request = Request { id, term: Term(0), not_modified_since: self.lsn, read_lsn: Lsn::MAX, body };
+        let body =
+            RequestBody::GetPages { file: self.file, blocks: (first..first + count).collect() };
+        let request =
+            Request { id, term: Term(0), not_modified_since: self.lsn, read_lsn: Lsn::MAX, body };
         self.writer.put(b'd', |out| request.encode(out));
     }
 
-    /// Asks for `count` pages each in `requests`, with `depth` of them under way. Returns the median time of one, and pages a second.
+    /// Asks for `count` pages each in `requests`, with `depth` of them under way. Returns the
+    /// median time of one, and pages a second.
     async fn run(&mut self, requests: usize, depth: usize, count: u32) -> (Duration, f64) {
         let begun = Instant::now();
         let mut sent = HashMap::new();
@@ -63,11 +74,16 @@ impl Reader {
             // As a compute does: all answers that are there, then all questions that are due.
             let mut arrived = Some(self.reader.next().await);
             while let Some(message) = arrived {
-                let answer = Response::decode(message.expect("an answer").expect("an answer")).expect("an answer");
+                let answer = Response::decode(message.expect("an answer").expect("an answer"))
+                    .expect("an answer");
                 let has_pages = matches!(&answer.body, ResponseBody::Pages { pages, .. } if pages.len() == count as usize * PAGE_BYTES);
                 assert!(has_pages, "{:?}", answer.body);
                 times.push(sent.remove(&answer.id).expect("it was asked").elapsed());
-                arrived = if sent.is_empty() { None } else { futures::FutureExt::now_or_never(self.reader.next()) };
+                arrived = if sent.is_empty() {
+                    None
+                } else {
+                    futures::FutureExt::now_or_never(self.reader.next())
+                };
             }
         }
         (median(times), (requests * count as usize) as f64 / begun.elapsed().as_secs_f64())
@@ -79,10 +95,18 @@ pub fn get_pages(bench: &Bench, servers: &Servers) {
     let size = bench.size;
     let mut reader = bench.block_on(Reader::connect(&servers.cluster));
     bench.block_on(reader.run(size.samples, 1, 32));
-    let mut run = |requests, depth, count| bench.measure(|| bench.block_on(reader.run(requests, depth, count)));
-    let floor = |pages: usize| bench.measure(|| round_trip_floor(REQUEST_BYTES, pages * PAGE_BYTES, size));
+    let mut run = |requests, depth, count| {
+        bench.measure(|| bench.block_on(reader.run(requests, depth, count)))
+    };
+    let floor =
+        |pages: usize| bench.measure(|| round_trip_floor(REQUEST_BYTES, pages * PAGE_BYTES, size));
     let rate_floor = |pages: usize| pages as f64 / floor(pages).as_secs_f64();
-    let work = |name: &str, unit, goal| Work { name: name.into(), unit, peer: "a bare ping-pong of as many bytes", goal };
+    let work = |name: &str, unit, goal| Work {
+        name: name.into(),
+        unit,
+        peer: "a bare ping-pong of as many bytes",
+        goal,
+    };
     bench.compare(
         work("GetPage from memory", "µs", Goal::AtMost(45.0)),
         |_| microseconds(run(5 * size.samples, 1, 1).0),
@@ -98,25 +122,40 @@ pub fn get_pages(bench: &Bench, servers: &Servers) {
 pub fn ingest(bench: &Bench, servers: &Servers) {
     let Servers { cluster, url, stock, scale } = servers;
     let rows = (*scale as usize * pgbench::ACCOUNTS / 8).min(125 * bench.size.samples);
-    let these_rows = |round: usize| format!("aid > {} AND aid <= {}", round * rows, (round + 1) * rows);
+    let these_rows =
+        |round: usize| format!("aid > {} AND aid <= {}", round * rows, (round + 1) * rows);
     // Returns how many records it wrote.
     let update = |url: &str, rows: &str| {
-        let records = || query(url, "SELECT wal_records FROM pg_stat_wal").parse::<f64>().expect("a number");
+        let records =
+            || query(url, "SELECT wal_records FROM pg_stat_wal").parse::<f64>().expect("a number");
         let before = records();
-        query(url, &format!("UPDATE pgbench_accounts SET abalance = 1 WHERE {rows}; SELECT pg_stat_force_next_flush()"));
+        query(
+            url,
+            &format!(
+                "UPDATE pgbench_accounts SET abalance = 1 WHERE {rows}; SELECT \
+                 pg_stat_force_next_flush()"
+            ),
+        );
         records() - before
     };
     let pageserver = cluster.process("pageserver");
-    let position =
-        format!("http://{}/v1/timelines/{}/position", pageserver["listen_http"].as_str().expect("an address"), cluster.timeline_of("main"));
+    let position = format!(
+        "http://{}/v1/timelines/{}/position",
+        pageserver["listen_http"].as_str().expect("an address"),
+        cluster.timeline_of("main")
+    );
     let (http, token) = (reqwest::Client::new(), cluster.varve(&["token"]));
     let ingest_lsn = async || {
-        let position: serde_json::Value = http.get(&position).bearer_auth(&token).send().await.ok()?.json().await.ok()?;
+        let position: serde_json::Value =
+            http.get(&position).bearer_auth(&token).send().await.ok()?.json().await.ok()?;
         position["lsn"].as_str()?.parse::<Lsn>().ok()
     };
-    let end_lsn = || query(url, "SELECT flush_lsn FROM pg_stat_replication").parse::<Lsn>().expect("a position");
+    let end_lsn = || {
+        query(url, "SELECT flush_lsn FROM pg_stat_replication").parse::<Lsn>().expect("a position")
+    };
     let varve = |round| {
-        // Brings the catalogs to the compute that it needs while the pageserver is frozen. The table it has written itself.
+        // Brings the catalogs to the compute that it needs while the pageserver is frozen. The
+        // table it has written itself.
         update(url, "aid = 1");
         end_lsn();
         // Not killed: it would come back by itself.
@@ -141,7 +180,12 @@ pub fn ingest(bench: &Bench, servers: &Servers) {
         bench.measure(|| stock.recover()) * 1e6 / records
     };
     bench.compare(
-        Work { name: "WAL ingest".into(), unit: "µs a record", peer: "stock recovery", goal: Goal::AtMost(0.6) },
+        Work {
+            name: "WAL ingest".into(),
+            unit: "µs a record",
+            peer: "stock recovery",
+            goal: Goal::AtMost(0.6),
+        },
         varve,
         recovery,
     );

@@ -25,7 +25,8 @@ pub struct Script<'a> {
 /// Adds a row for each number of clients in `goals`, with the ratio to aim for.
 pub fn compare(bench: &Bench, servers: &Servers, script: &Script<'_>, goals: &[(u32, f64)]) {
     for &(clients, ratio) in goals {
-        let name = format!("{}, {clients} client{}", script.name, if clients == 1 { "" } else { "s" });
+        let name =
+            format!("{}, {clients} client{}", script.name, if clients == 1 { "" } else { "s" });
         let work = Work { name, unit: "tps", peer: script.peer, goal: Goal::RatioAtLeast(ratio) };
         let run = |url| bench.measure(|| rate(url, bench.size.seconds, clients, script.arguments));
         bench.compare(work, |_| run(&servers.url), |_| run(&servers.stock.url));
@@ -35,9 +36,16 @@ pub fn compare(bench: &Bench, servers: &Servers, script: &Script<'_>, goals: &[(
 /// Transactions a second, without the time to connect.
 fn rate(url: &str, seconds: u32, clients: u32, arguments: &[&str]) -> f64 {
     // On a busy machine a single second can be over before all clients are connected.
-    let length = if seconds > 1 { format!("--time={seconds}") } else { "--transactions=5".to_owned() };
+    let length =
+        if seconds > 1 { format!("--time={seconds}") } else { "--transactions=5".to_owned() };
     let clients = format!("--client={clients}");
-    let text = postgres_tool("pgbench", &[&["-n", "-M", "prepared", "-j", "2", &clients, &length], arguments, &[url]].concat());
-    let line = text.lines().find(|line| line.starts_with("tps = ")).unwrap_or_else(|| panic!("pgbench reports no tps:\n{text}"));
+    let text = postgres_tool(
+        "pgbench",
+        &[&["-n", "-M", "prepared", "-j", "2", &clients, &length], arguments, &[url]].concat(),
+    );
+    let line = text
+        .lines()
+        .find(|line| line.starts_with("tps = "))
+        .unwrap_or_else(|| panic!("pgbench reports no tps:\n{text}"));
     line.split(' ').nth(2).and_then(|number| number.parse().ok()).expect("a number")
 }

@@ -21,7 +21,8 @@ pub fn warm(bench: &Bench, servers: &Servers) {
     pgbench::compare(bench, servers, &script, &[(1, 0.97), (4, 0.97)]);
 }
 
-/// Varve's endpoint is restarted before each run, and so has no page. Stock Postgres is restarted, and the kernel forgets its files.
+/// Varve's endpoint is restarted before each run, and so has no page. Stock Postgres is restarted,
+/// and the kernel forgets its files.
 pub fn cold(bench: &Bench, servers: &Servers) {
     let compare = |work, read: &dyn Fn(&str, usize) -> f64| {
         let varve = |round| {
@@ -38,19 +39,30 @@ pub fn cold(bench: &Bench, servers: &Servers) {
     };
     let peer = "stock, caches dropped";
 
-    let bytes: f64 = query(&servers.url, "SELECT pg_relation_size('pgbench_accounts')").parse().expect("a size");
+    let bytes: f64 =
+        query(&servers.url, "SELECT pg_relation_size('pgbench_accounts')").parse().expect("a size");
     let scan = |url: &str, _| {
         let client = bench.block_on(Cluster::connect(url)).expect("a connection");
         let start = Instant::now();
         bench.block_on(client.batch_execute(SCAN)).expect("a sum");
         bytes / microseconds(start.elapsed())
     };
-    compare(Work { name: format!("cold scan of {:.1} GB", bytes / 1e9), unit: "MB/s", peer, goal: Goal::RatioAtLeast(1.0) }, &scan);
+    compare(
+        Work {
+            name: format!("cold scan of {:.1} GB", bytes / 1e9),
+            unit: "MB/s",
+            peer,
+            goal: Goal::RatioAtLeast(1.0),
+        },
+        &scan,
+    );
 
     let rows = servers.scale as usize * pgbench::ACCOUNTS;
     let lookups = |url: &str, round| {
         let client = bench.block_on(Cluster::connect(url)).expect("a connection");
-        let select = bench.block_on(client.prepare("SELECT abalance FROM pgbench_accounts WHERE aid = $1")).expect("a statement");
+        let select = bench
+            .block_on(client.prepare("SELECT abalance FROM pgbench_accounts WHERE aid = $1"))
+            .expect("a statement");
         // Other rows in each round, so that the pageserver has not just read them.
         let mut random = rand::rngs::StdRng::seed_from_u64(round as u64);
         let one = |_| {
@@ -61,5 +73,8 @@ pub fn cold(bench: &Bench, servers: &Servers) {
         };
         microseconds(median((0..bench.size.samples).map(one).collect()))
     };
-    compare(Work { name: "cold SELECT by key".into(), unit: "µs", peer, goal: Goal::AtMost(300.0) }, &lookups);
+    compare(
+        Work { name: "cold SELECT by key".into(), unit: "µs", peer, goal: Goal::AtMost(300.0) },
+        &lookups,
+    );
 }

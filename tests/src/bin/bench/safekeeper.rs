@@ -31,7 +31,10 @@ async fn appends(node: &Node, dir: &Path, size: Size) {
     let alone = TimelineId([2; 16]);
     node.create(alone, &[node.member().await]).await;
     let mut leader = node.lead(alone).await;
-    println!("\nOne safekeeper over loopback: durable appends, one at a time, against write and fdatasync");
+    println!(
+        "\nOne safekeeper over loopback: durable appends, one at a time, against write and \
+         fdatasync"
+    );
     for len in [8, 1 << 10, 8 << 10, 128 << 10, 1 << 20] {
         let samples = (size.samples / 2).min((64 << 20) / len);
         let wal = Bytes::from(vec![1; len]);
@@ -48,7 +51,11 @@ async fn appends(node: &Node, dir: &Path, size: Size) {
         let floor = microseconds(median(floor));
         println!("  {len:7} bytes  {ours:6.0} µs  {floor:6.0} µs  ratio {:.2}", ours / floor);
     }
-    for (len, total) in [(64, 64 * size.samples * 20), (8 << 10, size.samples << 18), (128 << 10, size.samples << 18)] {
+    for (len, total) in [
+        (64, 64 * size.samples * 20),
+        (8 << 10, size.samples << 18),
+        (128 << 10, size.samples << 18),
+    ] {
         let wal = Bytes::from(vec![1; len]);
         let start = Instant::now();
         let goal = Lsn(leader.end.0 + total as u64);
@@ -61,9 +68,16 @@ async fn appends(node: &Node, dir: &Path, size: Size) {
             flushed = leader.flushed().await;
         }
         let time = microseconds(start.elapsed());
-        println!("  {len:7} bytes at full speed: {:.1} µs a message, {:.0} MB/s", time * len as f64 / total as f64, total as f64 / time);
+        println!(
+            "  {len:7} bytes at full speed: {:.1} µs a message, {:.0} MB/s",
+            time * len as f64 / total as f64,
+            total as f64 / time
+        );
     }
-    println!("  The disk alone, 1 MiB and an fdatasync each: {:.0} MB/s", bulk_floor(dir, size.samples << 18));
+    println!(
+        "  The disk alone, 1 MiB and an fdatasync each: {:.0} MB/s",
+        bulk_floor(dir, size.samples << 18)
+    );
 }
 
 async fn quorum(nodes: &[Node], dir: &Path, size: Size) {
@@ -81,7 +95,8 @@ async fn quorum(nodes: &[Node], dir: &Path, size: Size) {
     let both = quorum_floor(dir, size);
     println!("\nCommits through three safekeepers on this disk, durable on two");
     println!(
-        "  Floor: fdatasync {:.0} µs, in three files until the second ends {:.0} µs, round trip {:.0} µs",
+        "  Floor: fdatasync {:.0} µs, in three files until the second ends {:.0} µs, round trip \
+         {:.0} µs",
         microseconds(sync),
         microseconds(both),
         microseconds(loopback)
@@ -94,7 +109,8 @@ async fn quorum(nodes: &[Node], dir: &Path, size: Size) {
         let p50 = times[times.len() / 2];
         let p99 = times[times.len() * 99 / 100];
         println!(
-            "  {clients:2} clients  {rate:6.0}/s  p50 {:5.0} µs  p99 {:5.0} µs  p50 / (fdatasync + round trip) {:.2}, / (three files + round trip) {:.2}",
+            "  {clients:2} clients  {rate:6.0}/s  p50 {:5.0} µs  p99 {:5.0} µs  p50 / (fdatasync \
+             + round trip) {:.2}, / (three files + round trip) {:.2}",
             microseconds(p50),
             microseconds(p99),
             p50.as_secs_f64() / (sync + loopback).as_secs_f64(),
@@ -114,7 +130,9 @@ async fn commits(leaders: &mut [Leader], clients: usize, count: usize) -> Vec<Du
     while times.len() < count {
         if idle > 0 {
             let start = Instant::now();
-            under_way.extend((1..=idle).map(|number| (Lsn(one.end.0 + (number * COMMIT_LEN) as u64), start)));
+            under_way.extend(
+                (1..=idle).map(|number| (Lsn(one.end.0 + (number * COMMIT_LEN) as u64), start)),
+            );
             let wal = wal.slice(..COMMIT_LEN * idle);
             for leader in [&mut *one, &mut *two, &mut *three] {
                 leader.append(&wal, Lsn::INVALID);
@@ -154,7 +172,11 @@ pub async fn catch_up(cluster: &Cluster, size: Size) {
     cluster.signal_all("safekeeper-3", libc::SIGSTOP);
     cluster.sql(
         "main",
-        &format!("SELECT count(pg_logical_emit_message(false, 'bench', repeat('x', 1 << 20))) FROM generate_series(1, {})", total >> 20),
+        &format!(
+            "SELECT count(pg_logical_emit_message(false, 'bench', repeat('x', 1 << 20))) FROM \
+             generate_series(1, {})",
+            total >> 20
+        ),
     );
     let main = cluster.json(&["status"])["timelines"]
         .as_array()
@@ -176,7 +198,15 @@ pub async fn catch_up(cluster: &Cluster, size: Size) {
     let http = reqwest::Client::new();
     let token = cluster.varve(&["token"]);
     let flushed = async || {
-        let state: serde_json::Value = http.get(&url).bearer_auth(&token).send().await.expect("an answer").json().await.expect("a state");
+        let state: serde_json::Value = http
+            .get(&url)
+            .bearer_auth(&token)
+            .send()
+            .await
+            .expect("an answer")
+            .json()
+            .await
+            .expect("a state");
         state["flush_lsn"].as_str().expect("a position").parse::<Lsn>().expect("a position")
     };
     let first = flushed().await;
@@ -191,7 +221,8 @@ pub async fn catch_up(cluster: &Cluster, size: Size) {
     let ours = goal.bytes_since(first) as f64 / microseconds(start.elapsed());
     let floor = bulk_floor(&cluster.dir, total);
     println!(
-        "\nA safekeeper that missed {} MiB catches up at {ours:.0} MB/s; the disk alone {floor:.0} MB/s",
+        "\nA safekeeper that missed {} MiB catches up at {ours:.0} MB/s; the disk alone \
+         {floor:.0} MB/s",
         goal.bytes_since(first) >> 20
     );
 }

@@ -12,7 +12,8 @@ use crate::servers::Servers;
 use crate::table::{Bench, Goal, Work};
 use crate::{median, milliseconds};
 
-/// From the request to start until `SELECT 1` is answered: with an empty database, and with many tables.
+/// From the request to start until `SELECT 1` is answered: with an empty database, and with many
+/// tables.
 pub fn endpoints(bench: &Bench) {
     let Servers { cluster, url, stock, .. } = &Servers::start();
     let api = Api::of(cluster);
@@ -36,7 +37,12 @@ pub fn endpoints(bench: &Bench) {
             milliseconds(start.elapsed())
         })
     };
-    let work = |name: &str, goal| Work { name: name.into(), unit: "ms", peer: "stock, without tables", goal: Goal::AtMost(goal) };
+    let work = |name: &str, goal| Work {
+        name: name.into(),
+        unit: "ms",
+        peer: "stock, without tables",
+        goal: Goal::AtMost(goal),
+    };
     bench.compare(work("stopped endpoint to first SELECT", 80.0), varve, stock);
 
     let step = 9 * bench.size.samples;
@@ -45,8 +51,16 @@ pub fn endpoints(bench: &Bench) {
         stop();
         bench.measure_at_once(varve_start)
     };
-    bench.compare(work(&format!("the same right after {step} more tables were made"), 1000.0), after_creating, stock);
-    bench.compare(work(&format!("the same with {} tables at rest", bench.size.rounds * step), 300.0), varve, stock);
+    bench.compare(
+        work(&format!("the same right after {step} more tables were made"), 1000.0),
+        after_creating,
+        stock,
+    );
+    bench.compare(
+        work(&format!("the same with {} tables at rest", bench.size.rounds * step), 300.0),
+        varve,
+        stock,
+    );
 }
 
 async fn first_answer(url: &str) {
@@ -65,9 +79,13 @@ pub fn branches(bench: &Bench) {
     let cluster = Cluster::start(&[]);
     let api = Api::of(&cluster);
     let client = bench.block_on(Cluster::connect(&cluster.url("main"))).expect("a connection");
-    bench.block_on(client.batch_execute("CREATE TABLE counter AS SELECT 0 AS branches")).expect("a table");
+    bench
+        .block_on(client.batch_execute("CREATE TABLE counter AS SELECT 0 AS branches"))
+        .expect("a table");
     let create = |number: usize| {
-        bench.block_on(client.batch_execute(&format!("UPDATE counter SET branches = {number}"))).expect("a commit");
+        bench
+            .block_on(client.batch_execute(&format!("UPDATE counter SET branches = {number}")))
+            .expect("a commit");
         bench.block_on(api.create_branch(&format!("b{number}")))
     };
     let (each_round, many) = (bench.size.samples.div_ceil(100), 5 * bench.size.samples);
@@ -83,6 +101,8 @@ pub fn branches(bench: &Bench) {
     // Several at once and not each at a position of its own, which would take longer than all else.
     let others = futures::stream::iter(bench.size.rounds * each_round..many);
     let api = &api;
-    bench.block_on(others.for_each_concurrent(8, |number| async move { _ = api.create_branch(&format!("b{number}")).await }));
+    bench.block_on(others.for_each_concurrent(8, |number| async move {
+        _ = api.create_branch(&format!("b{number}")).await
+    }));
     compare(format!("the same after {many} others"), many);
 }

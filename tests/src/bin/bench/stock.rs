@@ -20,23 +20,51 @@ impl Stock {
     /// One server that syncs each commit.
     pub fn start() -> Stock {
         let dir = tempfile::Builder::new().prefix("varve-stock-").tempdir().expect("a directory");
-        std::os::unix::fs::chown(dir.path(), harness::postgres_user(), None).expect("Postgres's directory");
+        std::os::unix::fs::chown(dir.path(), harness::postgres_user(), None)
+            .expect("Postgres's directory");
         let port = harness::free_port();
         let primary = dir.path().join("primary");
-        as_postgres("initdb", &["-N", "-U", "postgres", "-A", "trust", "--locale=C", "-E", "UTF8", "-D", &primary.to_string_lossy()]);
-        let settings = format!("port = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\n");
-        let configuration = std::fs::OpenOptions::new().append(true).open(primary.join("postgresql.conf"));
+        as_postgres(
+            "initdb",
+            &[
+                "-N",
+                "-U",
+                "postgres",
+                "-A",
+                "trust",
+                "--locale=C",
+                "-E",
+                "UTF8",
+                "-D",
+                &primary.to_string_lossy(),
+            ],
+        );
+        let settings = format!(
+            "port = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\n"
+        );
+        let configuration =
+            std::fs::OpenOptions::new().append(true).open(primary.join("postgresql.conf"));
         configuration.and_then(|mut file| file.write_all(settings.as_bytes())).expect("settings");
         pg_ctl(&primary, &["start"]);
-        Stock { url: format!("postgresql://postgres@127.0.0.1:{port}/postgres"), port, servers: vec![primary], dir }
+        Stock {
+            url: format!("postgresql://postgres@127.0.0.1:{port}/postgres"),
+            port,
+            servers: vec![primary],
+            dir,
+        }
     }
 
-    /// Adds two standbys, of which one must have each commit on disk: two copies of three, as in Varve.
+    /// Adds two standbys, of which one must have each commit on disk: two copies of three, as in
+    /// Varve.
     pub fn add_standbys(&mut self) {
         for name in ["a", "b"] {
             let standby = self.dir.path().join(name);
-            let source = format!("host=127.0.0.1 port={} user=postgres application_name={name}", self.port);
-            as_postgres("pg_basebackup", &["-R", "-c", "fast", "-d", &source, "-D", &standby.to_string_lossy()]);
+            let source =
+                format!("host=127.0.0.1 port={} user=postgres application_name={name}", self.port);
+            as_postgres(
+                "pg_basebackup",
+                &["-R", "-c", "fast", "-d", &source, "-D", &standby.to_string_lossy()],
+            );
             pg_ctl(&standby, &["-o", &format!("-p {}", harness::free_port()), "start"]);
             self.servers.push(standby);
         }
@@ -54,7 +82,19 @@ impl Stock {
     /// Changes a setting of the primary.
     pub fn set(&self, name: &str, value: &str) {
         let change = format!("ALTER SYSTEM SET {name} = '{value}'");
-        harness::postgres_tool("psql", &["-X", "-v", "ON_ERROR_STOP=1", "-c", &change, "-c", "SELECT pg_reload_conf()", &self.url]);
+        harness::postgres_tool(
+            "psql",
+            &[
+                "-X",
+                "-v",
+                "ON_ERROR_STOP=1",
+                "-c",
+                &change,
+                "-c",
+                "SELECT pg_reload_conf()",
+                &self.url,
+            ],
+        );
     }
 
     /// Stops the primary in one of `pg_ctl`'s modes.
@@ -62,7 +102,8 @@ impl Stock {
         pg_ctl(&self.servers[0], &["-m", mode, "stop"]);
     }
 
-    /// Starts the stopped primary. `pg_ctl` looks only ten times a second whether it is ready, so this returns before.
+    /// Starts the stopped primary. `pg_ctl` looks only ten times a second whether it is ready, so
+    /// this returns before.
     pub fn begin_start(&self) {
         pg_ctl(&self.servers[0], &["-W", "start"]);
     }
@@ -73,7 +114,8 @@ impl Stock {
         pg_ctl(&self.servers[0], &["start"]);
     }
 
-    /// Starts the primary after an immediate stop, and returns the seconds that Postgres says it took to apply the WAL.
+    /// Starts the primary after an immediate stop, and returns the seconds that Postgres says it
+    /// took to apply the WAL.
     pub fn recover(&self) -> f64 {
         pg_ctl(&self.servers[0], &["start"]);
         let log = std::fs::read_to_string(self.servers[0].with_extension("log")).expect("a log");
@@ -84,7 +126,9 @@ impl Stock {
 
 impl Drop for Stock {
     fn drop(&mut self) {
-        for server in self.servers.iter().rev().filter(|server| server.join("postmaster.pid").exists()) {
+        for server in
+            self.servers.iter().rev().filter(|server| server.join("postmaster.pid").exists())
+        {
             pg_ctl(server, &["-m", "immediate", "stop"]);
         }
     }
@@ -92,15 +136,23 @@ impl Drop for Stock {
 
 fn pg_ctl(server: &Path, arguments: &[&str]) {
     let log = server.with_extension("log");
-    as_postgres("pg_ctl", &[&["-D", &*server.to_string_lossy(), "-l", &*log.to_string_lossy()], arguments].concat());
+    as_postgres(
+        "pg_ctl",
+        &[&["-D", &*server.to_string_lossy(), "-l", &*log.to_string_lossy()], arguments].concat(),
+    );
 }
 
 /// Drops all files below `path` from the kernel's cache, and nobody else's.
 fn forget(path: &Path) {
     if path.is_dir() {
-        return std::fs::read_dir(path).expect("a directory").for_each(|entry| forget(&entry.expect("a file").path()));
+        return std::fs::read_dir(path)
+            .expect("a directory")
+            .for_each(|entry| forget(&entry.expect("a file").path()));
     }
     let file = File::open(path).expect("a file");
     // SAFETY: a system call on a descriptor that `file` owns.
-    assert_eq!(unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) }, 0);
+    assert_eq!(
+        unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) },
+        0
+    );
 }

@@ -1,4 +1,5 @@
-//! How a figure is taken and shown: Varve and its peer take turns on a quiet machine, and the table has the median and the range of each.
+//! How a figure is taken and shown: Varve and its peer take turns on a quiet machine, and the table
+//! has the median and the range of each.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -51,7 +52,8 @@ pub struct Bench {
 
 impl Bench {
     pub fn new(size: Size, profiles: Option<PathBuf>) -> Bench {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         Bench { size, runtime, profiles, title: RefCell::default(), rows: RefCell::default() }
     }
 
@@ -59,8 +61,14 @@ impl Bench {
         self.runtime.block_on(work)
     }
 
-    /// Adds a row. `varve` and `peer` get the number of the round and return their figure, which they take in [`Bench::measure`].
-    pub fn compare(&self, work: Work, mut varve: impl FnMut(usize) -> f64, mut peer: impl FnMut(usize) -> f64) {
+    /// Adds a row. `varve` and `peer` get the number of the round and return their figure, which
+    /// they take in [`Bench::measure`].
+    pub fn compare(
+        &self,
+        work: Work,
+        mut varve: impl FnMut(usize) -> f64,
+        mut peer: impl FnMut(usize) -> f64,
+    ) {
         let round = |number| {
             self.title.replace(format!("{}: Varve", work.name));
             let ours = varve(number);
@@ -73,7 +81,8 @@ impl Bench {
         self.rows.borrow_mut().push(row);
     }
 
-    /// Does `work` once the machine is quiet: what one side has left to do in the background must not slow the other down.
+    /// Does `work` once the machine is quiet: what one side has left to do in the background must
+    /// not slow the other down.
     pub fn measure<T>(&self, work: impl FnOnce() -> T) -> T {
         if self.size.wants_quiet {
             wait_until_quiet();
@@ -83,7 +92,8 @@ impl Bench {
 
     /// As [`Bench::measure`], for work whose point is that something else has not ended.
     pub fn measure_at_once<T>(&self, work: impl FnOnce() -> T) -> T {
-        let recording = self.profiles.as_ref().map(|dir| Recording::start(dir, &self.title.borrow()));
+        let recording =
+            self.profiles.as_ref().map(|dir| Recording::start(dir, &self.title.borrow()));
         let outcome = work();
         if let Some(recording) = recording {
             recording.report();
@@ -95,8 +105,15 @@ impl Bench {
     pub fn print(&self) {
         let rows = self.rows.borrow();
         if !rows.is_empty() {
-            println!("\nMedians of {} alternating runs, with the lowest and the highest.\n", self.size.rounds);
-            println!("| work | Varve | beside it | | ratio | goal | |\n|---|---|---|---|---|---|---|\n{}", rows.join("\n"));
+            println!(
+                "\nMedians of {} alternating runs, with the lowest and the highest.\n",
+                self.size.rounds
+            );
+            println!(
+                "| work | Varve | beside it | | ratio | goal | \
+                 |\n|---|---|---|---|---|---|---|\n{}",
+                rows.join("\n")
+            );
         }
     }
 }
@@ -113,7 +130,10 @@ fn row(work: &Work, figures: &[(f64, f64)]) -> String {
         Goal::RatioAtLeast(limit) => (format!("ratio ≥ {limit}"), ratio.median >= limit),
     };
     let verdict = if is_met { "met" } else { "**missed**" };
-    format!("| {}, {} | {ours} | {} | {peer} | {ratio} | {goal} | {verdict} |", work.name, work.unit, work.peer)
+    format!(
+        "| {}, {} | {ours} | {} | {peer} | {ratio} | {goal} | {verdict} |",
+        work.name, work.unit, work.peer
+    )
 }
 
 struct Spread {
@@ -126,7 +146,11 @@ impl Spread {
     fn of(figures: impl Iterator<Item = f64>) -> Spread {
         let mut figures: Vec<f64> = figures.collect();
         figures.sort_by(f64::total_cmp);
-        Spread { lowest: figures[0], median: figures[figures.len() / 2], highest: figures[figures.len() - 1] }
+        Spread {
+            lowest: figures[0],
+            median: figures[figures.len() / 2],
+            highest: figures[figures.len() - 1],
+        }
     }
 }
 
@@ -155,7 +179,9 @@ fn wait_until_quiet() {
             return;
         }
         if Instant::now() > deadline {
-            return eprintln!("The machine does not get quiet: the next figure may be worse than it should be.");
+            return eprintln!(
+                "The machine does not get quiet: the next figure may be worse than it should be."
+            );
         }
     }
 }
@@ -165,5 +191,8 @@ fn busy_ticks() -> u64 {
     const IDLE: usize = 3;
     let stat = std::fs::read_to_string("/proc/stat").expect("the kernel's statistics");
     let columns = stat.split_whitespace().skip(1).take(7).enumerate();
-    columns.filter(|(column, _)| *column != IDLE).filter_map(|(_, ticks)| ticks.parse::<u64>().ok()).sum()
+    columns
+        .filter(|(column, _)| *column != IDLE)
+        .filter_map(|(_, ticks)| ticks.parse::<u64>().ok())
+        .sum()
 }

@@ -22,10 +22,13 @@ fn id(number: usize) -> TimelineId {
 
 /// Resident memory, CPU time since the start, and open files of a process.
 pub fn usage(pid: u32) -> (u64, Duration, usize) {
-    let read = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).expect("a running process");
+    let read = |name: &str| {
+        std::fs::read_to_string(format!("/proc/{pid}/{name}")).expect("a running process")
+    };
     let statm = read("statm");
     let stat = read("stat");
-    let pages: u64 = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok()).expect("a number");
+    let pages: u64 =
+        statm.split(' ').nth(1).and_then(|pages| pages.parse().ok()).expect("a number");
     // utime and stime, in hundredths of a second; the name before them may hold anything but ") ".
     let ticks: u64 = stat
         .rsplit(") ")
@@ -44,7 +47,8 @@ async fn report(node: &mut Node, what: &str, count: usize, empty: u64, size: Siz
     let start = Instant::now();
     let window = Duration::from_secs(u64::from(size.seconds));
     let mut cpu = f64::MAX;
-    // At first it asks the object store about each timeline that was not idle yet, whether all is archived.
+    // At first it asks the object store about each timeline that was not idle yet, whether all is
+    // archived.
     while cpu > 0.02 && start.elapsed() < 30 * window {
         let before = usage(node.pid()).1;
         tokio::time::sleep(window).await;
@@ -52,7 +56,8 @@ async fn report(node: &mut Node, what: &str, count: usize, empty: u64, size: Siz
     }
     let (memory, _, files) = usage(node.pid());
     println!(
-        "  {what}: stop {:.2} s, start {:.2} s, {:.1} KiB of memory and {:.1} KiB of disk each, {files} open files, {:.1} ms of CPU a second from {:.0} s on",
+        "  {what}: stop {:.2} s, start {:.2} s, {:.1} KiB of memory and {:.1} KiB of disk each, \
+         {files} open files, {:.1} ms of CPU a second from {:.0} s on",
         stopped.as_secs_f64(),
         started.as_secs_f64(),
         memory.saturating_sub(empty) as f64 / 1024.0 / count as f64,
@@ -72,10 +77,19 @@ pub async fn idle(size: Size) {
     let members = [node.member().await];
     let start = Instant::now();
     iter(0..count).for_each_concurrent(CLIENTS, |number| node.create(id(number), &members)).await;
-    println!("  made in {:.1} s: {:.2} ms each", start.elapsed().as_secs_f64(), start.elapsed().as_secs_f64() * 1e3 / count as f64);
+    println!(
+        "  made in {:.1} s: {:.2} ms each",
+        start.elapsed().as_secs_f64(),
+        start.elapsed().as_secs_f64() * 1e3 / count as f64
+    );
     report(&mut node, "never written", count, empty, size).await;
 
-    let identity = WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(1), segment_size: 1 << 24 };
+    let identity = WalIdentity {
+        major: types::Major::V17,
+        system_id: 7,
+        timeline: PgTimelineId(1),
+        segment_size: 1 << 24,
+    };
     let mut writer = WalWriter::new(identity, START.0, START.1);
     writer.append(&NewRecord::message("bench", &[1; 10_000])).expect("a record");
     let wal = Bytes::from(writer.into_bytes());
@@ -95,7 +109,10 @@ pub async fn busy(size: Size) {
     let dir = tempfile::tempdir().expect("a directory");
     let node = Node::start(dir.path(), 1).await;
     let members = [node.member().await];
-    println!("\nOne safekeeper, one 512-byte commit after the other in each timeline, against threads that write as many files");
+    println!(
+        "\nOne safekeeper, one 512-byte commit after the other in each timeline, against threads \
+         that write as many files"
+    );
     let time = Duration::from_secs(u64::from(size.seconds));
     let mut alone = 0.0;
     for count in [1, 4, 16, 64] {
@@ -121,7 +138,8 @@ pub async fn busy(size: Size) {
         alone = if count == 1 { rate } else { alone };
         let floor = files_floor(dir.path(), count, time);
         println!(
-            "  {count:2} timelines  {rate:6.0} commits/s  p50 {:5.0} µs  {:.1} times one alone  files {floor:6.0}/s  ratio {:.2}",
+            "  {count:2} timelines  {rate:6.0} commits/s  p50 {:5.0} µs  {:.1} times one alone  \
+             files {floor:6.0}/s  ratio {:.2}",
             microseconds(median(times)),
             rate / alone,
             rate / floor

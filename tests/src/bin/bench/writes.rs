@@ -27,9 +27,18 @@ pub fn commit(bench: &Bench, servers: &Servers) {
     };
     let peer = "the second of three fdatasyncs at once + loopback";
     bench.compare(
-        Work { name: "one INSERT and its commit".into(), unit: "µs", peer, goal: Goal::RatioAtMost(1.6) },
+        Work {
+            name: "one INSERT and its commit".into(),
+            unit: "µs",
+            peer,
+            goal: Goal::RatioAtMost(1.6),
+        },
         |_| microseconds(bench.measure(|| median((0..size.samples).map(one).collect()))),
-        |_| microseconds(bench.measure(|| quorum_floor(&servers.cluster.dir, size) + round_trip_floor(64, 64, size))),
+        |_| {
+            microseconds(bench.measure(|| {
+                quorum_floor(&servers.cluster.dir, size) + round_trip_floor(64, 64, size)
+            }))
+        },
     );
 }
 
@@ -40,7 +49,11 @@ pub fn insert(bench: &Bench, servers: &Servers) {
     for url in servers.urls() {
         harness::query(url, TABLE);
     }
-    let script = Script { name: "INSERT only", arguments: &["-f", &file.path().to_string_lossy()], peer: "stock, no standby" };
+    let script = Script {
+        name: "INSERT only",
+        arguments: &["-f", &file.path().to_string_lossy()],
+        peer: "stock, no standby",
+    };
     pgbench::compare(bench, servers, &script, &[(1, 0.6), (4, 0.75), (16, 0.8), (64, 0.9)]);
 }
 
@@ -63,7 +76,12 @@ pub fn load(bench: &Bench, scale: u32) -> Servers {
     };
     let servers = RefCell::new(None);
     bench.compare(
-        Work { name: format!("`pgbench -i -s {scale}`"), unit: "s", peer: "stock, no standby", goal: Goal::RatioAtMost(1.2) },
+        Work {
+            name: format!("`pgbench -i -s {scale}`"),
+            unit: "s",
+            peer: "stock, no standby",
+            goal: Goal::RatioAtMost(1.2),
+        },
         |_| {
             drop(servers.take());
             time(&Servers::any(&mut servers.borrow_mut()).url)

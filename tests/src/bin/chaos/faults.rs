@@ -22,9 +22,11 @@ pub enum Fault {
     Majority,
     /// A process hangs for some seconds, like a machine behind a broken switch.
     Hang,
-    /// All processes, or all of one kind, stand still for more than a minute, as when a laptop sleeps or a host is paused.
+    /// All processes, or all of one kind, stand still for more than a minute, as when a laptop
+    /// sleeps or a host is paused.
     Sleep,
-    /// What one safekeeper sends gets lost, or what others send to it, or both; perhaps its machine is gone for good. Commits go on.
+    /// What one safekeeper sends gets lost, or what others send to it, or both; perhaps its machine
+    /// is gone for good. Commits go on.
     SafekeeperCut,
     /// The compute and the pageserver reach only one safekeeper: commits wait.
     MajorityCut,
@@ -53,13 +55,18 @@ pub const FAULTS: [Fault; 12] = [
     Fault::Branch,
 ];
 
-/// Longest time that a process is cut off: longer than the silence after which the proposer gives a safekeeper up.
+/// Longest time that a process is cut off: longer than the silence after which the proposer gives a
+/// safekeeper up.
 pub const CUT_SECONDS: f64 = 25.0;
 
 /// Names of the safekeepers' processes. There are three whenever a fault begins.
 pub fn safekeepers(cluster: &Cluster) -> Vec<String> {
     let all = cluster.json(&["safekeeper", "list"]);
-    all.as_array().into_iter().flatten().map(|member| format!("safekeeper-{}", member["node_id"])).collect()
+    all.as_array()
+        .into_iter()
+        .flatten()
+        .map(|member| format!("safekeeper-{}", member["node_id"]))
+        .collect()
 }
 
 fn signal(cluster: &Cluster, id: &str, signal: i32) {
@@ -81,8 +88,8 @@ fn cut(cluster: &Cluster, id: &str, random: &mut StdRng) -> Trouble {
     network::cut(&[port(&process, "listen_pg"), port(&process, "listen_http")], lost)
 }
 
-/// Something that may be wrong with the network while a fault happens. It hits WAL and pages, but not the management APIs, whose callers
-/// would only have to repeat their requests.
+/// Something that may be wrong with the network while a fault happens. It hits WAL and pages, but
+/// not the management APIs, whose callers would only have to repeat their requests.
 pub fn random_network_trouble(cluster: &Cluster, random: &mut StdRng) -> Option<Trouble> {
     match random.random_range(0..10) {
         0..3 => {
@@ -112,9 +119,13 @@ pub async fn inject(fault: Fault, cluster: &Cluster, ledger: &Ledger, random: &m
     let id = safekeepers[0].as_str();
     let other = safekeepers[1].as_str();
     let number = id.trim_start_matches("safekeeper-");
-    // Either the process's machine is gone, or only the process died and has to come back by itself.
-    let comes_back =
-        random.random_bool(0.5) && matches!(fault, Fault::Safekeeper | Fault::Majority | Fault::Pageserver | Fault::ControlPlane);
+    // Either the process's machine is gone, or only the process died and has to come back by
+    // itself.
+    let comes_back = random.random_bool(0.5)
+        && matches!(
+            fault,
+            Fault::Safekeeper | Fault::Majority | Fault::Pageserver | Fault::ControlPlane
+        );
     let kill = |id: &str| if comes_back { cluster.crash(id) } else { cluster.kill(id) };
     match fault {
         Fault::Safekeeper => kill(id),
@@ -194,17 +205,23 @@ fn look_at_branch(cluster: &Cluster, ledger: &Ledger) {
     let before = ledger.acknowledged();
     cluster.varve(&["branch", "create", "look"]);
     let found: u64 = cluster.sql("look", "SELECT count(*) FROM entry").parse().expect("a number");
-    assert!(found >= before, "{before} transactions were acknowledged before the branch was made, and it has {found}");
+    assert!(
+        found >= before,
+        "{before} transactions were acknowledged before the branch was made, and it has {found}"
+    );
     cluster.varve(&["branch", "delete", "look"]);
 }
 
 fn all_run(cluster: &Cluster) -> bool {
     let output = cluster.output(&["status", "--json"]);
     let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    status["processes"].as_array().is_some_and(|all| !all.is_empty() && all.iter().all(|process| process["running"] == true))
+    status["processes"]
+        .as_array()
+        .is_some_and(|all| !all.is_empty() && all.iter().all(|process| process["running"] == true))
 }
 
-/// Freezes all processes, or all of a kind that clients do not need at once, and lets them go on after a minute or more.
+/// Freezes all processes, or all of a kind that clients do not need at once, and lets them go on
+/// after a minute or more.
 async fn sleep(cluster: &Cluster, random: &mut StdRng) {
     let safekeepers = safekeepers(cluster);
     let parts = match random.random_range(0..4) {
@@ -213,7 +230,10 @@ async fn sleep(cluster: &Cluster, random: &mut StdRng) {
         _ => vec![String::new()],
     };
     let seconds = random.random_range(61..80);
-    println!("         {} for {seconds} s", if parts[0].is_empty() { "all processes".into() } else { parts.join(", ") });
+    println!(
+        "         {} for {seconds} s",
+        if parts[0].is_empty() { "all processes".into() } else { parts.join(", ") }
+    );
     let all = |signal| parts.iter().for_each(|part| cluster.signal_all(part, signal));
     all(libc::SIGSTOP);
     tokio::time::sleep(Duration::from_secs(seconds)).await;

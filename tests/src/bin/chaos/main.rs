@@ -1,6 +1,6 @@
-//! Breaks a cluster at random under load, again and again, and checks after each round that it kept every promise:
-//! `cargo run -p scenarios --bin chaos -- [MINUTES] [SEED]`, as root and with nftables installed. The seed repeats the faults and their
-//! order, not their timing.
+//! Breaks a cluster at random under load, again and again, and checks after each round that it kept
+//! every promise: `cargo run -p scenarios --bin chaos -- [MINUTES] [SEED]`, as root and with
+//! nftables installed. The seed repeats the faults and their order, not their timing.
 
 mod ends;
 mod faults;
@@ -15,7 +15,9 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 fn main() {
-    let mut arguments = std::env::args().skip(1).map(|argument| argument.parse::<u64>().expect("usage: chaos [MINUTES] [SEED]"));
+    let mut arguments = std::env::args()
+        .skip(1)
+        .map(|argument| argument.parse::<u64>().expect("usage: chaos [MINUTES] [SEED]"));
     let minutes = arguments.next().unwrap_or(10);
     let seed = arguments.next().unwrap_or_else(rand::random);
     // Must come before the runtime makes threads: a thread stays in the network in which it began.
@@ -32,7 +34,8 @@ fn main() {
 async fn compare_replica(replica: &str, primary: &str) {
     let entries = async |url: &str| {
         let client = Cluster::connect(url).await.ok()?;
-        let row = client.query_one("SELECT count(*), sum(number)::bigint FROM entry", &[]).await.ok()?;
+        let row =
+            client.query_one("SELECT count(*), sum(number)::bigint FROM entry", &[]).await.ok()?;
         Some((row.get::<_, i64>(0), row.get::<_, Option<i64>>(1)))
     };
     let expected = entries(primary).await.expect("the primary answers");
@@ -61,9 +64,16 @@ async fn run(length: Duration, mut random: StdRng) {
             faults += 1;
             let healed = Instant::now();
             ledger.progress(100).await;
-            println!("         over, and 100 transactions {:.1} s later", healed.elapsed().as_secs_f64());
+            println!(
+                "         over, and 100 transactions {:.1} s later",
+                healed.elapsed().as_secs_f64()
+            );
         }
-        assert_eq!(ledger.errors(), Vec::<String>::new(), "clients notice nothing but the end of their Postgres");
+        assert_eq!(
+            ledger.errors(),
+            Vec::<String>::new(),
+            "clients notice nothing but the end of their Postgres"
+        );
         if random.random_bool(0.7) {
             let end = ENDS[random.random_range(0..ENDS.len())];
             println!("{:5.0} s  the end of Postgres: {end:?}", begun.elapsed().as_secs_f64());
@@ -75,5 +85,8 @@ async fn run(length: Duration, mut random: StdRng) {
         compare_replica(&replica, &url).await;
         rounds += 1;
     }
-    println!("{rounds} rounds, {faults} faults, {transactions} acknowledged transactions: nothing lost, doubled or invented");
+    println!(
+        "{rounds} rounds, {faults} faults, {transactions} acknowledged transactions: nothing \
+         lost, doubled or invented"
+    );
 }

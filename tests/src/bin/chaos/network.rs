@@ -1,8 +1,9 @@
-//! A network of this program's own, in which packets can be lost or delayed. [`put_between_roles`] makes all roles talk over its loopback
-//! device, where each listens at ports of its own.
+//! A network of this program's own, in which packets can be lost or delayed. [`put_between_roles`]
+//! makes all roles talk over its loopback device, where each listens at ports of its own.
 //!
-//! Packets are told apart by these ports. A role's own requests to others leave from ports that nobody knows. So a role that is cut off can
-//! no longer be asked for anything, but still reaches others itself.
+//! Packets are told apart by these ports. A role's own requests to others leave from ports that
+//! nobody knows. So a role that is cut off can no longer be asked for anything, but still reaches
+//! others itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use wire::nodes::{Node, Nodes};
 /// Between two looks at which safekeepers there are.
 const NODES_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Restarts `cluster` so that its roles reach each other over TCP. They need the directory that is returned.
+/// Restarts `cluster` so that its roles reach each other over TCP. They need the directory that is
+/// returned.
 pub fn put_between_roles(cluster: &Cluster) -> TempDir {
     // Not on the cluster's disk, which could not be unmounted with this program's sockets on it.
     let outside = tempfile::tempdir().expect("a directory");
@@ -23,21 +25,31 @@ pub fn put_between_roles(cluster: &Cluster) -> TempDir {
     cluster.varve(&["down"]);
     std::fs::create_dir(outside.path().join("sockets")).expect("a directory");
     std::fs::remove_dir_all(cluster.dir.join("sockets")).expect("the cluster's sockets");
-    std::os::unix::fs::symlink(outside.path().join("sockets"), cluster.dir.join("sockets")).expect("a link");
+    std::os::unix::fs::symlink(outside.path().join("sockets"), cluster.dir.join("sockets"))
+        .expect("a link");
 
     let dir = outside.path().to_owned();
     let never_silent = watch::Sender::new(false);
     let mut aliases = BTreeMap::new();
     let mut alias = move |address: &str| {
-        aliases.entry(address.to_owned()).or_insert_with(|| harness::line(&dir, address, never_silent.subscribe())).clone()
+        aliases
+            .entry(address.to_owned())
+            .or_insert_with(|| harness::line(&dir, address, never_silent.subscribe()))
+            .clone()
     };
-    let [pg, http] = ["listen_pg", "listen_http"].map(|key| alias(pageserver[key].as_str().expect("an address")));
+    let [pg, http] = ["listen_pg", "listen_http"]
+        .map(|key| alias(pageserver[key].as_str().expect("an address")));
 
-    let nodes = Nodes::open(&cluster.dir.join("safekeepers.toml")).expect("where the safekeepers are");
+    let nodes =
+        Nodes::open(&cluster.dir.join("safekeepers.toml")).expect("where the safekeepers are");
     let list = outside.path().join("safekeepers.toml");
     let setting = format!("safekeepers_file = \"{}\"", list.display());
     let mut write_list = move || {
-        let with_aliases = |node: Node| Node { listen_pg: alias(&node.listen_pg), listen_http: alias(&node.listen_http), ..node };
+        let with_aliases = |node: Node| Node {
+            listen_pg: alias(&node.listen_pg),
+            listen_http: alias(&node.listen_http),
+            ..node
+        };
         let nodes: Vec<Node> = nodes.all().into_iter().map(with_aliases).collect();
         std::fs::write(list.with_extension("new"), Nodes::to_toml(&nodes))?;
         std::fs::rename(list.with_extension("new"), &list)
@@ -51,9 +63,19 @@ pub fn put_between_roles(cluster: &Cluster) -> TempDir {
 
     cluster.configure("safekeeper", &setting);
     cluster.configure("pageserver", &setting);
-    cluster.configure("compute", &format!("{setting}\npageserver = {{ listen_pg = \"{pg}\", listen_http = \"{http}\" }}"));
+    cluster.configure(
+        "compute",
+        &format!("{setting}\npageserver = {{ listen_pg = \"{pg}\", listen_http = \"{http}\" }}"),
+    );
     // The disk may lose power.
-    assert!(std::process::Command::new("sync").arg("-f").arg(&cluster.dir).status().expect("sync runs").success());
+    assert!(
+        std::process::Command::new("sync")
+            .arg("-f")
+            .arg(&cluster.dir)
+            .status()
+            .expect("sync runs")
+            .success()
+    );
     outside
 }
 
@@ -112,6 +134,10 @@ pub fn thin_out(ports: &[u16], percent: u32) -> Trouble {
 /// Makes all traffic share a slow line, on which packets wait for each other.
 pub fn slow_down(megabits: u32) -> Trouble {
     let rate = format!("{megabits}mbit");
-    run(&["tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", &rate, "burst", "128kb", "latency", "100ms"]).expect("a queue");
+    run(&[
+        "tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", &rate, "burst", "128kb",
+        "latency", "100ms",
+    ])
+    .expect("a queue");
     Trouble { undo: &["tc", "qdisc", "del", "dev", "lo", "root"] }
 }

@@ -1,4 +1,5 @@
-//! One fault after the other, each on hosts that are chosen at random. The cluster grows from three hosts to five on the way.
+//! One fault after the other, each on hosts that are chosen at random. The cluster grows from three
+//! hosts to five on the way.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,7 +29,8 @@ enum Fault {
     CutStore,
     /// One host stands still for some seconds.
     Pause,
-    /// One host comes back with a copy of its disk from before an earlier start, or with an empty one.
+    /// One host comes back with a copy of its disk from before an earlier start, or with an empty
+    /// one.
     OldDisk,
     /// One node is stopped and started, as for an upgrade.
     Restart,
@@ -38,7 +40,20 @@ enum Fault {
 
 const FAULTS: [Fault; 12] = {
     use Fault::*;
-    [KillMinority, KillMinority, KillMajority, CutMinority, CutMinority, CutPair, CutStore, Pause, OldDisk, Restart, Drain, RotateKeys]
+    [
+        KillMinority,
+        KillMinority,
+        KillMajority,
+        CutMinority,
+        CutMinority,
+        CutPair,
+        CutStore,
+        Pause,
+        OldDisk,
+        Restart,
+        Drain,
+        RotateKeys,
+    ]
 };
 
 struct Chaos {
@@ -53,8 +68,12 @@ struct Chaos {
 pub async fn run(length: Duration, seed: u64) {
     println!("seed {seed}");
     let begun = Instant::now();
-    let mut chaos =
-        Chaos { hosts: Hosts::start(3).await, random: StdRng::seed_from_u64(seed), copies: BTreeMap::new(), worst: Duration::ZERO };
+    let mut chaos = Chaos {
+        hosts: Hosts::start(3).await,
+        random: StdRng::seed_from_u64(seed),
+        copies: BTreeMap::new(),
+        worst: Duration::ZERO,
+    };
     let (mut faults, mut transactions) = (0, 0);
     while begun.elapsed() < length {
         let count = chaos.hosts.running().len();
@@ -64,7 +83,10 @@ pub async fn run(length: Duration, seed: u64) {
             chaos.hosts.add(count + 1);
             chaos.hosts.await_ready();
         }
-        chaos.hosts.varve(1, &["endpoint", if chaos.random.random() { "start" } else { "stop" }, "--standby"]);
+        chaos.hosts.varve(
+            1,
+            &["endpoint", if chaos.random.random() { "start" } else { "stop" }, "--standby"],
+        );
         for _ in 0..FAULTS_PER_ROUND {
             let fault = *FAULTS.choose(&mut chaos.random).expect("a fault");
             let mut order = chaos.hosts.running();
@@ -78,7 +100,10 @@ pub async fn run(length: Duration, seed: u64) {
         transactions += ledger.acknowledged();
         ledger.check(&chaos.hosts.url(1)).await;
     }
-    println!("{faults} faults, {transactions} acknowledged transactions: nothing lost, doubled or invented");
+    println!(
+        "{faults} faults, {transactions} acknowledged transactions: nothing lost, doubled or \
+         invented"
+    );
     println!("a majority waited at most {:.1?} for a commit", chaos.worst);
 }
 
@@ -117,7 +142,9 @@ impl Chaos {
             }
             Fault::CutMinority | Fault::CutPair | Fault::CutStore => {
                 match fault {
-                    Fault::CutMinority => minority.iter().for_each(|host| self.hosts.cut(*host, majority)),
+                    Fault::CutMinority => {
+                        minority.iter().for_each(|host| self.hosts.cut(*host, majority))
+                    }
                     Fault::CutPair => self.hosts.cut(host, &others[..1]),
                     _ => self.hosts.cut(host, &[0]),
                 }

@@ -1,4 +1,5 @@
-//! Long runs on a cluster of several hosts: `cargo xtask hosts`, as root. Each host is a network namespace, and they share only an S3 server.
+//! Long runs on a cluster of several hosts: `cargo xtask hosts`, as root. Each host is a network
+//! namespace, and they share only an S3 server.
 
 mod chaos;
 
@@ -12,7 +13,8 @@ const CLIENT_DELAY: Duration = Duration::from_millis(5);
 
 #[derive(Parser)]
 enum Run {
-    /// Break hosts at random under load. Nothing acknowledged may be lost, and commits must go on whenever a majority can talk.
+    /// Break hosts at random under load. Nothing acknowledged may be lost, and commits must go on
+    /// whenever a majority can talk.
     Chaos {
         /// For how long.
         #[arg(long, default_value = "60")]
@@ -21,7 +23,8 @@ enum Run {
         #[arg(long, default_value_t = rand::random(), hide_default_value = true)]
         seed: u64,
     },
-    /// Kill the host of the endpoint under load, and measure how long it takes until a commit through another host's address.
+    /// Kill the host of the endpoint under load, and measure how long it takes until a commit
+    /// through another host's address.
     Failover {
         /// How often.
         #[arg(long, default_value = "100")]
@@ -34,7 +37,9 @@ enum Run {
 
 fn main() {
     match Run::parse() {
-        Run::Chaos { minutes, seed } => in_own_network(chaos::run(Duration::from_secs(60 * minutes), seed)),
+        Run::Chaos { minutes, seed } => {
+            in_own_network(chaos::run(Duration::from_secs(60 * minutes), seed))
+        }
         Run::Failover { tries, standby } => in_own_network(time_failovers(tries, standby)),
     }
 }
@@ -60,7 +65,9 @@ async fn time_failovers(tries: usize, standby: bool) {
         let victim = hosts.host_of("endpoint-main");
         if standby {
             hosts.varve(victim, &["endpoint", "start", "--standby"]);
-            eventually("the standby is on another host", || hosts.host_of("replica-main") != victim);
+            eventually("the standby is on another host", || {
+                hosts.host_of("replica-main") != victim
+            });
             hosts.varve(victim, &["endpoint", "start", "--standby"]);
         }
         let begun = Instant::now();
@@ -80,7 +87,8 @@ async fn time_failovers(tries: usize, standby: bool) {
     ledger.check(&hosts.url(1)).await;
     times.sort();
     println!(
-        "median {:.2?}, worst {:.2?}; {transactions} acknowledged transactions: nothing lost, doubled or invented",
+        "median {:.2?}, worst {:.2?}; {transactions} acknowledged transactions: nothing lost, \
+         doubled or invented",
         times[tries / 2],
         times[tries - 1]
     );
@@ -88,7 +96,8 @@ async fn time_failovers(tries: usize, standby: bool) {
 
 /// Brings the endpoint to `host`, by draining the others.
 async fn gather(hosts: &Hosts, host: usize) {
-    let others: Vec<String> = (1..=3).filter(|other| *other != host).map(|other| format!("n{other}")).collect();
+    let others: Vec<String> =
+        (1..=3).filter(|other| *other != host).map(|other| format!("n{other}")).collect();
     for verb in ["drain", "resume"] {
         others.iter().for_each(|name| drop(hosts.varve(host, &["node", verb, name])));
     }

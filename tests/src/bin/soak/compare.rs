@@ -1,5 +1,6 @@
-//! Compares all pages of a branch with the files of its stock standby: relations and visibility maps of all databases, and the status of
-//! transactions. Left out is only what WAL does not determine: free space maps, and the hints that `wal_consistency_checking` hides too.
+//! Compares all pages of a branch with the files of its stock standby: relations and visibility
+//! maps of all databases, and the status of transactions. Left out is only what WAL does not
+//! determine: free space maps, and the hints that `wal_consistency_checking` hides too.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,8 @@ pub fn all_branches(run: &Run) {
         let lsn = cluster.varve(&["lsn", branch.name]).parse().expect("an LSN");
         branch.standby.finish(lsn);
         let (reader, writer) = runtime.block_on(cluster.page_stream(branch.name));
-        let compared = runtime.block_on(compare(Pageserver { reader, writer, lsn }, &branch.standby.data_dir()));
+        let compared = runtime
+            .block_on(compare(Pageserver { reader, writer, lsn }, &branch.standby.data_dir()));
         assert!(compared >= PAGES_MIN, "only {compared} pages were compared");
         println!("{}: all {compared} pages at {lsn} equal those of stock Postgres.", branch.name);
     }
@@ -46,7 +48,8 @@ struct Pageserver {
 impl Pageserver {
     async fn ask(&mut self, body: RequestBody) -> ResponseBody {
         let mut out = BytesMut::new();
-        Request { id: 1, term: Term(0), not_modified_since: self.lsn, read_lsn: self.lsn, body }.encode(&mut out);
+        Request { id: 1, term: Term(0), not_modified_since: self.lsn, read_lsn: self.lsn, body }
+            .encode(&mut out);
         self.writer.copy_data(&out);
         self.writer.flush().await.expect("the question leaves");
         let answer = self.reader.next().await.expect("a connection").expect("an answer");
@@ -55,7 +58,9 @@ impl Pageserver {
 
     async fn sizes(&mut self) -> BTreeMap<FileTag, BlockNumber> {
         match self.ask(RequestBody::GetSnapshot).await {
-            ResponseBody::Snapshot(snapshot) => snapshot.files.into_iter().filter(|(file, _)| file.fork != Fork::Fsm).collect(),
+            ResponseBody::Snapshot(snapshot) => {
+                snapshot.files.into_iter().filter(|(file, _)| file.fork != Fork::Fsm).collect()
+            }
             other => panic!("no list of files: {other:?}"),
         }
     }
@@ -80,10 +85,16 @@ async fn compare(mut pageserver: Pageserver, data_dir: &Path) -> usize {
         let stock = std::fs::read(path).expect("a file of the standby");
         let size = sizes.remove(&file).unwrap_or_else(|| panic!("only stock Postgres has {file}"));
         let mut stored = pageserver.read(file, size).await;
-        assert!(stored.len() <= stock.len(), "{file} has {size} blocks, and {} in stock Postgres", stock.len() / BLOCK_SIZE);
+        assert!(
+            stored.len() <= stock.len(),
+            "{file} has {size} blocks, and {} in stock Postgres",
+            stock.len() / BLOCK_SIZE
+        );
         // Postgres adds empty pages to a file without WAL, and the base backup has them.
         stored.resize(stock.len(), 0);
-        for (block, (stock, stored)) in (0..).zip(stock.as_chunks().0.iter().zip(stored.as_chunks().0)) {
+        for (block, (stock, stored)) in
+            (0..).zip(stock.as_chunks().0.iter().zip(stored.as_chunks().0))
+        {
             assert_same(file, block, stock, stored);
             compared += 1;
         }
@@ -97,8 +108,12 @@ fn files_of_pages(data_dir: &Path) -> Vec<(FileTag, PathBuf)> {
     let mut waiting = vec![data_dir.to_owned()];
     while let Some(path) = waiting.pop() {
         if path.is_dir() {
-            waiting.extend(path.read_dir().expect("a directory").map(|entry| entry.expect("a file").path()));
-        } else if let Some((file, segment)) = pagefs::parse(&path.strip_prefix(data_dir).expect("a path below it").to_string_lossy()) {
+            waiting.extend(
+                path.read_dir().expect("a directory").map(|entry| entry.expect("a file").path()),
+            );
+        } else if let Some((file, segment)) =
+            pagefs::parse(&path.strip_prefix(data_dir).expect("a path below it").to_string_lossy())
+        {
             assert_eq!(segment, 0, "{file} has more than 1 GiB, too much for this disk");
             files.extend((file.fork != Fork::Fsm).then_some((file, path)));
         }
@@ -111,7 +126,11 @@ fn assert_same(file: FileTag, block: BlockNumber, stock: &Page, stored: &Page) {
     if stock != stored {
         let at = stock.iter().zip(&stored).take_while(|(stock, stored)| stock == stored).count();
         let range = at.saturating_sub(8)..(at + 24).min(BLOCK_SIZE);
-        panic!("{file} block {block} differs at byte {at}:\nstock      {:02x?}\npageserver {:02x?}", &stock[range.clone()], &stored[range]);
+        panic!(
+            "{file} block {block} differs at byte {at}:\nstock      {:02x?}\npageserver {:02x?}",
+            &stock[range.clone()],
+            &stored[range]
+        );
     }
 }
 
@@ -121,9 +140,11 @@ fn without_hints(file: FileTag, block: BlockNumber, original: &Page) -> Page {
         // Only the bits count: a page without any may be all zeros, or have a header.
         masked[..page::HEADER_SIZE].fill(0);
     } else if file.as_slru().is_none() && !page::is_new(original) {
-        // Clients and catalogs use only tables and B-trees, and a table's page has no special space.
+        // Clients and catalogs use only tables and B-trees, and a table's page has no special
+        // space.
         let method = if page::special(original) == BLOCK_SIZE { rmgr::HEAP } else { rmgr::BTREE };
-        mask::mask(method, &mut masked, block).unwrap_or_else(|error| panic!("{file} block {block}: {error}"));
+        mask::mask(method, &mut masked, block)
+            .unwrap_or_else(|error| panic!("{file} block {block}: {error}"));
         // The mask hides the page's LSN too, which must be equal.
         masked[..8].copy_from_slice(&original[..8]);
     }

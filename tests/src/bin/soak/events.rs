@@ -1,4 +1,5 @@
-//! What happens to the cluster while clients work: one event at a time, and every kind once before any comes again.
+//! What happens to the cluster while clients work: one event at a time, and every kind once before
+//! any comes again.
 
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt as _;
@@ -26,9 +27,11 @@ enum Event {
     KillControlPlane,
     /// Every request to the object store fails for a while.
     StoreAway,
-    /// The object store comes and goes many times a second, so that requests fail half-way, some of them after they took effect.
+    /// The object store comes and goes many times a second, so that requests fail half-way, some of
+    /// them after they took effect.
     StoreFlickers,
-    /// An endpoint is restarted between two connections of its clients: from then on they need the pageserver's pages.
+    /// An endpoint is restarted between two connections of its clients: from then on they need the
+    /// pageserver's pages.
     RestartEndpoint,
     /// Somebody reads a moment near the far end of the window.
     ReadThePast,
@@ -48,7 +51,8 @@ const EVENTS: [Event; 7] = [
 pub fn let_happen(run: &Run) {
     let mut random = run.random(0);
     let mut renewed = Instant::now();
-    std::fs::write(run.cluster.dir.join(STORE_ASIDE), "").expect("a file to take the folder's place");
+    std::fs::write(run.cluster.dir.join(STORE_ASIDE), "")
+        .expect("a file to take the folder's place");
     loop {
         let mut events = EVENTS;
         events.shuffle(&mut random);
@@ -73,7 +77,9 @@ fn happen(event: Event, run: &Run, random: &mut StdRng) {
     let length = Duration::from_secs_f64(run.options.pause * random.random_range(0.2..2.0));
     match event {
         Event::KillPageserver => crash(cluster, "pageserver"),
-        Event::KillSafekeeper => crash(cluster, &format!("safekeeper-{}", random.random_range(1..=3))),
+        Event::KillSafekeeper => {
+            crash(cluster, &format!("safekeeper-{}", random.random_range(1..=3)))
+        }
         Event::KillControlPlane => crash(cluster, "control-plane"),
         Event::StoreAway => break_store(cluster, length),
         Event::StoreFlickers => {
@@ -98,13 +104,19 @@ pub fn crash(cluster: &Cluster, id: &str) {
     cluster.crash(id);
     eventually(&format!("{id} is back"), || {
         std::thread::sleep(Duration::from_millis(300));
-        let status: Value = serde_json::from_slice(&cluster.output(&["status", "--json"]).stdout).unwrap_or_default();
-        let runs = status["processes"].as_array().into_iter().flatten().any(|process| process["id"] == id && process["running"] == true);
+        let status: Value = serde_json::from_slice(&cluster.output(&["status", "--json"]).stdout)
+            .unwrap_or_default();
+        let runs = status["processes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|process| process["id"] == id && process["running"] == true);
         runs && std::net::TcpStream::connect(&address).is_ok()
     });
 }
 
-/// Puts a plain file in the place of the object store's folder for a while: every request fails, and none says that an object is missing.
+/// Puts a plain file in the place of the object store's folder for a while: every request fails,
+/// and none says that an object is missing.
 fn break_store(cluster: &Cluster, length: Duration) {
     let store = cluster.dir.join("objects");
     let aside = cluster.dir.join(STORE_ASIDE);
@@ -115,9 +127,18 @@ fn break_store(cluster: &Cluster, length: Duration) {
 
 /// Swaps two names in one step.
 fn exchange(one: &Path, other: &Path) {
-    let [one, other] = [one, other].map(|path| CString::new(path.as_os_str().as_bytes()).expect("a path"));
+    let [one, other] =
+        [one, other].map(|path| CString::new(path.as_os_str().as_bytes()).expect("a path"));
     // SAFETY: a plain system call with two strings that outlive it.
-    let outcome = unsafe { libc::renameat2(libc::AT_FDCWD, one.as_ptr(), libc::AT_FDCWD, other.as_ptr(), libc::RENAME_EXCHANGE) };
+    let outcome = unsafe {
+        libc::renameat2(
+            libc::AT_FDCWD,
+            one.as_ptr(),
+            libc::AT_FDCWD,
+            other.as_ptr(),
+            libc::RENAME_EXCHANGE,
+        )
+    };
     assert_eq!(outcome, 0, "{}", std::io::Error::last_os_error());
 }
 
@@ -127,11 +148,17 @@ fn read_the_past(run: &Run, branch: &Branch) {
     let age = window.mul_f64(0.8).min(run.begun.elapsed());
     let asked = Instant::now();
     let moment = (jiff::Timestamp::now() - age).to_string();
-    let output = run.cluster.output(&["psql", branch.name, "--at", &moment, "--", "-XAtqc", IS_BALANCED]);
+    let output =
+        run.cluster.output(&["psql", branch.name, "--at", &moment, "--", "-XAtqc", IS_BALANCED]);
     let error = String::from_utf8_lossy(&output.stderr);
     if error.contains("oldest") && age + asked.elapsed() >= window {
         run.say("the moment left the window before it was read");
         return;
     }
-    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "t", "{} at {moment}: {error}", branch.name);
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout).trim(),
+        "t",
+        "{} at {moment}: {error}",
+        branch.name
+    );
 }

@@ -1,8 +1,10 @@
-//! Shows that a cluster with a short window of history runs for long on a small disk: `cargo xtask soak`.
+//! Shows that a cluster with a short window of history runs for long on a small disk:
+//! `cargo xtask soak`.
 //!
-//! Three branches are written (`load`) while processes are killed and the object store fails (`events`). The run fails if a client gets an
-//! error, if a moment inside the window cannot be read, if more is stored than the data and the window need (`space`), or if in the end a
-//! page differs from that of a stock Postgres which replayed the same WAL (`standby`, `compare`).
+//! Three branches are written (`load`) while processes are killed and the object store fails
+//! (`events`). The run fails if a client gets an error, if a moment inside the window cannot be
+//! read, if more is stored than the data and the window need (`space`), or if in the end a page
+//! differs from that of a stock Postgres which replayed the same WAL (`standby`, `compare`).
 
 mod compare;
 mod events;
@@ -49,13 +51,18 @@ fn start_cluster(options: &Options) -> Cluster {
     let cluster = match Disk::new(DISK_BYTES) {
         Ok(disk) => Cluster::start_on(disk, &arguments),
         Err(reason) => {
-            println!("The cluster's files are only counted, since no small disk can be mounted: {reason}");
+            println!(
+                "The cluster's files are only counted, since no small disk can be mounted: \
+                 {reason}"
+            );
             Cluster::start(&arguments)
         }
     };
-    // With the default, three safekeepers would fill more than half of the disk with archived WAL of three branches.
+    // With the default, three safekeepers would fill more than half of the disk with archived WAL
+    // of three branches.
     cluster.configure("safekeeper", &format!("wal_keep_bytes = {}", 32 << 20));
-    // Whatever the window, the archive keeps the WAL since the last checkpoint began: a replica would start there.
+    // Whatever the window, the archive keeps the WAL since the last checkpoint began: a replica
+    // would start there.
     cluster.configure("compute", "settings = { checkpoint_timeout = '30s' }");
     cluster
 }
@@ -67,7 +74,11 @@ fn work(run: &Run) -> space::Worst {
         let mut workers = vec![scope.spawn(|| run.end_on_failure(|| events::let_happen(run)))];
         for (number, branch) in (1..).zip(&run.branches) {
             workers.push(scope.spawn(move || run.end_on_failure(|| load::pgbench(run, branch))));
-            workers.push(scope.spawn(move || run.end_on_failure(|| load::bulk(run, branch, run.random(number)))));
+            workers.push(
+                scope.spawn(move || {
+                    run.end_on_failure(|| load::bulk(run, branch, run.random(number)))
+                }),
+            );
         }
         let worst = run.end_on_failure(|| space::watch(run, &store));
         let over = Instant::now();

@@ -12,10 +12,12 @@ use types::Lsn;
 
 use crate::standby::Standby;
 
-/// The disk for everything of the cluster: object store, safekeepers, pageserver, computes and logs.
+/// The disk for everything of the cluster: object store, safekeepers, pageserver, computes and
+/// logs.
 pub const DISK_BYTES: u64 = 4 << 30;
 
-/// Writes three branches on a small disk while things fail, then compares every page with stock Postgres.
+/// Writes three branches on a small disk while things fail, then compares every page with stock
+/// Postgres.
 #[derive(clap::Parser, Debug)]
 pub struct Options {
     /// Other defaults, for a run of about half a minute.
@@ -36,7 +38,8 @@ pub struct Options {
     /// Rows of one bulk load, of 1 kB each.
     #[arg(long, default_value = "4000", default_value_if("tiny", "true", "200"))]
     pub rows: u32,
-    /// Mean seconds between two bulk operations of a branch. Failures come half as often, and last for up to twice as long.
+    /// Mean seconds between two bulk operations of a branch. Failures come half as often, and last
+    /// for up to twice as long.
     #[arg(long, default_value = "10", default_value_if("tiny", "true", "0.7"))]
     pub pause: f64,
     /// Repeats the operations and failures of another run, but not their timing.
@@ -52,7 +55,8 @@ pub struct Branch {
     /// Where its own WAL begins.
     pub start_lsn: Lsn,
     pub standby: Standby,
-    /// Shared by clients while they are connected; a planned restart of the endpoint takes it alone.
+    /// Shared by clients while they are connected; a planned restart of the endpoint takes it
+    /// alone.
     pub in_use: RwLock<()>,
 }
 
@@ -63,9 +67,21 @@ impl Branch {
             cluster.varve(&["branch", "create", name, "--from", parent]);
         }
         let all = cluster.json(&["branch", "list"]);
-        let listed = all.as_array().into_iter().flatten().find(|branch| branch["name"] == name).expect("the branch");
-        let start_lsn = listed["start_lsn"].as_str().and_then(|lsn| lsn.parse().ok()).expect("an LSN");
-        Branch { name, url: cluster.url(name), start_lsn, standby: Standby::start(cluster, name), in_use: RwLock::new(()) }
+        let listed = all
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|branch| branch["name"] == name)
+            .expect("the branch");
+        let start_lsn =
+            listed["start_lsn"].as_str().and_then(|lsn| lsn.parse().ok()).expect("an LSN");
+        Branch {
+            name,
+            url: cluster.url(name),
+            start_lsn,
+            standby: Standby::start(cluster, name),
+            in_use: RwLock::new(()),
+        }
     }
 }
 
@@ -80,7 +96,13 @@ pub struct Run {
 
 impl Run {
     pub fn new(options: Options, cluster: Cluster, branches: [Branch; 3]) -> Run {
-        Run { options, branches, cluster, begun: Instant::now(), has_failed: AtomicBool::new(false) }
+        Run {
+            options,
+            branches,
+            cluster,
+            begun: Instant::now(),
+            has_failed: AtomicBool::new(false),
+        }
     }
 
     /// Random numbers for the thread with this number.
@@ -89,7 +111,8 @@ impl Run {
     }
 
     pub fn goes_on(&self) -> bool {
-        self.begun.elapsed().as_secs() < self.options.seconds && !self.has_failed.load(Ordering::Relaxed)
+        self.begun.elapsed().as_secs() < self.options.seconds
+            && !self.has_failed.load(Ordering::Relaxed)
     }
 
     /// Waits for so many seconds, or until the run is over.

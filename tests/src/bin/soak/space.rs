@@ -1,11 +1,14 @@
 //! Holds what is stored against what is needed. No figure here comes from Varve.
 //!
-//! - *Stored* is the disk that the object store's folder takes: layers, WAL archive, manifests, and all that waits to be deleted.
-//! - *Data* is the size of each branch's database on its stock standby, now or at the beginning of the window, whichever is larger. The
-//!   templates and shared catalogs count once for all branches.
+//! - *Stored* is the disk that the object store's folder takes: layers, WAL archive, manifests, and
+//!   all that waits to be deleted.
+//! - *Data* is the size of each branch's database on its stock standby, now or at the beginning of
+//!   the window, whichever is larger. The templates and shared catalogs count once for all
+//!   branches.
 //! - *WAL* is what the standbys have replayed within the window, uncompressed.
-//! - *Needed* is data + 2 × WAL. The window promises two things, and each takes about the WAL's size: every version of every page, and an
-//!   archive for stock tools. The ratio to data + WAL, which a base backup with its archive would take, is printed as well.
+//! - *Needed* is data + 2 × WAL. The window promises two things, and each takes about the WAL's
+//!   size: every version of every page, and an archive for stock tools. The ratio to data + WAL,
+//!   which a base backup with its archive would take, is printed as well.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -48,8 +51,14 @@ impl Sample {
 
 impl fmt::Display for Sample {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [stored, archive, data, wal, disk] = [self.stored, self.archive, self.data, self.wal, self.disk].map(|bytes| bytes >> 20);
-        write!(out, "MiB: stored {stored} (archive {archive}), data {data}, WAL {wal}, all files {disk}; ratio {:.2}", self.ratio())
+        let [stored, archive, data, wal, disk] =
+            [self.stored, self.archive, self.data, self.wal, self.disk].map(|bytes| bytes >> 20);
+        write!(
+            out,
+            "MiB: stored {stored} (archive {archive}), data {data}, WAL {wal}, all files {disk}; \
+             ratio {:.2}",
+            self.ratio()
+        )
     }
 }
 
@@ -69,24 +78,46 @@ pub struct Worst {
 impl Worst {
     /// Fails if a bound was passed at any time.
     pub fn check(&self) {
-        assert!(self.ratio < RATIO_MAX, "{:.2} times what is needed was stored, and {RATIO_MAX} is the bound", self.ratio);
-        assert!(self.disk_bytes < DISK_BYTES, "the cluster's files took {} MiB", self.disk_bytes >> 20);
+        assert!(
+            self.ratio < RATIO_MAX,
+            "{:.2} times what is needed was stored, and {RATIO_MAX} is the bound",
+            self.ratio
+        );
+        assert!(
+            self.disk_bytes < DISK_BYTES,
+            "the cluster's files took {} MiB",
+            self.disk_bytes >> 20
+        );
     }
 }
 
 impl fmt::Display for Worst {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(out, "{} MiB of WAL were written, and all files took at most {} MiB.", self.written_bytes >> 20, self.disk_bytes >> 20)?;
-        write!(out, "Stored at worst: {:.2} times data + 2 × WAL, {:.2} times data + WAL.", self.ratio, self.ratio_to_backup)
+        writeln!(
+            out,
+            "{} MiB of WAL were written, and all files took at most {} MiB.",
+            self.written_bytes >> 20,
+            self.disk_bytes >> 20
+        )?;
+        write!(
+            out,
+            "Stored at worst: {:.2} times data + 2 × WAL, {:.2} times data + WAL.",
+            self.ratio, self.ratio_to_backup
+        )
     }
 }
 
-/// Measures until the run is over. `store` is the object store's folder, which may have another name at times.
+/// Measures until the run is over. `store` is the object store's folder, which may have another
+/// name at times.
 pub fn watch(run: &Run, store: &File) -> Worst {
     let store = PathBuf::from(format!("/proc/self/fd/{}/.", store.as_raw_fd()));
     let window = Duration::from_secs(run.options.window);
     // The WAL that filled the tables counts as written at the beginning.
-    let origins = run.branches.each_ref().map(|branch| Replayed { lsn: branch.start_lsn, data_bytes: 0, common_bytes: 0 });
+    let origins = run.branches.each_ref().map(|branch| Replayed {
+        lsn: branch.start_lsn,
+        data_bytes: 0,
+        common_bytes: 0,
+    });
     let mut in_window = VecDeque::from([(run.begun, origins)]);
     let mut worst = Worst::default();
     let mut printed = run.begun;
@@ -95,12 +126,26 @@ pub fn watch(run: &Run, store: &File) -> Worst {
         in_window.retain(|(time, _)| time.elapsed() <= window);
         in_window.push_back((Instant::now(), now));
         let then = in_window[0].1;
-        let wal_since = |start: &[Replayed]| now.iter().zip(start).map(|(now, start)| now.lsn.0 - start.lsn.0).sum();
-        let archives = store.read_dir().expect("the object store").flatten().map(|tenant| tenant.path().join("wal"));
+        let wal_since = |start: &[Replayed]| {
+            now.iter().zip(start).map(|(now, start)| now.lsn.0 - start.lsn.0).sum()
+        };
+        let archives = store
+            .read_dir()
+            .expect("the object store")
+            .flatten()
+            .map(|tenant| tenant.path().join("wal"));
         let sample = Sample {
             stored: disk_bytes(&store),
-            archive: archives.filter(|archive| archive.exists()).map(|archive| disk_bytes(&archive)).sum(),
-            data: now[0].common_bytes + now.iter().zip(&then).map(|(now, then)| now.data_bytes.max(then.data_bytes)).sum::<u64>(),
+            archive: archives
+                .filter(|archive| archive.exists())
+                .map(|archive| disk_bytes(&archive))
+                .sum(),
+            data: now[0].common_bytes
+                + now
+                    .iter()
+                    .zip(&then)
+                    .map(|(now, then)| now.data_bytes.max(then.data_bytes))
+                    .sum::<u64>(),
             wal: wal_since(&then),
             disk: disk_bytes(&run.cluster.dir),
         };

@@ -1,4 +1,5 @@
-//! A stock Postgres that replays all WAL of a branch, from a base backup before the run on. Its files are not on the cluster's disk.
+//! A stock Postgres that replays all WAL of a branch, from a base backup before the run on. Its
+//! files are not on the cluster's disk.
 //!
 //! It follows all along, since the archive no longer has the WAL in the end.
 
@@ -34,7 +35,20 @@ impl Standby {
         let url = format!("{}:{port}/postgres", primary.rsplit_once(':').expect("a port").0);
         let standby = Standby { dir, timeline_id: cluster.timeline_of(branch), port, url };
         let data = standby.data_dir();
-        as_postgres("pg_basebackup", &["-c", "fast", "-X", "none", "--no-sync", "-d", &primary, "-D", &data.to_string_lossy()]);
+        as_postgres(
+            "pg_basebackup",
+            &[
+                "-c",
+                "fast",
+                "-X",
+                "none",
+                "--no-sync",
+                "-d",
+                &primary,
+                "-D",
+                &data.to_string_lossy(),
+            ],
+        );
         std::fs::write(data.join("standby.signal"), "").expect("a signal file");
         standby.write_settings(cluster);
         standby.pg_ctl(&["-l", &standby.dir.path().join("log").to_string_lossy(), "start"]);
@@ -46,16 +60,23 @@ impl Standby {
     }
 
     fn pg_ctl(&self, arguments: &[&str]) {
-        as_postgres("pg_ctl", &[&["-w", "-D", &self.data_dir().to_string_lossy()], arguments].concat());
+        as_postgres(
+            "pg_ctl",
+            &[&["-w", "-D", &self.data_dir().to_string_lossy()], arguments].concat(),
+        );
     }
 
     fn write_settings(&self, cluster: &Cluster) {
         let safekeepers = [1, 2, 3].map(|number| cluster.process(&format!("safekeeper-{number}")));
-        let addresses = safekeepers.each_ref().map(|process| process["listen_pg"].as_str().expect("an address")).join(",");
+        let addresses = safekeepers
+            .each_ref()
+            .map(|process| process["listen_pg"].as_str().expect("an address"))
+            .join(",");
         let token = cluster.varve(&["token"]);
         let Standby { timeline_id, port, .. } = self;
         let settings = format!(
-            "primary_conninfo = 'postgresql://standby:{token}@{addresses}/?options=timeline_id%3D{timeline_id}'
+            "primary_conninfo = \
+             'postgresql://standby:{token}@{addresses}/?options=timeline_id%3D{timeline_id}'
              port = {port}
              listen_addresses = '127.0.0.1'
              unix_socket_directories = ''
@@ -73,9 +94,12 @@ impl Standby {
 
     pub fn replayed(&self) -> Replayed {
         let sql = "SELECT pg_last_wal_replay_lsn(), pg_database_size('postgres'), \
-                   pg_database_size('template0') + pg_database_size('template1') + pg_tablespace_size('pg_global')";
+                   pg_database_size('template0') + pg_database_size('template1') + \
+                   pg_tablespace_size('pg_global')";
         let row = postgres_tool("psql", &[&self.url, "-XAtqc", sql]);
-        let [lsn, data, common] = row.trim().split('|').collect::<Vec<_>>()[..] else { panic!("a standby answers {row}") };
+        let [lsn, data, common] = row.trim().split('|').collect::<Vec<_>>()[..] else {
+            panic!("a standby answers {row}")
+        };
         Replayed {
             lsn: lsn.parse().expect("an LSN"),
             data_bytes: data.parse().expect("a size"),
@@ -83,7 +107,8 @@ impl Standby {
         }
     }
 
-    /// Replays the WAL of a cleanly stopped endpoint up to its `end`, writes all pages to their files, and stops.
+    /// Replays the WAL of a cleanly stopped endpoint up to its `end`, writes all pages to their
+    /// files, and stops.
     pub fn finish(&self, end: Lsn) {
         eventually(&format!("the standby has replayed up to {end}"), || self.replayed().lsn >= end);
         self.pg_ctl(&["-m", "fast", "stop"]);
@@ -95,7 +120,11 @@ impl Drop for Standby {
         if std::thread::panicking() {
             let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
-            eprintln!("--- standby of {}\n{}", self.timeline_id, lines[lines.len().saturating_sub(10)..].join("\n"));
+            eprintln!(
+                "--- standby of {}\n{}",
+                self.timeline_id,
+                lines[lines.len().saturating_sub(10)..].join("\n")
+            );
         }
         if self.data_dir().join("postmaster.pid").exists() {
             self.pg_ctl(&["-m", "immediate", "stop"]);

@@ -46,7 +46,8 @@ fn a_stored_record_keeps_one_block_and_names_the_others() {
     let record = with_blocks();
     for block in &record.blocks {
         let stored = record.encode_for_block(block.id).unwrap();
-        let (back, id) = Record::decode_stored(&stored, Major::V17, block.file, block.block).unwrap();
+        let (back, id) =
+            Record::decode_stored(&stored, Major::V17, block.file, block.block).unwrap();
         assert_eq!(id, block.id);
         assert_eq!(back.main, record.main);
         for (found, expected) in back.blocks.iter().zip(&record.blocks) {
@@ -61,7 +62,8 @@ fn a_stored_record_keeps_one_block_and_names_the_others() {
             }
         }
         for length in 0..stored.len().min(240) {
-            let _ = Record::decode_stored(&stored.slice(..length), Major::V17, block.file, block.block);
+            let _ =
+                Record::decode_stored(&stored.slice(..length), Major::V17, block.file, block.block);
         }
     }
     assert_eq!(record.encode_for_block(3), None);
@@ -79,13 +81,21 @@ fn a_stored_record_is_small() {
 #[test]
 fn images_survive_the_way_through_wal() {
     let image = BlockImage::of(&page());
-    let compressed =
-        BlockImage { compression: Compression::Lz4, data: lz4_flex::block::compress(&image.data).into(), apply: false, ..image.clone() };
+    let compressed = BlockImage {
+        compression: Compression::Lz4,
+        data: lz4_flex::block::compress(&image.data).into(),
+        apply: false,
+        ..image.clone()
+    };
     let new = NewRecord::pages(vec![(FILE, 7, image.clone()), (FILE, 8, compressed.clone())]);
     let record = Record::decode(new.encode(Lsn(8)).unwrap().into(), Major::V17).unwrap();
     assert_eq!(record.name(), "XLOG/FPI");
-    assert_eq!(record.blocks.iter().map(|block| block.image.clone().unwrap()).collect::<Vec<_>>(), [image, compressed]);
-    let (stored, _) = Record::decode_stored(&record.encode_for_block(1).unwrap(), Major::V17, FILE, 8).unwrap();
+    assert_eq!(
+        record.blocks.iter().map(|block| block.image.clone().unwrap()).collect::<Vec<_>>(),
+        [image, compressed]
+    );
+    let (stored, _) =
+        Record::decode_stored(&record.encode_for_block(1).unwrap(), Major::V17, FILE, 8).unwrap();
     assert_eq!(stored.blocks[1].image, None, "an image for comparison only is not stored");
 }
 
@@ -102,7 +112,10 @@ fn contradictory_headers_are_refused() {
     for (content, what) in [
         (&[255, 3, 1, 1][..], "main data longer than the record"),
         (&[0, 0x80, 0, 0, 1, 0, 0, 0], "no relation before"),
-        (&[0, 0x20, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0], "data flag without data"),
+        (
+            &[0, 0x20, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0],
+            "data flag without data",
+        ),
         (&[0, 0x07, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0], "unknown fork"),
         (&[100, 0], "unknown id"),
         (&[254, 255, 255, 255, 255], "four gigabytes"),

@@ -6,12 +6,23 @@ use crate::encode::{NewRecord, WalIdentity, WalWriter};
 use crate::records::{logical_message, rmgr, xlog};
 
 const SEGMENT: u32 = 1 << 20;
-const IDENTITY: WalIdentity = WalIdentity { major: types::Major::V17, system_id: 7, timeline: PgTimelineId(1), segment_size: SEGMENT };
+const IDENTITY: WalIdentity = WalIdentity {
+    major: types::Major::V17,
+    system_id: 7,
+    timeline: PgTimelineId(1),
+    segment_size: SEGMENT,
+};
 const PREV: Lsn = Lsn(0x10_0028);
 
 fn record(length: usize) -> NewRecord {
     let main = (0..length).map(|index| index as u8).collect();
-    NewRecord { xid: 5, rmid: rmgr::LOGICAL_MESSAGE, info: logical_message::MESSAGE, main, images: Vec::new() }
+    NewRecord {
+        xid: 5,
+        rmid: rmgr::LOGICAL_MESSAGE,
+        info: logical_message::MESSAGE,
+        main,
+        images: Vec::new(),
+    }
 }
 
 fn switch() -> NewRecord {
@@ -32,7 +43,8 @@ fn drain(decoder: &mut StreamDecoder) -> Result<Vec<RawRecord>, WalError> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// However the stream is cut, the same records come out, each ending where the next may start, and none before all its bytes are here.
+    /// However the stream is cut, the same records come out, each ending where the next may start,
+    /// and none before all its bytes are here.
     #[test]
     fn any_cut_gives_the_same_records(
         lengths in prop::collection::vec(prop_oneof![0..300usize, 8000..8300usize, 20_000..30_000usize], 1..12),
@@ -117,14 +129,19 @@ fn a_segment_switch_ends_with_its_segment() {
 
     let mut decoder = StreamDecoder::new(start, SEGMENT).after(PREV);
     decoder.feed(start, &bytes[..cut]).unwrap();
-    assert_eq!(drain(&mut decoder).unwrap().iter().map(|record| record.start).collect::<Vec<_>>(), [first]);
+    assert_eq!(
+        drain(&mut decoder).unwrap().iter().map(|record| record.start).collect::<Vec<_>>(),
+        [first]
+    );
     decoder.feed(decoder.position(), &bytes[cut..]).unwrap();
-    let rest: Vec<_> = drain(&mut decoder).unwrap().iter().map(|record| (record.start, record.end)).collect();
+    let rest: Vec<_> =
+        drain(&mut decoder).unwrap().iter().map(|record| (record.start, record.end)).collect();
     assert_eq!(rest[0], (switched, Lsn(0x20_0000)));
     assert_eq!(rest[1].0, next);
 }
 
-/// H-P20c: a writer that crashed inside a record marks the place after its recovery; a reader must pass it.
+/// H-P20c: a writer that crashed inside a record marks the place after its recovery; a reader must
+/// pass it.
 #[test]
 fn a_record_lost_in_a_crash_is_passed() {
     let start = Lsn(0x18_0000 + 24);
@@ -132,13 +149,18 @@ fn a_record_lost_in_a_crash_is_passed() {
     bytes.truncate(PAGE_SIZE - 24);
     let page = Lsn(0x18_2000);
     let mut writer = WalWriter::new(IDENTITY, page, starts[0]);
-    let first = writer.append(&NewRecord { info: xlog::OVERWRITE_CONTRECORD, main: vec![0; 16], ..switch() }).unwrap();
+    let first = writer
+        .append(&NewRecord { info: xlog::OVERWRITE_CONTRECORD, main: vec![0; 16], ..switch() })
+        .unwrap();
     let mut after = writer.into_bytes();
     after[2] = 0x08;
     let mut decoder = StreamDecoder::new(start, SEGMENT).after(PREV);
     decoder.feed(start, &bytes).unwrap();
     decoder.feed(page, &after).unwrap();
-    assert_eq!(drain(&mut decoder).unwrap().iter().map(|record| record.start).collect::<Vec<_>>(), [starts[0], first]);
+    assert_eq!(
+        drain(&mut decoder).unwrap().iter().map(|record| record.start).collect::<Vec<_>>(),
+        [starts[0], first]
+    );
 }
 
 #[test]
@@ -162,7 +184,10 @@ fn another_history_is_refused() {
     let (_, bytes) = stream(start, &[10]);
     let mut decoder = StreamDecoder::new(start, SEGMENT).after(Lsn(0x17_0000));
     decoder.feed(start, &bytes).unwrap();
-    assert_eq!(decoder.next(), Err(WalError::Prev { at: Lsn(0x18_0018), expected: Lsn(0x17_0000), found: PREV }));
+    assert_eq!(
+        decoder.next(),
+        Err(WalError::Prev { at: Lsn(0x18_0018), expected: Lsn(0x17_0000), found: PREV })
+    );
     assert!(matches!(decoder.feed(start, &bytes), Err(WalError::Gap { .. })));
 }
 
@@ -174,7 +199,12 @@ fn a_search_finds_the_first_record_of_any_page() {
         let mut decoder = StreamDecoder::from_page(Lsn(page), SEGMENT);
         decoder.feed(Lsn(page), &bytes[(page - start.0) as usize..]).unwrap();
         let first = drain(&mut decoder).unwrap().first().map(|record| record.start);
-        assert_eq!(first, starts.iter().copied().find(|record| record.0 >= page), "page {:X}", page);
+        assert_eq!(
+            first,
+            starts.iter().copied().find(|record| record.0 >= page),
+            "page {:X}",
+            page
+        );
     }
 }
 
@@ -197,17 +227,33 @@ fn pages_are_read_by_their_own_major_and_a_stream_has_one() {
         writer.append(&record(100)).unwrap();
         writer.into_bytes()
     };
-    for (major, flag, overwrites) in
-        [(Major::V18, 8, Ok(true)), (Major::V18, 4, Ok(false)), (Major::V19, 4, Ok(true)), (Major::V19, 8, Err(()))]
-    {
+    for (major, flag, overwrites) in [
+        (Major::V18, 8, Ok(true)),
+        (Major::V18, 4, Ok(false)),
+        (Major::V19, 4, Ok(true)),
+        (Major::V19, 8, Err(())),
+    ] {
         let mut bytes = written(major);
         bytes[2] = flag;
-        assert_eq!(PageHeader::decode(&bytes, page, SEGMENT).map(|header| header.overwrites_contrecord()).map_err(drop), overwrites);
+        assert_eq!(
+            PageHeader::decode(&bytes, page, SEGMENT)
+                .map(|header| header.overwrites_contrecord())
+                .map_err(drop),
+            overwrites
+        );
     }
     let mut decoder = StreamDecoder::new(page, SEGMENT).of(Major::V17);
     decoder.feed(page, &written(Major::V18)).unwrap();
-    assert_eq!(decoder.next(), Err(WalError::OtherMajor { at: page, expected: Major::V17, found: Major::V18 }));
+    assert_eq!(
+        decoder.next(),
+        Err(WalError::OtherMajor { at: page, expected: Major::V17, found: Major::V18 })
+    );
     let mut unknown = written(Major::V19);
     unknown[0] += 1;
-    assert!(PageHeader::decode(&unknown, page, SEGMENT).unwrap_err().to_string().contains("not WAL of PostgreSQL 15 to 19"));
+    assert!(
+        PageHeader::decode(&unknown, page, SEGMENT)
+            .unwrap_err()
+            .to_string()
+            .contains("not WAL of PostgreSQL 15 to 19")
+    );
 }

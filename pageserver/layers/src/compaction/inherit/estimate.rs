@@ -1,4 +1,5 @@
-//! Finds out, for some of the versions that a timeline's pin holds, whether the timeline needs them and who else holds them.
+//! Finds out, for some of the versions that a timeline's pin holds, whether the timeline needs them
+//! and who else holds them.
 //!
 //! The answers decide only *whether* the timeline inherits, never what is copied or dropped.
 
@@ -15,7 +16,8 @@ use crate::manifest::Origin;
 use crate::retention::EVERYTHING;
 use crate::timeline::Timeline;
 
-/// Ancestors that are looked at. Those further down are reached when the nearer ones have been left.
+/// Ancestors that are looked at. Those further down are reached when the nearer ones have been
+/// left.
 pub const ANCESTORS_MAX: usize = 8;
 /// Versions that are looked at in each ancestor.
 const PROBES: u64 = 64;
@@ -34,7 +36,8 @@ struct Readers {
 }
 
 impl Timeline {
-    /// What this timeline's pin holds in each ancestor, beginning with the nearest. Its first reader is at `reader`.
+    /// What this timeline's pin holds in each ancestor, beginning with the nearest. Its first
+    /// reader is at `reader`.
     pub(super) async fn estimate_held(&self, reader: Lsn) -> Result<Vec<Held>, StorageError> {
         let lineage = self.readers_of_ancestors();
         let mut found = Vec::new();
@@ -42,15 +45,21 @@ impl Timeline {
             for (key_lsn, bytes) in ancestor.key_lsns() {
                 let is_needed = sees(self, key_lsn, reader).await?;
                 if is_needed || sees(&lineage[0].timeline, key_lsn, lineage[0].point).await? {
-                    found.push((level, key_lsn, Probe { lsn: key_lsn.lsn(), bytes, is_needed, holders: None }));
+                    found.push((
+                        level,
+                        key_lsn,
+                        Probe { lsn: key_lsn.lsn(), bytes, is_needed, holders: None },
+                    ));
                 }
             }
         }
 
         // If it needs everything, no move frees anything, whoever holds it.
         let has_unneeded = found.iter().any(|(_, _, probe)| !probe.is_needed);
-        let mut held: Vec<Held> =
-            lineage.iter().map(|ancestor| Held { earlier_pins: ancestor.earlier_pins.clone(), probes: vec![] }).collect();
+        let mut held: Vec<Held> = lineage
+            .iter()
+            .map(|ancestor| Held { earlier_pins: ancestor.earlier_pins.clone(), probes: vec![] })
+            .collect();
         for (level, key_lsn, mut probe) in found {
             if has_unneeded {
                 probe.holders = count_holders(&lineage[..=level], key_lsn).await?;
@@ -66,16 +75,23 @@ impl Timeline {
         let mut next = self.ancestor();
         while let Some((timeline, point)) = next.filter(|_| lineage.len() < ANCESTORS_MAX) {
             let state = timeline.state();
-            let others = state.pins.by_child().iter().filter(|(child, _)| !on_the_way.contains(child));
+            let others =
+                state.pins.by_child().iter().filter(|(child, _)| !on_the_way.contains(child));
             let mut other_pins: Vec<Lsn> = others.map(|(_, lsn)| *lsn).collect();
             other_pins.sort_unstable();
 
             // A root has versions at its first position; a branch has none there.
-            let is_own = |lsn: Lsn| matches!(state.base, Origin::Root { .. }) || lsn > state.base.lsn();
-            let mut earlier_pins: Vec<Lsn> = other_pins.iter().copied().filter(|pin| *pin < point && is_own(*pin)).collect();
+            let is_own =
+                |lsn: Lsn| matches!(state.base, Origin::Root { .. }) || lsn > state.base.lsn();
+            let mut earlier_pins: Vec<Lsn> =
+                other_pins.iter().copied().filter(|pin| *pin < point && is_own(*pin)).collect();
             earlier_pins.dedup();
 
-            let end = if state.hidden { other_pins.last().copied().unwrap_or_default() } else { Lsn::MAX };
+            let end = if state.hidden {
+                other_pins.last().copied().unwrap_or_default()
+            } else {
+                Lsn::MAX
+            };
             let window = (state.gc_cutoff < end).then_some((state.gc_cutoff, end));
             next = state.ancestor.clone().map(|below| (below, point.min(state.base.lsn())));
             drop(state);
@@ -109,15 +125,19 @@ impl Readers {
     /// Whether a version that is seen at the point can be seen inside the window, too.
     async fn window_holds(&self, key_lsn: KeyLsn) -> Result<bool, StorageError> {
         match self.window {
-            Some((start, end)) if key_lsn.lsn() <= end => Ok(start <= self.point || sees(&self.timeline, key_lsn, start).await?),
+            Some((start, end)) if key_lsn.lsn() <= end => {
+                Ok(start <= self.point || sees(&self.timeline, key_lsn, start).await?)
+            }
             _ => Ok(false),
         }
     }
 
-    /// How many of the other pins hold a version that is seen at the point. It is seen from its own LSN until it is replaced.
+    /// How many of the other pins hold a version that is seen at the point. It is seen from its own
+    /// LSN until it is replaced.
     async fn other_holders(&self, key_lsn: KeyLsn) -> Result<u64, StorageError> {
         let first = self.other_pins.partition_point(|pin| *pin < key_lsn.lsn());
-        let mut unknown = self.other_pins.partition_point(|pin| *pin <= self.point)..self.other_pins.len();
+        let mut unknown =
+            self.other_pins.partition_point(|pin| *pin <= self.point)..self.other_pins.len();
         while !unknown.is_empty() {
             let middle = unknown.start.midpoint(unknown.end);
             if sees(&self.timeline, key_lsn, self.other_pins[middle]).await? {
@@ -142,7 +162,8 @@ async fn count_holders(lineage: &[Readers], key_lsn: KeyLsn) -> Result<Option<u6
     Ok(Some(holders))
 }
 
-/// Whether a reader at `at` sees a version. Where damage or a pin that has just gone hides the answer, it counts as seen.
+/// Whether a reader at `at` sees a version. Where damage or a pin that has just gone hides the
+/// answer, it counts as seen.
 async fn sees(timeline: &Timeline, key_lsn: KeyLsn, at: Lsn) -> Result<bool, StorageError> {
     // After a restart an ancestor may not have read its WAL up to all its pins yet.
     if at > timeline.lsns().ingest_lsn {

@@ -30,7 +30,8 @@ struct Simulation {
     written: u64,
     largest_merge: u64,
     deepest: usize,
-    /// The most bytes that were written after one flush. Ingest is slowed down if it is faster than that work.
+    /// The most bytes that were written after one flush. Ingest is slowed down if it is faster than
+    /// that work.
     largest_backlog: u64,
 }
 
@@ -48,7 +49,9 @@ impl Simulation {
             last: KeyLsn::new(&key_lsn(at(16 * file + 16) - 1).key().unwrap(), Lsn::MAX),
             min_lsn: Lsn(1),
             max_lsn: Lsn(1),
-            samples: (16 * file..16 * file + 16).map(|n| Sample { key_lsn: key_lsn(at(n).midpoint(at(n + 1))), until: None }).collect(),
+            samples: (16 * file..16 * file + 16)
+                .map(|n| Sample { key_lsn: key_lsn(at(n).midpoint(at(n + 1))), until: None })
+                .collect(),
         };
         let layers: Vec<_> = (0..files).map(layer).map(Arc::new).collect();
         self.files += files;
@@ -60,7 +63,8 @@ impl Simulation {
         let (mut start, mut end, mut bytes) = (KEYS, 0, 0);
         for (slice, part) in runs.iter().flat_map(|run| crate::tree::slices_in(run, span.clone())) {
             let layer = &self.tree.layers[&slice.layer];
-            bytes += layer.size * (key(part.end) - key(part.start)) / (key(layer.last) + 1 - key(layer.first));
+            bytes += layer.size * (key(part.end) - key(part.start))
+                / (key(layer.last) + 1 - key(layer.first));
             (start, end) = (start.min(key(part.start)), end.max(key(part.end)));
         }
         (start..end, bytes)
@@ -83,7 +87,12 @@ impl Simulation {
         let written_before = self.written;
         loop {
             self.deepest = self.deepest.max(self.tree.depth());
-            let planner = Planner { tree: &self.tree, sent: self.tree.shared.len(), sizes: Sizes::new(2 * GIB, bytes), unreadable: &[] };
+            let planner = Planner {
+                tree: &self.tree,
+                sent: self.tree.shared.len(),
+                sizes: Sizes::new(2 * GIB, bytes),
+                unreadable: &[],
+            };
             if let Some(reshape) = planner.reshape() {
                 reshape.apply(&mut self.tree);
                 continue;
@@ -101,7 +110,8 @@ impl Simulation {
     }
 }
 
-/// Grows a timeline to 1 TB; `keys` says which keys each flush has. Prints the figures of `docs/performance.md`.
+/// Grows a timeline to 1 TB; `keys` says which keys each flush has. Prints the figures of
+/// `docs/performance.md`.
 fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
     let flushes = 1_000_000_000_000 / FLUSH;
     let mut simulation = Simulation::default();
@@ -115,7 +125,8 @@ fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
     tree.check().unwrap();
     let per_byte = |bytes: u64| bytes as f64 / (flushes * FLUSH) as f64;
     println!(
-        "{name}: {deepest} layers a read, {:.2} bytes written and {:.2} stored a byte, largest merge {} MiB, {} cells, {} files",
+        "{name}: {deepest} layers a read, {:.2} bytes written and {:.2} stored a byte, largest \
+         merge {} MiB, {} cells, {} files",
         per_byte(written),
         per_byte(tree.bytes()),
         largest_merge / MIB,
@@ -125,7 +136,10 @@ fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
     println!("{name}: at most {} GiB written between two cuts", largest_backlog / GIB);
     assert!(largest_backlog <= 24 * GIB, "H-S64: the cells fall due together");
     assert!(deepest <= 11 && per_byte(written) <= 8.0 && largest_merge <= 2 * GIB);
-    assert!((0.999..1.25).contains(&per_byte(tree.bytes())), "nothing is lost, and little is there twice");
+    assert!(
+        (0.999..1.25).contains(&per_byte(tree.bytes())),
+        "nothing is lost, and little is there twice"
+    );
 }
 
 #[test]
@@ -141,7 +155,8 @@ fn a_terabyte_of_rising_keys_stays_within_the_bounds() {
 #[test]
 fn large_runs_of_format_1_are_merged_in_pieces() {
     let mut simulation = Simulation::default();
-    let runs = [64, 64, 64, 16, 16, 16, 4, 4, 4, 1, 1, 1].map(|gib| simulation.write(0..KEYS, gib * GIB));
+    let runs =
+        [64, 64, 64, 16, 16, 16, 4, 4, 4, 1, 1, 1].map(|gib| simulation.write(0..KEYS, gib * GIB));
     simulation.tree.partitions.insert(KeyLsn::MIN, runs.to_vec());
     simulation.settle(255 * GIB);
     assert!(simulation.tree.depth() <= PARTITION_RUNS_MAX && simulation.largest_merge <= 2 * GIB);
