@@ -10,20 +10,21 @@ use wire::safekeeper::Boundary;
 
 use crate::roles::EndpointKind;
 
-/// Stands in the names of branches that users do not see, and in no name that they can give.
+/// Marks the names of hidden branches. No name that a user can choose contains this character.
 const HIDDEN: char = '~';
 
-/// A branch's number, which stays when it is renamed or restored. Numbers are taken from those of
-/// Postgres's timelines, so none comes twice.
+/// A branch's number, which stays when the branch is renamed or restored. Numbers are drawn from
+/// the sequence of Postgres timeline ids, so none is used twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BranchId(pub u32);
 
-/// What storage is known to have of a branch. Each step is noted after it was done, so after a
-/// crash it is done again.
+/// What storage is known to have of a branch. Each step is recorded after it has been done, so a
+/// crash in between repeats the step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// A restore is making it, to take another timeline's place. Until then it counts as deleted.
+    /// A restore is creating this timeline to replace another. Until the switch it counts as
+    /// deleted.
     Draft,
     /// Its timeline may be missing.
     Incomplete,
@@ -51,12 +52,12 @@ pub struct Position {
 /// How much history the pageserver keeps of one timeline. `retention.rs` computes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
-    /// In seconds; absent for the cluster's window.
+    /// In seconds; absent for the cluster's retention period.
     pub seconds: Option<u64>,
 }
 
 impl Retention {
-    /// In seconds, if the cluster's window is `cluster_seconds`.
+    /// The retention period in seconds, given that the cluster's is `cluster_seconds`.
     pub fn length(self, cluster_seconds: u64) -> u64 {
         self.seconds.unwrap_or(cluster_seconds)
     }
@@ -65,11 +66,13 @@ impl Retention {
 /// Where an endpoint runs in a cluster of several hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// Somebody started it, and nobody stopped it.
+    /// The endpoint was started and has not been stopped since.
     pub should_run: bool,
-    /// The node that runs it; absent between two nodes, and while it is stopped.
+    /// The node that runs the endpoint; absent while it moves between nodes, and while it is
+    /// stopped.
     pub node_id: Option<NodeId>,
-    /// The version of the catalog that decided this. It tells one stay on a node from the next.
+    /// The version of the catalog that decided this placement. It distinguishes successive
+    /// placements on the same node.
     pub placed_at: u64,
 }
 
@@ -102,7 +105,7 @@ pub struct Branch {
     /// When it was made.
     #[schema(value_type = String)]
     pub created_at: Timestamp,
-    /// Made for one look at the past: it is deleted when nobody uses it any more.
+    /// Created for a temporary view of the past, and deleted once it is no longer in use.
     pub ephemeral: bool,
     /// How often its compute was started: each start is a new generation (hazard H-D26).
     #[schema(value_type = u32)]
@@ -114,7 +117,7 @@ pub struct Branch {
     pub quorum_term: Term,
     /// Port of its Postgres on this machine, or on every node; 0 until its first start.
     pub port: u16,
-    /// Port of its read replica's Postgres; 0 until the first start of that.
+    /// Port of its read replica's Postgres; 0 until the replica's first start.
     #[serde(default)]
     pub replica_port: u16,
     /// Deleted for users. It stays in the catalog until its data and all its descendants are gone.
@@ -146,12 +149,12 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore, value_type = Object)]
     pub retention: Option<Retention>,
-    /// When it is deleted by itself.
+    /// When the branch is deleted automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub expires_at: Option<Timestamp>,
-    /// An ephemeral branch is deleted when its client has not renewed it for so many seconds;
-    /// absent if that never renewed it.
+    /// An ephemeral branch is deleted when its client has not renewed it for this number of
+    /// seconds. Absent if the client has never renewed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_seconds: Option<u64>,
     /// Where its Postgres runs.
@@ -162,12 +165,13 @@ pub struct Branch {
     #[serde(default, skip_serializing_if = "Placement::is_unset")]
     #[schema(ignore, value_type = Object)]
     pub replica_placement: Placement,
-    /// Its read replica is a standby: a primary that starts on that one's machine takes over its
-    /// pages.
+    /// Its read replica is a standby: a primary that starts on the replica's machine takes over the
+    /// replica's pages.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_standby: bool,
-    /// No start has confirmed yet that subscriptions which came with it are disabled. Only nodes
-    /// note that here: the next start may be on another host (hazard H-P6c).
+    /// No start has confirmed yet that the subscriptions which the branch inherited are disabled.
+    /// Only clusters of nodes record this here, because the next start may be on another host
+    /// (hazard H-P6c).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(ignore)]
     pub may_inherit_subscriptions: bool,
@@ -269,14 +273,14 @@ impl Branch {
         if self.history_pending { None } else { self.retention.or(self.implied_retention()) }
     }
 
-    /// Notes what [`Branch::known_retention`] is to say.
+    /// Records the value that [`Branch::known_retention`] will return.
     pub fn note_retention(&mut self, known: Option<Retention>) {
         self.history_pending = known.is_none();
         self.retention = if known == self.implied_retention() { None } else { known };
     }
 
-    /// The retention of a timeline of which nothing is noted. Earlier versions noted nothing, and
-    /// gave kept timelines other values.
+    /// The retention of a timeline for which none is recorded. Earlier versions recorded none, and
+    /// gave other values to timelines kept after a restore, so theirs is unknown.
     fn implied_retention(&self) -> Option<Retention> {
         if self.former_ids.is_empty() {
             Some(Retention { seconds: self.history_seconds })
@@ -285,7 +289,7 @@ impl Branch {
         }
     }
 
-    /// Sets its window. The pageserver does not hear of that here.
+    /// Sets the branch's retention period. This does not inform the pageserver.
     pub fn set_history(&mut self, seconds: Option<u64>) {
         let known = self.known_retention();
         self.history_seconds = seconds;

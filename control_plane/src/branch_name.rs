@@ -3,19 +3,19 @@
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-/// Longest [encoded](encode) name. With what stands before and after it, it fits into a file's name
-/// and into a relay's service name.
+/// Longest [encoded](encode) name. With its prefixes and suffixes, such a name still fits into a
+/// file name and into a relay's service name.
 const ENCODED_LEN_MAX: usize = 200;
 /// Longest [plain](is_plain) name.
 const PLAIN_LEN_MAX: usize = 63;
 /// What is encoded: all but the unreserved characters of a URL.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-/// The rule, for people.
+/// The naming rule, as error messages state it.
 pub const RULE: &str = "use letters, digits and the signs -_./+@#=, as in feature/x-123, and \
                         begin with a letter or digit. A name may take 200 characters in a URL";
 
-/// Whether a new branch may be called so. Most names of git's branches are allowed, but none that
+/// Whether a new branch may have this name. Most names of git's branches are allowed, but none that
 /// needs quotes in a shell.
 pub fn is_valid(name: &str) -> bool {
     let is_allowed = |letter: char| letter.is_alphanumeric() || "-_./+@#=,".contains(letter);
@@ -39,8 +39,8 @@ pub fn encode(name: &str) -> String {
     utf8_percent_encode(name, ENCODED).to_string()
 }
 
-/// A name that somebody typed, as a segment of a URL. No encoding keeps `.` and `..` from leading
-/// to another route.
+/// Encodes a name that a user typed as a segment of a URL. Refuses `.` and `..`, which lead to
+/// another route however they are encoded.
 pub fn in_url(name: &str) -> anyhow::Result<String> {
     anyhow::ensure!(
         ![".", ".."].contains(&name),
@@ -98,12 +98,15 @@ mod tests {
             .unwrap();
             assert_eq!(url.path_segments().unwrap().nth(2).and_then(decode).as_deref(), Some(name));
         }
+
         assert!(in_url("..").is_err());
     }
 
     proptest! {
         #[test]
-        fn released_names_stay_valid_and_keep_their_files(name in "[a-zA-Z0-9][-_.a-zA-Z0-9]{0,62}") {
+        fn released_names_stay_valid_and_keep_their_files(
+            name in "[a-zA-Z0-9][-_.a-zA-Z0-9]{0,62}"
+        ) {
             prop_assert!(is_valid(&name) && is_plain(&name));
             prop_assert_eq!(encode(&name), name);
         }
@@ -111,7 +114,11 @@ mod tests {
         #[test]
         fn an_encoded_name_is_one_segment_and_names_one_branch(name in "[a/%2F?# é.\\PC]{0,12}") {
             let encoded = encode(&name);
-            prop_assert!(encoded.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.~%".contains(letter)));
+            prop_assert!(
+                encoded
+                    .chars()
+                    .all(|letter| letter.is_ascii_alphanumeric() || "-_.~%".contains(letter))
+            );
             prop_assert_eq!(decode(&encoded), Some(name));
         }
     }

@@ -1,8 +1,8 @@
-//! Brings storage in line with what the catalog says of branches, as often as it takes.
+//! Reconciles storage with the branches in the catalog, and retries until the two agree.
 //!
-//! The catalog alone says what is left to do, so a branch at rest costs no request. Each chore can
-//! be repeated, and is noted in the catalog after it was done: whoever runs next after a crash does
-//! it again.
+//! The catalog alone says what is left to do, so a branch at rest costs no request. Each step is
+//! idempotent and is recorded in the catalog after it has been done. After a crash, the next
+//! control plane repeats it.
 //!
 //! # Deleted parents (hazard H-S8)
 //! A deleted branch with children is reduced on the pageserver to what they need, once all of them
@@ -23,11 +23,11 @@ use crate::retention::reconciler;
 use crate::state::SharedState;
 use crate::{endpoints, membership};
 
-/// Longest that whoever deletes a branch waits for the end of its data.
+/// How long a request to delete a branch waits for the branch's data to be gone.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two attempts.
+/// The delay between two attempts.
 const DELAY: Duration = Duration::from_secs(10);
-/// Chores that are done at the same time.
+/// The number of steps that run at the same time.
 const PARALLEL: usize = 16;
 
 /// The next thing to do about one branch.
@@ -67,7 +67,8 @@ impl Step {
         }
     }
 
-    /// The code of the problem while it fails, and what that means for the branch `name`.
+    /// The code of the problem while this step fails, and what the failure means for the branch
+    /// `name`.
     fn problem(self, name: &str) -> (&'static str, String) {
         match self {
             Step::Complete => (
@@ -98,28 +99,31 @@ fn due(catalog: &Catalog) -> Vec<(TimelineId, Step)> {
     due.into_iter().map(|(branch, step)| (branch.timeline_id, step)).collect()
 }
 
-/// Does all chores until the control plane ends.
+/// Runs the steps that are due, until the control plane exits.
 ///
-/// It also looks without being woken: a change whose put seemed to have failed may be in the
-/// catalog later.
+/// The loop also polls without being woken: a change whose put seemed to have failed may appear in
+/// the catalog later.
 pub async fn keep_reconciling(state: Arc<SharedState>) {
     loop {
         if let Err(error) = state.catalog.settle().await {
             tracing::warn!("a change of the catalog is still open: {error}");
         }
+
         let due = state.catalog.get().await.map(|catalog| due(&catalog)).unwrap_or_default();
         let attempts =
             futures::stream::iter(due).map(|(id, step)| attempt_in_background(&state, id, step));
         let succeeded: Vec<bool> = attempts.buffer_unordered(PARALLEL).collect().await;
+
         if let Err(error) = reconciler::reconcile_in_background(&state).await {
-            // It is a problem of the cluster already: the branch's, or the object store's.
+            // The failure is already listed as a problem of the branch or of the object store.
             tracing::debug!("retention is reconciled later: {error}");
         }
-        // One chore may make way for the next: a parent is deleted after its children.
-        let pause = if succeeded.contains(&true) { Duration::ZERO } else { DELAY };
+
+        // One step may unblock the next: a parent is deleted after its children.
+        let delay = if succeeded.contains(&true) { Duration::ZERO } else { DELAY };
         tokio::select! {
             () = state.reconciler_wakeup.notified() => {}
-            () = sleep(pause) => {}
+            () = sleep(delay) => {}
         }
     }
 }
@@ -134,7 +138,7 @@ async fn attempt_in_background(state: &SharedState, id: TimelineId, step: Step) 
     attempt(state, id, step).await.is_ok()
 }
 
-/// Makes what storage lacks of a branch. Needs the change lock.
+/// Creates what storage lacks of a branch. Needs the change lock.
 pub async fn complete(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
     attempt(state, id, Step::Complete).await
 }
@@ -162,8 +166,8 @@ pub async fn begin_deletion(state: &SharedState, branch: &Branch) -> Result<(), 
     freed
 }
 
-/// Waits a little until nothing is left to do about a branch and its ancestors, and says whether it
-/// is so.
+/// Waits briefly until no step is left for a branch and its ancestors. Returns whether that
+/// happened in time.
 pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, ApiError> {
     let ids: Vec<TimelineId> = state
         .catalog
@@ -173,6 +177,7 @@ pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, Ap
         .lineage(branch)
         .map(|branch| branch.timeline_id)
         .collect();
+
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let catalog = state.catalog.get().await?;
@@ -187,8 +192,8 @@ pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, Ap
     }
 }
 
-/// Does a chore if it is still the branch's next one. A failure is a problem of the cluster until
-/// it is over.
+/// Runs a step if it is still the branch's next one. A failure is listed as a problem of the
+/// cluster until the step succeeds.
 async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     let Some(branch) =
@@ -196,11 +201,13 @@ async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), 
     else {
         return Ok(());
     };
+
     let name = branch.name_for_users();
     let (code, meaning) = step.problem(name);
     if matches!(step, Step::Delete | Step::Reduce) {
         state.problems.set(code, name, format!("{meaning}, and is being deleted"));
     }
+
     let outcome = perform(state, &catalog, branch, step).await;
     match &outcome {
         Ok(()) => state.problems.clear(code, name),
@@ -209,6 +216,7 @@ async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), 
             state.problems.set(code, name, format!("{meaning}. It is tried again: {error}"));
         }
     }
+
     outcome
 }
 
@@ -254,7 +262,7 @@ async fn perform(
     }
 }
 
-/// Notes a branch's next stage, unless another control plane has moved it on.
+/// Records a branch's next stage, unless another control plane has already advanced the branch.
 pub async fn advance(
     state: &SharedState,
     id: TimelineId,
@@ -280,12 +288,15 @@ mod tests {
     /// H-S8
     #[test]
     fn a_deleted_parent_waits_for_its_children() {
-        let (mut catalog, dev, test) = (catalog(), TimelineId([2; 16]), TimelineId([3; 16]));
+        let mut catalog = catalog();
+        let (dev, test) = (TimelineId([2; 16]), TimelineId([3; 16]));
         assert_eq!(due(&catalog), []);
+
         let mut after = |id, change: fn(&mut Branch)| {
             catalog.branches.change(id, change);
             due(&catalog)
         };
+
         after(test, |test| test.stage = Stage::Incomplete);
         assert_eq!(
             after(dev, |dev| dev.deleting = true),
@@ -299,6 +310,7 @@ mod tests {
         assert_eq!(after(test, |test| test.stage = Stage::Complete), [(dev, Step::Reduce)]);
         assert_eq!(after(dev, |dev| dev.stage = Stage::Reduced), []);
         assert_eq!(after(test, Branch::hide), [(test, Step::Delete)]);
+
         catalog.branches.remove(test);
         assert_eq!(due(&catalog), [(dev, Step::Delete)]);
     }
@@ -318,10 +330,12 @@ mod tests {
                 start,
                 test.created_at,
             );
+
             draft.hide();
             catalog.branches.put(Branch { stage: Stage::Draft, ..draft });
             catalog.switch_timeline(&test, TimelineId([round; 16]), None).unwrap();
             catalog.branches.change(test.timeline_id, |old| old.stage = Stage::Gone);
+
             while let Some((id, step)) = due(&catalog).pop() {
                 match step {
                     Step::MergeGone => catalog.branches.merge_gone_ancestors(id),
@@ -347,6 +361,7 @@ mod tests {
         let mut catalog = catalog();
         let draft = add_draft(&mut catalog, 4);
         assert_eq!(due(&catalog), [(draft, Step::GiveUp)]);
+
         catalog.branches.change(draft, |draft| draft.stage = Stage::Incomplete);
         assert_eq!(due(&catalog), [(draft, Step::Delete)]);
     }

@@ -35,6 +35,7 @@ impl BranchTree {
     pub fn put(&mut self, branch: Branch) {
         let id = branch.timeline_id;
         self.remove(id);
+
         let branch = Arc::new(branch);
         self.by_name.insert(branch.name.as_str().into(), branch.clone());
         if let Some(ancestor) = branch.ancestor {
@@ -43,6 +44,7 @@ impl BranchTree {
         if !branch.deleting {
             self.live.insert(branch.branch_id, branch.clone());
         }
+
         let is_unfinished =
             branch.deleting || branch.stage != Stage::Complete || branch.history_pending;
         let is_placed = branch.placement.should_run || branch.replica_placement.should_run;
@@ -55,6 +57,7 @@ impl BranchTree {
         {
             self.watched.insert(id, branch.clone());
         }
+
         self.by_timeline.insert(id, branch);
     }
 
@@ -62,6 +65,7 @@ impl BranchTree {
     pub fn remove(&mut self, id: TimelineId) {
         self.changed.insert(id);
         let Some(branch) = self.by_timeline.remove(&id) else { return };
+
         self.by_name.remove(branch.name.as_str());
         if let Some(ancestor) = branch.ancestor {
             self.by_ancestor.remove(&(ancestor.timeline_id, id));
@@ -116,8 +120,8 @@ impl BranchTree {
         self.by_name.values().map(Arc::as_ref)
     }
 
-    /// Those that need looking after: they are deleted, will expire, run on a node, may hold the
-    /// past of other branches, or storage has yet to learn something about them.
+    /// The branches that need supervision: they are deleted, will expire, run on a node, may hold
+    /// the past of other branches, or storage has yet to learn something about them.
     pub fn watched(&self) -> impl Iterator<Item = &Branch> {
         self.watched.values().map(Arc::as_ref)
     }
@@ -130,7 +134,7 @@ impl BranchTree {
             .map(|(_, child)| child.as_ref())
     }
 
-    /// Names of the nearest descendants that are not deleted: of ten, if there are more.
+    /// Names of the nearest descendants that are not deleted, ten at most.
     pub fn descendant_names(&self, id: TimelineId) -> Vec<String> {
         let mut names = Vec::new();
         let mut ancestors = vec![id];
@@ -146,6 +150,7 @@ impl BranchTree {
                 }
             }
         }
+
         names.sort();
         names
     }
@@ -164,13 +169,13 @@ impl BranchTree {
                 lsn: child.start_lsn,
             })
             .collect();
+
         history.reverse();
         history
     }
 
-    /// The timeline that holds `lsn` of the branch's history: its own, or the ancestor whose part
-    /// that is. A branch point belongs to the child, since the ancestor's window may have passed
-    /// it.
+    /// The timeline that holds `lsn` of the branch's history: its own, or an ancestor. A branch
+    /// point belongs to the child, since it may already be outside the ancestor's retention period.
     pub fn owner_of(&self, branch: &Branch, lsn: Lsn) -> TimelineId {
         self.lineage(branch)
             .find(|owner| lsn >= owner.start_lsn || owner.ancestor.is_none())
@@ -187,6 +192,7 @@ impl BranchTree {
     pub fn ancestors_for_switch(&self, branch: &Branch, at: Position) -> Vec<TimelineId> {
         let mut candidates = vec![at.timeline_id];
         let Some(owner) = self.get(at.timeline_id) else { return candidates };
+
         for (timeline, ancestor) in self.lineage(owner).zip(self.lineage(owner).skip(1)) {
             let is_replaceable = timeline.deleting || branch.continues(timeline);
             if timeline.start_lsn != at.lsn || !is_replaceable || ancestor.stage == Stage::Gone {
@@ -194,6 +200,7 @@ impl BranchTree {
             }
             candidates.push(ancestor.timeline_id);
         }
+
         candidates.reverse();
         candidates
     }
@@ -223,6 +230,7 @@ impl BranchTree {
             timeline.prev_record_lsn = older.prev_record_lsn;
             timeline.created_at = older.created_at;
         }
+
         self.put(timeline);
     }
 }

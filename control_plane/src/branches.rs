@@ -1,4 +1,4 @@
-//! Making and deleting branches, and saying when they expire.
+//! Creating and deleting branches, and setting when they expire.
 //!
 //! The catalog is written before storage is made, and forgets a branch after its data is gone: so
 //! nothing is left in storage that the catalog does not know.
@@ -23,8 +23,8 @@ use crate::{branch_reconciler, endpoint_files, expiry, history};
 pub struct Deleted {
     /// The branch that is gone.
     pub deleted: String,
-    /// Whether its data is gone too, as far as no other branch needs it. If not, that goes on in
-    /// the background, and the cluster's problems name it.
+    /// Whether its data is gone too, except for what other branches need. If not, the deletion
+    /// continues in the background, and is listed among the cluster's problems.
     pub finished: bool,
     /// Up to ten of the branches for which some of its data stays.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -40,18 +40,18 @@ pub struct NewBranch {
     /// The branch that it comes from; `main` if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// Where it leaves: an LSN or an RFC 3339 time; the present if absent.
+    /// The branch point: an LSN or an RFC 3339 time; the present if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// For one look at the past. It is deleted when its client stops renewing it. If that never
-    /// renews it, it is deleted once its endpoint does not run: by `varve up`, or after an hour
-    /// without use.
+    /// For a temporary view of the past. The branch is deleted when its client stops renewing it.
+    /// If the client never renews it, the branch is deleted once its endpoint does not run: by
+    /// `varve up`, or after an hour without use.
     #[serde(default)]
     pub ephemeral: bool,
     /// How far back its history reaches, in seconds; as far as the cluster's if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history_seconds: Option<u64>,
-    /// It is deleted after so many seconds; never if absent.
+    /// The branch is deleted after this number of seconds; never if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_seconds: Option<u64>,
 }
@@ -60,28 +60,31 @@ pub struct NewBranch {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Expiry {
-    /// In so many seconds from now; never if absent.
+    /// Seconds from now; never if absent.
     #[serde(default)]
     pub seconds: Option<u64>,
 }
 
-/// Makes a branch.
+/// Creates a branch.
 ///
-/// After a failure it is deleted again. If the control plane dies before its storage is there, or
-/// if the object store is away, the catalog may have an incomplete branch, now or once the store is
-/// back: [`branch_reconciler`] completes it.
+/// After a failure the branch is deleted again. If the control plane dies before the branch's
+/// storage exists, or if the object store is unreachable, the catalog may have an incomplete
+/// branch, now or once the store is back: [`branch_reconciler`] completes it.
 pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiError> {
     check_seconds(new.history_seconds)?;
     check_seconds(new.expires_seconds)?;
+
     let _changing = state.change_lock.lock().await;
     let catalog = state.catalog.get().await?;
     catalog.check_new_name(&new.name)?;
     state.check_nodes_take(&new.name)?;
+
     let moment: Option<Moment> = new.at.as_deref().map(str::parse).transpose()?;
     let parent = catalog.live_branch(new.from.as_deref().unwrap_or(MAIN))?;
     branch_reconciler::complete(state, parent.timeline_id).await?;
     let (ancestor, start) = history::branch_point(state, parent, moment).await?;
     endpoint_files::delete_leftovers(state, &new.name).await?;
+
     let add = |catalog: &mut Catalog| {
         catalog.check_new_name(&new.name)?;
         let branch = Branch {
@@ -109,7 +112,8 @@ pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiE
         }
     };
     let branch = state.catalog.update(add).await?;
-    // The quorum may have changed until the branch was in the catalog.
+
+    // The quorum may have changed before the branch was in the catalog.
     if let Err(error) = state.storage.create_timeline(&*state.catalog.get().await?, &branch).await {
         // The first failure is what the user should see.
         return Err(if branch_reconciler::begin_deletion(state, &branch).await.is_ok() {
@@ -118,10 +122,12 @@ pub async fn create(state: &SharedState, new: &NewBranch) -> Result<Branch, ApiE
             may_remain(error, &branch.name)
         });
     }
+
     branch_reconciler::advance(state, branch.timeline_id, Stage::Incomplete, Stage::Complete)
         .await
         .map_err(not_stored)?;
     state.deadlines().set(&branch, expiry::now());
+
     Ok(Branch { stage: Stage::Complete, ..branch })
 }
 
@@ -129,7 +135,7 @@ fn from_now(seconds: u64) -> Timestamp {
     Timestamp::now().checked_add(Duration::from_secs(seconds)).unwrap_or(Timestamp::MAX)
 }
 
-/// Adds to an error that nobody can tell yet whether the branch is in the catalog.
+/// Adds to an error that it is not yet known whether the branch is in the catalog.
 fn may_remain(error: ApiError, name: &str) -> ApiError {
     let message = format!(
         "{}. If '{name}' is in 'varve branch list' later, it is completed by itself, or 'varve \
@@ -141,7 +147,8 @@ fn may_remain(error: ApiError, name: &str) -> ApiError {
 
 /// Stops a branch's endpoints and deletes its data, the latter in the background if it takes long.
 ///
-/// One with children is refused without `keep_children`: callers of earlier versions count on that.
+/// A branch with children is refused without `keep_children`: callers of earlier versions count on
+/// that.
 pub async fn delete(
     state: &SharedState,
     name: &str,
@@ -150,6 +157,7 @@ pub async fn delete(
     if name == MAIN {
         return Err(CatalogError::MainStays.into());
     }
+
     let changing = state.change_lock.lock().await;
     let catalog = state.catalog.get().await?;
     let branch = catalog.branch(name).and_then(|branch| {
@@ -158,6 +166,7 @@ pub async fn delete(
     if !keep_children {
         catalog.check_childless(branch)?;
     }
+
     let kept_for = catalog.branches.descendant_names(branch.timeline_id);
     if !branch.deleting
         && let Err(error) = branch_reconciler::begin_deletion(state, branch).await
@@ -173,6 +182,7 @@ pub async fn delete(
         return Err(ApiError { message, ..error });
     }
     drop(changing);
+
     state.reconciler_wakeup.notify_one();
     Ok(Deleted {
         deleted: name.to_owned(),
@@ -181,7 +191,7 @@ pub async fn delete(
     })
 }
 
-/// Says when a branch is deleted by itself, or that it never is.
+/// Sets when a branch is deleted automatically, or that it never is.
 pub async fn set_expiry(
     state: &SharedState,
     name: &str,
@@ -191,16 +201,18 @@ pub async fn set_expiry(
     if name == MAIN && expiry.seconds.is_some() {
         return Err(CatalogError::MainStays.into());
     }
+
     let _changing = state.change_lock.lock().await;
     let seen = state.catalog.get().await?.live_branch(name)?.clone();
     let set = |branch: &mut Branch| branch.expires_at = expiry.seconds.map(from_now);
     let branch = state.catalog.update(|catalog| Ok(catalog.change_branch(&seen, set)?)).await?;
+
     state.deadlines().set(&branch, expiry::now());
     Ok(branch)
 }
 
-/// Keeps an ephemeral branch for so many seconds, and no longer unless it is renewed again. Only a
-/// new length is stored.
+/// Keeps an ephemeral branch for `seconds`, and no longer unless it is renewed again. The catalog
+/// is written only if the length of the lease changes.
 pub async fn renew(state: &SharedState, name: &str, seconds: u64) -> Result<Branch, ApiError> {
     check_seconds(Some(seconds))?;
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
@@ -211,10 +223,12 @@ pub async fn renew(state: &SharedState, name: &str, seconds: u64) -> Result<Bran
         );
         return Err(ApiError::conflict("branch_not_ephemeral", message));
     }
+
     state.deadlines().renew(&branch);
     if branch.lease_seconds == Some(seconds) {
         return Ok(branch);
     }
+
     state
         .catalog
         .update(|catalog| {

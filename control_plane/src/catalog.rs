@@ -36,7 +36,8 @@ pub struct Catalog {
     pub system_id: u64,
     /// Bytes in a WAL segment.
     pub wal_segment_size: u32,
-    /// The major of Postgres that made the first data, and so that of every branch.
+    /// The major version of Postgres that bootstrapped the cluster, and therefore that of every
+    /// branch.
     #[serde(default, skip_serializing_if = "Major::is_implied")]
     pub postgres_version: Major,
     /// The first superuser's password as generated; a user may have changed it since. Empty in a
@@ -44,11 +45,11 @@ pub struct Catalog {
     pub password: String,
     /// The WAL quorum of every timeline. Deciding a change of it is putting the next catalog.
     pub quorum: Configuration,
-    /// Generation of the last quorum that a recovery began to make. Safekeepers may have heard of
-    /// it even if that never came to its end.
+    /// Generation of the last quorum that a recovery started to form. Safekeepers may have seen
+    /// this generation even if the recovery never finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_generation: Option<Generation>,
-    /// The highest number that a branch ever got, so that none comes twice.
+    /// The highest number that a branch ever got, so that none is used twice.
     pub pg_timeline_id_last: PgTimelineId,
     /// All branches. `catalog_file` stores those that changed.
     #[serde(skip)]
@@ -64,24 +65,28 @@ pub enum CatalogError {
     /// The name is taken.
     #[error("there is a branch '{0}' already")]
     BranchExists(String),
-    /// The name cannot be one.
+    /// The name breaks the rule for branch names.
     #[error("'{0}' cannot be a branch's name: {rule}", rule = branch_name::RULE)]
     BadName(String),
-    /// Without it, `varve up` could never start the cluster again.
+    /// `main` cannot be deleted. Without it, `varve up` could never start the cluster again.
     #[error(
         "the branch 'main' stays for as long as the cluster. For a fresh start beside it, make \
          another branch with 'varve branch create'. On one machine, 'varve down --delete' deletes \
          the whole cluster"
     )]
     MainStays,
-    /// Somebody else was faster.
+    /// A concurrent request changed the branch first.
     #[error(
         "somebody else has restored, replaced or started the branch '{0}' meanwhile: look at it, \
          and repeat the command if it is still right"
     )]
     Changed(String),
     /// Other branches were made from it.
-    #[error("the branch '{name}' has children: delete {} first, or delete it alone with keep_children=true", children.join(", "))]
+    #[error(
+        "the branch '{name}' has children: delete {} first, or delete it alone with \
+         keep_children=true",
+        children.join(", ")
+    )]
     HasChildren {
         /// The name of the branch.
         name: String,
@@ -119,12 +124,12 @@ impl From<CatalogError> for ApiError {
 }
 
 impl Catalog {
-    /// A number for the next quorum, of which no safekeeper can have heard: two quorums with one
-    /// number would decide against each other.
+    /// A generation for the next quorum that no safekeeper can have seen. Two quorums with the same
+    /// generation could make conflicting decisions.
     pub fn next_generation(&self) -> Generation {
         let highest = self
             .recovery_generation
-            .map_or(self.quorum.generation, |begun| begun.max(self.quorum.generation));
+            .map_or(self.quorum.generation, |started| started.max(self.quorum.generation));
         Generation(highest.0 + 1)
     }
 
@@ -193,6 +198,7 @@ impl Catalog {
                     .map(|child| child.name.clone()),
             );
         }
+
         if children.is_empty() {
             Ok(())
         } else {
@@ -205,6 +211,7 @@ impl Catalog {
         if !branch_name::is_valid(name) {
             return Err(CatalogError::BadName(name.into()));
         }
+
         if self.branches.named(name).is_some() {
             Err(CatalogError::BranchExists(name.into()))
         } else {
@@ -232,7 +239,7 @@ impl Catalog {
 
     /// Gives the branch `seen` the timeline of a draft, whose storage is complete, and returns it.
     /// Its old timeline becomes the branch `keep_as`, or is deleted. Refused if its endpoint was
-    /// started since it was seen: that may be writing.
+    /// started since it was seen, because the endpoint may be writing.
     pub fn switch_timeline(
         &mut self,
         seen: &Branch,
@@ -245,6 +252,7 @@ impl Catalog {
             .get(draft)
             .filter(|draft| draft.stage == Stage::Draft && old.generation == seen.generation);
         let draft = draft.ok_or_else(|| CatalogError::Changed(seen.name.clone()))?;
+
         let mut new = Branch {
             timeline_id: draft.timeline_id,
             pg_timeline_id: draft.pg_timeline_id,
@@ -258,6 +266,7 @@ impl Catalog {
             ..old.clone()
         };
         new.note_retention(draft.known_retention());
+
         EndpointKind::ALL
             .into_iter()
             .for_each(|kind| old.set_placement(kind, Placement::default()));
@@ -277,6 +286,7 @@ impl Catalog {
             }
             None => old.hide(),
         }
+
         self.branches.put(old);
         self.branches.put(new.clone());
         Ok(new)
@@ -313,6 +323,7 @@ pub mod tests {
         branches.put(branch("main", 1, 100, None));
         branches.put(branch("dev", 2, 200, Some((1, 200))));
         branches.put(branch("test", 3, 300, Some((2, 300))));
+
         Catalog {
             version: 1,
             epoch: 1,
@@ -372,6 +383,7 @@ pub mod tests {
     fn a_deleted_parent_frees_its_name_and_stays_an_ancestor() {
         let mut catalog = catalog();
         catalog.branches.change(TimelineId([2; 16]), Branch::hide);
+
         assert_eq!(catalog.check_new_name("dev"), Ok(()));
         let test = catalog.branch("test").unwrap();
         assert_eq!(
@@ -380,6 +392,7 @@ pub mod tests {
         );
         assert_eq!(catalog.branches.descendant_names(TimelineId([1; 16])), ["test"]);
         assert_eq!((catalog.live_branches().count(), catalog.needed_branches().count()), (2, 3));
+
         catalog.branches.remove(TimelineId([3; 16]));
         assert_eq!(catalog.needed_branches().count(), 1);
     }
@@ -410,6 +423,7 @@ pub mod tests {
             .unwrap();
         let [first, second, given_up] = [4, 5, 6].map(|id| add_draft(&mut catalog, id));
         catalog.branches.change(given_up, |draft| draft.stage = Stage::Incomplete);
+
         let changed = Err(CatalogError::Changed(MAIN.into()));
         assert_eq!(catalog.switch_timeline(&before_start, first, None), changed);
         assert_eq!(catalog.switch_timeline(&seen, given_up, None), changed);
@@ -417,8 +431,10 @@ pub mod tests {
             catalog.switch_timeline(&seen, first, Some("dev")),
             Err(CatalogError::BranchExists("dev".into()))
         );
+
         let main = catalog.switch_timeline(&seen, first, Some("old")).unwrap();
         assert_eq!(catalog.switch_timeline(&seen, second, None), changed);
+
         let old = catalog.live_branch("old").unwrap();
         assert_eq!(
             (main.timeline_id, main.port, old.timeline_id, old.port),
@@ -432,10 +448,12 @@ pub mod tests {
         let mut catalog = catalog();
         let seen = catalog.branch(MAIN).unwrap().clone();
         let draft = add_draft(&mut catalog, 4);
+
         let main = catalog.switch_timeline(&seen, draft, Some("old")).unwrap();
-        assert!(
-            matches!(catalog.check_childless(&main), Err(CatalogError::HasChildren { children, .. }) if children == ["dev"])
-        );
+        assert!(matches!(
+            catalog.check_childless(&main),
+            Err(CatalogError::HasChildren { children, .. }) if children == ["dev"]
+        ));
     }
 
     #[test]

@@ -1,15 +1,16 @@
 //! One version of the catalog as an object in the bucket: JSON that later versions of Varve may add
 //! to.
 //!
-//! A *snapshot* has all branches. An *edit* has those that changed since the version before, and
-//! names that one's checksum: so an edit that is lost or exchanged is noticed (hazard H-S12).
+//! A *snapshot* has all branches. An *edit* has those that changed since the previous version, and
+//! names that version's checksum, so a lost or substituted edit is detected (hazard H-S12).
 //!
 //! ```text
-//! {"checksum":"1a2b3c4d",        CRC-32C of everything after this comma, in hexadecimal
-//!  "format":2, ...               raised when older programs would misunderstand what follows; the rest: see `Content`
+//! {"checksum":"1a2b3c4d",   CRC-32C of everything after this comma, in hexadecimal
+//!  "format":2,              raised when older programs would misunderstand what follows
+//!  ...}                     the other fields of `Content`
 //! ```
-//! Fields that this program does not know are kept, and written again as they were (hazard H-N18):
-//! so an older control plane takes nothing away that a newer one needs.
+//! Fields that this program does not know are written back unchanged (hazard H-N18), so an older
+//! control plane drops nothing that a newer one needs.
 //!
 //! In format 1 each version is a snapshot, with the fields of `Catalog` at the top and the branches
 //! by name. The first release wrote that without checksum and format.
@@ -29,14 +30,14 @@ use crate::catalog::Catalog;
 
 /// The newest format that this program understands: [`FORMAT_FOR_17`] with a `postgres_version`.
 const FORMAT: u64 = 3;
-/// What it writes for a cluster of PostgreSQL 17, which programs that know no other major can go on
-/// with.
+/// The format written for a cluster of PostgreSQL 17. Programs that know no other major version can
+/// still use it.
 const FORMAT_FOR_17: u64 = 2;
-/// A snapshot follows after so many edits, or after one edit for every [`BRANCHES_PER_EDIT`]
+/// A snapshot follows after this number of edits, or after one edit for every [`BRANCHES_PER_EDIT`]
 /// branches if that is more.
 pub const EDITS_MIN: u64 = 64;
-/// Snapshots add so many branches to the average change, however many there are. With a smaller
-/// number, a start has more edits to read.
+/// Amortized over all changes, snapshots add this number of branches to each, whatever the size of
+/// the catalog. With a smaller number, a start has more edits to read.
 const BRANCHES_PER_EDIT: u64 = 8;
 /// How each catalog with a checksum begins. The checksum itself follows, then `",` and the content
 /// that it covers.
@@ -64,16 +65,16 @@ fn damaged(reason: impl std::fmt::Display) -> CatalogFileError {
     CatalogFileError::Damaged(reason.to_string())
 }
 
-/// What an object holds behind its checksum.
+/// What an object holds after its checksum.
 #[derive(Default, Serialize, Deserialize)]
 struct Content {
     format: u64,
-    /// The first release does not look at `format`. It needs a number here, and quotes this text
-    /// when it refuses to start (hazard H-S6).
+    /// The first release ignores `format`. It expects a number here, and quotes this text when it
+    /// refuses to start (hazard H-S6).
     version: String,
     /// The checksum of the version before.
     previous: Option<String>,
-    /// The version of the newest snapshot: this one's own, or the one that its edits begin with.
+    /// The version of the newest snapshot: this one's own, or the one that this edit builds on.
     snapshot: u64,
     /// The whole `Catalog` but its branches.
     cluster: Value,
@@ -81,9 +82,9 @@ struct Content {
     branches: Vec<Branch>,
     /// In an edit, the timelines whose branches are gone.
     removed: Vec<TimelineId>,
-    /// In a snapshot, the versions that can be deleted once it counts.
+    /// In a snapshot, the versions that can be deleted once the snapshot is committed.
     replaces: Vec<u64>,
-    /// Its writer keeps `Branch::retention` up to date. Earlier versions copy that field, and
+    /// The writer keeps `Branch::retention` up to date. Earlier versions copy that field, and
     /// change the pageserver's retention regardless.
     #[serde(default)]
     notes_retention: bool,
@@ -130,6 +131,7 @@ impl Object {
         struct Head {
             format: Option<u64>,
         }
+
         let after_beginning = bytes.strip_prefix(BEGINNING.as_bytes());
         let checked = after_beginning
             .and_then(|text| Some((text.get(..CHECKSUM_LEN)?, text.get(CHECKSUM_LEN + 2..)?)));
@@ -137,6 +139,7 @@ impl Object {
         if checked.is_some_and(|(stored, _)| stored != checksum.as_bytes()) {
             return Err(damaged("its checksum does not match"));
         }
+
         let content: Content = match parse::<Head>(bytes)?.format {
             Some(newer) if newer > FORMAT => return Err(CatalogFileError::Newer(newer)),
             Some(_) if checked.is_none() => return Err(damaged("it has no checksum")),
@@ -157,7 +160,7 @@ impl Object {
         self.checksum == file.checksum && self.cluster.nonce == file.catalog.nonce
     }
 
-    /// Whether whoever wrote this went on from `file`.
+    /// Whether this object is the direct successor of `file`.
     pub fn follows(&self, file: &CatalogFile) -> bool {
         self.content.previous.as_ref() == Some(&file.checksum)
             && self.cluster.version == file.catalog.version + 1
@@ -171,6 +174,7 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CatalogFileError> {
 fn from_format_1(mut fields: serde_json::Map<String, Value>) -> Result<Content, CatalogFileError> {
     fields.remove("checksum");
     fields.remove("format");
+
     let by_name: BTreeMap<String, Branch> =
         serde_json::from_value(fields.remove("branches").unwrap_or_default()).map_err(damaged)?;
     let ids: BTreeMap<TimelineId, BranchId> = by_name
@@ -180,11 +184,12 @@ fn from_format_1(mut fields: serde_json::Map<String, Value>) -> Result<Content, 
     let branches = by_name.into_values().map(|branch| Branch {
         branch_id: ids[&branch.timeline_id],
         parent_id: branch.ancestor.and_then(|ancestor| ids.get(&ancestor.timeline_id).copied()),
-        // Nobody noted whether making it came to an end. Only the first branch had its storage
-        // before it was in the catalog.
+        // Format 1 does not record whether a branch's creation finished. Only the first branch had
+        // its storage before it was in the catalog.
         stage: if branch.ancestor.is_some() { Stage::Incomplete } else { Stage::Complete },
         ..branch
     });
+
     let snapshot = fields.get("version").and_then(Value::as_u64).unwrap_or_default();
     Ok(Content {
         format: 1,
@@ -209,6 +214,7 @@ impl CatalogFile {
                 object.cluster.version
             )));
         }
+
         let Object { content, cluster, checksum } = object;
         let replaceable =
             before.as_ref().map(|before| before.replaceable_with(&cluster)).unwrap_or_default();
@@ -216,7 +222,8 @@ impl CatalogFile {
             Some(before) => (Arc::unwrap_or_clone(before.catalog).branches, before.replaced),
             None => (BranchTree::default(), content.replaces),
         };
-        // All go first, since a name may pass from one to another.
+
+        // Remove all changed branches before adding any, since a name may pass from one to another.
         content
             .branches
             .iter()
@@ -224,6 +231,7 @@ impl CatalogFile {
             .chain(content.removed)
             .for_each(|id| branches.remove(id));
         content.branches.into_iter().for_each(|branch| branches.put(branch));
+
         if !content.notes_retention {
             let noted: Vec<TimelineId> = branches
                 .watched()
@@ -235,6 +243,7 @@ impl CatalogFile {
                 .for_each(|id| branches.change(id, |branch| branch.note_retention(None)));
         }
         branches.take_changed();
+
         let unknown = Unknown::of(content.cluster, &value_of(&cluster)).unwrap_or_default();
         let catalog = Arc::new(Catalog { branches, ..cluster });
         Ok(CatalogFile {
@@ -262,6 +271,7 @@ impl CatalogFile {
             ..Content::default()
         };
         unknown.restore(&mut content.cluster);
+
         let changed = catalog.branches.take_changed();
         let mut replaceable =
             before.map(|before| before.replaceable_with(&catalog)).unwrap_or_default();
@@ -283,12 +293,14 @@ impl CatalogFile {
                 content.replaces.clone()
             }
         };
+
         let text = serde_json::to_string(&content)
             .unwrap_or_else(|error| unreachable!("a catalog is plain data: {error}"));
         let fields =
             text.strip_prefix('{').unwrap_or_else(|| unreachable!("a catalog is an object"));
         let checksum = checksum(fields.as_bytes());
         let bytes = format!("{BEGINNING}{checksum}\",{fields}").into();
+
         let catalog = Arc::new(catalog);
         (
             CatalogFile {
@@ -314,7 +326,7 @@ impl CatalogFile {
         versions
     }
 
-    /// Whether older programs can still read it.
+    /// Whether older programs can still read this version.
     pub fn has_old_format(&self) -> bool {
         self.format < FORMAT_FOR_17
     }
@@ -341,8 +353,8 @@ impl Default for Unknown {
 }
 
 impl Unknown {
-    /// The fields that `stored` has and `known` lacks: that is the same value as this program
-    /// writes it. Lists are not looked into.
+    /// The fields that `stored` has and `known` lacks, where `known` is the same value as this
+    /// program would write it. Arrays are not searched.
     fn of(stored: Value, known: &Value) -> Option<Unknown> {
         let (Value::Object(stored), Value::Object(known)) = (stored, known) else { return None };
         let fields = stored.into_iter().filter_map(|(name, value)| match known.get(&name) {
@@ -377,14 +389,20 @@ pub mod tests {
 
     /// As the first release wrote it.
     pub const FIRST: &str = r#"{
-  "version": 16, "epoch": 1, "epoch_start": 1, "nonce": 10240166332769882101, "tenant_id": "f8db5da11bab5d6a487f4066b9a16615",
+  "version": 16, "epoch": 1, "epoch_start": 1, "nonce": 10240166332769882101,
+  "tenant_id": "f8db5da11bab5d6a487f4066b9a16615",
   "system_id": 7722351516503962353, "wal_segment_size": 16777216, "password": "HU7f",
-  "quorum": { "generation": 1, "members": [{ "node_id": 1, "incarnation": "d3cfc218612136dcef05acb69bd33dc3" }] },
+  "quorum": {
+    "generation": 1,
+    "members": [{ "node_id": 1, "incarnation": "d3cfc218612136dcef05acb69bd33dc3" }]
+  },
   "pg_timeline_id_last": 5,
   "branches": {
     "main": {
-      "name": "main", "timeline_id": "0827f29edf145a0166dda93ea35dfa9c", "pg_timeline_id": 1, "ancestor": null, "start_lsn": "0/147D450",
-      "prev_record_lsn": "0/147D3D8", "created_at": "2026-12-23T04:27:56.759692722Z", "ephemeral": false, "generation": 1, "quorum_term": 0,
+      "name": "main", "timeline_id": "0827f29edf145a0166dda93ea35dfa9c", "pg_timeline_id": 1,
+      "ancestor": null, "start_lsn": "0/147D450", "prev_record_lsn": "0/147D3D8",
+      "created_at": "2026-12-23T04:27:56.759692722Z", "ephemeral": false,
+      "generation": 1, "quorum_term": 0,
       "port": 28537, "replica_port": 0, "deleting": false
     }
   }
@@ -434,8 +452,10 @@ pub mod tests {
                 .unwrap();
             catalog.branches.remove(TimelineId([3; 16]));
         });
+
         let found = read(read(None, &snapshot).ok(), &edit).unwrap();
         assert!(found.catalog.branches.all().eq(second.catalog.branches.all()));
+
         let (another, _) = CatalogFile::write(None, Catalog { nonce: 1, ..catalog() });
         assert!(read(Some(another), &edit).is_err() && read(None, &edit).is_err());
     }
@@ -449,6 +469,7 @@ pub mod tests {
         catalog.branches.change(main, |main| main.note_retention(retention));
         let (first, snapshot) = CatalogFile::write(None, catalog);
         let edit = String::from_utf8(change(&first, |_| {}).1.into()).unwrap();
+
         let known_after = |edit: &str| {
             let file = read(read(None, &snapshot).ok(), edit.as_bytes()).unwrap();
             file.catalog.branches.get(main).unwrap().known_retention()
@@ -481,6 +502,7 @@ pub mod tests {
             written += bytes.len();
             file = next;
         }
+
         assert!(written / 3000 < 5000, "{written}");
     }
 
@@ -489,12 +511,14 @@ pub mod tests {
         let newer = FIRST
             .replace("\"epoch\": 1,", "\"epoch\": 1, \"regions\": [1, 2],")
             .replace("\"port\": 28537", "\"port\": 28537, \"owner\": { \"node\": 3 }");
+
         let (_, snapshot) = change(&read(None, newer.as_bytes()).unwrap(), |_| {});
         let file = read(None, &snapshot).unwrap();
         let main = file.catalog.branch("main").unwrap().timeline_id;
         let (_, edit) =
             change(&file, |catalog| catalog.branches.change(main, |main| main.port = 1));
         let written: Value = serde_json::from_slice(&edit).unwrap();
+
         assert_eq!(
             (&written["cluster"]["regions"], &written["branches"][0]["owner"]),
             (&json!([1, 2]), &json!({ "node": 3 }))
@@ -509,6 +533,7 @@ pub mod tests {
             damaged[at] ^= 1;
             assert!(read(None, &damaged).is_err(), "a changed byte at {at}");
         }
+
         assert!(read(None, &written.as_bytes()[..written.len() - 1]).is_err());
         let newer = FIRST.replace("\"epoch\": 1,", "\"epoch\": 1, \"format\": 4,");
         let message = read(None, newer.as_bytes()).unwrap_err().to_string();

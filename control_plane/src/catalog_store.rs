@@ -1,39 +1,40 @@
-//! Keeps the catalog in the object store: one new object for each change, created only if nobody
-//! else took its number.
+//! Keeps the catalog in the object store: one new object for each change, created only if no other
+//! writer has taken its version number.
 //!
 //! Keys are `TENANT/catalog/` + the version counted down from the largest number, in 16 hexadecimal
 //! digits, so the newest sorts first.
 //!
 //! # Two control planes
-//! Each begins a new *epoch* with its first change, and again after another one wrote in between:
-//! it finds the number of its next change taken, reads the newest catalog, and makes the change
-//! again on that.
+//! A control plane starts a new *epoch* with its first change, and again after another control
+//! plane wrote in between. In that case it finds its next version number taken, reads the newest
+//! catalog, and applies the change again to that catalog.
 //!
 //! A control plane that slept for long may try to put its next version once more, and must find
 //! that number taken (hazard H-D1). So the first version of each epoch is never deleted, nor is the
 //! last one before it. All others are deleted when a later snapshot is there.
 //!
-//! Whoever begins an epoch may have read a version that was overtaken, and find the next number
-//! free because it was written and deleted meanwhile. So the first put of an epoch counts only if
-//! nothing newer is there after it, or if the next version begins another epoch on top of it.
+//! A control plane that starts an epoch may have read a stale version, and find the next number
+//! free because that version was written and deleted meanwhile. So the first put of an epoch counts
+//! only if nothing newer is there after it, or if the next version starts another epoch on top of
+//! it.
 //!
 //! # An older format
 //! The first thing that a control plane does with such a catalog is to put the next version, a
 //! snapshot in today's format. That begins an epoch, so it stays: older programs find their next
 //! number taken, or a newest object that they refuse (hazard H-S6).
 //!
-//! # A bucket that is away, or another one
-//! The control plane runs without a catalog too: it still looks after the storage roles. A bucket
+//! # An unreachable or outdated bucket
+//! The control plane also runs without a catalog, and still supervises the storage roles. A bucket
 //! whose newest catalog is older than one that this machine has seen is not mounted, or was
-//! restored from a copy (hazard H-N4). Nothing is written there, least of all a new cluster's first
-//! data, until people have decided.
+//! restored from a copy (hazard H-N4). Nothing is written there, and above all no new cluster is
+//! bootstrapped, until an operator has decided what to do.
 //!
 //! # Crash story
-//! Dying before the put: nothing happened. After it, before the answer: the change is there, and
-//! whoever repeats it finds it made. If this process lives and the answer got lost, the outcome is
-//! open: the same object is put again before anything else, which settles whether the change counts
-//! (hazard H-D10). What a crash leaves of the versions before a snapshot is deleted when the next
-//! epoch begins.
+//! A crash before the put changes nothing. After a crash between the put and its answer the change
+//! is stored, and a repeated request finds it already made. If this process lives and the answer is
+//! lost, the outcome is open: the same object is put again before anything else, which settles
+//! whether the change counts (hazard H-D10). Versions before a snapshot that a crash leaves behind
+//! are deleted when the next epoch begins.
 //!
 //! So a put that failed may still count, long after its command has ended. To make that rare, each
 //! change first reads from the store: if that fails, nothing is put, and nothing happens later. If
@@ -60,13 +61,14 @@ use crate::branch::Branch;
 use crate::catalog::Catalog;
 use crate::catalog_file::{CatalogFile, CatalogFileError, Object};
 
-/// How often a change is made again because others were faster, before its caller gets an error.
+/// How often a change is retried because other writers were faster, before its caller gets an
+/// error.
 const ATTEMPTS: usize = 20;
 /// Edits that are fetched at the same time.
 const PARALLEL: usize = 32;
 /// Longest wait for the read before a change.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-/// A put that is under way for longer is named as unsettled.
+/// A put that is under way for longer is reported as unsettled.
 const SLOW_PUT: Duration = Duration::from_secs(5);
 
 /// The newest catalog, and the only way to change it.
@@ -79,11 +81,11 @@ pub struct CatalogStore {
     /// The newest catalog that was read or written, `None` before the cluster has data, or why it
     /// cannot be read.
     current: RwLock<Result<Option<Arc<CatalogFile>>, String>>,
-    /// Tells of each change of `current`.
+    /// Signals each change of `current`.
     changed: watch::Sender<()>,
     writer: Mutex<Writer>,
-    /// What [`Writer::pending`] would change. Apart from it, because the writer stays locked while
-    /// a put hangs.
+    /// What [`Writer::pending`] would change. Kept outside the writer, which stays locked while a
+    /// put hangs.
     unsettled: parking_lot::Mutex<Option<Unsettled>>,
 }
 
@@ -91,14 +93,14 @@ pub struct CatalogStore {
 struct Unsettled {
     before: Arc<Catalog>,
     after: Arc<Catalog>,
-    /// From when on it is worth mentioning.
+    /// When to start reporting the change.
     named_from: Instant,
 }
 
 #[derive(Default)]
 struct Writer {
-    /// The nonce of the last version that this process wrote. Its epoch goes on for as long as that
-    /// one is the newest.
+    /// The nonce of the last version that this process wrote. The process's epoch continues for as
+    /// long as that version is the newest.
     last_nonce: Option<u64>,
     /// A put whose outcome is unknown.
     pending: Option<(Arc<CatalogFile>, Bytes)>,
@@ -156,6 +158,7 @@ impl CatalogStore {
             self.settle_pending(&mut writer).await?;
             self.reload().await?;
         }
+
         drop(writer);
         self.migrate().await
     }
@@ -173,13 +176,13 @@ impl CatalogStore {
         self.check_store().await
     }
 
-    /// Tells whenever [`CatalogStore::get`] may have something newer.
+    /// Signals whenever [`CatalogStore::get`] may have something newer.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// Decides a change whose outcome is open, if there is one: it must not lie in wait for the
-    /// next change, which may be days away.
+    /// Decides a change whose outcome is open, if there is one. Otherwise it would take effect only
+    /// with the next change, which may be days away.
     pub async fn settle(&self) -> Result<(), ApiError> {
         let is_open = self.writer.lock().await.pending.is_some();
         if is_open { self.refresh().await } else { Ok(()) }
@@ -194,7 +197,7 @@ impl CatalogStore {
         self.unsettled().as_ref().is_some_and(|change| Instant::now() >= change.named_from)
     }
 
-    /// What such a put does if it counts, unless users would notice nothing.
+    /// Describes what a failed or hanging put would change; `None` if users would notice nothing.
     pub fn unsettled_change(&self) -> Option<String> {
         let change =
             self.unsettled().clone().filter(|change| Instant::now() >= change.named_from)?;
@@ -235,6 +238,7 @@ impl CatalogStore {
                 return read.map(Some);
             }
         }
+
         anyhow::bail!("other control planes change it all the time: try again, or stop them")
     }
 
@@ -245,7 +249,8 @@ impl CatalogStore {
         if let Some(known) = known.clone().filter(|known| last.is_last_of(known)) {
             return Ok(known);
         }
-        // Nodes follow each change: they read the edits since their last look, not all since the
+
+        // Nodes follow each change: they read the edits since their last poll, not all since the
         // snapshot.
         let mut versions = last.builds_on();
         let mut file = None;
@@ -258,6 +263,7 @@ impl CatalogStore {
             versions.start = known.catalog.version + 1;
             file = Some(CatalogFile::clone(&known));
         }
+
         let mut earlier = futures::stream::iter(versions)
             .map(|version| self.read_object(key(self.tenant_id, version)))
             .buffered(PARALLEL);
@@ -282,6 +288,7 @@ impl CatalogStore {
         let newest = newest.map_err(|error| {
             ApiError::unavailable("object_store", format!("the catalog cannot be read: {error:#}"))
         })?;
+
         let found = newest.as_ref().map_or(0, |file| file.catalog.version);
         let seen = self.version_seen();
         if found < seen {
@@ -293,6 +300,7 @@ impl CatalogStore {
             );
             return Err(ApiError::unavailable("object_store_older", message));
         }
+
         if found > seen {
             self.remember_version(found);
         }
@@ -352,6 +360,7 @@ impl CatalogStore {
             drop(writer);
             return self.migrate().await;
         }
+
         Err(ApiError::conflict(
             "catalog_exists",
             "another control plane has just made this cluster's first data: try again",
@@ -437,6 +446,7 @@ impl CatalogStore {
             catalog.epoch += 1;
             catalog.epoch_start = catalog.version;
         }
+
         catalog.nonce = rand::random();
         let (file, bytes) = CatalogFile::write(before, catalog);
         let named_from = Instant::now() + SLOW_PUT;
@@ -446,6 +456,7 @@ impl CatalogStore {
             named_from,
         });
         writer.pending = Some((Arc::new(file), bytes));
+
         let error = match self.settle_pending(writer).await {
             Ok(counts) => return Ok(counts),
             Err(error) => error,
@@ -466,6 +477,7 @@ impl CatalogStore {
     /// an open put, `true`.
     async fn settle_pending(&self, writer: &mut Writer) -> Result<bool, ApiError> {
         let Some((file, bytes)) = writer.pending.clone() else { return Ok(true) };
+
         let version = file.catalog.version;
         let key = key(self.tenant_id, version);
         let mut counts = bucket::put_once(&*self.bucket, &key, bytes)
@@ -477,6 +489,7 @@ impl CatalogStore {
             is_newest = self.newest_key().await.map_err(|error| not_written(&error))? == Some(key);
             counts = is_newest || self.has_successor(&file).await?;
         }
+
         writer.pending = None;
         *self.unsettled() = None;
         writer.last_nonce = is_newest.then_some(file.catalog.nonce);
@@ -485,10 +498,12 @@ impl CatalogStore {
             self.reload().await?;
             return Ok(false);
         }
+
         if self.file().await.is_ok_and(|current| current.catalog.version > version) {
             // The put had landed long ago, and later versions were read since.
             return Ok(true);
         }
+
         *self.current.write().await = Ok(Some(file.clone()));
         self.changed.send_replace(());
         if is_newest {
@@ -504,7 +519,8 @@ impl CatalogStore {
         Ok(true)
     }
 
-    /// Deletes versions that a snapshot has replaced. What stays after an error is read by nobody.
+    /// Deletes versions that a snapshot has replaced. Any that an error leaves behind are never
+    /// read.
     async fn delete(&self, versions: &[u64]) {
         let keys: Vec<String> =
             versions.iter().map(|version| key(self.tenant_id, *version)).collect();
@@ -513,7 +529,7 @@ impl CatalogStore {
         }
     }
 
-    /// Whether another control plane went on from `first`, the first version of an epoch.
+    /// Whether another control plane has built on `first`, the first version of an epoch.
     ///
     /// If so, the next version begins the next epoch, and is never deleted. If `first` took a
     /// number that was free only because its object had been deleted, the next version names that
@@ -539,7 +555,7 @@ mod tests {
 
     const TENANT: TenantId = TenantId([7; 16]);
 
-    /// On a machine that remembers nothing.
+    /// Opens the store as a machine would that remembers no version.
     async fn open(bucket: &Arc<dyn Bucket>) -> CatalogStore {
         CatalogStore::open(bucket.clone(), TENANT, PathBuf::from("/dev/null")).await
     }
@@ -556,15 +572,19 @@ mod tests {
         let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
         let first = open(&bucket).await;
         first.create(catalog()).await.unwrap();
+
         for version in 2..10 {
             assert_eq!(change(&first).await.unwrap(), version);
         }
+
         let second = open(&bucket).await;
         for version in 10..68 {
             assert_eq!(change(&second).await.unwrap(), version);
         }
+
         let kept = bucket.list(&format!("{TENANT}/catalog/"), usize::MAX).await.unwrap();
         assert_eq!(kept, [67, 66, 10, 9, 1].map(|version| key(TENANT, version)));
+
         for version in [68, 70, 72] {
             assert_eq!(
                 (change(&first).await.unwrap(), change(&second).await.unwrap()),
@@ -574,8 +594,8 @@ mod tests {
         assert_eq!(open(&bucket).await.get().await.unwrap().version, 73);
     }
 
-    /// The number after the one that a control plane read was written and deleted before its first
-    /// change: the free place is a trap.
+    /// The version after the one that a control plane read was written and deleted before that
+    /// control plane's first change. The number is free, but a put there must not count.
     #[tokio::test]
     async fn a_change_in_a_place_that_was_deleted_does_not_count() {
         let dir = tempfile::tempdir().unwrap();
@@ -583,11 +603,13 @@ mod tests {
         let first = open(&bucket).await;
         first.create(catalog()).await.unwrap();
         change(&first).await.unwrap();
+
         let second = open(&bucket).await;
         for _ in 0..EDITS_MIN {
             change(&first).await.unwrap();
         }
         assert!(bucket.get(&key(TENANT, 3)).await.is_err(), "version 3 came and went");
+
         // As if that had happened right after the read with which a change begins.
         let made =
             second.apply(&mut *second.writer.lock().await, |catalog| Ok(catalog.version + 1)).await;
@@ -595,7 +617,7 @@ mod tests {
         assert_eq!(change(&first).await.unwrap(), EDITS_MIN + 4);
     }
 
-    /// Redone, it would find its own branch, and fail.
+    /// If the change were redone, it would find its own branch, and fail.
     #[tokio::test]
     async fn a_first_change_that_another_one_built_on_is_not_redone() {
         let dir = tempfile::tempdir().unwrap();
@@ -603,6 +625,7 @@ mod tests {
         open(&bucket).await.create(catalog()).await.unwrap();
         let store = open(&bucket).await;
         let before = store.get().await.unwrap();
+
         let first = Catalog {
             version: 2,
             epoch: before.epoch + 1,
@@ -613,10 +636,12 @@ mod tests {
         let (first, bytes) = CatalogFile::write(Some(&store.file().await.unwrap()), first);
         assert!(bucket::put_once(&*bucket, &key(TENANT, 2), bytes.clone()).await.unwrap());
         assert_eq!(change(&open(&bucket).await).await.unwrap(), 3);
+
         let mut writer = store.writer.lock().await;
         writer.pending = Some((Arc::new(first), bytes));
         assert!(store.settle_pending(&mut writer).await.unwrap());
         drop(writer);
+
         assert_eq!(store.get().await.unwrap().version, 3);
         assert_eq!(change(&store).await.unwrap(), 4);
     }
@@ -628,6 +653,7 @@ mod tests {
         let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
         let store = open(&bucket).await;
         store.create(catalog()).await.unwrap();
+
         let newest = store.get().await.unwrap();
         let (next, bytes) = CatalogFile::write(
             Some(&store.file().await.unwrap()),
@@ -635,19 +661,23 @@ mod tests {
         );
         assert!(bucket::put_once(&*bucket, &key(TENANT, 2), bytes.clone()).await.unwrap());
         store.writer.lock().await.pending = Some((Arc::new(next), bytes));
+
         assert_eq!(change(&store).await.unwrap(), 3);
     }
 
-    /// Going on in the other one's epoch, it would later delete the version that fences that one.
+    /// If it continued the other writer's epoch, a control plane would later delete the version
+    /// that fences that writer.
     #[tokio::test]
     async fn who_reads_another_ones_change_begins_a_new_epoch() {
         let dir = tempfile::tempdir().unwrap();
         let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
         let first = open(&bucket).await;
         first.create(catalog()).await.unwrap();
+
         change(&open(&bucket).await).await.unwrap();
         first.refresh().await.unwrap();
         change(&first).await.unwrap();
+
         assert_eq!(first.get().await.unwrap().epoch_start, 3);
     }
 
@@ -662,9 +692,11 @@ mod tests {
         let (path, away) = (dir.path().join("objects"), dir.path().join("away"));
         let store = open(&bucket::open(&path.display().to_string()).await.unwrap()).await;
         store.create(catalog()).await.unwrap();
+
         std::fs::rename(&path, &away).unwrap();
         assert_eq!(delete_dev(&store).await.unwrap_err().code, "object_store");
         assert_eq!(store.unsettled_change(), None);
+
         std::fs::rename(&away, &path).unwrap();
         store.settle().await.unwrap();
         assert_eq!(store.get().await.unwrap().version, 1);
@@ -676,9 +708,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = open(&bucket::open(&dir.path().display().to_string()).await.unwrap()).await;
         store.create(catalog()).await.unwrap();
+
         // Reads work, and the put of the next version fails.
         let obstacle = dir.path().join(key(TENANT, 2));
         std::fs::create_dir(&obstacle).unwrap();
+
         assert!(
             delete_dev(&store)
                 .await
@@ -694,15 +728,18 @@ mod tests {
         assert_eq!((store.get().await.unwrap().version, store.unsettled_change()), (2, None));
     }
 
-    /// H-N4: no poll has to find this out first.
+    /// H-N4: the change itself detects this, without an earlier poll.
     #[tokio::test]
     async fn a_bucket_that_goes_back_under_a_running_control_plane_gets_no_writes() {
-        let (dir, memory) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let memory = tempfile::NamedTempFile::new().unwrap();
         let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
         let store = CatalogStore::open(bucket.clone(), TENANT, memory.path().into()).await;
         store.create(catalog()).await.unwrap();
+
         change(&store).await.unwrap();
         bucket.delete(&key(TENANT, 2)).await.unwrap();
+
         assert_eq!(change(&store).await.unwrap_err().code, "object_store_older");
         assert_eq!(store.newest_key().await.unwrap(), Some(key(TENANT, 1)));
     }
@@ -715,6 +752,7 @@ mod tests {
         let store = open(&bucket).await;
         store.create(catalog()).await.unwrap();
         while change(&store).await.unwrap() < 5 {}
+
         for lost in (1..5).map(|version| key(TENANT, version)) {
             let bytes = bucket.get(&lost).await.unwrap();
             bucket.delete(&lost).await.unwrap();
@@ -728,6 +766,7 @@ mod tests {
             );
             bucket.put_if_absent(&lost, bytes).await.unwrap();
         }
+
         assert_eq!(open(&bucket).await.get().await.unwrap().version, 5);
     }
 
@@ -738,10 +777,12 @@ mod tests {
         let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
         bucket.put_if_absent(&key(TENANT, 16), FIRST.into()).await.unwrap();
         let store = open(&bucket).await;
+
         store.migrate().await.unwrap();
         store.refresh().await.unwrap();
         assert_eq!(store.get().await.unwrap().version, 17);
         assert!(bucket.get(&format!("{TENANT}/format/2")).await.is_ok());
+
         while change(&store).await.unwrap() < 100 {}
         for version in [17, 100] {
             // That release parses the whole object as a catalog, and passes over what it does not
@@ -782,6 +823,7 @@ mod tests {
             (store.refresh().await.unwrap_err().code, store.get().await.unwrap_err().code),
             ("object_store_older", "object_store")
         );
+
         std::fs::remove_file(memory).unwrap();
         store.refresh().await.unwrap();
         assert!(store.trouble().await.is_none());

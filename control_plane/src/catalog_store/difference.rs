@@ -13,6 +13,7 @@ pub fn describe(before: &Catalog, after: &Catalog) -> Option<String> {
     if before.quorum != after.quorum {
         changes.push("changing the safekeepers".to_owned());
     }
+
     changes.extend(
         before
             .live_branches()
@@ -59,12 +60,14 @@ mod tests {
 
     #[test]
     fn a_change_is_named_as_its_user_asked_for_it() {
-        let (before, dev) = (catalog(), TimelineId([2; 16]));
+        let before = catalog();
+        let dev = TimelineId([2; 16]);
         let changed = |change: fn(&mut Branch)| {
             let mut after = before.clone();
             after.branches.change(dev, change);
             after
         };
+
         assert_eq!(describe(&before, &changed(|_| {})), None);
         assert_eq!(
             describe(&before, &changed(|dev| dev.deleting = true)).unwrap(),

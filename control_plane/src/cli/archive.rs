@@ -20,8 +20,8 @@ use crate::settings::StoreLocation;
 
 /// The file is not archived. For Postgres that is the end of the WAL.
 const EXIT_NOT_ARCHIVED: u8 = 3;
-/// Any other failure of `fetch`. Only a code above 125 keeps Postgres from taking it for the end of
-/// the WAL, and opening for writes.
+/// Any other failure of `fetch`. Only a code above 125 keeps Postgres from mistaking the failure
+/// for the end of the WAL and opening for writes.
 const EXIT_STOP_RECOVERY: u8 = 200;
 
 /// Subcommands of `varve archive`.
@@ -33,8 +33,8 @@ pub enum Archive {
         #[arg(default_value = "main")]
         branch: String,
     },
-    /// List the physical replication slots that the safekeepers have for a branch, and from where
-    /// on they keep WAL.
+    /// List the physical replication slots that the safekeepers have for a branch, and the oldest
+    /// WAL that each keeps.
     Slots {
         /// The branch.
         #[arg(default_value = "main")]
@@ -114,6 +114,7 @@ async fn open(options: &Options, name: &str) -> anyhow::Result<(archive::Archive
     // read.
     let catalogs = CatalogStore::open(bucket.clone(), store.tenant_id, "/dev/null".into()).await;
     let catalog = catalogs.get().await.map_err(|error| anyhow!(error.message))?;
+
     let mut stretches: Vec<Stretch> = catalog
         .branches
         .lineage(catalog.live_branch(name)?)
@@ -124,6 +125,7 @@ async fn open(options: &Options, name: &str) -> anyhow::Result<(archive::Archive
         })
         .collect();
     stretches.reverse();
+
     Ok((
         archive::Archive::new(bucket, store.tenant_id),
         Lineage { stretches, segment_size: catalog.wal_segment_size },
@@ -135,6 +137,7 @@ async fn verify(options: &Options, branch: String) -> anyhow::Result<()> {
     let Some(own) = lineage.stretches.last() else {
         unreachable!("a lineage ends with its branch")
     };
+
     let bar =
         if std::io::stderr().is_terminal() { ProgressBar::new(0) } else { ProgressBar::hidden() };
     bar.set_style(ProgressStyle::with_template("{bar:40} {pos}/{len} segments, {eta} left")?);
@@ -142,6 +145,7 @@ async fn verify(options: &Options, branch: String) -> anyhow::Result<()> {
         bar.set_length(all as u64);
         bar.set_position(done as u64);
     };
+
     let archive::Findings { start_lsn, segments, records, end_lsn } = archive::verify(
         &archive,
         own.timeline_id,
@@ -151,6 +155,7 @@ async fn verify(options: &Options, branch: String) -> anyhow::Result<()> {
     )
     .await?;
     bar.finish_and_clear();
+
     if options.json {
         return print_json(&Verified { branch, start_lsn, end_lsn, segments, records });
     }
@@ -190,6 +195,7 @@ async fn fetch(
         "'{file}' is neither a WAL segment like 0000000100000000000000A3 nor a history file like \
          00000002.history"
     );
+
     let (content, end_lsn, whole) = if let Some(history) = lineage.history(file) {
         (history.into_bytes(), None, true)
     } else if let Some(restored) = lineage.segment(&archive, file).await? {
@@ -204,12 +210,14 @@ async fn fetch(
         warn(format_args!("{file} is not in the archive of '{branch}'"));
         return Ok(ExitCode::from(EXIT_NOT_ARCHIVED));
     };
-    // All data passes through the WAL, so it is for nobody else to read.
+
+    // All data passes through the WAL, so only the owner may read the file.
     let target =
         std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
     target
         .and_then(|mut target| target.write_all(&content))
         .with_context(|| format!("cannot write {}", path.display()))?;
+
     if options.json {
         print_json(&Fetched { file, path, end_lsn, whole })?;
     }

@@ -40,7 +40,7 @@ pub enum Branch {
         /// The branch that it comes from.
         #[arg(long, value_name = "PARENT", default_value = "main")]
         from: String,
-        /// Where it leaves: an LSN (0/16B3748) or a time ("2026-11-22 10:00:00+01", "yesterday
+        /// The branch point: an LSN (0/16B3748) or a time ("2026-11-22 10:00:00+01", "yesterday
         /// 17:30", "5 minutes ago") [default: now]
         #[arg(long, value_name = "LSN|TIME")]
         at: Option<String>,
@@ -50,7 +50,9 @@ pub enum Branch {
     /// List all branches.
     List,
     /// Change how far back a branch's history reaches, or when the branch expires.
-    #[command(group = ArgGroup::new("change").args(["history", "expires"]).required(true).multiple(true))]
+    #[command(
+        group = ArgGroup::new("change").args(["history", "expires"]).required(true).multiple(true)
+    )]
     Set {
         /// The branch.
         #[arg(value_name = "BRANCH")]
@@ -103,13 +105,14 @@ pub enum Branch {
     },
 }
 
-/// What can be said of a branch when it is made, or later.
+/// Settings of a branch, given at its creation or later.
 #[derive(Args)]
 pub struct Settings {
-    /// How far back it can be read and restored: 12h, 30d; 'default' is the cluster's window.
+    /// How far back it can be read and restored: 12h, 30d; 'default' is the cluster's retention
+    /// period.
     #[arg(long, value_name = "DURATION|default", value_parser = duration::seconds_or("default"))]
     history: Option<Choice>,
-    /// Delete it so long from now or at this time, even if it is in use: 90min, 3d, 2026-12-31.
+    /// Delete it after this duration or at this time, even if it is in use: 90min, 3d, 2026-12-31.
     #[arg(long, value_name = "DURATION|TIME|never", value_parser = moment::expiry)]
     expires: Option<Choice>,
 }
@@ -148,7 +151,7 @@ impl Branch {
     }
 }
 
-/// Where the management API has the branch `name`.
+/// The path of the branch `name` in the management API.
 pub fn path_of(name: &str) -> anyhow::Result<String> {
     Ok(format!("/v1/branches/{}", in_url(name)?))
 }
@@ -208,7 +211,7 @@ fn restore(
 
     if keep_as.is_none() {
         confirm::ask(options, || {
-            // Nobody is asked about a moment that is refused.
+            // Resolve the moment first, so that an invalid one fails before the question.
             let lsn = find()?.lsn;
             let moment =
                 if let At::Time(_) = at { format!("{at} ({lsn})") } else { lsn.to_string() };
@@ -260,7 +263,7 @@ fn reset(
 }
 
 fn is_parent(parent: &BranchRecord, child: &BranchRecord) -> bool {
-    // The control plane of an earlier version gives no numbers.
+    // The control plane of an earlier version gives no branch ids.
     if child.branch_id.0 == 0 {
         return child.ancestor.is_some_and(|ancestor| ancestor.timeline_id == parent.timeline_id);
     }
@@ -303,7 +306,7 @@ fn set(
     let asked_at = Instant::now();
     confirm::ask(options, || loss_by_settings(session, name, settings))?;
 
-    // First, since it is the one that may be refused.
+    // The expiry goes first, since it is the setting that may be refused.
     if let Some(Choice(seconds)) = settings.expires {
         // The question has named a time, and the answer may have taken long.
         let seconds =
@@ -383,6 +386,7 @@ fn delete(session: &Session, name: &str, options: &Options) -> anyhow::Result<()
     if options.json {
         return print_json(&deleted);
     }
+
     let mut text = format!("Branch '{name}' is gone.");
     if !deleted.kept_for.is_empty() {
         text += &format!(" Some of its data stays for: {}.", deleted.kept_for.join(", "));
@@ -404,16 +408,18 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
     if json {
         return print_json(&branches);
     }
+
     let by_id: BTreeMap<_, &str> =
         branches.iter().map(|branch| (branch.branch_id, branch.name.as_str())).collect();
     let by_timeline: BTreeMap<_, &str> =
         branches.iter().map(|branch| (branch.timeline_id, branch.name.as_str())).collect();
     let parent = |branch: &BranchRecord| match branch.parent_id {
         Some(id) => by_id.get(&id).copied().or(Some("(deleted)")),
-        // The control plane of an earlier version gives no numbers.
+        // The control plane of an earlier version gives no branch ids.
         None if branch.branch_id.0 == 0 => by_timeline.get(&branch.ancestor?.timeline_id).copied(),
         None => None,
     };
+
     let rows = branches.iter().map(|branch| {
         vec![
             branch.name.clone(),
@@ -478,15 +484,20 @@ impl Page {
         query.extend(query_for(At::read_and_tell(self.at.as_deref())?));
         let page = session
             .wait(session.api.get_bytes(&format!("{}/page", path_of(&self.branch)?), &query))?;
+
         if options.json {
             if let Some(out) = &self.out {
                 std::fs::write(out, &page)?;
             }
             let base64 = base64::engine::general_purpose::STANDARD.encode(&page);
-            return print_json(
-                &json!({ "branch": self.branch, "file": self.file, "block": self.block, "page": base64 }),
-            );
+            return print_json(&json!({
+                "branch": self.branch,
+                "file": self.file,
+                "block": self.block,
+                "page": base64,
+            }));
         }
+
         match self.out {
             Some(file) => std::fs::write(file, page)?,
             None if std::io::stdout().is_terminal() => {

@@ -12,7 +12,7 @@ const ANSWER_BYTES_MAX: u64 = 4096;
 /// Shows what `loss` returns, and fails unless the answer is yes. `loss` returns `None` if nothing
 /// would be lost.
 ///
-/// It is called only if there is somebody to ask, so scripts never depend on what it looks up.
+/// `loss` is called only in an interactive session, so scripts never depend on what it looks up.
 pub fn ask(
     options: &Options,
     loss: impl FnOnce() -> anyhow::Result<Option<String>>,
@@ -32,7 +32,7 @@ pub fn ask(
     Ok(())
 }
 
-/// Whether somebody would see a question, and could answer it. The kernel stops a job in the
+/// Whether a user would see a question, and could answer it. The kernel stops a job in the
 /// background that reads from its terminal.
 fn is_interactive() -> bool {
     // SAFETY: two system calls without preconditions.
@@ -42,7 +42,7 @@ fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal() && !is_in_background
 }
 
-/// What is lost when the window of history of `whom` changes from `old` to `new` seconds.
+/// What is lost when the retention period of `whom` changes from `old` to `new` seconds.
 pub fn shorter_history(whom: &str, old: u64, new: u64) -> Option<String> {
     if new >= old {
         return None;
@@ -54,7 +54,7 @@ pub fn shorter_history(whom: &str, old: u64, new: u64) -> Option<String> {
     ))
 }
 
-/// The same for the cluster's window.
+/// What is lost when the cluster's retention period changes.
 pub fn shorter_cluster_history(old: u64, new: u64) -> Option<String> {
     shorter_history("all branches without a window of their own", old, new)
 }

@@ -15,7 +15,7 @@ use crate::{local_dirs, mistakes, postgres, restarts, settings};
 /// With fewer free inodes, Postgres's next data directory may have no room.
 const FREE_FILES_MIN: u64 = 5000;
 
-/// What a check found, with how it is or what to do.
+/// What a check found, with a description or advice.
 #[derive(Debug)]
 enum Outcome {
     /// All is well.
@@ -66,6 +66,7 @@ pub fn run(options: &Options) -> anyhow::Result<ExitCode> {
         }
         checks.push(Check { check, ok, level: label.to_lowercase(), message });
     }
+
     if options.json {
         print_json(&checks)?;
     }
@@ -93,7 +94,7 @@ fn check_before_first_start(report: &mut impl FnMut(&str, Outcome)) {
 }
 
 fn check_machine(cluster: &Cluster, report: &mut impl FnMut(&str, Outcome)) {
-    // Otherwise it is a node whose roles need none.
+    // The directory is empty on a node whose roles need no Postgres.
     if !cluster.settings.postgres_dir.as_os_str().is_empty() {
         report("Postgres", check_postgres(cluster));
         report("installed", Outcome::Ok(describe_installed(cluster)));
@@ -124,6 +125,7 @@ fn check_processes(options: &Options, cluster: &Cluster, report: &mut impl FnMut
     let status = Session::connect(options).and_then(|session| {
         Ok(session.block_on(session.api.get::<ClusterStatus>("/v1/status", &query))?)
     });
+
     let error = match status {
         Ok(status) => {
             report(
@@ -184,8 +186,8 @@ fn describe_installed(cluster: &Cluster) -> String {
     if all.is_empty() { "no PostgreSQL in the usual places".into() } else { all.join("; ") }
 }
 
-/// Whether a superuser of one branch can reach more than that branch. It is no trouble if so: that
-/// depends on who is made a superuser.
+/// Whether a superuser of one branch can reach more than that branch. If so, that is only a note:
+/// the risk depends on who is made a superuser.
 fn check_isolation(cluster: &Cluster) -> Outcome {
     match compute_ctl::check_isolation(&cluster.dir, &cluster.settings.postgres_dir) {
         Ok(()) => Outcome::Ok(
@@ -209,6 +211,7 @@ fn check_fuse(cluster: &Cluster) -> Outcome {
         let _ = std::fs::remove_dir(&directory);
         mounted
     });
+
     assess_fuse(
         mounted,
         Path::new("/dev/fuse").exists(),
@@ -217,8 +220,8 @@ fn check_fuse(cluster: &Cluster) -> Outcome {
     )
 }
 
-/// FUSE that is there and refused is trouble. A machine that has none is what `hydrate = "auto"` is
-/// for.
+/// FUSE that exists but cannot be used is trouble. A machine without FUSE is the case that
+/// `hydrate = "auto"` is meant for.
 fn assess_fuse(
     mounted: Result<(), String>,
     has_device: bool,
@@ -296,9 +299,10 @@ mod tests {
         let assess = |has_device, hydrate| {
             assess_fuse(Err("denied".into()), has_device, hydrate, Deployment::Node)
         };
-        assert!(
-            matches!(assess(true, "auto"), Outcome::Trouble(message) if message.contains("node.toml"))
-        );
+        assert!(matches!(
+            assess(true, "auto"),
+            Outcome::Trouble(message) if message.contains("node.toml")
+        ));
         assert!(matches!(assess(false, "auto"), Outcome::Note(_)));
         assert!(matches!(assess(false, "lazy"), Outcome::Trouble(_)));
         assert!(matches!(assess_fuse(Ok(()), true, "lazy", Deployment::Node), Outcome::Ok(_)));

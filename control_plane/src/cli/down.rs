@@ -31,7 +31,7 @@ pub struct Down {
 }
 
 impl Down {
-    /// Works without the control plane.
+    /// Stops the processes. This works without the control plane.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let cluster = match Cluster::open(&options.dir) {
             Ok(cluster) => cluster,
@@ -52,6 +52,7 @@ impl Down {
         if let Err(error) = local_dirs::delete_outside(&cluster) {
             warn(format_args!("{error:#}"));
         }
+
         if self.delete {
             return delete(&cluster, options.json);
         }
@@ -111,6 +112,7 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
             place.display()
         ));
     }
+
     let settings = &cluster.settings;
     let object_store_left =
         cluster_deletion::may_have_objects(cluster).then_some(&settings.object_store);
@@ -119,6 +121,7 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
             &json!({ "dir": cluster.dir, "deleted": true, "object_store": object_store_left }),
         );
     }
+
     print(format_args!("Varve is down, and the cluster in {} is deleted.", cluster.dir.display()))?;
     match object_store_left {
         Some(url) => print(format_args!(
@@ -131,8 +134,9 @@ fn delete(cluster: &Cluster, json: bool) -> anyhow::Result<()> {
 
 /// Stops computes first, so that their last WAL finds its quorum, and the quorum last.
 ///
-/// From the first step on nobody starts anything: neither the control plane nor the storage roles
-/// that watch it. Dying in the middle leaves some processes running, and a repetition stops them.
+/// After the first step no process is restarted, by the control plane or by the storage roles that
+/// watch it. A crash in the middle leaves some processes running, and repeating the command stops
+/// them.
 fn stop_all(processes: &Processes) -> anyhow::Result<()> {
     processes.keep_stopped(CLUSTER)?;
     processes.await_deleted_records();
@@ -152,11 +156,13 @@ fn stop_some(processes: &Processes, ids: &[String], json: bool) -> anyhow::Resul
     if let Some(unknown) = ids.iter().find(|id| processes.find(id).is_none()) {
         bail!("there is no process '{unknown}': 'varve status' shows all");
     }
+
     ids.iter().try_for_each(|id| processes.keep_stopped(id))?;
     stop_together(processes, ids)?;
     if json {
         return print_json(&json!({ "stopped": ids }));
     }
+
     let is_endpoint = ids.iter().any(|id| EndpointKind::of_process(id).is_some());
     let way_back =
         if is_endpoint { "'varve up' (endpoints: 'varve endpoint start')" } else { "'varve up'" };

@@ -287,10 +287,16 @@ mod tests {
             (years, months, days) in (0..50_u64, 0..12_u64, 0..400_u64),
             (hours, minutes, secs) in (0..200_u64, 0..60_u64, 1..60_u64),
         ) {
-            let meant = (years * 365 + months * 30 + days) * DAY + hours * HOUR + minutes * MINUTE + secs;
+            let meant =
+                (years * 365 + months * 30 + days) * DAY + hours * HOUR + minutes * MINUTE + secs;
             for text in [
-                format!("{years} years {months} mons {days} days {hours:02}:{minutes:02}:{secs:02}.25"),
-                format!("@ {years} years {months} mons {days} days {hours} hours {minutes} mins {secs}.25 secs"),
+                format!(
+                    "{years} years {months} mons {days} days {hours:02}:{minutes:02}:{secs:02}.25"
+                ),
+                format!(
+                    "@ {years} years {months} mons {days} days {hours} hours {minutes} mins \
+                     {secs}.25 secs"
+                ),
                 format!("+{years}-{months} +{days} +{hours}:{minutes:02}:{secs:02}.25"),
                 format!("P{years}Y{months}M{days}DT{hours}H{minutes}M{secs}.25S"),
             ] {
@@ -300,16 +306,27 @@ mod tests {
 
         /// Released versions took what jiff reads, with days of 24 hours.
         #[test]
-        fn what_was_valid_means_the_same(text in "([0-9]{1,3}w ?)?([0-9]{1,4} ?(d|days),? ?)?([0-9]{1,3}h ?)?([0-9]{1,3}(\\.5)?(m|s|ms))?") {
-            let released = text.parse::<Span>().and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
-            if let Ok(length @ 1..=SECONDS_MAX) = released.map(|length| length.as_secs().unsigned_abs()) {
+        fn what_was_valid_means_the_same(
+            text in "([0-9]{1,3}w ?)?([0-9]{1,4} ?(d|days),? ?)?([0-9]{1,3}h ?)?\
+                     ([0-9]{1,3}(\\.5)?(m|s|ms))?"
+        ) {
+            let released = text
+                .parse::<Span>()
+                .and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()))
+                .map(|length| length.as_secs().unsigned_abs());
+            if let Ok(length @ 1..=SECONDS_MAX) = released {
                 prop_assert_eq!(seconds(&text), Ok(length));
             }
         }
 
         #[test]
-        fn any_text_gives_a_length_in_range_or_advice(text in "([0-9]{1,14}|[-+:., @]|é|y|mons|D|w|h|M|s|ago|P|T){0,9}") {
-            prop_assert!(seconds(&text).map_or_else(|advice| !advice.is_empty(), |length| (1..=SECONDS_MAX).contains(&length)));
+        fn any_text_gives_a_length_in_range_or_advice(
+            text in "([0-9]{1,14}|[-+:., @]|é|y|mons|D|w|h|M|s|ago|P|T){0,9}"
+        ) {
+            prop_assert!(seconds(&text).map_or_else(
+                |advice| !advice.is_empty(),
+                |length| (1..=SECONDS_MAX).contains(&length),
+            ));
         }
     }
 }

@@ -66,6 +66,7 @@ impl Endpoint {
             let path = format!("/v1/endpoints/{}/{verb}?{which}", in_url(&name.branch)?);
             session.wait(session.api.post::<EndpointRecord>(&path, &()))
         };
+
         let endpoint = match self {
             Endpoint::Start(name) => call(&name, "start")?,
             Endpoint::Stop(name) => call(&name, "stop")?,
@@ -80,6 +81,7 @@ impl Endpoint {
         if options.json {
             return print_json(&Outcome { endpoint, problems });
         }
+
         let kind = if endpoint.standby {
             "standby"
         } else if endpoint.replica {
@@ -120,6 +122,7 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
     if json {
         return print_json(&endpoints);
     }
+
     let rows = endpoints.into_iter().map(|endpoint| {
         let kind = if endpoint.standby {
             "standby"
@@ -138,7 +141,7 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
     print_table(&["BRANCH", "KIND", "STATE", "CONNECTION STRING"], &rows.collect::<Vec<_>>())
 }
 
-/// Starts a branch's endpoint if needed, and tells how to connect, and which node has it.
+/// Starts a branch's endpoint if needed, and returns its connection string and its node.
 pub fn start(
     session: &Session,
     branch: &str,
@@ -163,13 +166,13 @@ pub struct ConnectionString {
     /// The branch.
     #[arg(default_value = "main")]
     branch: String,
-    /// That of its read replica, which is started if needed.
+    /// Print that of its read replica, which is started if needed.
     #[arg(long)]
     replica: bool,
 }
 
 impl ConnectionString {
-    /// Prints it.
+    /// Prints the connection string.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
@@ -189,8 +192,8 @@ impl ConnectionString {
     }
 }
 
-/// Whether the server refuses the password in `url`. Any other error will be seen by whoever
-/// connects.
+/// Whether the server refuses the password in `url`. Other errors are ignored: the user sees them
+/// when connecting.
 async fn is_password_wrong(url: &str) -> bool {
     let connecting =
         tokio::time::timeout(LOGIN_TIMEOUT, tokio_postgres::connect(url, tokio_postgres::NoTls));

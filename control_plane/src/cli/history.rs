@@ -8,13 +8,13 @@ use crate::retention_settings::Period;
 /// Options of `varve history`.
 #[derive(Args)]
 pub struct History {
-    /// The new window: 12h, 30d. Setting it restarts the pageserver.
+    /// The new retention period: 12h, 30d. Setting it restarts the pageserver.
     #[arg(value_name = "DURATION", value_parser = duration::seconds)]
     seconds: Option<u64>,
 }
 
 impl History {
-    /// Prints the cluster's window of history, after setting it if one is given.
+    /// Prints the cluster's retention period, after setting it if one is given.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let session = Session::open(options)?;
         let present = || session.wait(session.api.get::<Period>("/v1/history", &[]));

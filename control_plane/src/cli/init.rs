@@ -21,14 +21,14 @@ pub struct Init {
     /// all nodes share.
     #[arg(value_name = "s3://...|DIR")]
     object_store: String,
-    /// How far back branches without a window of their own can be read and restored: 12h, 30d
-    /// [default: 7d]
+    /// How far back branches without a retention period of their own can be read and restored: 12h,
+    /// 30d [default: 7d]
     #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
     history: Option<u64>,
 }
 
 impl Init {
-    /// Makes a cluster without nodes, and prints its password: nothing keeps that.
+    /// Makes a cluster without nodes, and prints its password, which is not stored anywhere.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let url = object_store_url(&self.object_store)?;
         let password = new_password();
@@ -38,6 +38,7 @@ impl Init {
             verifier,
             self.history.unwrap_or(HISTORY_SECONDS_DEFAULT),
         );
+
         block_on(async {
             let bucket = bucket::open(&url).await?;
             bucket::probe(&*bucket).await?;
@@ -49,11 +50,16 @@ impl Init {
                 std::fs::Permissions::from_mode(0o750),
             )?;
         }
+
         if options.json {
-            return print_json(
-                &json!({ "object_store": url, "tenant_id": roster.tenant_id, "user": "postgres", "password": password }),
-            );
+            return print_json(&json!({
+                "object_store": url,
+                "tenant_id": roster.tenant_id,
+                "user": "postgres",
+                "password": password,
+            }));
         }
+
         print(format_args!(
             "The cluster is made in {url}, and keeps {} of history.\nKeep the password of its \
              user postgres: it is shown only now.\n\n  {password}\n",

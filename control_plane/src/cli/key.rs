@@ -3,7 +3,7 @@
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
+use anyhow::ensure;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use wire::auth::Scope;
@@ -19,7 +19,8 @@ use crate::tokens;
 /// A node that has no new key after this time is taken to be down. It makes one before anything
 /// else when it starts.
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
-/// For the Postgres of a replica to get its new token, and for nodes to hear that a key is retired.
+/// Time for a replica's Postgres to get its new token, and for nodes to learn that a key is
+/// retired.
 const SPREAD_TIME: Duration = Duration::from_secs(2);
 
 /// Subcommands of `varve key`.
@@ -45,16 +46,22 @@ impl Key {
             Key::Rotate { keep_old, store } => (store, true, !keep_old),
             Key::Retire(store) => (store, false, true),
         };
+
         let cluster =
             store.object_store.is_none().then(|| Cluster::open(&options.dir)).transpose()?;
         if let Some(cluster) = cluster.filter(|cluster| cluster.settings.node.is_none()) {
-            rotates.then(|| tokens::rotate(&cluster)).transpose()?;
-            retires.then(|| tokens::retire(&cluster)).transpose()?;
+            if rotates {
+                tokens::rotate(&cluster)?;
+            }
+            if retires {
+                tokens::retire(&cluster)?;
+            }
         } else {
             block_on(async {
                 change_on_nodes(&store.open(options).await?, rotates, retires).await
             })?;
         }
+
         if options.json {
             return print_json(&json!({ "rotated": rotates, "retired": retires }));
         }
@@ -72,24 +79,27 @@ async fn change_on_nodes(store: &RosterStore, rotates: bool, retires: bool) -> a
         Ok(roster.key_generation)
     };
     let generation = store.update(begin).await?;
+
     let behind = |roster: &Roster| {
         let behind =
             roster.nodes.iter().filter(|node| node.key.is_some() && node.signs_with < generation);
         Some(behind.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", "))
             .filter(|names| !names.is_empty())
     };
-    let begun = Instant::now();
+    let started = Instant::now();
     let waiting = async || {
         Ok(behind(&*store.refresh().await?)
-            .filter(|_| begun.elapsed() < NODE_TIMEOUT)
+            .filter(|_| started.elapsed() < NODE_TIMEOUT)
             .map(|names| format!("waiting for {names}")))
     };
     await_nodes(waiting).await?;
+
     if let Some(names) = behind(&store.get()) {
         warn(format_args!(
             "no new key from {names}: a node that is down makes one when it comes back"
         ));
     }
+
     if retires {
         let retire = |roster: &mut Roster| {
             roster.key_generation_min = roster.key_generation_min.max(generation);
@@ -124,10 +134,11 @@ pub struct Token {
 }
 
 impl Token {
-    /// Prints it.
+    /// Issues and prints the token.
     pub fn run(self, options: &Options) -> anyhow::Result<()> {
         let cluster = Cluster::open(&options.dir)?;
         let tenant_id = cluster.settings.tenant_id;
+
         let token = if self.holder == Holder::Replica {
             let session = Session::open(options)?;
             let name = self.branch.as_deref().unwrap_or(crate::catalog::MAIN);
@@ -141,9 +152,10 @@ impl Token {
                 seconds,
             )
         } else {
-            self.branch.is_none().then_some(()).context(
-                "an administrator's token opens all branches: for one, say --for replica",
-            )?;
+            ensure!(
+                self.branch.is_none(),
+                "an administrator's token opens all branches: for one, say --for replica"
+            );
             cluster.issuer()?.issue(
                 "varve",
                 Scope::Admin,

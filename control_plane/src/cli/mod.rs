@@ -37,13 +37,13 @@ use crate::mistakes;
 use crate::processes::Processes;
 use crate::roles::CONTROL_PLANE;
 
-/// Starting a cluster or an endpoint may take a while; a command never waits for ever.
+/// Starting a cluster or an endpoint may take a while; a command never waits longer than this.
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// A control plane that has just died is back within this time: the storage roles start it again.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A healthy control plane answers within this time.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// What a shell sees when a signal ends a program because nobody reads its output any more.
+/// What a shell sees when a signal ends a program because its output pipe was closed.
 const EXIT_CLOSED_PIPE: u8 = 141;
 const DEFAULT_DIR: &str = ".varve";
 
@@ -56,8 +56,14 @@ pub struct Options {
     /// Print JSON.
     #[arg(long, global = true)]
     pub json: bool,
-    /// Do not ask before data is deleted. Without a terminal nobody is asked.
-    #[arg(long, short, global = true, env = "VARVE_YES", value_parser = clap::builder::BoolishValueParser::new())]
+    /// Do not ask before data is deleted. Without a terminal there is no question.
+    #[arg(
+        long,
+        short,
+        global = true,
+        env = "VARVE_YES",
+        value_parser = clap::builder::BoolishValueParser::new()
+    )]
     pub yes: bool,
 }
 
@@ -92,11 +98,12 @@ impl Session {
         Ok(session)
     }
 
-    /// The same without warnings, for commands that show all problems anyway.
+    /// As [`Session::open`] without warnings, for commands that show all problems anyway.
     pub fn connect(options: &Options) -> anyhow::Result<Session> {
         let cluster = Cluster::open(&options.dir)?;
         let processes = Processes::new(&cluster.dir);
         let session = Session::new(cluster)?;
+
         let deadline = std::time::Instant::now() + RETURN_TIMEOUT;
         while !processes.is_running(CONTROL_PLANE) || !session.has_answer() {
             let is_late = std::time::Instant::now() > deadline;
@@ -104,6 +111,7 @@ impl Session {
                 // The call that follows says what is wrong.
                 break;
             }
+
             let is_watched = processes.list().iter().any(|process| process.running);
             if is_late || processes.is_stopped(CONTROL_PLANE) || !is_watched {
                 // 'varve up' tells why it does not start.
@@ -112,13 +120,14 @@ impl Session {
                     .unwrap_or_else(|| NotRunning::Cluster(options.dir.display().to_string()))
                     .into());
             }
+
             std::thread::sleep(Duration::from_millis(20));
         }
         Ok(session)
     }
 
     fn new(cluster: Cluster) -> anyhow::Result<Session> {
-        // A key that cannot be used is said here, and not as a refusal of the API.
+        // Report an unusable key here, rather than as a refusal of the API.
         cluster.issuer()?;
         let api = ApiClient::of_control_plane(&cluster, TIMEOUT);
         Ok(Session {
@@ -130,10 +139,10 @@ impl Session {
 
     /// Whether the API answers soon. The call that follows may take longer.
     fn has_answer(&self) -> bool {
-        let look = async {
+        let check = async {
             tokio::time::timeout(HEALTH_CHECK_TIMEOUT, self.api.get_bytes("/healthz", &[])).await
         };
-        self.block_on(look).is_ok_and(|answer| answer.is_ok())
+        self.block_on(check).is_ok_and(|answer| answer.is_ok())
     }
 
     /// Waits for any other work.
@@ -151,7 +160,7 @@ impl Session {
     }
 }
 
-/// Prints a line. That nobody reads it, or that the disk is full, is an error like any other.
+/// Prints a line. A closed pipe or a full disk is an error like any other.
 pub fn print(line: impl Display) -> anyhow::Result<()> {
     let mut output = std::io::stdout().lock();
     writeln!(output, "{line}")?;
@@ -189,6 +198,7 @@ pub fn print_table(header: &[&str], rows: &[Vec<String>]) -> anyhow::Result<()> 
             cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
         print(padded.join("  ").trim_end())
     };
+
     line(header.to_vec())?;
     rows.iter().try_for_each(|row| line(row.iter().map(String::as_str).collect()))
 }
@@ -205,6 +215,7 @@ pub fn exit_with(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     {
         return ExitCode::from(EXIT_CLOSED_PIPE);
     }
+
     warn(format_args!("{error:#}"));
     match error.downcast_ref::<CallError>() {
         Some(error) if error.is_not_found() => ExitCode::from(3),

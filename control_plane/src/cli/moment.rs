@@ -35,6 +35,7 @@ impl At {
         if let Ok(lsn) = text.parse() {
             return Ok(At::Lsn(lsn));
         }
+
         match timestamp::parse(text, &Zoned::now()) {
             Ok(time) => Ok(At::Time(time)),
             Err(Refusal::Advice(advice)) => bail!("the time '{text}' cannot be used: {advice}"),
@@ -98,7 +99,7 @@ pub fn expiry(text: &str) -> Result<duration::Choice, String> {
 }
 
 fn seconds_from(text: &str, now: &Zoned) -> Result<u64, String> {
-    // A length comes first: `10:30:00` is one.
+    // Try a duration first: `10:30:00` counts as one.
     let advice = match duration::seconds(text) {
         Ok(seconds) => return Ok(seconds),
         Err(advice) => advice,

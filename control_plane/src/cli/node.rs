@@ -23,7 +23,8 @@ use crate::hosts::roster_store::RosterStore;
 use crate::hosts::status::NodeInfo;
 use crate::roles::EndpointKind;
 
-/// Longest that a command waits for the nodes to do what it has asked. They go on without it.
+/// Longest that a command waits for the nodes to do what it has asked. They continue after the
+/// command has given up.
 const TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -43,14 +44,14 @@ enum Change {
     /// Add a node, and print the file for its host. --dir is its folder there [default:
     /// /var/lib/varve/NAME]
     Add(Add),
-    /// List all nodes. 'varve status' shows how they are.
+    /// List all nodes. 'varve status' shows their health.
     List(Store),
     /// Move endpoints and the pageserver away from a node, before work on its host. Its safekeeper
     /// stays a member.
     Drain(Named),
     /// Let a drained node take endpoints and the pageserver again.
     Resume(Named),
-    /// Go on without a node, dead or alive. Its keys and tokens open nothing afterwards.
+    /// Go on without a node, dead or alive. Its keys and tokens are invalid afterwards.
     Remove(Named),
 }
 
@@ -131,19 +132,20 @@ async fn find_roster(url: &str) -> anyhow::Result<RosterStore> {
     Ok(RosterStore::find(bucket::open(url).await?).await?.announcing())
 }
 
-/// Looks again and again until `left` finds nothing that is still to be done, and shows what it
-/// finds meanwhile.
+/// Polls until `left` reports no remaining work, and shows the remaining work meanwhile.
 pub async fn await_nodes(
     mut left: impl AsyncFnMut() -> anyhow::Result<Option<String>>,
 ) -> anyhow::Result<()> {
-    let (spinner, begun) = (ProgressBar::new_spinner(), Instant::now());
+    let spinner = ProgressBar::new_spinner();
+    let started = Instant::now();
     while let Some(left) = left().await? {
-        if begun.elapsed() > TIMEOUT {
+        if started.elapsed() > TIMEOUT {
             bail!(
                 "{left}. The nodes go on with it: 'varve status' on one of them shows what they \
                  wait for"
             );
         }
+
         spinner.set_message(left);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -176,6 +178,7 @@ impl Add {
         } else {
             std::path::absolute(&options.dir)?
         };
+
         let ticket = format!("{:032x}", rand::random::<u128>());
         let roles = if self.roles.is_empty() { NodeRole::value_variants() } else { &self.roles }
             .iter()
@@ -190,6 +193,7 @@ impl Add {
             force,
             replace,
         };
+
         let file = NodeFile { name, object_store, dir, ticket };
         let text =
             toml::to_string(&file).context("the node's folder has a name that is not UTF-8")?;
@@ -198,11 +202,13 @@ impl Add {
         if node.roles != new.roles {
             warn("another node has the ports for Postgres on that host: this one is no proxy");
         }
-        // The shell has made the file for everybody to read.
+
+        // The output contains the ticket, and a shell creates a redirected file world-readable.
         let output = std::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
         if output.metadata()?.is_file() {
             let _ = output.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600));
         }
+
         if options.json {
             return print_json(&serde_json::json!({ "node": NodeInfo::of(&node), "config": text }));
         }
@@ -224,11 +230,10 @@ async fn list(store: &Store, options: &Options) -> anyhow::Result<()> {
     if options.json {
         return print_json(&nodes);
     }
+
     let rows = nodes.iter().map(|node| {
-        let (zone, version) = (
-            node.zone.clone().unwrap_or_default(),
-            node.version.clone().unwrap_or_else(|| "never started".into()),
-        );
+        let zone = node.zone.clone().unwrap_or_default();
+        let version = node.version.clone().unwrap_or_else(|| "never started".into());
         vec![
             node.name.clone(),
             node.address.clone(),
@@ -245,9 +250,10 @@ async fn list(store: &Store, options: &Options) -> anyhow::Result<()> {
 }
 
 impl Named {
-    /// Says what is wanted of the node, and waits until it is so.
+    /// Records the node's desired state in the roster, and waits until it is reached.
     async fn set(self, state: NodeState, options: &Options) -> anyhow::Result<()> {
-        let (name, store) = (&self.name, self.store.open(options).await?);
+        let name = &self.name;
+        let store = self.store.open(options).await?;
         let id = store.update(|roster| roster.set_state(name, state)).await?;
         let scratch = tempfile::tempdir()?;
         let catalog = CatalogStore::unread(
@@ -255,6 +261,7 @@ impl Named {
             store.get().tenant_id,
             scratch.path().join("version"),
         );
+
         let outcome = match state {
             NodeState::Active => "takes endpoints and the pageserver again",
             NodeState::Drained => {
@@ -273,16 +280,18 @@ impl Named {
                 "is removed: its folder can be deleted"
             }
         };
+
         if options.json {
-            return print_json(
-                &serde_json::json!({ "name": name, "node": store.get().node(id).map(NodeInfo::of) }),
-            );
+            return print_json(&serde_json::json!({
+                "name": name,
+                "node": store.get().node(id).map(NodeInfo::of),
+            }));
         }
         print(format_args!("The node '{name}' {outcome}."))
     }
 }
 
-/// Something that still is on a node, or between two nodes.
+/// Names a process that is still on the node `id`, or is moving between nodes.
 async fn work_left(
     store: &RosterStore,
     catalog: &CatalogStore,
@@ -291,6 +300,7 @@ async fn work_left(
     if store.refresh().await?.pageserver == Some(id) {
         return Ok(Some("the pageserver".into()));
     }
+
     catalog.catch_up().await?;
     let Ok(catalog) = catalog.get().await else { return Ok(None) };
     let mut endpoints = catalog

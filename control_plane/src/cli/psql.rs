@@ -27,9 +27,9 @@ use crate::roles::EndpointKind;
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
 const SOCKET_PATH_MAX: usize = 107;
-/// A look at the past ends so long after its last renewal (hazard H-S21).
+/// The ephemeral branch of `--at` is deleted this long after its last renewal (hazard H-S21).
 const LEASE: Period = Period { seconds: 60 };
-/// Between two renewals: several may fail.
+/// The interval between renewals. Several may fail before the lease ends.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest that psql waits for an endpoint on another host.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,9 +52,9 @@ pub struct Psql {
     arguments: Vec<String>,
 }
 
-/// What has to stay for as long as psql runs.
+/// What psql's route to Postgres needs for as long as psql runs.
 #[derive(Default)]
-struct Way {
+struct Route {
     /// The directory of Postgres's socket, if psql reaches it over this process's descriptor.
     _socket_dir: Option<OwnedFd>,
     /// If the endpoint is on another host: what carries the connection there, and the directory of
@@ -71,6 +71,7 @@ impl Psql {
                  row_to_json()"
             );
         }
+
         let session = Session::open(options)?;
         let postgres_dir = &session.cluster.settings.postgres_dir;
         // A node that runs no endpoints may have a client only.
@@ -80,14 +81,16 @@ impl Psql {
             postgres_dir.join("bin/psql")
         });
         command.args(self.arguments);
+
         let Some(at) = self.at else {
             let kind = if self.replica { EndpointKind::Replica } else { EndpointKind::Primary };
-            let way = prepare_connection(&session, &self.branch, kind, &mut command)?;
-            if way.relay.is_some() {
+            let route = prepare_connection(&session, &self.branch, kind, &mut command)?;
+            if route.relay.is_some() {
                 return run_beside(&mut command);
             }
             return Err(command.exec()).context("cannot run psql");
         };
+
         let name = format!("past-{:08x}", rand::random::<u32>());
         let new = NewBranch {
             name: name.clone(),
@@ -97,10 +100,12 @@ impl Psql {
             ..NewBranch::default()
         };
         session.wait(session.api.post::<Branch>("/v1/branches", &new))?;
+
         let renewing = keep_renewing(session.cluster.clone(), &name);
-        // If this process does not live to delete the branch, that expires.
+        // If this process does not live to delete the branch, the branch expires.
         let outcome = prepare_connection(&session, &name, EndpointKind::Primary, &mut command)
-            .and_then(|_way| run_beside(&mut command));
+            .and_then(|_route| run_beside(&mut command));
+
         drop(renewing);
         // The first token may have run out by now.
         let session = Session::connect(options)?;
@@ -120,6 +125,7 @@ fn run_beside(command: &mut Command) -> anyhow::Result<ExitCode> {
             Ok(())
         });
     }
+
     let status = command.status().context("cannot run psql")?;
     Ok(status
         .code()
@@ -127,14 +133,14 @@ fn run_beside(command: &mut Command) -> anyhow::Result<ExitCode> {
         .map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Renews an ephemeral branch until what this returns is dropped.
+/// Renews an ephemeral branch until the returned sender is dropped.
 fn keep_renewing(cluster: Cluster, branch: &str) -> mpsc::Sender<()> {
     let path = format!("/v1/branches/{branch}/renew");
     let (sender, end) = mpsc::channel();
     std::thread::spawn(move || {
         loop {
-            // Each time with a new token. A control plane that is away counts no time, and the
-            // terminal is psql's: so nothing is said.
+            // Each renewal uses a new token. Failures are not printed: the lease does not run down
+            // while the control plane is down, and the terminal belongs to psql.
             let _ = Session::new(cluster.clone()).and_then(|session| {
                 Ok(session.block_on(session.api.post::<Branch>(&path, &LEASE))?)
             });
@@ -155,14 +161,15 @@ fn prepare_connection(
     branch: &str,
     kind: EndpointKind,
     command: &mut Command,
-) -> anyhow::Result<Way> {
+) -> anyhow::Result<Route> {
     let (_, node) = endpoint::start(session, branch, kind)?;
     let id = kind.process_id(branch);
-    let mut way = Way::default();
+
+    let mut route = Route::default();
     let socket = if let Some(node) =
         node.filter(|node| Some(node) != session.cluster.settings.node.as_ref())
     {
-        let (runtime, dir) = way.relay.insert((
+        let (runtime, dir) = route.relay.insert((
             tokio::runtime::Runtime::new()?,
             tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?,
         ));
@@ -176,12 +183,14 @@ fn prepare_connection(
             .record
             .socket()
     };
+
     let (run, port) =
         socket.parent().zip(socket.extension()).context("an endpoint without a socket")?;
     let is_short = socket.as_os_str().len() <= SOCKET_PATH_MAX;
     let host;
-    (host, way._socket_dir) =
+    (host, route._socket_dir) =
         if is_short { (run.display().to_string(), None) } else { short_path(run)? };
+
     for unwanted in [
         "PGHOSTADDR",
         "PGSERVICE",
@@ -198,7 +207,7 @@ fn prepare_connection(
         .env("PGPORT", port)
         .env("PGUSER", "postgres")
         .env("PGDATABASE", "postgres");
-    Ok(way)
+    Ok(route)
 }
 
 /// Makes `socket` lead to that of the endpoint `id` on another node, with the key of the node in
@@ -209,6 +218,7 @@ async fn relay_to(dir: &Path, node: &str, id: &str, socket: &Path) -> anyhow::Re
         .named(node)?
         .peer()
         .context("the endpoint's node is not known here yet: try again")?;
+
     let relay =
         Relay::new(Identity::from_secret(&wire::text_file::read(&dir.join(NODE_KEY_FILE))?)?);
     let service = socket_service(id);
@@ -216,6 +226,7 @@ async fn relay_to(dir: &Path, node: &str, id: &str, socket: &Path) -> anyhow::Re
         services: [(service.clone(), Target::Remote(peer).into())].into(),
         ..Routes::default()
     });
+
     tokio::spawn(relay.forward_socket(
         tokio::net::UnixListener::bind(socket)?,
         service,

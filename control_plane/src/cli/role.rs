@@ -24,10 +24,10 @@ use crate::{api, control_plane_process, own_files, role_log, server, settings};
 /// Descriptors that a node and a pageserver ask for.
 const OPEN_FILES: u64 = 65_536;
 
-/// Subcommands of `varve role`, called as [`Role::name`] says.
+/// Subcommands of `varve role`, named as [`Role::name`] says.
 #[derive(Subcommand)]
 pub enum RunRole {
-    /// Run the management API of the cluster in --dir, and look after its other processes.
+    /// Run the management API of the cluster in --dir, and supervise its other processes.
     ControlPlane,
     /// Run a safekeeper.
     Safekeeper(RoleArguments),
@@ -51,8 +51,8 @@ pub struct RoleArguments {
     id: Option<String>,
 }
 
-/// The program's arguments, with those of earlier versions as they are written now:
-/// `varve safekeeper --config FILE` and the like were the same with `role`.
+/// The program's arguments, with the spelling of earlier versions updated:
+/// `varve safekeeper --config FILE` and the like are now subcommands of `varve role`.
 pub fn with_current_spelling(arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     // The command is the first argument that is neither an option nor the value of --dir.
@@ -60,6 +60,7 @@ pub fn with_current_spelling(arguments: impl IntoIterator<Item = OsString>) -> V
         !arguments[*at].as_encoded_bytes().starts_with(b"-") && arguments[at - 1] != "--dir"
     };
     let Some(at) = (1..arguments.len()).find(is_command) else { return arguments };
+
     let has_config =
         arguments[at..].iter().any(|argument| argument.as_encoded_bytes().starts_with(b"--config"));
     let is_role = match arguments[at].to_str() {
@@ -68,6 +69,7 @@ pub fn with_current_spelling(arguments: impl IntoIterator<Item = OsString>) -> V
         Some("safekeeper") => has_config,
         _ => false,
     };
+
     if is_role {
         arguments.insert(at, "role".into());
     }
@@ -131,6 +133,7 @@ pub fn run_node(config_file: &Path) -> ExitCode {
         let (config, toml) = NodeConfig::read(config_file)?;
         // Each client takes two descriptors here, and the usual limit is 1024.
         raise_open_files()?;
+
         std::fs::create_dir_all(&config.dir)
             .with_context(|| format!("cannot make {}", config.dir.display()))?;
         let dir = config.dir.canonicalize()?;
@@ -141,6 +144,7 @@ pub fn run_node(config_file: &Path) -> ExitCode {
             "{} belongs to another node or cluster: give this node a folder of its own",
             dir.display()
         );
+
         let processes = Processes::new(&dir);
         processes.allow_start(CLUSTER)?;
         let registration =
@@ -148,6 +152,7 @@ pub fn run_node(config_file: &Path) -> ExitCode {
         let registration =
             registration.with_context(|| format!("the node in {} cannot start", dir.display()))?;
         keep_good_copy(&toml, &dir)?;
+
         let outcome = run_in_runtime(Role::ControlPlane, CancellationToken::new(), |shutdown| {
             Box::pin(agent::run(config, &dir, shutdown))
         });
@@ -175,6 +180,7 @@ fn run_control_plane(dir: &Path) -> anyhow::Result<()> {
     );
     let registration = register(&cluster.dir, record)?;
     role_log::keep_rotating(control_plane_process::log_file(&cluster.dir))?;
+
     let Ended { outcome, .. } =
         run_until_signalled(Role::ControlPlane, |shutdown| server::run(cluster, shutdown));
     registration.end(exit_code(&outcome));
@@ -190,7 +196,7 @@ impl RoleArguments {
     }
 
     fn run_pageserver(&self) -> anyhow::Result<()> {
-        // It keeps each layer open that waits for the object store.
+        // The pageserver keeps each layer open that waits for the object store.
         raise_open_files()?;
         let config: pageserver::Config = self.read_config()?;
         let record =
@@ -239,20 +245,23 @@ impl RoleArguments {
         let Some(cluster_dir) = &self.cluster else {
             return run_until_signalled(role, start).outcome;
         };
+
         let id = record.id.clone();
         let processes = Processes::new(cluster_dir);
         let registration = register(cluster_dir, record)?;
         own_files::keep(cluster_dir, &[&self.config, &token_file])?;
         role_log::keep_rotating(cluster_dir.join(&id).join(LOG_FILE))?;
+
         if settings::read(cluster_dir).is_ok_and(|settings| settings.node.is_some()) {
             control_plane_process::end_with_node(cluster_dir)?;
         } else if role != Role::Compute {
             control_plane_process::watch(cluster_dir.clone(), id.clone());
         }
+
         let Ended { outcome, was_signalled } = run_until_signalled(role, start);
         if role == Role::Compute && outcome.is_ok() && !was_signalled {
-            // Somebody stopped this Postgres by hand, or over the compute's own API: so it shall
-            // stay.
+            // This Postgres was stopped by hand, or through the compute's own API, so it must stay
+            // stopped.
             processes.keep_stopped(&id)?;
         }
         registration.end(exit_code(&outcome));
@@ -263,12 +272,12 @@ impl RoleArguments {
 /// How a role ended.
 struct Ended {
     outcome: anyhow::Result<()>,
-    /// Whether a signal had asked it to.
+    /// Whether a signal had asked the role to end.
     was_signalled: bool,
 }
 
-/// 0, or what tells why it failed. A compute that was fenced has a code of its own: it must not be
-/// started again as it was.
+/// 0, or a code that tells why the role failed. A compute that was fenced has a code of its own: it
+/// must not be started again as it was.
 fn exit_code(outcome: &anyhow::Result<()>) -> u8 {
     outcome.as_ref().err().map_or(0, compute_ctl::exit_code)
 }
@@ -280,6 +289,7 @@ where
     let shutdown = CancellationToken::new();
     let outcome = run_in_runtime(role, shutdown.clone(), start);
     let was_signalled = shutdown.is_cancelled();
+
     // Only a Postgres can be stopped in other ways.
     let is_expected = was_signalled || role == Role::Compute;
     let outcome = outcome.and_then(|()| {
@@ -305,11 +315,13 @@ where
         Role::Compute => 1,
         Role::ControlPlane | Role::Pageserver => cores,
     };
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
         .thread_name(role.name())
         .enable_all()
         .build()?;
+
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;

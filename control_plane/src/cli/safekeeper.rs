@@ -50,7 +50,7 @@ impl Safekeeper {
                      the WAL. The others keep theirs."
                 );
                 confirm::ask(options, || {
-                    // Nobody is asked about what the API refuses.
+                    // Skip the question if the API will refuse the removal anyway.
                     let all = list()?;
                     let exists = all.iter().any(|safekeeper| safekeeper.node_id == NodeId(node_id));
                     let is_possible = exists
@@ -86,9 +86,11 @@ fn recover(session: &Session, json: bool) -> anyhow::Result<()> {
     if json {
         return print_json(&branches);
     }
+
     let rows =
         branches.into_iter().map(|recovered| vec![recovered.branch, recovered.lsn.to_string()]);
     print_table(&["BRANCH", "GOES ON AT"], &rows.collect::<Vec<_>>())?;
+
     let start = if session.cluster.settings.node.is_some() {
         "'varve endpoint start'"
     } else {
@@ -112,7 +114,8 @@ fn print_all(all: &[SafekeeperRecord], outcome: Option<String>, json: bool) -> a
     print_table(&["SAFEKEEPER", "STATE", "DISK"], &rows.collect::<Vec<_>>())
 }
 
-/// An even number of members survives the loss of no more than one less would.
+/// Says how many lost safekeepers the quorum survives. An even number of members survives no more
+/// losses than one member fewer would.
 fn describe_strength(all: &[SafekeeperRecord]) -> String {
     format!(
         "The quorum has {} safekeepers and survives the loss of {}.",

@@ -15,6 +15,7 @@ pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<
     if json {
         return print_json(&branches);
     }
+
     let header = [
         "BRANCH",
         "DATABASES",
@@ -86,7 +87,7 @@ fn stored(branch: &BranchSpace) -> StoredBytes {
     })
 }
 
-/// Of the timeline in a deleted branch's name, the beginning is enough for people.
+/// The branch's name, with the timeline id in a deleted branch's name cut to eight digits.
 fn short_name(branch: &BranchSpace) -> String {
     let id = branch.timeline_id.to_string();
     branch.name.replace(&id, &id[..8])

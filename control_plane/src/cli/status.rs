@@ -14,6 +14,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     if options.json {
         return print_json(&status);
     }
+
     if !status.nodes.is_empty() {
         print_table(
             &["NODE", "ADDRESS", "STATE"],
@@ -21,6 +22,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         )?;
         print("")?;
     }
+
     let processes = status.processes.iter().map(|process| {
         let record = &process.record;
         let state = if process.running { "running" } else { "stopped" };
@@ -36,6 +38,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         &processes.collect::<Vec<_>>(),
     )?;
     print("")?;
+
     print_table(
         &[
             "BRANCH",
