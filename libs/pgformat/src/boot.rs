@@ -1,5 +1,6 @@
-//! What a stock Postgres needs to start at any record boundary as after a clean shutdown: a genuine
-//! shutdown checkpoint there, and segment files whose missing beginning does not disturb it.
+//! Lets a stock Postgres start at any record boundary as if it had been shut down cleanly there.
+//! That takes a genuine shutdown checkpoint at the boundary, and segment files that Postgres
+//! accepts although their beginning is missing.
 
 use types::Lsn;
 
@@ -22,9 +23,9 @@ pub struct ShutdownCheckPoint {
     pub end: Lsn,
 }
 
-/// Writes an `XLOG_CHECKPOINT_SHUTDOWN` at the record boundary `at`, behind the record that starts
-/// at `prev`. Counters come from `counters`; `redo` and the timelines are set here (`prev_timeline`
-/// stays, for the first record of a branch).
+/// Writes an `XLOG_CHECKPOINT_SHUTDOWN` at the record boundary `at`, after the record that starts
+/// at `prev`. The counters come from `counters`, while `redo` and the timeline are set here.
+/// `prev_timeline` is kept, because the first record of a branch needs it.
 pub fn shutdown_checkpoint(
     identity: WalIdentity,
     at: Lsn,
@@ -38,6 +39,7 @@ pub fn shutdown_checkpoint(
         oldest_active_xid: 0,
         ..counters.clone()
     };
+
     let main = check_point.encode(identity.major);
     let lsn = writer.append(&NewRecord {
         xid: 0,
@@ -46,6 +48,7 @@ pub fn shutdown_checkpoint(
         main,
         images: Vec::new(),
     })?;
+
     let end = writer.end();
     Ok(ShutdownCheckPoint { lsn, check_point, bytes: writer.into_bytes(), end })
 }
@@ -61,7 +64,7 @@ pub struct SegmentPiece {
     pub bytes: Vec<u8>,
 }
 
-/// Segment files that hold `stream` from `at` on, although WAL before `at` is absent.
+/// Segment files that hold `stream` from `at` on, although WAL before `at` is missing.
 ///
 /// Postgres reads the long header of a segment's first page and the header of the page that it
 /// needs. The latter says that the page begins with the rest of an earlier record, up to `at`:
@@ -80,6 +83,8 @@ pub fn segment_pieces(identity: WalIdentity, at: Lsn, stream: &[u8]) -> Vec<Segm
             bytes,
         }
     };
+
+    // Made-up headers for the part of the segment that lies before `at`.
     let mut pieces = Vec::new();
     if page != at {
         if segment_start != page {
@@ -92,6 +97,8 @@ pub fn segment_pieces(identity: WalIdentity, at: Lsn, stream: &[u8]) -> Vec<Segm
     } else if segment_start != at {
         pieces.push(header(segment_start, 0));
     }
+
+    // The stream itself, split at segment boundaries.
     let (mut at, mut rest) = (at, stream);
     while !rest.is_empty() {
         let room = segment::round_up(Lsn(at.0 + 1), size).0 - at.0;
@@ -101,6 +108,7 @@ pub fn segment_pieces(identity: WalIdentity, at: Lsn, stream: &[u8]) -> Vec<Segm
             offset: at.segment_offset(size),
             bytes: here.to_vec(),
         });
+
         at.0 += here.len() as u64;
         rest = later;
     }

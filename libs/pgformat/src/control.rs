@@ -7,7 +7,7 @@ use crate::{Cursor, Layout, Page, Short, segment};
 /// Why a control file is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
-    /// It is not as long as Postgres writes it.
+    /// The file is shorter than Postgres writes it.
     #[error("pg_control ends too early")]
     Short,
     /// Versions of the control file and of the catalogs that no known major has.
@@ -37,12 +37,14 @@ impl From<Short> for ControlError {
 /// at that point.
 ///
 /// ```text
-/// 0 redo u64 | 8 timeline | 12 previous timeline | 16 full page writes u8, pad | 20 wal_level | 24 next xid u64 | 32 next oid
-/// 36 next multixact | 40 next multixact offset | 44 oldest xid | 48 its database | 52 oldest multixact | 56 its database | 60 pad
-/// 64 time i64 | 72 oldest, 76 newest xid with a commit timestamp | 80 oldest active xid | 84 pad
+/// 0 redo u64 | 8 timeline | 12 previous timeline | 16 full page writes u8, pad | 20 wal_level
+/// 24 next xid u64 | 32 next oid | 36 next multixact | 40 next multixact offset
+/// 44 oldest xid | 48 its database | 52 oldest multixact | 56 its database | 60 pad | 64 time i64
+/// 72 oldest, 76 newest xid with a commit timestamp | 80 oldest active xid | 84 pad
 /// ```
-/// 15 and 16 have zeros for `wal_level`. 19 has eight bytes more: at 24 whether logical decoding is
-/// on, u8 and pad; and the multixact offset is a u64, which makes up for the pad before the time.
+/// Postgres 15 and 16 have zeros for `wal_level`. Postgres 19 has eight more bytes at offset 24: a
+/// padded u8 that says whether logical decoding is on. Its multixact offset is a u64, and in
+/// exchange there is no padding before the time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckPoint {
     /// Where replay starts.
@@ -55,8 +57,8 @@ pub struct CheckPoint {
     pub full_page_writes: bool,
     /// `wal_level`: 0 minimal, 1 replica, 2 logical.
     pub wal_level: i32,
-    /// From 19: WAL is fit for logical decoding, which a slot can bring about whatever `wal_level`
-    /// is.
+    /// Since Postgres 19: whether the WAL supports logical decoding. A slot can turn this on
+    /// regardless of `wal_level`.
     pub logical_decoding: bool,
     /// Next transaction id, with its epoch in the high half.
     pub next_xid: u64,
@@ -64,7 +66,7 @@ pub struct CheckPoint {
     pub next_oid: Oid,
     /// Next multixact id.
     pub next_multi: u32,
-    /// Next free place among multixact members.
+    /// Next free offset among multixact members.
     pub next_multi_offset: u64,
     /// Oldest `datfrozenxid`.
     pub oldest_xid: Xid,
@@ -88,10 +90,11 @@ impl CheckPoint {
     /// Reads the main data of a checkpoint record.
     pub fn decode(bytes: &[u8], major: Major) -> Result<CheckPoint, Short> {
         let layout = Layout::of(major);
-        // One that is too long is another major's, whose fields lie elsewhere.
+        // A longer record comes from another major, whose fields are at other offsets.
         if bytes.len() != layout.check_point_size {
             return Err(Short);
         }
+
         let mut fields = Cursor::new(bytes);
         let redo = Lsn(fields.u64()?);
         let timeline = PgTimelineId(fields.u32()?);
@@ -106,6 +109,7 @@ impl CheckPoint {
             wal_level: fields.i32()?,
             ..CheckPoint::default()
         };
+
         if major >= Major::V19 {
             check_point.logical_decoding = fields.take(8)?[0] != 0;
         }
@@ -114,6 +118,7 @@ impl CheckPoint {
         check_point.next_multi = fields.u32()?;
         check_point.next_multi_offset =
             if layout.has_long_multixact_offsets { fields.u64()? } else { fields.u32()?.into() };
+
         check_point.oldest_xid = fields.u32()?;
         check_point.oldest_xid_db = fields.u32()?;
         check_point.oldest_multi = fields.u32()?;
@@ -121,6 +126,7 @@ impl CheckPoint {
         if !layout.has_long_multixact_offsets {
             fields.take(4)?;
         }
+
         check_point.time = fields.i64()?;
         check_point.oldest_commit_ts_xid = fields.u32()?;
         check_point.newest_commit_ts_xid = fields.u32()?;
@@ -132,6 +138,7 @@ impl CheckPoint {
     pub fn encode(&self, major: Major) -> Vec<u8> {
         let layout = Layout::of(major);
         let mut out = Fields { bytes: [0; 96], at: 0 };
+
         out.put(&self.redo.0.to_le_bytes());
         out.u32(self.timeline.0);
         out.u32(self.prev_timeline.0);
@@ -140,6 +147,7 @@ impl CheckPoint {
         if major >= Major::V19 {
             out.put(&u64::from(self.logical_decoding).to_le_bytes());
         }
+
         out.put(&self.next_xid.to_le_bytes());
         out.u32(self.next_oid);
         out.u32(self.next_multi);
@@ -147,14 +155,17 @@ impl CheckPoint {
             &self.next_multi_offset.to_le_bytes()
                 [..if layout.has_long_multixact_offsets { 8 } else { 4 }],
         );
+
         [self.oldest_xid, self.oldest_xid_db, self.oldest_multi, self.oldest_multi_db]
             .into_iter()
             .for_each(|number| out.u32(number));
         out.at = out.at.next_multiple_of(8);
+
         out.put(&self.time.to_le_bytes());
         [self.oldest_commit_ts_xid, self.newest_commit_ts_xid, self.oldest_active_xid]
             .into_iter()
             .for_each(|xid| out.u32(xid));
+
         out.bytes[..layout.check_point_size].to_vec()
     }
 }
@@ -233,22 +244,27 @@ pub enum DbState {
     InProduction = 6,
 }
 
-/// The control file (`ControlFileData`), then a CRC-32C of it, then zeros up to 8192. Places are
-/// those of 15 to 17: later majors have more facts of the build, and in 19 all that follows the
-/// checkpoint lies 8 bytes later.
+/// The control file (`ControlFileData`), then a CRC-32C of it, then zeros up to 8192. The offsets
+/// below are those of Postgres 15 to 17. Later majors record more build parameters, and in 19
+/// everything after the checkpoint lies 8 bytes later.
 ///
 /// ```text
-/// 0 system id u64 | 8 version | 12 catalog version | 16 state | 24 time i64 | 32 checkpoint u64 | 40 its copy (88) | 128 unlogged LSN u64
-/// 136 min recovery point u64 | 144 its timeline | 152 backup start u64 | 160 backup end u64 | 168 backup end required u8
-/// 172 wal_level | 176 wal_log_hints u8 | 180 connections, 184 workers, 188 wal senders, 192 prepared, 196 locks | 200 commit timestamps u8
-/// 204 facts of the build and the cluster (84): .. | 216 block size | 220 blocks per file | 224 WAL block size | 228 WAL segment size
-///     | .. | 252 checksum version | 256 nonce (32)
+/// 0 system id u64 | 8 version | 12 catalog version | 16 state | 24 time i64
+/// 32 checkpoint u64 | 40 its copy (88) | 128 unlogged LSN u64
+/// 136 min recovery point u64 | 144 its timeline
+/// 152 backup start u64 | 160 backup end u64 | 168 backup end required u8
+/// 172 wal_level | 176 wal_log_hints u8 | 180 connections | 184 workers | 188 wal senders
+/// 192 prepared | 196 locks | 200 commit timestamps u8
+/// 204 parameters of the build and the cluster (84):
+///     .. | 216 block size | 220 blocks per file | 224 WAL block size | 228 WAL segment size
+///     .. | 252 checksum version | 256 nonce (32)
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlFile {
     /// The cluster's `system_identifier`.
     pub system_id: u64,
-    /// Who wrote it, by the versions of the file and of the catalogs.
+    /// The major that wrote the file, as identified by the versions of the file and of the
+    /// catalogs.
     pub major: Major,
     /// What the cluster is doing.
     pub state: DbState,
@@ -289,15 +305,18 @@ impl ControlFile {
         });
         let major = major.ok_or(ControlError::Version(version, catalog_version))?;
         let layout = Layout::of(major);
+
         let content = bytes.get(..layout.control_crc_at).ok_or(ControlError::Short)?;
         if Cursor::new(&bytes[content.len()..]).u32()? != crc32c::crc32c(content) {
             return Err(ControlError::Checksum);
         }
+
         let state = state(fields.i32()?)?;
         fields.take(4)?;
         let time = fields.i64()?;
         let check_point_lsn = Lsn(fields.u64()?);
         let check_point = CheckPoint::decode(fields.take(layout.check_point_size)?, major)?;
+
         let unlogged_lsn = Lsn(fields.u64()?);
         let min_recovery_point = Lsn(fields.u64()?);
         let min_recovery_timeline = PgTimelineId(fields.u32()?);
@@ -307,6 +326,7 @@ impl ControlFile {
         let mut flag =
             |pad: usize| fields.u8().and_then(|flag| fields.take(pad).map(|_| flag != 0));
         let backup_end_required = flag(3)?;
+
         let mut settings = Settings { wal_level: fields.i32()?, ..Settings::default() };
         settings.wal_log_hints = fields.u32()? & 0xFF != 0;
         settings.max_connections = fields.i32()?;
@@ -315,6 +335,7 @@ impl ControlFile {
         settings.max_prepared_transactions = fields.i32()?;
         settings.max_locks_per_transaction = fields.i32()?;
         settings.track_commit_timestamp = fields.u32()? & 0xFF != 0;
+
         let control = ControlFile {
             system_id,
             major,
@@ -331,6 +352,7 @@ impl ControlFile {
             settings,
             build: content[bytes.len() - fields.rest().len()..].to_vec(),
         };
+
         control.check_build()?;
         Ok(control)
     }
@@ -345,16 +367,16 @@ impl ControlFile {
             (start + 16, 131_072, "relation file size"),
             (layout.control_wal_block_size_at, block_size, "WAL block size"),
         ];
-        usual.extend((self.major >= Major::V19).then_some((
-            start + 20,
-            types::SLRU_PAGES_PER_SEGMENT,
-            "SLRU file size",
-        )));
+        if self.major >= Major::V19 {
+            usual.push((start + 20, types::SLRU_PAGES_PER_SEGMENT, "SLRU file size"));
+        }
+
         for (offset, expected, name) in usual {
             if self.build_number(offset) != expected {
                 return Err(ControlError::Build(name));
             }
         }
+
         if segment::is_valid_size(self.segment_size()) {
             Ok(())
         } else {
@@ -385,20 +407,24 @@ impl ControlFile {
     /// The file as Postgres writes it.
     pub fn encode(&self) -> Box<Page> {
         let mut out = Fields { bytes: [0; BLOCK_SIZE], at: 0 };
+
         out.put(&self.system_id.to_le_bytes());
         let layout = Layout::of(self.major);
         [layout.control_version, layout.catalog_version, self.state as u32, 0]
             .into_iter()
             .for_each(|number| out.u32(number));
+
         out.put(&self.time.to_le_bytes());
         out.put(&self.check_point_lsn.0.to_le_bytes());
         out.put(&self.check_point.encode(self.major));
+
         out.put(&self.unlogged_lsn.0.to_le_bytes());
         out.put(&self.min_recovery_point.0.to_le_bytes());
         out.put(&u64::from(self.min_recovery_timeline.0).to_le_bytes());
         out.put(&self.backup_start.0.to_le_bytes());
         out.put(&self.backup_end.0.to_le_bytes());
         out.u32(u32::from(self.backup_end_required));
+
         let settings = &self.settings;
         out.put(&settings.wal_level.to_le_bytes());
         out.u32(u32::from(settings.wal_log_hints));
@@ -409,6 +435,7 @@ impl ControlFile {
             .chain([settings.max_prepared_transactions, settings.max_locks_per_transaction]);
         counts.for_each(|count| out.put(&count.to_le_bytes()));
         out.u32(u32::from(settings.track_commit_timestamp));
+
         out.put(&self.build);
         let checksum = crc32c::crc32c(&out.bytes[..out.at]);
         out.u32(checksum);
@@ -433,7 +460,7 @@ fn state(number: i32) -> Result<DbState, ControlError> {
     all.into_iter().find(|state| *state as i32 == number).ok_or(ControlError::Value("state"))
 }
 
-/// Little-endian fields, one behind the other, into a fixed number of bytes.
+/// Writes little-endian fields, one after another, into a buffer of fixed size.
 struct Fields<const N: usize> {
     bytes: [u8; N],
     at: usize,

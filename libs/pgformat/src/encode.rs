@@ -1,8 +1,8 @@
 //! Writes WAL as Postgres would: records of our own, placed at an LSN with page headers around
 //! them.
 //!
-//! What comes out is the raw stream from the place where writing began, exactly as a walsender
-//! would send it, so it goes to safekeepers and into segment files like any other WAL.
+//! The output is the raw stream from the LSN where writing began, exactly as a walsender would send
+//! it. It therefore goes to safekeepers and into segment files like any other WAL.
 
 use types::{BlockNumber, FileTag, Lsn, Major, Oid, PgTimelineId, Xid};
 
@@ -26,8 +26,8 @@ pub struct WalIdentity {
     pub segment_size: u32,
 }
 
-/// A record to be written. What else is in its header, its predecessor and the checksum, depends on
-/// its place.
+/// A record to be written. The other fields of its header, the predecessor and the checksum, depend
+/// on its position in the WAL.
 #[derive(Clone, Debug)]
 pub struct NewRecord {
     /// The transaction that writes it, or zero.
@@ -94,12 +94,13 @@ impl NewRecord {
         NewRecord { xid: 0, rmid: rmgr::DBASE, info: dbase::DROP, main, images: Vec::new() }
     }
 
-    /// The record's bytes, without page headers, for a place behind the record that starts at
+    /// The record's bytes, without page headers, for a position after the record that starts at
     /// `prev`.
     pub fn encode(&self, prev: Lsn) -> Result<Vec<u8>, WalError> {
         if self.images.len() > 33 {
             return Err(WalError::Malformed("more than 33 pages in one record"));
         }
+
         let mut out = vec![0; RECORD_HEADER_SIZE];
         for (id, (file, block, image)) in self.images.iter().enumerate() {
             out.extend_from_slice(&[id as u8, file.fork as u8 | 0x10, 0, 0]);
@@ -108,6 +109,7 @@ impl NewRecord {
                 .iter()
                 .for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
         }
+
         match (self.main.len(), u8::try_from(self.main.len()), u32::try_from(self.main.len())) {
             (0, ..) => {}
             (_, Ok(length), _) => out.extend_from_slice(&[255, length]),
@@ -117,8 +119,10 @@ impl NewRecord {
             }
             _ => return Err(WalError::Malformed("a record of more than 1020 MiB")),
         }
+
         self.images.iter().for_each(|(_, _, image)| out.extend_from_slice(&image.data));
         out.extend_from_slice(&self.main);
+
         let length = u32::try_from(out.len()).ok().filter(|length| *length <= RECORD_SIZE_MAX);
         let length = length.ok_or(WalError::Malformed("a record of more than 1020 MiB"))?;
         out[0..4].copy_from_slice(&length.to_le_bytes());
@@ -126,6 +130,7 @@ impl NewRecord {
         out[8..16].copy_from_slice(&prev.0.to_le_bytes());
         out[16] = self.info;
         out[17] = self.rmid;
+
         let checksum = record_checksum(&out);
         out[20..24].copy_from_slice(&checksum.to_le_bytes());
         Ok(out)
@@ -149,12 +154,12 @@ pub struct WalWriter {
 }
 
 impl WalWriter {
-    /// Starts at `start`, a record boundary, behind the record that starts at `prev`.
+    /// Starts at `start`, a record boundary, after the record that starts at `prev`.
     pub const fn new(identity: WalIdentity, start: Lsn, prev: Lsn) -> WalWriter {
         WalWriter { identity, start, prev, out: Vec::new() }
     }
 
-    /// The record boundary behind all that was written.
+    /// The record boundary after everything that was written.
     pub const fn end(&self) -> Lsn {
         Lsn(self.start.0 + self.out.len() as u64)
     }
@@ -164,7 +169,7 @@ impl WalWriter {
         self.prev
     }
 
-    /// Where the next record will start: [`WalWriter::end`], behind a page header if one is due
+    /// Where the next record will start: [`WalWriter::end`], after a page header if one is due
     /// there.
     pub const fn next_start(&self) -> Lsn {
         let end = self.end();
@@ -175,7 +180,7 @@ impl WalWriter {
         }
     }
 
-    /// The stream from the place where writing began.
+    /// The stream from the LSN where writing began.
     pub fn into_bytes(self) -> Vec<u8> {
         self.out
     }
@@ -184,6 +189,7 @@ impl WalWriter {
     pub fn append(&mut self, record: &NewRecord) -> Result<Lsn, WalError> {
         let bytes = record.encode(self.prev)?;
         let start = self.next_start();
+
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
             if self.end().0.is_multiple_of(PAGE_SIZE as u64) {
@@ -194,12 +200,13 @@ impl WalWriter {
             self.out.extend_from_slice(here);
             rest = later;
         }
+
         self.out.resize(self.out.len() + (self.end().align_up().0 - self.end().0) as usize, 0);
         self.prev = start;
         Ok(start)
     }
 
-    /// Fills the segment up with empty pages, as behind an `XLOG_SWITCH` record. Does nothing at a
+    /// Fills the segment up with empty pages, as after an `XLOG_SWITCH` record. Does nothing at a
     /// segment's start.
     pub fn fill_segment(&mut self) {
         let end = segment::round_up(self.end(), self.identity.segment_size);

@@ -3,7 +3,7 @@
 //!
 //! No IO, no clock, and no state but that of one WAL stream. Every input is taken as hostile: a
 //! wrong byte gives an error value, and no length field makes us allocate more than has arrived.
-//! Numbers that differ between major versions of Postgres stand in one module per major
+//! Numbers that differ between major versions of Postgres are kept in one module per major
 //! ([`layout`]), and the rest of the crate takes them from there.
 
 pub mod boot;

@@ -1,8 +1,9 @@
-//! Hides from a comparison of two pages what Postgres changes without WAL. These are the rules of
-//! `wal_consistency_checking` (access/common/bufmask.c and the access methods' `*_mask` functions).
+//! Masks what Postgres changes on a page without writing WAL, so that two copies of the page can be
+//! compared. These are the rules of `wal_consistency_checking` (access/common/bufmask.c and the
+//! access methods' `*_mask` functions).
 //!
-//! They hide too much in places (hazard H-P18). Nothing is left of a visibility map's page under
-//! the heap's rules, so compare those after [`lsn_and_checksum`] alone.
+//! Some of the rules hide too much (hazard H-P18). The heap's rules leave nothing of a visibility
+//! map's page, so compare such pages after applying only [`lsn_and_checksum`].
 
 use types::{BLOCK_SIZE, BlockNumber};
 
@@ -21,6 +22,7 @@ pub fn mask(rmid: u8, page: &mut Page, block: BlockNumber) -> Result<(), WalErro
         put_u16(page, 10, page::flags(page) & !PAGE_HINTS);
         page[20..24].fill(0);
     }
+
     match rmid {
         rmgr::HEAP | rmgr::HEAP2 => heap(page, block),
         rmgr::SEQ | rmgr::GENERIC => unused_space(page),
@@ -81,7 +83,7 @@ pub fn mask(rmid: u8, page: &mut Page, block: BlockNumber) -> Result<(), WalErro
     }
 }
 
-/// Hides only what no two copies of a page need to share.
+/// Hides only the LSN and the checksum, which may differ between any two copies of a page.
 pub fn lsn_and_checksum(page: &mut Page) {
     page[0..10].fill(0);
 }
@@ -94,12 +96,14 @@ fn heap(page: &mut Page, block: BlockNumber) -> Result<(), WalError> {
         let flags = pointer >> 15 & 3;
         let length = (pointer >> 17) as usize;
         let end = start + length;
+
         if length == 0 {
             continue;
         }
         if end > BLOCK_SIZE || (flags == 1 && length < 23) {
             return Err(WalError::Malformed("a line pointer leads off its page"));
         }
+
         if flags == 1 {
             // t_infomask: visibility bits, or xmax hints alone once xmin is frozen; t_cid; the
             // token of a speculative insertion in t_ctid.
@@ -113,8 +117,10 @@ fn heap(page: &mut Page, block: BlockNumber) -> Result<(), WalError> {
                 put_u16(page, start + 16, index as u16 + 1);
             }
         }
+
         page[end..(end.next_multiple_of(8)).min(BLOCK_SIZE)].fill(0);
     }
+
     Ok(())
 }
 
@@ -135,6 +141,7 @@ fn unused_space(page: &mut Page) -> Result<(), WalError> {
     if lower < HEADER_SIZE || lower > upper || upper > special || special > BLOCK_SIZE {
         return Err(WalError::Malformed("a page with an impossible header"));
     }
+
     page[lower..upper].fill(0);
     Ok(())
 }
@@ -189,9 +196,11 @@ mod tests {
         hinted[8160 + 31] = 1;
         put_u16(&mut hinted, 10, 0x0007);
         assert!(equal(plain, hinted));
+
         let mut changed = plain;
         changed[8160 + 24] = 8;
         assert!(!equal(plain, changed));
+
         assert!(
             !equal(heap_page(0x0302), heap_page(0x1302)),
             "of a frozen tuple only xmax hints are hidden"
@@ -204,6 +213,7 @@ mod tests {
             let _ = mask(rmid, &mut [0xFF; BLOCK_SIZE], 0);
             let _ = mask(rmid, &mut [0; BLOCK_SIZE], 0);
         }
+
         assert!(mask(rmgr::HEAP, &mut [0xFF; BLOCK_SIZE], 0).is_err());
     }
 }

@@ -1,8 +1,10 @@
 //! The header that every page of a relation begins with (`PageHeaderData`, storage/bufpage.h).
 //!
 //! ```text
-//! 0 LSN: high u32, low u32 | 8 checksum u16 | 10 flags u16 | 12 lower u16 | 14 upper u16 | 16 special u16 | 18 size and version u16
-//! 20 oldest prunable xid u32 | 24 line pointers u32: offset (15 bits), flags (2), length (15) .. lower | free .. upper | items .. special
+//! 0 LSN: high u32, low u32 | 8 checksum u16 | 10 flags u16 | 12 lower u16 | 14 upper u16
+//! 16 special u16 | 18 size and version u16 | 20 oldest prunable xid u32
+//! 24 line pointers u32: offset (15 bits), flags (2), length (15) .. lower
+//! free .. upper | items .. special
 //! ```
 
 use types::Lsn;

@@ -73,6 +73,7 @@ mod tests {
             file_name(PgTimelineId(1), Lsn(0x1_0010_0000).segment_number(1 << 20), 1 << 20),
             "000000010000000100000001"
         );
+
         for name in [
             "",
             "000000010000000100000100",
@@ -82,6 +83,7 @@ mod tests {
         ] {
             assert_eq!(parse_file_name(name, 16 << 20), None, "{name}");
         }
+
         assert_eq!(
             history(&[(PgTimelineId(1), Lsn(0x16B_3748))], "branch\n2"),
             "1\t0/16B3748\tbranch 2\n"

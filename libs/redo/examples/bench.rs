@@ -30,6 +30,7 @@ fn stored((rmid, info): (u8, u8), main: &[u8], data: &[u8]) -> Bytes {
         data,
         image: None,
     };
+
     let main = Bytes::copy_from_slice(main);
     let record = Record {
         major: Major::V17,
@@ -51,9 +52,11 @@ fn heap_history(records: usize) -> Vec<Bytes> {
     let insert = |number: u16, init| {
         stored((rmgr::HEAP, heap::INSERT | init), &[number as u8, 0, 0], &tuple)
     };
+
     let unused: Vec<u8> = [ITEMS].into_iter().chain(1..=ITEMS).flat_map(u16::to_le_bytes).collect();
     let prune = stored((rmgr::HEAP2, heap2::PRUNE_ON_ACCESS), &[0, 0x84], &unused);
     let cycle: Vec<Bytes> = (1..=ITEMS).map(|number| insert(number, 0)).chain([prune]).collect();
+
     [insert(1, INIT_PAGE)]
         .into_iter()
         .chain(cycle.iter().skip(1).chain(cycle.iter().cycle()).take(records - 1).cloned())
@@ -76,6 +79,7 @@ fn btree_history() -> (Page, Vec<Bytes>) {
 fn measure(name: &str, base: &Page, history: &[Bytes]) {
     let rounds = 200_000 / history.len();
     let start = Instant::now();
+
     for _ in 0..rounds {
         let mut page = *base;
         for (index, stored) in history.iter().enumerate() {
@@ -84,6 +88,7 @@ fn measure(name: &str, base: &Page, history: &[Bytes]) {
         }
         assert_eq!(page::lsn(black_box(&page)), Lsn(history.len() as u64));
     }
+
     let nanoseconds = start.elapsed().as_nanos() as f64 / rounds as f64;
     println!(
         "{name:32}{:>8.0} ns a record{:>10.1} us a page",
@@ -97,6 +102,7 @@ fn main() {
     for records in [10, 100, 1000] {
         measure(&format!("heap page, {records} records"), &empty, &heap_history(records));
     }
+
     let (leaf, history) = btree_history();
     measure("B-tree leaf, 100 insertions", &leaf, &history);
 }

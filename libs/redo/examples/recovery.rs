@@ -1,6 +1,10 @@
-//! The same WAL replayed by stock Postgres after a crash and by `redo`, on one core each with all
-//! pages in memory: `VARVE_TEST_POSTGRES=$(vendor/postgres/build --tests) cargo run --release -p
-//! redo --example recovery`
+//! Compares how fast stock Postgres after a crash and `redo` replay the same WAL, on one core each
+//! and with all pages in memory:
+//!
+//! ```text
+//! VARVE_TEST_POSTGRES=$(vendor/postgres/build --tests) \
+//!     cargo run --release -p redo --example recovery
+//! ```
 
 #![expect(
     clippy::disallowed_types,
@@ -46,17 +50,19 @@ struct Replayed {
 }
 
 impl Replayed {
-    /// The place for a page, as cheap to find as Postgres's own buffers.
+    /// The slot that holds a page. The lookup is as cheap as one in Postgres's own buffers.
     fn page(&mut self, file: FileTag, block: BlockNumber) -> &mut Option<Box<Page>> {
         let mut index =
             self.files.iter().position(|(other, _)| *other == file).unwrap_or_else(|| {
                 self.files.push((file, vec![]));
                 self.files.len() - 1
             });
+
         if index > 0 {
             self.files.swap(index, index - 1);
             index -= 1;
         }
+
         let (_, pages) = &mut self.files[index];
         let block = block as usize;
         if pages.len() <= block {
@@ -76,6 +82,7 @@ fn replay(wal: &std::path::Path, from: Lsn) -> Replayed {
         if start.0 + u64::from(size) <= from.0 {
             return true;
         }
+
         decoder.feed(start.max(from), &content[from.0.saturating_sub(start.0) as usize..]).unwrap();
         while let Ok(Some(raw)) = decoder.next() {
             replayed.records += 1;
@@ -86,7 +93,7 @@ fn replay(wal: &std::path::Path, from: Lsn) -> Replayed {
                 if block.will_init || block.image.is_some() {
                     page.get_or_insert_with(|| Box::new([0; BLOCK_SIZE]));
                 }
-                // Pages of catalogs are from before.
+                // Catalog pages predate this WAL, so they are missing here.
                 if let Some(page) = page {
                     redo::apply(&record, block.id, raw.end, page).unwrap();
                 }
@@ -94,6 +101,7 @@ fn replay(wal: &std::path::Path, from: Lsn) -> Replayed {
         }
         true
     });
+
     replayed
 }
 
@@ -110,11 +118,13 @@ fn main() {
     let postgres = PathBuf::from(
         std::env::var_os("VARVE_TEST_POSTGRES").expect("VARVE_TEST_POSTGRES names a PostgreSQL 17"),
     );
+
     let server = Server::new(&postgres, SETTINGS);
     let from = server.check_point_lsn();
     server.start("");
     server.run("psql", &["-X", "-q", "-c", WORKLOAD]);
     server.stop("immediate");
+
     let wal = server.path("data/pg_wal");
     let times: Vec<(Duration, Replayed)> = (0..3)
         .map(|_| {
@@ -124,19 +134,22 @@ fn main() {
         })
         .collect();
     let (time, replayed) = times.into_iter().min_by_key(|(time, _)| *time).unwrap();
+
     std::fs::remove_file(server.path("log")).unwrap();
     server.start("");
     let stock = recovery_seconds(&std::fs::read_to_string(server.path("log")).unwrap());
     let ours = time.as_secs_f64();
+
     let pages: usize = replayed.files.iter().map(|(_, pages)| pages.iter().flatten().count()).sum();
     println!(
         "{} records, {} MB of WAL, {pages} pages",
         replayed.records,
         replayed.bytes / 1_000_000
     );
+
     for (name, seconds) in [("stock recovery", stock), ("redo", ours)] {
-        let (each, rate) =
-            (seconds * 1e6 / replayed.records as f64, replayed.bytes as f64 / seconds / 1e6);
+        let each = seconds * 1e6 / replayed.records as f64;
+        let rate = replayed.bytes as f64 / seconds / 1e6;
         println!("  {name:14} {seconds:6.2} s  {each:.2} µs a record  {rate:4.0} MB/s");
     }
     println!("  redo is {:.1} times as fast", stock / ours);

@@ -21,7 +21,7 @@ const REVMAP_PAGE: u16 = 0xF092;
 const REGULAR_PAGE: u16 = 0xF093;
 /// Block ranges on a page of the revmap.
 const RANGES_PER_PAGE: u32 = ((types::BLOCK_SIZE - HEADER_SIZE - SPECIAL_SIZE) / TID_SIZE) as u32;
-/// Place of the last revmap page in the metapage, and the end of its data.
+/// Offset of the last revmap page in the metapage, and the end of its data.
 const LAST_REVMAP_PAGE: usize = HEADER_SIZE + 12;
 const META_END: usize = HEADER_SIZE + 16;
 
@@ -67,6 +67,7 @@ fn create(main: &mut Cursor<'_>, page: &mut Page) -> Result<(), Fault> {
     init(page, META_PAGE)?;
     let pages_per_range = main.u32()?;
     let version = main.u16()?;
+
     page.put_u32(HEADER_SIZE, 0xA810_9CFA)?;
     page.put_u32(HEADER_SIZE + 4, version.into())?;
     page.put_u32(HEADER_SIZE + 8, pages_per_range)?;
@@ -80,6 +81,7 @@ fn insert(target: &Target<'_>, page: &mut Page, mut main: Cursor<'_>, id: u8) ->
     let heap_block = main.u32()?;
     let pages_per_range = main.u32()?;
     let number = main.u16()?;
+
     if id == 1 {
         return set_revmap_entry(
             page,
@@ -88,6 +90,7 @@ fn insert(target: &Target<'_>, page: &mut Page, mut main: Cursor<'_>, id: u8) ->
             tid(target.block_number(0)?, number),
         );
     }
+
     if target.kind() & INIT_PAGE != 0 {
         init(page, REGULAR_PAGE)?;
     }

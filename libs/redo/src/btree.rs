@@ -83,12 +83,13 @@ fn insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
 }
 
 /// As [`insert`], but the new tuple id lies within the posting list before it; the block's data
-/// starts with the place in that list.
+/// starts with the position in that list.
 fn insert_into_posting(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let number = usize::from(target.main().u16()?);
     let mut data = target.data();
     let position = data.u16()?;
     let mut tuple = data.rest().to_vec();
+
     posting::swap(&mut tuple, page::item_mut(page, number.saturating_sub(1))?, position.into())?;
     page::add_item(page, number, &tuple, Place::Insert)?;
     Ok(Change::Stamp)
@@ -126,10 +127,10 @@ const fn leaf_flag(level: u32) -> u16 {
     if level == 0 { LEAF } else { 0 }
 }
 
-/// The metapage. The block's data:
+/// Initialises the metapage. The block's data:
 /// `version | root | level | fast root | fast level | deleted pages at last
-/// cleanup` (u32 each), and whether equal keys are equal images (u8). The page has them behind a
-/// magic number, with an unused f64 before the last.
+/// cleanup` (u32 each), then whether equal keys are equal images (u8). On the page these fields
+/// follow a magic number, with an unused f64 before the last one.
 fn init_meta(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let mut data = target.data();
     init(page, 0, 0, 0, META)?;
@@ -146,23 +147,26 @@ fn init_meta(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
 fn restore_items(page: &mut Page, items: &[u8]) -> Result<(), Fault> {
     let bounds = page::bounds(page)?;
     let upper = bounds.upper.checked_sub(items.len()).ok_or(Fault::NoRoom(items.len()))?;
+
     let mut data = Cursor::new(items);
     let mut ids = Vec::new();
     while !data.rest().is_empty() {
         let offset = upper + items.len() - data.rest().len();
         ids.push(ItemId { offset, state: ItemState::Normal, length: take_tuple(&mut data)?.len() });
     }
+
     let lower = bounds.lower + ids.len() * 4;
     if lower > upper {
         return Err(Fault::NoRoom(items.len()));
     }
+
     page::set_lower(page, lower);
     page::set_upper(page, upper);
     page.put(upper, items)?;
     ids.iter().rev().enumerate().try_for_each(|(index, id)| page::set_item_id(page, index + 1, *id))
 }
 
-/// `level u32 | first offset that went right u16 | offset of the new item u16 | its place in a
+/// `level u32 | first offset that went right u16 | offset of the new item u16 | its position in a
 /// posting list u16`
 struct Split {
     level: u32,
@@ -202,6 +206,7 @@ fn split_left(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     if on_left || split.position != 0 {
         new_item = take_tuple(&mut data)?.to_vec();
     }
+
     let mut posting = None;
     if split.position != 0 {
         let number = split.new_item.saturating_sub(1);
@@ -214,6 +219,7 @@ fn split_left(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let special = page::special(page, SPECIAL_SIZE)?;
     let rightmost = page.u32_at(special + NEXT)? == 0;
     let old = page::reinit(page)?;
+
     let mut add =
         |item: &[u8]| page::add_item(page, page::item_count(page) + 1, item, Place::Insert);
     add(high_key)?;
@@ -231,29 +237,33 @@ fn split_left(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     if on_left && split.new_item == split.first_right.max(first) {
         add(&new_item)?;
     }
+
     page.put_u16(special + FLAGS, INCOMPLETE_SPLIT | leaf_flag(split.level))?;
     page.put_u32(special + NEXT, target.block_number(1)?)?;
     page.put_u16(special + CYCLE_ID, 0)?;
     Ok(Change::Stamp)
 }
 
-/// Main data, behind `skip` bytes: `deleted items u16 | items with shortened posting lists u16`.
-/// The block's data: offset numbers of both, then for each shortened list how many tuple ids go
-/// (u16), and their places.
+/// Main data, after `skip` bytes: `deleted items u16 | items with shortened posting lists u16`. The
+/// block's data: the offset numbers of both, then for each shortened list the number of removed
+/// tuple ids (u16) and their positions.
 fn delete(target: &Target<'_>, page: &mut Page, skip: usize) -> Result<Change, Fault> {
     let mut main = target.main();
     main.take(skip)?;
     let deleted = main.u16()?;
     let updated = main.u16()?;
+
     let mut data = target.data();
     let deleted = numbers(data.take(usize::from(deleted) * 2)?);
     for number in numbers(data.take(usize::from(updated) * 2)?) {
         let count = data.u16()?;
-        let places = numbers(data.take(usize::from(count) * 2)?);
-        let shortened = posting::without(page::item(page, number.into())?, places)?;
+        let positions = numbers(data.take(usize::from(count) * 2)?);
+        let shortened = posting::without(page::item(page, number.into())?, positions)?;
         page::replace_item(page, number.into(), &shortened)?;
     }
+
     page::delete_items(page, deleted)?;
+
     let special = page::special(page, SPECIAL_SIZE)?;
     page.change_u16(special + FLAGS, HAS_GARBAGE, 0)?;
     if target.kind() == VACUUM && target.major() >= types::Major::V18 {
@@ -271,6 +281,7 @@ fn half_dead(
     top_parent: BlockNumber,
 ) -> Result<Change, Fault> {
     init(page, prev, next, 0, HALF_DEAD | LEAF)?;
+
     let mut tuple = [0; 8];
     tuple.put(0, &block_id(top_parent))?;
     tuple.put_u16(TUPLE_INFO, 8 | ALT_TID)?;
@@ -286,7 +297,7 @@ fn init_half_dead(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault>
     half_dead(page, main.u32()?, main.u32()?, main.u32()?)
 }
 
-/// The downlink takes over the target of its right neighbour, which goes.
+/// The downlink takes over the target of its right neighbour, which is then deleted.
 fn remove_downlink(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let number = usize::from(target.main().u16()?);
     let right = page::item(page, number + 1)?.array_at::<4>(0)?;
@@ -307,6 +318,7 @@ fn unlink(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault>
     let level = main.u32()?;
     main.u32()?;
     let safe_xid = main.u64()?;
+
     match id {
         0 => {
             init(page, left, right, level, DELETED | HAS_FULLXID | leaf_flag(level))?;

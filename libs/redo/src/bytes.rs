@@ -1,8 +1,8 @@
-//! Little-endian fields at computed places, and the two small structures that Postgres puts
+//! Little-endian fields at computed offsets, and the two small structures that Postgres puts
 //! everywhere: block ids and tuple ids.
 //!
-//! Every access is checked: a place outside the bytes is a [`Fault`], since offsets come from pages
-//! and records.
+//! Every access is checked: an offset outside the bytes is a [`Fault`], since offsets come from
+//! pages and records.
 
 use types::BlockNumber;
 
@@ -104,7 +104,7 @@ pub const fn tid(block: BlockNumber, offset: u16) -> [u8; TID_SIZE] {
     [a, b, c, d, e, f]
 }
 
-/// Little-endian two-byte numbers: the offset numbers of which records hold so many.
+/// Reads an array of little-endian two-byte numbers, such as the offset numbers in many records.
 pub fn numbers(bytes: &[u8]) -> impl ExactSizeIterator<Item = u16> + Clone + '_ {
     bytes.chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]]))
 }

@@ -14,6 +14,7 @@ pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
         let length = data.u16()?;
         page.put(offset.into(), data.take(length.into())?)?;
     }
+
     let bounds = page::bounds(page)?;
     page[bounds.lower..bounds.upper].fill(0);
     Ok(Change::Stamp)

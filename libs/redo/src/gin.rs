@@ -2,7 +2,7 @@
 //! ids, and a list of pending entries.
 //!
 //! A page's special space: `0 right link u32 | 4 items u16 | 6 flags u16`. Pages of posting trees
-//! keep, behind the header and eight bytes for their right bound, either downlinks
+//! keep, after the header and eight bytes for their right bound, either downlinks
 //! (`child 4 | tuple id 6`) or compressed posting lists.
 
 mod posting;
@@ -105,6 +105,7 @@ fn insert(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
         main.u32()?;
         right_child = Some(main.array::<4>()?);
     }
+
     match (flags & INSERT_IS_DATA != 0, right_child) {
         (true, None) => posting::recompress(page, target.data()),
         (true, Some(child)) => insert_downlink(page, target.data(), child),
@@ -112,8 +113,8 @@ fn insert(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     }
 }
 
-/// Into the tree of keys: `offset u16 | the item there goes u8 | pad | index tuple`. The old item
-/// there now leads to the right child.
+/// Inserts into the tree of keys: `offset u16 | replace the item there u8 | pad | index tuple`. The
+/// old item at that offset now leads to the right child.
 fn insert_entry(
     page: &mut Page,
     mut data: Cursor<'_>,
@@ -122,6 +123,7 @@ fn insert_entry(
     let number = usize::from(data.u16()?);
     let replace = data.u8()? != 0;
     data.u8()?;
+
     if let Some(child) = right_child {
         page::item_mut(page, number)?.put(0, &child)?;
         // GinSetDownlink: an inner tuple's offset number has no meaning.
@@ -130,11 +132,12 @@ fn insert_entry(
     if replace {
         page::delete_item(page, number)?;
     }
+
     page::add_item(page, number, data.take(tuple_size(data.rest())?)?, Place::Insert)
 }
 
-/// Items of an inner page of a posting tree. Their number counts; before Postgres 9.4 `pd_lower`
-/// did not.
+/// Items of an inner page of a posting tree. The count in the special space is authoritative,
+/// because `pd_lower` was not reliable before Postgres 9.4.
 fn downlinks(page: &Page) -> Result<&[u8], Fault> {
     let special = page::special(page, SPECIAL_SIZE)?;
     page.part(ITEMS, usize::from(page.u16_at(special + COUNT)?) * DOWNLINK_SIZE)
@@ -146,8 +149,8 @@ fn set_downlinks(page: &mut Page, items: &[u8]) -> Result<(), Fault> {
     page.put_u16(special + COUNT, (items.len() / DOWNLINK_SIZE) as u16)
 }
 
-/// Into an inner page of a posting tree: `offset u16 | downlink 10`. The old item there now leads
-/// to the right child.
+/// Inserts into an inner page of a posting tree: `offset u16 | downlink 10`. The old item there now
+/// leads to the right child.
 fn insert_downlink(
     page: &mut Page,
     mut data: Cursor<'_>,
@@ -155,6 +158,7 @@ fn insert_downlink(
 ) -> Result<(), Fault> {
     let number = usize::from(data.u16()?);
     let new = data.take(DOWNLINK_SIZE)?;
+
     let mut items = downlinks(page)?.to_vec();
     let at = number.checked_sub(1).ok_or(Fault::Item(0))? * DOWNLINK_SIZE;
     items.put(at, &right_child)?;
@@ -171,6 +175,7 @@ fn delete_page(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault
     main.u16()?;
     let right = main.u32()?;
     let xid = main.u32()?;
+
     match id {
         0 => {
             page::set_prune_xid(page, xid);
@@ -208,6 +213,7 @@ fn update_meta(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault
     main.u32()?;
     let right = main.u32()?;
     let entries = main.i32()?;
+
     match id {
         0 => init_meta(page, content),
         _ if entries > 0 => {
@@ -233,6 +239,7 @@ fn init_list_page(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     let mut main = target.main();
     let right = main.u32()?;
     let entries = main.i32()?;
+
     let last = right == NO_BLOCK;
     init(page, LIST | if last { LIST_FULLROW } else { 0 })?;
     relink(page, right)?;

@@ -35,6 +35,7 @@ macro_rules! id16 {
                 if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
                     return Err(IdError(text.into()));
                 }
+
                 let value = u128::from_str_radix(text, 16).map_err(|_| IdError(text.into()))?;
                 Ok($name(value.to_be_bytes()))
             }
@@ -71,7 +72,8 @@ id16! {
 macro_rules! counter {
     ($(#[$doc:meta])* $name:ident, $inner:ty) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Serialize, Deserialize)]
         #[serde(transparent)]
         pub struct $name(pub $inner);
 
@@ -84,14 +86,14 @@ macro_rules! counter {
 }
 
 counter! {
-    /// Number of a reign in the WAL quorum: at most one proposer writes in each. The upper half is
-    /// the generation of the endpoint's start, so that an older compute can never depose a newer
-    /// one (hazard H-N10). In clusters of the first release it is zero.
+    /// A term of the WAL quorum: at most one proposer writes in each. The upper half is the
+    /// generation of the endpoint's start, so that an older compute can never depose a newer one
+    /// (hazard H-N10). In clusters of the first release the upper half is zero.
     Term, u64
 }
 counter! {
-    /// Version of something that only grows through a conditional put: an endpoint's start, a
-    /// quorum's membership.
+    /// A version number that only a conditional put can raise. It counts an endpoint's starts, or
+    /// the changes of a quorum's membership.
     Generation, u32
 }
 counter! {
@@ -124,6 +126,7 @@ mod tests {
     fn ids_are_32_hex_digits() {
         let id: TimelineId = "00112233445566778899aabbccddeeff".parse().unwrap();
         assert_eq!(id.to_string(), "00112233445566778899aabbccddeeff");
+
         for text in
             ["", "0011", "+0112233445566778899aabbccddeeff", "g0112233445566778899aabbccddeeff"]
         {

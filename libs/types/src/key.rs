@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::relation::{BlockNumber, FileTag, Fork, Oid};
 
-/// What a [`Key`] holds versions of. The order is the order on disk: small things that listings
-/// scan lie together.
+/// What a [`Key`] holds versions of. The variants are in their order on disk, which keeps together
+/// the small values that listings scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum KeyKind {
@@ -23,9 +23,11 @@ pub enum KeyKind {
 /// Names one versioned value. Keys order by kind, then as [`FileTag`] does, then by block: a
 /// relation's pages are contiguous.
 ///
+/// All fields are encoded big-endian, so that the bytes sort as the keys do:
+///
 /// ```text
 /// byte  0      1..5      5..9     9..13    13     14..18
-///       kind   spc       db       rel      fork   block      (all big-endian, so that bytes sort as keys do)
+///       kind   spc       db       rel      fork   block
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
@@ -119,6 +121,7 @@ impl Key {
         let number = |at: usize| {
             u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
         };
+
         Some(Key {
             kind,
             spc: number(1),
@@ -138,11 +141,14 @@ mod tests {
         #[test]
         fn bytes_sort_as_keys_do(a: (u8, u32, u32, u32, u8, u32), b: (u8, u32, u32, u32, u8, u32)) {
             let key = |(kind, spc, db, rel, fork, block): (u8, u32, u32, u32, u8, u32)| {
-                let kind = [KeyKind::Meta, KeyKind::Time, KeyKind::Size, KeyKind::Page][usize::from(kind % 4)];
+                let kinds = [KeyKind::Meta, KeyKind::Time, KeyKind::Size, KeyKind::Page];
+                let kind = kinds[usize::from(kind % 4)];
                 Key { kind, spc, db, rel, fork, block }
             };
+
             let a = key(a);
             let b = key(b);
+
             proptest::prop_assert_eq!(Key::decode(&a.encode()), Some(a));
             proptest::prop_assert_eq!(a.cmp(&b), a.encode().cmp(&b.encode()));
         }

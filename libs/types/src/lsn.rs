@@ -80,6 +80,7 @@ impl FromStr for Lsn {
                 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
             if plain { u32::from_str_radix(digits, 16).ok() } else { None }
         };
+
         let (high, low) = text.split_once('/').ok_or_else(|| LsnError(text.into()))?;
         match (part(high), part(low)) {
             (Some(high), Some(low)) => Ok(Lsn(u64::from(high) << 32 | u64::from(low))),

@@ -17,7 +17,8 @@ pub enum Major {
     V15 = 15,
     /// PostgreSQL 16
     V16 = 16,
-    /// PostgreSQL 17. What names no major is of this one: the first release knew no other.
+    /// PostgreSQL 17. Stored data that names no major belongs to this one, because the first
+    /// release supported no other.
     #[default]
     V17 = 17,
     /// PostgreSQL 18
@@ -35,7 +36,7 @@ impl Major {
     /// Oldest first.
     pub const ALL: [Major; 5] = [Major::V15, Major::V16, Major::V17, Major::V18, Major::V19];
 
-    /// Whether stored formats leave this major unnamed, and so stay as the first release wrote
+    /// Whether stored formats omit this major. Omitting it keeps them as the first release wrote
     /// them.
     pub fn is_implied(&self) -> bool {
         *self == Major::default()
@@ -81,6 +82,7 @@ mod tests {
     fn a_major_is_its_number_and_others_are_refused_by_name() {
         assert_eq!(serde_json::to_string(&Major::ALL).unwrap(), "[15,16,17,18,19]");
         assert_eq!("18".parse(), Ok(Major::V18));
+
         assert!(
             serde_json::from_str::<Major>("20")
                 .unwrap_err()

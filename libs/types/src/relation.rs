@@ -134,7 +134,7 @@ impl FileTag {
     }
 }
 
-/// `SPC/DB/REL` with `/fsm`, `/vm` or `/init` behind it for another fork than the main one.
+/// `SPC/DB/REL`, followed by `/fsm`, `/vm` or `/init` for a fork other than the main one.
 impl fmt::Display for FileTag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}", self.spc, self.db, self.rel)?;
@@ -166,11 +166,13 @@ impl FromStr for FileTag {
             Some("init") => Fork::Init,
             Some(_) => return Err(error()),
         };
+
         if !(3..=4).contains(&parts.len())
             || !parts[..3].iter().all(|part| part.bytes().all(|byte| byte.is_ascii_digit()))
         {
             return Err(error());
         }
+
         let number = |index: usize| parts[index].parse::<Oid>().map_err(|_| error());
         Ok(FileTag { spc: number(0)?, db: number(1)?, rel: number(2)?, fork })
     }
@@ -186,6 +188,7 @@ mod tests {
             assert_eq!(text.parse::<FileTag>().unwrap().to_string(), text);
         }
         assert_eq!("1663/5/1/main".parse::<FileTag>().unwrap().fork, Fork::Main);
+
         for text in
             ["", "1/2", "1/2/3/4", "1/2/3/fsm/5", "a/2/3", "1//3", "+1/2/3", "1/2/99999999999"]
         {

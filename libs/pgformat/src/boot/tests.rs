@@ -37,6 +37,7 @@ fn hex(bytes: &[u8]) -> String {
 fn golden_checkpoint_that_postgres_started_from() {
     let boot =
         shutdown_checkpoint(IDENTITY, Lsn(0x634_5678), Lsn(0x30F_0F68), &counters()).unwrap();
+
     assert_eq!((boot.lsn, boot.end), (Lsn(0x634_5678), Lsn(0x634_56F0)));
     let expected = "7200000000000000680f0f030000000000000000a47199b0ff58\
         785634060000000001000000010000000000000001000000d806000000000000214000000100000000000000\
@@ -60,6 +61,7 @@ fn at_a_page_or_segment_start_its_header_is_part_of_the_stream() {
         assert_eq!(boot.lsn, Lsn(at.0 + header));
         assert_eq!(boot.check_point.redo, boot.lsn);
         assert_eq!(boot.end.0 - at.0, header + 120);
+
         let pieces = segment_pieces(IDENTITY, at, &boot.bytes);
         assert_eq!(
             pieces.len(),
@@ -74,8 +76,9 @@ fn a_record_over_a_segment_boundary_goes_to_two_files() {
     let boot =
         shutdown_checkpoint(IDENTITY, Lsn(0x700_0000 - 64), Lsn(0x30F_0F68), &counters()).unwrap();
     assert_eq!(boot.end, Lsn(0x700_0000 + 40 + 56));
+
     let pieces = segment_pieces(IDENTITY, Lsn(0x700_0000 - 64), &boot.bytes);
-    let places: Vec<_> =
+    let extents: Vec<_> =
         pieces.iter().map(|piece| (piece.segment, piece.offset, piece.bytes.len())).collect();
-    assert_eq!(places, [(6, 0, 40), (6, SEGMENT - 8192, 24), (6, SEGMENT - 64, 64), (7, 0, 96)]);
+    assert_eq!(extents, [(6, 0, 40), (6, SEGMENT - 8192, 24), (6, SEGMENT - 64, 64), (7, 0, 96)]);
 }

@@ -2,10 +2,14 @@ use super::*;
 
 /// `global/pg_control` as `initdb` of stock 17.11 left it, without its zeros.
 const INITDB: &str = "\
-    1e029324263f246ba40600008979100c0100000000000000283f246b0000000048c947010000000048c947010000000001000000010000000100000001000000e202000000000000e631\
-    00000100000000000000da02000001000000010000000100000000000000283f246b0000000000000000000000000000000000000000e803000000000000000000000000000000000000\
-    000000000000000000000000000000000000000000000000010000000000000064000000080000000a000000000000004000000000000000080000000000000087d63241002000000000\
-    020000200000000000014000000020000000cc07000000080000010000000000000010b2241eeae7a16e99401ce10a5a18ffec97fe6063873107b51e7b24974d419ddb54255100000000";
+    1e029324263f246ba40600008979100c0100000000000000283f246b0000000048c9470100\
+    00000048c947010000000001000000010000000100000001000000e202000000000000e631\
+    00000100000000000000da02000001000000010000000100000000000000283f246b000000\
+    0000000000000000000000000000000000e803000000000000000000000000000000000000\
+    000000000000000000000000000000000000000000000000010000000000000064000000\
+    080000000a000000000000004000000000000000080000000000000087d63241002000000000\
+    020000200000000000014000000020000000cc07000000080000010000000000000010b224\
+    1eeae7a16e99401ce10a5a18ffec97fe6063873107b51e7b24974d419ddb54255100000000";
 
 fn file() -> Vec<u8> {
     let mut file: Vec<u8> = (0..INITDB.len())
@@ -19,6 +23,7 @@ fn file() -> Vec<u8> {
 #[test]
 fn a_real_control_file_comes_back_as_it_was() {
     let control = ControlFile::decode(&file()).unwrap();
+
     assert_eq!(control.system_id, 7_720_365_094_274_794_014);
     assert_eq!((control.state, control.check_point_lsn), (DbState::ShutDown, Lsn(0x147_C948)));
     let counters = &control.check_point;
@@ -31,6 +36,7 @@ fn a_real_control_file_comes_back_as_it_was() {
         (100, 64)
     );
     assert_eq!((control.segment_size(), control.data_checksums()), (16 << 20, false));
+
     assert!(control.encode()[..] == file()[..]);
     assert_eq!(Settings::decode(&control.settings.encode()), Ok(control.settings));
 }
@@ -40,14 +46,17 @@ fn damage_and_foreign_clusters_are_refused() {
     let mut damaged = file();
     damaged[100] ^= 1;
     assert_eq!(ControlFile::decode(&damaged), Err(ControlError::Checksum));
+
     let mut older = file();
     older[8] = 0x14;
     assert_eq!(ControlFile::decode(&older), Err(ControlError::Version(1556, 202_406_281)));
+
     let mut large_blocks = file();
     large_blocks[217] = 0x40;
     let checksum = crc32c::crc32c(&large_blocks[..288]);
     large_blocks[288..292].copy_from_slice(&checksum.to_le_bytes());
     assert_eq!(ControlFile::decode(&large_blocks), Err(ControlError::Build("block size")));
+
     (0..300).for_each(|length| {
         assert!(length >= 292 || ControlFile::decode(&file()[..length]).is_err())
     });
@@ -63,6 +72,7 @@ fn no_checkpoint_is_read_by_the_layout_of_another_major() {
         ..CheckPoint::default()
     };
     let bytes = check_point.encode(Major::V19);
+
     assert_eq!((bytes[24], bytes[36], bytes[52], bytes[72]), (1, 7, 5, 9));
     assert_eq!(CheckPoint::decode(&bytes, Major::V19), Ok(check_point));
     assert_eq!(CheckPoint::decode(&bytes, Major::V18), Err(Short));

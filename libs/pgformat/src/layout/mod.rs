@@ -1,8 +1,8 @@
 //! Numbers and sizes that differ between majors of Postgres: one file for each major, which says
 //! what it changed.
 //!
-//! Where a major *does* something else with the same bytes, `redo` and `keyspace` ask for the
-//! record's major at that place.
+//! Where a major *behaves* differently on the same bytes, the code in `redo` and `keyspace` checks
+//! the record's major itself.
 
 mod v15;
 mod v16;
@@ -12,7 +12,8 @@ mod v19;
 
 use types::Major;
 
-/// What one major's WAL and files look like. Places are in bytes from the start of the file or row.
+/// What one major's WAL and files look like. Offsets are in bytes from the start of the file or
+/// row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     /// First bytes of every WAL page (`XLOG_PAGE_MAGIC`).
@@ -40,7 +41,7 @@ pub struct Layout {
     pub dropped_statistics_size: usize,
     /// Files in `pg_twophase` have the epoch in their names.
     pub prepared_names_have_epoch: bool,
-    /// Places among the members of multixacts have 64 bits and never wrap around. Files of members
+    /// Offsets among the members of multixacts have 64 bits and never wrap around. Files of members
     /// then have names of 15 digits.
     pub has_long_multixact_offsets: bool,
     /// Version in the state file of a replication slot.

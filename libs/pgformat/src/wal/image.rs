@@ -28,7 +28,7 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// The bit that stands for it in headers of images, in WAL as in stored records.
+    /// The bit for this compression in an image's header, both in WAL and in stored records.
     const fn flag(self) -> u8 {
         match self {
             Compression::None => 0,
@@ -74,6 +74,7 @@ impl BlockImage {
             && free_space.end <= BLOCK_SIZE;
         let is_hole = is_on_page && page[free_space.clone()].iter().all(|byte| *byte == 0);
         let hole = if is_hole { free_space } else { 0..0 };
+
         let data = [&page[..hole.start], &page[hole.end..]].concat().into();
         BlockImage {
             apply: true,
@@ -93,8 +94,9 @@ impl BlockImage {
         if offset + hole > BLOCK_SIZE {
             return Err(WalError::Malformed("a page image whose hole is not on the page"));
         }
+
         let length = BLOCK_SIZE - hole;
-        // Decompressed to the front of the page, then the part behind the hole moves to its place.
+        // Decompress to the front of the page, then move the part after the hole into position.
         let target = &mut page[..length];
         let written = match self.compression {
             Compression::None if self.data.len() == length => {
@@ -106,9 +108,11 @@ impl BlockImage {
             Compression::Lz4 => lz4_flex::block::decompress_into(&self.data, target).ok(),
             Compression::Zstd => zstd::bulk::decompress_to_buffer(&self.data, target).ok(),
         };
+
         if written != Some(length) {
             return Err(wrong);
         }
+
         page.copy_within(offset..length, offset + hole);
         page[offset..offset + hole].fill(0);
         Ok(page)
@@ -121,6 +125,7 @@ impl BlockImage {
         let length = fields.u16()?;
         let hole_offset = fields.u16()?;
         let info = fields.u8()?;
+
         let compression = Compression::from_flag(info & !(HAS_HOLE | APPLY))?;
         let page_size = BLOCK_SIZE as u16;
         let hole_length = match (info & HAS_HOLE != 0, compression) {
@@ -130,6 +135,7 @@ impl BlockImage {
                 .ok_or(WalError::Malformed("a page image longer than a page"))?,
             (true, _) => fields.u16()?,
         };
+
         let hole = info & HAS_HOLE != 0;
         let plain_size =
             compression != Compression::None || length == page_size - hole_length.min(page_size);
@@ -140,6 +146,7 @@ impl BlockImage {
         {
             return Err(WalError::Malformed("a page image with contradictory lengths"));
         }
+
         Ok((
             BlockImage {
                 apply: info & APPLY != 0,
@@ -155,6 +162,7 @@ impl BlockImage {
     /// Appends the WAL form of the header.
     pub(crate) fn encode_wal_header(&self, out: &mut Vec<u8>) {
         let hole = if self.hole_length != 0 { HAS_HOLE } else { 0 };
+
         out.extend_from_slice(&(self.data.len() as u16).to_le_bytes());
         out.extend_from_slice(&self.hole_offset.to_le_bytes());
         out.push(hole | if self.apply { APPLY } else { 0 } | self.compression.flag());
@@ -195,12 +203,14 @@ fn pglz_decompress(source: &[u8], target: &mut [u8]) -> Option<usize> {
             if written == target.len() {
                 break;
             }
+
             let first = source.next()?;
             if control >> bit & 1 == 0 {
                 target[written] = first as u8;
                 written += 1;
                 continue;
             }
+
             let distance = (first & 0xF0) << 4 | source.next()?;
             let mut length = (first & 0x0F) + 3;
             if length == 18 {
@@ -209,6 +219,7 @@ fn pglz_decompress(source: &[u8], target: &mut [u8]) -> Option<usize> {
             if distance == 0 || distance > written {
                 return None;
             }
+
             // The copy may overlap what it writes, so it goes byte by byte.
             for _ in 0..length.min(target.len() - written) {
                 target[written] = target[written - distance];
@@ -216,6 +227,7 @@ fn pglz_decompress(source: &[u8], target: &mut [u8]) -> Option<usize> {
             }
         }
     }
+
     source.next().is_none().then_some(written)
 }
 
@@ -236,6 +248,7 @@ mod tests {
         let plain = BlockImage::of(&page());
         assert_eq!((plain.hole_offset, plain.hole_length), (40, 0x1F00 - 40));
         assert_eq!(*plain.restore().unwrap(), page());
+
         let with = |compression, data: Vec<u8>| BlockImage {
             compression,
             data: data.into(),
@@ -243,6 +256,7 @@ mod tests {
         };
         let lz4 = with(Compression::Lz4, lz4_flex::block::compress(&plain.data));
         assert_eq!(*lz4.restore().unwrap(), page());
+
         let zstd = with(Compression::Zstd, zstd::bulk::compress(&plain.data, 1).unwrap());
         assert_eq!(*zstd.restore().unwrap(), page());
     }
@@ -256,6 +270,7 @@ mod tests {
             &target,
             b"abababababab".iter().chain(b"c").copied().collect::<Vec<_>>().as_slice()
         );
+
         assert_eq!(
             pglz_decompress(&[0b0001, 7, 2], &mut target),
             None,

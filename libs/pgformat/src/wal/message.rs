@@ -9,7 +9,8 @@ use crate::Cursor;
 /// The main data of a `LogicalMessage/MESSAGE` record (`xl_logical_message`).
 ///
 /// ```text
-/// 0 database u32 | 4 transactional u8, 3 pad | 8 length of the prefix with its zero byte u64 | 16 length of the content u64 | 24 both
+/// 0 database u32 | 4 transactional u8, 3 pad | 8 length of the prefix with its zero byte u64
+/// 16 length of the content u64 | 24 the prefix, then the content
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogicalMessage {
@@ -31,10 +32,12 @@ impl LogicalMessage {
         let database = fields.u32()?;
         let transactional = fields.u8()? != 0;
         fields.take(3)?;
+
         let prefix_length = fields.u64()?;
         let content_length = fields.u64()?;
         let prefix = fields.take(usize::try_from(prefix_length).map_err(|_| crate::Short)?)?;
         let content = fields.take(usize::try_from(content_length).map_err(|_| crate::Short)?)?;
+
         let prefix = prefix.strip_suffix(&[0]).and_then(|prefix| std::str::from_utf8(prefix).ok());
         let prefix = prefix
             .ok_or(WalError::Malformed("the prefix of a logical message is no text"))?

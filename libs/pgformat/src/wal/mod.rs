@@ -42,7 +42,7 @@ pub enum WalError {
         /// Where the zeros are.
         at: Lsn,
     },
-    /// A page header that cannot stand here.
+    /// A page header that is invalid at this position.
     #[error("invalid WAL page header at {at}: {reason}")]
     PageHeader {
         /// Start of the page.
@@ -50,14 +50,14 @@ pub enum WalError {
         /// What is wrong.
         reason: &'static str,
     },
-    /// A page of another major than the stream is of.
+    /// A page that belongs to a different major than the rest of the stream.
     #[error("the WAL page at {at} is of PostgreSQL {found}, in the WAL of PostgreSQL {expected}")]
     OtherMajor {
         /// Start of the page.
         at: Lsn,
         /// The stream's major.
         expected: Major,
-        /// The page's.
+        /// The page's major.
         found: Major,
     },
     /// A record that breaks the format or its checksum.

@@ -1,7 +1,8 @@
 //! Headers of WAL pages.
 //!
 //! ```text
-//! 0 magic u16 | 2 flags u16 | 4 timeline u32 | 8 address of the page u64 | 16 bytes left of a record begun on an earlier page u32 | 20 pad
+//! 0 magic u16 | 2 flags u16 | 4 timeline u32 | 8 address of the page u64
+//! 16 bytes left of a record that started on an earlier page u32 | 20 pad
 //! first page of a segment: 24 system identifier u64 | 32 segment size u32 | 36 page size u32
 //! ```
 
@@ -10,11 +11,11 @@ use types::{Lsn, Major, PgTimelineId};
 use super::{PAGE_SIZE, WalError};
 use crate::{Cursor, Layout};
 
-/// The first page of a segment begins with bytes of a record from the page before.
+/// Flag: the page begins with the rest of a record from the page before.
 pub const FIRST_IS_CONTRECORD: u16 = 0x0001;
 const LONG_HEADER: u16 = 0x0002;
 
-/// What only the first page of a segment says.
+/// The fields that only the header of a segment's first page has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LongHeader {
     /// The cluster's `system_identifier`.
@@ -26,7 +27,7 @@ pub struct LongHeader {
 /// Header of one WAL page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageHeader {
-    /// Who wrote it, by its magic number.
+    /// The major that wrote the page, as identified by its magic number.
     pub major: Major,
     /// `XLP_*` bits, without the one for a long header.
     pub flags: u16,
@@ -34,7 +35,7 @@ pub struct PageHeader {
     pub timeline: PgTimelineId,
     /// Where the page lies in the stream.
     pub address: Lsn,
-    /// Bytes that are still to come, from here on, of a record begun on an earlier page.
+    /// Bytes that are still to come, from here on, of a record that started on an earlier page.
     pub remaining: u32,
     /// Only on the first page of a segment.
     pub long: Option<LongHeader>,
@@ -60,6 +61,7 @@ impl PageHeader {
     pub fn decode(bytes: &[u8], at: Lsn, segment_size: u32) -> Result<PageHeader, WalError> {
         let wrong = |reason| WalError::PageHeader { at, reason };
         let short = |_| wrong("it ends too early");
+
         let mut fields = Cursor::new(bytes);
         let magic = fields.u16().map_err(short)?;
         let flags = fields.u16().map_err(short)?;
@@ -67,6 +69,7 @@ impl PageHeader {
         let address = Lsn(fields.u64().map_err(short)?);
         let remaining = fields.u32().map_err(short)?;
         fields.u32().map_err(short)?;
+
         if magic == 0 && flags == 0 && address.0 == 0 {
             return Err(WalError::Zeros { at });
         }
@@ -78,10 +81,12 @@ impl PageHeader {
         if address != at {
             return Err(wrong("it belongs to another place in the WAL"));
         }
+
         let first_of_segment = at.segment_offset(segment_size) == 0;
         if (flags & LONG_HEADER != 0) != first_of_segment {
             return Err(wrong("long and short header are mixed up"));
         }
+
         let mut long = None;
         if first_of_segment {
             let system_id = fields.u64().map_err(short)?;
@@ -95,6 +100,7 @@ impl PageHeader {
             }
             long = Some(LongHeader { system_id, segment_size });
         }
+
         Ok(PageHeader { major, flags: flags & !LONG_HEADER, timeline, address, remaining, long })
     }
 
@@ -113,6 +119,7 @@ impl PageHeader {
         out.extend_from_slice(&self.address.0.to_le_bytes());
         out.extend_from_slice(&self.remaining.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
+
         if let Some(long) = &self.long {
             out.extend_from_slice(&long.system_id.to_le_bytes());
             out.extend_from_slice(&long.segment_size.to_le_bytes());

@@ -1,13 +1,20 @@
 //! The parts of a record, and the compact form in which the pageserver stores them.
 //!
 //! ```text
-//! in WAL    24 header | per block: 1 id, 1 fork and flags, 2 data length, [image header], [12 relation], 4 block | [origin] [top xid]
-//!           | main data's length | per block: image, data | main data
+//! in WAL
+//!     24 header
+//!     per block: 1 id, 1 fork and flags, 2 data length, [image header], [12 relation], 4 block
+//!     [origin] [top xid] | main data's length
+//!     per block: image, data
+//!     main data
 //!
-//! stored    1 rmid | 1 info | 4 xid | main data's length (7 bits a byte, low first) | 1 number of blocks
-//! for one   | per block: 1 id (0x80 = the kept one, 0x40 = other relation than the page's), 1 fork and flags,
-//! block     |            [12 relation], [4 block, unless the kept one], [7 image header: hole offset, hole length, length, compression]
-//!           | main data | image | data up to the end
+//! stored for one block
+//!     1 rmid | 1 info | 4 xid
+//!     main data's length (7 bits a byte, low first) | 1 number of blocks
+//!     per block: 1 id (0x80 = the kept one, 0x40 = other relation than the page's),
+//!                1 fork and flags, [12 relation], [4 block, unless the kept one],
+//!                [7 image header: hole offset, hole length, length, compression]
+//!     main data | image | data up to the end
 //! ```
 
 use bytes::Bytes;
@@ -31,7 +38,7 @@ const DATA_SHORT: u8 = 255;
 
 /// In a stored record: this is the block whose redo it is stored for.
 const KEPT: u8 = 0x80;
-/// In a stored record: this block is of another relation than that one.
+/// In a stored record: this block belongs to a different relation than the kept block.
 const OTHER_REL: u8 = 0x40;
 
 /// One page that a record changes.
@@ -44,7 +51,7 @@ pub struct BlockRef {
     pub file: FileTag,
     /// The page in it.
     pub block: BlockNumber,
-    /// Redo builds the page anew and does not need its old content.
+    /// Redo builds the page from scratch and does not need its old content.
     pub will_init: bool,
     /// What the resource manager says about this page.
     pub data: Bytes,
@@ -55,8 +62,7 @@ pub struct BlockRef {
 /// A decoded WAL record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Whose rules say what it means. The record itself does not tell: the pages of WAL around it
-    /// do.
+    /// The major whose rules apply to the record. Only the WAL pages around the record name it.
     pub major: Major,
     /// Transaction that wrote it, or zero.
     pub xid: Xid,
@@ -76,7 +82,7 @@ pub struct Record {
     pub toplevel_xid: Option<Xid>,
 }
 
-/// Lengths in bytes of a block's parts. The parts themselves follow behind all headers.
+/// Lengths in bytes of a block's parts. The parts themselves follow after all headers.
 #[derive(Clone, Copy, Default)]
 struct Lengths {
     image: u16,
@@ -112,6 +118,7 @@ impl Record {
         if length != bytes.len() {
             return Err(WalError::Malformed("its length field is wrong"));
         }
+
         let mut record = Record {
             major,
             xid,
@@ -123,8 +130,10 @@ impl Record {
             origin: None,
             toplevel_xid: None,
         };
+
         let mut lengths = [Lengths::default(); BLOCK_ID_MAX as usize + 1];
-        let (mut main_length, mut payload) = (0, 0);
+        let mut main_length = 0;
+        let mut payload = 0;
         // As in DecodeXLogRecord: the headers end where the rest is exactly as long as they
         // promise.
         while fields.rest().len() > payload {
@@ -144,16 +153,19 @@ impl Record {
                 id if id <= BLOCK_ID_MAX => {
                     let (block, length) = block_header(id, &mut fields, record.blocks.last())?;
                     payload += usize::from(length.image) + usize::from(length.data);
-                    // Ids rise, so there is a place for each.
+                    // Ids strictly increase, so `lengths` has room for every block.
                     lengths[record.blocks.len()] = length;
                     record.blocks.push(block);
                 }
                 _ => return Err(WalError::Malformed("unknown kind of content")),
             }
         }
+
         if fields.rest().len() != payload {
             return Err(WalError::Malformed("its parts do not add up to its length"));
         }
+
+        // The parts follow in the order of their headers.
         let mut at = bytes.len() - payload;
         let mut part = |length: usize| {
             at += length;
@@ -166,6 +178,7 @@ impl Record {
             block.data = part(length.data.into());
         }
         record.main = part(main_length);
+
         Ok(record)
     }
 
@@ -182,22 +195,26 @@ impl Record {
         let image = kept.image.as_ref().filter(|image| image.apply);
         out.extend_from_slice(&[self.rmid, self.info]);
         out.extend_from_slice(&self.xid.to_le_bytes());
+
         let mut length = self.main.len();
         while length >= 0x80 {
             out.push(length as u8 | 0x80);
             length >>= 7;
         }
         out.extend_from_slice(&[length as u8, self.blocks.len() as u8]);
+
         for block in &self.blocks {
             let is_kept = block.id == kept.id;
             let other_rel = block.file.with_fork(Fork::Main) != kept.file.with_fork(Fork::Main);
             out.push(
                 block.id | if is_kept { KEPT } else { 0 } | if other_rel { OTHER_REL } else { 0 },
             );
-            let image = image.filter(|_| is_kept);
+
+            let image = if is_kept { image } else { None };
             let flags = if image.is_some() { HAS_IMAGE } else { 0 }
                 | if block.will_init { WILL_INIT } else { 0 };
             out.push(block.file.fork as u8 | flags);
+
             if other_rel {
                 [block.file.spc, block.file.db, block.file.rel]
                     .iter()
@@ -210,6 +227,7 @@ impl Record {
                 image.encode_header(out);
             }
         }
+
         out.extend_from_slice(&self.main);
         if let Some(image) = image {
             out.extend_from_slice(&image.data);
@@ -229,7 +247,9 @@ impl Record {
         let rmid = fields.u8()?;
         let info = fields.u8()?;
         let xid = fields.u32()?;
-        let (mut main_length, mut shift) = (0, 0);
+
+        let mut main_length = 0;
+        let mut shift = 0;
         loop {
             let byte = fields.u8()?;
             main_length |= usize::from(byte & 0x7F) << shift;
@@ -242,6 +262,7 @@ impl Record {
                 _ => {}
             }
         }
+
         let count = fields.u8()?;
         let mut blocks = Vec::with_capacity(usize::from(count.min(BLOCK_ID_MAX + 1)));
         let mut kept = None;
@@ -251,6 +272,7 @@ impl Record {
             let flags = fields.u8()?;
             let fork =
                 Fork::from_number(flags & FORK_MASK).ok_or(WalError::Malformed("unknown fork"))?;
+
             let file = if id & OTHER_REL != 0 {
                 FileTag::new(fields.u32()?, fields.u32()?, fields.u32()?, fork)
             } else {
@@ -259,12 +281,14 @@ impl Record {
             let is_kept = id & KEPT != 0;
             let block = if is_kept { block } else { fields.u32()? };
             let id = id & !(KEPT | OTHER_REL);
+
             let mut image = None;
             if flags & HAS_IMAGE != 0 {
                 let (header, length) = BlockImage::decode_header(&mut fields)?;
                 image = Some(header);
                 image_length = length;
             }
+
             if is_kept {
                 kept = Some((blocks.len(), id));
             }
@@ -277,6 +301,7 @@ impl Record {
                 image,
             });
         }
+
         let (index, id) = kept.ok_or(WalError::Malformed("a stored record without its page"))?;
         let main_start = bytes.len() - fields.rest().len();
         let image_start = main_start.saturating_add(main_length);
@@ -284,11 +309,13 @@ impl Record {
         if data_start > bytes.len() {
             return Err(crate::Short.into());
         }
+
         blocks[index].data = bytes.slice(data_start..);
         if let Some(image) = &mut blocks[index].image {
             image.data = bytes.slice(image_start..data_start);
         }
         let main = bytes.slice(main_start..image_start);
+
         Ok((
             Record {
                 major,
@@ -314,12 +341,14 @@ fn block_header(
     if last.is_some_and(|last| last.id >= id) {
         return Err(WalError::Malformed("block references out of order"));
     }
+
     let flags = fields.u8()?;
     let fork = Fork::from_number(flags & FORK_MASK).ok_or(WalError::Malformed("unknown fork"))?;
     let data = fields.u16()?;
     if (data != 0) != (flags & HAS_DATA != 0) {
         return Err(WalError::Malformed("length and flag of a block's data contradict each other"));
     }
+
     let mut image = None;
     let mut image_length = 0;
     if flags & HAS_IMAGE != 0 {
@@ -327,6 +356,7 @@ fn block_header(
         image = Some(header);
         image_length = length;
     }
+
     let file = match last {
         Some(last) if flags & SAME_REL != 0 => last.file.with_fork(fork),
         None if flags & SAME_REL != 0 => {
@@ -336,6 +366,7 @@ fn block_header(
     };
     let block = fields.u32()?;
     let will_init = flags & WILL_INIT != 0;
+
     Ok((
         BlockRef { id, file, block, will_init, data: Bytes::new(), image },
         Lengths { image: image_length as u16, data },

@@ -4,9 +4,9 @@
 //! come before it. It can begin at any record boundary, so nothing of it has to outlive a crash.
 //!
 //! A record that lies in one page and one piece is a slice of that piece, without a copy. It keeps
-//! the whole piece in memory: whoever stores records copies what it needs. Otherwise the decoder
-//! takes as much memory as has arrived of one record, at most [`RECORD_SIZE_MAX`], and the pieces
-//! that were fed and not yet read.
+//! the whole piece in memory, so a caller that stores records should copy what it needs. Apart from
+//! that, the decoder holds only the pieces that were fed and not yet read, and the bytes of one
+//! record that have arrived so far, at most [`RECORD_SIZE_MAX`].
 
 use std::collections::VecDeque;
 
@@ -17,10 +17,10 @@ use super::page_header::{FIRST_IS_CONTRECORD, PageHeader};
 use super::{PAGE_SIZE, RECORD_HEADER_SIZE, RECORD_SIZE_MAX, WalError};
 use crate::{records, segment};
 
-/// One whole record and its place.
+/// One whole record and its position in the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawRecord {
-    /// First byte of the record itself, behind page headers: the address that the next record's
+    /// First byte of the record itself, after any page headers: the address that the next record's
     /// `xl_prev` names.
     pub start: Lsn,
     /// The record boundary after it, including alignment and, for a segment switch, the rest of the
@@ -44,7 +44,7 @@ enum State {
     /// At the start of a page, looking for the first record that begins on it or later.
     Seek,
     /// Passing over the rest of a record that began before the search did. Either the next record
-    /// starts at `until`, or the rest goes on behind the next page header.
+    /// starts at `until`, or the rest continues after the next page header.
     Skip { until: Lsn, ends_there: bool },
     /// A record starts here, or after the next page header.
     Boundary,
@@ -55,18 +55,18 @@ enum State {
     Padding(RawRecord),
 }
 
-/// Turns one WAL stream into records. See the module's text.
+/// Splits one WAL stream, fed in pieces of any size, into whole records and checks them.
 #[derive(Debug)]
 pub struct StreamDecoder {
     /// Bytes of a WAL segment.
     segment_size: u32,
-    /// The major that all pages must be of: as demanded, or that of the first one.
+    /// The major that every page must have: the one set by the caller, or that of the first page.
     major: Option<Major>,
     /// Whether records are given out with their content.
     keeps_content: bool,
     /// Whether checksums are computed and compared.
     verifies_checksums: bool,
-    /// Checksum of what has been read of the present record's content.
+    /// Checksum of what has been read of the current record's content.
     checksum: u32,
     /// Start of the record before the next one.
     prev_record_lsn: Option<Lsn>,
@@ -78,7 +78,7 @@ pub struct StreamDecoder {
     state: State,
     /// The piece that is being read, without what has been read of it.
     piece: Bytes,
-    /// Pieces behind that one.
+    /// The pieces that follow `piece`.
     next_pieces: VecDeque<Bytes>,
     /// What has been read of a page header.
     page_header: Vec<u8>,
@@ -141,7 +141,7 @@ impl StreamDecoder {
         StreamDecoder { major: Some(major), ..self }
     }
 
-    /// Whose WAL this is, once that is known.
+    /// The major that wrote this WAL, once that is known.
     pub const fn major(&self) -> Option<Major> {
         self.major
     }
@@ -166,9 +166,11 @@ impl StreamDecoder {
         if at != self.fed_lsn {
             return Err(WalError::Gap { expected: self.fed_lsn, got: at });
         }
+
         self.fed_lsn = at
             .checked_add(bytes.len() as u64)
             .ok_or(WalError::Record { at, reason: "past the end of all LSNs" })?;
+
         if self.piece.is_empty() {
             self.piece = bytes;
         } else if !bytes.is_empty() {
@@ -198,6 +200,7 @@ impl StreamDecoder {
                     None => return Ok(None),
                 }
             }
+
             let record = match &self.state {
                 State::Padding(record) => {
                     let record = record.clone();
@@ -226,6 +229,7 @@ impl StreamDecoder {
                     });
                 }
             };
+
             if record.is_some() {
                 return Ok(record);
             }
@@ -239,6 +243,7 @@ impl StreamDecoder {
             self.state = State::Boundary;
             return Some(record);
         }
+
         self.state = State::Padding(record);
         None
     }
@@ -262,14 +267,17 @@ impl StreamDecoder {
         if self.page_header.len() < size {
             return Ok(());
         }
+
         let page = self.at;
         let header = PageHeader::decode(&self.page_header, page, self.segment_size)?;
         let expected = *self.major.get_or_insert(header.major);
         if header.major != expected {
             return Err(WalError::OtherMajor { at: page, expected, found: header.major });
         }
+
         self.page_header.clear();
         self.at.0 += size as u64;
+
         let wrong = |reason| Err(WalError::PageHeader { at: page, reason });
         let continues = header.flags & FIRST_IS_CONTRECORD != 0;
         match self.state {
@@ -282,8 +290,8 @@ impl StreamDecoder {
                 };
             }
             State::Seek => self.state = State::Boundary,
-            // The writer crashed inside this record; after its recovery it marked the place and
-            // began anew (hazard H-P20c).
+            // The writer crashed inside this record. After recovery it flagged this page and
+            // started a new record here (hazard H-P20c).
             State::Inside { .. } if header.overwrites_contrecord() => self.state = State::Boundary,
             State::Inside { .. } if !continues => {
                 return wrong("the record before it is not continued");
@@ -305,6 +313,8 @@ impl StreamDecoder {
                 reason: "records start at multiples of eight",
             });
         }
+
+        // Fast path: the whole record lies in this page and this piece, so nothing is copied.
         if let Some(length) = self.piece.first_chunk::<4>() {
             let total = self.checked_length(start, *length)?;
             if total as usize <= self.left_on_page().min(self.piece.len()) {
@@ -318,6 +328,7 @@ impl StreamDecoder {
                 return self.finish_record(start, bytes);
             }
         }
+
         self.gathered.clear();
         self.checksum = 0;
         self.state = State::Inside { start, total: 0, done: 0 };
@@ -348,18 +359,22 @@ impl StreamDecoder {
         } else {
             here.len().min(RECORD_HEADER_SIZE.saturating_sub(done as usize))
         };
+
         self.gathered.extend_from_slice(&here[..kept]);
         self.add_to_checksum(&here, done as usize);
         self.at.0 += here.len() as u64;
+
         let done = done + here.len() as u32;
         let total = match self.gathered.first_chunk::<4>() {
             Some(length) if total == 0 => self.checked_length(start, *length)?,
             _ => total,
         };
+
         if total != 0 && done == total {
             let bytes = self.gathered.split().freeze();
             return self.finish_record(start, bytes);
         }
+
         self.state = State::Inside { start, total, done };
         Ok(None)
     }
@@ -372,7 +387,7 @@ impl StreamDecoder {
         }
     }
 
-    /// Checks a record whose bytes are all here. `at` is right behind it.
+    /// Checks a record whose bytes are all here. `at` is right after its last byte.
     fn finish_record(&mut self, start: Lsn, bytes: Bytes) -> Result<Option<RawRecord>, WalError> {
         let wrong = |reason| WalError::Record { at: start, reason };
         let mut fields = crate::Cursor::new(&bytes);
@@ -382,10 +397,12 @@ impl StreamDecoder {
         let rmid = fields.u8()?;
         fields.take(2)?;
         let checksum = fields.u32()?;
+
         if self.verifies_checksums && checksum != crc32c::crc32c_append(self.checksum, &bytes[..20])
         {
             return Err(wrong("wrong checksum"));
         }
+
         match self.prev_record_lsn {
             Some(expected) if expected != found => {
                 return Err(WalError::Prev { at: start, expected, found });
@@ -393,6 +410,7 @@ impl StreamDecoder {
             None if found >= start => return Err(wrong("it follows a later one")),
             _ => self.prev_record_lsn = Some(start),
         }
+
         let mut end = self.at.align_up();
         if rmid == records::rmgr::XLOG && info & records::INFO_MASK == records::xlog::SWITCH {
             end = segment::round_up(end, self.segment_size);

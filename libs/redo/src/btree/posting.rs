@@ -24,6 +24,7 @@ fn tids(tuple: &[u8]) -> Result<Range<usize>, Fault> {
     }
     let start = block_of(tuple.array_at(0)?) as usize;
     let range = start..start.saturating_add(usize::from(number & COUNT_MASK) * TID_SIZE);
+
     if start < 8 || range.end > tuple.len() {
         Err(Fault::Other("a posting list outside its tuple"))
     } else {
@@ -44,9 +45,11 @@ fn form(key: &[u8], tids: &[u8]) -> Result<Vec<u8>, Fault> {
         tuple.extend_from_slice(tids);
         tuple.resize(align(tuple.len()), 0);
     }
+
     if count == 0 || count > COUNT_MASK.into() || tuple.len() > TUPLE_SIZE_MASK.into() {
         return Err(Fault::Other("a posting list of impossible length"));
     }
+
     let info = tuple.len() as u16 | if count > 1 { ALT_TID } else { 0 };
     tuple.change_u16(TUPLE_INFO, TUPLE_SIZE_MASK | ALT_TID, info)?;
     if count > 1 {
@@ -67,24 +70,28 @@ pub fn swap(new: &mut [u8], old: &mut [u8], position: usize) -> Result<(), Fault
     if position == 0 || at >= list.len() {
         return Err(Fault::Other("a posting list cannot be split there"));
     }
+
     list[at..].rotate_right(TID_SIZE);
     list[at..at + TID_SIZE].swap_with_slice(id);
     Ok(())
 }
 
-/// The tuple without the tuple ids at `places`, which ascend (`_bt_update_posting`).
-pub fn without(tuple: &[u8], places: impl Iterator<Item = u16>) -> Result<Vec<u8>, Fault> {
+/// The tuple without the tuple ids at `positions`, which ascend (`_bt_update_posting`).
+pub fn without(tuple: &[u8], positions: impl Iterator<Item = u16>) -> Result<Vec<u8>, Fault> {
     let range = tids(tuple)?;
-    let mut places = places.map(usize::from).peekable();
+    let mut positions = positions.map(usize::from).peekable();
     let mut kept = Vec::with_capacity(range.len());
-    for (place, id) in tuple[range.clone()].chunks_exact(TID_SIZE).enumerate() {
-        if places.next_if_eq(&place).is_none() {
+
+    for (position, id) in tuple[range.clone()].chunks_exact(TID_SIZE).enumerate() {
+        if positions.next_if_eq(&position).is_none() {
             kept.extend_from_slice(id);
         }
     }
-    if places.next().is_some() {
+
+    if positions.next().is_some() {
         return Err(Fault::Other("a posting list has no such entry"));
     }
+
     form(key(tuple, &range)?, &kept)
 }
 
@@ -95,6 +102,7 @@ pub fn deduplicate(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault
     let mut data = target.data();
     let special = page::special(page, SPECIAL_SIZE)?;
     let rightmost = page.u32_at(special + NEXT)? == 0;
+
     let old = page::reinit(page)?;
     let mut add =
         |item: &[u8]| page::add_item(page, page::item_count(page) + 1, item, Place::Insert);
@@ -103,15 +111,18 @@ pub fn deduplicate(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault
         add(page::item(&old, 1)?)?;
         next = 2;
     }
+
     for _ in 0..count {
         let first = usize::from(data.u16()?);
         let items = usize::from(data.u16()?);
         if first < next || items < 2 {
             return Err(Fault::Other("runs of equal keys that overlap or are empty"));
         }
+
         for number in next..first {
             add(page::item(&old, number)?)?;
         }
+
         let mut list = Vec::new();
         for number in first..first + items {
             let item = page::item(&old, number)?;
@@ -121,9 +132,11 @@ pub fn deduplicate(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault
         add(&form(key(base, &tids(base)?)?, &list)?)?;
         next = first + items;
     }
+
     for number in next..=page::item_count(&old) {
         add(page::item(&old, number)?)?;
     }
+
     page.change_u16(special + super::FLAGS, HAS_GARBAGE, 0)?;
     Ok(Change::Stamp)
 }

@@ -48,6 +48,7 @@ fn a_stored_record_keeps_one_block_and_names_the_others() {
         let stored = record.encode_for_block(block.id).unwrap();
         let (back, id) =
             Record::decode_stored(&stored, Major::V17, block.file, block.block).unwrap();
+
         assert_eq!(id, block.id);
         assert_eq!(back.main, record.main);
         for (found, expected) in back.blocks.iter().zip(&record.blocks) {
@@ -61,11 +62,13 @@ fn a_stored_record_keeps_one_block_and_names_the_others() {
                 assert!(found.data.is_empty() && found.image.is_none());
             }
         }
+
         for length in 0..stored.len().min(240) {
             let _ =
                 Record::decode_stored(&stored.slice(..length), Major::V17, block.file, block.block);
         }
     }
+
     assert_eq!(record.encode_for_block(3), None);
 }
 
@@ -87,19 +90,22 @@ fn images_survive_the_way_through_wal() {
         apply: false,
         ..image.clone()
     };
+
     let new = NewRecord::pages(vec![(FILE, 7, image.clone()), (FILE, 8, compressed.clone())]);
     let record = Record::decode(new.encode(Lsn(8)).unwrap().into(), Major::V17).unwrap();
+
     assert_eq!(record.name(), "XLOG/FPI");
     assert_eq!(
         record.blocks.iter().map(|block| block.image.clone().unwrap()).collect::<Vec<_>>(),
         [image, compressed]
     );
+
     let (stored, _) =
         Record::decode_stored(&record.encode_for_block(1).unwrap(), Major::V17, FILE, 8).unwrap();
     assert_eq!(stored.blocks[1].image, None, "an image for comparison only is not stored");
 }
 
-/// `insert into t values (1)` as stock 17 wrote it: same-relation flags, short main data.
+/// Records whose headers contradict each other, or the record's length, are errors.
 #[test]
 fn contradictory_headers_are_refused() {
     let record = |content: &[u8]| {
@@ -108,6 +114,7 @@ fn contradictory_headers_are_refused() {
         bytes[0] = bytes.len() as u8;
         Record::decode(bytes.into(), Major::V17)
     };
+
     assert!(record(&[255, 2, 1, 1]).is_ok());
     for (content, what) in [
         (&[255, 3, 1, 1][..], "main data longer than the record"),

@@ -47,15 +47,20 @@ proptest! {
     /// and none before all its bytes are here.
     #[test]
     fn any_cut_gives_the_same_records(
-        lengths in prop::collection::vec(prop_oneof![0..300usize, 8000..8300usize, 20_000..30_000usize], 1..12),
+        lengths in prop::collection::vec(
+            prop_oneof![0..300usize, 8000..8300usize, 20_000..30_000usize],
+            1..12
+        ),
         offset in 0..2000u64,
         cuts in prop::collection::vec(1..9000usize, 1..8),
         kind in 0..3usize,
     ) {
         let start = Lsn(0x20_0000 - 8 * offset);
         let (starts, bytes) = stream(start, &lengths);
-        let make: fn(Lsn, u32) -> StreamDecoder = [StreamDecoder::new, StreamDecoder::boundaries, StreamDecoder::checked][kind];
+        let make: fn(Lsn, u32) -> StreamDecoder =
+            [StreamDecoder::new, StreamDecoder::boundaries, StreamDecoder::checked][kind];
         let mut decoder = make(start, SEGMENT).after(PREV);
+
         let mut found = Vec::new();
         let mut at = start;
         let mut rest = bytes.as_slice();
@@ -72,11 +77,16 @@ proptest! {
                 break;
             }
         }
+
         prop_assert_eq!(found.iter().map(|record| record.start).collect::<Vec<_>>(), starts);
         prop_assert_eq!(found.last().unwrap().end, at);
-        for (record, length) in found.iter().zip(&lengths).filter(|_| kind == 0) {
-            prop_assert_eq!(crate::wal::Record::decode(record.bytes.clone(), Major::V17).unwrap().main.len(), *length);
+        if kind == 0 {
+            for (record, length) in found.iter().zip(&lengths) {
+                let decoded = crate::wal::Record::decode(record.bytes.clone(), Major::V17).unwrap();
+                prop_assert_eq!(decoded.main.len(), *length);
+            }
         }
+
         // Reading again from any boundary gives the rest.
         let middle = &found[found.len() / 2];
         let mut again = StreamDecoder::new(middle.end, SEGMENT).after(middle.start);
@@ -86,20 +96,28 @@ proptest! {
 
     /// Bytes from the network can be anything.
     #[test]
-    fn damage_is_found_and_never_panics(lengths in prop::collection::vec(0..9000usize, 1..5), at: prop::sample::Index, change in 1..=255u8) {
+    fn damage_is_found_and_never_panics(
+        lengths in prop::collection::vec(0..9000usize, 1..5),
+        at: prop::sample::Index,
+        change in 1..=255u8
+    ) {
         let start = Lsn(0x20_0000 - 4096);
         let (starts, mut bytes) = stream(start, &lengths);
         let at = at.index(bytes.len());
         bytes[at] ^= change;
+
         let mut decoder = StreamDecoder::new(start, SEGMENT).after(PREV);
         decoder.feed(start, &bytes).unwrap();
         let mut checked = StreamDecoder::checked(start, SEGMENT).after(PREV);
         checked.feed(start, &bytes).unwrap();
+
         let mut count = 0;
         loop {
             let found = decoder.next();
-            let place = |found: &Result<Option<RawRecord>, WalError>| found.clone().map(|record| record.map(|record| (record.start, record.end)));
-            prop_assert_eq!(place(&checked.next()), place(&found));
+            let extent = |found: &Result<Option<RawRecord>, WalError>| {
+                found.clone().map(|record| record.map(|record| (record.start, record.end)))
+            };
+            prop_assert_eq!(extent(&checked.next()), extent(&found));
             let Ok(Some(record)) = found else { break };
             prop_assert_eq!(record.start, starts[count]);
             let _ = crate::wal::Record::decode(record.bytes, Major::V17);
@@ -122,6 +140,7 @@ fn a_segment_switch_ends_with_its_segment() {
     let first = writer.append(&record(10)).unwrap();
     let switched = writer.append(&switch()).unwrap();
     let cut = (writer.end().0 - start.0) as usize;
+
     writer.fill_segment();
     assert_eq!(writer.end(), Lsn(0x20_0000));
     let next = writer.append(&record(10)).unwrap();
@@ -133,6 +152,7 @@ fn a_segment_switch_ends_with_its_segment() {
         drain(&mut decoder).unwrap().iter().map(|record| record.start).collect::<Vec<_>>(),
         [first]
     );
+
     decoder.feed(decoder.position(), &bytes[cut..]).unwrap();
     let rest: Vec<_> =
         drain(&mut decoder).unwrap().iter().map(|record| (record.start, record.end)).collect();
@@ -140,13 +160,14 @@ fn a_segment_switch_ends_with_its_segment() {
     assert_eq!(rest[1].0, next);
 }
 
-/// H-P20c: a writer that crashed inside a record marks the place after its recovery; a reader must
-/// pass it.
+/// H-P20c: a writer that crashed inside a record flags the next page after its recovery. A reader
+/// must skip the incomplete record.
 #[test]
 fn a_record_lost_in_a_crash_is_passed() {
     let start = Lsn(0x18_0000 + 24);
     let (starts, mut bytes) = stream(start, &[100, 9000]);
     bytes.truncate(PAGE_SIZE - 24);
+
     let page = Lsn(0x18_2000);
     let mut writer = WalWriter::new(IDENTITY, page, starts[0]);
     let first = writer
@@ -154,9 +175,11 @@ fn a_record_lost_in_a_crash_is_passed() {
         .unwrap();
     let mut after = writer.into_bytes();
     after[2] = 0x08;
+
     let mut decoder = StreamDecoder::new(start, SEGMENT).after(PREV);
     decoder.feed(start, &bytes).unwrap();
     decoder.feed(page, &after).unwrap();
+
     assert_eq!(
         drain(&mut decoder).unwrap().iter().map(|record| record.start).collect::<Vec<_>>(),
         [starts[0], first]
@@ -168,11 +191,13 @@ fn zeros_are_told_from_damage() {
     let start = Lsn(0x1F_0000 + 8192 - 200);
     let (_, mut bytes) = stream(start, &[10]);
     bytes.resize(400, 0);
+
     let mut decoder = StreamDecoder::new(start, SEGMENT);
     decoder.feed(start, &bytes).unwrap();
     let end = decoder.next().unwrap().unwrap().end;
     assert_eq!(decoder.next(), Err(WalError::Zeros { at: end }));
     assert_eq!(decoder.next(), Err(WalError::Zeros { at: end }), "an error stays");
+
     let mut decoder = StreamDecoder::new(start, SEGMENT);
     decoder.feed(start, &[0xFF; 64]).unwrap();
     assert!(matches!(decoder.next(), Err(WalError::Record { .. })));
@@ -182,8 +207,10 @@ fn zeros_are_told_from_damage() {
 fn another_history_is_refused() {
     let start = Lsn(0x18_0000);
     let (_, bytes) = stream(start, &[10]);
+
     let mut decoder = StreamDecoder::new(start, SEGMENT).after(Lsn(0x17_0000));
     decoder.feed(start, &bytes).unwrap();
+
     assert_eq!(
         decoder.next(),
         Err(WalError::Prev { at: Lsn(0x18_0018), expected: Lsn(0x17_0000), found: PREV })
@@ -212,13 +239,14 @@ fn a_search_finds_the_first_record_of_any_page() {
 #[test]
 fn memory_follows_the_bytes_that_came() {
     let start = Lsn(0x18_0000 + 24);
+
     let mut decoder = StreamDecoder::new(start, SEGMENT);
     decoder.feed(start, &[&RECORD_SIZE_MAX.to_le_bytes()[..], &[1; 996]].concat()).unwrap();
     assert_eq!(decoder.next(), Ok(None));
     assert!(decoder.gathered.capacity() < 10_000);
 }
 
-/// 19 moved the flag, and gave its old bit no meaning.
+/// Postgres 19 moved the overwrite flag, and gave its old bit no meaning.
 #[test]
 fn pages_are_read_by_their_own_major_and_a_stream_has_one() {
     let page = Lsn(0x18_2000);
@@ -227,6 +255,7 @@ fn pages_are_read_by_their_own_major_and_a_stream_has_one() {
         writer.append(&record(100)).unwrap();
         writer.into_bytes()
     };
+
     for (major, flag, overwrites) in [
         (Major::V18, 8, Ok(true)),
         (Major::V18, 4, Ok(false)),
@@ -242,12 +271,14 @@ fn pages_are_read_by_their_own_major_and_a_stream_has_one() {
             overwrites
         );
     }
+
     let mut decoder = StreamDecoder::new(page, SEGMENT).of(Major::V17);
     decoder.feed(page, &written(Major::V18)).unwrap();
     assert_eq!(
         decoder.next(),
         Err(WalError::OtherMajor { at: page, expected: Major::V17, found: Major::V18 })
     );
+
     let mut unknown = written(Major::V19);
     unknown[0] += 1;
     assert!(
