@@ -16,7 +16,7 @@ pub enum ArchiveError {
         /// The segment's file name.
         name: String,
     },
-    /// What is in the archive is not what was put there, or is no unbroken WAL.
+    /// What is in the archive is not what was put there, or is not contiguous WAL.
     #[error("segment {name} in the archive is damaged: {what}")]
     Damaged {
         /// The segment's file name.

@@ -3,23 +3,33 @@
 //! the callers.
 //!
 //! ```text
-//! TENANT/wal/TIMELINE/segments/SEGMENT.CRC32C.BYTES.RANDOM.zst        a copy of a whole segment
-//! TENANT/wal/TIMELINE/pieces/SEGMENT.FROM-TO.CRC32C.BYTES.RANDOM.zst  committed WAL of a segment that is not finished
-//! TENANT/wal/TIMELINE/terms/TERM.LSN   empty: the leader of this term wrote from there on. Put before any of that WAL
-//! TENANT/wal/TIMELINE/begin/LSN        empty: WAL before the highest of these has expired. Put before any of it is removed
-//! TENANT/wal/TIMELINE/slots/NAME[.LSN] empty: a physical replication slot, and from where on it needs WAL
+//! TENANT/wal/TIMELINE/
+//!   segments/SEGMENT.CRC32C.BYTES.RANDOM.zst
+//!       A copy of a whole segment.
+//!   pieces/SEGMENT.FROM-TO.CRC32C.BYTES.RANDOM.zst
+//!       Committed WAL of a segment that is not finished.
+//!   terms/TERM.LSN
+//!       Empty. The leader of this term wrote from LSN on. Put before any of that WAL.
+//!   begin/LSN
+//!       Empty. WAL before the highest of these has expired. Put before any of it is removed.
+//!   slots/NAME[.SERIAL-LSN]
+//!       Empty. A physical replication slot, and the position from which it needs WAL.
 //! ```
 //! `CRC32C` is that of the plain WAL from the segment's start to the object's end. `BYTES` is the
 //! object's length, in decimal; all other numbers are hexadecimal. Earlier versions wrote plain
 //! WAL, which is read, counted and removed like the rest:
 //!
 //! ```text
-//! TENANT/wal/TIMELINE/SEGMENT                       as Postgres names and writes it
-//! TENANT/wal/TIMELINE/checksums/SEGMENT.CRC32C      empty. Put after the segment, which counts from then on
-//! TENANT/wal/TIMELINE/partial/SEGMENT.TO[.CRC32C]   the beginning of a segment
+//! TENANT/wal/TIMELINE/
+//!   SEGMENT
+//!       As Postgres names and writes it.
+//!   checksums/SEGMENT.CRC32C
+//!       Empty. Put after the segment, which counts as archived from then on.
+//!   partial/SEGMENT.TO[.CRC32C]
+//!       The beginning of a segment.
 //! ```
-//! Only committed WAL comes here, so all members of a quorum have the same to give, and it does not
-//! matter which of them does.
+//! Only committed WAL is archived, so all members of a quorum hold the same bytes, and it does not
+//! matter which of them uploads.
 //!
 //! From the bottom up: `error`, `folder`, `object` (names and compression), `segments`, `pieces`,
 //! `retention` (expiry and size), `read`, `verify`, `restore` (files for stock Postgres).

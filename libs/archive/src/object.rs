@@ -42,7 +42,7 @@ impl Segment {
         segment::start(self.number, self.size)
     }
 
-    /// Position behind its last byte.
+    /// Position after its last byte.
     pub const fn end(&self) -> Lsn {
         segment::start(self.number + 1, self.size)
     }
@@ -92,8 +92,7 @@ impl Object {
         })
     }
 
-    /// Compresses `wal`, and puts it under a key that begins with `stem` and that nobody else uses
-    /// (hazard H-S16).
+    /// Compresses `wal`, and puts it under a unique key that begins with `stem` (hazard H-S16).
     pub async fn put(
         bucket: &dyn Bucket,
         stem: &str,
@@ -109,6 +108,7 @@ impl Object {
         let compressed = compressed
             .await?
             .map_err(|error| BucketError::Unavailable(format!("cannot compress WAL: {error}")))?;
+
         let key = format!(
             "{stem}.{checksum:08x}.{}.{:016x}.zst",
             compressed.len(),
@@ -129,11 +129,13 @@ impl Object {
             name: self.segment_name.clone(),
             what: format!("{what} in {}", self.key),
         };
+
         let mut wal = bucket.get(&self.key).await?;
         if self.compressed_bytes.is_some() {
             let plain = in_thread(move || zstd::bulk::decompress(&wal, len)).await?;
             wal = plain.map_err(|error| damaged(error.to_string()))?.into();
         }
+
         if wal.len() != len {
             return Err(damaged(format!("{} bytes instead of {len}", wal.len())));
         }

@@ -18,8 +18,9 @@ use crate::error::ArchiveError;
 use crate::folder::Archive;
 use crate::object::{Object, Segment, name_parts};
 
-/// From so many pieces on, a new one takes in the small ones before it: a reader needs a request
-/// for each. Those that stay halve in length from one to the next, so there are at most 30 more.
+/// Once a segment has this many pieces, a new piece absorbs the small ones before it, because a
+/// reader needs a request for each. Those that stay halve in length from one to the next, so there
+/// are at most 30 more.
 const PIECES_BEFORE_MERGE: usize = 16;
 
 /// Archived WAL of a segment that was not finished.
@@ -89,7 +90,7 @@ impl Piece {
         Some(Piece { start_lsn: Lsn::INVALID, end_lsn: parse_lsn(to)?, object })
     }
 
-    /// Offsets of its first byte and behind its last one.
+    /// Its start and end as offsets in the segment; the end is exclusive.
     fn offsets(&self, segment: Segment) -> (usize, usize) {
         (segment.bytes_before(self.start_lsn), segment.bytes_before(self.end_lsn))
     }
@@ -103,13 +104,14 @@ impl Piece {
 impl Archive {
     /// All pieces of a timeline, those that reach farthest first.
     pub async fn pieces(&self, id: TimelineId) -> Result<Vec<Piece>, ArchiveError> {
-        let (compressed, plain) =
-            (format!("{}pieces/", self.folder(id)), format!("{}partial/", self.folder(id)));
+        let compressed = format!("{}pieces/", self.folder(id));
+        let plain = format!("{}partial/", self.folder(id));
         let (compressed, plain) = try_join(
             self.bucket.list(&compressed, usize::MAX),
             self.bucket.list(&plain, usize::MAX),
         )
         .await?;
+
         let mut pieces: Vec<Piece> =
             compressed.iter().filter_map(|key| Piece::compressed(key)).collect();
         pieces.extend(plain.iter().filter_map(|key| Piece::plain(key)));
@@ -134,8 +136,12 @@ impl Archive {
     /// the next call.
     pub async fn extend(&self, known: Beginning, wal: Bytes) -> Result<Beginning, ArchiveError> {
         let Beginning { segment, pieces } = known;
-        // Where the fewest pieces begin that cover the segment without a gap, and where they end.
-        let (mut starts, mut from, mut checksum) = (Vec::new(), 0, None);
+
+        // Find the fewest pieces that cover the segment without a gap: where each starts, and where
+        // the last one ends.
+        let mut starts = Vec::new();
+        let mut from = 0;
+        let mut checksum = None;
         while let Some(piece) = pieces.iter().find(|piece| piece.holds(segment, from)) {
             starts.push(piece.offsets(segment).0);
             (from, checksum) = (piece.offsets(segment).1, piece.object.checksum);
@@ -143,8 +149,9 @@ impl Archive {
         if from >= wal.len() {
             return Ok(Beginning { segment, pieces });
         }
+
         if checksum != Some(crc32c::crc32c(&wal[..from])) {
-            // After the loss of a quorum, WAL may begin anew in the middle of a segment.
+            // After the loss of a quorum, WAL may begin again in the middle of a segment.
             from = 0;
         } else if starts.len() >= PIECES_BEFORE_MERGE {
             while let Some(start) =
@@ -153,6 +160,7 @@ impl Archive {
                 from = start;
             }
         }
+
         self.put_piece(segment, wal, from, pieces).await
     }
 
@@ -181,6 +189,8 @@ impl Archive {
         );
         let object =
             Object::put(&*self.bucket, &stem, crc32c::crc32c(&wal), wal.slice(from..)).await?;
+
+        // Read the new piece back before removing those that it replaces.
         let is_covered = |piece: &Piece| {
             from <= piece.offsets(segment).0 && piece.offsets(segment).1 <= wal.len()
         };
@@ -200,6 +210,7 @@ impl Archive {
     pub(crate) async fn get_beginning(&self, segment: Segment) -> Result<Bytes, ArchiveError> {
         let mut pieces = self.pieces_of(segment).await?;
         let (_, len) = pieces.first().ok_or_else(|| segment.not_found())?.offsets(segment);
+
         let mut wal = Vec::with_capacity(len);
         let mut failure = None;
         while wal.len() < len {
@@ -212,6 +223,7 @@ impl Archive {
                     ))
                 }));
             };
+
             let piece = pieces.remove(index);
             let (from, to) = piece.offsets(segment);
             match piece.object.get(&*self.bucket, &wal[..from], to - from).await {
@@ -223,11 +235,12 @@ impl Archive {
                 Err(error) => return Err(error),
             }
         }
+
         Ok(wal.into())
     }
 
-    /// Removes pieces. To be called when their whole segment has been read back, or has expired:
-    /// nobody else may have their WAL.
+    /// Removes pieces. Call this only when their whole segment has been read back, or has expired:
+    /// the pieces may be the only copy of their WAL.
     pub async fn remove_pieces(&self, pieces: Vec<Piece>) -> Result<(), ArchiveError> {
         let keys: Vec<String> = pieces.into_iter().map(|piece| piece.object.key).collect();
         Ok(self.bucket.delete_all(&keys).await?)

@@ -7,8 +7,8 @@ use crate::error::ArchiveError;
 use crate::folder::Archive;
 use crate::object::Segment;
 
-/// How often a segment is looked for. Its pieces may be merged during the first attempt, and give
-/// way to the whole during the second.
+/// How often reading a segment is attempted. Its pieces may be merged during the first attempt, and
+/// be replaced by the whole segment during the second.
 const ATTEMPTS: usize = 3;
 
 impl Archive {
@@ -18,10 +18,11 @@ impl Archive {
         id: TimelineId,
         segment_size: u32,
     ) -> Result<Vec<Segment>, ArchiveError> {
-        // In the order in which WAL moves, so that none is missed on its way.
+        // List in the order in which WAL moves, so that a concurrent move hides no segment.
         let pieces = self.pieces(id).await?;
         let copies = self.copies(id, "").await?;
         let begin_lsn = self.begin_lsn(id).await?;
+
         let objects = pieces.into_iter().map(|piece| piece.object).chain(copies);
         let mut segments: Vec<Segment> = objects
             .filter_map(|object| Segment::named(id, &object.segment_name, segment_size))
@@ -32,8 +33,8 @@ impl Archive {
         Ok(segments)
     }
 
-    /// As [`Archive::read`], for those who know where the WAL ends and need the byte at `offset`:
-    /// if no whole copy is right, pieces may do.
+    /// As [`Archive::read`], for callers that know where the WAL ends and need the byte at
+    /// `offset`. If all whole copies are damaged, pieces that reach this byte will do.
     pub async fn read_past(&self, segment: Segment, offset: usize) -> Result<Bytes, ArchiveError> {
         match self.read(segment).await {
             Err(damaged @ ArchiveError::Damaged { .. }) => {
@@ -55,6 +56,7 @@ impl Archive {
                 Err(error) if error.is_not_found() => outcome = self.get_beginning(segment).await,
                 whole => return whole,
             }
+
             let begin_lsn = self.begin_lsn(segment.timeline_id).await?;
             if segment.start() < begin_lsn {
                 return Err(ArchiveError::Expired { name: segment.name(), begin_lsn });

@@ -36,7 +36,7 @@ pub struct Lineage {
 /// A segment file for Postgres.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// As long as a segment, with zeros behind the WAL.
+    /// As long as a segment, with zeros after the WAL.
     pub content: Vec<u8>,
     /// Where the WAL in it ends.
     pub end_lsn: Lsn,
@@ -64,6 +64,7 @@ impl Lineage {
         else {
             return Ok(None);
         };
+
         let segment_of = |Stretch { timeline_id, pg_timeline_id, .. }| Segment {
             timeline_id,
             pg_timeline_id,
@@ -77,16 +78,20 @@ impl Lineage {
         if lacking >= len_max {
             return Ok(None);
         }
+
         let wal = read_without_gap(archive, segment).await?;
         let len = wal.len().min(len_max);
         if len == 0 {
             return Ok(None);
         }
+
         let mut content = wal[..len].to_vec();
         content.resize(self.segment_size as usize, 0);
         let lsn = |offset: usize| Lsn(segment.start().0 + offset as u64);
         let mut restored =
             Restored { content, end_lsn: lsn(len), missing_before: None, is_whole: len == len_max };
+
+        // Fill in the part before the branch point, from the nearest ancestor first.
         for ancestor in self.stretches[..index].iter().rev() {
             let own_from = segment.bytes_before(ancestor.start_lsn);
             if own_from >= lacking {
@@ -102,8 +107,8 @@ impl Lineage {
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ => restored.is_whole = false,
             }
-            // The made-up page headers stay: the file serves whoever begins behind the branch
-            // point.
+            // The made-up page headers stay: the file still serves a recovery that starts after the
+            // branch point.
             restored.missing_before = Some(lsn(lacking));
             break;
         }
@@ -116,6 +121,7 @@ impl Lineage {
             .stretches
             .iter()
             .position(|stretch| segment::history_file_name(stretch.pg_timeline_id) == name)?;
+
         let ends: Vec<_> = self.stretches[..=index]
             .windows(2)
             .map(|pair| (pair[0].pg_timeline_id, pair[1].start_lsn))
@@ -136,6 +142,7 @@ async fn read_without_gap(archive: &Archive, segment: Segment) -> Result<Bytes, 
     if wal.len() == segment.size as usize {
         return Ok(wal);
     }
+
     if archive
         .segments(segment.timeline_id, segment.size)
         .await?
@@ -144,6 +151,7 @@ async fn read_without_gap(archive: &Archive, segment: Segment) -> Result<Bytes, 
     {
         return Ok(wal);
     }
+
     // It may have been finished meanwhile.
     let whole = archive.get(segment).await;
     whole.map_err(|error| {

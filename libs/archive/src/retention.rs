@@ -17,7 +17,7 @@ use crate::error::ArchiveError;
 use crate::folder::Archive;
 use crate::object::{Segment, name_parts};
 
-/// Objects that are looked at in one step, the oldest first: one request's worth in S3.
+/// Objects that are listed in one step, the oldest first: one request's worth in S3.
 const TRIM_STEP: usize = 1000;
 /// Where a segment's first page header says how long segments are (`xlp_seg_size`).
 const SEGMENT_SIZE_FIELD: std::ops::Range<u64> = 32..36;
@@ -38,7 +38,7 @@ impl Archive {
     }
 
     /// Removes the segments before the one that holds `keep_from`, the start of the oldest record
-    /// that anybody needs. They need not be archived yet. Only for the owner of the timeline's
+    /// that is still needed. They need not be archived yet. Only for the owner of the timeline's
     /// pages. Repeating it is harmless, also with an earlier position.
     pub async fn trim(
         &self,
@@ -48,6 +48,7 @@ impl Archive {
     ) -> Result<(), ArchiveError> {
         let folder = self.folder(id);
         let mark_key = |lsn: Lsn| format!("{folder}begin/{:016X}", lsn.0);
+
         let marks = self.marks(id).await?;
         let begin_lsn = marks
             .iter()
@@ -56,8 +57,10 @@ impl Archive {
         if !begin_lsn.is_valid() {
             return Ok(());
         }
-        // Also if it is listed: whoever put it may have died before it was durable.
+
+        // Put the mark even if it is listed: its writer may have died before it was durable.
         self.bucket.put_if_absent(&mark_key(begin_lsn), Bytes::new()).await?;
+
         let is_expired = |key: &String| {
             Segment::named(id, name_parts(key)[0], segment_size)
                 .is_some_and(|old| old.start() < begin_lsn)
@@ -73,9 +76,11 @@ impl Archive {
                 }
             }
         }
+
         let mut pieces = self.pieces(id).await?;
         pieces.retain(|piece| piece.end_lsn <= begin_lsn);
         self.remove_pieces(pieces).await?;
+
         let older: Vec<String> =
             marks.into_iter().filter(|mark| *mark < begin_lsn).map(mark_key).collect();
         Ok(self.bucket.delete_all(&older).await?)
@@ -85,6 +90,7 @@ impl Archive {
     pub async fn bytes(&self, id: TimelineId) -> Result<u64, ArchiveError> {
         let (copies, pieces) = try_join(self.copies(id, ""), self.pieces(id)).await?;
         let mut bytes: u64 = copies.iter().filter_map(|copy| copy.compressed_bytes).sum();
+
         // Names of plain objects do not tell their length. One that is not found has just been
         // removed.
         let or_gone = |error: bucket::BucketError| {
@@ -100,6 +106,7 @@ impl Archive {
                 self.bucket.get_range(&newest.key, SEGMENT_SIZE_FIELD).await.or_else(or_gone)?;
             bytes += plain.len() as u64 * u64::from(field.try_get_u32_le().unwrap_or_default());
         }
+
         for piece in pieces {
             bytes += match piece.object.compressed_bytes {
                 Some(bytes) => bytes,

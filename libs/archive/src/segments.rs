@@ -24,13 +24,14 @@ impl Archive {
         prefix: &str,
     ) -> Result<Vec<Object>, ArchiveError> {
         let folder = self.folder(id);
-        let (compressed, plain) =
-            (format!("{folder}segments/{prefix}"), format!("{folder}checksums/{prefix}"));
+        let compressed = format!("{folder}segments/{prefix}");
+        let plain = format!("{folder}checksums/{prefix}");
         let (compressed, plain) = try_join(
             self.bucket.list(&compressed, usize::MAX),
             self.bucket.list(&plain, usize::MAX),
         )
         .await?;
+
         let plain = plain.iter().filter_map(|key| {
             let [name, checksum] = name_parts(key)[..] else { return None };
             let checksum = Some(u32::from_str_radix(checksum, 16).ok()?);
@@ -44,8 +45,8 @@ impl Archive {
         Ok(compressed.iter().filter_map(|key| Object::compressed(key)).chain(plain).collect())
     }
 
-    /// All copies of one segment. If they were made from different WAL, nobody can tell which to
-    /// take.
+    /// All copies of one segment. Fails if they were made from different WAL, since there is no way
+    /// to tell which is right.
     async fn equal_copies(&self, segment: Segment) -> Result<Vec<Object>, ArchiveError> {
         let copies = self.copies(segment.timeline_id, &segment.name()).await?;
         if copies.iter().any(|copy| copy.checksum != copies[0].checksum) {

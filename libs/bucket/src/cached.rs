@@ -1,5 +1,5 @@
 //! Reads that need no other thread, because the kernel has their bytes in memory. Handing a small
-//! read over and back takes longer than it.
+//! read to a blocking thread and back takes longer than the read itself.
 
 use std::fs::File;
 use std::io::IoSliceMut;
@@ -41,6 +41,7 @@ mod tests {
     fn gives_all_of_a_range_or_nothing() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, b"0123456789").unwrap();
+
         // Not every file system can read without waiting.
         assert!(read(file.path(), &(2..5)).is_none_or(|bytes| bytes == "234"));
         assert_eq!(read(file.path(), &(8..11)), None, "it reaches beyond the end");

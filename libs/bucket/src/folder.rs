@@ -23,8 +23,8 @@ use crate::outage::Cause;
 use crate::requests::{self, Kind};
 use crate::{Bucket, BucketError, Put, cached};
 
-/// A temporary file that is older than this and that no writer has locked is left over. Puts look
-/// for such files as often.
+/// A temporary file that is older than this and that no writer has locked is abandoned. This is
+/// also the interval at which puts sweep for such files.
 const ABANDONED: Duration = Duration::from_secs(5);
 /// The same where the file system has no locks. Nothing writes one object for this long.
 const ABANDONED_WITHOUT_LOCKS: Duration = Duration::from_secs(24 * 3600);
@@ -36,7 +36,7 @@ const TEMPORARY: &str = ".tmp";
 /// Objects as files below one folder. Several processes of one machine may share it.
 pub struct Folder {
     shared: Arc<Shared>,
-    /// See [`cached::is_on_local_disk`].
+    /// Whether small reads may skip the blocking thread: see [`cached::is_on_local_disk`].
     is_on_local_disk: bool,
 }
 
@@ -44,7 +44,7 @@ struct Shared {
     root: PathBuf,
     /// Directories whose names are durable in the directories above them.
     durable_dirs: Mutex<BTreeSet<PathBuf>>,
-    /// When this process last looked for temporary files that are left over.
+    /// When this process last swept for temporary files that are left over.
     swept_at: Mutex<Option<Instant>>,
 }
 
@@ -121,8 +121,9 @@ impl Shared {
         }
     }
 
-    /// Whether the folder was moved away, or is a bare mount point: an open one holds at least the
-    /// folder for temporary files. Then "no such object" would be a lie.
+    /// Whether the folder was moved away, or is a bare mount point. In that case "no such object"
+    /// would be a lie. An open store is never empty: it holds at least the folder for temporary
+    /// files.
     fn is_gone(&self) -> bool {
         !fs::read_dir(&self.root).is_ok_and(|mut entries| entries.next().is_some())
     }
@@ -135,8 +136,10 @@ impl Shared {
     fn prepare(&self) -> io::Result<()> {
         let temporary = self.root.join(TEMPORARY);
         fs::create_dir_all(&temporary)?;
-        // An object's readers are decided by the folders above it, and temporary files lie in none
-        // of those. Where others may write, they share the folder on purpose.
+
+        // The folders above an object decide who may read it, but temporary files lie in none of
+        // those, so this folder is made private. If other users may write to it, it is shared on
+        // purpose and stays as it is.
         let mode = fs::metadata(&temporary)?.permissions().mode();
         if mode & 0o022 == 0 && mode & 0o077 != 0 {
             // Another user's folder is that user's to guard.
@@ -154,6 +157,7 @@ impl Shared {
         }
         *swept_at = Some(Instant::now());
         drop(swept_at);
+
         // Errors do not count: another process may finish and remove its file at any moment, and
         // the next sweep tries again.
         for path in fs::read_dir(self.root.join(TEMPORARY))
@@ -175,12 +179,14 @@ impl Shared {
         if path == self.root || is_durable(path) {
             return Ok(());
         }
+
         let parent = path.parent().unwrap_or(&self.root);
         self.make_dir(parent)?;
         match fs::create_dir(path) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => sync_dir(parent)?,
         }
+
         self.durable_dirs.lock().insert(path.into());
         Ok(())
     }
@@ -189,8 +195,8 @@ impl Shared {
     /// too many.
     fn check_durable_dirs(&self, path: &Path) {
         let mut dirs = self.durable_dirs.lock();
-        // Without the folder for temporary files the whole store is away, and nothing must be made
-        // in its place.
+        // If the folder for temporary files is missing too, the whole store is gone, and nothing
+        // must be created in its place.
         let was_removed =
             dirs.contains(path) && !path.is_dir() && self.root.join(TEMPORARY).is_dir();
         if was_removed || dirs.len() > DURABLE_DIRS_MAX {
@@ -200,13 +206,16 @@ impl Shared {
 
     fn put(&self, key: &str, bytes: &[u8]) -> io::Result<Put> {
         self.sweep();
+
         let path = self.root.join(key);
         let parent = path.parent().unwrap_or(&self.root);
         self.check_durable_dirs(parent);
         self.make_dir(parent)?;
+
         if path.exists() {
             return sync_dir(parent).map(|()| Put::Exists);
         }
+
         let temporary = self.root.join(TEMPORARY).join(format!("{:032x}", rand::random::<u128>()));
         let written = write_new(&temporary, bytes).and_then(|_locked| {
             match fs::hard_link(&temporary, &path) {
@@ -216,6 +225,7 @@ impl Shared {
             }
         });
         let removed = fs::remove_file(&temporary);
+
         let put = written?;
         sync_dir(parent)?;
         removed?;
@@ -247,6 +257,7 @@ impl Shared {
     fn sizes(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
         let mut keys = Vec::new();
         self.walk(folder, "", usize::MAX, &mut keys)?;
+
         let mut sizes = Vec::new();
         for key in keys {
             match fs::metadata(self.root.join(&key)) {
@@ -280,6 +291,7 @@ impl Shared {
             }
             entries => entries?,
         };
+
         let mut names = Vec::new();
         for entry in entries {
             let entry = entry?;
@@ -307,6 +319,7 @@ fn is_abandoned(temporary: &Path) -> io::Result<bool> {
     if age <= ABANDONED {
         return Ok(false);
     }
+
     Ok(match File::open(temporary)?.try_lock_shared() {
         Ok(()) => true,
         Err(TryLockError::WouldBlock) => false,
@@ -336,11 +349,13 @@ impl Bucket for Folder {
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
         check_key(key)?;
         requests::count(Kind::Get);
+
         if self.is_on_local_disk
             && let Some(bytes) = cached::read(&self.shared.root.join(key), &range)
         {
             return Ok(bytes);
         }
+
         self.run(key, move |shared, key| {
             let file = File::open(shared.root.join(key))?;
             if range.start > range.end || range.end > file.metadata()?.len() {
@@ -349,6 +364,7 @@ impl Bucket for Folder {
                     format!("bytes {}..{} are not there", range.start, range.end),
                 ));
             }
+
             let mut bytes =
                 vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
             file.read_exact_at(&mut bytes, range.start)?;
@@ -362,6 +378,7 @@ impl Bucket for Folder {
         if split > 0 {
             check_key(&prefix[..split - 1])?;
         }
+
         requests::count(Kind::List);
         self.run(prefix, move |shared, prefix| {
             let mut keys = Vec::new();
@@ -375,6 +392,7 @@ impl Bucket for Folder {
         if let Some(folder) = folder.strip_suffix('/') {
             check_key(folder)?;
         }
+
         requests::count(Kind::List);
         let names = self.run(folder, |shared, folder| shared.names(folder)).await?;
         Ok(names.iter().filter_map(|name| name.strip_suffix('/')).map(str::to_owned).collect())
@@ -399,6 +417,7 @@ impl Bucket for Folder {
         if !keys.is_empty() {
             requests::count(Kind::Delete);
         }
+
         for key in keys {
             check_key(key)?;
             match self.run(key, |shared, key| fs::remove_file(shared.root.join(key))).await {

@@ -2,9 +2,9 @@
 //! work there.
 //!
 //! The mark is the highest number among the names `TENANT/format/NUMBER`; without any, the format
-//! is 1. Every role looks at it when it starts, so an older program stops before it has
-//! misunderstood or deleted anything. It is no fence against a program that runs already: for that,
-//! catalog and manifests carry formats of their own (hazard H-S6).
+//! is 1. Every role checks the mark when it starts, so an older program stops before it has
+//! misunderstood or deleted anything. The mark does not fence a program that is already running:
+//! for that, the catalog and the manifests carry formats of their own (hazard H-S6).
 //!
 //! Marks are never deleted. A crash before one is put leaves the older one, and the next start puts
 //! it; putting it twice changes nothing.
@@ -23,8 +23,8 @@ pub async fn check(bucket: &dyn Bucket, tenant: &str) -> Result<(), BucketError>
     refuse_newer(read(bucket, tenant).await?)
 }
 
-/// As [`check`], for a role that can work without the object store at `url`: one that cannot be
-/// asked is no error.
+/// As [`check`], for a role that can work without the object store at `url`. An unreachable store
+/// is not an error.
 pub async fn check_if_reachable(url: &str, tenant: &str) -> Result<(), BucketError> {
     let reading = async { read(&*crate::open(url).await?, tenant).await };
     match tokio::time::timeout(TIMEOUT, reading).await {
@@ -64,15 +64,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let url = dir.path().to_str().unwrap();
         let bucket = crate::open(url).await.unwrap();
+
         for _ in 0..2 {
             check(&*bucket, "a").await.unwrap();
             mark(&*bucket, "a").await.unwrap();
         }
         assert_eq!(read(&*bucket, "a").await, Ok(2));
+
         bucket.put_if_absent("a/format/10", "".into()).await.unwrap();
         for outcome in [check(&*bucket, "a").await, check_if_reachable(url, "a").await] {
             assert!(outcome.unwrap_err().to_string().contains("format is 10"));
         }
+
         check(&*bucket, "another").await.unwrap();
         check_if_reachable(&format!("{url}/a/format/10/no-folder"), "a").await.unwrap();
     }

@@ -38,7 +38,7 @@ pub enum BucketError {
     /// No such object. Asking again does not help.
     #[error("the object store has no object '{0}'")]
     NotFound(String),
-    /// Passing trouble, or an unknown outcome: ask again.
+    /// A transient failure, or an unknown outcome: retry.
     #[error("{0}")]
     Unavailable(String),
     /// Refused for a reason that asking again does not change: rights, settings, a bad key.
@@ -47,8 +47,8 @@ pub enum BucketError {
 }
 
 impl BucketError {
-    /// Counts this error among the process's [failures](requests::failures), unless it is an
-    /// answer.
+    /// Counts this error among the process's [failures](requests::failures), unless it only says
+    /// that an object does not exist.
     fn counted(self) -> BucketError {
         if !matches!(self, BucketError::NotFound(_)) {
             requests::count_failure();
@@ -127,6 +127,7 @@ pub async fn open(url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
         // Boxed: looking for credentials takes many steps.
         return Ok(Arc::new(Box::pin(S3::from_environment(place)).await?));
     }
+
     let path = url.strip_prefix("file://").unwrap_or(url);
     if path.is_empty() || path.contains("://") {
         return Err(BucketError::Refused(format!(
@@ -150,9 +151,9 @@ pub async fn within<T>(
 
 /// Stores an object and says whether the one that is there now is ours (hazard H-D10).
 ///
-/// "Exists" does not mean that somebody else was first: the answer to our own first attempt may
-/// have been lost, and clients of S3 repeat requests by themselves. So what is there is compared
-/// with `bytes`, which must hold something that nobody else writes: a random nonce.
+/// "Exists" does not mean that another writer was first: the answer to our own first attempt may
+/// have been lost, and S3 clients retry requests by themselves. So the stored object is compared
+/// with `bytes`, which must hold something that no other writer produces: a random nonce.
 ///
 /// After [`BucketError::Unavailable`] the outcome is unknown and the put may still land later. The
 /// caller repeats the same call until it is resolved, and until then puts nothing that depends on

@@ -35,26 +35,48 @@ macro_rules! causes {
 }
 
 causes! {
-    ConnectionRefused: "the connection is refused", "check that the server is running, and that this is its address";
-    UnknownHost: "its host name cannot be resolved", "check the spelling of the address, and this machine's DNS";
-    Tls: "the TLS handshake fails", "check that the server speaks HTTPS, and that this machine trusts its certificate (SSL_CERT_FILE)";
-    Timeout: "it does not answer in time", "check the server's load, and the network to it";
-    Network: "the connection fails", "check the server, the network to it, and the proxy if one is set";
-    NoCredentials: "there are no credentials", "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give this machine a role";
-    CredentialsUnavailable: "credentials cannot be obtained", "check the profile, program or service that provides them";
-    CredentialsRejected: "it rejects the credentials", "correct or renew them, then start Varve again";
-    Denied: "access is denied", "allow these credentials to get, put, list and delete objects there";
-    NoBucket: "there is no such bucket", "create the bucket, or correct its name";
-    WrongRegion: "the bucket is in another region", "set AWS_REGION to the bucket's region";
-    ClockSkew: "this machine's clock differs too much from the server's", "set the clock, for example with NTP";
-    Throttled: "it throttles requests", "wait, or raise its limit on requests";
-    Full: "it is full", "make room there, or raise the quota";
-    ServerError: "the server reports an error", "wait, or see the server's log";
-    NotS3: "the answer is not that of an S3 server", "check the address and its port";
-    FolderGone: "the folder is missing or empty", "mount it again, or put it back";
-    FolderDenied: "the folder's permissions do not allow it", "let Varve's user read and write there";
-    FolderReadOnly: "its file system is read-only", "mount it for writing";
-    FolderFailed: "its file system reports an error", "check the disk and the mount";
+    ConnectionRefused: "the connection is refused",
+        "check that the server is running, and that this is its address";
+    UnknownHost: "its host name cannot be resolved",
+        "check the spelling of the address, and this machine's DNS";
+    Tls: "the TLS handshake fails",
+        "check that the server speaks HTTPS, and that this machine trusts its certificate \
+         (SSL_CERT_FILE)";
+    Timeout: "it does not answer in time",
+        "check the server's load, and the network to it";
+    Network: "the connection fails",
+        "check the server, the network to it, and the proxy if one is set";
+    NoCredentials: "there are no credentials",
+        "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or give this machine a \
+         role";
+    CredentialsUnavailable: "credentials cannot be obtained",
+        "check the profile, program or service that provides them";
+    CredentialsRejected: "it rejects the credentials",
+        "correct or renew them, then start Varve again";
+    Denied: "access is denied",
+        "allow these credentials to get, put, list and delete objects there";
+    NoBucket: "there is no such bucket",
+        "create the bucket, or correct its name";
+    WrongRegion: "the bucket is in another region",
+        "set AWS_REGION to the bucket's region";
+    ClockSkew: "this machine's clock differs too much from the server's",
+        "set the clock, for example with NTP";
+    Throttled: "it throttles requests",
+        "wait, or raise its limit on requests";
+    Full: "it is full",
+        "make room there, or raise the quota";
+    ServerError: "the server reports an error",
+        "wait, or see the server's log";
+    NotS3: "the answer is not that of an S3 server",
+        "check the address and its port";
+    FolderGone: "the folder is missing or empty",
+        "mount it again, or put it back";
+    FolderDenied: "the folder's permissions do not allow it",
+        "let Varve's user read and write there";
+    FolderReadOnly: "its file system is read-only",
+        "mount it for writing";
+    FolderFailed: "its file system reports an error",
+        "check the disk and the mount";
 }
 
 impl Cause {
@@ -73,7 +95,7 @@ pub fn no_answer(address: &str, waited: Duration) -> String {
     Cause::Timeout.sentence(address, &format!("waited {} s", waited.as_secs()))
 }
 
-/// Somebody else's words on one line of bounded length.
+/// Reduces text from a server or a library to one line of bounded length.
 pub(crate) fn quote(text: &str) -> String {
     let words: Vec<&str> = text
         .split(|letter: char| letter.is_whitespace() || letter.is_control())
@@ -113,6 +135,7 @@ mod tests {
             );
             assert_eq!(find(&message), Some((*cause, sentence.as_str())));
         }
+
         assert_eq!(
             find(
                 "the object store has lost 'a', and the list of nodes cannot be used: it is \

@@ -6,8 +6,9 @@ use futures::future::join_all;
 
 use crate::{Bucket, BucketError, Put, put_once};
 
-/// Races at the same time. A store that looks first and writes then may be lucky in one race,
-/// hardly in all: requests that wait for a new connection arrive far apart, and later ones do not.
+/// How many races run at the same time. A store that checks first and then writes may be lucky in
+/// one race, but hardly in all: requests that wait for a new connection arrive far apart, and later
+/// ones do not.
 const RACES: usize = 8;
 /// Writers in each race.
 const CONTENDERS: usize = 8;
@@ -20,6 +21,7 @@ const CONTENDERS: usize = 8;
 pub async fn probe(bucket: &dyn Bucket) -> Result<(), BucketError> {
     let folder = format!("probe/{:032x}", rand::random::<u128>());
     let keys: Vec<String> = (0..=RACES).map(|race| format!("{folder}/{race}")).collect();
+
     let outcome = async {
         // A store that ignores the condition is found without a race.
         let first = put_once(bucket, &keys[RACES], Bytes::from_static(b"first")).await?;
@@ -29,8 +31,10 @@ pub async fn probe(bucket: &dyn Bucket) -> Result<(), BucketError> {
         {
             return Err(refused("a second writer replaced the first one's object"));
         }
+
         join_all(keys[..RACES].iter().map(|key| race(bucket, key))).await.into_iter().collect()
     };
+
     let outcome: Result<(), BucketError> = outcome.await;
     let cleaned = bucket.delete_all(&keys).await;
     outcome.and(cleaned)
@@ -48,6 +52,7 @@ async fn race(bucket: &dyn Bucket, key: &str) -> Result<(), BucketError> {
     let body = |writer: usize| Bytes::from(format!("{writer:02}-{:032x}", rand::random::<u128>()));
     let outcomes =
         join_all((0..CONTENDERS).map(|writer| put_once(bucket, key, body(writer)))).await;
+
     let winners = outcomes.iter().filter(|outcome| matches!(outcome, Ok(true))).count();
     match (winners, outcomes.into_iter().find_map(Result::err)) {
         (1, _) => Ok(()),

@@ -35,10 +35,10 @@ const KEYS_PER_DELETE: usize = 1000;
 /// Requests under way at a time while much is deleted.
 const DELETES_AT_ONCE: usize = 8;
 /// Some stores take one write a second for each key (Cloudflare R2), and answer 429 to more. A
-/// write waits this long, and up to half as long again so that contenders part.
+/// throttled write waits this long, plus up to 50% of jitter so that contenders spread out.
 const THROTTLED_DELAY: Duration = Duration::from_secs(1);
-/// How often a write waits so. Enough for the nodes of a cluster, or the probe's writers, to have a
-/// second each.
+/// How often a throttled write is retried. Enough for the nodes of a cluster, or the probe's
+/// writers, to have a second each.
 const THROTTLED_RETRIES: usize = 10;
 
 /// The objects of one S3 bucket below a prefix.
@@ -65,14 +65,16 @@ impl S3 {
             .region(region)
             .load()
             .await;
-        // Asked for now, so that "none" is an answer to whoever starts Varve and not a failure of
-        // its first request.
+
+        // Fetch credentials now, so that their absence is reported when Varve starts and not as a
+        // failure of its first request.
         if let Some(credentials) = settings.credentials_provider() {
             credentials
                 .provide_credentials()
                 .await
                 .map_err(|error| errors::of_credentials(&format!("s3://{place}"), &error))?;
         }
+
         S3::new(place, &settings)
     }
 
@@ -82,8 +84,10 @@ impl S3 {
         if bucket.is_empty() {
             return Err(BucketError::Refused("an S3 address is s3://BUCKET/PREFIX".into()));
         }
+
         let prefix = prefix.trim_matches('/');
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+
         // Uploads are watched by `http`.
         let downloads = StalledStreamProtectionConfig::enabled().upload_enabled(false).build();
         let config =
@@ -153,10 +157,12 @@ impl S3 {
         let names =
             names.and_then(|names| Delete::builder().set_objects(Some(names)).quiet(true).build());
         let names = names.map_err(|error| BucketError::Refused(error.to_string()))?;
+
         let answer = outlast_throttling(|| {
             self.client.delete_objects().bucket(&self.bucket).delete(names.clone()).send()
         })
         .await;
+
         match answer.map_err(|error| errors::of_request(&self.address(), &self.prefix, &error)) {
             Ok(answer) => {
                 answer.errors().iter().find_map(|error| self.not_deleted(error)).map_or(Ok(()), Err)
@@ -169,8 +175,8 @@ impl S3 {
         }
     }
 
-    /// Pages through a listing until `enough`. With `delimiter`, only the names up to the next `/`
-    /// come back.
+    /// Pages through a listing until it has `limit` names. With `delimiter`, only the names up to
+    /// the next `/` come back.
     async fn names(
         &self,
         prefix: &str,
@@ -187,9 +193,11 @@ impl S3 {
                 .max_keys(wanted)
                 .set_delimiter(delimiter.map(Into::into))
                 .set_continuation_token(token);
+
             let page =
                 request.send().await.map_err(|error| self.error_of_bucket(prefix, &error))?;
             token = page.next_continuation_token.clone();
+
             if delimiter.is_some() {
                 names.extend(
                     page.common_prefixes
@@ -202,10 +210,12 @@ impl S3 {
                     page.contents.unwrap_or_default().into_iter().filter_map(|found| found.key),
                 );
             }
+
             if token.is_none() || page.is_truncated != Some(true) {
                 break;
             }
         }
+
         // S3 Express lists in no order; then the first of a listing would not be the newest (hazard
         // H-D28).
         let folder = |name: &str| name.rfind('/').map_or(0, |slash| slash + 1);
@@ -217,6 +227,7 @@ impl S3 {
                     .into(),
             ));
         }
+
         names.truncate(limit);
         Ok(names
             .into_iter()
@@ -279,11 +290,13 @@ impl Bucket for S3 {
         if range.is_empty() {
             return Ok(Bytes::new());
         }
+
         let bytes =
             self.read(key, Some(format!("bytes={}-{}", range.start, range.end - 1))).await?;
         if bytes.len() as u64 == range.end - range.start {
             return Ok(bytes);
         }
+
         Err(BucketError::Unavailable(format!(
             "the object store gave {} bytes for {}..{} of '{key}'",
             bytes.len(),
@@ -313,6 +326,7 @@ impl Bucket for S3 {
             .prefix(self.key(folder))
             .into_paginator()
             .send();
+
         let mut sizes = Vec::new();
         while let Some(page) = pages.next().await {
             for object in page.map_err(|error| self.error_of_bucket(folder, &error))?.contents() {

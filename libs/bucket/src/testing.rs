@@ -55,6 +55,7 @@ impl Weed {
                  'vendor/seaweedfs/install' prints"
             )
         });
+
         for _ in 0..3 {
             let mut weed = Weed::spawn(&program, ip)
                 .unwrap_or_else(|error| panic!("{} does not start: {error}", program.display()));
@@ -85,6 +86,7 @@ impl Weed {
             "metricsPort",
         ];
         let ports = free_ports(PORTS.len())?;
+
         let mut command = Command::new(program);
         command
             .arg("mini")
@@ -100,6 +102,7 @@ impl Weed {
         command.args(["-s3.port.iceberg=0", "-s3.port.lance=0"]);
         command.args(PORTS.iter().zip(&ports).map(|(name, port)| format!("-{name}={port}")));
         command.env("AWS_ACCESS_KEY_ID", KEY).env("AWS_SECRET_ACCESS_KEY", SECRET);
+
         let child = command
             .current_dir(dir.path())
             .stdin(Stdio::null())
@@ -110,7 +113,7 @@ impl Weed {
     }
 
     /// The environment with which [`crate::open`] reaches this server at `s3://varve/PREFIX`, and
-    /// asks nobody else for credentials.
+    /// asks no other service for credentials.
     pub fn environment(&self) -> [(&'static str, String); 4] {
         [
             ("AWS_ENDPOINT_URL", format!("http://{}", self.address)),

@@ -14,12 +14,14 @@ async fn conforms(bucket: Arc<dyn Bucket>) {
         let bucket = bucket.clone();
         async move { bucket.put_if_absent(key, Bytes::from_static(body.as_bytes())).await }
     };
+
     assert_eq!(bucket.list("", 10).await, Ok(vec![]));
     assert_eq!(put("t/m/2", "two").await, Ok(Put::Created));
     assert_eq!(put("t/m/1", "one").await, Ok(Put::Created));
     assert_eq!(put("t/m-x/1", "a folder that some sort before t/m/").await, Ok(Put::Created));
     assert_eq!(put("u/1", "").await, Ok(Put::Created));
     assert_eq!(put("t/m/1", "other").await, Ok(Put::Exists));
+
     assert_eq!(
         bucket.get("t/m/1").await,
         Ok(Bytes::from_static(b"one")),
@@ -41,6 +43,7 @@ async fn conforms(bucket: Arc<dyn Bucket>) {
     all.sort();
     assert_eq!(all, ["t/m-x/1", "t/m/1", "t/m/2", "u/1"]);
     assert_eq!(bucket.list("t/m/2", 10).await.unwrap(), ["t/m/2"], "a prefix is not a folder");
+
     let mut folders = bucket.folders("t/").await.unwrap();
     folders.sort();
     assert_eq!(folders, ["m", "m-x"]);
@@ -79,6 +82,7 @@ async fn conforms(bucket: Arc<dyn Bucket>) {
     assert!(bucket.get("large").await.unwrap() == large);
 
     let many: Vec<String> = (0..1100).map(|number| format!("many/{number:04}")).collect();
+
     for some in many.chunks(50) {
         assert!(
             join_all(some.iter().map(|key| bucket.put_if_absent(key, Bytes::new())))
@@ -87,8 +91,10 @@ async fn conforms(bucket: Arc<dyn Bucket>) {
                 .all(|put| *put == Ok(Put::Created))
         );
     }
+
     assert_eq!(bucket.list("many/", usize::MAX).await.unwrap(), many);
     assert_eq!(bucket.sizes("many/").await.unwrap().len(), many.len());
+
     bucket.delete_all(&[&many[..1099], &["many/none".to_owned()]].concat()).await.unwrap();
     assert_eq!(bucket.list("many/", usize::MAX).await.unwrap(), many[1099..]);
     bucket.delete_all(&[]).await.unwrap();
@@ -120,6 +126,7 @@ async fn no_key_leads_out_of_the_folder() {
     let dir = tempfile::tempdir().unwrap();
     let folder = Folder::open(&dir.path().join("inner")).await.unwrap();
     std::fs::write(dir.path().join("secret"), "x").unwrap();
+
     for key in
         ["../secret", "a/../../secret", "/etc/passwd", "a//b", "", "a/", ".tmp/x", "a\0b", "a/.."]
     {
@@ -129,6 +136,7 @@ async fn no_key_leads_out_of_the_folder() {
             "{key:?}"
         );
     }
+
     assert!(matches!(folder.list("../", 1).await, Err(BucketError::Refused(_))));
 }
 
@@ -156,8 +164,8 @@ async fn a_folder_that_is_gone_is_an_outage_and_not_an_empty_store() {
     }
 }
 
-/// A store that breaks its promise, as some did (hazard H-D11): always, or in each so-manieth
-/// object that several want at once.
+/// A store that breaks its promise, as some did (hazard H-D11). It ignores the condition of a put
+/// for one in `one_in` keys.
 struct Careless {
     store: Folder,
     one_in: usize,
@@ -174,6 +182,7 @@ impl Bucket for Careless {
                 contended.len() - 1
             })
         };
+
         if (number + 1).is_multiple_of(self.one_in) {
             self.store.delete(key).await?;
             return self.store.put_if_absent(key, bytes).await.map(|_| Put::Created);
@@ -213,6 +222,7 @@ async fn a_store_without_conditional_puts_is_refused() {
             one_in,
             contended: std::sync::Mutex::default(),
         };
+
         let outcome = probe(&store).await;
         assert!(
             matches!(&outcome, Err(BucketError::Refused(reason)) if reason.contains(finding)),
@@ -226,6 +236,7 @@ async fn a_store_without_conditional_puts_is_refused() {
 async fn one_of_many_writers_wins_a_folder() {
     let dir = tempfile::tempdir().unwrap();
     let folder = Folder::open(dir.path()).await.unwrap();
+
     for round in 0..20 {
         let key = format!("race/{round}");
         let puts =
@@ -233,6 +244,7 @@ async fn one_of_many_writers_wins_a_folder() {
                 .await;
         assert_eq!(puts.iter().filter(|put| **put == Ok(Put::Created)).count(), 1, "{puts:?}");
     }
+
     assert_eq!(
         std::fs::read_dir(dir.path().join(".tmp")).unwrap().count(),
         0,
@@ -249,6 +261,7 @@ async fn a_put_removes_what_failed_ones_have_left() {
     let a_minute_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(60);
     files.iter().for_each(|file| file.set_modified(a_minute_ago).unwrap());
     files[1].lock().unwrap();
+
     folder.put_if_absent("a", Bytes::new()).await.unwrap();
     assert_eq!(paths.map(|path| path.exists()), [false, true]);
 }

@@ -1,9 +1,9 @@
 //! How the S3 client deals with lines that are slow, stall or break, what it says when a server
 //! refuses, and where it takes its credentials from.
 //!
-//! Everybody it talks to is a small server of this file on loopback. Nobody else is ever asked: the
-//! service that cloud machines have is switched off, and whatever a test does not name is a port of
-//! loopback where nobody listens.
+//! The client only talks to small servers of this file, on loopback. The metadata service of cloud
+//! machines is switched off, and any endpoint that a test does not name is a closed port on
+//! loopback.
 
 #![expect(clippy::unwrap_used, reason = "tests: the lint's own exception does not reach helpers")]
 
@@ -23,15 +23,15 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 #[derive(Clone, Copy)]
 struct Line {
     bytes_per_second: usize,
-    /// After so many bytes of a body...
+    /// After this many bytes of a body...
     breaks_at: usize,
-    /// ...nothing more is read, or so many connections end.
+    /// ...nothing more is read (`None`), or the connection is closed, this many times.
     breaks: Option<usize>,
 }
 
 const FAST: Line = Line { bytes_per_second: 1 << 30, breaks_at: usize::MAX, breaks: None };
 
-/// One request: its first line with all headers, in small letters.
+/// For each request, its first line with all headers, in lower case.
 type Heads = Arc<Mutex<Vec<String>>>;
 
 /// Starts a server that answers each request with the body, or whole [`response`], that `answer`
@@ -41,15 +41,17 @@ async fn serve(
     answer: impl Fn(&str) -> String + Send + Sync + 'static,
 ) -> (String, Heads) {
     let socket = TcpSocket::new_v4().unwrap();
-    // What waits here would look as if it had arrived.
+    // Keep the buffer small: to the client, bytes that wait in it seem to have arrived.
     socket.set_recv_buffer_size(64 << 10).unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener: TcpListener = socket.listen(16).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
+
     let heads = Heads::default();
     let answer = Arc::new(answer);
     let broken = Arc::new(Mutex::new(0));
     let seen = heads.clone();
+
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let seen = seen.clone();
@@ -92,18 +94,21 @@ async fn receive(
             return None;
         }
     }
+
     let head = head.to_lowercase();
     let length = head
         .split("\r\ncontent-length: ")
         .nth(1)
         .and_then(|rest| rest.lines().next()?.parse().ok())
         .unwrap_or(0);
+
     if head.contains("expect: 100-continue") {
         stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").await.ok()?;
     }
+
     let mut buffer = vec![0; 32 << 10];
     let mut read = 0;
-    let begun = Instant::now();
+    let started = Instant::now();
     while read < length {
         if read >= line.breaks_at {
             match line.breaks {
@@ -115,11 +120,12 @@ async fn receive(
                 Some(_) => {}
             }
         }
+
         let len = buffer.len().min(length - read);
         stream.read_exact(&mut buffer[..len]).await.ok()?;
         read += len;
         let due = Duration::from_secs_f64(read as f64 / line.bytes_per_second as f64);
-        tokio::time::sleep(due.saturating_sub(begun.elapsed())).await;
+        tokio::time::sleep(due.saturating_sub(started.elapsed())).await;
     }
     Some(head)
 }
@@ -128,11 +134,13 @@ async fn receive(
 async fn an_upload_may_take_as_long_as_it_moves() {
     let (url, heads) = serve(Line { bytes_per_second: 2 << 20, ..FAST }, |_| String::new()).await;
     let timeout = Duration::from_millis(1500);
-    let begun = Instant::now();
+    let started = Instant::now();
+
     let put =
         server_at(&url, "slow", timeout).put_if_absent("layer", vec![7; 12 << 20].into()).await;
+
     assert_eq!(put, Ok(Put::Created));
-    assert!(begun.elapsed() > 3 * timeout, "it was too fast to show anything");
+    assert!(started.elapsed() > 3 * timeout, "it was too fast to show anything");
     assert_eq!(heads.lock().len(), 1, "at the first attempt");
 }
 
@@ -140,12 +148,14 @@ async fn an_upload_may_take_as_long_as_it_moves() {
 async fn an_upload_that_stands_still_ends() {
     let (url, _) = serve(Line { breaks_at: 1 << 20, ..FAST }, |_| String::new()).await;
     let store = server_at(&url, "stalled", Duration::from_millis(500));
+
     let put = tokio::time::timeout(
         Duration::from_secs(60),
         store.put_if_absent("layer", vec![7; 12 << 20].into()),
     )
     .await
     .expect("it ends");
+
     assert!(
         matches!(&put, Err(BucketError::Unavailable(reason)) if reason.contains("nothing moved")),
         "{put:?}"
@@ -159,6 +169,7 @@ async fn an_upload_that_is_cut_off_is_repeated() {
     let put = server_at(&url, "cut", Duration::from_secs(30))
         .put_if_absent("layer", vec![7; 12 << 20].into())
         .await;
+
     assert_eq!((put, heads.lock().len()), (Ok(Put::Created), 1));
 }
 
@@ -192,6 +203,7 @@ async fn each_refusal_is_one_sentence_with_address_and_cause() {
         (response(502, "<html>\nBad Gateway\n</html>"), Cause::ServerError),
         (response(200, "<html>Welcome</html>"), Cause::NotS3),
     ];
+
     let check = async |(answer, cause): (String, Cause)| {
         assert_outage(serve(FAST, move |_| answer.clone()).await.0, cause).await
     };
@@ -245,12 +257,14 @@ async fn a_write_waits_while_its_key_is_throttled() {
 async fn put_two(environment: Vec<(&'static str, String)>) -> Output {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
+
     command.args(["--exact", "two_objects", "--ignored", "--nocapture"]).env_clear();
     command.env("HOME", dir.path()).env("AWS_EC2_METADATA_DISABLED", "true");
     for address in ["AWS_ENDPOINT_URL", "AWS_EC2_METADATA_SERVICE_ENDPOINT"] {
         command.env(address, "http://127.0.0.1:9");
     }
     command.envs(environment);
+
     tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
 }
 
@@ -264,7 +278,7 @@ async fn two_objects() {
     }
 }
 
-/// RFC 3339, so many seconds from now.
+/// The time `seconds` from now, in RFC 3339.
 fn in_seconds(seconds: u64) -> String {
     let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + seconds;
     let output = Command::new("date")
@@ -283,7 +297,7 @@ fn signers(heads: &Heads) -> Vec<String> {
         .collect()
 }
 
-/// Temporary credentials: the first are over in two seconds.
+/// Temporary credentials: the first expire in two seconds.
 fn issue(count: &Mutex<u32>) -> (String, String) {
     let mut count = count.lock();
     *count += 1;
@@ -296,15 +310,20 @@ async fn a_containers_credentials_are_renewed() {
     let count = Mutex::new(0);
     let (container, _) = serve(FAST, move |_| {
         let (key, end) = issue(&count);
-        format!(r#"{{"AccessKeyId": "{key}", "SecretAccessKey": "s", "Token": "t", "Expiration": "{end}"}}"#)
+        format!(
+            "{{\"AccessKeyId\": \"{key}\", \"SecretAccessKey\": \"s\", \"Token\": \"t\", \
+             \"Expiration\": \"{end}\"}}"
+        )
     })
     .await;
+
     let credentials = format!("{container}/credentials");
     let output = put_two(vec![
         ("AWS_ENDPOINT_URL_S3", s3),
         ("AWS_CONTAINER_CREDENTIALS_FULL_URI", credentials),
     ])
     .await;
+
     assert!(output.status.success(), "{output:?}");
     let signers = signers(&heads);
     assert!(signers.len() == 2 && signers[1] != "key1", "{signers:?}");
@@ -317,11 +336,14 @@ async fn a_web_identity_takes_its_role_again() {
     let (sts, _) = serve(FAST, move |_| {
         let (key, end) = issue(&count);
         format!(
-            "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>{key}</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
-             <SessionToken>t</SessionToken><Expiration>{end}</Expiration></Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"
+            "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>\
+             <AccessKeyId>{key}</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
+             <SessionToken>t</SessionToken><Expiration>{end}</Expiration></Credentials>\
+             </AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"
         )
     })
     .await;
+
     let token = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(token.path(), "token").unwrap();
     let environment = vec![
@@ -330,7 +352,9 @@ async fn a_web_identity_takes_its_role_again() {
         ("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/varve".into()),
         ("AWS_WEB_IDENTITY_TOKEN_FILE", token.path().display().to_string()),
     ];
+
     let output = put_two(environment).await;
+
     assert!(output.status.success(), "{output:?}");
     let signers = signers(&heads);
     assert!(signers.len() == 2 && signers[1] != "key1", "{signers:?}");
@@ -345,12 +369,14 @@ async fn a_profile_has_keys() {
         "[profile store]\naws_access_key_id = FILE\naws_secret_access_key = s\n",
     )
     .unwrap();
+
     let profile = vec![
         ("AWS_CONFIG_FILE", file.path().display().to_string()),
         ("AWS_PROFILE", "store".into()),
         ("AWS_ENDPOINT_URL", s3),
     ];
     let output = put_two(profile).await;
+
     assert!(output.status.success(), "{output:?}");
     assert_eq!(signers(&heads), ["file", "file"]);
     assert!(

@@ -8,9 +8,8 @@
 //! compute ─► Unix socket for "safekeeper-2" ──► TLS ─► the other node's port ─► its safekeeper
 //!            Relay::forward                            Relay::accept_peers
 //! ```
-//! A connection lasts as long as its [`Route`]. So when a host is lost or a service moves,
-//! everybody who was connected to it hears so at once, and connects again to the same socket
-//! (hazard H-N19).
+//! A connection lasts as long as its [`Route`]. So when a host is lost or a service moves, all its
+//! clients are disconnected at once, and connect again to the same socket (hazard H-N19).
 //!
 //! # Between two nodes
 //! TLS 1.3, in which both sides show a raw public key (RFC 7250) that the other one must know. Then
@@ -41,8 +40,8 @@ pub use tls::{Identity, PublicKey};
 /// Longest that connecting to another node may take, and that a caller may take to show its key and
 /// name a service.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Callers whose key is not known yet. Further ones wait in the kernel's queue, so that strangers
-/// take no more than some 10 MB.
+/// The maximum number of callers whose key is not known yet. Further callers wait in the kernel's
+/// queue, so that unauthenticated clients take no more than about 10 MB.
 const HANDSHAKES_MAX: usize = 256;
 /// Connections of one port: more than any Postgres takes, and few enough to leave descriptors for
 /// the other ports.
@@ -51,8 +50,8 @@ const CLIENTS_MAX: usize = 10_000;
 const NAME_LEN_MAX: usize = 255;
 /// What is copied in one go in each direction: two records of TLS.
 const BUFFER_BYTES: usize = 32 << 10;
-/// Before a service that did not take a connection is tried again, and after a listener ran out of
-/// file descriptors.
+/// The delay before a service that did not take a connection is tried again. A listener that ran
+/// out of file descriptors waits as long.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const ACCEPTED: u8 = b'+';
 
@@ -71,7 +70,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Without routes, and trusting nobody.
+    /// A relay with no routes and no trusted keys.
     pub fn new(identity: Identity) -> Relay {
         Relay {
             identity: Arc::new(identity),
@@ -80,8 +79,8 @@ impl Relay {
         }
     }
 
-    /// How many callers have spoken without showing a trusted key. Such a one may know of newer
-    /// routes. One that only connects, as a health check does, is not counted.
+    /// How many callers have sent data without showing a trusted key. Such a caller may know of
+    /// newer routes. A caller that only connects, as a health check does, is not counted.
     pub fn unknown_callers(&self) -> u64 {
         self.unknown_callers.load(Ordering::Relaxed)
     }
@@ -113,6 +112,7 @@ impl Relay {
                 other => Err(io::Error::other(format!("it answers '{}'", other.escape_ascii()))),
             }
         };
+
         timeout(HANDSHAKE_TIMEOUT, calling).await?
     }
 
@@ -130,8 +130,8 @@ impl Relay {
         let _ = self.routes.subscribe().wait_for(|routes| !holds(routes)).await;
     }
 
-    /// Leads every connection of `listener` to a service. While that has no route, or does not
-    /// answer, a client is held for `time_limit`. Never returns.
+    /// Forwards every connection of `listener` to `service`, for as long as the task runs. While
+    /// the service has no route or does not answer, a client is held for up to `time_limit`.
     pub async fn forward(self, listener: Listener, service: String, time_limit: Duration) {
         let mut listener = listener.for_relay();
         let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
@@ -156,8 +156,8 @@ impl Relay {
         }
     }
 
-    /// Nothing is read from the client before the service has taken the connection: so another
-    /// attempt repeats no byte.
+    /// Connects one client to `service`. Nothing is read from the client until the service has
+    /// accepted the connection, so a retry repeats no byte.
     async fn carry(self, client: Connection, service: String, time_limit: Duration) {
         let deadline = Instant::now() + time_limit;
         loop {
@@ -169,6 +169,7 @@ impl Relay {
                     opened = self.open(&name, &route.target) => opened,
                     () = self.as_long_as(is_current) => continue,
                 };
+
                 match opened {
                     Ok(server) => {
                         return copy_until(client, server, self.as_long_as(is_current)).await;
@@ -179,14 +180,15 @@ impl Relay {
             } else {
                 let _ = timeout_at(deadline, changes.changed()).await;
             }
+
             if Instant::now() >= deadline {
                 return;
             }
         }
     }
 
-    /// Takes the connections of other nodes. Those that ask for `own_service` go to `handler`.
-    /// Never returns.
+    /// Accepts the connections of other nodes, for as long as the task runs. Those that ask for
+    /// `own_service` go to `handler`.
     pub async fn accept_peers(
         self,
         listener: TcpListener,
@@ -197,13 +199,15 @@ impl Relay {
         // The semaphore is never closed.
         while let Ok(turn) = handshakes.clone().acquire_owned().await {
             let stream = accept(&listener).await;
-            let (relay, handler) = (self.clone(), handler.clone());
+            let relay = self.clone();
+            let handler = handler.clone();
             tokio::spawn(async move {
                 let greeted = timeout(HANDSHAKE_TIMEOUT, relay.greet(stream))
                     .await
                     .map_err(io::Error::from)
                     .flatten();
                 drop(turn);
+
                 let served = match greeted {
                     Ok((caller, key, service)) if service == own_service => {
                         relay.serve_own(caller, &key, &handler).await
@@ -227,6 +231,7 @@ impl Relay {
         }
 
         let (mut stream, key) = accepted?;
+
         let mut name = Vec::new();
         while name.len() <= NAME_LEN_MAX {
             match stream.read_u8().await? {
@@ -240,6 +245,7 @@ impl Relay {
                 byte => name.push(byte),
             }
         }
+
         Err(io::Error::other("no service has so long a name"))
     }
 
@@ -262,8 +268,8 @@ impl Relay {
         key: &PublicKey,
         service: &str,
     ) -> io::Result<()> {
-        // Never on to a third node: two that disagree about a service would send its callers in a
-        // circle.
+        // Never forward to a third node: two nodes that disagree about a service would send its
+        // callers in a circle.
         let route = self
             .routes
             .borrow()
@@ -272,16 +278,18 @@ impl Relay {
             .filter(|route| !matches!(route.target, Target::Remote(_)))
             .cloned();
         let route = route.ok_or_else(|| io::Error::other(format!("'{service}' is not here")))?;
+
         let is_wanted = |routes: &Routes| {
             routes.services.get(service) == Some(&route)
                 && routes.trusted.contains(key)
                 && !routes.lost.contains(key)
         };
-        // Refused, the caller holds its client and tries again. Confirmed and then closed, that
-        // client would get an error.
+        // Check before confirming. A caller that is refused holds its client and tries again,
+        // whereas confirming and then closing would give that client an error.
         if !is_wanted(&self.routes.borrow()) {
             return Err(io::Error::other("this node still misses the caller"));
         }
+
         let server = self.open(service, &route.target).await?;
         confirm(&mut caller).await?;
         copy_until(caller, server, self.as_long_as(is_wanted)).await;

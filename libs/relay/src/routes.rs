@@ -25,13 +25,13 @@ pub enum Target {
     Remote(Peer),
 }
 
-/// The way to one service.
+/// The route to one service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     /// Where it listens.
     pub target: Target,
-    /// Tells one life of the service from the next at the same place: connections to the earlier
-    /// one end.
+    /// Distinguishes one run of the service from the next at the same target. When it changes,
+    /// connections to the earlier run end.
     pub boot_id: u64,
 }
 
@@ -51,12 +51,12 @@ pub struct Routes {
     pub aliases: BTreeMap<String, String>,
     /// The keys of the nodes that may call.
     pub trusted: BTreeSet<PublicKey>,
-    /// Those among them that have fallen silent: what they had opened is closed.
+    /// The trusted nodes that are unreachable. Connections that they had opened are closed.
     pub lost: BTreeSet<PublicKey>,
 }
 
 impl Routes {
-    /// The service that `name` means, and the way to it.
+    /// The service that `name` means, and its route.
     pub fn find(&self, name: &str) -> Option<(String, Route)> {
         let name = self.aliases.get(name).map_or(name, String::as_str);
         Some((name.to_owned(), self.services.get(name)?.clone()))

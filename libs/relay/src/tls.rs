@@ -63,6 +63,7 @@ impl Identity {
         let key = provider.key_provider.load_private_key(der.into()).map_err(io::Error::other)?;
         let public =
             key.public_key().ok_or_else(|| io::Error::other("it has no public half"))?.to_vec();
+
         Ok(Identity {
             public_key: PublicKey::of(&public),
             key: Arc::new(CertifiedKey::new(vec![public.into()], key)),
@@ -95,6 +96,7 @@ impl Identity {
             AlwaysResolvesClientRawPublicKeys::new(self.key.clone()),
         ));
         config.resumption = Resumption::disabled();
+
         let name = ServerName::from(stream.peer_addr()?.ip());
         TlsConnector::from(Arc::new(config)).connect(name, stream).await
     }
@@ -112,6 +114,7 @@ impl Identity {
         let mut config = builder
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(self.key.clone())));
         config.send_tls13_tickets = 0;
+
         let stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
         let key = stream
             .get_ref()
@@ -123,7 +126,7 @@ impl Identity {
     }
 }
 
-/// Accepts whoever proves to have one of these keys.
+/// Accepts a peer that proves that it holds one of these keys.
 #[derive(Debug)]
 struct Pins {
     keys: BTreeSet<PublicKey>,

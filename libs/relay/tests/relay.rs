@@ -34,13 +34,16 @@ async fn server_for(caller: &Relay) -> (Relay, Routes, Peer) {
             tokio::spawn(async move { tokio::io::copy(&mut reader, &mut writer).await });
         }
     });
-    let (relay, (listener, address)) = (new_relay(), listen().await);
+
+    let relay = new_relay();
+    let (listener, address) = listen().await;
     let routes = Routes {
         trusted: [caller.public_key().clone()].into(),
         ..routes_to(Target::Tcp(echo_address).into())
     };
     relay.set_routes(routes.clone());
     tokio::spawn(relay.clone().accept_peers(listener, "own", Arc::new(|_| Box::pin(async {}))));
+
     let peer = Peer { address, key: relay.public_key().clone() };
     (relay, routes, peer)
 }
@@ -69,26 +72,30 @@ async fn a_client_is_held_until_there_is_a_route_and_all_its_bytes_arrive() {
     let (mut reader, mut writer) = client_of(&caller, Duration::from_secs(60)).await.into_split();
     let sent: Vec<u8> = (0..3_000_000_u32).map(|number| (number % 251) as u8).collect();
     let mut heard = Vec::new();
+
     let routing = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
         caller.set_routes(routes_to(Target::Remote(peer).into()));
     };
     let sending = async { writer.write_all(&sent).await.and(writer.shutdown().await) };
     let (written, read, ()) = tokio::join!(sending, reader.read_to_end(&mut heard), routing);
+
     written.and(read).unwrap();
     assert!(heard == sent);
 }
 
 #[tokio::test]
 async fn both_sides_must_have_the_registered_key() {
-    let (caller, stranger) = (new_relay(), new_relay());
+    let caller = new_relay();
+    let untrusted = new_relay();
     let (_server, _, peer) = server_for(&caller).await;
+
     assert!(caller.call(&peer, SERVICE).await.is_ok());
-    assert!(stranger.call(&peer, SERVICE).await.is_err());
-    assert!(stranger.call(&peer, "own").await.is_err());
+    assert!(untrusted.call(&peer, SERVICE).await.is_err());
+    assert!(untrusted.call(&peer, "own").await.is_err());
     assert!(
         caller
-            .call(&Peer { key: stranger.public_key().clone(), ..peer.clone() }, SERVICE)
+            .call(&Peer { key: untrusted.public_key().clone(), ..peer.clone() }, SERVICE)
             .await
             .is_err()
     );
@@ -133,12 +140,14 @@ async fn a_connection_ends_with_its_route_or_with_the_trust_in_its_caller() {
         caller.set_routes(routes_to(Target::Remote(peer.clone()).into()));
         let mut client = client_of(&caller, Duration::ZERO).await;
         assert!(is_echoed(&mut client).await);
+
         match case {
             0 => caller.set_routes(routes_to(Route { target: Target::Remote(peer), boot_id: 1 })),
             1 => server.set_routes(Routes { trusted: [].into(), ..routes }),
             2 => server.set_routes(Routes { lost: routes.trusted.clone(), ..routes }),
             _ => server.set_routes(Routes { services: [].into(), ..routes }),
         }
+
         assert!(ends(client).await, "case {case}");
     }
 }
@@ -154,8 +163,10 @@ async fn a_client_is_held_while_the_other_node_still_misses_this_one() {
     let (server, routes, peer) = server_for(&caller).await;
     server.set_routes(Routes { lost: routes.trusted.clone(), ..routes.clone() });
     caller.set_routes(routes_to(Target::Remote(peer).into()));
+
     let mut client = client_of(&caller, Duration::from_secs(60)).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
+
     server.set_routes(routes);
     assert!(is_echoed(&mut client).await);
 }

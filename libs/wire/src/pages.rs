@@ -9,14 +9,14 @@
 //! what it asks for did not change after `not_modified_since`, and must not see anything newer than
 //! `read_lsn`. The server may answer as of any LSN inside. A primary's `read_lsn` is its own commit
 //! LSN, so it never sees a successor's pages, and it never waits for ingest (hazards H-P11, H-D6).
-//! `term` is the proposer's; the server refuses one that has been superseded. Zero means a reader
-//! that is no compute.
+//! `term` is the proposer's; the server refuses a term that has been superseded. Zero means that
+//! the reader is not a compute.
 //!
 //! # Leases
-//! The server keeps history from the `read_lsn` of a connection's last request on, and all of it
-//! before the first. A client that has nothing to ask moves that lease with `GetPages` for no
+//! The server keeps history from the `read_lsn` of a connection's last request on. Until the first
+//! request, it keeps all history. An idle client advances that lease with a `GetPages` for no
 //! blocks, which every version of the server answers. In such a request `not_modified_since` is the
-//! oldest WAL that replication slots need of which the server has no files, or zero.
+//! oldest WAL needed by replication slots whose files the server does not have, or zero.
 //!
 //! # Layout
 //! All integers are big-endian. A *file* is `spc u32, db u32, rel u32, fork u8`.
@@ -46,7 +46,7 @@ pub const BLOCKS_PER_REQUEST_MAX: usize = 256;
 pub struct Request {
     /// Chosen by the client, returned with the answer.
     pub id: u64,
-    /// The term in which the asking compute writes; zero for a reader that is no compute.
+    /// The term in which the asking compute writes; zero for a reader that is not a compute.
     pub term: Term,
     /// Lower end of the interval, inclusive.
     pub not_modified_since: Lsn,
@@ -74,7 +74,7 @@ pub enum RequestBody {
         /// Numbers of the blocks, in any order.
         blocks: Vec<BlockNumber>,
     },
-    /// Everything that a compute needs to start, but for the pages themselves.
+    /// Everything that a compute needs to start, except the pages themselves.
     GetSnapshot,
     /// Keeps the files of the branch's replication slots for the next compute, in place of those
     /// kept before. Only a compute may ask this. They are a tar archive, and the server keeps the
@@ -96,7 +96,7 @@ pub struct Response {
 pub enum ResponseBody {
     /// The pages asked for.
     Pages {
-        /// The LSN as of which they are.
+        /// The LSN at which the pages were read.
         lsn: Lsn,
         /// A multiple of [`BLOCK_SIZE`] bytes, in the order asked.
         pages: Bytes,
@@ -126,7 +126,7 @@ pub enum Reason {
     NotFound = 3,
     /// The page cannot be rebuilt with certainty: damaged storage, or WAL of an unsupported kind.
     Unreadable = 4,
-    /// Passing trouble: try again.
+    /// A transient failure: try again.
     Busy = 5,
     /// The request itself is wrong.
     Invalid = 6,
@@ -135,7 +135,7 @@ pub enum Reason {
 /// A data directory as of one LSN, without the content of its files of pages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The LSN as of which it is: a record boundary.
+    /// The LSN at which the snapshot was taken: a record boundary.
     pub lsn: Lsn,
     /// Start of the last record before `lsn`, for the next record's `xl_prev`.
     pub prev_record_lsn: Lsn,
@@ -151,7 +151,7 @@ pub struct Snapshot {
     pub slots: Bytes,
 }
 
-/// Bytes that are no message of this stream.
+/// Bytes that are not a valid message of this stream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed page stream message: {0}")]
 pub struct MalformedPageMessage(&'static str);
@@ -199,6 +199,7 @@ impl Request {
         out.put_u64(self.term.0);
         out.put_u64(self.not_modified_since.0);
         out.put_u64(self.read_lsn.0);
+
         match &self.body {
             RequestBody::GetPages { file, blocks } => {
                 assert!(
@@ -226,6 +227,7 @@ impl Request {
         let term = Term(input.get_u64());
         let not_modified_since = Lsn(input.get_u64());
         let read_lsn = Lsn(input.get_u64());
+
         let body = match input.get_u8() {
             1 => {
                 let file = get_file(&mut input)?;
@@ -243,12 +245,13 @@ impl Request {
             3 => RequestBody::KeepSlots(input.split_to(input.len())),
             _ => return Err(MalformedPageMessage("an unknown kind of request")),
         };
+
         end(&input, Request { id, term, not_modified_since, read_lsn, body })
     }
 }
 
 impl Response {
-    /// Appends a [`ResponseBody::Pages`] whose pages do not lie end to end yet.
+    /// Appends a [`ResponseBody::Pages`] whose pages are still in separate buffers.
     pub fn encode_pages(id: u64, lsn: Lsn, pages: &[Bytes], out: &mut BytesMut) {
         Response { id, body: ResponseBody::Pages { lsn, pages: Bytes::new() } }.encode(out);
         out.reserve(pages.len() * BLOCK_SIZE);
@@ -281,6 +284,7 @@ impl Response {
     pub fn decode(mut input: Bytes) -> Result<Response, MalformedPageMessage> {
         need(&input, 9)?;
         let id = input.get_u64();
+
         let body = match input.get_u8() {
             1 => {
                 need(&input, 8)?;
@@ -310,6 +314,7 @@ impl Response {
             4 => end(&input, ResponseBody::Kept)?,
             _ => return Err(MalformedPageMessage("an unknown kind of response")),
         };
+
         Ok(Response { id, body })
     }
 }
@@ -320,6 +325,7 @@ impl Snapshot {
         out.put_u64(self.prev_record_lsn.0);
         out.put_u32(self.control_file.len() as u32);
         out.put_slice(&self.control_file);
+
         out.put_u32(self.small_files.len() as u32);
         for (path, content) in &self.small_files {
             out.put_u16(path.len() as u16);
@@ -327,11 +333,13 @@ impl Snapshot {
             out.put_u32(content.len() as u32);
             out.put_slice(content);
         }
+
         out.put_u32(self.files.len() as u32);
         for (file, blocks) in &self.files {
             put_file(out, file);
             out.put_u32(*blocks);
         }
+
         out.put_u32(self.slots.len() as u32);
         out.put_slice(&self.slots);
     }
@@ -342,6 +350,7 @@ impl Snapshot {
         let prev_record_lsn = Lsn(input.get_u64());
         let len = get_u32(&mut input)? as usize;
         let control_file = get_bytes(&mut input, len)?;
+
         let mut small_files = Vec::new();
         for _ in 0..get_u32(&mut input)? {
             need(&input, 2)?;
@@ -351,11 +360,13 @@ impl Snapshot {
             let len = get_u32(&mut input)? as usize;
             small_files.push((path, get_bytes(&mut input, len)?));
         }
+
         let mut files = Vec::new();
         for _ in 0..get_u32(&mut input)? {
             let file = get_file(&mut input)?;
             files.push((file, get_u32(&mut input)?));
         }
+
         let len = get_u32(&mut input)? as usize;
         let slots = get_bytes(&mut input, len)?;
         end(&input, Snapshot { lsn, prev_record_lsn, control_file, small_files, files, slots })
@@ -388,6 +399,7 @@ mod tests {
             request.encode(&mut out);
             assert_eq!(Request::decode(out.freeze()), Ok(request));
         }
+
         let snapshot = Snapshot {
             lsn: Lsn(64),
             prev_record_lsn: Lsn(8),
@@ -396,6 +408,7 @@ mod tests {
             files: vec![(FILE, 12), (FILE.with_fork(Fork::Main), 0)],
             slots: Bytes::from_static(b"slots"),
         };
+
         for body in [
             ResponseBody::Pages { lsn: Lsn(64), pages: vec![5; 2 * BLOCK_SIZE].into() },
             ResponseBody::Snapshot(Box::new(snapshot)),

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use crate::problems::Problem;
 
-/// The window of history unless somebody sets another: seven days.
+/// The default retention period: seven days.
 pub const HISTORY_SECONDS_DEFAULT: u64 = 7 * 24 * 3600;
 
 /// `GET /v1/status`: everything that one pageserver holds.
@@ -21,7 +21,7 @@ pub struct Status {
     /// The timelines that are awake or being woken. One that sleeps has all its WAL in the object
     /// store, as pages.
     pub timelines: Vec<TimelineStatus>,
-    /// What needs somebody's attention, with the next step.
+    /// What needs an operator's attention, with the next step.
     #[serde(default)]
     pub problems: Vec<Problem>,
 }
@@ -36,14 +36,14 @@ pub enum State {
     Active,
     /// A WAL record cannot be applied; everything before it can be read.
     Stuck,
-    /// Its WAL contradicts what was ingested before; nothing is read until people have decided.
+    /// Its WAL contradicts what was ingested before; nothing is read until an operator has decided.
     Quarantined,
     /// Another pageserver has taken it over.
     Moved,
 }
 
 impl State {
-    /// Whether nobody needs to look.
+    /// Whether the timeline works and needs no attention.
     pub fn is_healthy(self) -> bool {
         self == State::Active
     }
@@ -111,7 +111,7 @@ pub struct NewTimeline {
     pub pg_timeline_id: PgTimelineId,
     /// Where it leaves another one. A timeline without ancestor comes from an import.
     pub ancestor: Option<Ancestor>,
-    /// Its window of history, in seconds; the cluster's if absent.
+    /// Its retention period, in seconds; the cluster's if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history_seconds: Option<u64>,
 }
@@ -189,7 +189,7 @@ pub struct TimelineIds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetHistory {
-    /// The timeline's window of history, in seconds; the cluster's if absent.
+    /// The timeline's retention period, in seconds; the cluster's if absent.
     #[serde(default)]
     pub seconds: Option<u64>,
 }
@@ -197,7 +197,7 @@ pub struct SetHistory {
 /// `GET /v1/timelines/{id}/history`: how far back a timeline can be read, through its ancestors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct History {
-    /// The window that applies, in seconds for which the cluster has run.
+    /// The retention period that applies, in seconds for which the cluster has run.
     pub seconds: u64,
     /// The oldest position that can be read.
     #[schema(value_type = String)]
@@ -214,16 +214,17 @@ pub struct Space {
     pub layer_bytes: u64,
     /// Bytes of layers for the data as it is now.
     pub present_bytes: u64,
-    /// Bytes of layers for earlier moments inside the window.
+    /// Bytes of layers for earlier moments inside the retention period.
     pub history_bytes: u64,
     /// Bytes of layers that only its branches need.
     pub branch_bytes: u64,
-    /// Bytes of layers that nobody needs: merges give them back.
+    /// Bytes of layers that are no longer needed: merges reclaim them.
     pub reclaimable_bytes: u64,
     /// Bytes of its archived WAL.
     pub wal_bytes: u64,
     /// Bytes of all files of pages as Postgres sees them now, inherited ones included.
     pub logical_bytes: u64,
-    /// Why more than the window is kept, for people: a replica, a replication slot, an upload.
+    /// Why history beyond the retention period is kept, for people: a replica, a replication slot,
+    /// an upload.
     pub held_by: Vec<String>,
 }

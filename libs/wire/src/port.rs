@@ -22,6 +22,7 @@ pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
         .and_then(|first| first.parse().ok())
         .unwrap_or(EPHEMERAL_MIN);
     let end = if ephemeral_min > PORT_MIN + 1000 { ephemeral_min } else { u16::MAX };
+
     let mut listeners: Vec<(u16, TcpListener)> = Vec::new();
     for _ in 0..1000 + 10 * count {
         if listeners.len() == count {
@@ -31,6 +32,7 @@ pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
         // Each stays in use until all are found, so that none comes twice.
         listeners.extend(TcpListener::bind(("127.0.0.1", port)).map(|listener| (port, listener)));
     }
+
     Err(io::Error::new(io::ErrorKind::AddrInUse, "no free ports on loopback"))
 }
 
@@ -44,6 +46,7 @@ mod tests {
         for port in &ports {
             TcpListener::bind(("127.0.0.1", *port)).unwrap();
         }
+
         ports.sort_unstable();
         ports.dedup();
         assert_eq!(ports.len(), 20);

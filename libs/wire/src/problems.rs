@@ -1,9 +1,9 @@
-//! What needs somebody's attention in one process: the same list for its management API, its
+//! What needs an operator's attention in one process: the same list for its management API, its
 //! metrics and `varve status`.
 //!
-//! Whoever notices that something waits, lags or was given up [sets](Problems::set) a problem, and
-//! [clears](Problems::clear) it when that is over. Nothing here is durable: a process that starts
-//! again finds its problems anew.
+//! Code that notices a wait, a lag or abandoned work [sets](Problems::set) a problem, and
+//! [clears](Problems::clear) it when that is over. Nothing here is durable: a restarted process
+//! detects its problems again.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,8 +12,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-/// Most problems that are kept, so that ten thousand ailing timelines do not fill memory and
-/// answers.
+/// The maximum number of problems kept, so that ten thousand failing timelines do not fill memory
+/// and responses.
 const PROBLEMS_MAX: usize = 1000;
 
 /// One thing that is wrong.
@@ -36,8 +36,8 @@ impl Problems {
         self.0.lock()
     }
 
-    /// Says that something is wrong, or says it anew in other words. Returns whether it was not
-    /// known before, so that the caller logs it once.
+    /// Records a problem, or updates its message. Returns whether the problem is new, so that the
+    /// caller logs it once.
     pub fn set(
         &self,
         code: &'static str,
@@ -47,6 +47,7 @@ impl Problems {
         let key = (code, subject.into());
         let mut all = self.all();
         let is_new = !all.contains_key(&key);
+
         if !is_new || all.len() < PROBLEMS_MAX {
             all.insert(key, message.into());
         }
@@ -85,12 +86,13 @@ impl Problems {
     }
 }
 
-/// See [`Problems::metrics`].
+/// Formats `problems` for Prometheus, as [`Problems::metrics`] does.
 pub fn metrics(problems: &[Problem]) -> String {
     let escaped = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
     let mut text = "# HELP varve_problem Something that needs attention; the management API says \
                     what to do\n# TYPE varve_problem gauge\n"
         .to_owned();
+
     for Problem { code, subject, .. } in problems {
         // Writing into a string cannot fail.
         let _ = writeln!(
@@ -100,6 +102,7 @@ pub fn metrics(problems: &[Problem]) -> String {
             escaped(subject)
         );
     }
+
     text
 }
 
@@ -112,6 +115,7 @@ mod tests {
         let problems = Problems::default();
         assert!(problems.set("slot-lost", "a\"b", "gone"));
         assert!(!problems.clone().set("slot-lost", "a\"b", "still gone"));
+
         assert_eq!(
             problems.list(),
             [Problem {
@@ -127,10 +131,12 @@ mod tests {
             "{}",
             problems.metrics()
         );
+
         problems.clear("slot-lost", "another");
         assert_eq!(problems.list().len(), 1);
         problems.clear("slot-lost", "a\"b");
         assert!(problems.list().is_empty() && problems.set("slot-lost", "a\"b", "again"));
+
         problems.clear_subject("a\"b");
         assert!(problems.list().is_empty());
     }

@@ -14,7 +14,8 @@
 //! to the safekeeper
 //!   V  generation u32 | term u64
 //!   E  generation u32 | term u64 | history
-//!   A  generation u32 | term u64 | from u64 | to u64 | commit_lsn u64 | the first bytes of from..to
+//!   A  generation u32 | term u64 | from u64 | to u64 | commit_lsn u64
+//!        | the first bytes of from..to
 //!   +  the next bytes of the WAL that an A began; only records over 8 MiB need it
 //!   R  term u64 | from u64 | len u32          asks for WAL, for a member that lags
 //! to the proposer
@@ -24,8 +25,10 @@
 //!   f  generation u32 | term u64 | flush_lsn u64
 //!   x  reason u8 | two u64 whose meaning depends on it
 //!   W  from u64 | WAL                         the answer to R; may be shorter than asked
-//!   r  count x (apply_lsn u64 | len u8 | name)   read replicas that stream from there, whenever something about them changes
-//!   h  count x (standby u64 | xmin u64 | catalog_xmin u64 | valid for so many milliseconds u32)   their feedback; zero is none
+//!   r  count x (apply_lsn u64 | len u8 | name)
+//!        the read replicas that stream from this safekeeper; sent whenever they change
+//!   h  count x (standby u64 | xmin u64 | catalog_xmin u64 | validity in milliseconds u32)
+//!        their feedback; zero means none
 //! ```
 
 use std::time::Duration;
@@ -89,14 +92,14 @@ pub struct Feedback {
     pub standby: u64,
     /// Which rows it needs.
     pub horizon: HotStandbyFeedback,
-    /// How long this counts if nothing more is heard of it.
+    /// How long the feedback stays valid unless it is renewed.
     pub valid_for: Duration,
 }
 
 /// From a safekeeper to a proposer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FromSafekeeper {
-    /// Who speaks, before anything else.
+    /// Identifies the safekeeper. Always the first message.
     Hello {
         /// The node and its disk.
         member: Member,
@@ -119,7 +122,7 @@ pub enum FromSafekeeper {
     Feedback(Vec<Feedback>),
 }
 
-/// Bytes that are no message between a proposer and a safekeeper.
+/// Bytes that are not a valid message between a proposer and a safekeeper.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed proposer message: {0}")]
 pub struct MalformedProposerMessage(String);
@@ -179,6 +182,7 @@ fn get_history(input: &mut Bytes) -> Decoded<History> {
     if input.len() < count.saturating_mul(16) {
         return Err(malformed("it ends early"));
     }
+
     let term_starts = (0..count)
         .map(|_| TermStart { term: Term(input.get_u64()), start_lsn: Lsn(input.get_u64()) })
         .collect();
@@ -198,12 +202,14 @@ fn get_state(input: &mut Bytes) -> Decoded<State> {
     let flush_lsn = Lsn(get_u64(input)?);
     let commit_lsn = Lsn(get_u64(input)?);
     let history = get_history(input)?;
+
     let standing = match input.try_get_u8() {
         Err(_) => Standing::InStep,
         Ok(1) => Standing::Listed,
         Ok(2) => Standing::Unknown,
         Ok(other) => return Err(malformed(format!("standing {other}"))),
     };
+
     Ok(State { term, flush_lsn, commit_lsn, history, standing })
 }
 
@@ -266,6 +272,7 @@ impl ToSafekeeper {
                 let from = Lsn(get_u64(&mut input)?);
                 let to = Lsn(get_u64(&mut input)?);
                 let commit_lsn = Lsn(get_u64(&mut input)?);
+
                 let len = to
                     .checked_sub(from)
                     .filter(|len| *len <= APPEND_LEN_MAX)
@@ -273,6 +280,7 @@ impl ToSafekeeper {
                 if input.len() as u64 > len {
                     return Err(malformed("more WAL than announced"));
                 }
+
                 return Ok(ToSafekeeper::Request {
                     request: Request::Append { generation, term, from, to, commit_lsn },
                     wal: input,
@@ -280,6 +288,7 @@ impl ToSafekeeper {
             }
             _ => return Err(malformed(format!("tag '{}'", tag.escape_ascii()))),
         };
+
         end(&input, ToSafekeeper::Request { request, wal: Bytes::new() })
     }
 }
@@ -395,12 +404,14 @@ impl FromSafekeeper {
             b'h' => FromSafekeeper::Feedback(get_feedback(&mut input)?),
             _ => return Err(malformed(format!("tag '{}'", tag.escape_ascii()))),
         };
+
         end(&input, message)
     }
 }
 
 fn get_feedback(input: &mut Bytes) -> Decoded<Vec<Feedback>> {
     let get_xid = |input: &mut Bytes| get_u64(input).map(|xid| (xid != 0).then_some(xid));
+
     let mut all = Vec::new();
     while !input.is_empty() {
         let standby = get_u64(input)?;
@@ -411,6 +422,7 @@ fn get_feedback(input: &mut Bytes) -> Decoded<Vec<Feedback>> {
             valid_for: Duration::from_millis(get_u32(input)?.into()),
         });
     }
+
     Ok(all)
 }
 
@@ -506,6 +518,7 @@ mod tests {
             to: Lsn(16),
             commit_lsn: Lsn(8),
         };
+
         for message in [
             ToSafekeeper::Request {
                 request: Request::Vote { generation: GENERATION, term: TERM },
@@ -523,6 +536,7 @@ mod tests {
             message.encode(&mut out);
             assert_eq!(ToSafekeeper::decode(out.freeze()), Ok(message));
         }
+
         let configuration = Configuration::new(GENERATION, vec![member(1), member(2)])
             .unwrap()
             .joint(vec![member(2), member(3)])

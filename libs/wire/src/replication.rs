@@ -2,7 +2,7 @@
 //! standbys, a safekeeper and its readers.
 //!
 //! Source: PostgreSQL documentation, "Streaming Replication Protocol". Times are microseconds since
-//! 2000; nobody here relies on them.
+//! 2000; nothing in Varve relies on them.
 
 use std::time::{Duration, SystemTime};
 
@@ -24,7 +24,7 @@ const FEEDBACK_LEN: usize = 25;
 /// The lowest transaction id that is not special.
 const FIRST_XID: u32 = 3;
 
-/// A message from whoever sends WAL.
+/// A message from the sender of WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FromSender {
     /// The next bytes of WAL. They may begin and end in the middle of a record.
@@ -36,7 +36,7 @@ pub enum FromSender {
         /// The bytes.
         wal: Bytes,
     },
-    /// A sign of life.
+    /// A heartbeat.
     Keepalive {
         /// The end of what the sender could send now, as in [`FromSender::Wal`].
         end_lsn: Lsn,
@@ -116,6 +116,7 @@ impl StandbyStatus {
         if body.len() != STATUS_LEN || body[0] != b'r' {
             return None;
         }
+
         let mut fields = &body[1..];
         let mut lsn = || Lsn(fields.get_u64());
         Some(StandbyStatus {
@@ -138,7 +139,7 @@ pub struct HotStandbyFeedback {
 }
 
 impl HotStandbyFeedback {
-    /// Whether it keeps `VACUUM` from anything.
+    /// Whether the standby keeps `VACUUM` from removing any rows.
     pub const fn holds_rows(&self) -> bool {
         self.xmin.is_some() || self.catalog_xmin.is_some()
     }
@@ -169,6 +170,7 @@ impl HotStandbyFeedback {
         if body.len() != FEEDBACK_LEN || body[0] != b'h' {
             return None;
         }
+
         let mut fields = &body[9..];
         let mut xid =
             || Some(fields.get_u64().rotate_left(32)).filter(|xid| *xid as u32 >= FIRST_XID);
@@ -199,6 +201,7 @@ mod tests {
             FromSender::decode(wal.clone().into()).unwrap(),
             FromSender::Wal { start, end_lsn, wal: Bytes::from_static(b"wal") }
         );
+
         let mut keepalive = vec![b'k'];
         keepalive.extend([0, 0, 0, 0, 2, 0, 0, 0]);
         keepalive.extend([0; 8]);
@@ -207,6 +210,7 @@ mod tests {
             FromSender::decode(keepalive.clone().into()).unwrap(),
             FromSender::Keepalive { end_lsn, reply: true }
         );
+
         for short in [&wal[..24], &keepalive[..17], b"", b"x"] {
             assert!(FromSender::decode(Bytes::copy_from_slice(short)).is_err());
         }
@@ -221,6 +225,7 @@ mod tests {
             (HotStandbyFeedback::decode(&body), HotStandbyFeedback::decode(&body[..24])),
             (Some(feedback), None)
         );
+
         let mut out = BytesMut::new();
         feedback.encode(&mut out);
         assert_eq!(out[9..21], body[9..21]);
@@ -236,6 +241,7 @@ mod tests {
             message.encode(&mut out);
             assert_eq!(FromSender::decode(out.split().freeze()).unwrap(), message);
         }
+
         let status = StandbyStatus {
             written_lsn: Lsn(3),
             flushed_lsn: Lsn(2),
@@ -244,6 +250,7 @@ mod tests {
         };
         status.encode(&mut out);
         assert_eq!(StandbyStatus::decode(&out), Some(status));
+
         out[0] = b'h';
         assert_eq!((StandbyStatus::decode(&out), StandbyStatus::decode(b"r")), (None, None));
     }

@@ -30,7 +30,7 @@ pub struct Status {
     pub disk_free_bytes: u64,
     /// Why new WAL is refused at the moment, if it is.
     pub refusing: Option<String>,
-    /// What needs somebody's attention, with the next step.
+    /// What needs an operator's attention, with the next step.
     #[serde(default)]
     pub problems: Vec<Problem>,
 }
@@ -102,8 +102,8 @@ pub struct TimelineState {
 }
 
 impl TimelineState {
-    /// Reads the answer to `GET /v1/timelines`. It may be long, and this crate is optimised where
-    /// its callers are not.
+    /// Parses the answer to `GET /v1/timelines`. The list may be long, so it is parsed in this
+    /// crate, which is optimised even in builds where its callers are not.
     pub fn read_list(json: &[u8]) -> serde_json::Result<BTreeMap<TimelineId, TimelineState>> {
         let states: Vec<TimelineState> = serde_json::from_slice(json)?;
         Ok(states.into_iter().map(|state| (state.timeline_id, state)).collect())
@@ -161,7 +161,8 @@ pub struct NewTimeline {
     /// The quorum, by disks: a safekeeper with another disk is no member.
     #[schema(value_type = Object)]
     pub configuration: Configuration,
-    /// Every term up to this one may have been led before the quorum last changed (hazard H-D16).
+    /// Every term up to this one may have had a leader before the quorum last changed (hazard
+    /// H-D16).
     #[serde(default)]
     #[schema(value_type = u64)]
     pub term: Term,
@@ -214,7 +215,7 @@ pub struct Membership {
     /// The quorum, with its generation.
     #[schema(value_type = Object)]
     pub configuration: Configuration,
-    /// Every term up to this one may have been led before.
+    /// Every term up to this one may have had a leader before.
     #[schema(value_type = u64)]
     pub term: Term,
     /// The safekeeper to copy the timeline from if it is not here.
@@ -222,7 +223,8 @@ pub struct Membership {
     #[schema(value_type = Option<u32>)]
     pub donor: Option<NodeId>,
     /// After the loss of a quorum: the end of the WAL that the pageserver has applied. A member
-    /// that has less copies the timeline anew, since nobody may have the WAL in between any more.
+    /// that has less copies the timeline again, since the WAL in between may no longer exist
+    /// anywhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applied: Option<Applied>,
 }

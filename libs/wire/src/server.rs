@@ -20,8 +20,8 @@ const SSL_REQUEST: u32 = 80_877_103;
 const GSSENC_REQUEST: u32 = 80_877_104;
 const CANCEL_REQUEST: u32 = 80_877_102;
 
-/// Time that a client has for its token, once connected. Honest ones need some milliseconds, and a
-/// busy machine is no reason to turn them away.
+/// How long a client has to present its token, once connected. An honest client needs a few
+/// milliseconds, but a busy machine is no reason to turn it away.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Column types that our answers use, by Postgres's oid.
@@ -64,6 +64,7 @@ impl Startup {
         let named = named
             .map(|rest| rest.split_whitespace().next().unwrap_or_default())
             .or_else(|| self.parameter("user"));
+
         let id = match self.claims.timeline_id {
             Some(own) => own,
             None => {
@@ -74,6 +75,7 @@ impl Startup {
                 })?
             }
         };
+
         self.claims.require_timeline(id)?;
         Ok(id)
     }
@@ -128,15 +130,15 @@ pub struct Buffered {
 impl<S: Unpin> Server<S> {
     /// Takes the connection apart, so that its stream can move to another runtime.
     pub fn into_parts(self) -> (S, Buffered) {
-        let ((reader, unread), (writer, unsent)) =
-            (self.reader.into_parts(), self.writer.into_parts());
+        let (reader, unread) = self.reader.into_parts();
+        let (writer, unsent) = self.writer.into_parts();
         (reader.unsplit(writer), Buffered { unread, unsent })
     }
 }
 
 impl Server<Socket> {
-    /// [`Server::accept`] for a connection of a [`Listener`](crate::listener::Listener), which may
-    /// need its place for a newer one.
+    /// [`Server::accept`] for a connection of a [`Listener`](crate::listener::Listener). The
+    /// listener may evict a connection that has not logged in yet, to make room for a newer one.
     pub async fn log_in(
         accepted: Accepted,
         verifier: &Verifier,
@@ -167,11 +169,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
                 AUTHENTICATION_TIMEOUT.as_secs()
             ))
         };
+
         let (reader, writer) = tokio::io::split(stream);
         let mut server = Server {
             reader: MessageReader::unauthenticated(reader),
             writer: MessageWriter::new(writer),
         };
+
         let startup = timeout(AUTHENTICATION_TIMEOUT, server.start_up(verifier))
             .await
             .map_err(late)
@@ -219,6 +223,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
                 }
             }
         };
+
         self.writer.put(b'R', |out| out.put_u32(3));
         self.writer.flush().await?;
         let token = match self.reader.next().await? {
@@ -232,10 +237,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
                 )));
             }
         };
+
         let claims = verifier.verify(&token)?;
         self.writer.put(b'R', |out| out.put_u32(0));
-        // The oldest major: Postgres's tools refuse a server that is newer than they are, and
-        // physical replication is the same in all.
+
+        // Report the oldest major version: Postgres's tools refuse a server that is newer than they
+        // are, and physical replication is the same in all versions.
         for (name, value) in [
             ("server_version", "15.0"),
             ("client_encoding", "UTF8"),
@@ -249,6 +256,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
                 out.put_u8(0);
             });
         }
+
         self.ready().await?;
         Ok(Some(Startup { claims, parameters }))
     }
@@ -284,6 +292,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
                 out.put_u16(0);
             }
         });
+
         for row in rows {
             self.writer.put(b'D', |out| {
                 out.put_u16(row.len() as u16);
@@ -298,6 +307,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
                 }
             });
         }
+
         self.complete(tag).await
     }
 
@@ -382,13 +392,15 @@ mod tests {
     const STARTUP: &[u8] = b"\0\0\0\x10\0\x03\0\0user\0x\0\0";
 
     /// Connects, sends `bytes` and nothing more, and returns why the server gave up.
-    async fn stranger(bytes: &[u8]) -> String {
+    async fn login_failure(bytes: &[u8]) -> String {
         let verifier = Issuer::generate().verifier(TenantId([1; 16]));
         let (mut near, far) = tokio::io::duplex(1 << 20);
         let accepting =
             tokio::spawn(async move { Server::accept(far, &verifier).await.map(|_| ()) });
+
         near.write_all(bytes).await.unwrap();
         let answer = accepting.await.unwrap().unwrap_err().to_string();
+
         let mut told = Vec::new();
         near.read_to_end(&mut told).await.unwrap();
         assert!(String::from_utf8_lossy(&told).contains(&answer), "the client is told why");
@@ -398,12 +410,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn strangers_get_little_time_and_memory() {
         assert!(
-            stranger(&[STARTUP, b"p\0\x10\0\0", &[b'x'; 1000]].concat())
+            login_failure(&[STARTUP, b"p\0\x10\0\0", &[b'x'; 1000]].concat())
                 .await
                 .contains("1048576 bytes")
         );
         for silent in [&b""[..], &STARTUP[..9], STARTUP, &[STARTUP, b"p\0\0\x10\0ey"].concat()] {
-            assert!(stranger(silent).await.contains("no token"), "{silent:?}");
+            assert!(login_failure(silent).await.contains("no token"), "{silent:?}");
         }
     }
 }

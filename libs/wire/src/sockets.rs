@@ -1,9 +1,9 @@
 //! How Varve's own programs reach a listener: through a Unix socket in the cluster's private
 //! folder, never through its TCP port.
 //!
-//! Any program can take the port of a role that is down, also one that a superuser's SQL has
-//! started. It would then be sent the tokens of all callers (hazard H-V1). So each listener also
-//! has a socket file, which is named after its TCP address:
+//! Any program can take the port of a role that is down, even a program that a superuser started
+//! from SQL. That program would then be sent the tokens of all callers (hazard H-V1). So each
+//! listener also has a socket file, which is named after its TCP address:
 //!
 //! ```text
 //! DIR/sockets/127.0.0.1:7676
@@ -22,7 +22,7 @@ use reqwest::{Method, RequestBuilder, Response};
 
 use crate::client::{Address, connect_unix};
 
-/// Makes all requests, and sends those that go over TCP.
+/// Builds all requests, and sends those that go over TCP.
 static HTTP: LazyLock<reqwest::Client> =
     LazyLock::new(|| reqwest::Client::builder().no_proxy().build().unwrap_or_default());
 
@@ -73,14 +73,14 @@ impl Sockets {
         // If the folder is missing, connecting fails like a connection to a role that is down.
         let short = ShortPath::to(&file);
         let path = short.as_ref().map_or(Path::new(""), ShortPath::path);
-        // A client for each request, since a client knows one socket. Neither it nor a connection
-        // on this machine costs much.
+        // A client is tied to one socket, so each request gets its own. Both the client and a local
+        // connection are cheap.
         let client = reqwest::Client::builder().no_proxy().unix_socket(path).build()?;
         client.execute(request.build()?).await
     }
 
-    /// Deletes the sockets that killed processes have left. If a new listener loses its socket to
-    /// this, it makes another.
+    /// Deletes the sockets that killed processes have left. If this deletes the socket of a
+    /// listener that has just started, the listener creates it again.
     pub async fn delete_stale(&self) -> io::Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
         for entry in std::fs::read_dir(dir)? {

@@ -7,30 +7,32 @@ use tokio::net::TcpStream;
 
 /// `TCP_RTO_MAX_MS` (linux/tcp.h), since Linux 6.15.
 const TCP_RTO_MAX_MS: libc::c_int = 44;
-/// Longest pause before a retransmission, in milliseconds: the least that Linux allows.
+/// Longest delay before a retransmission, in milliseconds: the least that Linux allows.
 const RETRANSMISSION_DELAY_MAX: libc::c_int = 1000;
-/// The connection ends when the peer has acknowledged nothing for so many milliseconds. By default
-/// Linux tries for a quarter of an hour.
+/// The connection ends when the peer has acknowledged nothing for this many milliseconds. By
+/// default Linux tries for a quarter of an hour.
 const UNACKNOWLEDGED_MAX: libc::c_int = 30_000;
 
-/// Lets a connection send small messages at once, and lost ones again at least every second. By
-/// default Linux doubles that pause each time, and after a break of ten seconds commits would wait
-/// for up to ten more. A host that vanishes without a word is noticed half a minute after something
-/// was sent to it.
+/// Makes a connection send small messages at once, and retransmit lost ones at least every second.
+/// By default Linux doubles the retransmission delay each time, so after an outage of ten seconds
+/// commits would wait for up to ten more. A host that vanishes silently is noticed half a minute
+/// after something was sent to it.
 pub fn make_responsive(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     if stream.peer_addr()?.ip().is_loopback() {
         send_unpaced(stream);
     }
+
     set(stream, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, UNACKNOWLEDGED_MAX)?;
     // Older kernels do not know this option, and keep their default.
     let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_DELAY_MAX);
     Ok(())
 }
 
-/// As [`make_responsive`], for a connection that carries other people's bytes. They may leave it
-/// unread for hours, so only probes tell that a peer has vanished, after about two minutes.
-/// Postgres's own probes end at the relay: without these, a lost client's locks would stay.
+/// As [`make_responsive`], for a connection that the relay carries for others. Its endpoints may
+/// leave it unread for hours, so only keepalive probes can tell that a peer has vanished, after
+/// about two minutes. Postgres's own probes end at the relay: without ours, a lost client would
+/// keep its locks.
 pub fn make_relayed(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     set(stream, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
@@ -39,6 +41,7 @@ pub fn make_relayed(stream: &TcpStream) -> io::Result<()> {
     {
         set(stream, libc::IPPROTO_TCP, option, value)?;
     }
+
     let _ = set(stream, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, RETRANSMISSION_DELAY_MAX);
     Ok(())
 }

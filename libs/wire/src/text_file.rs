@@ -1,5 +1,6 @@
-//! Small files that people write or name: settings, keys, tokens. They are read with a limit and as
-//! editors save them, and a mistake in one is named by its line (hazard H-N66).
+//! Small files that people write or name: settings, keys, tokens. Their size is limited, the
+//! encodings that editors use are accepted, and an error names the line of the mistake (hazard
+//! H-N66).
 
 use std::fmt::Display;
 use std::io::{Error, ErrorKind, Read as _, Result};
@@ -24,6 +25,7 @@ pub fn read(file: &Path) -> Result<String> {
             "it has more than 1 MiB, so it cannot be the right file",
         ));
     }
+
     decode(&bytes).map_err(|reason| Error::new(ErrorKind::InvalidData, reason))
 }
 
@@ -33,6 +35,7 @@ fn decode(bytes: &[u8]) -> std::result::Result<String, String> {
         let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
         String::from_utf16(&units).map_err(|_| "it is not text: save it as UTF-8".to_owned())
     };
+
     match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
@@ -65,7 +68,7 @@ pub struct Toml {
 }
 
 impl Toml {
-    /// Reads `file`. Like all errors of this type's, one names the file.
+    /// Reads `file`. The error names the file, like all errors of this type.
     pub fn read(file: &Path) -> Result<Toml> {
         let text = read(file).map_err(|error| {
             Error::new(error.kind(), format!("cannot read {}: {error}", file.display()))
@@ -80,10 +83,11 @@ impl Toml {
 
     /// What the parser found in this text, with a correction if one is known.
     pub fn explain(&self, error: &toml::de::Error) -> Error {
-        let offset = error
-            .span()
-            .filter(|_| !error.message().starts_with("missing field"))
-            .map(|span| span.start);
+        let offset = if error.message().starts_with("missing field") {
+            None
+        } else {
+            error.span().map(|span| span.start)
+        };
         let line = offset
             .and_then(|offset| self.text.lines().nth(line_at(self.text.as_bytes(), offset) - 1));
 
@@ -100,6 +104,7 @@ impl Toml {
         } else if reason.starts_with("duplicate key") {
             reason += ". A key or a [section] may stand only once: merge the two";
         }
+
         self.mistake(offset, reason)
     }
 
@@ -139,6 +144,7 @@ fn with_quotes(line: &str) -> Option<String> {
         && key
             .bytes()
             .all(|letter| letter.is_ascii_lowercase() || b"_.0123456789".contains(&letter));
+
     if !is_setting
         || value.is_empty()
         || value.starts_with(['{', '['])
@@ -146,6 +152,7 @@ fn with_quotes(line: &str) -> Option<String> {
     {
         return None;
     }
+
     let may_be_secret = ["ticket", "pass", "secret", "key", "token", "conninfo"]
         .iter()
         .any(|word| line.contains(word));
@@ -169,11 +176,13 @@ mod tests {
         let marked = format!("\u{feff}{text}");
         let utf16 =
             |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+
         for bytes in
             [text.into(), marked.clone().into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
         {
             assert_eq!(decode(&bytes).as_deref(), Ok(text));
         }
+
         assert!(decode(b"a = 1\n# gr\xf6\xdfe\n").unwrap_err().starts_with("line 2 "));
     }
 
@@ -182,6 +191,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(BYTES_MAX).unwrap();
         assert!(read(file.path()).is_ok());
+
         file.as_file().set_len(1 << 40).unwrap();
         assert_eq!(read(file.path()).unwrap_err().kind(), ErrorKind::FileTooLarge);
     }
@@ -212,6 +222,7 @@ mod tests {
             )
             .to_string()
         };
+
         assert_eq!(misspelt(&message("setings")), Some(("setings", "settings")));
         assert_eq!(misspelt(&message("shared_buffers")), None);
     }

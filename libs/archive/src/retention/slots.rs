@@ -110,6 +110,7 @@ impl Archive {
         if objects.exists {
             return Ok(false);
         }
+
         self.delete_positions(id, name, &objects.positions).await?;
         Ok(self.bucket.put_if_absent(&self.slot_key(id, name), Bytes::new()).await? == Put::Created)
     }
@@ -169,7 +170,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_slot_keeps_its_lowest_position_and_leaves_none_to_its_successor() {
-        let (dir, id) = (tempfile::tempdir().unwrap(), TimelineId([2; 16]));
+        let dir = tempfile::tempdir().unwrap();
+        let id = TimelineId([2; 16]);
         let archive = Archive::new(
             bucket::open(dir.path().to_str().unwrap()).await.unwrap(),
             TenantId([1; 16]),
@@ -207,7 +209,8 @@ mod tests {
     /// that the first one is still storing.
     #[tokio::test]
     async fn concurrent_moves_leave_a_position() {
-        let (dir, id) = (tempfile::tempdir().unwrap(), TimelineId([2; 16]));
+        let dir = tempfile::tempdir().unwrap();
+        let id = TimelineId([2; 16]);
         let archive = Archive::new(
             bucket::open(dir.path().to_str().unwrap()).await.unwrap(),
             TenantId([1; 16]),

@@ -103,7 +103,7 @@ fn cause_of_answer(status: u16, code: &str) -> Option<Cause> {
 pub fn of_transport(address: &str, error: &(dyn Error + 'static)) -> BucketError {
     if let Some(credentials) = chain(error).find_map(|link| link.downcast_ref::<CredentialsError>())
     {
-        // They were there at the start, and may come back.
+        // The credentials were available at startup, and may come back.
         return BucketError::Unavailable(of_credentials(address, credentials).to_string());
     }
 
@@ -112,9 +112,10 @@ pub fn of_transport(address: &str, error: &(dyn Error + 'static)) -> BucketError
             .filter_map(|link| link.downcast_ref::<io::Error>())
             .any(|link| link.kind() == kind)
     };
-    // The HTTP client keeps its types for these to itself.
+    // The HTTP client does not export types for these errors, so their text is matched.
     let says = |words: &str| chain(error).any(|link| link.to_string().contains(words));
     let detail = innermost(error);
+
     let text = if has_kind(ErrorKind::ConnectionRefused) {
         Cause::ConnectionRefused.sentence(address, "")
     } else if has_kind(ErrorKind::TimedOut) || says("minimum throughput") {
@@ -156,7 +157,7 @@ fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn 
     std::iter::successors(Some(error), |link| (*link).source())
 }
 
-/// The words of the first cause. Those around it only say through which layers it came.
+/// The message of the root cause. The errors that wrap it only name the layers that it passed.
 fn innermost(error: &(dyn Error + 'static)) -> String {
     chain(error).last().map(ToString::to_string).unwrap_or_default()
 }
@@ -195,6 +196,7 @@ mod tests {
             (Layer("tcp connect error", ErrorKind::TimedOut.into()), Cause::Timeout),
             (Layer("tcp connect error", ErrorKind::NetworkUnreachable.into()), Cause::Network),
         ];
+
         for (error, expected) in cases {
             let text = of_transport("s3://b", &ConnectorError::io(error.into())).to_string();
             assert_eq!(find(&text), Some((expected, text.as_str())));

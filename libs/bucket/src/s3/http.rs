@@ -3,7 +3,7 @@
 //!
 //! The client's own limits do not fit: its read timeout covers the upload of the whole body, and
 //! its protection against stalled streams sees a body that lies in memory leave at once. So bodies
-//! are handed over in pieces here, and each piece that is taken is a sign of life.
+//! are handed over in pieces here, and each piece that is taken counts as progress.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,23 +26,23 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 
-/// How long nothing may move before the exchange is given up. Stores with much to do let answers
-/// wait for some seconds.
+/// How long an exchange may make no progress before it is abandoned. Busy stores delay their
+/// answers by some seconds.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// Bodies are handed over in pieces of so many bytes. Each piece that is taken shows that the
+/// Bodies are handed over in pieces of this many bytes. Each piece that is taken shows that the
 /// exchange goes on.
 const PIECE: usize = 64 << 10;
-/// The kernel takes up to so many bytes (`tcp_wmem`) before they leave, and nobody can see them go.
-/// While it may hold all that was sent, patience is up to twice as long: enough for 35 KiB a
-/// second.
+/// The kernel buffers up to this many bytes (`tcp_wmem`), and we cannot see when they leave. The
+/// timeout grows with the bytes that may be buffered, up to twice its length. That is enough for
+/// 35 KiB a second.
 const UNSEEN_BYTES: u64 = 4 << 20;
 
 /// A client that gives an exchange up when nothing moves for `timeout`.
 pub fn client(timeout: Duration) -> SharedHttpClient {
     let routes: Mutex<BTreeMap<[Option<Duration>; 2], SharedHttpConnector>> = Mutex::default();
     http_client_fn(move |settings, _| {
-        // One for each kind of request, of which there are few: whoever fetches credentials is less
-        // patient. Each keeps its connections.
+        // One route for each combination of timeouts, of which there are few: requests for
+        // credentials have shorter ones. Each route keeps its connections.
         let mut routes = routes.lock();
         let route = routes
             .entry([settings.connect_timeout(), settings.read_timeout()])
@@ -69,8 +69,8 @@ struct Route {
     proxied: OnceLock<Connector>,
 }
 
-/// Whether an address means this machine, or a service that its cloud gives each machine by itself.
-/// A proxy would reach other ones there.
+/// Whether an address means this machine, or a service that its cloud provides to each machine
+/// separately. Through a proxy, such an address would reach the proxy's machine or its services.
 fn is_local(uri: &str) -> bool {
     let uri = uri.parse::<http::Uri>().ok();
     let host = uri.as_ref().and_then(http::Uri::host).unwrap_or_default();
@@ -96,11 +96,13 @@ impl HttpConnector for Route {
         } else {
             self.proxied.get_or_init(|| connector(ProxyConfig::from_env()))
         };
+
         let progress = Arc::new(Mutex::new(Progress { last: Instant::now(), sent_bytes: 0 }));
         let body =
             Pieces { body: request.take_body(), rest: Bytes::new(), progress: progress.clone() };
         *request.body_mut() = SdkBody::from_body_1_x(body);
         let exchange = connector.call(request);
+
         let timeout = self.timeout;
         HttpConnectorFuture::new(async move {
             let mut exchange = pin!(exchange);
@@ -128,7 +130,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// How much longer it may be silent; `None` if that was too long.
+    /// How much longer the exchange may make no progress; `None` if it has timed out.
     fn silence_left(&self, timeout: Duration) -> Option<Duration> {
         let unseen =
             timeout.mul_f64(self.sent_bytes.min(UNSEEN_BYTES) as f64 / UNSEEN_BYTES as f64);
@@ -160,8 +162,10 @@ impl Body for Pieces {
                 end => return Poll::Ready(end),
             }
         }
+
         let len = self.rest.len().min(PIECE);
         let piece = self.rest.split_to(len);
+
         let mut progress = self.progress.lock();
         progress.last = Instant::now();
         progress.sent_bytes += len as u64;
@@ -199,6 +203,7 @@ mod tests {
         ] {
             assert!(is_local(own), "{own}");
         }
+
         for other in [
             "https://s3.eu-central-1.amazonaws.com/b",
             "http://10.0.0.1/",
