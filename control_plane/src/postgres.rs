@@ -12,7 +12,7 @@ use types::Major;
 pub struct Installation {
     /// Absolute path of the directory that has `bin/postgres`.
     pub dir: PathBuf,
-    /// Which one it is.
+    /// Its version.
     pub version: PostgresVersion,
 }
 
@@ -28,11 +28,12 @@ pub fn check(dir: &Path, wanted: Option<Major>) -> anyhow::Result<Installation> 
             version.major
         );
     }
+
     Ok(Installation { dir: std::path::absolute(dir)?, version })
 }
 
-/// Whether a user may pass through `dir` and all directories above it. `user` is a user's and a
-/// group's id; without it, it is whoever runs Varve.
+/// Whether a user may pass through `dir` and all directories above it. `user` is a user id and a
+/// group id; `None` means the user who runs Varve.
 pub fn is_reachable(dir: &Path, user: Option<(u32, u32)>) -> bool {
     let Some((uid, gid)) = user else { return true };
     dir.ancestors().all(|dir| {
@@ -49,18 +50,20 @@ pub fn is_reachable(dir: &Path, user: Option<(u32, u32)>) -> bool {
     })
 }
 
-/// Where a Postgres may be, among equal majors best first: what distributions install, the one on
-/// PATH, what `vendor/postgres/build` made.
+/// Directories that may hold a Postgres. Among equal majors the first is preferred: distribution
+/// packages, then the one on PATH, then what `vendor/postgres/build` made.
 fn candidates() -> Vec<PathBuf> {
     let packaged = Major::ALL
         .into_iter()
         .flat_map(|major| [format!("/usr/lib/postgresql/{major}"), format!("/usr/pgsql-{major}")]);
     let mut found: Vec<PathBuf> =
         packaged.chain(["/usr/local/pgsql".into()]).map(PathBuf::from).collect();
+
     let path = std::env::var_os("PATH").unwrap_or_default();
     let on_path =
         std::env::split_paths(&path).filter_map(|dir| dir.join("postgres").canonicalize().ok());
     found.extend(on_path.filter_map(|program| Some(program.parent()?.parent()?.to_owned())));
+
     let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
     let caches = [
         Some(PathBuf::from("/var/cache")),
@@ -78,13 +81,15 @@ fn candidates() -> Vec<PathBuf> {
         });
         found.extend(builds);
     }
+
     found
 }
 
 /// Every Postgres on this machine, newest major first, and why `user` (see [`is_reachable`]) cannot
 /// use the others.
 pub fn installed(user: Option<(u32, u32)>) -> (Vec<Installation>, Vec<String>) {
-    let (mut usable, mut unfit): (Vec<Installation>, _) = (Vec::new(), Vec::new());
+    let mut usable: Vec<Installation> = Vec::new();
+    let mut unfit = Vec::new();
     for dir in candidates().into_iter().filter(|dir| dir.join("bin/postgres").exists()) {
         match check(&dir, None) {
             Ok(found) if usable.iter().any(|other| other.dir == found.dir) => {}
@@ -95,6 +100,7 @@ pub fn installed(user: Option<(u32, u32)>) -> (Vec<Installation>, Vec<String>) {
             Err(error) => unfit.push(format!("{error:#}")),
         }
     }
+
     usable.sort_by_key(|found| std::cmp::Reverse(found.version.major));
     (usable, unfit)
 }
@@ -109,10 +115,12 @@ pub fn find(user: Option<(u32, u32)>, wanted: Option<Major>) -> anyhow::Result<I
     if let Some(named) = named.filter(fits) {
         return Ok(named);
     }
+
     let (usable, mut others) = installed(user);
     others.extend(
         usable.iter().map(|found| format!("{} has {}", found.dir.display(), found.version.major)),
     );
+
     usable.into_iter().find(fits).with_context(|| {
         let others =
             if others.is_empty() { String::new() } else { format!(" ({})", others.join("; ")) };

@@ -17,8 +17,8 @@ pub fn sync_dir(dir: &Path) -> anyhow::Result<()> {
     durable_file::sync_dir(dir).with_context(|| format!("cannot sync {}", dir.display()))
 }
 
-/// Makes a directory that nobody but its owner enters. `owner` is a user and a group; without it,
-/// it is whoever runs Varve.
+/// Makes a directory that only its owner can enter. `owner` is a user id and a group id; `None`
+/// means the user who runs Varve.
 pub fn make_private_dir(path: &Path, owner: Option<(u32, u32)>) -> anyhow::Result<()> {
     std::fs::create_dir_all(path).with_context(|| format!("cannot make {}", path.display()))?;
     if let Some((uid, gid)) = owner {

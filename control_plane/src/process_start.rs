@@ -40,8 +40,8 @@ pub fn write_token(
     Ok(file)
 }
 
-/// `config` with the keys that `cluster.toml` has for this role, which win. People edit that file,
-/// so it is the one to name if the whole cannot be used.
+/// Returns `config`, overridden by the keys that `cluster.toml` has for this role. If the result is
+/// invalid, the error names that file, because it is the one that people edit.
 fn with_own_keys<C: DeserializeOwned>(
     cluster: &Cluster,
     role: Role,
@@ -71,7 +71,7 @@ pub fn check_configuration<C: DeserializeOwned>(
         .map_or(Ok(()), |last| with_own_keys::<C>(cluster, role, last).map(drop))
 }
 
-/// The configuration with which the process `id` was started last, if it ever was.
+/// The configuration with which the process `id` was last started, if it ever was.
 pub fn last_configuration(cluster: &Cluster, id: &str) -> anyhow::Result<Option<toml::Table>> {
     Ok(std::fs::read_to_string(cluster.process_dir(id).join(CONFIG_FILE))
         .ok()
@@ -79,8 +79,8 @@ pub fn last_configuration(cluster: &Cluster, id: &str) -> anyhow::Result<Option<
         .transpose()?)
 }
 
-/// Starts the process `id` with `config`, in which keys that `cluster.toml` has for this role win.
-/// Returns when it has registered.
+/// Starts the process `id` with `config`, overridden by the keys that `cluster.toml` has for this
+/// role. Returns when the process has registered.
 pub async fn start<C: Serialize + DeserializeOwned>(
     state: &SharedState,
     role: Role,
@@ -91,6 +91,7 @@ pub async fn start<C: Serialize + DeserializeOwned>(
     let table = with_own_keys::<C>(cluster, role, toml::Table::try_from(config)?)?;
     let config_file = cluster.process_dir(id).join(CONFIG_FILE);
     write_private(&config_file, &toml::to_string(&table)?)?;
+
     let config_file = config_file.display().to_string();
     let cluster_dir = cluster.dir.display().to_string();
     let child = spawn_role(
@@ -98,6 +99,7 @@ pub async fn start<C: Serialize + DeserializeOwned>(
         &["--config", &config_file, "--cluster", &cluster_dir, "--id", id],
         &cluster.process_log(id),
     )?;
+
     await_registration(state, id, child).await
 }
 
@@ -113,6 +115,7 @@ async fn await_registration(state: &SharedState, id: &str, mut child: Child) -> 
                 start_failure(&state.cluster.process_log(id))
             );
         }
+
         sleep(Duration::from_millis(5)).await;
     }
     Ok(())

@@ -1,24 +1,24 @@
-//! The processes of a local cluster, found by locks instead of by memory.
+//! Tracks the processes of a local cluster through file locks.
 //!
-//! A role writes `run/ID.json` and holds an exclusive lock on it for as long as it lives. The
-//! kernel drops the lock with the process, however that ends. So any process can find out whether
-//! it lives, without being its parent and without trusting an old process id. A process id is
-//! signalled only while its lock is held.
+//! A role writes `run/ID.json` and holds an exclusive lock on it for as long as it runs. The kernel
+//! drops the lock when the process exits, for whatever reason. So any process can find out whether
+//! a role is running, without being its parent and without trusting an old process id. A process id
+//! is signalled only while its lock is held.
 //!
-//! ```text
-//! run/ID.json       the process, locked by it while it lives
-//! run/ID.stopped    stopped on purpose: nobody starts it until this file is gone. ID is `cluster` for all of them
-//! run/ID.disposable a safekeeper without anything that counts: it was not admitted yet, or the quorum can do without it
-//! run/ID.failures   its last ends that nobody had asked for, written by whoever starts it again
-//! ```
+//! - `run/ID.json`: the process's record, which it keeps locked while it runs.
+//! - `run/ID.stopped`: the process was stopped on purpose, and is not started until this file is
+//!   gone. The ID `cluster` stands for all processes.
+//! - `run/ID.disposable`: this safekeeper holds nothing that is needed. It was not admitted yet, or
+//!   the quorum can do without it.
+//! - `run/ID.failures`: its recent unexpected exits, written by the process that restarts it.
 //!
-//! Dying between two steps: a role that has the lock but not written its record looks like one
-//! without a record, and is waited for; a record without a lock is a dead role's, and the next
-//! start overwrites it.
+//! Crashes between two steps: a role that has the lock but has not written its record looks like
+//! one without a record, and is waited for. A record without a lock belongs to a dead role, and the
+//! next start overwrites it.
 //!
-//! Stopping while somebody starts: whoever stops writes `ID.stopped` first and looks for the
-//! process then; a role writes its record first and looks for `ID.stopped` then. So at least one of
-//! them sees the other, and nothing is left running.
+//! A stop that races with a start: the stopping side writes `ID.stopped` and then checks for the
+//! process. A role writes its record and then checks for `ID.stopped`. So at least one of them sees
+//! the other, and nothing is left running.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -41,22 +41,22 @@ use crate::roles::{CONTROL_PLANE, Role};
 
 /// Stands for all processes when they are stopped on purpose.
 pub const CLUSTER: &str = "cluster";
-/// Longest that a starting process tries to lock its record: other processes lock it for a moment
-/// to look whether it is locked.
+/// How long a starting process tries to lock its record. Other processes hold the lock briefly when
+/// they test it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A killed process is gone within this time.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two checks of a process that its record is still there.
+/// How often a process checks that its record still exists.
 const RECORD_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Between two attempts to lock a record, or two looks at it.
+/// Delay between two attempts to lock a record, or two polls of it.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What a process writes down about itself, in `run/ID.json`.
+/// What a process records about itself, in `run/ID.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProcessRecord {
     /// Unique in the cluster: `safekeeper-1`, `endpoint-main`.
     pub id: String,
-    /// What it is there for.
+    /// The role that the process runs.
     pub role: Role,
     /// Process id.
     pub pid: u32,
@@ -76,13 +76,13 @@ pub struct ProcessRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub started_at: Option<Timestamp>,
-    /// How it ended, if it could still say that: 0 when it was asked to.
+    /// Its exit code, if it was able to record one: 0 if it was asked to stop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<u8>,
 }
 
 impl ProcessRecord {
-    /// This process, which starts now.
+    /// The record of the calling process, which is starting now.
     pub fn own(
         id: &str,
         role: Role,
@@ -110,7 +110,7 @@ impl ProcessRecord {
     }
 }
 
-/// A record with whether its process lives.
+/// A record, and whether its process is running.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Process {
     /// The record that the process wrote.
@@ -136,7 +136,7 @@ pub struct Processes {
     dir: PathBuf,
 }
 
-/// Keeps a process's record locked; dropping it says that the process is over.
+/// Keeps a process's record locked; dropping it marks the process as ended.
 pub struct Registration {
     /// `None` once this is dropped. A thread shares it, and writes the record again if its file is
     /// deleted.
@@ -145,7 +145,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Writes down how the process ends. One that is killed cannot.
+    /// Records the process's exit code. A process that is killed leaves none.
     pub fn end(mut self, exit_code: u8) {
         self.record.exit_code = Some(exit_code);
         let mut file = self.file.lock();
@@ -162,8 +162,8 @@ impl Drop for Registration {
     }
 }
 
-/// Overwrites the record before it with one write, since somebody may be reading. If that was
-/// longer, blanks fill the rest: they are good JSON.
+/// Overwrites the previous record with a single write, since another process may be reading it. If
+/// the previous record was longer, the rest is padded with blanks, which JSON allows.
 fn write_record(file: &mut File, record: &ProcessRecord) -> anyhow::Result<()> {
     let mut text = serde_json::to_vec_pretty(record)?;
     let old_len = usize::try_from(file.metadata()?.len())?;
@@ -209,6 +209,7 @@ impl Processes {
         std::fs::create_dir_all(&self.dir)?;
         let file = Arc::new(Mutex::new(Some(self.lock_record(&record)?)));
         let registration = Registration { file: file.clone(), record: record.clone() };
+
         if self.is_stopped(&record.id) {
             bail!(
                 "{} was stopped on purpose, and stays so until the next start of its cluster or \
@@ -225,15 +226,15 @@ impl Processes {
     }
 
     /// Writes `record` again whenever its file is deleted, until its [`Registration`] is dropped.
-    /// Without it nothing could stop the process.
+    /// Without a record nothing could stop the process.
     fn keep_record(&self, record: &ProcessRecord, file: &Mutex<Option<File>>) {
         loop {
             std::thread::sleep(RECORD_CHECK_INTERVAL);
             let mut file = file.lock();
             let Some(locked) = file.as_mut() else { return };
             if locked.metadata().is_ok_and(|metadata| metadata.nlink() == 0) {
-                // Only `run/`: a cluster's directory that was deleted stays so, and then the record
-                // cannot be written either.
+                // Create only `run/`. If the cluster's directory was deleted it stays deleted, and
+                // writing the record fails too.
                 let _ = std::fs::create_dir(&self.dir);
                 if let Ok(new) = self.lock_record(record) {
                     *locked = new;
@@ -260,6 +261,7 @@ impl Processes {
             .create(true)
             .truncate(false)
             .open(self.record_file(&record.id))?;
+
         let deadline = Instant::now() + LOCK_TIMEOUT;
         while !try_lock(&file, libc::LOCK_EX) {
             if Instant::now() > deadline {
@@ -267,14 +269,15 @@ impl Processes {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+
         write_record(&mut file, record)?;
-        // After a loss of power it tells what is to run again.
+        // After a loss of power the record tells which processes to start again.
         file.sync_all()?;
         File::open(&self.dir)?.sync_all()?;
         Ok(file)
     }
 
-    /// From now on nobody starts `id`, which may be [`CLUSTER`]. Call it before
+    /// Prevents further starts of `id`, which may be [`CLUSTER`]. Call this before
     /// [`Processes::stop`].
     pub fn keep_stopped(&self, id: &str) -> anyhow::Result<()> {
         std::fs::create_dir_all(&self.dir)?;
@@ -282,7 +285,7 @@ impl Processes {
         File::create(&file).map(drop).with_context(|| format!("cannot write {}", file.display()))
     }
 
-    /// Takes [`Processes::keep_stopped`] back.
+    /// Undoes [`Processes::keep_stopped`].
     pub fn allow_start(&self, id: &str) -> anyhow::Result<()> {
         let file = self.stopped_file(id);
         remove_if_there(&file).with_context(|| format!("cannot delete {}", file.display()))
@@ -293,12 +296,12 @@ impl Processes {
         [id, CLUSTER].into_iter().any(|id| self.stopped_file(id).exists())
     }
 
-    /// Whether an endpoint's process is to run: it did before, and nobody stopped it.
+    /// Whether an endpoint's process should run: it has run before and was not stopped on purpose.
     pub fn should_run(&self, process: &Process) -> bool {
         process.record.started_at.is_some() && !self.is_stopped(&process.record.id)
     }
 
-    /// Writes down whether `id` may be deleted, with all that it has, once it is in no quorum.
+    /// Records whether `id` may be deleted, with all its data, once it is in no quorum.
     pub fn set_disposable(&self, id: &str, disposable: bool) -> anyhow::Result<()> {
         let file = self.disposable_file(id);
         let changed =
@@ -311,17 +314,17 @@ impl Processes {
         self.disposable_file(id).exists()
     }
 
-    /// The last ends of `id` that nobody had asked for, oldest first.
+    /// The recent unexpected exits of `id`, oldest first.
     pub fn failures(&self, id: &str) -> Vec<Failure> {
-        // They only decide how long to wait before a start: damage costs one quick start.
+        // Failures only decide the backoff, so a damaged file costs one early restart.
         std::fs::read(self.failures_file(id))
             .ok()
             .and_then(|text| serde_json::from_slice(&text).ok())
             .unwrap_or_default()
     }
 
-    /// Adds the end of a process to its failures, once and unless it had been asked to end, and
-    /// returns them.
+    /// Adds the exit of a process to its failures, and returns them. An exit is added only once,
+    /// and not at all if the process was asked to stop.
     pub fn note_failure(&self, record: &ProcessRecord, log: &Path) -> Vec<Failure> {
         let Some(started_at) = record.started_at.filter(|_| record.exit_code != Some(0)) else {
             return vec![];
@@ -330,6 +333,7 @@ impl Processes {
         if failures.last().is_some_and(|last| last.started_at == started_at) {
             return failures;
         }
+
         let now = Timestamp::now();
         failures.push(Failure {
             started_at,
@@ -338,6 +342,7 @@ impl Processes {
             last_words: log_tail(log),
         });
         forget_old(&mut failures, now);
+
         let text = serde_json::to_string_pretty(&failures).unwrap_or_default();
         if let Err(error) = write_private(&self.failures_file(&record.id), &text) {
             tracing::warn!("a failure is not written down: {error:#}");
@@ -354,17 +359,17 @@ impl Processes {
         Some(Process { record: serde_json::from_str(&text).ok()?, running, node: None })
     }
 
-    /// Whether `id` lives, and is the process `pid`.
+    /// Whether `id` is running, and is the process `pid`.
     pub fn has_registered(&self, id: &str, pid: Option<u32>) -> bool {
         self.find(id).is_some_and(|process| process.running && Some(process.record.pid) == pid)
     }
 
-    /// Whether the process `id` lives.
+    /// Whether the process `id` is running.
     pub fn is_running(&self, id: &str) -> bool {
         self.find(id).is_some_and(|process| process.running)
     }
 
-    /// All that ever ran and were not forgotten, by role and id.
+    /// All processes that ever ran and were not forgotten, sorted by role and id.
     pub fn list(&self) -> Vec<Process> {
         let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let ids = entries.filter_map(|entry| {
@@ -375,8 +380,8 @@ impl Processes {
         all
     }
 
-    /// Lets `to`, with its files in `local_dir`, look like the ended process `from`: it should run
-    /// if that should.
+    /// Copies the record of the ended process `from` to `to`, whose files are in `local_dir`.
+    /// Afterwards `to` should run if `from` should.
     pub fn copy_record(&self, from: &str, to: &str, local_dir: &Path) -> anyhow::Result<()> {
         let Some(Process { record, .. }) = self.find(from) else { return Ok(()) };
         if self.stopped_file(from).exists() {
@@ -384,15 +389,16 @@ impl Processes {
         } else {
             self.allow_start(to)?
         }
+
         let record = ProcessRecord { id: to.into(), local_dir: local_dir.into(), ..record };
         write_private(&self.record_file(to), &serde_json::to_string_pretty(&record)?)?;
         Ok(File::open(&self.dir)?.sync_all()?)
     }
 
-    /// Drops the record of a process that is over for good.
+    /// Drops the record of a process that has ended for good.
     pub fn forget(&self, id: &str) {
         if !self.is_running(id) {
-            // A record that stays is only one line too many in a listing.
+            // Errors are ignored: a leftover record is only an extra line in a listing.
             for file in [
                 self.record_file(id),
                 self.stopped_file(id),
@@ -404,8 +410,8 @@ impl Processes {
         }
     }
 
-    /// Asks a process to end and waits; kills it when `timeout` is over. Nothing happens if it is
-    /// not running.
+    /// Asks a process to exit and waits for it, then kills it after `timeout`. Does nothing if the
+    /// process is not running.
     pub fn stop(&self, id: &str, timeout: Duration) -> anyhow::Result<()> {
         for (signal, timeout) in [(libc::SIGTERM, timeout), (libc::SIGKILL, KILL_TIMEOUT)] {
             let Some(process) = self.find(id).filter(|process| process.running) else {
@@ -414,6 +420,7 @@ impl Processes {
             let pid = i32::try_from(process.record.pid).context("a process id that is none")?;
             // SAFETY: plain system call; the pid is the lock holder's.
             unsafe { libc::kill(pid, signal) };
+
             let deadline = Instant::now() + timeout;
             while Instant::now() < deadline {
                 if !self.is_running(id) {
@@ -439,12 +446,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let processes = Processes::new(dir.path());
         assert!(processes.list().is_empty());
+
         let registration = processes.register(record("safekeeper-1")).unwrap();
         assert!(processes.register(record("safekeeper-1")).is_err());
         assert!(processes.is_running("safekeeper-1"));
+
         drop(registration);
         assert!(!processes.is_running("safekeeper-1"));
         assert_eq!(processes.list().len(), 1);
+
         processes.forget("safekeeper-1");
         assert!(processes.list().is_empty());
     }
@@ -462,6 +472,7 @@ mod tests {
             assert!(Instant::now() < deadline, "the record does not come back");
             std::thread::sleep(POLL_INTERVAL);
         }
+
         registration.end(3);
         let ended = processes.find("safekeeper-1").unwrap();
         assert_eq!((ended.running, ended.record.exit_code), (false, Some(3)));
@@ -471,6 +482,7 @@ mod tests {
     fn what_was_stopped_on_purpose_does_not_start() {
         let dir = tempfile::tempdir().unwrap();
         let processes = Processes::new(dir.path());
+
         for stopped in ["safekeeper-1", CLUSTER] {
             processes.keep_stopped(stopped).unwrap();
             assert!(
@@ -482,6 +494,7 @@ mod tests {
             processes.allow_start(stopped).unwrap();
             processes.allow_start(stopped).unwrap();
         }
+
         assert!(processes.register(record("safekeeper-1")).is_ok());
     }
 
@@ -491,10 +504,12 @@ mod tests {
         let processes = Processes::new(dir.path());
         drop(processes.register(record("safekeeper-1")).unwrap());
         assert!(!processes.is_disposable("safekeeper-1"));
+
         for disposable in [false, true, true, false] {
             processes.set_disposable("safekeeper-1", disposable).unwrap();
             assert_eq!(processes.is_disposable("safekeeper-1"), disposable);
         }
+
         processes.set_disposable("safekeeper-1", true).unwrap();
         processes.forget("safekeeper-1");
         assert!(
@@ -506,10 +521,13 @@ mod tests {
     #[test]
     fn a_failure_is_written_down_once() {
         let dir = tempfile::tempdir().unwrap();
-        let (processes, log) = (Processes::new(dir.path()), dir.path().join("log"));
+        let processes = Processes::new(dir.path());
+        let log = dir.path().join("log");
         std::fs::write(&log, "one\nlast words\n").unwrap();
+
         processes.register(record("pageserver")).unwrap().end(0);
         assert_eq!(processes.note_failure(&processes.find("pageserver").unwrap().record, &log), []);
+
         processes.register(record("pageserver")).unwrap().end(1);
         let dead = processes.find("pageserver").unwrap();
         assert!(!dead.running);
@@ -521,6 +539,7 @@ mod tests {
                 (Some(1), "one\nlast words")
             );
         }
+
         drop(processes.register(record("pageserver")).unwrap());
         let again = processes.find("pageserver").unwrap();
         assert_eq!(

@@ -1,38 +1,38 @@
 //! Decides when a process that died is started again, and what `varve status` says about it. No IO.
 //!
-//! After its first failure a process is started again at once. One that fails again and again soon
-//! after its start waits longer each time, so that it neither takes all processor time nor fills
-//! the disk with logs. After a longer life this begins anew.
+//! After its first failure a process is restarted at once. If it keeps failing soon after its
+//! start, the backoff grows each time, so that it neither takes all processor time nor fills the
+//! disk with logs. A longer uptime resets the backoff.
 
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// Between two looks at which processes live. A look costs some file locks.
+/// How often supervision checks which processes are running. A check costs a few file locks.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// After a start that failed before there was a process to fail.
+/// Delay after a start that failed before a process was spawned.
 pub const ERROR_DELAY: Duration = Duration::from_secs(5);
 
-/// A process that lived this long was healthy: what ended it is no reason to wait.
+/// A process with this much uptime was healthy, and is restarted without backoff.
 const HEALTHY_UPTIME: SignedDuration = SignedDuration::from_secs(30);
-/// Longest pause before a start.
+/// Longest backoff before a start.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 /// Failures are remembered, and reported, for this long.
 const MEMORY: SignedDuration = SignedDuration::from_hours(1);
-/// The newest ones are kept. More of them would say nothing new.
+/// How many of the newest failures are kept. More would say nothing new.
 const FAILURES_MAX: usize = 100;
-/// So many failures within [`MEMORY`] are reported even while the process runs.
+/// This many failures within [`MEMORY`] are reported even while the process runs.
 const FREQUENT: usize = 3;
 
-/// An end that nobody had asked for.
+/// An unexpected exit of a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     /// When that process had started.
     pub started_at: Timestamp,
-    /// When its end was noticed.
+    /// When its exit was noticed.
     pub ended_at: Timestamp,
-    /// Absent if it was killed.
+    /// `None` if the process was killed.
     pub exit_code: Option<u8>,
     /// The end of its log.
     pub last_words: String,
@@ -45,9 +45,8 @@ pub enum Decision {
     Start,
     /// Start it after this time.
     Wait(Duration),
-    /// Start it only when a user asks for that: it is a compute, and another one has taken over its
-    /// branch. Started again by themselves, the two would depose each other for ever (hazard
-    /// H-D26).
+    /// Start it only when a user asks: it is a compute, and another one has taken over its branch.
+    /// With automatic restarts the two would depose each other for ever (hazard H-D26).
     Leave,
 }
 
@@ -57,20 +56,22 @@ pub fn decide(failures: &[Failure], now: Timestamp) -> Decision {
     if last.exit_code == Some(compute_ctl::EXIT_FENCED) {
         return Decision::Leave;
     }
+
     let ended_early =
         |failure: &&Failure| failure.ended_at.duration_since(failure.started_at) < HEALTHY_UPTIME;
     let early_ends = failures.iter().rev().take_while(ended_early).count();
-    let pause = match u32::try_from(early_ends).unwrap_or(u32::MAX) {
+    let backoff = match u32::try_from(early_ends).unwrap_or(u32::MAX) {
         0 | 1 => Duration::ZERO,
-        // 1 s after the second, then twice as long each time.
+        // 1 s after the second early exit, then twice as long each time.
         count => Duration::from_secs(1 << (count - 2).min(10)).min(DELAY_MAX),
     };
-    // With a clock that was set back it would wait for ever.
+
+    // If the clock was set back, count the backoff as over rather than wait for ever.
     let waited = Duration::try_from(now.duration_since(last.ended_at)).unwrap_or(DELAY_MAX);
-    if waited >= pause { Decision::Start } else { Decision::Wait(pause - waited) }
+    if waited >= backoff { Decision::Start } else { Decision::Wait(backoff - waited) }
 }
 
-/// Takes away failures that are too old or too many.
+/// Drops failures that are too old or too many.
 pub fn forget_old(failures: &mut Vec<Failure>, now: Timestamp) {
     let surplus = failures.len().saturating_sub(FAILURES_MAX);
     failures.drain(..surplus);
@@ -79,7 +80,7 @@ pub fn forget_old(failures: &mut Vec<Failure>, now: Timestamp) {
 
 /// What people should know about a process's failures, if anything.
 pub fn problem(is_running: bool, failures: &[Failure], now: Timestamp) -> Option<String> {
-    // Nobody starts a fenced one again, so that it is reported until somebody decides.
+    // A fenced compute is not restarted, so it is reported until a user decides.
     let awaits_decision =
         |failure: &Failure| !is_running && failure.exit_code == Some(compute_ctl::EXIT_FENCED);
     let is_reported = |failure: &&Failure| {
@@ -87,6 +88,7 @@ pub fn problem(is_running: bool, failures: &[Failure], now: Timestamp) -> Option
     };
     let recent: Vec<&Failure> = failures.iter().filter(is_reported).collect();
     let (first, last) = (recent.first()?, recent.last()?);
+
     let reason = match last.exit_code {
         None => "it was killed".to_owned(),
         Some(code) => format!("exit code {code}"),
@@ -101,12 +103,13 @@ pub fn problem(is_running: bool, failures: &[Failure], now: Timestamp) -> Option
         _ if is_running && recent.len() < FREQUENT => return None,
         _ if is_running => "it runs again now".to_owned(),
         Decision::Start => "it is being started again".to_owned(),
-        Decision::Wait(pause) => format!("it is started again in {} s", pause.as_secs() + 1),
+        Decision::Wait(delay) => format!("it is started again in {} s", delay.as_secs() + 1),
         Decision::Leave => "another compute has taken over its branch. If nobody else should \
                             serve it, start it with 'varve endpoint start'; if that is right, say \
                             'varve endpoint stop'"
             .to_owned(),
     };
+
     let log = if last.last_words.is_empty() {
         String::new()
     } else {
@@ -135,21 +138,24 @@ mod tests {
     #[test]
     fn the_first_failure_is_mended_at_once_and_later_ones_after_growing_pauses() {
         let mut failures = Vec::new();
-        let (mut now, mut pauses) = (0, Vec::new());
+        let mut now = 0;
+        let mut delays = Vec::new();
         assert_eq!(decide(&failures, at(now)), Decision::Start);
+
         for _ in 0..10 {
             failures.push(failure(now, now + 1, Some(1)));
             now += 1;
-            let pause = match decide(&failures, at(now)) {
+            let delay = match decide(&failures, at(now)) {
                 Decision::Start => 0,
-                Decision::Wait(pause) => pause.as_secs() as i64,
+                Decision::Wait(delay) => delay.as_secs() as i64,
                 Decision::Leave => unreachable!("nobody took over"),
             };
-            pauses.push(pause);
-            now += pause;
+            delays.push(delay);
+            now += delay;
             assert_eq!(decide(&failures, at(now)), Decision::Start);
         }
-        assert_eq!(pauses, [0, 1, 2, 4, 8, 16, 32, 60, 60, 60]);
+        assert_eq!(delays, [0, 1, 2, 4, 8, 16, 32, 60, 60, 60]);
+
         failures.push(failure(now, now + 30, None));
         assert_eq!(decide(&failures, at(now + 30)), Decision::Start, "it had lived long enough");
     }
@@ -179,6 +185,7 @@ mod tests {
             None,
             "it came back, which is what it should do"
         );
+
         let text = problem(false, &failures, at(2)).unwrap();
         assert!(
             text.contains("2 times since 1970-01-12T13:46:41Z")
@@ -186,9 +193,11 @@ mod tests {
                 && text.ends_with("why"),
             "{text}"
         );
+
         failures.push(failure(2, 3, Some(1)));
         assert!(problem(true, &failures, at(4)).unwrap().contains("runs again"));
         assert_eq!(problem(true, &failures, at(5000)), None);
+
         forget_old(&mut failures, at(5000));
         assert!(failures.is_empty());
     }

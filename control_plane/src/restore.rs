@@ -2,19 +2,19 @@
 //! renames it.
 //!
 //! # Crash story
-//! One change of the catalog decides each of them. A restore first makes its new timeline, as a
-//! draft that nobody sees; then it stops the endpoints, deposes whatever other compute there may
-//! be, and switches. Dying before the switch leaves the branch as it was and a draft, which
-//! `branch_reconciler` deletes. After it, `branch_reconciler` deletes what nobody needs of the old
-//! timeline.
+//! Each operation takes effect with one change of the catalog. A restore first makes its new
+//! timeline, as a draft that users do not see. Then it stops the endpoints, deposes any other
+//! compute, and switches. A crash before the switch leaves the branch as it was, and a draft, which
+//! `branch_reconciler` deletes. After the switch, `branch_reconciler` deletes the parts of the old
+//! timeline that are no longer needed.
 //!
-//! Endpoints are stopped without a note that they shall stay so: after a crash supervision starts
-//! them again. Each start is a change of the catalog, so a switch whose put is still under way
-//! either counts before it, or never.
+//! Endpoints are stopped without being marked as stopped on purpose, so after a crash supervision
+//! starts them again. Each start is a change of the catalog. So a switch whose put is still in
+//! flight takes effect either before that start or never.
 //!
-//! Files of endpoints carry their branch's name. They are copied to a new name before the catalog
-//! has it, and deleted under the old one afterwards; what a crash leaves belongs to no branch, and
-//! `varve up` deletes it.
+//! An endpoint's files carry the name of its branch. They are copied to the new name before the
+//! catalog has that name, and deleted under the old name afterwards. Files that a crash leaves
+//! behind belong to no branch, and `varve up` deletes them.
 
 use axum::http::StatusCode;
 use jiff::Timestamp;
@@ -36,7 +36,7 @@ use crate::{branch_reconciler, endpoint_files, fence, history};
 pub struct Restore {
     /// An LSN or an RFC 3339 time of its history.
     pub at: String,
-    /// The name of a new branch that keeps what it has now; without it, all that came after `at` is
+    /// The name of a new branch that keeps the current state. Without it, everything after `at` is
     /// deleted.
     #[serde(default)]
     pub keep_as: Option<String>,
@@ -46,8 +46,8 @@ pub struct Restore {
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Reset {
-    /// The name of a new branch that keeps what it has now; without it, its own changes are
-    /// deleted.
+    /// The name of a new branch that keeps the current state. Without it, the branch's own changes
+    /// are deleted.
     #[serde(default)]
     pub keep_as: Option<String>,
 }
@@ -66,8 +66,8 @@ pub struct Switched {
     /// The branch as it is now.
     #[serde(flatten)]
     pub branch: Branch,
-    /// Why endpoints that ran before do not run yet; they are tried again. The change counts all
-    /// the same.
+    /// Why endpoints that ran before are not running yet. Their starts are retried, and the change
+    /// has taken effect regardless.
     pub warnings: Vec<String>,
 }
 
@@ -94,10 +94,11 @@ pub async fn reset(state: &SharedState, name: &str, reset: &Reset) -> Result<Swi
         );
         ApiError::conflict("branch_has_no_parent", message)
     })?;
+
     replace_timeline(state, &branch, &parent, None, reset.keep_as.as_deref()).await
 }
 
-/// The branch as its user sees it now. This comes before any waiting: after somebody else's
+/// The branch as its user sees it now. Call this before waiting for anything: after a concurrent
 /// restore, the same moment means other data.
 async fn find(state: &SharedState, name: &str) -> Result<Branch, ApiError> {
     let branch = state.catalog.get().await?.live_branch(name)?.clone();
@@ -111,7 +112,8 @@ async fn find(state: &SharedState, name: &str) -> Result<Branch, ApiError> {
     Ok(branch)
 }
 
-/// Gives `branch` a new timeline, which begins as `source` is `at` a moment, or now.
+/// Gives `branch` a new timeline that starts from the state of `source` at the moment `at`, or from
+/// its current state.
 async fn replace_timeline(
     state: &SharedState,
     branch: &Branch,
@@ -127,15 +129,18 @@ async fn replace_timeline(
         catalog.check_new_name(name)?;
         state.check_nodes_take(name)?;
     }
+
     branch_reconciler::complete(state, branch.timeline_id).await?;
     let draft = make_draft(state, branch, source, at).await;
-    // Chores get the lock when this has ended, and find a draft if it has failed.
+    // The reconciler gets the lock after this operation, and finds the draft if it has failed.
     state.reconciler_wakeup.notify_one();
     let draft = draft?;
+
     let paused = Paused::stop(state, &branch.name).await?;
     let switched = switch(state, branch, draft, keep_as).await;
     drop(changing);
     state.reconciler_wakeup.notify_one();
+
     let warnings = paused.start_as(state, &branch.name).await;
     let switched = switched?;
     branch_reconciler::await_done(state, branch).await?;
@@ -156,6 +161,7 @@ async fn make_draft(
         .await?
         .branches
         .ancestors_for_switch(branch, Position { timeline_id: owner, lsn: start.lsn });
+
     for ancestor in ancestors.into_iter().filter(|ancestor| *ancestor != owner) {
         match make_draft_on(state, branch, source, ancestor, start).await {
             // The pageserver has moved this ancestor's pages into the next timeline. The draft that
@@ -164,6 +170,7 @@ async fn make_draft(
             outcome => return outcome,
         }
     }
+
     make_draft_on(state, branch, source, owner, start).await
 }
 
@@ -189,6 +196,7 @@ async fn make_draft_on(
         catalog.branches.put(draft.clone());
         Ok(draft)
     };
+
     let draft = state.catalog.update(add).await?;
     state.storage.create_timeline(&*state.catalog.get().await?, &draft).await?;
     Ok(draft.timeline_id)
@@ -203,6 +211,7 @@ async fn switch(
     if let Some(kept) = keep_as {
         endpoint_files::copy_notes(state, &branch.name, kept).await?;
     }
+
     let fenced = fence::depose_computes(state, branch).await?;
     state.catalog.update(|catalog| Ok(catalog.switch_timeline(&fenced, draft, keep_as)?)).await
 }
@@ -212,21 +221,26 @@ pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<S
     if name == MAIN {
         return Err(CatalogError::MainStays.into());
     }
+
     let branch = find(state, name).await?;
     let _changing = state.change_lock.lock().await;
     state.check_nodes_take(new_name)?;
     let check = |catalog: &mut Catalog| {
         Ok(catalog.same_branch(&branch).and_then(|_| catalog.check_new_name(new_name))?)
     };
-    // Stored although it changes nothing: without the object store, nothing is stopped.
+
+    // This write changes nothing. It fails early if the object store is unreachable, before any
+    // endpoint is stopped.
     state.catalog.update(check).await?;
     let paused = Paused::stop(state, name).await?;
     endpoint_files::copy_all(state, name, new_name).await?;
+
     let change = |catalog: &mut Catalog| {
         catalog.check_new_name(new_name)?;
         Ok(catalog.change_branch(&branch, |branch| branch.name = new_name.into())?)
     };
     let branch = state.catalog.update(change).await?;
+
     state.problems.clear_subject(name);
     let left = endpoint_files::delete(state, name).await.err();
     let mut warnings = paused.start_as(state, new_name).await;

@@ -4,7 +4,7 @@
 //! A branch's *own past* is its timeline and the timelines that it left by restores. A `--keep-as`
 //! branch shares that past. Then:
 //!
-//! - A timeline in the own past of some branches keeps the longest of their windows.
+//! - A timeline in the own past of some branches keeps the longest of their retention periods.
 //! - Any other timeline is what a deleted branch has left. It keeps the longest retention of the
 //!   timelines that stand on it.
 //!
@@ -26,17 +26,17 @@ use crate::catalog::Catalog;
 /// Retention that the pageserver has to be told, by timeline.
 pub type Updates = BTreeMap<TimelineId, Retention>;
 
-/// The windows of a set of branches. The default is that of no branch.
+/// The retention periods of a set of branches. The default value stands for the empty set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Periods {
-    /// Whether one of the branches has the cluster's window.
+    /// Whether one of the branches uses the cluster's retention period.
     has_default: bool,
-    /// The longest window that one of them has set, in seconds.
+    /// The longest period that one of them has set, in seconds.
     longest: Option<u64>,
 }
 
 impl Periods {
-    /// The window of one branch, unless that is deleted.
+    /// The period of one branch, or none if the branch is deleted.
     fn of(branch: &Branch) -> Periods {
         if branch.deleting {
             return Periods::default();
@@ -57,9 +57,9 @@ impl Periods {
 
     /// The retention that covers all of them.
     ///
-    /// It is a number as soon as one branch has set a window, even a short one. The cluster's
-    /// window can be shortened in `cluster.toml` while no control plane runs, and that must take
-    /// nothing from this branch.
+    /// The result is an explicit number as soon as one branch has set a period, even a short one.
+    /// The cluster's period can be shortened in `cluster.toml` while no control plane runs, and
+    /// that must not take history from such a branch.
     fn retention(self, cluster_seconds: u64) -> Retention {
         match self.longest {
             Some(longest) if self.has_default => {
@@ -114,7 +114,7 @@ fn readers(catalog: &Catalog) -> BTreeMap<TimelineId, Readers> {
     all
 }
 
-/// Whether the pageserver has this timeline. An incomplete one gets its window when it is made.
+/// Whether the pageserver has this timeline. An incomplete one gets its retention when it is made.
 fn is_stored(timeline: &Branch) -> bool {
     matches!(timeline.stage, Stage::Complete | Stage::Reduced)
 }
@@ -133,11 +133,13 @@ pub fn updates(catalog: &Catalog, cluster_seconds: u64) -> Updates {
             updates.insert(id, wanted);
         }
     }
+
     updates
 }
 
-/// The updates that must be done before the catalog `now` may become `next`, and the cluster's
-/// window `cluster_seconds`. They leave every timeline with enough for both catalogs.
+/// The updates that must be done before the catalog may change from `now` to `next`, and the
+/// cluster's retention period to `cluster_seconds`. They leave every timeline with enough history
+/// for both catalogs.
 pub fn extensions(now: &Catalog, next: &Catalog, cluster_seconds: u64) -> Updates {
     let readers_now = readers(now);
     let mut extensions = Updates::new();
@@ -146,7 +148,7 @@ pub fn extensions(now: &Catalog, next: &Catalog, cluster_seconds: u64) -> Update
         let wanted = readers.kept_for.retention(cluster_seconds);
         let has_enough = match timeline.known_retention() {
             Some(Retention { seconds: Some(seconds) }) => seconds >= wanted.length(cluster_seconds),
-            // The cluster's window may be long enough today, but it changes without regard to this
+            // The cluster's period may be long enough today, but it changes without regard to this
             // timeline.
             known => known == Some(wanted),
         };
@@ -157,5 +159,6 @@ pub fn extensions(now: &Catalog, next: &Catalog, cluster_seconds: u64) -> Update
         let so_far = readers_now.get(&id).copied().unwrap_or_else(|| Readers::alone(timeline));
         extensions.insert(id, readers.kept_for.union(so_far.kept_for).retention(cluster_seconds));
     }
+
     extensions
 }

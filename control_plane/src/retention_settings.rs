@@ -1,10 +1,10 @@
-//! How far back history reaches: in the whole cluster, and in single branches. `retention` turns
-//! that into what each timeline keeps.
+//! Retention periods: how far back history reaches, in the whole cluster and in single branches.
+//! `retention` turns them into what each timeline keeps.
 //!
-//! The cluster's window is part of the pageserver's configuration in `cluster.toml`, so that it
-//! counts from that one's first moment. Dying between changing the file and restarting the
-//! pageserver leaves the old window until the next `varve up`. A branch's window is in the catalog.
-//! Either way, the caller gets the answer only once the new window counts.
+//! The cluster's period is part of the pageserver's configuration in `cluster.toml`, so that it
+//! applies from the moment the pageserver starts. A crash between changing the file and restarting
+//! the pageserver leaves the old period until the next `varve up`. A branch's period is in the
+//! catalog. Either way, the caller gets its answer only once the new period is in effect.
 
 use std::time::Duration;
 
@@ -21,9 +21,10 @@ use crate::state::SharedState;
 use crate::storage_roles::{self, StorageRole};
 use crate::{branch_reconciler, process_start};
 
-/// Longest window, lease or life of a branch: a hundred years, with which no date overflows.
+/// Longest retention period, lease or lifetime of a branch: a hundred years, with which no date
+/// overflows.
 pub const SECONDS_MAX: u64 = 36_525 * 24 * 3600;
-/// Longest that the pageserver may take to stop before it is killed; nothing is lost by that.
+/// Longest that the pageserver may take to stop before it is killed; killing it loses nothing.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A length of time.
@@ -45,17 +46,18 @@ pub fn check_seconds(seconds: Option<u64>) -> Result<(), ApiError> {
     ))
 }
 
-/// The window with which the pageserver was started last.
+/// The retention period with which the pageserver was last started.
 pub fn of_cluster(state: &SharedState) -> Result<Period, ApiError> {
     if state.node.is_some() {
         return Ok(Period { seconds: state.history_seconds().map_err(internal)? });
     }
+
     let configuration =
         process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
     Ok(Period { seconds: history_in(&configuration.unwrap_or_default()) })
 }
 
-/// Sets the window of all branches that have none of their own.
+/// Sets the retention period of all branches that have none of their own.
 pub async fn set_for_cluster(state: &SharedState, period: Period) -> Result<Period, ApiError> {
     check_seconds(Some(period.seconds))?;
     let _changing = state.change_lock.lock().await;
@@ -79,13 +81,15 @@ pub async fn set_for_cluster(state: &SharedState, period: Period) -> Result<Peri
     of_cluster(state)
 }
 
-/// The node that has the pageserver restarts it when it reads this.
+/// Writes the period to the roster, and waits until it is in effect. The node that runs the
+/// pageserver restarts it when it reads the change.
 async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
     let set = node.roster.update(|roster| {
         roster.history_seconds = seconds;
         Ok(())
     });
     set.await.map_err(internal)?;
+
     let counts = node.until(|view| {
         (view.reports.get(&view.roster.pageserver?)?.history_seconds == Some(seconds)).then_some(())
     });
@@ -98,14 +102,16 @@ async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
     tokio::time::timeout(STOP_TIMEOUT, counts).await.map_err(late)
 }
 
-/// Restarts the pageserver if `cluster.toml` has another window than it. Needs the change lock.
+/// Restarts the pageserver if its retention period differs from the one in `cluster.toml`. Needs
+/// the change lock.
 pub async fn apply_to_pageserver(state: &SharedState) -> Result<(), ApiError> {
     let settings = state.cluster.current_settings().map_err(internal)?;
     let stopping = state.process_lock(PAGESERVER).lock_owned().await;
     if history_in(&settings.configuration.pageserver) == of_cluster(state)?.seconds {
         return Ok(());
     }
-    // It is not stopped if it could not start again.
+
+    // Do not stop the pageserver if it could not start again.
     process_start::check_configuration::<pageserver::Config>(
         &state.cluster,
         Role::Pageserver,
@@ -113,9 +119,11 @@ pub async fn apply_to_pageserver(state: &SharedState) -> Result<(), ApiError> {
     )
     .map_err(internal)?;
     state.catalog.refresh().await?;
+
     let processes = state.processes.clone();
     blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
     drop(stopping);
+
     storage_roles::start_all(
         state,
         &[StorageRole::Pageserver(state.cluster.settings.pageserver.clone())],
@@ -123,14 +131,14 @@ pub async fn apply_to_pageserver(state: &SharedState) -> Result<(), ApiError> {
     .await
 }
 
-/// A branch's window, and the oldest moment that can be read.
+/// A branch's retention period, and the oldest moment that can be read.
 pub async fn of_branch(state: &SharedState, name: &str) -> Result<History, ApiError> {
     let id = state.catalog.get().await?.live_branch(name)?.timeline_id;
     state.storage.history(id).await
 }
 
-/// Sets a branch's window, or lets it have the cluster's. That goes for the timelines too that it
-/// had before it was restored.
+/// Sets a branch's retention period, or makes it follow the cluster's. This also applies to the
+/// timelines that the branch had before it was restored.
 pub async fn set_for_branch(
     state: &SharedState,
     name: &str,
@@ -140,10 +148,12 @@ pub async fn set_for_branch(
     let _changing = state.change_lock.lock().await;
     branch_reconciler::complete(state, state.catalog.get().await?.live_branch(name)?.timeline_id)
         .await?;
+
     let outcome =
         reconciler::set_period(state, name, seconds, reconciler::cluster_seconds(state)?).await;
     // What a failure has left is finished or undone in the background.
     state.reconciler_wakeup.notify_one();
     outcome?;
+
     of_branch(state, name).await
 }

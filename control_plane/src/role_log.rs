@@ -14,7 +14,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 /// A longer log is rotated. One old log stays beside it.
 pub const BYTES_MAX: u64 = 64 << 20;
-/// Between two checks of the length.
+/// How often the log's length is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Rotates `log` whenever it is too long, for as long as this process lives.
@@ -34,7 +34,7 @@ pub fn keep_rotating(log: PathBuf) -> io::Result<()> {
 }
 
 fn rotate(log: &Path, bytes_max: u64) -> io::Result<()> {
-    // A link leads to a file that somebody else looks after.
+    // Leave a symbolic link alone: its target is not Varve's to rotate.
     let Some(metadata) = log
         .symlink_metadata()
         .ok()
@@ -42,6 +42,7 @@ fn rotate(log: &Path, bytes_max: u64) -> io::Result<()> {
     else {
         return Ok(());
     };
+
     let mut file = File::options().read(true).write(true).open(log)?;
     let mut old = File::options()
         .write(true)
@@ -57,8 +58,8 @@ fn rotate(log: &Path, bytes_max: u64) -> io::Result<()> {
         return Ok(());
     }
 
-    // Only ext4 and XFS can do that. Elsewhere a line that is written between these two calls is
-    // lost.
+    // Only ext4 and XFS can collapse a range. Elsewhere a line that is written between these two
+    // calls is lost.
     io::copy(&mut file, &mut old)?;
     file.set_len(0)
 }
@@ -82,6 +83,7 @@ mod tests {
 
         rotate(&log, 1000).unwrap();
         writer.write_all(b"last\n").unwrap();
+
         let [old, new] =
             [log.with_extension("old"), log].map(|file| std::fs::read_to_string(file).unwrap());
         assert!(new.len() < lines.len() / 4);

@@ -74,7 +74,7 @@ pub enum EndpointKind {
 }
 
 impl EndpointKind {
-    /// Both.
+    /// Both kinds.
     pub const ALL: [EndpointKind; 2] = [EndpointKind::Primary, EndpointKind::Replica];
 
     fn prefix(self) -> &'static str {
@@ -89,7 +89,8 @@ impl EndpointKind {
         format!("{}{}", self.prefix(), branch_name::encode(branch))
     }
 
-    /// The other way round: which endpoint of which branch the process `id` is, if it is one.
+    /// The inverse of [`EndpointKind::process_id`]: which endpoint of which branch the process `id`
+    /// is, if it is one.
     pub fn of_process(id: &str) -> Option<(EndpointKind, String)> {
         EndpointKind::ALL
             .into_iter()
@@ -113,11 +114,13 @@ mod tests {
             EndpointKind::of_process("replica-main"),
             Some((EndpointKind::Replica, "main".into()))
         );
+
         assert_eq!(EndpointKind::Primary.process_id("feature/x"), "endpoint-feature%2Fx");
         assert_eq!(
             EndpointKind::of_process("endpoint-feature%2Fx"),
             Some((EndpointKind::Primary, "feature/x".into()))
         );
+
         assert_eq!(EndpointKind::of_process("safekeeper-1"), None);
         assert!(
             ["pageserver", "safekeeper-1", "replica-main"].into_iter().all(has_directory)

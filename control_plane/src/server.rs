@@ -13,8 +13,8 @@ use crate::cluster::Cluster;
 use crate::state::SharedState;
 use crate::{api, branch_reconciler, expiry, garbage, status, supervision, tokens, up};
 
-/// Between two searches for sockets that killed computes have left. Each start of a compute takes a
-/// new one.
+/// How often sockets left by killed computes are deleted. Each start of a compute creates a new
+/// socket.
 const STALE_SOCKETS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Runs the control plane of a cluster on one machine until `shutdown`.
@@ -22,13 +22,15 @@ pub async fn run(cluster: Cluster, shutdown: CancellationToken) -> anyhow::Resul
     tokens::renew(&cluster)?;
     let address = cluster.settings.api.clone();
     let state = Arc::new(SharedState::open(cluster, None).await?);
+
     if let Err(error) = state.catalog.migrate().await {
         // `varve up` tries again, and tells its user.
         tracing::error!("{error}");
     }
+
     let mut background = start_cluster_work(&state);
-    // Background work that fails must not fail in silence: this process ends, and whoever watches
-    // it starts another.
+    // Background work must not fail silently. If it fails, this process exits, and its supervisor
+    // starts another.
     tokio::select! {
         served = serve(state, address, shutdown) => served,
         ended = background.join_next() => Err(anyhow!("background work failed: {ended:?}")),
@@ -46,7 +48,7 @@ pub fn start_cluster_work(state: &Arc<SharedState>) -> JoinSet<()> {
     tasks
 }
 
-/// Looks after this machine's processes, and serves the management API at `address`, until
+/// Supervises this machine's processes, and serves the management API at `address`, until
 /// `shutdown`.
 pub async fn serve(
     state: Arc<SharedState>,
@@ -57,7 +59,8 @@ pub async fn serve(
     let renewing = tokens::keep_renewing(state.clone());
     let sockets = state.cluster.sockets();
     let router = api::router(state)?;
-    // Last: whoever can connect may count on an answer.
+
+    // Bind last, so that a client that can connect can count on an answer.
     let listener = Listener::bind(&address, &sockets).await?;
     let serving = async {
         wire::http_server::serve(listener, router, shutdown).await;

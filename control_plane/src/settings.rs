@@ -1,8 +1,8 @@
 //! `cluster.toml`: what it holds, and which version of it counts.
 //!
-//! People edit it while the cluster runs. As long as it has a mistake, commands and restarts use
-//! its last good copy (hazard H-N66). Only what is meant to apply an edit refuses: `varve up`,
-//! `varve endpoint restart` and `varve history`.
+//! People edit the file while the cluster runs. As long as it has a mistake, commands and restarts
+//! use its last good copy (hazard H-N66). Only the commands that are meant to apply an edit fail:
+//! `varve up`, `varve endpoint restart` and `varve history`.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -42,7 +42,7 @@ impl Configuration {
             Role::Safekeeper => self.safekeeper,
             Role::Pageserver => self.pageserver,
             Role::Compute => self.compute,
-            // It has no configuration file: it reads `cluster.toml`.
+            // The control plane has no configuration file: it reads `cluster.toml`.
             Role::ControlPlane => toml::Table::new(),
         }
     }
@@ -61,8 +61,7 @@ pub struct Settings {
     /// The major that is installed there. A cluster keeps the one that it was made with.
     #[serde(default, skip_serializing_if = "Major::is_implied")]
     pub postgres_version: Major,
-    /// Whether the first data is to be made with checksums in its pages. Later the data itself says
-    /// so.
+    /// Whether bootstrap enables page checksums. After bootstrap the data itself records this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub data_checksums: bool,
     /// The user that runs Postgres when Varve runs as root.
@@ -77,7 +76,7 @@ pub struct Settings {
     pub node: Option<String>,
     /// Where the pageserver listens.
     pub pageserver: Node,
-    /// What its owner adds to the configuration of the roles.
+    /// What the cluster's owner adds to the configuration of the roles.
     #[serde(default)]
     pub configuration: Configuration,
 }
@@ -89,7 +88,7 @@ impl Settings {
     }
 }
 
-/// Where a cluster's objects are. It is no secret, and all that `varve archive` needs: so other
+/// Where a cluster's objects are. This is no secret and is all that `varve archive` needs, so other
 /// users may read it.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub struct StoreLocation {
@@ -133,8 +132,8 @@ pub fn exist(dir: &Path) -> bool {
 pub fn read(dir: &Path) -> anyhow::Result<Settings> {
     match read_for_running_cluster(dir) {
         Ok((settings, _)) => Ok(settings),
-        // Earlier versions kept no copy. Then the file has to do, if it is only a role that would
-        // refuse it.
+        // Earlier versions kept no copy. Then use the file itself, provided that its mistake is one
+        // that only a role would refuse.
         Err(mistake) => read_copy(dir).or_else(|| read_text(dir).ok()?.parse().ok()).ok_or(mistake),
     }
 }
@@ -161,8 +160,8 @@ pub fn read_as_edited(dir: &Path) -> anyhow::Result<Settings> {
     config_file::parse(&read_text(dir)?)
 }
 
-/// Makes the file count as it is, also in what cannot change while the cluster runs. Safe to repeat
-/// after a crash.
+/// Puts the file into effect as it is, including keys that cannot change while the cluster runs.
+/// Safe to repeat after a crash.
 pub fn adopt(dir: &Path) -> anyhow::Result<()> {
     let toml = read_text(dir)?;
     let Settings { tenant_id, object_store, .. } = config_file::parse(&toml)?;
@@ -213,6 +212,7 @@ fn read_for_running_cluster(dir: &Path) -> anyhow::Result<(Settings, Toml)> {
             &format!("{key} has changed since the cluster started: undo that, or {start}"),
         ));
     }
+
     if new.postgres_dir != old.postgres_dir
         && let Err(error) = postgres::check(&new.postgres_dir, Some(new.postgres_version))
     {
@@ -223,6 +223,7 @@ fn read_for_running_cluster(dir: &Path) -> anyhow::Result<(Settings, Toml)> {
     {
         return Err(config_file::mistake_at(&toml, "postgres_user", &format!("{error:#}")));
     }
+
     Ok((new, toml))
 }
 
@@ -244,6 +245,7 @@ pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
     if std::fs::metadata("/proc/self")?.uid() != 0 {
         return Ok(None);
     }
+
     let found = nix::unistd::User::from_name(user)
         .with_context(|| format!("cannot look up the user '{user}'"))?;
     let ids = found.map(|found| (found.uid.as_raw(), found.gid.as_raw()));
@@ -259,7 +261,8 @@ pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "tenant_id = '01010101010101010101010101010101'\nobject_store = 'file:///o'\npostgres_dir \
+    const GOOD: &str =
+        "tenant_id = '01010101010101010101010101010101'\nobject_store = 'file:///o'\npostgres_dir \
          = '/p'\npostgres_user = 'postgres'\nhydrate = 'auto'\napi = 'c'\n[pageserver]\nnode_id = \
          1\nlisten_pg = 'a'\nlisten_http = 'b'\n[configuration.pageserver]\nhistory_seconds = 99\n";
 
@@ -319,7 +322,8 @@ mod tests {
     #[test]
     fn the_store_is_found_with_a_file_that_all_may_read() {
         let (dir, _) = started_cluster();
-        let (file, elsewhere) = (dir.path().join(STORE_FILE), tempfile::tempdir().unwrap());
+        let file = dir.path().join(STORE_FILE);
+        let elsewhere = tempfile::tempdir().unwrap();
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o644);
 
         std::fs::copy(file, elsewhere.path().join(STORE_FILE)).unwrap();

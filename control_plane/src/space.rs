@@ -1,4 +1,5 @@
-//! What holds how much in the object store, and why. Asking wakes the timelines that are asked for.
+//! Reports what takes up how much space in the object store, and why. A request wakes the timelines
+//! that it covers.
 //!
 //! The exact bytes come from a listing of the store. The pageserver says what its layers are kept
 //! for.
@@ -20,7 +21,7 @@ use crate::branch::{Branch, Stage};
 use crate::catalog::{Catalog, MAIN};
 use crate::state::SharedState;
 
-/// Timelines that are asked for at the same time.
+/// How many timelines are queried at the same time.
 const PARALLEL: usize = 8;
 
 /// What one branch holds, without its ancestors.
@@ -38,9 +39,9 @@ pub struct BranchSpace {
     /// Its bytes; absent if there is `trouble`.
     #[serde(flatten)]
     pub space: Option<Space>,
-    /// Its window and its oldest moment, unless it is deleted.
+    /// Its retention period and its oldest moment, unless it is deleted.
     pub history: Option<History>,
-    /// Why its bytes cannot be told.
+    /// Why its bytes cannot be determined.
     pub trouble: Option<String>,
     /// Its objects in the store, to the byte. Also there if it has `trouble`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -80,6 +81,7 @@ async fn of_cluster(state: &SharedState) -> Result<Vec<BranchSpace>, ApiError> {
     if let Some(main) = all.iter_mut().find(|branch| branch.name == MAIN) {
         main.cluster = Some(usage.of_cluster(|id| shown.contains(&id), has_data));
     }
+
     Ok(all)
 }
 
@@ -114,6 +116,7 @@ async fn list(state: &SharedState, folders: &[String]) -> Result<Usage, ApiError
             }
         }
     }
+
     Ok(usage)
 }
 
@@ -134,8 +137,8 @@ async fn describe_all(
     Ok(all)
 }
 
-/// Nothing if the branch is deleted and has nothing left. One branch's trouble is no error, so that
-/// it hides no other's space.
+/// The space of one branch; `None` if the branch is deleted and has nothing left. Trouble with one
+/// branch is not an error, so that the other branches are still reported.
 async fn describe(
     state: &SharedState,
     catalog: &Catalog,
@@ -149,11 +152,13 @@ async fn describe(
         Err(error) if error.code == "storage_unreachable" => return Err(error),
         Err(error) => (None, Some(error.message)),
     };
+
     let history = if branch.deleting || space.is_none() {
         None
     } else {
         state.storage.history(timeline_id).await.ok()
     };
+
     let kept_for = catalog.branches.descendant_names(timeline_id);
     Ok(Some(BranchSpace {
         name: branch.name.clone(),

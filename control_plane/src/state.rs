@@ -1,4 +1,4 @@
-//! What all operations of the control plane share. It knows none of them.
+//! The state that all operations of the control plane share. It depends on none of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,11 +38,11 @@ pub struct SharedState {
     /// Held while branches are made or deleted, and while the quorum changes: so no child appears
     /// under a branch that is being deleted, for example.
     pub change_lock: tokio::sync::Mutex<()>,
-    /// Wakes whoever brings storage in line with the catalog.
+    /// Wakes the reconciler, which brings storage in line with the catalog.
     pub reconciler_wakeup: Notify,
     /// What is wrong in the control plane's own work.
     pub problems: Problems,
-    /// Positions in WAL that should move, as the last looks found them.
+    /// Positions in WAL that should move, as the last polls found them.
     pub lags: Mutex<Lags>,
     deadlines: Mutex<Deadlines>,
     process_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
@@ -56,8 +56,9 @@ impl SharedState {
             Some(node) => node.roster.bucket().clone(),
             None => bucket::open(&cluster.settings.object_store).await?,
         };
+
         let catalog = match &node {
-            // Its safekeeper must not wait for the object store (hazard H-N13).
+            // A node's safekeeper must not wait for the object store (hazard H-N13).
             Some(_) => {
                 CatalogStore::unread(bucket.clone(), cluster.settings.tenant_id, version_file)
             }
@@ -65,6 +66,7 @@ impl SharedState {
                 CatalogStore::open(bucket.clone(), cluster.settings.tenant_id, version_file).await
             }
         };
+
         Ok(SharedState {
             processes: Processes::new(&cluster.dir),
             storage: Storage::new(&cluster),
@@ -81,8 +83,8 @@ impl SharedState {
         })
     }
 
-    /// Fails unless the object store answers and has this cluster. One that is not mounted lists
-    /// nothing, without an error.
+    /// Fails unless the object store answers and has this cluster. A store that is not mounted
+    /// returns an empty listing, without an error.
     pub async fn check_store(&self) -> Result<(), BucketError> {
         let folder = format!("{}/catalog/", self.cluster.settings.tenant_id);
         let listed =
@@ -94,10 +96,11 @@ impl SharedState {
             );
             return Err(BucketError::Unavailable(reason));
         }
+
         Ok(())
     }
 
-    /// The window of history that the cluster should have.
+    /// The retention period that the cluster should have.
     pub fn history_seconds(&self) -> anyhow::Result<u64> {
         match &self.node {
             Some(node) => Ok(node.roster.get().history_seconds),
@@ -109,6 +112,7 @@ impl SharedState {
     pub fn check_nodes_take(&self, name: &str) -> Result<(), ApiError> {
         let Some(roster) = self.node.as_ref().map(|node| node.roster.get()) else { return Ok(()) };
         let Some(old) = roster.too_old_for(name) else { return Ok(()) };
+
         let message = format!(
             "the node '{}' runs an earlier version, which cannot serve a branch called '{name}': \
              upgrade it, or use up to 63 of the characters A-Z a-z 0-9 - _ .",
@@ -125,7 +129,8 @@ impl SharedState {
     /// The lock under which the process `id` is started or stopped.
     pub fn process_lock(&self, id: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = self.process_locks.lock();
-        // Names come and go; a lock that nobody holds or waits for is made again when it is needed.
+        // Ids come and go, so drop the locks that no task holds or waits for. They are made again
+        // on demand.
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         locks.entry(id.into()).or_default().clone()
     }

@@ -29,9 +29,9 @@ use crate::state::SharedState;
 use crate::storage::{PageserverReport, SafekeeperReport};
 use crate::up::refresh_catalog;
 
-/// Between two looks at positions that should move.
+/// Delay between two polls of the WAL positions that should advance.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Added to that for each branch: the safekeepers' answers grow with them.
+/// Added to that delay for each branch, because the safekeepers' answers grow with their number.
 const POLL_INTERVAL_PER_BRANCH: Duration = Duration::from_millis(10);
 
 /// `GET /v1/status`
@@ -49,7 +49,7 @@ pub struct ClusterStatus {
     /// Every branch's history.
     #[serde(deserialize_with = "read_timelines")]
     pub timelines: Vec<BranchStatus>,
-    /// What needs somebody's attention, with the next step; empty when all is well.
+    /// What needs attention, with the next step; empty when all is well.
     pub problems: Vec<String>,
     /// The same problems for programs.
     #[serde(default)]
@@ -93,9 +93,9 @@ impl BranchStatus {
     }
 }
 
-/// Reads timelines also from the control plane of an earlier version, which goes on running when
-/// only the program was replaced. It says less of each safekeeper and of the pageserver than their
-/// types have: that is filled in.
+/// Reads timelines, also from the control plane of an earlier version, which keeps running when
+/// only the program was replaced. That version omits some fields of each safekeeper and of the
+/// pageserver, so they are filled in.
 fn read_timelines<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<BranchStatus>, D::Error> {
     let mut timelines: Vec<Value> = Vec::deserialize(input)?;
     for timeline in &mut timelines {
@@ -109,6 +109,7 @@ fn read_timelines<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<BranchStatu
             fill_in(pages, json!({ "timeline_id": id, "state": "active" }));
         }
     }
+
     let timelines: Result<Vec<BranchStatus>, serde_json::Error> =
         timelines.into_iter().map(serde_json::from_value).collect();
     timelines.map_err(D::Error::custom)
@@ -122,14 +123,14 @@ fn fill_in(object: &mut Value, defaults: Value) {
     }
 }
 
-/// Asks all processes at the same time. Whoever does not answer is a problem in the list, not an
-/// error.
+/// Asks all processes at the same time. A process that does not answer is a problem in the list,
+/// not an error.
 pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
     collect_with(state, Findings::default()).await
 }
 
-/// As [`collect`], after a request to the object store. An idle cluster makes few of its own, and
-/// learns late that the store is away.
+/// As [`collect`], after a request to the object store. An idle cluster makes few requests of its
+/// own, and would learn late that the store is unreachable.
 pub async fn collect_with_store(state: &SharedState) -> Result<ClusterStatus, ApiError> {
     let mut findings = Findings::default();
     if state.catalog.exists().await
@@ -138,6 +139,7 @@ pub async fn collect_with_store(state: &SharedState) -> Result<ClusterStatus, Ap
         let process = state.node.as_ref().map_or("cluster", |node| &node.entry.name);
         findings.add(process, store_outage::STORE_AWAY, "", error.to_string());
     }
+
     collect_with(state, findings).await
 }
 
@@ -153,11 +155,13 @@ async fn collect_with(
     let (MachineStatus { processes, problems }, storage) =
         tokio::join!(machine_status::collect_all(state), asking_storage);
     findings.0.extend(problems);
+
     let nodes = state
         .node
         .as_ref()
         .map(|node| check_nodes(&node.view(), &mut findings))
         .unwrap_or_default();
+
     let mut timelines = Vec::new();
     let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.wal_segment_size);
     if let (Some(catalog), Some((safekeepers, pageserver))) = (&catalog, storage) {
@@ -170,6 +174,7 @@ async fn collect_with(
             &mut findings,
         );
         check_safekeepers(state, catalog, safekeepers, &processes, &mut findings);
+
         match pageserver {
             Ok(report) => findings.add_all(PAGESERVER, report.problems),
             Err(error) if is_running(&processes, PAGESERVER) => {
@@ -177,15 +182,18 @@ async fn collect_with(
             }
             Err(_) => {}
         }
+
         check_timelines(&timelines, &mut findings);
         check_lags(state, &timelines, wal_segment_size, &mut findings);
     }
+
     let (shown, outage_details) = store_outage::merge(findings.0);
     let findings = Findings(shown);
     let branches = timelines
         .iter()
         .map(|timeline| (timeline.timeline_id.to_string(), timeline.branch.as_str()))
         .collect();
+
     Ok(ClusterStatus {
         api: state.cluster.api_url(),
         wal_segment_size,
@@ -202,19 +210,21 @@ fn is_running(processes: &[Process], id: &str) -> bool {
     processes.iter().any(|process| process.running && process.record.id == id)
 }
 
-/// Looks at the cluster now and then, since only who looks twice sees that something stands still.
-/// Whoever asks for the status gets to know what was found. A safekeeper that has missed a branch
-/// gets it.
+/// Polls the cluster's status, because it takes two observations to see that a position makes no
+/// progress. Later status requests report what was found. A safekeeper that lacks a branch is given
+/// it.
 pub async fn keep_polling(state: Arc<SharedState>) {
     loop {
         if state.catalog.trouble().await.is_some() {
             // If it still cannot be read, that stays a problem.
             let _ = refresh_catalog(&state).await;
         }
+
         let (processes, timelines) = collect(&state)
             .await
             .map(|status| (status.processes, status.timelines))
             .unwrap_or_default();
+
         let branches = timelines.len();
         let fewest_copies = timelines.into_iter().map(|timeline| timeline.safekeepers.len()).min();
         let running = processes
@@ -226,12 +236,13 @@ pub async fn keep_polling(state: Arc<SharedState>) {
         {
             tracing::warn!("a safekeeper still lacks branches: {error}");
         }
+
         tokio::time::sleep(POLL_INTERVAL + POLL_INTERVAL_PER_BRANCH * branches as u32).await;
     }
 }
 
-/// What monitoring reads: what is wrong as far as no other process can say it, and how the
-/// processes do.
+/// Metrics for monitoring: the problems that no other process can report, and the state of the
+/// processes.
 pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
     let status = collect(state).await?;
     // Alerts may name any of the codes that an outage stands for. With one node affected, its own
@@ -252,10 +263,12 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
             Problem { subject, ..problem }
         },
     );
+
     let mut text =
         wire::problems::metrics(&problems.collect::<Vec<_>>()) + &bucket::requests::metrics();
-    // A node tells of its own processes: each is read by monitoring, and none knows the failures of
-    // the others.
+
+    // A node reports only its own processes: monitoring reads every node, and none knows the
+    // failures of the others.
     let processes = state.processes.list();
     text += "# HELP varve_process_running 1 while a process of this machine lives\n# TYPE \
              varve_process_running gauge\n";
@@ -268,12 +281,14 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
             u8::from(process.running)
         );
     }
+
     text += "# HELP varve_process_failures Ends within the last hour that nobody had asked for\n# \
              TYPE varve_process_failures gauge\n";
     for process in &processes {
         let failures = state.processes.failures(&process.record.id).len();
         let _ = writeln!(text, "varve_process_failures{{id=\"{}\"}} {failures}", process.record.id);
     }
+
     if !status.nodes.is_empty() {
         text += "# HELP varve_node_ready 1 while a node is heard and does all that it should\n# \
                  TYPE varve_node_ready gauge\n";
@@ -286,6 +301,7 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
             u8::from(node.ready)
         );
     }
+
     Ok(text)
 }
 
@@ -310,6 +326,7 @@ fn describe_timelines(
                 report.timelines.get(&id).filter(|timeline| timeline.positions.is_some()).cloned()
             }),
         };
+
         if timeline.asleep && branch.stage == Stage::Complete {
             timeline.pageserver = timeline.commit_lsn().map(|lsn| describe_sleeper(branch, lsn));
         }
@@ -350,6 +367,7 @@ fn check_safekeepers(
     if let Some(message) = loss {
         findings.add(CONTROL_PLANE, "quorum-lost", "", message);
     }
+
     for SafekeeperReport { node_id, status, .. } in reports {
         let id = safekeeper_id(node_id);
         match status {
@@ -365,6 +383,7 @@ fn check_safekeepers(
                     );
                     findings.add(&id, "disk-lost", "", message);
                 }
+
                 for timeline in status.quarantined {
                     let message = format!(
                         "files of this branch are damaged here, and the other safekeepers go on \
@@ -380,6 +399,7 @@ fn check_safekeepers(
             Err(_) => {}
         }
     }
+
     if !catalog.quorum.successors.is_empty() {
         findings.add(
             CONTROL_PLANE,
@@ -393,8 +413,8 @@ fn check_safekeepers(
     }
 }
 
-/// Names branches that were complete `before` the safekeepers were asked, are still there `after`
-/// it, and that most of them lack.
+/// Reports branches that most safekeepers lack, if they were complete `before` the safekeepers were
+/// asked and still exist `after` that.
 fn check_missing_wal(
     deployment: Deployment,
     before: &Catalog,
@@ -424,11 +444,13 @@ fn check_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
         {
             findings.add(PAGESERVER, "unreadable", &subject, reason);
         }
+
         if let Some(reason) =
             timeline.pageserver.as_ref().and_then(|pageserver| pageserver.trouble.clone())
         {
             findings.add(PAGESERVER, "timeline-trouble", &subject, reason);
         }
+
         let trouble = timeline
             .safekeepers
             .iter()
@@ -441,6 +463,7 @@ fn check_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
                 format!("it cannot archive WAL: {reason}"),
             );
         }
+
         let refusal = timeline
             .safekeepers
             .iter()
@@ -465,11 +488,12 @@ fn check_lags(
     let mut lags = state.lags.lock();
     let names: BTreeSet<&str> = timelines.iter().map(|timeline| timeline.branch.as_str()).collect();
     lags.keep(|branch| names.contains(branch));
+
     for timeline in timelines {
         let commit_lsn = timeline.commit_lsn().unwrap_or_default();
-        let mut judge =
+        let mut check_lag =
             |follower: Follower, process: &str, position: Lsn, target: Lsn, consequence: &str| {
-                let Some(pause) = lags.observe(
+                let Some(stalled_for) = lags.observe(
                     follower,
                     &timeline.branch,
                     position,
@@ -483,17 +507,18 @@ fn check_lags(
                     "it is at {position}, {} MiB of WAL behind {target}, and has not moved for {} \
                      s: {consequence}",
                     target.0.saturating_sub(position.0) >> 20,
-                    pause.as_secs()
+                    stalled_for.as_secs()
                 );
                 findings.add(process, follower.code(), &timeline.timeline_id.to_string(), message);
             };
+
         if let Some(pages) = timeline.positions() {
             let consequence = "endpoints and branches that start now wait for it. Its log tells \
                                why it stands still";
-            judge(Follower::Ingest, PAGESERVER, pages.ingest_lsn, commit_lsn, consequence);
+            check_lag(Follower::Ingest, PAGESERVER, pages.ingest_lsn, commit_lsn, consequence);
             let consequence = "the object store may not answer; until it does, what is missing \
                                there exists only here and in the WAL";
-            judge(
+            check_lag(
                 Follower::Upload,
                 PAGESERVER,
                 pages.remote_consistent_lsn,
@@ -501,6 +526,7 @@ fn check_lags(
                 consequence,
             );
         }
+
         // Zero is a position that is not known yet.
         if let Some(archived_lsn) = timeline
             .safekeepers
@@ -512,7 +538,7 @@ fn check_lags(
             let consequence = "commits that are not in the archive are lost if a majority of \
                                safekeepers is, and their disks fill. See whether the object store \
                                answers";
-            judge(Follower::Archive, "safekeepers", archived_lsn, commit_lsn, consequence);
+            check_lag(Follower::Archive, "safekeepers", archived_lsn, commit_lsn, consequence);
         }
     }
 }
@@ -526,14 +552,25 @@ mod tests {
         let timelines = r#"[{
             "branch": "main", "timeline_id": "01010101010101010101010101010101",
             "safekeepers": [{
-                "node_id": 1, "incarnation": "02020202020202020202020202020202", "generation": 1, "term": 1, "last_log_term": 1,
-                "history_term": 1, "flush_lsn": "0/5", "commit_lsn": "0/4", "archived_lsn": "0/0", "archive_trouble": null, "refusing": null
+                "node_id": 1, "incarnation": "02020202020202020202020202020202",
+                "generation": 1, "term": 1, "last_log_term": 1, "history_term": 1,
+                "flush_lsn": "0/5", "commit_lsn": "0/4", "archived_lsn": "0/0",
+                "archive_trouble": null, "refusing": null
             }],
-            "pageserver": { "ingest_lsn": "0/4", "disk_consistent_lsn": "0/3", "remote_consistent_lsn": "0/2" }
-        }, { "branch": "dev", "timeline_id": "03030303030303030303030303030303", "safekeepers": [], "pageserver": null }]"#;
+            "pageserver": {
+                "ingest_lsn": "0/4", "disk_consistent_lsn": "0/3", "remote_consistent_lsn": "0/2"
+            }
+        }, {
+            "branch": "dev", "timeline_id": "03030303030303030303030303030303",
+            "safekeepers": [], "pageserver": null
+        }]"#;
         let status = format!(
-            r#"{{ "api": "", "wal_segment_size": 0, "processes": [], "timelines": {timelines}, "problems": [] }}"#
+            r#"{{
+                "api": "", "wal_segment_size": 0, "processes": [],
+                "timelines": {timelines}, "problems": []
+            }}"#
         );
+
         let status: ClusterStatus = serde_json::from_str(&status).unwrap();
         let (main, dev) = (&status.timelines[0], &status.timelines[1]);
         assert_eq!(

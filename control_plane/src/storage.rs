@@ -26,8 +26,8 @@ use crate::cluster::Cluster;
 /// Longest that a call may take, unless it is made with `get_quickly` or deletes data.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timelines in one question whether they are deleted. The pageserver may have to read a manifest
-/// for each.
+/// How many timelines one request asks about when checking which are deleted. The pageserver may
+/// have to read a manifest for each.
 const LOOKUP_STEP: usize = 64;
 
 /// What one safekeeper reports about itself and its timelines.
@@ -41,8 +41,8 @@ pub struct SafekeeperReport {
 }
 
 impl SafekeeperReport {
-    /// Whether it says that it does not have a timeline, not even damaged. Whoever does not answer,
-    /// or lists none at all, says nothing.
+    /// Whether the safekeeper reports that it does not have a timeline, not even a damaged one.
+    /// `false` if it does not answer, or lists no timelines at all.
     pub fn lacks(&self, id: TimelineId) -> bool {
         let is_damaged = |status: &safekeeper::Status| {
             status.quarantined.iter().any(|timeline| timeline.timeline_id == id)
@@ -124,7 +124,7 @@ impl Storage {
     }
 
     /// All safekeepers as members of a quorum, with the disks that they have now. Every one of them
-    /// must answer: one that is only away may have WAL that the others lack.
+    /// must answer: one that is only unreachable may have WAL that the others lack.
     pub async fn members(&self) -> Result<Vec<Member>, ApiError> {
         let mut members = Vec::new();
         for safekeeper in self.safekeepers() {
@@ -145,8 +145,8 @@ impl Storage {
     }
 
     /// Tells the safekeeper `node_id` about the quorum of a branch, and returns what it then has on
-    /// disk. If it lacks the timeline, it copies that from `donor`. If `applied` is given, it does
-    /// so too when its log ends before that.
+    /// disk. The safekeeper copies the timeline from `donor` if it lacks the timeline, or if
+    /// `applied` is given and its log ends before that.
     pub async fn set_membership(
         &self,
         node_id: NodeId,
@@ -208,7 +208,7 @@ impl Storage {
     /// The committed end of a timeline's WAL.
     ///
     /// When a compute is killed, no safekeeper may have learned yet that its last commits have a
-    /// majority: so this looks which WAL a majority has on disk (hazard H-D18).
+    /// majority. So this checks which WAL a majority has on disk (hazard H-D18).
     pub async fn commit_lsn(
         &self,
         id: TimelineId,
@@ -225,6 +225,7 @@ impl Storage {
             );
             return Err(ApiError::unavailable("no_quorum", message));
         }
+
         Ok(committed_end(&states, quorum))
     }
 
@@ -238,7 +239,7 @@ impl Storage {
                 .await
             {
                 Ok(boundary) => return Ok(boundary),
-                // That the WAL has expired says more than that another safekeeper is down.
+                // Keep "the WAL has expired": it says more than "another safekeeper is down".
                 Err(_) if failure.status == StatusCode::GONE => {}
                 Err(error) => failure = relay(error),
             }
@@ -256,13 +257,13 @@ impl Storage {
         Ok(found.lsn)
     }
 
-    /// A timeline's window, and the oldest moment that can be read.
+    /// A timeline's retention period, and the oldest moment that can be read.
     pub async fn history(&self, id: TimelineId) -> Result<History, ApiError> {
         self.pageserver.get(&format!("/v1/timelines/{id}/history"), &[]).await.map_err(relay)
     }
 
-    /// Sets a timeline's window durably, or lets it have the cluster's. Refused if it has one from
-    /// a newer catalog than `catalog_version`.
+    /// Durably sets a timeline's retention period, or makes it follow the cluster's. Refused if the
+    /// timeline has a period from a newer catalog than `catalog_version`.
     pub async fn set_history(
         &self,
         id: TimelineId,
@@ -285,8 +286,8 @@ impl Storage {
         self.pageserver.get(&format!("/v1/timelines/{id}/space"), &[]).await.map_err(relay)
     }
 
-    /// Lets the pageserver drop, for good, all of a timeline that the children it knows of do not
-    /// need. Repeating it changes nothing.
+    /// Lets the pageserver permanently drop every part of a timeline that its known children do not
+    /// need. Repeating the call changes nothing.
     pub async fn hide(&self, id: TimelineId) -> Result<(), ApiError> {
         self.pageserver
             .put::<IgnoredAny>(&format!("/v1/timelines/{id}/hidden"), &())
@@ -351,6 +352,7 @@ impl Storage {
             lsn: at.lsn,
             prev_record_lsn,
         });
+
         let history_seconds =
             branch.known_retention().map_or(branch.history_seconds, |retention| retention.seconds);
         let body = pageserver::NewTimeline {
@@ -358,6 +360,7 @@ impl Storage {
             ancestor,
             history_seconds,
         };
+
         let path = format!("/v1/timelines/{}", branch.timeline_id);
         self.pageserver.put::<serde_json::Value>(&path, &body).await.map(|_| ()).map_err(relay)
     }
@@ -373,15 +376,18 @@ impl Storage {
         let body = new_timeline(catalog, branch);
         let path =
             format!("/v1/timelines/{}?catalog_version={}", branch.timeline_id, catalog.version);
+
         let puts = members.iter().map(async |member| {
             let api = self.safekeeper(member.node_id)?.api;
             api.put::<serde_json::Value>(&path, &body).await.map_err(relay)
         });
+
         let failures: Vec<ApiError> =
             join_all(puts).await.into_iter().filter_map(Result::err).collect();
         if members.len() - failures.len() > members.len() / 2 {
             return Ok(());
         }
+
         Err(failures
             .into_iter()
             .next()
@@ -436,6 +442,7 @@ impl Storage {
         let path = format!("/v1/timelines/{id}");
         // The pageserver first: it refuses while children need the timeline.
         deleted(self.pageserver.delete_data(&path).await)?;
+
         let safekeepers = self.safekeepers();
         let deletions =
             join_all(safekeepers.iter().map(|safekeeper| safekeeper.api.delete_data(&path))).await;
@@ -443,7 +450,7 @@ impl Storage {
     }
 }
 
-/// The outcome of a deletion: what was not there is deleted.
+/// The outcome of a deletion: "not found" counts as success.
 fn deleted(outcome: Result<(), CallError>) -> Result<(), ApiError> {
     outcome.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(relay(error)) })
 }
@@ -456,12 +463,12 @@ impl SafekeeperClient {
         Ok(Member { node_id: self.node.node_id, incarnation: status.incarnation })
     }
 
-    /// `GET /v1/status`, for which a healthy safekeeper needs no time.
+    /// `GET /v1/status`, which a healthy safekeeper answers at once.
     pub async fn status(&self) -> Result<safekeeper::Status, CallError> {
         self.api.get_quickly("/v1/status").await
     }
 
-    /// All its timelines. Reading thousands of them takes a while, in which other calls must go on.
+    /// All its timelines. Parsing thousands of them takes a while, and must not block other calls.
     async fn timelines(&self) -> anyhow::Result<BTreeMap<TimelineId, TimelineState>> {
         let answer = self.api.get_bytes("/v1/timelines", &[]).await?;
         Ok(tokio::task::spawn_blocking(move || TimelineState::read_list(&answer)).await??)
@@ -483,8 +490,8 @@ impl SafekeeperClient {
     }
 }
 
-/// The committed end of WAL, from what the members of a quorum have: up to there one of them knows
-/// that it is committed, or a majority has it on disk from a leader that died.
+/// The committed end of WAL, computed from the states of a quorum's members. WAL is committed if
+/// one member knows that it is, or if a majority has it on disk from a leader that died.
 fn committed_end(states: &[PeerState], quorum: &Configuration) -> Lsn {
     let announced = states.iter().map(|state| state.commit_lsn).max();
     let unannounced = states
@@ -514,6 +521,7 @@ mod tests {
             commit_lsn: Lsn(commit),
             standing: Standing::InStep,
         };
+
         assert_eq!(
             committed_end(&[state(1, 50, 40), state(2, 50, 40), state(3, 45, 40)], &quorum),
             Lsn(50)

@@ -63,14 +63,15 @@ pub fn all(state: &SharedState) -> Vec<StorageRole> {
             .then(|| StorageRole::Pageserver(node.loopback.pageserver()));
         return safekeeper.into_iter().chain(pageserver).collect();
     }
+
     let safekeepers = state.cluster.safekeepers.all().into_iter().map(StorageRole::Safekeeper);
     safekeepers
         .chain([StorageRole::Pageserver(state.cluster.settings.pageserver.clone())])
         .collect()
 }
 
-/// Whether a node may start the pageserver. What it remembers does not do: that would fence a
-/// successor.
+/// Whether a node may start the pageserver. A remembered roster is not enough, so the node must
+/// reach the object store: a start based on an outdated roster would fence a successor.
 pub fn has_pageserver(view: &View) -> bool {
     view.roster.pageserver == Some(view.own_id) && view.own().reaches_store
 }
@@ -78,7 +79,7 @@ pub fn has_pageserver(view: &View) -> bool {
 /// Starts those of `roles` that are not running, all at once, and waits for them.
 ///
 /// A cluster with data goes on without a minority of its safekeepers: one broken disk must not keep
-/// it down. Supervision goes on trying them.
+/// it down. Supervision keeps trying to start them.
 pub async fn start_all(state: &SharedState, roles: &[StorageRole]) -> Result<(), ApiError> {
     let outcomes = join_all(roles.iter().map(|role| start_and_await(state, role))).await;
     let failures: Vec<(&StorageRole, anyhow::Error)> = roles
@@ -86,6 +87,7 @@ pub async fn start_all(state: &SharedState, roles: &[StorageRole]) -> Result<(),
         .zip(outcomes)
         .filter_map(|(role, outcome)| Some((role, outcome.err()?)))
         .collect();
+
     let safekeepers = roles.iter().filter(|role| role.is_safekeeper()).count();
     let is_minority =
         2 * failures.len() < safekeepers && failures.iter().all(|(role, _)| role.is_safekeeper());
@@ -93,6 +95,7 @@ pub async fn start_all(state: &SharedState, roles: &[StorageRole]) -> Result<(),
         failures.iter().for_each(|(_, error)| tracing::error!("{error:#}"));
         return Ok(());
     }
+
     // The pageserver's failure is the last one, and the one to name: nothing works without it.
     failures.into_iter().next_back().map_or(Ok(()), |(_, error)| Err(internal(error)))
 }
@@ -111,6 +114,7 @@ pub async fn start(state: &SharedState, role: &StorageRole) -> anyhow::Result<()
     if state.processes.is_running(&id) || state.processes.is_stopped(&id) {
         return Ok(());
     }
+
     let cluster = &state.cluster;
     if let StorageRole::Safekeeper(node) = role
         && cluster.safekeepers.find(node.node_id).is_none()
@@ -119,6 +123,7 @@ pub async fn start(state: &SharedState, role: &StorageRole) -> anyhow::Result<()
         // its process is forgotten.
         return Ok(());
     }
+
     let token_file = process_start::write_token(cluster, &id, Scope::Storage, None)?;
     match role.clone() {
         StorageRole::Safekeeper(node) => {
@@ -198,16 +203,18 @@ async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result
         if api.get_bytes("/healthz", &[]).await.is_ok() {
             return Ok(());
         }
+
         let is_running = state.processes.is_running(&id);
         if Instant::now() > deadline || (!is_running && tried_again) {
             bail!("{id} does not start:\n{}", start_failure(&state.cluster.process_log(&id)));
         }
         if !is_running {
-            // It was about to end when we looked: a killed process keeps its lock until its last
-            // thread is gone.
+            // The old process was still exiting when `start` checked: a killed process keeps its
+            // lock until its last thread is gone.
             tried_again = true;
             start(state, role).await?;
         }
+
         sleep(Duration::from_millis(10)).await;
     }
 }

@@ -1,13 +1,14 @@
-//! Starts whatever should run and does not.
+//! Starts the processes that should run and do not.
 //!
-//! Should run: every safekeeper on the list, the pageserver, and each endpoint that ran before,
-//! unless it was stopped on purpose. All of that stands in files (see `processes`), so a new
-//! control plane goes on where the last one died, and after `varve down` and `varve up` the same
-//! endpoints serve. Who starts the control plane itself again stands in `control_plane_process`.
+//! These should run, unless they were stopped on purpose: every safekeeper on the list, the
+//! pageserver, and each endpoint that ran before. All of that is recorded in files (see
+//! `processes`). So a new control plane continues where the last one died, and after `varve down`
+//! and `varve up` the same endpoints serve. `control_plane_process` describes how the control plane
+//! itself is restarted.
 //!
 //! # Racing with a start or a stop
-//! Two may start the same process at once: the second finds its record locked, and ends. Whoever
-//! stops something says so first, in a file that each role looks at after it has registered.
+//! If the same process is started twice at once, the second instance finds its record locked, and
+//! exits. A stop is first announced in a file, which each role checks after it has registered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::{computes, local_dirs};
 /// Endpoints that are started at the same time: after 'varve up' there may be many.
 const PARALLEL: usize = 8;
 
-/// What supervision remembers between two looks. Nothing is lost with it.
+/// What supervision remembers between two polls. Losing it in a crash is harmless.
 struct Supervisor {
     state: Arc<SharedState>,
     /// Ids of processes that are being started.
@@ -56,7 +57,7 @@ impl Missing {
     }
 }
 
-/// Looks after all processes until `shutdown`.
+/// Supervises all processes until `shutdown`.
 pub async fn supervise(state: Arc<SharedState>, shutdown: CancellationToken) {
     let supervisor = Arc::new(Supervisor {
         state,
@@ -65,18 +66,20 @@ pub async fn supervise(state: Arc<SharedState>, shutdown: CancellationToken) {
         endpoint_starts: Semaphore::new(PARALLEL),
     });
     while !shutdown.is_cancelled() {
-        // On a node the catalog says which endpoints run, and `hosts::hosting` sees to them.
+        // On a node the catalog says which endpoints run, and `hosts::hosting` supervises them.
         let catalog =
             supervisor.state.catalog.get().await.ok().filter(|_| supervisor.state.node.is_none());
-        let looking = supervisor.clone();
+        let checking = supervisor.clone();
         let missing =
-            tokio::task::spawn_blocking(move || looking.find_missing(catalog.as_deref())).await;
+            tokio::task::spawn_blocking(move || checking.find_missing(catalog.as_deref())).await;
+
         for missing in missing.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
         {
             if lock(&supervisor.starting).insert(missing.id()) {
                 tokio::spawn(supervisor.clone().start(missing));
             }
         }
+
         tokio::select! {
             () = shutdown.cancelled() => {}
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
@@ -89,19 +92,21 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Supervisor {
-    /// What should run, does not, and has waited long enough. Without a catalog no endpoint is
-    /// started.
+    /// The processes that should run, do not, and whose backoff is over. Without a catalog no
+    /// endpoint is started.
     fn find_missing(&self, catalog: Option<&Catalog>) -> Vec<Missing> {
         let processes = self.state.processes.list().into_iter();
         let processes: BTreeMap<String, Process> =
             processes.map(|process| (process.record.id.clone(), process)).collect();
         self.clean_up_after_computes(processes.values());
+
         let storage = storage_roles::all(&self.state);
         self.forget_failed_starts(&processes, &storage);
         let missing_storage = storage.into_iter().filter(|role| {
             let id = role.id();
             self.is_due(&id, processes.get(&id))
         });
+
         let missing_endpoints = processes.values().filter_map(|process| {
             let (kind, name) = EndpointKind::of_process(&process.record.id)?;
             let branch = catalog?.live_branch(&name).ok()?;
@@ -110,6 +115,7 @@ impl Supervisor {
                 && self.is_due(&process.record.id, Some(process));
             is_missing.then_some(Missing::Endpoint { branch: name, kind })
         });
+
         missing_storage.map(Missing::Storage).chain(missing_endpoints).collect()
     }
 
@@ -127,11 +133,12 @@ impl Supervisor {
         }
     }
 
-    /// Whether a process that should run is to be started now. `process` is absent if it never ran.
+    /// Whether a process that should run is to be started now. `process` is `None` if it never ran.
     fn is_due(&self, id: &str, process: Option<&Process>) -> bool {
         if process.is_some_and(|process| process.running) || self.state.processes.is_stopped(id) {
             return false;
         }
+
         let Some(process) = process else { return true };
         let failures =
             self.state.processes.note_failure(&process.record, &self.state.cluster.process_log(id));
@@ -141,8 +148,8 @@ impl Supervisor {
     async fn start(self: Arc<Self>, missing: Missing) {
         let id = missing.id();
         let outcome = {
-            // Others may have started or stopped the endpoint while this one waited: `start_again`
-            // looks. The semaphore is never closed.
+            // The endpoint may be started or stopped while this task waits for a permit:
+            // `start_again` checks for that. The semaphore is never closed.
             let _permit = if matches!(missing, Missing::Endpoint { .. }) {
                 self.endpoint_starts.acquire().await.ok()
             } else {
@@ -160,6 +167,7 @@ impl Supervisor {
                 }
             }
         };
+
         match outcome {
             Ok(()) => self.state.problems.clear("start-failed", &id),
             Err(reason) => {
@@ -172,6 +180,7 @@ impl Supervisor {
                 tokio::time::sleep(ERROR_DELAY).await;
             }
         }
+
         lock(&self.starting).remove(&id);
     }
 
@@ -195,6 +204,7 @@ impl Supervisor {
             if self.state.processes.is_running(&record.id) {
                 continue;
             }
+
             match compute_ctl::clean_up_after(&record.local_dir) {
                 Ok(()) => drop(cleaned_up.insert(record.id.clone(), record.started_at)),
                 Err(error) => tracing::warn!("{error:#}"),

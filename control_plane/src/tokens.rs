@@ -1,16 +1,16 @@
-//! Keeps the tokens of this machine's processes good: each is signed anew at half its life, and
-//! when the signing key has changed.
+//! Keeps the tokens of this machine's processes valid. Each is signed again at half its lifetime,
+//! and when the signing key has changed.
 //!
-//! ```text
-//! DIR/auth.key    signs tokens
-//! DIR/auth.old    on one machine, the key before it, until that is retired. Nodes have theirs in the roster
-//! DIR/auth.keys   the public keys whose tokens count, one a line
-//! DIR/ID/token    read by the process ID for each connection that it makes
-//! ```
+//! - `DIR/auth.key` signs tokens.
+//! - `DIR/auth.old` is the previous key on a single machine, until that key is retired. Nodes have
+//!   theirs in the roster.
+//! - `DIR/auth.keys` lists the public keys whose tokens are accepted, one per line.
+//! - `DIR/ID/token` is read by the process ID for each connection that it makes.
+//!
 //! # Crash story
 //! Each file is replaced whole. A new key is accepted before it signs, and the old one until it is
-//! retired. The control plane makes `auth.keys` and the tokens anew from the two secret keys, at
-//! its start and every few seconds.
+//! retired. The control plane rebuilds `auth.keys` and the tokens from the two secret keys, at its
+//! start and every few seconds.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -30,10 +30,10 @@ use crate::state::SharedState;
 pub const OLD_KEY_FILE: &str = "auth.old";
 /// The token of a process, in its directory.
 pub const TOKEN_FILE: &str = "token";
-/// Between two looks. A machine that has slept for longer than tokens live can connect again after
-/// this time.
+/// How often tokens are checked. A machine that has slept for longer than a token's lifetime can
+/// connect again after this time.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Between two checks whether `auth.keys` was deleted. Without it no token counts.
+/// How often to check whether `auth.keys` was deleted. Without that file no token is accepted.
 const KEYS_INTERVAL: Duration = Duration::from_millis(500);
 const PROBLEM: &str = "tokens-not-renewed";
 
@@ -44,14 +44,15 @@ pub fn lock(cluster: &Cluster) -> anyhow::Result<File> {
     Ok(file)
 }
 
-/// Lets the tokens of these public keys count, and no others.
+/// Accepts the tokens of these public keys, and no others.
 pub fn accept_keys(cluster: &Cluster, keys: &[String]) -> anyhow::Result<()> {
     let _changing = lock(cluster)?;
     write_keys(cluster, keys)
 }
 
 fn write_keys(cluster: &Cluster, keys: &[String]) -> anyhow::Result<()> {
-    let (file, text) = (cluster.public_keys_file(), keys.join("\n"));
+    let file = cluster.public_keys_file();
+    let text = keys.join("\n");
     if std::fs::read_to_string(&file).is_ok_and(|old| old == text) {
         Ok(())
     } else {
@@ -72,6 +73,7 @@ pub fn renew(cluster: &Cluster) -> anyhow::Result<()> {
             &std::iter::once(&issuer).chain(&old).map(Issuer::public_key).collect::<Vec<_>>(),
         )?;
     }
+
     for process in Processes::new(&cluster.dir).list().iter().filter(|process| process.running) {
         let file = cluster.process_dir(&process.record.id).join(TOKEN_FILE);
         if let Some(token) =
@@ -83,7 +85,7 @@ pub fn renew(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives a cluster on one machine a new signing key. The one that it had stays valid, and any older
+/// Gives a cluster on one machine a new signing key. The previous key stays valid, and any older
 /// one does not.
 pub fn rotate(cluster: &Cluster) -> anyhow::Result<()> {
     let has_one_key = |process: &Process| {
@@ -91,6 +93,7 @@ pub fn rotate(cluster: &Cluster) -> anyhow::Result<()> {
             std::fs::read_to_string(cluster.process_dir(&process.record.id).join(CONFIG_FILE));
         process.running && config.is_ok_and(|config| !config.contains("auth_keys_file"))
     };
+
     if let Some(old) = Processes::new(&cluster.dir).list().into_iter().find(has_one_key) {
         bail!(
             "an earlier version has started {}, which would refuse a new key: 'varve down' and \
@@ -98,6 +101,7 @@ pub fn rotate(cluster: &Cluster) -> anyhow::Result<()> {
             old.record.id
         );
     }
+
     let changing = lock(cluster)?;
     let (old, new) = (cluster.issuer()?, Issuer::generate());
     write_private(&cluster.dir.join(OLD_KEY_FILE), &old.to_hex())?;
@@ -127,6 +131,7 @@ fn restore_node_keys(state: &SharedState) -> anyhow::Result<()> {
     if state.cluster.public_keys_file().exists() {
         return Ok(());
     }
+
     write_keys(&state.cluster, &node.roster.get().token_keys())
 }
 

@@ -1,5 +1,5 @@
-//! What `varve up` does in the control plane: it starts the storage roles, makes the first data if
-//! there is none, and finishes what was interrupted.
+//! What `varve up` does in the control plane: it starts the storage roles, bootstraps the cluster
+//! if it has no data, and finishes interrupted operations.
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ use crate::{
     retention_settings, storage_roles,
 };
 
-/// Longest that the pageserver may take to stop before it is killed; nothing is lost by that.
+/// Longest that the pageserver may take to stop before it is killed; killing it loses nothing.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest that a branch for one look at the past may wait for the first start of its endpoint.
+/// Longest that an ephemeral branch may wait for the first start of its endpoint.
 const FIRST_START_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
 
-/// Starts what is not running, makes the first data if there is none, and finishes what was
-/// interrupted. Safe to repeat.
+/// Starts what is not running, bootstraps the cluster if it has no data, and finishes interrupted
+/// operations. Safe to repeat.
 pub async fn up(state: &SharedState) -> Result<(), ApiError> {
     let _changing = state.change_lock.lock().await;
     if state.node.is_some() {
@@ -30,25 +30,29 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
         state.catalog.refresh().await?;
         return repair(state).await;
     }
+
     let storage = storage_roles::all(state);
     storage_roles::start_all(state, &storage).await?;
     if refresh_catalog(state).await? {
         storage_roles::start_all(state, &storage).await?;
     }
+
     retention_settings::apply_to_pageserver(state).await?;
     state.reconciler_wakeup.notify_one();
     if state.catalog.exists().await {
         return repair(state).await;
     }
-    // The catalog, with its password, comes last: nobody else can enter by then.
+
+    // Bootstrap writes the catalog, which holds the password, last. By then other users are locked
+    // out.
     protect_objects(state);
     bootstrap::create(state, state.storage.members().await?).await?;
     protect_objects(state);
     Ok(())
 }
 
-/// Keeps the machine's other users out of an object store that is a folder. That they can read it
-/// is a problem, and stops nothing.
+/// Keeps the machine's other users out of an object store that is a folder. A failure is reported
+/// as a problem, and stops nothing.
 pub fn protect_objects(state: &SharedState) {
     match state.cluster.protect_objects() {
         Ok(()) => state.problems.clear("objects-readable", ""),
@@ -65,19 +69,20 @@ pub fn protect_objects(state: &SharedState) {
 
 /// Reads the catalog again.
 ///
-/// If it could not be read before, the object store was away, or another one, and the pageserver
-/// found none of its timelines there. Then the pageserver is stopped, to begin anew, and the answer
-/// is `true`.
+/// If the catalog could not be read before, the object store was unreachable or was the wrong one,
+/// and the pageserver found none of its timelines there. Then the pageserver is stopped, so that it
+/// starts afresh, and the result is `true`.
 pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
-    let was_away = state.catalog.trouble().await.is_some();
+    let was_unreadable = state.catalog.trouble().await.is_some();
     state.catalog.refresh().await?;
-    if was_away {
-        // Deletions that a predecessor had begun could not be seen until now.
+
+    if was_unreadable {
+        // Deletions that a predecessor had started could not be seen until now.
         state.reconciler_wakeup.notify_one();
         let processes = state.processes.clone();
         blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
     }
-    Ok(was_away)
+    Ok(was_unreadable)
 }
 
 /// Brings storage in line with the catalog. Only the branch `main` must succeed; what is wrong with
@@ -92,10 +97,12 @@ pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
                        a new cluster";
         return Err(ApiError::not_found("branch_not_found", message));
     }
+
     lost_quorum::check(state, &catalog.quorum).await?;
     if state.node.is_none() {
         delete_abandoned(state, &catalog).await?;
     }
+
     branch_reconciler::complete_all(state, &catalog).await;
     create_missing_timelines(state).await?;
     membership::complete_change(state).await
@@ -110,6 +117,7 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
     let stored = state.catalog.stored_timelines().await?;
     let complete: Vec<&Branch> =
         catalog.live_branches().filter(|branch| branch.stage == Stage::Complete).collect();
+
     let mut main = Ok(());
     for branch in complete {
         let name = &branch.name;
@@ -119,9 +127,11 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
         } else {
             membership::create_missing_timelines(state, &catalog, branch).await
         };
+
         let has_pages = branch.ancestor.is_none() || stored.contains(&branch.timeline_id);
         let pages =
             if has_pages { Ok(()) } else { state.storage.create_on_pageserver(branch).await };
+
         match pages.and(created) {
             Ok(()) => state.problems.clear("branch-incomplete", name),
             Err(error) => {
@@ -145,8 +155,8 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
     main
 }
 
-/// Deletes branches for one look at the past at which nobody looks any more, and files of endpoints
-/// without a branch.
+/// Deletes ephemeral branches that are no longer used, and the files of endpoints that have no
+/// branch.
 async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
     let ephemeral: Vec<&Branch> =
         catalog.branches.watched().filter(|branch| branch.ephemeral && !branch.deleting).collect();
@@ -158,6 +168,7 @@ async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), 
             tracing::warn!(branch = branch.name, "it stays until it expires: {error}");
         }
     }
+
     let catalog = state.catalog.get().await?;
     for process in state.processes.list() {
         if let Some((_, name)) = EndpointKind::of_process(&process.record.id)
@@ -169,8 +180,7 @@ async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), 
     Ok(())
 }
 
-/// Whether nobody uses a branch for one look at the past any more. The endpoint of a new one may be
-/// about to start.
+/// Whether an ephemeral branch is no longer used. The endpoint of a new one may be about to start.
 fn is_abandoned(branch: &Branch, endpoint: Option<&Process>, now: Timestamp) -> bool {
     match endpoint {
         Some(process) => !process.running,
@@ -198,10 +208,12 @@ mod tests {
         let branch =
             Branch::new("past-1".into(), TimelineId([1; 16]), PgTimelineId(2), start, created_at);
         let after = |seconds| created_at + SignedDuration::from_secs(seconds);
+
         assert!(!is_abandoned(&branch, None, after(1)));
         assert!(
             is_abandoned(&branch, None, after(1000)) && is_abandoned(&branch, None, after(-1000))
         );
+
         let endpoint = |running| Process {
             record: ProcessRecord::own("endpoint-past-1", Role::Compute, "", "", Path::new("/x")),
             running,

@@ -4,12 +4,13 @@
 //! right cost no request and stay asleep.
 //!
 //! # Crash story
-//! An update has three steps: the catalog says that the retention is unknown, the pageserver gets
-//! it, the catalog notes it. After a crash in between it is unknown, and is sent again.
+//! An update has three steps: the catalog marks the retention as unknown, the pageserver receives
+//! the new value, and the catalog records it. After a crash in between, the retention is unknown
+//! and is sent again.
 //!
-//! A window becomes longer on the pageserver before the catalog promises it, and shorter only after
-//! the catalog has given it up (hazard H-S56). A crash therefore leaves too much history, never too
-//! little, and the next [`reconcile`] ends that.
+//! A retention period is extended on the pageserver before the catalog promises it, and shortened
+//! there only after the catalog has the shorter one (hazard H-S56). A crash therefore leaves too
+//! much history, never too little, and the next [`reconcile`] corrects that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::process_start;
 use crate::roles::PAGESERVER;
 use crate::state::SharedState;
 
-/// The code of the problem of a branch whose retention the pageserver has not taken.
+/// The problem code for a branch whose retention the pageserver has not accepted.
 const PROBLEM: &str = "history-pending";
 /// The code of the error when the pageserver does not answer.
 const UNREACHABLE: &str = "storage_unreachable";
@@ -97,8 +98,8 @@ impl Backend for SharedState {
     }
 }
 
-/// The cluster's window, in seconds. While `cluster.toml` has another one than the running
-/// pageserver, the longer of the two counts.
+/// The cluster's retention period, in seconds. While `cluster.toml` and the running pageserver
+/// disagree, the longer of their two periods counts.
 pub fn cluster_seconds(state: &SharedState) -> Result<u64, ApiError> {
     let configured = state.history_seconds().map_err(internal);
     if state.node.is_some() {
@@ -115,8 +116,8 @@ pub async fn reconcile(backend: &impl Backend, cluster_seconds: u64) -> Result<F
     apply(backend, |catalog| super::updates(catalog, cluster_seconds)).await
 }
 
-/// Sets the window of the branch `name`, and returns once it counts. Trouble with timelines on
-/// which the branch does not stand is no error.
+/// Sets the retention period of the branch `name`, and returns once it is in effect. Failures on
+/// timelines outside the branch's lineage are not errors.
 pub async fn set_period(
     backend: &impl Backend,
     name: &str,
@@ -140,7 +141,7 @@ pub async fn set_period(
     let extended: Vec<TimelineId> = extensions(&catalog).into_keys().collect();
     all_done(apply(backend, extensions).await).map_err(not_changed)?;
 
-    // Requests for the old window may still be on their way, also from other control planes. So
+    // Requests for the old period may still be on their way, also from other control planes. So
     // what was extended is sent once more, with the version that has the promise, and the
     // pageserver refuses all older ones from then on (hazard H-S81).
     let promise = |catalog: &mut Catalog| {
@@ -155,8 +156,8 @@ pub async fn set_period(
         .map_err(only_noted)
 }
 
-/// The first step of changing the cluster's window: timelines that have it as a number get the
-/// longer of the two.
+/// The first step of changing the cluster's retention period: timelines that hold it as an explicit
+/// number get the longer of the old and the new period.
 pub async fn extend_for_cluster(
     backend: &impl Backend,
     seconds_now: u64,
@@ -170,8 +171,8 @@ pub async fn extend_for_cluster(
         return Err(not_changed(error.clone()));
     }
 
-    // A timeline that follows only the cluster's window needs nothing for a shorter one. If it is
-    // damaged, it must not keep a full store from being relieved.
+    // A timeline that follows only the cluster's period needs no update for a shorter one. If such
+    // a timeline is damaged, it must not prevent freeing space in a full store.
     let catalog = backend.catalog().await?;
     let needed = super::extensions(&catalog, &catalog, longer);
     let is_harmless = |id: &TimelineId| {
@@ -189,8 +190,8 @@ pub async fn extend_for_cluster(
     Err(not_changed(ApiError { message, ..error }))
 }
 
-/// The last step of changing the cluster's window. A timeline that the pageserver refuses is only a
-/// problem: it keeps too much.
+/// The last step of changing the cluster's retention period. A timeline that the pageserver refuses
+/// merely keeps too much history, so it is reported as a problem and not as an error.
 pub async fn finish_for_cluster(state: &SharedState) -> Result<(), ApiError> {
     match reconcile_and_report(state).await {
         Err(error) if error.code == UNREACHABLE => Err(only_noted(error)),
@@ -198,7 +199,8 @@ pub async fn finish_for_cluster(state: &SharedState) -> Result<(), ApiError> {
     }
 }
 
-/// As [`reconcile`]. What fails is a problem of the cluster until a later call has done it.
+/// As [`reconcile`]. Each failure is reported as a problem of the cluster until a later call
+/// succeeds.
 pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
     let failures = reconcile(state, cluster_seconds(state)?).await?;
     let catalog = state.catalog.get().await?;
@@ -233,15 +235,16 @@ pub async fn reconcile_in_background(state: &SharedState) -> Result<(), ApiError
     {
         return Ok(());
     }
+
     let _changing = state.change_lock.lock().await;
     reconcile_and_report(state).await
 }
 
-/// Makes the catalog say that the retention is unknown wherever `plan` has an update, and returns
-/// these updates with its version.
+/// Marks the retention as unknown in the catalog wherever `plan` has an update. Returns these
+/// updates and the catalog's version.
 ///
-/// They come from the newest catalog: an outdated one could shorten what another control plane has
-/// promised since.
+/// The updates come from the newest catalog: an outdated one could shorten what another control
+/// plane has promised since.
 async fn begin(
     backend: &impl Backend,
     plan: impl Fn(&Catalog) -> Updates,
@@ -314,6 +317,7 @@ async fn apply(
     if !updates.is_empty() {
         backend.update_catalog(finish).await?;
     }
+
     Ok(failures)
 }
 
@@ -326,8 +330,8 @@ fn not_changed(error: ApiError) -> ApiError {
     ApiError { message: format!("the window stays as it was: {error}"), ..error }
 }
 
-/// Adds to an error that the catalog, or the cluster's configuration, has the new window all the
-/// same.
+/// Adds to an error that the catalog, or the cluster's configuration, has the new retention period
+/// nevertheless.
 fn only_noted(error: ApiError) -> ApiError {
     ApiError {
         message: format!(

@@ -29,7 +29,8 @@ struct ModelBranch {
     id: BranchId,
     /// The timelines of its history, oldest first.
     lineage: Vec<TimelineId>,
-    /// Those of them that hold what it wrote itself, or what it was kept from.
+    /// The timelines in `lineage` that hold its own writes, or those of the branch it was kept
+    /// from.
     own: BTreeSet<TimelineId>,
 }
 
@@ -43,7 +44,7 @@ struct World {
     /// Steps until the crash. Each request has two: it arrives, and its answer does.
     steps_left: Cell<usize>,
     requests: Cell<usize>,
-    /// While set, the pageserver answers nobody. Counts the requests to it.
+    /// While set, the pageserver does not answer. Counts the unanswered requests.
     unanswered: Cell<Option<usize>>,
     /// A timeline that the pageserver cannot open.
     damaged: Option<TimelineId>,
@@ -85,6 +86,7 @@ impl Backend for World {
         if self.versions.borrow().get(&id).is_some_and(|newest| *newest > catalog_version) {
             return Err(ApiError::conflict("old_catalog", "too late"));
         }
+
         self.versions.borrow_mut().insert(id, catalog_version);
         self.request(|| {
             assert!(
@@ -110,6 +112,7 @@ impl World {
             lineage: vec![main.timeline_id],
             own: [main.timeline_id].into(),
         };
+
         World {
             catalog: RefCell::new(Arc::new(catalog)),
             pageserver: RefCell::new([(main.timeline_id, Retention { seconds: None })].into()),
@@ -153,7 +156,7 @@ impl World {
         self.step().map(|()| outcome)
     }
 
-    /// The window that `varve branch list` shows.
+    /// The retention period that `varve branch list` shows.
     fn period(&self, branch: &ModelBranch) -> u64 {
         self.get()
             .branches
@@ -167,7 +170,7 @@ impl World {
         self.pageserver.borrow()[&id].length(self.cluster_seconds.get())
     }
 
-    /// Every moment of a branch's own past is kept for the branch's window.
+    /// Every moment of a branch's own past is kept for the branch's retention period.
     fn check_promises(&self) {
         for (name, branch) in &self.model {
             for id in &branch.own {
@@ -198,8 +201,8 @@ impl World {
         readable
     }
 
-    /// After the reconciler has run, storage has exactly what can be read, and the next run asks
-    /// nobody.
+    /// After the reconciler has run, storage keeps exactly what can be read, and the next run makes
+    /// no request.
     fn check_settled(&self) {
         self.steps_left.set(usize::MAX);
         assert!(run(reconciler::reconcile(self, self.cluster_seconds.get())).unwrap().is_empty());
@@ -259,6 +262,7 @@ impl World {
             lineage: self.lineage_of(from, &timeline),
             own: [timeline.timeline_id].into(),
         };
+
         self.edit(|catalog| {
             catalog.branches.put(Branch { parent_id: Some(parent.branch_id), ..timeline })
         });
@@ -271,10 +275,12 @@ impl World {
         let at =
             Position { timeline_id: self.get().branches.owner_of(&self.branch(source), lsn), lsn };
         let ancestor = self.get().branches.ancestors_for_switch(&branch, at)[0];
+
         let mut draft = Branch {
             stage: Stage::Draft,
             ..self.new_timeline(name, ancestor, lsn, branch.history_seconds)
         };
+
         draft.hide();
         self.edit(|catalog| catalog.branches.put(draft.clone()));
         self.edit(|catalog| catalog.switch_timeline(&branch, draft.timeline_id, keep_as)).unwrap();
@@ -291,6 +297,7 @@ impl World {
             self.model
                 .insert(kept.into(), ModelBranch { id: self.branch(kept).branch_id, ..before });
         }
+
         self.collect_garbage();
     }
 
@@ -310,6 +317,7 @@ impl World {
                 .find(|branch| !catalog.is_needed(branch))
                 .map(|branch| branch.timeline_id)
         };
+
         while let Some(id) = unneeded(&self.get()) {
             self.edit(|catalog| catalog.branches.remove(id));
             self.pageserver.borrow_mut().remove(&id);
@@ -371,12 +379,13 @@ fn timelines_keep_what_branches_can_read_and_no_more() {
                 world.check_settled();
             }
         }
+
         world.check_settled();
     }
 }
 
-/// H-S55. The state that earlier versions left: `audit` has a long window, and the timeline before
-/// its own got the short one of `main`.
+/// H-S55. The state that earlier versions left: `audit` has a long retention period, and the
+/// timeline before its own got the short period of `main`.
 #[test]
 fn retention_that_an_earlier_version_got_wrong_is_repaired() {
     let mut world = World::new();
@@ -385,6 +394,7 @@ fn retention_that_an_earlier_version_got_wrong_is_repaired() {
         let now = world.now();
         world.switch(MAIN, MAIN, now, keep_as);
     }
+
     let [main, audit] = [MAIN, "audit"].map(|name| world.branch(name).timeline_id);
     for (id, seconds) in [(first, 1), (audit, 10_000), (main, 1)] {
         world.edit(|catalog| {
@@ -397,6 +407,7 @@ fn retention_that_an_earlier_version_got_wrong_is_repaired() {
     let model = std::mem::take(&mut world.model);
     run(reconciler::reconcile(&world, 100)).unwrap();
     world.model = model;
+
     assert_eq!(world.kept(first), 10_000);
     world.check_settled();
 }
@@ -433,7 +444,7 @@ fn a_damaged_branch_allows_a_shorter_window_of_the_cluster_and_is_named_when_it_
     world.check_settled();
 }
 
-/// H-S81. The first request has timed out, so the catalog does not change before the longer window
+/// H-S81. The first request has timed out, so the catalog does not change before the longer period
 /// is sent.
 #[test]
 fn a_short_window_that_arrives_after_a_long_one_is_refused() {
@@ -463,6 +474,7 @@ fn restores_to_one_moment_leave_two_timelines() {
         world.switch(MAIN, MAIN, moment, None);
         assert_eq!(world.get().branches.len(), 2);
     }
+
     for number in 0..10 {
         world.switch(MAIN, MAIN, moment, Some(&format!("kept{number}")));
         assert_eq!(world.model[MAIN].lineage.len(), 2);

@@ -102,6 +102,7 @@ impl Usage {
                 cluster.unowned_bytes += stored.total_bytes;
             }
         }
+
         cluster
     }
 }
