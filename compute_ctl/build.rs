@@ -10,6 +10,7 @@ const SOURCE: &str = "module/slot_failover.rs";
 fn main() {
     println!("cargo::rerun-if-changed={SOURCE}");
     println!("cargo::rerun-if-env-changed=RUSTC_LINKER");
+
     let variable = |name: &str| env::var(name).unwrap_or_else(|_| panic!("cargo sets {name}"));
     let module = PathBuf::from(variable("OUT_DIR")).join("slot_failover.so");
     let mut command = Command::new(variable("RUSTC"));
@@ -25,6 +26,7 @@ fn main() {
             "-o",
         ])
         .arg(&module);
+
     // Without the C library the same file suits every Postgres, whatever this program itself is
     // linked with.
     for option in [
@@ -40,6 +42,7 @@ fn main() {
     if let Ok(linker) = env::var("RUSTC_LINKER") {
         command.args(["-C", &format!("linker={linker}")]);
     }
+
     let status = command.status();
     assert!(
         status.as_ref().is_ok_and(|status| status.success()),

@@ -1,7 +1,7 @@
 //! A module for stock Postgres 17 to 19: `LOAD` sets `failover` for the replication slot that the
 //! setting `varve.slot` names, also while it is in use.
 //!
-//! Postgres's own command, `ALTER_REPLICATION_SLOT`, can do that only while nobody uses the slot,
+//! Postgres's own command, `ALTER_REPLICATION_SLOT`, can do that only while the slot is not in use,
 //! and takes it away from its owner meanwhile. `src/slot_guard.rs` says why and when this is
 //! loaded. `build.rs` compiles this file, without any library, and `compute_ctl` contains the
 //! result.
@@ -15,12 +15,17 @@ use core::ffi::{c_char, c_int};
 
 unsafe extern "C" {
     // utils/guc.h
-    fn GetConfigOption(name: *const c_char, missing_ok: bool, restrict_privileged: bool) -> *const c_char;
+    fn GetConfigOption(
+        name: *const c_char,
+        missing_ok: bool,
+        restrict_privileged: bool,
+    ) -> *const c_char;
     // replication/slot.h
     fn SearchNamedReplicationSlot(name: *const c_char, need_lock: bool) -> *mut u8;
 }
 
-/// `Pg_magic_struct` (fmgr.h): what this was made for. Postgres refuses a module that does not fit.
+/// `Pg_magic_struct` (fmgr.h): the build of Postgres that this module was made for. Postgres
+/// refuses a module that does not fit.
 #[repr(C)]
 pub struct Magic {
     len: c_int,
@@ -36,7 +41,8 @@ pub struct Magic {
 
 const fn magic(major: c_int) -> Magic {
     Magic {
-        len: (if major < 18 { core::mem::offset_of!(Magic, names) } else { size_of::<Magic>() }) as c_int,
+        len: (if major < 18 { core::mem::offset_of!(Magic, names) } else { size_of::<Magic>() })
+            as c_int,
         version: major * 100,
         arguments_max: 100,
         index_keys_max: 32,
@@ -47,12 +53,12 @@ const fn magic(major: c_int) -> Magic {
     }
 }
 
-/// The majors whose slots are laid out as this module thinks.
+/// The majors whose slots are laid out as this module expects.
 static MAGIC: [Magic; 3] = [magic(17), magic(18), magic(19)];
 
 /// From a slot's name to its `failover`, in memory as on disk: bytes 16 and 194 of the file.
 const NAME_TO_FAILOVER: usize = 178;
-/// Where the name is in `ReplicationSlot`, behind a lock, flags, a process id and two transaction
+/// Where the name is in `ReplicationSlot`, after a lock, flags, a process id and two transaction
 /// ids. A lock takes one byte or four, which alignment makes the same. If the name is not there,
 /// nothing is changed. It is not searched for: the bytes of a process id could look like a short
 /// name.
@@ -61,8 +67,10 @@ const NAME_AT: usize = 24;
 #[unsafe(no_mangle)]
 pub extern "C" fn Pg_magic_func() -> *const Magic {
     // SAFETY: every Postgres has this setting, and its text has five digits or more.
-    let major = unsafe { GetConfigOption(c"server_version_num".as_ptr(), false, false).cast::<[u8; 2]>().read() };
-    // Any other major gets one that it refuses.
+    let major = unsafe {
+        GetConfigOption(c"server_version_num".as_ptr(), false, false).cast::<[u8; 2]>().read()
+    };
+    // Any other major gets the magic block of 17, and refuses it.
     match major {
         [b'1', b'9'] => &MAGIC[2],
         [b'1', b'8'] => &MAGIC[1],
@@ -71,7 +79,7 @@ pub extern "C" fn Pg_magic_func() -> *const Magic {
 }
 
 /// # Safety
-/// For Postgres to call, when it has loaded this.
+/// For Postgres to call, when it has loaded this module.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn _PG_init() {
     // SAFETY: both functions are Postgres's own and answer with null, or with memory that outlives
@@ -100,7 +108,7 @@ pub unsafe extern "C" fn _PG_init() {
 unsafe fn is_name(place: *const u8, name: *const u8) -> bool {
     let mut at = 0;
     loop {
-        // SAFETY: the caller's promise; nothing behind the first difference, or the end of the
+        // SAFETY: the caller's promise; nothing after the first difference, or the end of the
         // name, is read.
         let (found, wanted) = unsafe { (*place.add(at), *name.add(at)) };
         if found != wanted || wanted == 0 {

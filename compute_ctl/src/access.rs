@@ -17,7 +17,7 @@ use crate::parameters;
 pub const OWN_ROLE: &str = "varve_compute";
 
 /// Makes that role, in single-user mode: one statement a line. The first fails if the role exists.
-/// Then the second gives back what somebody took from it.
+/// In that case the second restores any attributes that were taken from it.
 pub const MAKE_OWN_ROLE: &str = "\
 CREATE ROLE varve_compute;
 ALTER ROLE varve_compute SUPERUSER LOGIN REPLICATION CONNECTION LIMIT -1;
@@ -42,7 +42,7 @@ impl Socket {
     }
 }
 
-/// Databases in which compute_ctl runs SQL. Any will do, and these exist unless somebody dropped
+/// Databases in which compute_ctl runs SQL. Any will do, and these exist unless a user dropped
 /// them.
 const DATABASES: [&str; 2] = ["postgres", "template1"];
 
@@ -57,8 +57,8 @@ const LOCKED_OUT: [&str; 3] = ["28000", "28P01", "42501"];
 /// `pg_hba.conf` and `pg_ident.conf`. `login` is the name of the system's user that runs
 /// compute_ctl, if that user has one.
 pub fn configuration(superuser: &str, login: Option<&str>) -> [(String, String); 2] {
-    // Nobody but root and Postgres's own user reaches the socket. If Postgres has no name for who
-    // connects there, that must do.
+    // Only root and Postgres's own user can reach the socket. If our user id has no name, peer
+    // authentication cannot work, and that protection has to suffice.
     let method = if login.is_some() { "peer map=varve" } else { "trust" };
     let hba = format!(
         "# Written anew at every start.\nlocal all \"{superuser}\",{OWN_ROLE} {method}\nlocal \
@@ -66,6 +66,7 @@ pub fn configuration(superuser: &str, login: Option<&str>) -> [(String, String);
          replication {OWN_ROLE} all reject\nlocal all all scram-sha-256\nlocal replication all \
          scram-sha-256\nhost all all all scram-sha-256\nhost replication all all scram-sha-256\n"
     );
+
     let ident = login
         .map(|login| format!("varve \"{login}\" \"{superuser}\"\nvarve \"{login}\" {OWN_ROLE}\n"));
     [("pg_hba.conf".into(), hba), ("pg_ident.conf".into(), ident.unwrap_or_default())]
@@ -104,12 +105,15 @@ pub async fn connect_for_sql(
     .await
 }
 
-/// Why the libraries that every session loads keep sessions from beginning; `None` if they do not,
-/// or if none begins without them either.
+/// The error with which the libraries that every session loads keep sessions from starting. `None`
+/// if sessions do start, or if they fail without those libraries too.
 pub async fn library_error(socket: &Socket, role: &str) -> Option<WireError> {
     let error = open_session(socket, role, "").await.err()?;
     // A library that crashes its session ends Postgres: then the second connection is not answered.
-    let is_refused_anyway = matches!(connect_for_sql(socket, role, "").await, Err(WireError::Server { code, .. }) if !code.starts_with(GOING_DOWN));
+    let is_refused_anyway = matches!(
+        connect_for_sql(socket, role, "").await,
+        Err(WireError::Server { code, .. }) if !code.starts_with(GOING_DOWN)
+    );
     if is_refused_anyway { None } else { Some(error) }
 }
 
@@ -151,8 +155,11 @@ async fn open_session(socket: &Socket, role: &str, options: &str) -> Result<Clie
         }
     }
 
-    // That a database was dropped says the least.
-    let is_dropped = |error: &WireError| matches!(error, WireError::Server { code, .. } if code == NO_SUCH_DATABASE);
+    // A dropped database is the least informative error, so any other is reported first.
+    let is_dropped = |error: &WireError| match error {
+        WireError::Server { code, .. } => code == NO_SUCH_DATABASE,
+        _ => false,
+    };
     Err(errors
         .into_iter()
         .min_by_key(is_dropped)
@@ -167,7 +174,7 @@ pub async fn find_role(socket: &Socket, superuser: &str) -> Result<Option<String
                 if client.query("SHOW is_superuser").await? == [[Some("on".to_owned())]] {
                     return Ok(Some(role.to_owned()));
                 }
-                // Somebody else has the name that the first superuser once had.
+                // Another role has the name that the first superuser once had.
                 tracing::info!("'{role}' is no superuser");
             }
             Err(WireError::Server { code, message }) if LOCKED_OUT.contains(&code.as_str()) => {
@@ -183,13 +190,14 @@ pub async fn find_role(socket: &Socket, superuser: &str) -> Result<Option<String
 mod tests {
     use super::*;
 
-    /// H-N5: whoever comes without our user id needs a password.
+    /// H-N5: a client without our user id needs a password.
     #[test]
     fn only_we_need_no_password() {
         let [(_, hba), (_, ident)] = configuration("postgres", Some("root"));
         let free = hba.lines().filter(|line| {
             !line.starts_with('#') && !line.ends_with("scram-sha-256") && !line.ends_with("reject")
         });
+
         assert!(
             free.clone().count() == 2
                 && free

@@ -17,7 +17,8 @@ pub struct Config {
     pub tenant_id: TenantId,
     /// Public key that tokens are checked with: 64 hexadecimal digits.
     pub auth_public_key: String,
-    /// File with the public keys that count in its place, one a line. Read anew for each token.
+    /// File with public keys, one a line, that replace `auth_public_key`. Read again for each
+    /// token.
     #[serde(default)]
     pub auth_keys_file: Option<PathBuf>,
     /// File with this safekeeper's own token, for requests to other safekeepers.
@@ -25,7 +26,7 @@ pub struct Config {
     /// Directory with all of its data. An empty one is formatted: that makes a new member, which
     /// has no vote in existing timelines.
     pub data_dir: PathBuf,
-    /// `host:port` where it takes and gives WAL: for proposers, pageservers and stock standbys.
+    /// `host:port` where it receives and serves WAL: for proposers, pageservers and stock standbys.
     pub listen_pg: String,
     /// `host:port` of the management API.
     pub listen_http: String,
@@ -54,7 +55,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// How it listens, and reaches other roles.
+    /// How the safekeeper listens, and reaches other roles.
     pub fn sockets(&self) -> Sockets {
         Sockets::new(self.socket_dir.clone())
     }

@@ -24,11 +24,11 @@ pub struct Context {
     pub free_bytes: fn(&Path) -> io::Result<u64>,
     /// What the write path counts.
     pub counters: WriteCounters,
-    /// Where committed WAL is that has left this disk.
+    /// Holds the committed WAL that has left this disk.
     pub archive: Option<Arc<WalArchive>>,
-    /// What needs somebody's attention.
+    /// What needs an operator's attention.
     pub problems: Problems,
-    /// Whether the object store has confirmed, since this process began, that the disk is in its
+    /// Whether the object store has confirmed, since this process started, that the disk is in its
     /// newest state.
     pub is_listed: Arc<AtomicBool>,
 }
@@ -57,10 +57,10 @@ impl Context {
     }
 }
 
-/// Prometheus's numbers that the write path keeps.
+/// The Prometheus metrics of the write path.
 #[derive(Clone, Debug)]
 pub struct WriteCounters {
-    /// Bytes of WAL written to this disk since the process began.
+    /// Bytes of WAL written to this disk since the process started.
     pub wal_bytes: IntCounter,
     /// Seconds that it took to make a group of writes durable.
     pub sync_seconds: Histogram,

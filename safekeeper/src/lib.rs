@@ -3,7 +3,7 @@
 //! # Where a commit becomes durable
 //! The compute's proposer sends the WAL of a commit to `listeners::proposer_session`, which gives
 //! it to [`Timeline::handle`]. There `timeline::durable_acceptor` writes it to a segment file and
-//! calls fdatasync, and only then returns the answer. Which answer that is, is decided by the
+//! calls fdatasync, and only then returns the answer. The answer is chosen by the
 //! `consensus` crate, which does no IO. The compute counts the commit when a majority of the
 //! safekeepers has answered.
 //!
@@ -62,11 +62,13 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let verifier = Verifier::from_hex(&config.auth_public_key, config.tenant_id)
         .context("auth_public_key is not a public key")?;
     let verifier = verifier.with_keys_file(config.auth_keys_file.clone());
+
     let pg = Listener::bind(&config.listen_pg, &config.sockets()).await?;
     let http = Listener::bind(&config.listen_http, &config.sockets()).await?;
     if let Some(url) = &config.object_store {
         bucket::format::check_if_reachable(url, &config.tenant_id.to_string()).await?;
     }
+
     let registration::Admitted { data_dir, registration, verdict } =
         registration::admit(&config).await?;
     let peers = Peers::new(&config)?;
@@ -75,7 +77,12 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     let timelines = Arc::new(
         tokio::task::spawn_blocking(move || Timelines::open(&config, data_dir, standing)).await??,
     );
-    tracing::info!(node_id = %timelines.member().node_id, incarnation = %timelines.member().incarnation, "ready");
+
+    tracing::info!(
+        node_id = %timelines.member().node_id,
+        incarnation = %timelines.member().incarnation,
+        "ready"
+    );
 
     let router = http::router(timelines.clone(), peers.clone(), verifier.clone());
     let mut management = tokio::spawn(wire::http_server::serve(http, router, shutdown.clone()));
@@ -97,6 +104,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
             shutdown.clone(),
         )));
     }
+
     let heartbeat =
         tokio::spawn(heartbeat::run(timelines.clone(), registration, verdict, shutdown.clone()));
     let mut wal_server = std::pin::pin!(wal_server::run(pg, timelines.clone(), verifier, shutdown));
@@ -104,7 +112,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
         () = wal_server.as_mut() => {}
         ended = heartbeat => {
             // An error says that another copy of this disk is in use: everything stops at once.
-            // Otherwise it has ended because of `shutdown`.
+            // Otherwise the heartbeat has ended because of `shutdown`.
             ended??;
             wal_server.await;
         }
@@ -114,6 +122,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     if tokio::time::timeout(CALL_TIMEOUT, &mut management).await.is_err() {
         management.abort();
     }
+
     tokio::task::spawn_blocking(move || timelines.go_idle()).await?;
     Ok(())
 }

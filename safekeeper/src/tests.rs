@@ -38,8 +38,8 @@ struct Cluster {
 }
 
 impl Drop for Cluster {
-    /// Stops the safekeepers before their directory is deleted. One that failed to write there
-    /// would end this process.
+    /// Stops the safekeepers before their directory is deleted. A safekeeper that failed to write
+    /// there would end this process.
     fn drop(&mut self) {
         self.nodes.iter().for_each(|node| node.shutdown.cancel());
         let tasks =
@@ -50,8 +50,13 @@ impl Drop for Cluster {
 
 fn new_timeline(term: Term, members: &[Value]) -> Value {
     json!({
-        "start_lsn": START, "prev_record_lsn": PREV, "system_id": 7, "pg_timeline_id": 1, "wal_segment_size": 1 << 24,
-        "configuration": { "generation": GENERATION, "members": members }, "term": term,
+        "start_lsn": START,
+        "prev_record_lsn": PREV,
+        "system_id": 7,
+        "pg_timeline_id": 1,
+        "wal_segment_size": 1 << 24,
+        "configuration": { "generation": GENERATION, "members": members },
+        "term": term,
     })
 }
 
@@ -63,7 +68,7 @@ impl Safekeeper {
     fn start(&mut self) {
         self.shutdown = CancellationToken::new();
         let run = run(self.config.clone(), self.shutdown.clone());
-        // If it ends by itself, the test's output says why.
+        // If the safekeeper ends by itself, the test's output says why.
         self.task = Some(tokio::spawn(async {
             run.await.inspect_err(|error| eprintln!("the safekeeper ends: {error:#}"))
         }));
@@ -107,6 +112,7 @@ impl Safekeeper {
         if let Some(body) = body {
             request = request.json(body);
         }
+
         let answer = request.send().await.unwrap();
         (answer.status().as_u16(), answer.json().await.unwrap())
     }
@@ -162,6 +168,7 @@ impl Cluster {
             issuer().issue("safekeeper", Scope::Storage, TENANT, None, 600),
         )
         .unwrap();
+
         let peers: Vec<Node> = (1..=count)
             .map(|node| Node {
                 node_id: NodeId(node),
@@ -171,6 +178,7 @@ impl Cluster {
             .collect();
         let safekeepers_file = dir.path().join("safekeepers.toml");
         std::fs::write(&safekeepers_file, Nodes::to_toml(&peers)).unwrap();
+
         let mut nodes = Vec::new();
         for peer in &peers {
             let config = Config {
@@ -198,6 +206,7 @@ impl Cluster {
             node.start();
             nodes.push(node);
         }
+
         let cluster = Cluster { dir, nodes };
         let members = cluster.members().await;
         for node in &cluster.nodes {
@@ -228,6 +237,7 @@ impl Proposer {
         let (reader, writer) =
             node.client(Scope::Compute).await.copy_both("START_PROPOSER").await.unwrap();
         let mut proposer = Proposer { reader, writer, term: Term(term) };
+
         assert!(matches!(
             proposer.receive().await,
             FromSafekeeper::Hello { wal_segment_size: 0x100_0000, .. }
@@ -252,6 +262,7 @@ impl Proposer {
             rest.chunks(WAL_PART_LEN_MAX)
                 .map(|part| ToSafekeeper::Part(Bytes::copy_from_slice(part))),
         );
+
         messages.iter().for_each(|message| self.writer.put(b'd', |out| message.encode(out)));
         self.writer.flush().await.unwrap();
         let FromSafekeeper::Reply(reply) = self.receive().await else { panic!("no reply") };
@@ -272,7 +283,8 @@ impl Proposer {
                 wal,
             )
             .await;
-        // While a large append arrives slowly, the answers are only signs of life.
+
+        // While a large append arrives slowly, the answers are only heartbeats.
         while flushed < to {
             let FromSafekeeper::Reply(Reply::Flushed { flush_lsn, .. }) = self.receive().await
             else {
@@ -310,6 +322,7 @@ fn records(lengths: &[usize]) -> (Vec<u8>, Lsn) {
 async fn promises_and_wal_survive_a_restart() {
     let mut cluster = Cluster::start(1).await;
     let (wal, end) = records(&[100, 20 << 20, 100]);
+
     let (mut proposer, state) = Proposer::connect(&cluster.nodes[0], 3).await;
     assert_eq!((state.term, state.flush_lsn), (Term(0), START));
     assert!(matches!(
@@ -318,9 +331,11 @@ async fn promises_and_wal_survive_a_restart() {
     ));
     assert_eq!(proposer.lead().await, START);
     assert_eq!(proposer.append(START, &wal, START).await, end);
+
     cluster.nodes[0].restart().await;
     let (mut late, state) = Proposer::connect(&cluster.nodes[0], 2).await;
     assert_eq!((state.term, state.flush_lsn, state.history.newest().term), (Term(3), end, Term(3)));
+
     let refused = late.ask(Request::Vote { generation: GENERATION, term: Term(3) }, &[]).await;
     assert_eq!(refused, Reply::Refused(Refusal::StaleTerm { term: Term(3) }));
 }
@@ -330,8 +345,10 @@ async fn promises_and_wal_survive_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_timeline_that_is_made_late_honours_the_terms_before_it() {
     let cluster = Cluster::start(1).await;
-    let (node, members) = (&cluster.nodes[0], cluster.members().await);
+    let node = &cluster.nodes[0];
+    let members = cluster.members().await;
     let late = TimelineId([9; 16]);
+
     assert_eq!(node.create_after(Term(5), late, &members).await.0, 200);
     assert_eq!(node.get(&format!("timelines/{late}")).await.1["term"], 5);
 }
@@ -341,10 +358,12 @@ async fn readers_get_committed_wal_only_and_from_the_segments_start() {
     // A member that is alone in its quorum would soon find that all its WAL is committed.
     let cluster = Cluster::start(2).await;
     let (wal, end) = records(&[100, 300_000, 100]);
+
     let (mut proposer, _) = Proposer::connect(&cluster.nodes[0], 1).await;
     proposer.lead().await;
     let committed = Lsn(end.0 - 200);
     proposer.append(START, &wal, committed).await;
+
     let mut client = cluster.nodes[0].client(Scope::Storage).await;
     let row = client.query("TIMELINE_STATUS").await.unwrap().remove(0);
     assert_eq!(
@@ -352,6 +371,7 @@ async fn readers_get_committed_wal_only_and_from_the_segments_start() {
         [Some(committed.to_string()), Some(end.to_string()), Some(START.to_string())]
     );
     assert!(client.query("START_REPLICATION 0/100000").await.is_err());
+
     let (mut reader, _writer) =
         client.copy_both("START_REPLICATION 0/1000000 TIMELINE 1").await.unwrap();
     let mut at = Lsn(0x100_0000);
@@ -364,20 +384,23 @@ async fn readers_get_committed_wal_only_and_from_the_segments_start() {
         at.0 += message.len() as u64;
         received.extend_from_slice(&message);
     }
+
     assert_eq!(at, committed);
     assert_eq!(received[START.segment_offset(1 << 24) as usize..], wal[..wal.len() - 200]);
-    // A stock receiver finds the first record behind the made-up beginning.
+
+    // A stock receiver finds the first record after the made-up beginning.
     let mut decoder = StreamDecoder::from_page(Lsn(START.0 - START.0 % 8192), 1 << 24);
     decoder
         .feed(decoder.position(), &received[decoder.position().segment_offset(1 << 24) as usize..])
         .unwrap();
     assert_eq!(decoder.next().unwrap().unwrap().start, START);
 
-    // A new leader ends the copy for who asked about terms.
+    // A new leader ends the stream of a reader that has asked for the terms.
     let (mut next, _) = Proposer::connect(&cluster.nodes[0], 2).await;
     let history = History::new(START).succeeded_by(Term(1), START).succeeded_by(Term(2), end);
     next.flushed(Request::Elected { generation: GENERATION, term: Term(2), history }, &[]).await;
     assert_eq!(reader.next().await.unwrap(), None);
+
     // And the old leader hears of it without asking.
     assert_eq!(
         proposer.receive().await,
@@ -390,11 +413,13 @@ async fn readers_get_committed_wal_only_and_from_the_segments_start() {
 async fn the_last_commits_of_a_killed_compute_become_known() {
     let cluster = Cluster::start(3).await;
     let (wal, end) = records(&[100]);
+
     for node in &cluster.nodes[..2] {
         let (mut proposer, _) = Proposer::connect(node, 1).await;
         proposer.lead().await;
         proposer.append(START, &wal, START).await;
     }
+
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     for node in &cluster.nodes[..2] {
         while node.timeline().await["commit_lsn"] != json!(end) {
@@ -403,6 +428,7 @@ async fn the_last_commits_of_a_killed_compute_become_known() {
         }
     }
     assert_eq!(cluster.nodes[2].timeline().await["commit_lsn"], json!(START));
+
     let found = cluster.nodes[0]
         .get(&format!("timelines/{TIMELINE}/boundary?lsn={}", Lsn(end.0 - 1)))
         .await;
@@ -448,6 +474,7 @@ async fn a_deleted_timeline_stays_deleted() {
     let node = &mut cluster.nodes[0];
     let (mut proposer, _) = Proposer::connect(node, 1).await;
     proposer.lead().await;
+
     for _ in 0..2 {
         assert_eq!(
             node.call(reqwest::Method::DELETE, &format!("timelines/{TIMELINE}"), None).await.0,
@@ -455,32 +482,41 @@ async fn a_deleted_timeline_stays_deleted() {
         );
     }
     assert_eq!(node.create(&members).await.1["code"], "timeline_deleted");
+
     node.restart().await;
     assert_eq!(node.create(&members).await.1["code"], "timeline_deleted");
 }
 
-/// After the loss of a quorum a member that is left is asked first, unless others can make a newer
-/// log.
+/// After the loss of a quorum, a surviving member is asked first, unless the others can rebuild a
+/// newer log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivor_says_what_it_has_and_that_it_is_too_little() {
     let cluster = Cluster::start(1).await;
-    let (node, members) = (&cluster.nodes[0], cluster.members().await);
+    let node = &cluster.nodes[0];
+    let members = cluster.members().await;
     let path = format!("timelines/{TIMELINE}/recovery");
     let recover = async |lsn: Lsn| {
         let applied = json!({ "lsn": lsn, "prev_record_lsn": PREV, "term": 0 });
         let body = json!({ "timeline": new_timeline(Term(0), &members), "applied": applied });
         node.call(reqwest::Method::PUT, &path, Some(&body)).await.0
     };
+
     assert_eq!(node.get(&path).await, (200, json!([0, START])));
     assert_eq!(recover(START).await, 200);
     assert_eq!(recover(Lsn(START.0 + 8)).await, 409);
-    // Then it must not go on with what it has.
+
+    // A survivor that has too little must not join the new quorum with its own log.
     let join = async |lsn: Lsn| {
         let applied = json!({ "lsn": lsn, "prev_record_lsn": PREV, "term": 0 });
-        let body = json!({ "configuration": { "generation": 2, "members": members }, "term": 0, "applied": applied });
+        let body = json!({
+            "configuration": { "generation": 2, "members": members },
+            "term": 0,
+            "applied": applied,
+        });
         node.call(reqwest::Method::PUT, &format!("timelines/{TIMELINE}/membership"), Some(&body))
             .await
     };
+
     let (status, refused) = join(Lsn(START.0 + 8)).await;
     assert_eq!((status, &refused["code"]), (404, &json!("wal_behind")));
     let (status, state) = join(START).await;
@@ -502,6 +538,7 @@ async fn read_all(node: &Safekeeper, end: Lsn) -> Vec<u8> {
     let client = node.client(Scope::Storage).await;
     let (mut reader, _writer) =
         client.copy_both("START_REPLICATION 0/1000000 TIMELINE 1").await.unwrap();
+
     let mut wal = Vec::new();
     while 0x100_0000 + (wal.len() as u64) < end.0 {
         let mut message = reader.next().await.unwrap().unwrap();
@@ -519,11 +556,13 @@ async fn read_all(node: &Safekeeper, end: Lsn) -> Vec<u8> {
 async fn a_new_disk_joins_with_what_is_committed() {
     let mut cluster = Cluster::start(3).await;
     let (wal, end) = records(&[100, 20 << 20]);
+
     for node in &cluster.nodes[..2] {
         let (mut proposer, _) = Proposer::connect(node, 1).await;
         proposer.lead().await;
         proposer.append(START, &wal, START).await;
     }
+
     let old = cluster.members().await;
     let node = &mut cluster.nodes[2];
     node.stop().await;
@@ -542,6 +581,7 @@ async fn a_new_disk_joins_with_what_is_committed() {
         (404, &json!("timeline_not_found")),
         "nobody said whom to copy from"
     );
+
     for node in &cluster.nodes {
         let body = json!({ "configuration": joint, "term": 1, "donor": 1 });
         let (status, state) = node.call(reqwest::Method::PUT, &path, Some(&body)).await;
@@ -552,12 +592,14 @@ async fn a_new_disk_joins_with_what_is_committed() {
         );
     }
     assert!(read_all(&cluster.nodes[2], end).await == wal);
+
     let settled = json!({ "configuration": { "generation": 3, "members": new }, "term": 7 });
     let (_, state) = cluster.nodes[2].call(reqwest::Method::PUT, &path, Some(&settled)).await;
     assert_eq!((&state["generation"], &state["term"]), (&json!(3), &json!(7)));
     cluster.nodes[2].restart().await;
     assert_eq!(cluster.nodes[2].timeline().await["generation"], json!(3));
-    // Who is no member any more gives up its copy, and could join again.
+
+    // A safekeeper that is no member any more removes its copy, and could join again.
     for _ in 0..2 {
         assert_eq!(cluster.nodes[0].call(reqwest::Method::DELETE, &path, None).await.0, 200);
     }
@@ -576,6 +618,7 @@ async fn a_full_disk_takes_wal_again_once_there_is_room() {
             .as_str()
             .is_some_and(|reason| reason.contains("make room"))
     );
+
     let (wal, end) = records(&[100, 3 << 20]);
     let (mut proposer, _) = Proposer::connect(node, 1).await;
     proposer.lead().await;
@@ -587,6 +630,7 @@ async fn a_full_disk_takes_wal_again_once_there_is_room() {
         commit_lsn: START,
     };
     assert_eq!(proposer.ask(append(), &wal).await, Reply::Refused(Refusal::DiskFull));
+
     node.config.disk_reserve_bytes = 0;
     node.restart().await;
     let (mut proposer, _) = Proposer::connect(node, 1).await;

@@ -2,12 +2,12 @@
 //! ones.
 //!
 //! The list and the data directory change together, under a lock for each timeline. A deleted
-//! timeline is stopped first, so that whoever still holds it gets an error instead of writing into
-//! files that are about to go.
+//! timeline is stopped first, so that a task that still holds it gets an error instead of writing
+//! into files that are about to go.
 //!
-//! A timeline that nobody holds and that has no work left *sleeps*: only what the API says of it
-//! stays in memory, and jobs do not see it. [`Timelines::get`] wakes it. Nothing on the disk says
-//! who sleeps: a start looks at each control file and at the end of each log.
+//! A timeline that no task holds and that has no work left *sleeps*: only the state that the API
+//! reports stays in memory, and jobs do not see it. [`Timelines::get`] wakes it. The disk does not
+//! record which timelines sleep: a start checks each control file and the end of each log.
 
 mod tombstones;
 
@@ -45,9 +45,9 @@ const CHANGE_LOCKS: usize = 64;
 enum Entry {
     /// In use.
     Open(Arc<Timeline>),
-    /// Closed until somebody asks for it, in this state.
+    /// Closed in this state, until the next request for it.
     Asleep(Box<TimelineState>),
-    /// Its files are damaged or lost, for the reason in the text. It has no vote until somebody
+    /// Its files are damaged or lost, for the reason in the text. It has no vote until an operator
     /// repairs or replaces this member.
     Quarantined(String),
     /// Deleted for ever.
@@ -101,8 +101,8 @@ impl Entries {
 pub struct Timelines {
     /// What they share.
     pub context: Context,
-    /// Held while files of a timeline are copied or put together that is not in use yet. One at a
-    /// time is enough.
+    /// Held while the files of a timeline that is not in use yet are copied or put together. One
+    /// such job at a time is enough.
     pub copying: tokio::sync::Mutex<()>,
     data_dir: DataDir,
     entries: RwLock<Entries>,
@@ -111,7 +111,7 @@ pub struct Timelines {
     /// See [`Timelines::stop_all`].
     is_stopped: AtomicBool,
     /// One of them is held while a timeline is created, woken or deleted, always the same one for
-    /// the same timeline. Others need not wait for its fsyncs.
+    /// the same timeline. Other timelines need not wait for its fsyncs.
     change_locks: [Mutex<()>; CHANGE_LOCKS],
 }
 
@@ -135,6 +135,7 @@ impl Timelines {
             .map(|url| Arc::new(WalArchive::new(url, config.tenant_id)));
         let context = Context::new(data_dir.member, config.disk_reserve_bytes, archive)?;
         context.is_listed.store(standing > Standing::Unknown, Ordering::Release);
+
         let found = Mutex::new(data_dir.timelines()?.into_iter());
         let next = || found.lock().next();
         let open_some = || {
@@ -142,6 +143,7 @@ impl Timelines {
                 .map(|(id, found)| (id, Entry::open(id, found, &data_dir, &context)));
             entries.collect::<Vec<_>>()
         };
+
         let mut entries = Entries::default();
         std::thread::scope(|scope| {
             let threads = [(); OPENING_THREADS].map(|()| scope.spawn(open_some));
@@ -150,6 +152,7 @@ impl Timelines {
             });
             opened.for_each(|(id, entry)| entries.set(id, entry));
         });
+
         Ok(Timelines {
             context,
             copying: tokio::sync::Mutex::new(()),
@@ -166,14 +169,15 @@ impl Timelines {
         self.context.member
     }
 
-    /// Space left on the data directory's disk; zero if nobody can tell.
+    /// Space left on the data directory's disk; zero if it cannot be determined.
     pub fn disk_free_bytes(&self) -> u64 {
         disk::free_bytes(self.data_dir.path()).unwrap_or_default()
     }
 
     /// How many timelines can be used, and those that cannot.
     pub fn census(&self) -> (usize, Vec<Quarantined>) {
-        let (mut usable, mut quarantined) = (0, Vec::new());
+        let mut usable = 0;
+        let mut quarantined = Vec::new();
         for (id, entry) in &self.entries.read().all {
             match entry {
                 Entry::Open(_) | Entry::Asleep(_) => usable += 1,
@@ -186,14 +190,14 @@ impl Timelines {
         (usable, quarantined)
     }
 
-    /// How all timelines stand that can be used. Wakes none.
+    /// The states of all usable timelines. Wakes none.
     pub fn states(&self) -> Vec<TimelineState> {
         let entries: Vec<Entry> = self.entries.read().all.values().cloned().collect();
         let free_bytes = self.disk_free_bytes();
         entries.into_iter().filter_map(|entry| self.state_of(entry, free_bytes)).collect()
     }
 
-    /// How a timeline stands. Does not wake it.
+    /// A timeline's state. Does not wake it.
     pub fn state(&self, id: TimelineId) -> Result<TimelineState, ApiError> {
         let state = self.entry(id).and_then(|entry| self.state_of(entry, self.disk_free_bytes()));
         state.map_or_else(|| Ok(self.get(id)?.state()), Ok)
@@ -224,8 +228,8 @@ impl Timelines {
         open.filter(|timeline| is_wanted(timeline)).cloned().collect()
     }
 
-    /// Closes the timelines that nobody holds, that have no work left, and that nobody has asked
-    /// for in the time `unused`. Blocks on the disk.
+    /// Closes the timelines that no task holds, that have no work left, and that have not been
+    /// requested for the time `unused`. Blocks on the disk.
     pub fn put_to_sleep(&self, unused: Duration) {
         // One reference is the list's, one is ours. Others can get one only from the list, under
         // its lock.
@@ -238,8 +242,9 @@ impl Timelines {
             let published = timeline.published();
             timeline.go_idle();
             let state = timeline.state();
+
             let mut entries = self.entries.write();
-            // One that has left the list was stopped before, and is not free.
+            // A timeline that has left the list was stopped before, and is not free.
             if is_free(&timeline) && timeline.published() == published {
                 entries.set(timeline.id, Entry::Asleep(Box::new(state)));
             }
@@ -256,6 +261,7 @@ impl Timelines {
                 ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::UnexpectedEof
             )
         };
+
         let reason =
             match Timeline::reopen(id, &self.timeline_dir(id), &self.context, state.standing) {
                 Ok(timeline) if timeline.state().report() == state.report() => {
@@ -270,6 +276,7 @@ impl Timelines {
                     ));
                 }
             };
+
         tracing::error!(timeline = %id, "quarantined: {reason}");
         Ok(Entry::Quarantined(reason))
     }
@@ -281,6 +288,7 @@ impl Timelines {
             Some(Entry::Open(timeline)) => timeline,
             _ => self.get_locked(id, &self.lock_for_change(id))?,
         };
+
         if self.is_stopped.load(Ordering::SeqCst) {
             timeline.stop();
         }
@@ -299,6 +307,7 @@ impl Timelines {
             self.set_entry(id, woken.clone());
             entry = Some(woken);
         }
+
         match entry {
             Some(Entry::Open(timeline)) => Ok(timeline),
             Some(Entry::Asleep(_)) => unreachable!("it has just been woken"),
@@ -338,8 +347,8 @@ impl Timelines {
         self.change_locks[usize::from(id.0[15]) % CHANGE_LOCKS].lock()
     }
 
-    /// Refuses a quorum from before this disk left it: whoever names it has read an old catalog
-    /// (hazard H-N17).
+    /// Refuses a quorum from before this disk left it: a caller that names it has read an old
+    /// catalog (hazard H-N17).
     pub fn refuse_old_quorum(
         &self,
         id: TimelineId,
@@ -374,9 +383,10 @@ impl Timelines {
             return Err(ApiError::conflict("not_a_member", message));
         }
         self.refuse_old_quorum(id, &control.configuration)?;
+
         match self.get_locked(id, &lock) {
-            // Its quorum may have changed since, or be about to. That is the business of another
-            // request: see `jobs::membership`.
+            // Its quorum may have changed since, or be about to. Another request handles that: see
+            // `jobs::membership`.
             Ok(timeline) if has_same_beginning(&timeline.identity, &control.identity) => {
                 return Ok(timeline);
             }
@@ -389,6 +399,7 @@ impl Timelines {
             Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
             Err(_) => {}
         }
+
         let created =
             Timeline::create(&self.timeline_dir(id), &control).and_then(|()| self.adopt(id));
         let timeline = created
@@ -440,6 +451,7 @@ impl Timelines {
             .map_err(|error| ApiError::internal(format!("cannot delete timeline {id}: {error}")))?;
         drop(lock);
         tracing::info!(timeline = %id, "deleted");
+
         let Some(archive) = &self.context.archive else { return Ok(()) };
         let deleted = archive.delete(id);
         deleted.map_err(|error| {
@@ -450,7 +462,7 @@ impl Timelines {
         })
     }
 
-    /// Gives up this member's copy of a timeline, because the quorum goes on without it. The
+    /// Removes this member's copy of a timeline, because the quorum goes on without it. The
     /// archive and the other members keep theirs. Repeating it changes nothing. Blocks on the disk.
     pub fn retire(&self, id: TimelineId) -> Result<(), ApiError> {
         let _lock = self.lock_for_change(id);
@@ -464,25 +476,28 @@ impl Timelines {
                 .map(|control| control.configuration.generation)
                 .unwrap_or_default(),
         };
+
         self.stop(id);
         let retired = self.data_dir.retire(id, generation);
         retired.map_err(|error| {
             ApiError::internal(format!("cannot remove the copy of timeline {id}: {error}"))
         })?;
         self.set_entry(id, Entry::Retired(generation));
+
         self.context.archive.iter().for_each(|archive| archive.clear_cache());
         tracing::info!(timeline = %id, "retired");
         Ok(())
     }
 
-    /// Comes before the files are removed: nobody may write into a directory that is half gone.
+    /// Stops a timeline before its files are removed, so that nothing writes into a directory that
+    /// is half gone.
     fn stop(&self, id: TimelineId) {
         if let Some(Entry::Open(timeline)) = self.entry(id) {
             timeline.stop();
         }
     }
 
-    /// Lets no timeline take anything from now on, also none that is woken later.
+    /// Makes every timeline refuse requests from now on, including those that are woken later.
     pub fn stop_all(&self) {
         self.is_stopped.store(true, Ordering::SeqCst);
         self.open_timelines(|_| true).iter().for_each(|timeline| timeline.stop());
@@ -503,8 +518,8 @@ fn has_same_beginning(ours: &Identity, asked: &Identity) -> bool {
     *ours == Identity { ancestors: ours.ancestors.clone(), ..asked.clone() }
 }
 
-/// Does work that blocks on the disk in a thread that may block. It is carried through even if
-/// nobody waits for the result any more.
+/// Runs work that blocks on the disk in a thread that may block. The work runs to completion even
+/// if the returned future is dropped.
 pub async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {

@@ -21,6 +21,7 @@ pub fn find(files: &[(String, String)]) -> Vec<String> {
     let names: BTreeSet<&str> = sources.iter().map(|(name, _)| name.as_str()).collect();
     let exports: BTreeMap<&str, Vec<Vec<String>>> =
         sources.iter().map(|(name, text)| (name.as_str(), re_exports(text))).collect();
+
     let mut modules = Modules::new();
     for (name, text) in &sources {
         let used =
@@ -28,10 +29,11 @@ pub fn find(files: &[(String, String)]) -> Vec<String> {
         let foreign = used.filter(|other| !is_inside(name, other));
         modules.entry(name.clone()).or_default().extend(foreign);
     }
+
     let mut circles: Vec<String> = Vec::new();
     let mut seen = BTreeSet::new();
     for name in modules.keys() {
-        if let Some(circle) = way_back(&modules, name)
+        if let Some(circle) = shortest_circle(&modules, name)
             .filter(|circle| !circle.iter().any(|module| seen.contains(module)))
         {
             circles.push(circle.join(" -> "));
@@ -57,7 +59,7 @@ fn is_inside(module: &str, other: &str) -> bool {
         || module.strip_prefix(other).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
-/// What a file gives on from its own modules, as paths below it: `pub use config::Config` is
+/// What a file re-exports from its own modules, as paths below it: `pub use config::Config` is
 /// `["config", "Config"]`.
 fn re_exports(text: &str) -> Vec<Vec<String>> {
     let uses = text.lines().filter_map(|line| {
@@ -74,6 +76,7 @@ fn used_paths(module: &str, text: &str) -> Vec<Vec<String>> {
         .fold(String::new(), |code, line| code + line + "\n");
     let parent: Vec<String> =
         module.split("::").filter(|part| !part.is_empty()).map(str::to_owned).collect();
+
     let mut found = Vec::new();
     for (start, base) in
         [("crate::", &[][..]), ("super::", &parent[..parent.len().saturating_sub(1)])]
@@ -111,18 +114,20 @@ fn paths(text: &str) -> (Vec<Vec<String>>, &str) {
             }
         }
     }
+
     let end =
         text.find(|letter: char| !letter.is_alphanumeric() && letter != '_').unwrap_or(text.len());
     let (word, rest) = text.split_at(end);
     if word.is_empty() {
         return (vec![vec![]], rest);
     }
+
     let (below, rest) = rest.strip_prefix("::").map_or((vec![vec![]], rest), paths);
     (below.into_iter().map(|path| [vec![word.to_owned()], path].concat()).collect(), rest)
 }
 
-/// The file that has what `path` names: the longest beginning that is a module, or where that
-/// module has the next name from.
+/// The module that defines what `path` names: the longest prefix of `path` that is a module, or the
+/// module from which that one re-exports the next name.
 fn owner(
     path: &[String],
     names: &BTreeSet<&str>,
@@ -131,34 +136,37 @@ fn owner(
     let len =
         (0..=path.len()).rev().find(|len| names.contains(path[..*len].join("::").as_str()))?;
     let module = path[..len].join("::");
+
     let name = path.get(len);
     let export = exports
         .get(module.as_str())?
         .iter()
         .find(|export| export.len() > 1 && export.last() == name);
     let Some(export) = export else { return Some(module) };
+
     let below = [&path[..len], &export[..export.len() - 1]].concat().join("::");
     Some(if names.contains(below.as_str()) { below } else { module })
 }
 
-/// The shortest way from `start` over other modules back to it.
-fn way_back(modules: &Modules, start: &str) -> Option<Vec<String>> {
-    let mut ways = vec![vec![start.to_owned()]];
+/// The shortest route from `start` through other modules back to `start`, by breadth-first search.
+fn shortest_circle(modules: &Modules, start: &str) -> Option<Vec<String>> {
+    let mut routes = vec![vec![start.to_owned()]];
     let mut seen = BTreeSet::new();
-    while !ways.is_empty() {
+
+    while !routes.is_empty() {
         let mut longer = Vec::new();
-        for way in ways {
-            for next in way.last().and_then(|last| modules.get(last)).into_iter().flatten() {
-                let way = [&way[..], std::slice::from_ref(next)].concat();
+        for route in routes {
+            for next in route.last().and_then(|last| modules.get(last)).into_iter().flatten() {
+                let route = [&route[..], std::slice::from_ref(next)].concat();
                 if next == start {
-                    return Some(way);
+                    return Some(route);
                 }
                 if seen.insert(next.clone()) {
-                    longer.push(way);
+                    longer.push(route);
                 }
             }
         }
-        ways = longer;
+        routes = longer;
     }
     None
 }
@@ -186,6 +194,7 @@ mod tests {
             ("c.rs", "use super::a::{Y, Z};"),
         ]);
         assert_eq!(found, ["a -> c -> a"]);
+
         let by_export =
             circles(&[root, ("a.rs", "use crate::Thing;"), ("c.rs", "use crate::a::Y;")]);
         assert_eq!(by_export, ["a -> c -> a"]);

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::bail;
 use serde_json::Value;
 
-/// Crates without IO, clock or chance. They may use each other and the libraries below, nothing
+/// Crates without IO, clock or randomness. They may use each other and the libraries below, nothing
 /// else.
 const CORE: &[&str] = &["types", "pgformat", "redo", "consensus", "pagefs", "keyspace"];
 /// Libraries that only compute.
@@ -21,6 +21,7 @@ pub fn check(root: &Path) -> anyhow::Result<()> {
         .current_dir(root)
         .output()?;
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
+
     let mut broken = Vec::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let name = package["name"].as_str().unwrap_or_default();
@@ -43,6 +44,7 @@ pub fn check(root: &Path) -> anyhow::Result<()> {
             }
         }
     }
+
     if !broken.is_empty() {
         bail!("dependencies in the wrong direction:\n{}", broken.join("\n"));
     }

@@ -44,7 +44,7 @@ enum Task {
     /// Compare with stock Postgres and with the machine's limits; takes some minutes and wants a
     /// quiet machine.
     Bench {
-        /// Only these parts, which `-- --help` lists; `--tiny` for a glance.
+        /// Only these parts, which `-- --help` lists; `--tiny` for a quick run.
         #[arg(allow_hyphen_values = true)]
         parts: Vec<String>,
     },
@@ -85,6 +85,7 @@ fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     if !status.with_context(|| format!("cannot run {program}"))?.success() {
         bail!("'{program} {}' failed", arguments.join(" "));
     }
+
     Ok(())
 }
 
@@ -92,6 +93,7 @@ fn ci() -> anyhow::Result<()> {
     tidy::check(&root())?;
     tidy::check_scripts(&root())?;
     deps::check(&root())?;
+
     run("cargo", &["fmt", "--all", "--check"])?;
     run("cargo", &["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"])?;
     let documentation = ["doc", "--workspace", "--no-deps", "--document-private-items", "--locked"];
@@ -103,6 +105,7 @@ fn ci() -> anyhow::Result<()> {
         ]
         .concat(),
     )?;
+
     // The end-to-end tests start the varve program. Built together with the tests: alone it would
     // be built from other features of its libraries, which takes as long again.
     run("cargo", &["build", "--workspace", "--all-targets", "--locked"])?;
@@ -110,7 +113,8 @@ fn ci() -> anyhow::Result<()> {
 
     let [own, other, distribution] = POSTGRES_VARIABLES
         .map(|name| std::env::var(name).with_context(|| format!("{name} is not set: run ./test")));
-    let (own, distribution) = (own?, distribution?);
+    let own = own?;
+    let distribution = distribution?;
     run_profile("other-major", &other?, &own)?;
     if !distribution.is_empty() {
         run_profile("distribution", &distribution, &own)?;
@@ -148,7 +152,7 @@ fn run_profile(profile: &str, postgres: &str, other: &str) -> anyhow::Result<()>
     )
 }
 
-/// Runs all of redo's judge on `postgres`: a major that is built from its source, or an
+/// Runs all tests of the redo verifier on `postgres`: a major that is built from its source, or an
 /// installation's directory.
 fn verify_major(postgres: &str) -> anyhow::Result<()> {
     let mut dir = postgres.to_owned();
@@ -162,6 +166,7 @@ fn verify_major(postgres: &str) -> anyhow::Result<()> {
         );
         dir = String::from_utf8(built.stdout)?.trim_end().to_owned();
     }
+
     let test = [
         "cargo",
         "test",

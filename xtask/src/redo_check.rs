@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use redo::verify::{Verifier, segment_start};
 
-/// What to judge.
+/// What to verify.
 #[derive(clap::Args)]
 pub struct Args {
     /// Directory with WAL segments, for example `pg_wal` of a stopped server.
@@ -37,12 +37,14 @@ fn verify(dir: &Path) -> anyhow::Result<Verifier> {
         names.extend(entry?.file_name().into_string());
     }
     names.sort();
+
     let mut verifier = None;
     for name in names {
         let path = dir.join(&name);
         if name.len() != 24 || !path.is_file() {
             continue;
         }
+
         let content =
             std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let Some((start, size)) = segment_start(&name, &content) else { break };
@@ -51,5 +53,6 @@ fn verify(dir: &Path) -> anyhow::Result<Verifier> {
             break;
         }
     }
+
     verifier.with_context(|| format!("no WAL segments in {}", dir.display()))
 }

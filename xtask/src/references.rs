@@ -1,5 +1,5 @@
 //! Finds references that lead nowhere: links and paths in documents and comments, and hazards that
-//! nobody explains.
+//! are not explained.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +18,12 @@ pub fn find_broken(files: &Files, exists: impl Fn(&str) -> bool) -> Vec<String> 
                 Some(format!("{file}: {link}: {}", wrong_link(files, file, link, &exists)?))
             }));
         }
+
         let missing = quoted(text)
             .filter(|path| is_path(path, &exists) && !exists(path.trim_end_matches('/')));
         broken.extend(missing.map(|path| format!("{file}: there is no {path}")));
     }
+
     broken.extend(wrong_hazards(files));
     broken
 }
@@ -44,11 +46,13 @@ fn wrong_link(
     if link.contains("://") || link.starts_with("mailto:") {
         return None;
     }
+
     let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
     let target = if path.is_empty() { file.to_owned() } else { resolve(file, path) };
     if !exists(&target) {
         return Some(format!("there is no {target}"));
     }
+
     let (_, text) = files.iter().find(|(other, _)| *other == target)?;
     let is_there = anchor.is_empty()
         || text.contains(&format!("id=\"{anchor}\""))
@@ -70,8 +74,8 @@ fn resolve(file: &str, path: &str) -> String {
     parts.join("/")
 }
 
-/// How readers of Markdown name a heading: in small letters, with hyphens for blanks, without
-/// punctuation.
+/// The anchor that Markdown renderers give a heading: in lower case, with hyphens for blanks,
+/// without punctuation.
 fn heading_anchor(line: &str) -> String {
     let text = line.trim_start_matches('#').trim().to_lowercase();
     let kept = text.chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
@@ -94,7 +98,7 @@ fn is_path(text: &str, exists: &impl Fn(&str) -> bool) -> bool {
 }
 
 /// Hazards that are cited and not explained, or explained and not cited; and tests that the
-/// explanations name and nobody has.
+/// explanations name but that do not exist.
 fn wrong_hazards(files: &Files) -> Vec<String> {
     let Some((_, page)) = files.iter().find(|(file, _)| file == HAZARDS) else {
         return vec![format!("there is no {HAZARDS}")];
@@ -105,6 +109,7 @@ fn wrong_hazards(files: &Files) -> Vec<String> {
         .filter_map(|rest| Some(rest.split_once('"')?.0.to_uppercase()))
         .collect();
     let others = || files.iter().filter(|(file, _)| file != HAZARDS);
+
     let mut broken = Vec::new();
     let mut cited = BTreeSet::new();
     for (file, text) in others() {
@@ -116,6 +121,7 @@ fn wrong_hazards(files: &Files) -> Vec<String> {
         }
     }
     broken.extend(explained.difference(&cited).map(|id| format!("{HAZARDS}: nothing cites {id}")));
+
     let paragraphs =
         page.split("*Test:*").skip(1).map(|rest| rest.split("\n\n").next().unwrap_or(rest));
     let tests = paragraphs.flat_map(quoted).filter(|name| {
@@ -174,6 +180,7 @@ mod tests {
             "a/x.rs",
             "//! Hazard H-D3, see `a/x.rs` and `b/c`, not `pg_wal/x`.\nfn it_is_good() {}",
         );
+
         assert!(
             broken(&[
                 PAGE,
@@ -185,6 +192,7 @@ mod tests {
             ])
             .is_empty()
         );
+
         let found = broken(&[
             PAGE,
             code,

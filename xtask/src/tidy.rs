@@ -13,18 +13,20 @@ const PRODUCTION_LINES_MAX: usize = 1000;
 /// Inline tests longer than this go into a file of their own.
 const INLINE_TEST_LINES_MAX: usize = 300;
 
-/// Fails with every place that breaks a rule.
+/// Fails with every breach of a rule.
 pub fn check(root: &Path) -> anyhow::Result<()> {
     let files = files_matching(root, &["*.rs"])?;
     let mut broken: Vec<String> =
         files.iter().flat_map(|(file, text)| check_file(file, text)).collect();
     broken.extend(check_circles(&files));
+
     let documents = files_matching(root, &["*.md"])?;
     // What a build or `./run` has left is no part of the project, and must not change the outcome.
     let exists = |path: &str| {
         !path.starts_with("target/") && !path.starts_with(".varve/") && root.join(path).exists()
     };
     broken.extend(references::find_broken(&[&files[..], &documents].concat(), exists));
+
     if !broken.is_empty() {
         bail!("{}", broken.join("\n"));
     }
@@ -70,11 +72,13 @@ pub fn check_scripts(root: &Path) -> anyhow::Result<()> {
         .current_dir(root)
         .output()?;
     let files = String::from_utf8(output.stdout)?;
+
     let status = Command::new("shellcheck")
         .args(files.lines())
         .current_dir(root)
         .status()
         .context("install shellcheck, as ./test does")?;
+
     if !status.success() {
         bail!("shellcheck has found something");
     }
@@ -90,6 +94,7 @@ fn check_file(file: &str, text: &str) -> Vec<String> {
             "{file}:1: say at the top (//!) what the file does and what it does not know"
         ));
     }
+
     let lines = text.lines().count();
     let production = text.lines().position(|line| line == "#[cfg(test)]").unwrap_or(lines);
     if production > PRODUCTION_LINES_MAX {
@@ -104,6 +109,7 @@ fn check_file(file: &str, text: &str) -> Vec<String> {
             lines - production
         ));
     }
+
     for (index, line) in text.lines().enumerate() {
         let leftover =
             ["FIXME", "XXX"].into_iter().find(|word| line.contains(&format!("// {word}")));

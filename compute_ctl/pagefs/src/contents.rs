@@ -18,8 +18,8 @@ use crate::ranges::RangeSet;
 
 const BLOCK: u64 = BLOCK_SIZE as u64;
 
-/// Bytes that must be read in order before reading ahead begins: a few pages in a row are still
-/// chance.
+/// Bytes that must be read in order before reading ahead begins: a few pages in a row may be a
+/// coincidence.
 const RUN_MIN: u64 = 64 << 10;
 /// Reading ahead goes as far ahead as has been read in order, within these bounds. 16 MiB hide 2 ms
 /// of latency at 1 GB/s with room to spare.
@@ -35,7 +35,8 @@ const DISORDER_MAX: u64 = 4 << 20;
 pub enum Plan {
     /// Nothing.
     Local,
-    /// Somebody else is fetching what is missing: plan again when something has arrived or failed.
+    /// Another request is fetching what is missing: plan again when something has arrived or
+    /// failed.
     Wait,
     /// These blocks must be fetched. From now on they count as being fetched: [`Contents::arrived`]
     /// or [`Contents::give_up`] must follow.
@@ -72,7 +73,7 @@ impl Contents {
         Contents { size, remote, ..Contents::default() }
     }
 
-    /// A file of `size` bytes that another mount has given up. All of it is local, but for the
+    /// A file of `size` bytes that another mount has handed over. All of it is local, but for the
     /// ranges in `remote`.
     pub fn handed_over(size: u64, remote: &[Range<u64>]) -> Contents {
         let mut contents = Contents { size, ..Contents::default() };
@@ -80,8 +81,8 @@ impl Contents {
         contents
     }
 
-    /// Gives the local file up: no page that still arrives goes into it. Returns the ranges that it
-    /// lacks.
+    /// Hands the local file over to another mount: no page that still arrives goes into it. Returns
+    /// the ranges that it lacks.
     pub fn hand_over(&mut self) -> Vec<Range<u64>> {
         std::mem::take(&mut self.remote).overlap(0..u64::MAX).collect()
     }
@@ -124,6 +125,7 @@ impl Contents {
         for block in &blocks {
             self.fetching.insert(bytes_of((*block).into()));
         }
+
         match (blocks.is_empty(), is_missing) {
             (false, _) => Plan::Fetch(blocks),
             (true, true) => Plan::Wait,
@@ -189,12 +191,14 @@ impl Contents {
         if self.remote.is_empty() {
             return None;
         }
+
         let run = &mut self.run;
         if self.size <= SMALL_MAX {
             let is_first = run.ahead == 0;
             run.ahead = self.size;
             return is_first.then_some(0..self.size);
         }
+
         let near = run.end.saturating_sub(DISORDER_MAX)..=run.end.saturating_add(DISORDER_MAX);
         let is_large = range.end - range.start >= RUN_MIN;
         if range.start == run.end || is_large && run.end > 0 && near.contains(&range.start) {
@@ -206,6 +210,7 @@ impl Contents {
         if length < RUN_MIN {
             return None;
         }
+
         let window = length.clamp(AHEAD_MIN, AHEAD_MAX);
         let ahead = run.ahead.max(run.end)..(run.end + window).min(self.size);
         // Propose in large pieces, not a page at a time.
@@ -214,6 +219,7 @@ impl Contents {
         if !is_worthwhile {
             return None;
         }
+
         run.ahead = ahead.end;
         self.remote.intersects(ahead.clone()).then_some(ahead)
     }
@@ -249,7 +255,7 @@ mod tests {
         Read(u64, u64),
     }
 
-    /// Positions of any alignment, with a liking for edges of pages and halves.
+    /// Positions of any alignment, with a bias towards edges of pages and halves.
     fn position() -> impl Strategy<Value = u64> {
         prop_oneof![0..SIZE_MAX, (0..SIZE_MAX / 4096).prop_map(|half| half * 4096)]
     }
@@ -304,6 +310,7 @@ mod tests {
                 .iter()
                 .flat_map(|block| bytes_of((*block).into()).map(remote_byte))
                 .collect();
+
             for (from, part) in self.contents.wanted(&blocks) {
                 let len = (part.end - part.start) as usize;
                 self.file[part.start as usize..part.end as usize]
@@ -327,8 +334,13 @@ mod tests {
         fn behaves_as_a_plain_file(steps in prop::collection::vec(step(), 1..60)) {
             let size = u64::from(BLOCKS) * BLOCK;
             let capacity = (SIZE_MAX + 2 * BLOCK) as usize;
-            let mut driver = Driver { contents: Contents::remote(BLOCKS), file: vec![0; capacity], requests: Vec::new() };
+            let mut driver = Driver {
+                contents: Contents::remote(BLOCKS),
+                file: vec![0; capacity],
+                requests: Vec::new(),
+            };
             let mut model: Vec<u8> = (0..size).map(remote_byte).collect();
+
             for step in steps.into_iter().chain([Step::Read(0, SIZE_MAX)]) {
                 match step {
                     Step::Write(at, len, byte) => {
@@ -353,7 +365,8 @@ mod tests {
                     Step::Read(at, len) => {
                         let end = (at + len).min(model.len() as u64);
                         if at < end {
-                            prop_assert_eq!(driver.read(at..end), &model[at as usize..end as usize]);
+                            let expected = &model[at as usize..end as usize];
+                            prop_assert_eq!(driver.read(at..end), expected);
                         }
                     }
                 }
@@ -367,6 +380,7 @@ mod tests {
         let mut contents = Contents::remote(2);
         assert_eq!(contents.plan(0..2 * BLOCK), Plan::Fetch(vec![0, 1]));
         assert_eq!(contents.plan(0..BLOCK), Plan::Wait);
+
         contents.written(4096..BLOCK);
         assert_eq!(contents.wanted(&[0, 1]), [(0, 0..4096), (BLOCK, BLOCK..2 * BLOCK)]);
         contents.arrived(&[0, 1]);
@@ -378,6 +392,7 @@ mod tests {
         let mut contents = Contents::remote(10_000);
         let ahead: Vec<_> =
             (0..1000).filter_map(|block| contents.read_ahead(bytes_of(block))).collect();
+
         assert!(
             ahead.windows(2).all(|pair| pair[0].end == pair[1].start),
             "no gap, nothing twice: {ahead:?}"

@@ -34,6 +34,7 @@ pub fn path(major: Major, file: FileTag, segment: u32) -> Option<String> {
         return (segment == 0 && fork == Fork::Main)
             .then(|| format!("{}/{number:0digits$X}", kind.directory()));
     }
+
     let directory = match spc {
         FileTag::DEFAULT_TABLESPACE => format!("base/{db}"),
         FileTag::GLOBAL_TABLESPACE => "global".into(),
@@ -60,6 +61,7 @@ pub fn parse(path: &str) -> Option<(FileTag, u32)> {
             .flatten()
             .map(|number| (FileTag::slru(kind, number), 0));
     }
+
     let (spc, db) = match directory.split('/').collect::<Vec<_>>()[..] {
         ["global"] => (FileTag::GLOBAL_TABLESPACE, 0),
         ["base", db] => (FileTag::DEFAULT_TABLESPACE, oid(db)?),
@@ -70,6 +72,7 @@ pub fn parse(path: &str) -> Option<(FileTag, u32)> {
         }
         _ => return None,
     };
+
     let (name, segment) = match name.split_once('.') {
         None => (name, 0),
         Some((name, segment)) => (name, oid(segment).filter(|segment| *segment < SEGMENTS_MAX)?),
@@ -113,6 +116,7 @@ mod tests {
             assert_eq!(parse(text), Some((file, segment)));
             assert_eq!(path(Major::V17, file, segment).as_deref(), Some(text));
         }
+
         let members = FileTag::slru(SlruKind::MultiMembers, 10);
         assert_eq!(path(Major::V19, members, 0).unwrap(), "pg_multixact/members/00000000000000A");
         assert_eq!(parse("pg_multixact/members/00000000000000A"), Some((members, 0)));
@@ -142,15 +146,23 @@ mod tests {
         ] {
             assert_eq!(parse(text), None, "{text}");
         }
+
         assert_eq!(path(Major::V17, FileTag::new(0, 9, 1, Fork::Main), 0), None);
         assert_eq!(path(Major::V17, FileTag::slru(SlruKind::Xact, 1), 1), None);
     }
 
     proptest! {
         #[test]
-        fn names_round_trip(spc in prop_oneof![Just(1663u32), 16384u32..], db in 1u32.., rel in 1u32.., fork in 0u8..4, segment in 0..SEGMENTS_MAX) {
+        fn names_round_trip(
+            spc in prop_oneof![Just(1663u32), 16384u32..],
+            db in 1u32..,
+            rel in 1u32..,
+            fork in 0u8..4,
+            segment in 0..SEGMENTS_MAX
+        ) {
             let file = FileTag::new(spc, db, rel, Fork::from_number(fork).unwrap());
-            prop_assert_eq!(parse(&path(Major::V17, file, segment).unwrap()), Some((file, segment)));
+            let text = path(Major::V17, file, segment).unwrap();
+            prop_assert_eq!(parse(&text), Some((file, segment)));
         }
     }
 }

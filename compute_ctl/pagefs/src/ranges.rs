@@ -44,7 +44,8 @@ impl RangeSet {
         if start >= end {
             return;
         }
-        // Swallow what overlaps or touches, from the right.
+
+        // Merge the ranges that overlap or touch this one, from the right.
         while let Some((from, to)) =
             self.ranges.range(..=end).next_back().map(|(from, to)| (*from, *to))
         {
@@ -63,6 +64,7 @@ impl RangeSet {
         if start >= end {
             return;
         }
+
         while let Some((from, to)) =
             self.ranges.range(..end).next_back().map(|(from, to)| (*from, *to))
         {
@@ -91,18 +93,29 @@ mod tests {
         /// The model is one bool for each number.
         #[test]
         fn behaves_as_a_set_of_numbers(steps: Vec<(bool, u8, u8)>, asked: (u8, u8)) {
-            let (mut set, mut model) = (RangeSet::default(), [false; 256]);
+            let mut set = RangeSet::default();
+            let mut model = [false; 256];
             for (add, start, end) in steps {
                 let range = u64::from(start)..u64::from(end);
                 if add { set.insert(range) } else { set.remove(range) }
                 (start..end).for_each(|at| model[usize::from(at)] = add);
             }
-            let numbers = |range: Range<u64>| set.overlap(range).flatten().map(|at| at as usize).collect::<Vec<_>>();
+
+            let numbers = |range: Range<u64>| {
+                set.overlap(range).flatten().map(|at| at as usize).collect::<Vec<_>>()
+            };
             let expected = |range: Range<usize>| range.filter(|at| model[*at]).collect::<Vec<_>>();
             prop_assert_eq!(numbers(0..256), expected(0..256));
-            prop_assert_eq!(numbers(asked.0.into()..asked.1.into()), expected(asked.0.into()..asked.1.into()));
+            prop_assert_eq!(
+                numbers(asked.0.into()..asked.1.into()),
+                expected(asked.0.into()..asked.1.into())
+            );
+
             let ranges: Vec<_> = set.overlap(0..256).collect();
-            prop_assert!(ranges.windows(2).all(|pair| pair[0].end < pair[1].start), "ranges touch: {ranges:?}");
+            prop_assert!(
+                ranges.windows(2).all(|pair| pair[0].end < pair[1].start),
+                "ranges touch: {ranges:?}"
+            );
         }
     }
 }

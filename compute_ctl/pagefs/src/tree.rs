@@ -2,8 +2,8 @@
 //!
 //! A file lives until its name is gone and the kernel has forgotten it, as Postgres expects of a
 //! relation that it drops while others still read. `F` is what the driver knows about a file. A
-//! function that ends a file's life returns it, so that the caller can drop it after unlocking the
-//! tree: that may take time.
+//! function that removes a file for good returns it, so that the caller can drop it after unlocking
+//! the tree: that may take time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,15 +61,15 @@ pub struct Node<F> {
     is_named: bool,
     /// How often the kernel was told of this inode and has not forgotten it.
     lookups: u64,
-    /// `None` until a directory has had a name. Apart, since there may be hundreds of thousands of
-    /// files.
+    /// `None` until a directory has had an entry. Boxed to keep nodes small, since there may be
+    /// hundreds of thousands of files.
     listing: Option<Box<Listing>>,
 }
 
 /// The names in a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Listing {
-    /// Each with its place in listings.
+    /// Each name with its place, which is its offset in a listing, and its inode.
     names: BTreeMap<Arc<str>, (u64, Inode)>,
     /// The same by place. A place is never used twice, so a listing that is read in pieces misses
     /// and repeats nothing.
@@ -79,7 +79,7 @@ struct Listing {
 /// One line of a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// Where to go on behind this one.
+    /// The offset from which a listing continues after this entry.
     pub place: u64,
     /// Its name.
     pub name: &'a str,
@@ -159,6 +159,7 @@ impl<F> Tree<F> {
         {
             return Err(TreeError::Exists);
         }
+
         let inode = self.insert(object, mode, modified);
         self.link(parent, name, inode);
         Ok(inode)
@@ -182,6 +183,7 @@ impl<F> Tree<F> {
                 None => self.add(parent, step, Object::Directory, directory_mode, modified)?,
             };
         }
+
         if matches!(object, Object::Directory)
             && let Some(inode) =
                 self.lookup(parent, name).filter(|inode| self.directory(*inode).is_ok())
@@ -195,8 +197,8 @@ impl<F> Tree<F> {
         let place = self.next_place;
         self.next_place += 1;
         if let Some(directory) = self.nodes.get_mut(&parent) {
-            let (listing, name) =
-                (directory.listing.get_or_insert_default(), Arc::<str>::from(name));
+            let listing = directory.listing.get_or_insert_default();
+            let name = Arc::<str>::from(name);
             listing.names.insert(name.clone(), (place, inode));
             listing.places.insert(place, (name, inode));
         }
@@ -250,7 +252,8 @@ impl<F> Tree<F> {
         Ok(self.drop_name(inode))
     }
 
-    /// Whether `inode` may lose its name to somebody who takes it for a directory, or not.
+    /// Checks that `inode` may lose its name. `is_directory` says whether the caller expects a
+    /// directory.
     fn check_removal(&self, inode: Inode, is_directory: bool) -> Result<(), TreeError> {
         match (self.directory(inode), is_directory) {
             (Ok(node), true)
@@ -275,6 +278,7 @@ impl<F> Tree<F> {
     ) -> Result<Option<Node<F>>, TreeError> {
         let inode = self.lookup(parent, name).ok_or(TreeError::NotFound)?;
         self.directory(new_parent)?;
+
         let replaced = match self.lookup(new_parent, new_name) {
             Some(replaced) if replaced == inode => return Ok(None),
             Some(replaced) => {
@@ -284,21 +288,22 @@ impl<F> Tree<F> {
             }
             None => None,
         };
+
         self.unlink(parent, name);
         self.link(new_parent, new_name, inode);
         Ok(replaced)
     }
 
-    /// The names in `directory` behind `place`; behind zero are all.
+    /// The names in `directory` after `place`; all of them if `place` is zero.
     pub fn entries(
         &self,
         directory: Inode,
         place: u64,
     ) -> Result<impl Iterator<Item = Entry<'_>>, TreeError> {
         let listing = self.directory(directory)?.listing.iter();
-        let behind =
+        let later =
             listing.flat_map(move |listing| listing.places.range(place.saturating_add(1)..));
-        Ok(behind.map(|(place, (name, inode))| Entry { place: *place, name, inode: *inode }))
+        Ok(later.map(|(place, (name, inode))| Entry { place: *place, name, inode: *inode }))
     }
 
     /// Notes that the kernel was told of `inode`, once more.
@@ -317,7 +322,8 @@ impl<F> Tree<F> {
 
     /// Every file with its path from the root.
     pub fn files(&self) -> Vec<(String, &F)> {
-        let (mut files, mut directories) = (Vec::new(), vec![(String::new(), ROOT)]);
+        let mut files = Vec::new();
+        let mut directories = vec![(String::new(), ROOT)];
         while let Some((path, directory)) = directories.pop() {
             for (name, (_, inode)) in self
                 .nodes
@@ -361,16 +367,18 @@ mod tests {
     #[test]
     fn a_dropped_file_lives_until_the_kernel_forgets_it() {
         let mut tree = tree();
-        let (directory, file) =
-            (tree.resolve("base/5").unwrap(), tree.resolve("base/5/1").unwrap());
+        let directory = tree.resolve("base/5").unwrap();
+        let file = tree.resolve("base/5/1").unwrap();
         tree.remember(file);
         tree.remember(file);
+
         assert_eq!(tree.remove_file(directory, "1"), Ok(None));
         assert_eq!(tree.resolve("base/5/1"), None);
         assert_eq!(tree.forget(file, 1), None);
         assert!(tree.node(file).is_some());
         assert_eq!(tree.forget(file, 1).map(|node| node.object), Some(Object::File("one")));
         assert!(tree.node(file).is_none());
+
         assert_eq!(
             tree.remove_file(directory, "2").unwrap().map(|node| node.object),
             Some(Object::File("two"))
@@ -381,14 +389,18 @@ mod tests {
     #[test]
     fn rename_replaces() {
         let mut tree = tree();
-        let (directory, one) = (tree.resolve("base/5").unwrap(), tree.resolve("base/5/1").unwrap());
+        let directory = tree.resolve("base/5").unwrap();
+        let one = tree.resolve("base/5/1").unwrap();
+
         tree.rename(directory, "1", directory, "2").unwrap();
         assert_eq!(
             (names(&tree, "base/5"), tree.resolve("base/5/2")),
             (vec!["2".to_owned()], Some(one))
         );
+
         tree.rename(directory, "2", directory, "2").unwrap();
         assert_eq!(tree.resolve("base/5/2"), Some(one));
+
         assert_eq!(tree.rename(ROOT, "base", ROOT, "global"), Err(TreeError::NotEmpty));
         assert_eq!(tree.rename(directory, "2", ROOT, "global"), Err(TreeError::IsDirectory));
         assert_eq!(tree.rename(ROOT, "global", directory, "2"), Err(TreeError::NotDirectory));
@@ -400,6 +412,7 @@ mod tests {
         let mut tree = tree();
         assert_eq!(tree.remove_directory(ROOT, "base"), Err(TreeError::NotEmpty));
         assert_eq!(tree.remove_file(ROOT, "base"), Err(TreeError::IsDirectory));
+
         let directory = tree.resolve("base/5").unwrap();
         assert_eq!(tree.remove_directory(directory, "1"), Err(TreeError::NotDirectory));
         assert_eq!(tree.add(directory, "1", Object::Directory, 0o700, 0), Err(TreeError::Exists));
@@ -414,7 +427,9 @@ mod tests {
         for name in 0..10 {
             tree.add(ROOT, &name.to_string(), Object::Directory, 0o700, 0).unwrap();
         }
-        let (mut seen, mut place) = (Vec::new(), 0);
+
+        let mut seen = Vec::new();
+        let mut place = 0;
         loop {
             let piece: Vec<_> = tree
                 .entries(ROOT, place)
@@ -429,6 +444,7 @@ mod tests {
                 seen.push(name);
             }
         }
+
         assert_eq!(seen, (0..10).map(|name| name.to_string()).collect::<Vec<_>>());
     }
 

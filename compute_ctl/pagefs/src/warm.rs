@@ -1,6 +1,6 @@
 //! What Postgres reads before it can answer its first query. Fetched one after another, when it
-//! asks, these pages would cost some sixty round trips. Fetched together while it starts, they cost
-//! none that anybody waits for.
+//! asks, these pages would cost some sixty round trips. Fetched together while it starts, they
+//! delay no client.
 //!
 //! This is only a guess: a catalog that was rewritten has another number, and is fetched when it is
 //! read.
@@ -20,12 +20,13 @@ const CATALOGS: &[Oid] = &[
     // The relation cache: pg_class, pg_attribute, pg_index, pg_am, pg_opclass, pg_amproc, pg_type.
     1259, 1249, 2610, 2601, 2616, 2603, 2687, 2655, 2662, 2659, 2679, 2703, 1247,
     // Names, functions, operators, statistics.
-    2684, 2615, 2663, 2691, 2690, 2650, 2600, 2689, 2617, 2688, 2678, 3379, 2654, 2602, 2653, 2696, 2656, 2604, 2660, 2661, 2605,
+    2684, 2615, 2663, 2691, 2690, 2650, 2600, 2689, 2617, 2688, 2678,
+    3379, 2654, 2602, 2653, 2696, 2656, 2604, 2660, 2661, 2605,
 ];
 
 /// Pages of one file that are fetched: a whole `pg_attribute` of a small database.
 const BLOCKS_MAX: BlockNumber = 64;
-/// In how many databases catalogs are fetched: the youngest. Nobody knows yet to which one the
+/// In how many databases catalogs are fetched: the youngest. It is not known yet to which one the
 /// first client will connect.
 const DATABASES_MAX: usize = 3;
 /// `template1` and `template0`: read only by CREATE DATABASE.
@@ -44,16 +45,18 @@ pub fn needed_first(files: &[(FileTag, BlockNumber)]) -> Vec<(FileTag, Range<Blo
             *newest = (*newest).max((*file, *blocks));
         } else if file.fork == Fork::Main
             && !TEMPLATES.contains(&file.db)
-            && let Some(place) = CATALOGS.iter().position(|catalog| *catalog == file.rel)
+            && let Some(rank) = CATALOGS.iter().position(|catalog| *catalog == file.rel)
         {
             databases.insert(file.db);
-            catalogs.push((place, *file, 0..(*blocks).min(BLOCKS_MAX)));
+            catalogs.push((rank, *file, 0..(*blocks).min(BLOCKS_MAX)));
         }
     }
+
     let youngest: BTreeSet<Oid> =
         databases.into_iter().rev().take(DATABASES_MAX).chain([0]).collect();
     catalogs.retain(|(_, file, _)| youngest.contains(&file.db));
-    catalogs.sort_by_key(|(place, file, _)| (*place, *file));
+    catalogs.sort_by_key(|(rank, file, _)| (*rank, *file));
+
     let slrus = slrus.into_values().map(|(file, blocks)| (file, blocks - 1..blocks));
     slrus.chain(catalogs.into_iter().map(|(_, file, blocks)| (file, blocks))).collect()
 }
@@ -77,6 +80,7 @@ mod tests {
         ];
         files.extend([1, 4, 5, 16390, 16400, 16410].map(|db| (catalog(db, 1249), 100)));
         files.push((catalog(16410, 1249).with_fork(Fork::Vm), 1));
+
         let expected = [
             (FileTag::slru(SlruKind::Xact, 1), 4..5),
             (catalog(0, 1262), 0..1),

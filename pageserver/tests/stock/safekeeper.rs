@@ -16,7 +16,7 @@ use wire::server::{ClientMessage, ColumnType, Server};
 const SEGMENT_SIZE: u32 = 16 << 20;
 /// No multiple of anything, so that records, pages and segments are cut everywhere.
 const PIECE_BYTES: u64 = 60_001;
-/// A stream ends after so much WAL, as if the safekeeper had been stopped.
+/// A stream ends after this much WAL, as if the safekeeper had been stopped.
 const STREAM_BYTES: u64 = 3 << 20;
 
 pub struct State {
@@ -38,11 +38,13 @@ impl FakeSafekeeper {
     pub async fn start(wal_dir: &Path, start_lsn: Lsn, verifier: Verifier) -> Arc<FakeSafekeeper> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
+
         let state = State {
             commit_lsn: start_lsn,
             history: format!(r#"[{{"term":1,"lsn":"{start_lsn}"}}]"#),
         };
-        let (state, was_silent) = (watch::Sender::new(state), AtomicBool::new(false));
+        let state = watch::Sender::new(state);
+        let was_silent = AtomicBool::new(false);
         let safekeeper = Arc::new(FakeSafekeeper {
             address,
             state,
@@ -50,6 +52,7 @@ impl FakeSafekeeper {
             start_lsn,
             was_silent,
         });
+
         let serving = safekeeper.clone();
         tokio::spawn(async move {
             loop {
@@ -58,6 +61,7 @@ impl FakeSafekeeper {
                 tokio::spawn(async move { safekeeper.serve(stream, verifier).await });
             }
         });
+
         safekeeper
     }
 
@@ -69,6 +73,7 @@ impl FakeSafekeeper {
             if !startup.parameter("options").unwrap().contains(&crate::TIMELINE.to_string()) {
                 return drop(server.error("42704", "there is no such timeline").await);
             }
+
             if query == "TIMELINE_STATUS" {
                 let (commit, history) = {
                     let state = self.state.borrow();
@@ -81,6 +86,7 @@ impl FakeSafekeeper {
                 server.rows(&columns, &[row.map(Some).to_vec()], "SELECT 1").await.unwrap();
                 continue;
             }
+
             let words: Vec<&str> = query.split(' ').collect();
             let ["START_REPLICATION", "PHYSICAL", from, "TIMELINE", "1"] = words[..] else {
                 panic!("unexpected: {query}")
@@ -88,23 +94,31 @@ impl FakeSafekeeper {
             if !self.was_silent.swap(true, Ordering::Relaxed) {
                 return std::future::pending().await;
             }
+
             return self.stream(server, from.parse().unwrap()).await;
         }
     }
 
     async fn stream(&self, server: Server<TcpStream>, from: Lsn) {
         let (mut reader, mut writer) = server.copy_both().await.unwrap();
-        let (mut at, mut state) = (from, self.state.subscribe());
+        let mut at = from;
+        let mut state = self.state.subscribe();
         let history = state.borrow_and_update().history.clone();
+
         while at.bytes_since(from) < STREAM_BYTES && state.borrow().history == history {
             let end = state.borrow_and_update().commit_lsn;
             if at >= end {
                 tokio::select! {
                     changed = state.changed() => changed.unwrap(),
-                    message = reader.next() => if !matches!(message, Ok(Some(ClientMessage::CopyData(_)))) { return },
+                    message = reader.next() => {
+                        if !matches!(message, Ok(Some(ClientMessage::CopyData(_)))) {
+                            return;
+                        }
+                    }
                 }
                 continue;
             }
+
             let len = PIECE_BYTES.min(end.0 - at.0);
             writer.put(b'd', |out| {
                 out.put_u8(b'w');
@@ -113,6 +127,7 @@ impl FakeSafekeeper {
                 out.put_u64(0);
                 out.put_slice(&self.read(at, len));
             });
+
             at = Lsn(at.0 + len);
             if writer.flush().await.is_err() {
                 return;
@@ -121,11 +136,13 @@ impl FakeSafekeeper {
     }
 
     fn read(&self, mut at: Lsn, len: u64) -> Vec<u8> {
-        let (end, mut bytes) = (at.0 + len, Vec::new());
+        let end = at.0 + len;
+        let mut bytes = Vec::new();
         while at.0 < end {
             let name =
                 segment::file_name(PgTimelineId(1), at.segment_number(SEGMENT_SIZE), SEGMENT_SIZE);
             let file = std::fs::read(self.wal_dir.join(name)).unwrap();
+
             let offset = at.segment_offset(SEGMENT_SIZE) as usize;
             let part = &file[offset..file.len().min(offset + (end - at.0) as usize)];
             bytes.extend_from_slice(part);

@@ -16,10 +16,11 @@ use types::{Lsn, Term};
 use crate::timeline::Timeline;
 
 /// WAL that an idle timeline keeps on this disk, so that its last records are found without the
-/// object store. Less than twice as much is not worth giving up.
+/// object store. A segment with less than twice this much WAL is kept whole.
 const RESTING_BYTES: u64 = 64 << 10;
-/// How long a member that uploads pieces goes on from its own, without listing the archive. After
-/// that it finds pieces that were lost, and those that others have added.
+/// How long a member that uploads pieces relies on its own record of them, without listing the
+/// archive. The next listing reveals pieces that were lost, and those that other members have
+/// added.
 const LISTING_LIFETIME: Duration = Duration::from_secs(300);
 
 /// How far a timeline is archived, as far as this member has seen.
@@ -30,14 +31,14 @@ pub struct Progress {
     first_local_lsn: Lsn,
     /// Up to here no piece has to be uploaded.
     pieces_lsn: Lsn,
-    /// The newest term that is noted in the archive; `None` if nobody has looked yet.
+    /// The newest term that is noted in the archive; `None` until the archive has been asked.
     noted_term: Option<Term>,
     /// The pieces after this member's last upload, and when the archive was listed for them.
     uploaded: Option<(Beginning, Instant)>,
 }
 
 impl Progress {
-    /// Before anybody has looked into the archive.
+    /// The progress that can be assumed before the archive has been read.
     pub fn new(timeline: &Timeline, first_local_lsn: Lsn) -> Progress {
         let pieces_lsn = timeline.archived().resting_lsn.max(timeline.identity.start_lsn);
         Progress {
@@ -56,7 +57,7 @@ impl Progress {
     }
 }
 
-/// What is to be done.
+/// The work that is due in one round.
 #[derive(Clone, Copy)]
 pub struct Due {
     /// How far WAL is committed.
@@ -67,7 +68,7 @@ pub struct Due {
     pub pieces_to: Lsn,
     /// Bytes of committed WAL that stay on this disk.
     pub keep_bytes: u64,
-    /// Whether nothing has been committed for so long that the timeline should come to rest.
+    /// Whether nothing has been committed for long enough that the timeline should come to rest.
     pub is_idle: bool,
 }
 
@@ -79,13 +80,13 @@ pub fn local_error(error: io::Error) -> ArchiveError {
     })
 }
 
-/// One round.
+/// One round of archiving for one timeline.
 pub struct Steps<'a> {
     /// Where WAL goes.
     pub archive: &'a Archive,
     /// Whose WAL it is.
     pub timeline: &'a Arc<Timeline>,
-    /// Moves with each step, so that an error loses only that one.
+    /// Updated after each step, so that an error loses only the step that failed.
     pub progress: &'a mut Progress,
     /// What is to be done.
     pub due: Due,
@@ -100,6 +101,7 @@ impl Steps<'_> {
         self.archive_segments().await?;
         self.archive_beginning().await?;
         self.trim().await?;
+
         if self.due.is_idle && self.progress.is_done(self.due.commit_lsn) {
             self.rest().await?;
         }
@@ -110,13 +112,13 @@ impl Steps<'_> {
         self.timeline.identity.segment_at(self.timeline.id, lsn)
     }
 
-    /// Notes who wrote what is about to be archived: a log that differs from it must never be built
-    /// upon (hazard H-N3).
+    /// Records in the archive which terms wrote the WAL that is about to be archived. A log that
+    /// differs from that WAL must never be built upon (hazard H-N3).
     async fn note_terms(&mut self) -> Result<(), ArchiveError> {
         let history = self.timeline.published().history;
         let mut noted_term = match self.progress.noted_term {
             Some(term) => term,
-            // They come in their order.
+            // The archive lists terms in ascending order.
             None => self
                 .archive
                 .terms(self.timeline.id)
@@ -124,6 +126,7 @@ impl Steps<'_> {
                 .last()
                 .map_or(Term(0), |(term, _)| *term),
         };
+
         for term_start in history.term_starts() {
             if term_start.start_lsn < self.due.commit_lsn && term_start.term > noted_term {
                 self.archive
@@ -132,11 +135,12 @@ impl Steps<'_> {
                 noted_term = term_start.term;
             }
         }
+
         self.progress.noted_term = Some(noted_term);
         Ok(())
     }
 
-    /// Archives whole segments, or sees that others have done it, up to the first one that is
+    /// Archives whole segments, or checks that others have done it, up to the first one that is
     /// another member's turn.
     async fn archive_segments(&mut self) -> Result<(), ArchiveError> {
         let finished_lsn = self.segment_at(self.due.commit_lsn).start();
@@ -146,6 +150,7 @@ impl Steps<'_> {
             else {
                 break;
             };
+
             self.progress.archived_lsn = reached.min(finished_lsn);
             self.timeline.set_archived(self.progress.archived_lsn);
         }
@@ -162,6 +167,7 @@ impl Steps<'_> {
         if segment.start() < needed_from {
             return Ok(Some(needed_from));
         }
+
         match checksum? {
             None if segment.end() > self.due.upload_to => return Ok(None),
             None => self.archive.put(segment, self.own_wal(segment).await?).await?,
@@ -175,6 +181,7 @@ impl Steps<'_> {
                 }
             }
         }
+
         let pieces = self.archive.pieces_of(segment).await?;
         if !pieces.is_empty() && self.read_back(segment).await? {
             self.archive.remove_pieces(pieces).await?;
@@ -209,6 +216,7 @@ impl Steps<'_> {
                     self.progress.pieces_lsn = piece.end_lsn.min(commit_lsn);
                     return Ok(());
                 }
+
                 // If this member is behind, the segment may be finished, or even have expired.
                 if self.archive.checksum(segment).await?.is_some()
                     || segment.start() < self.archive.begin_lsn(id).await?
@@ -241,36 +249,42 @@ impl Steps<'_> {
         Ok(())
     }
 
-    /// Makes sure that an archived segment has a right copy; `false` if it has expired, or this
+    /// Makes sure that an archived segment has an intact copy; `false` if it has expired, or this
     /// member cannot make one.
     async fn read_back(&self, segment: Segment) -> Result<bool, ArchiveError> {
         let Err(error) = self.archive.get(segment).await else { return Ok(true) };
         if segment.start() < self.archive.begin_lsn(self.timeline.id).await? {
             return Ok(false);
         }
+
         self.announce_repair(error)?;
         let Some(wal) = self.second_copy(segment).await? else { return Ok(false) };
+
         self.archive.put(segment, wal).await?;
         self.archive.get(segment).await.map(|_| true)
     }
 
-    /// This member's WAL of a segment that was archived; `None` if it gave up the beginning while
-    /// idle, and the archive's is damaged. Waiting would not bring that back, and would fill the
-    /// disk.
+    /// This member's WAL of a segment that was archived. `None` if the member deleted the segment's
+    /// beginning while idle, and the archive's copy of it is damaged. Waiting would not bring that
+    /// WAL back, and would fill the disk.
     async fn second_copy(&self, segment: Segment) -> Result<Option<Bytes>, ArchiveError> {
         match self.own_wal(segment).await {
             Err(error @ ArchiveError::Damaged { .. }) => {
-                tracing::error!(timeline = %self.timeline.id, "{error}, and this member has no whole copy: take a new base backup");
+                tracing::error!(
+                    timeline = %self.timeline.id,
+                    "{error}, and this member has no whole copy: take a new base backup"
+                );
                 Ok(None)
             }
             wal => wal.map(Some),
         }
     }
 
-    /// Gives up most of the newest segment too, and notes that nothing is left to do.
+    /// Drops most of the newest segment from this disk too, and notes that nothing is left to do.
     async fn rest(&self) -> Result<(), ArchiveError> {
         let commit_lsn = self.due.commit_lsn;
         let segment = self.segment_at(commit_lsn);
+
         let mut local_from_lsn = Lsn::INVALID;
         if commit_lsn.bytes_since(segment.start().max(self.timeline.identity.start_lsn))
             >= 2 * RESTING_BYTES
@@ -281,6 +295,7 @@ impl Steps<'_> {
             }
             local_from_lsn = Lsn((commit_lsn.0 - RESTING_BYTES).next_multiple_of(PAGE_SIZE as u64));
         }
+
         self.on_disk(move |timeline| timeline.rest(commit_lsn, local_from_lsn)).await
     }
 
@@ -295,13 +310,14 @@ impl Steps<'_> {
             }),
             _ => Err(ArchiveError::Differs { name: segment.name() }),
         };
+
         let Err(error) = compare().await else { return Ok(()) };
         self.announce_repair(error)?;
         self.archive.repair_beginning(segment, wal.clone()).await?;
         compare().await
     }
 
-    /// Gives the error back unless this member's copy would mend it.
+    /// Logs that this member's copy will repair the archive, or returns the error if it cannot.
     fn announce_repair(&self, error: ArchiveError) -> Result<(), ArchiveError> {
         if !error.needs_another_copy() {
             return Err(error);

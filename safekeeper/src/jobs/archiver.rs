@@ -1,13 +1,13 @@
 //! Brings committed WAL to the object store, and deletes local segments that are there
 //! (`docs/rfcs/0003-wal-archive.md`).
 //!
-//! This decides what is due; `archive_steps` does it. The archive itself shows what is archived, so
-//! after a crash this looks again, except at timelines that had come to rest. Each timeline is
-//! worked on by a task of its own, so a fault in one does not stop the others. Only a few tasks
+//! This module decides what is due; `archive_steps` does it. The archive itself shows what is
+//! archived, so after a crash it is checked again, except for timelines that had come to rest. Each
+//! timeline has a task of its own, so a fault in one does not stop the others. Only a few tasks
 //! work with the object store at a time, because each needs memory ([`UploadSlots`]).
 //!
-//! All members could archive the same WAL. To spare the work they take turns: each waits for a
-//! while whether the ones before it do it.
+//! All members could archive the same WAL. To spare the work they take turns: each waits a while to
+//! see whether the members before it upload the WAL.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -30,22 +30,22 @@ use crate::storage::wal_archive::WalArchive;
 use crate::timeline::Timeline;
 use crate::timelines::Timelines;
 
-/// How often timelines are looked at.
+/// How often timelines are polled.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long each member gives the one before it to upload a segment, from the moment when all of it
 /// is committed.
 const TURN: Duration = Duration::from_secs(30);
-/// A segment that is not archived this long after it was committed is late, and somebody should
-/// know. Enough for the turns of nine members.
+/// A segment that is not archived this long after it was committed is late, and is reported as a
+/// problem. Enough for the turns of nine members.
 const LATE: Duration = Duration::from_secs(300);
-/// What it is called among [problems](wire::problems).
+/// The code of this job's entry among [problems](wire::problems).
 const PROBLEM: &str = "archive-behind";
 /// Tasks that work with the object store at a time; each may hold a segment in memory.
 const SLOTS: usize = 4;
 /// A task that takes longer than this is slow, and makes way for the next one.
 const SLOW: Duration = Duration::from_secs(10);
-/// Slow tasks beside the others. If even more are slow, the others wait until the object store's
-/// client gives some of them up.
+/// Additional slots for slow tasks. If even more tasks are slow, the others wait until the object
+/// store's client gives up on some of them.
 const SLOW_SLOTS: usize = 12;
 /// A timeline that has committed nothing for this long has paused: the beginning of its newest
 /// segment is archived as it is.
@@ -71,9 +71,11 @@ impl UploadSlots {
     async fn run<T>(&self, work: impl Future<Output = T>) -> T {
         let slot = self.normal.acquire().await;
         let mut work = std::pin::pin!(work);
+
         if let Ok(done) = tokio::time::timeout(self.slow_after, work.as_mut()).await {
             return done;
         }
+
         let _slow_slot = tokio::select! {
             done = work.as_mut() => return done,
             slow_slot = self.slow.acquire() => slow_slot,
@@ -83,7 +85,7 @@ impl UploadSlots {
     }
 }
 
-/// What was committed when, as far back as [`LATE`].
+/// When `commit_lsn` had which value, as far back as [`LATE`].
 #[derive(Default)]
 struct CommitTimes(VecDeque<(Instant, Lsn)>);
 
@@ -107,12 +109,12 @@ impl CommitTimes {
     }
 
     /// How long nothing has been committed.
-    fn pause(&self, now: Instant) -> Duration {
+    fn idle_time(&self, now: Instant) -> Duration {
         self.0.back().map_or(Duration::ZERO, |(time, _)| now - *time)
     }
 }
 
-/// What all tasks use.
+/// What all archiving tasks share.
 struct Archiver {
     timelines: Arc<Timelines>,
     archive: Arc<WalArchive>,
@@ -123,11 +125,11 @@ struct Archiver {
     idle_after: Duration,
 }
 
-/// A timeline as it is looked at every second, also while a task works on it.
+/// A timeline that is polled every second, also while a task works on it.
 struct Watched {
     timeline: Arc<Timeline>,
     commit_times: CommitTimes,
-    /// Start of the oldest segment that was on this disk when this began.
+    /// Start of the oldest segment that was on this disk when watching started.
     begin_lsn: Lsn,
     /// `None` while a task has it.
     progress: Option<Progress>,
@@ -147,8 +149,8 @@ pub async fn run(
     config: Config,
     shutdown: CancellationToken,
 ) {
-    let (wal_keep_bytes, idle_after) =
-        (config.wal_keep_bytes, Duration::from_secs(config.idle_seconds));
+    let wal_keep_bytes = config.wal_keep_bytes;
+    let idle_after = Duration::from_secs(config.idle_seconds);
     let archiver = Arc::new(Archiver {
         timelines,
         archive,
@@ -156,16 +158,21 @@ pub async fn run(
         wal_keep_bytes,
         idle_after,
     });
+
     let mut watched: BTreeMap<TimelineId, Watched> = BTreeMap::new();
     let mut tasks = JoinSet::<Done>::new();
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
     loop {
         tokio::select! {
             () = shutdown.cancelled() => return,
             Some(Ok((timeline, progress, outcome))) = tasks.join_next() => {
                 // The timeline may have been replaced by another copy meanwhile.
-                if let Some(watched) = watched.get_mut(&timeline.id).filter(|watched| Arc::ptr_eq(&watched.timeline, &timeline)) {
+                if let Some(watched) = watched
+                    .get_mut(&timeline.id)
+                    .filter(|watched| Arc::ptr_eq(&watched.timeline, &timeline))
+                {
                     watched.progress = Some(progress);
                     watched.error = outcome.err().map(|error| error.to_string());
                 }
@@ -173,7 +180,7 @@ pub async fn run(
             _ = interval.tick() => {
                 update_watched(&archiver.timelines, &mut watched);
                 for watched in watched.values_mut() {
-                    if let Some((progress, due)) = watched.look(&archiver) {
+                    if let Some((progress, due)) = watched.poll(&archiver) {
                         tasks.spawn(archiver.clone().work(watched.timeline.clone(), progress, due));
                     }
                 }
@@ -187,6 +194,7 @@ fn update_watched(timelines: &Timelines, watched: &mut BTreeMap<TimelineId, Watc
     let busy = timelines.open_timelines(|timeline| !timeline.is_resting());
     let busy: BTreeMap<TimelineId, Arc<Timeline>> =
         busy.into_iter().map(|timeline| (timeline.id, timeline)).collect();
+
     watched.retain(|id, watched| {
         let is_same = busy.get(id).is_some_and(|timeline| Arc::ptr_eq(timeline, &watched.timeline));
         if !is_same {
@@ -195,6 +203,7 @@ fn update_watched(timelines: &Timelines, watched: &mut BTreeMap<TimelineId, Watc
         }
         is_same
     });
+
     for (id, timeline) in busy {
         if let Entry::Vacant(vacant) = watched.entry(id) {
             match Watched::new(timeline) {
@@ -223,27 +232,30 @@ impl Watched {
 
     /// Notes what is committed now. Returns what there is to do, unless that is nothing or a task
     /// is still busy.
-    fn look(&mut self, archiver: &Archiver) -> Option<(Progress, Due)> {
+    fn poll(&mut self, archiver: &Archiver) -> Option<(Progress, Due)> {
         let timelines = &archiver.timelines;
         let now = Instant::now();
         let commit_lsn = self.timeline.commit_lsn();
         self.commit_times.note(now, commit_lsn);
         self.report(timelines, now);
-        let pause = self.commit_times.pause(now);
-        let is_idle = pause >= archiver.idle_after;
+
+        let idle_time = self.commit_times.idle_time(now);
+        let is_idle = idle_time >= archiver.idle_after;
         if self.progress.as_ref()?.is_done(commit_lsn) && !is_idle {
             return None;
         }
+
         // A timeline that was stopped meanwhile has no configuration any more.
         let configuration = self.timeline.configuration().ok()?;
         let turn_delay =
             TURN * members_before(timelines.member(), self.timeline.id, &configuration);
         let upload_to = self.commit_times.commit_lsn_before(now, turn_delay);
-        let pieces_to = if pause >= DELAY + turn_delay {
+        let pieces_to = if idle_time >= DELAY + turn_delay {
             commit_lsn
         } else {
             self.commit_times.commit_lsn_before(now, LINGER + turn_delay)
         };
+
         let is_disk_short = timelines.disk_free_bytes() / 2 < timelines.context.disk_reserve_bytes
             || self.timeline.refusal().is_some();
         let keep_bytes = if is_disk_short || is_idle { 0 } else { archiver.wal_keep_bytes };
@@ -251,7 +263,7 @@ impl Watched {
         Some((self.progress.take()?, due))
     }
 
-    /// Says what is wrong, whenever that changes.
+    /// Logs the timeline's archiving trouble and lists it as a problem, whenever it changes.
     fn report(&mut self, timelines: &Timelines, now: Instant) {
         let archived_lsn = self.begin_lsn.max(self.timeline.archived().lsn);
         let next_segment_end = archived_lsn.0 + u64::from(self.timeline.identity.wal_segment_size);
@@ -264,6 +276,7 @@ impl Watched {
         if trouble == self.trouble {
             return;
         }
+
         let problems = &timelines.context.problems;
         let subject = self.timeline.id.to_string();
         match &trouble {
@@ -283,6 +296,7 @@ impl Watched {
                 problems.clear(PROBLEM, &subject);
             }
         }
+
         self.timeline.set_archive_trouble(trouble.clone());
         self.trouble = trouble;
     }
@@ -316,6 +330,7 @@ impl Archiver {
             .run()
             .await
         };
+
         let work = AssertUnwindSafe(Box::pin(work)).catch_unwind();
         let outcome = self.slots.run(work).await;
         let outcome = outcome.unwrap_or_else(|_| {
@@ -333,12 +348,15 @@ mod tests {
 
     #[test]
     fn a_turn_begins_with_the_segment_and_not_with_a_pause() {
-        let (start, mut commits) = (Instant::now(), CommitTimes::default());
+        let start = Instant::now();
+        let mut commits = CommitTimes::default();
         let at = |second: u64| start + Duration::from_secs(second);
         assert_eq!(commits.commit_lsn_before(start, Duration::ZERO), Lsn::INVALID);
+
         for second in 0..1000 {
             commits.note(at(second), Lsn(second / 2));
         }
+
         assert_eq!(commits.commit_lsn_before(at(999), Duration::ZERO), Lsn(499));
         assert_eq!(
             commits.commit_lsn_before(at(999), TURN),
@@ -358,6 +376,7 @@ mod tests {
             let slots = slots.clone();
             hanging.spawn(async move { slots.run(std::future::pending::<()>()).await });
         }
+
         tokio::task::yield_now().await;
         let passed = tokio::time::timeout(Duration::from_secs(20), slots.run(async { 7 })).await;
         assert_eq!(passed, Ok(7));
@@ -369,6 +388,7 @@ mod tests {
             .map(|node| Member { node_id: NodeId(node), incarnation: Incarnation([0; 16]) })
             .collect();
         let configuration = Configuration::new(Generation(1), members.clone()).unwrap();
+
         let mut first = [0; 3];
         for timeline in 0..90 {
             let turns: Vec<u32> = members
@@ -380,6 +400,7 @@ mod tests {
             assert_eq!(sorted, [0, 1, 2]);
             first[turns.iter().position(|turn| *turn == 0).unwrap()] += 1;
         }
+
         assert!(first.iter().all(|count| *count > 10), "{first:?}");
     }
 }

@@ -2,8 +2,8 @@
 //! (`docs/rfcs/0005-registration.md`): with a new number if the disk has changed, and otherwise by
 //! confirming that its number is still the newest.
 //!
-//! If somebody else has taken a number, another copy of this disk is in use, and the safekeeper
-//! ends. How numbers are taken is in `storage::registration`.
+//! If another process has registered a newer number, another copy of this disk is in use, and the
+//! safekeeper exits. `storage::registration` explains how numbers are registered.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,22 +17,22 @@ use crate::context::Context;
 use crate::storage::registration::{RENEWAL_INTERVAL, Registration, Verdict};
 use crate::timelines::Timelines;
 
-/// Pause until the object store is asked again, if it could not say whether this disk is in its
+/// Delay until the object store is asked again, if it could not say whether this disk is in its
 /// newest state.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// An unchanged disk takes a number after so many confirmations, which shows that the store still
-/// takes writes.
+/// After this many confirmations even an unchanged disk registers a new number, which shows that
+/// the store still accepts writes.
 const CONFIRMATIONS_MAX: u32 = 59;
-/// What it is called among [problems](wire::problems).
+/// The code of this job's entry among [problems](wire::problems).
 const PROBLEM: &str = "not-registered";
 
 /// Differs whenever the disk has got something that it must not forget: WAL, a vote, a
-/// configuration, a timeline or the end of one.
+/// configuration, a timeline or the deletion of one.
 #[derive(PartialEq, Eq)]
 struct DiskState {
-    /// Groups of writes that were made durable since the process began.
+    /// Groups of writes that were made durable since the process started.
     syncs: u64,
-    /// For what does not go through those: timelines that were made, copied or deleted.
+    /// Covers the changes that `syncs` does not count: timelines that were made, copied or deleted.
     timelines: Vec<(TimelineId, Generation, Term, Lsn)>,
 }
 
@@ -44,6 +44,7 @@ impl DiskState {
             .into_iter()
             .map(|state| (state.timeline_id, state.generation, state.term, state.flush_lsn))
             .collect();
+
         timelines.sort_unstable();
         DiskState { syncs, timelines }
     }
@@ -59,7 +60,8 @@ struct Renewals {
 }
 
 impl Renewals {
-    /// `disk` is from before this call, so that a change during it counts for the next.
+    /// `disk` was captured before this call, so a change during the call is seen by the next
+    /// renewal.
     async fn renew(&mut self, registration: &Registration, disk: DiskState) -> Verdict {
         let is_unchanged = self.registered.take().is_some_and(|registered| registered == disk);
         let outcome = if is_unchanged && self.confirmations < CONFIRMATIONS_MAX {
@@ -80,8 +82,8 @@ impl Renewals {
     }
 }
 
-/// Takes numbers until `shutdown`. `verdict` is what the object store said at the start. An error
-/// ends the safekeeper: another copy of its disk is in use.
+/// Renews the registration until `shutdown`. `verdict` is what the object store said at the start.
+/// An error ends the safekeeper: another copy of its disk is in use.
 pub async fn run(
     timelines: Arc<Timelines>,
     registration: Registration,
@@ -89,14 +91,16 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     report(&timelines.context, &verdict);
+
     let mut renewals = Renewals::default();
     let mut has_failed = matches!(verdict, Verdict::Unknown(_));
     loop {
-        let pause = if has_failed { RETRY_INTERVAL } else { RENEWAL_INTERVAL };
+        let delay = if has_failed { RETRY_INTERVAL } else { RENEWAL_INTERVAL };
         tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(delay) => {}
         }
+
         let latest = match &verdict {
             Verdict::Unknown(_) => registration.check().await?,
             _ => {
@@ -106,6 +110,7 @@ pub async fn run(
             }
         };
         has_failed = matches!(latest, Verdict::Unknown(_));
+
         if let Verdict::Superseded { newest } = &latest {
             timelines.stop_all();
             anyhow::bail!(
@@ -115,11 +120,14 @@ pub async fn run(
                 timelines.member().node_id
             );
         }
-        // Any other verdict stays. What the store has confirmed remains true while it is away; and
-        // a store that was outdated at the start can confirm only later starts.
+
+        // Only an unknown verdict is replaced. What the store has confirmed remains true while the
+        // store is unreachable, and a store that was outdated at the start can confirm only later
+        // starts.
         if matches!(verdict, Verdict::Unknown(_)) {
             verdict = latest.clone();
         }
+
         report(
             &timelines.context,
             if matches!(verdict, Verdict::StoreOutdated(_)) { &verdict } else { &latest },
@@ -130,11 +138,12 @@ pub async fn run(
     }
 }
 
-/// Tells people if the object store does not confirm that this disk is in its newest state.
+/// Reports a problem if the object store does not confirm that this disk is in its newest state.
 fn report(context: &Context, verdict: &Verdict) {
     let (Verdict::StoreOutdated(reason) | Verdict::Unknown(reason)) = verdict else {
         return context.problems.clear(PROBLEM, "");
     };
+
     let consequence = if context.is_listed.load(Ordering::Acquire) {
         "commits go on; a safekeeper that is restarted now votes only together with all others"
     } else {
@@ -144,6 +153,7 @@ fn report(context: &Context, verdict: &Verdict) {
     let message = format!(
         "the object store cannot tell whether this disk is the newest ({reason}): {consequence}"
     );
+
     if context.problems.set(PROBLEM, "", message.as_str()) {
         tracing::warn!("{message}");
     }
@@ -155,7 +165,7 @@ fn mark_as_listed(timelines: &Timelines) {
     for timeline in timelines
         .open_timelines(|timeline| timeline.published().peer_state.standing == Standing::Unknown)
     {
-        // A stopped one has no vote.
+        // A stopped timeline has no vote.
         let _ = timeline.step(Event::RegistrationConfirmed);
     }
 }
@@ -177,6 +187,7 @@ mod tests {
             dir.path(),
         );
         registration.check().await.unwrap();
+
         let mut renewals = Renewals::default();
         let mut number_after = async |syncs, timelines| {
             assert_eq!(

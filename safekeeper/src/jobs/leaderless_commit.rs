@@ -1,8 +1,8 @@
-//! Finds out what is committed while no proposer says it.
+//! Finds out what is committed while no proposer announces it.
 //!
 //! A compute that is killed right after a commit leaves WAL that a majority has, although no
 //! safekeeper knows that it is committed. The state machine can conclude it from the states of all
-//! members (hazard H-D18). This asks the others for theirs.
+//! members (hazard H-D18). This job asks the other members for their states.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,14 +18,14 @@ use crate::jobs::peers::Peers;
 use crate::timeline::Timeline;
 use crate::timelines::Timelines;
 
-/// How often timelines are looked at. A leader announces commits far sooner, so a timeline that has
+/// How often timelines are polled. A leader announces commits far sooner, so a timeline that has
 /// not moved in this time has no leader.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Longest pause between two questions about one timeline. A member that comes back asks at once by
+/// Longest delay between two questions about one timeline. A member that comes back asks at once by
 /// itself.
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// After this time nothing of a dead leader is under way any more. What all members together cannot
-/// tell then, only the next leader can.
+/// After this time no message of a dead leader is in flight any more. What all members together
+/// cannot decide by then, only the next leader can.
 const SETTLED: Duration = Duration::from_secs(10);
 /// Timelines that are asked about at a time, each over a connection to every other member.
 const QUESTIONS_MAX: usize = 64;
@@ -47,12 +47,14 @@ pub async fn run(timelines: Arc<Timelines>, peers: Peers, shutdown: Cancellation
         let now = Instant::now();
         let mut before = std::mem::take(&mut undecided);
         let mut questions = Vec::new();
+
         for timeline in timelines.open_timelines(Timeline::is_undecided) {
             let (id, state) = (timeline.id, timeline.published().peer_state);
             let unmoved = before.remove(&id).filter(|known| known.state == state);
             let mut known = unmoved.unwrap_or(Undecided { state, since: now, due: now + INTERVAL });
             if known.due <= now {
-                let (peers, age) = (&peers, now - known.since);
+                let peers = &peers;
+                let age = now - known.since;
                 known.due = now + (age / 4).min(DELAY_MAX);
                 questions.push(async move {
                     if learn_commit_lsn(peers, &timeline).await && age >= SETTLED {
@@ -62,6 +64,7 @@ pub async fn run(timelines: Arc<Timelines>, peers: Peers, shutdown: Cancellation
             }
             undecided.insert(id, known);
         }
+
         shutdown
             .run_until_cancelled(
                 futures::stream::iter(questions).buffer_unordered(QUESTIONS_MAX).count(),
@@ -70,7 +73,7 @@ pub async fn run(timelines: Arc<Timelines>, peers: Peers, shutdown: Cancellation
     }
 }
 
-/// Asks all other members how the timeline stands there, and lets the state machine conclude what
+/// Asks all other members for their state of the timeline, and lets the state machine conclude what
 /// is committed. Returns whether the answers of all members counted.
 pub async fn learn_commit_lsn(peers: &Peers, timeline: &Timeline) -> bool {
     let Ok(states) =
@@ -80,11 +83,17 @@ pub async fn learn_commit_lsn(peers: &Peers, timeline: &Timeline) -> bool {
     };
     let states: Vec<PeerState> = states.iter().map(TimelineState::peer_state).collect();
     let own = timeline.published().peer_state;
+
     // A stopped timeline has nothing to learn.
     if timeline.step(Event::Peers(states.clone())).is_ok() && timeline.commit_lsn() > own.commit_lsn
     {
-        tracing::info!(timeline = %timeline.id, "committed up to {} without a leader", timeline.commit_lsn());
+        tracing::info!(
+            timeline = %timeline.id,
+            "committed up to {} without a leader",
+            timeline.commit_lsn()
+        );
     }
+
     let counts = |state: &&PeerState| {
         state.generation == own.generation && state.standing > Standing::Unknown
     };

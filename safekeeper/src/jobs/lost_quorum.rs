@@ -1,8 +1,9 @@
-//! Makes a timeline again after a majority of its quorum was lost, from what is left: the archive,
+//! Rebuilds a timeline after a majority of its quorum was lost, from what is left: the archive,
 //! older copies of this disk, and what the pageserver has applied.
 //!
-//! Only people may ask for that (`varve safekeeper recover`), because the timeline goes on without
-//! commits that nobody has any more. One member makes it, and the others copy it.
+//! Only an operator may ask for that (`varve safekeeper recover`), because the timeline goes on
+//! without the commits of which no copy is left. One member rebuilds the timeline, and the others
+//! copy it.
 //!
 //! The newest log wins, by the rule of elections. If the pageserver has applied more than any log
 //! holds, WAL begins again where the pageserver is: its pages are complete, and only the WAL in
@@ -44,7 +45,7 @@ struct SurvivingLog {
     source: Source,
 }
 
-/// Where the last segment of a log can be had. Those before it are in the archive.
+/// Where the last segment of a log is found. Those before it are in the archive.
 enum Source {
     /// In the directory of an earlier member on this disk, perhaps with segments before it. See
     /// [`ControlFile::local_from_lsn`].
@@ -56,8 +57,8 @@ enum Source {
 /// What the archive has of a timeline.
 #[derive(Default)]
 struct FromArchive {
-    /// Which term's leader wrote from where on. Members note this before they archive the WAL
-    /// itself, so it may reach further.
+    /// Each term, and where its leader started to write. Members note this before they archive the
+    /// WAL itself, so the list may reach further than the archived log.
     terms: Vec<(Term, Lsn)>,
     /// The archived log, if any of it is there yet.
     log: Option<SurvivingLog>,
@@ -93,8 +94,8 @@ fn newest_earlier_copy(timelines: &Timelines, id: TimelineId) -> Option<Survivin
     timelines.earlier_copies(id).into_iter().filter_map(read).max_by_key(SurvivingLog::position)
 }
 
-/// The archived log. If nobody noted who wrote it, the leader of `applied_term` is taken for its
-/// writer: the pageserver has followed that one.
+/// The archived log. If the archive notes no terms, the leader of `applied_term` is taken for the
+/// writer, because the pageserver has followed that leader.
 async fn find_in_archive(
     archive: &Archive,
     id: TimelineId,
@@ -107,6 +108,7 @@ async fn find_in_archive(
     )
     .await?;
     let Some(last) = segments.pop() else { return Ok(FromArchive { terms, log: None }) };
+
     let wal = archive.read(last).await?;
     let end = Lsn(last.start().0 + wal.len() as u64);
     let first_writer = [(applied_term, identity.start_lsn)];
@@ -115,6 +117,7 @@ async fn find_in_archive(
         if terms.is_empty() { &first_writer[..] } else { &terms[..] },
         end,
     );
+
     let log = history.map(|history| SurvivingLog {
         history,
         end,
@@ -123,8 +126,8 @@ async fn find_in_archive(
     Ok(FromArchive { terms, log })
 }
 
-/// The reigns in a log that ends at `end`, from the terms that the archive notes. Terms of WAL that
-/// was lost once and written anew do not fit those after them, and are left out.
+/// The history of a log that ends at `end`, from the terms that the archive notes. Terms whose WAL
+/// was lost and then written again do not fit the terms after them, and are left out.
 fn history_from_terms(start_lsn: Lsn, terms: &[(Term, Lsn)], end: Lsn) -> Option<History> {
     let mut newest_first: Vec<TermStart> = Vec::new();
     for (term, start) in terms.iter().rev().filter(|(term, start)| *term > Term(0) && *start < end)
@@ -134,6 +137,7 @@ fn history_from_terms(start_lsn: Lsn, terms: &[(Term, Lsn)], end: Lsn) -> Option
             newest_first.push(TermStart { term: *term, start_lsn: *start });
         }
     }
+
     newest_first.push(TermStart { term: Term(0), start_lsn });
     newest_first.reverse();
     History::from_term_starts(newest_first).ok()
@@ -141,9 +145,9 @@ fn history_from_terms(start_lsn: Lsn, terms: &[(Term, Lsn)], end: Lsn) -> Option
 
 /// The history of a log that begins again where the pageserver is.
 ///
-/// What is known of the time before stays, because the archive and other members are compared with
-/// it; so a reign must not get another start than it had. `terms`, as the archive has them, may
-/// tell of reigns that came after everything that is left of `log`.
+/// The known earlier history stays, because the archive and other members are compared with it. So
+/// no term may get another start than it had. `terms`, as the archive has them, may include terms
+/// that came after everything that is left of `log`.
 fn resumed_history(
     log: &History,
     terms: &[(Term, Lsn)],
@@ -154,6 +158,7 @@ fn resumed_history(
     let noted = history_from_terms(log.term_starts()[0].start_lsn, &terms, applied.lsn);
     let noted = noted.filter(|noted| noted.newest().term == applied.term);
     let log = noted.as_ref().unwrap_or(log);
+
     let is_before = |term_start: &&TermStart| {
         term_start.term <= applied.term && term_start.start_lsn <= applied.prev_record_lsn
     };
@@ -165,7 +170,7 @@ fn resumed_history(
     History::from_term_starts(term_starts)
 }
 
-/// Makes the timeline, and returns it in use. Repeating it changes nothing. Refuses if this disk
+/// Rebuilds the timeline, and returns it in use. Repeating it changes nothing. Refuses if this disk
 /// has kept the timeline, but with less than the pageserver has.
 pub async fn recover(
     timelines: &Arc<Timelines>,
@@ -178,6 +183,7 @@ pub async fn recover(
         Err(error) if error.status != StatusCode::NOT_FOUND => return Err(error),
         Err(_) => {}
     }
+
     let control = ControlFile::for_new_timeline(lost.timeline)
         .map_err(|message| ApiError::bad_request("invalid_timeline", message))?;
     if !control.configuration.contains(timelines.member()) {
@@ -186,6 +192,7 @@ pub async fn recover(
             format!("safekeeper {} is not to be a member", timelines.member().node_id),
         ));
     }
+
     let failed = move |error: &dyn std::fmt::Display| {
         ApiError::internal(format!("cannot recover timeline {id}: {error}"))
     };
@@ -199,6 +206,7 @@ pub async fn recover(
         }
         None => FromArchive::default(),
     };
+
     let timelines = timelines.clone();
     on_disk(move || {
         rebuild(&timelines, id, control, lost.applied, from_archive).map_err(|error| failed(&error))
@@ -222,6 +230,7 @@ async fn keep_survivor(
         );
         return Err(ApiError::conflict("wal_behind", message));
     }
+
     // The others copy only what is committed, and can win an election without this member. So all
     // of this log counts as committed from now on.
     step_on_disk(&survivor, Event::WholeLogCommitted).await?;
@@ -240,6 +249,7 @@ fn rebuild(
     let dir = timelines.timeline_dir(id);
     timelines.remove_unused_files(id)?;
     std::fs::create_dir_all(&dir)?;
+
     let newest = newest_earlier_copy(timelines, id)
         .into_iter()
         .chain(from_archive.log)
@@ -250,6 +260,7 @@ fn rebuild(
         segments: WalSegments::new(&dir, &control.identity),
         reader: timelines.reader_before_use(id, &control.identity),
     };
+
     let mut local_from = Lsn::INVALID;
     let Restored { mut history, mut end, torn_segment } = match newest {
         None => {
@@ -274,8 +285,13 @@ fn rebuild(
             Restored { history, end, torn_segment }
         }
     };
+
     if !history.contains_committed(end, applied.into()) {
-        tracing::warn!(timeline = %id, "WAL between {end} and {} is lost; the pages at its end are there", applied.lsn);
+        tracing::warn!(
+            timeline = %id,
+            "WAL between {end} and {} is lost; the pages at its end are there",
+            applied.lsn
+        );
         unused.segments.remove_all()?;
         WalSegments::new(&dir, &Identity { start_lsn: applied.lsn, ..control.identity.clone() })
             .create_first()?;
@@ -283,14 +299,17 @@ fn rebuild(
             resumed_history(&history, &from_archive.terms, applied).map_err(io::Error::other)?;
         (end, local_from) = (applied.lsn, Lsn::INVALID);
     }
+
     if let (Some(last), Some(archive)) = (torn_segment, &timelines.context.archive) {
         unused.cut_archive(archive, last, end)?;
     }
+
     let term = control.term.max(history.newest().term);
     durable_file::sync_dir(&dir)?;
     let mut control = ControlFile { term, history, commit_lsn: end, flush_lsn_min: end, ..control };
     control.give_up_before(local_from);
     control.write(&dir)?;
+
     let timeline = timelines.adopt(id)?;
     tracing::warn!(timeline = %id, %end, "recovered from what was left");
     Ok(timeline)
@@ -302,7 +321,7 @@ struct Restored {
     history: History,
     end: Lsn,
     /// Number of the last archived segment, if the record at its end is cut off. What is archived
-    /// behind `end` will be written anew.
+    /// after `end` will be written again.
     torn_segment: Option<u64>,
 }
 
@@ -337,6 +356,7 @@ impl UnusedWal<'_> {
         if end == archived_end {
             return Ok((end, None));
         }
+
         // The end of a log must be on the disk. If the record that is cut off covers all of this
         // segment, the end is in an earlier one.
         let end_number = self.identity.segment_number(end);
@@ -359,6 +379,7 @@ impl UnusedWal<'_> {
         if first > last {
             return Ok(());
         }
+
         let start = self.identity.segment_start(first);
         let wal = self.reader.read(start, end.bytes_since(start) as usize)?;
         let cut = async {
@@ -376,13 +397,14 @@ impl UnusedWal<'_> {
             }
             Ok::<(), ArchiveError>(())
         };
+
         let cut = tokio::runtime::Handle::current().block_on(cut);
         archive.clear_cache();
         cut.map_err(|error| io::Error::other(format!("the archive: {error}")))
     }
 }
 
-/// Copies everything but the control file, which is written anew, and last.
+/// Copies everything but the control file, which the caller writes last, with new contents.
 fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
@@ -415,6 +437,7 @@ mod tests {
                     .collect::<Vec<_>>()
             })
         };
+
         assert_eq!(
             term_starts(history_from_terms(Lsn(8), &terms(&[(1, 8), (3, 50)]), Lsn(90))),
             Some(vec![(0, 8), (1, 8), (3, 50)])
@@ -436,6 +459,7 @@ mod tests {
         let applied = Applied { lsn: Lsn(128), prev_record_lsn: Lsn(96), term: Term(3) };
         let terms = [(Term(2), Lsn(8)), (Term(3), Lsn(64)), (Term(4), Lsn(128))];
         let resumed = resumed_history(&History::new(Lsn(8)), &terms, applied).unwrap();
+
         let survivor =
             History::new(Lsn(8)).succeeded_by(Term(2), Lsn(8)).succeeded_by(Term(3), Lsn(64));
         assert_eq!(resumed, survivor);
@@ -450,7 +474,9 @@ mod tests {
         let log = History::new(Lsn(8)).succeeded_by(Term(2), Lsn(8)).succeeded_by(Term(5), Lsn(64));
         let applied = |term| Applied { lsn: Lsn(128), prev_record_lsn: Lsn(96), term: Term(term) };
         let archived = Committed { lsn: Lsn(80), term: Term(5) };
+
         assert_eq!(resumed_history(&log, &[], applied(5)).unwrap(), log);
+
         let later = resumed_history(&log, &[], applied(7)).unwrap();
         assert_eq!(later, log.succeeded_by(Term(7), Lsn(96)));
         assert!(

@@ -1,8 +1,8 @@
-//! Takes over a change of a timeline's quorum (`docs/rfcs/0002-membership.md`). A new member first
-//! copies the timeline from another one.
+//! Applies a change of a timeline's quorum (`docs/rfcs/0002-membership.md`). A new member first
+//! copies the timeline from another member, the donor.
 //!
-//! It copies only what is committed. If it had the uncommitted end of a log, that would look as if
-//! this member had acknowledged it. A leader brings the rest.
+//! The new member copies only committed WAL. If it held the uncommitted end of a log, it would seem
+//! to have acknowledged that WAL. A leader sends the rest.
 //!
 //! # Crash story
 //! WAL is copied first, then the control file is written, then the mark that this disk belongs to
@@ -43,15 +43,16 @@ pub struct Snapshot {
     /// Where to begin, a segment's start: everything before is in the archive, has expired, or was
     /// never written.
     pub wal_lsn: Lsn,
-    /// If this is later, the same holds up to here: see [`ControlFile::local_from_lsn`].
+    /// If this is after `wal_lsn`, the copy begins here instead: see
+    /// [`ControlFile::local_from_lsn`].
     #[serde(default)]
     pub local_from_lsn: Lsn,
 }
 
 impl Snapshot {
-    /// What `timeline` is like now.
+    /// The current state of `timeline`.
     pub fn of(timeline: &Timeline) -> io::Result<Snapshot> {
-        // First, so that they are not beyond what is committed.
+        // These two are read before `commit_lsn`, so that they cannot be beyond it.
         let wal_lsn = timeline.first_local_lsn()?.max(timeline.archived().lsn);
         let local_from_lsn = timeline.local_from_lsn();
         let published = timeline.published();
@@ -65,11 +66,12 @@ impl Snapshot {
         })
     }
 
-    /// What the timeline `id` is like on `donor`.
+    /// Asks `donor` for its snapshot of the timeline `id`.
     pub async fn fetch(peers: &Peers, donor: NodeId, id: TimelineId) -> Result<Snapshot, ApiError> {
         let snapshot = peers.get(donor, id, "snapshot").await?;
         let snapshot: Snapshot =
             serde_json::from_slice(&snapshot).map_err(|error| malformed(donor, &error))?;
+
         let segment_size = snapshot.identity.wal_segment_size;
         if !segment::is_valid_size(segment_size)
             || snapshot.wal_lsn.segment_offset(segment_size) != 0
@@ -77,6 +79,7 @@ impl Snapshot {
         {
             return Err(malformed(donor, &"positions that fit no segment"));
         }
+
         Ok(snapshot)
     }
 
@@ -104,10 +107,12 @@ impl Snapshot {
                     &format!("{} bytes of WAL from {at} to {end}", wal.len()),
                 ));
             }
+
             let segments = segments.clone();
             write_copy(move || segments.write_copy(at, &wal)).await?;
             at = end;
         }
+
         Ok(())
     }
 }
@@ -116,7 +121,7 @@ fn malformed(donor: NodeId, error: &dyn std::fmt::Display) -> ApiError {
     ApiError::internal(format!("safekeeper {donor} gave a strange answer: {error}"))
 }
 
-/// Takes over a decided configuration. If the timeline is not here, it is copied from the donor
+/// Applies a decided configuration. If the timeline is not here, it is copied from the donor
 /// first. Repeating it changes nothing.
 pub async fn reconfigure(
     timelines: &Arc<Timelines>,
@@ -137,6 +142,7 @@ pub async fn reconfigure(
         return Err(ApiError::conflict("not_a_member", message));
     }
     timelines.refuse_old_quorum(id, &configuration)?;
+
     let _copying = timelines.copying.lock().await;
     if let Some(applied) = new.applied
         && timelines
@@ -153,6 +159,7 @@ pub async fn reconfigure(
         let timelines = timelines.clone();
         on_disk(move || timelines.retire(id)).await?;
     }
+
     let timeline = match (timelines.get(id), new.donor) {
         (Err(error), Some(donor)) if error.status == StatusCode::NOT_FOUND => {
             copy(timelines, peers, id, donor, configuration.clone(), new.term).await?
@@ -181,12 +188,15 @@ async fn copy(
     term: Term,
 ) -> Result<Arc<Timeline>, ApiError> {
     let snapshot = Snapshot::fetch(peers, donor, id).await?;
+
     // Segments of an earlier attempt would be taken for the log's beginning.
     let unused = timelines.clone();
     write_copy(move || unused.remove_unused_files(id)).await?;
+
     let dir = timelines.timeline_dir(id);
     let segments = WalSegments::new(&dir, &snapshot.identity);
     snapshot.copy_wal(peers, donor, id, &segments).await?;
+
     // A timeline that begins with a segment and has no WAL yet: there was nothing to copy, but its
     // first segment has to exist.
     let is_new =
@@ -203,6 +213,7 @@ async fn copy(
         local_from_lsn: Lsn::INVALID,
     };
     control.give_up_before(snapshot.local_from_lsn);
+
     let timelines = timelines.clone();
     let adopted = write_copy(move || {
         std::fs::create_dir_all(&dir)?;
@@ -213,7 +224,13 @@ async fn copy(
         timelines.adopt(id)
     });
     let timeline = adopted.await?;
-    tracing::info!(timeline = %id, donor = %donor, commit_lsn = %timeline.commit_lsn(), "joined the quorum");
+
+    tracing::info!(
+        timeline = %id,
+        donor = %donor,
+        commit_lsn = %timeline.commit_lsn(),
+        "joined the quorum"
+    );
     Ok(timeline)
 }
 

@@ -1,17 +1,17 @@
-//! What a safekeeper does with its timelines besides taking and giving WAL. Jobs know nothing of
-//! connections and requests that come in.
+//! What a safekeeper does with its timelines besides receiving and serving WAL. Jobs know nothing
+//! of connections and requests that come in.
 //!
 //! In the background, until the safekeeper ends:
 //! - [`archiver`]: brings committed WAL to the object store, and deletes it here, by
 //!   [`archive_steps`]
 //! - [`skip_ahead`]: brings this member back when the WAL that it lacks has expired
-//! - [`sleep`]: closes timelines that nobody uses
+//! - [`sleep`]: closes timelines that are not in use
 //! - [`leaderless_commit`]: finds out what is committed after a compute was killed
 //! - [`heartbeat`]: proves every minute that no other copy of this disk is in use
 //!
 //! When the control plane asks for it:
-//! - [`membership`]: takes over a change of the quorum, and copies timelines that are new here
-//! - [`lost_quorum`]: makes a timeline again that a majority has lost
+//! - [`membership`]: applies a change of the quorum, and copies timelines that are new here
+//! - [`lost_quorum`]: rebuilds a timeline that a majority has lost
 //!
 //! [`peers`] lets them ask the other safekeepers.
 

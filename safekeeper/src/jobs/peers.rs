@@ -16,9 +16,10 @@ use wire::sockets::{Sockets, request};
 
 use crate::config::Config;
 
-/// How long another safekeeper may take to say how a timeline stands.
+/// How long another safekeeper may take to report a timeline's state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long it may take to send WAL of one segment, which it may have to fetch from the archive.
+/// How long another safekeeper may take to send WAL of one segment, which it may have to fetch from
+/// the archive.
 const COPY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The other safekeepers.
@@ -34,7 +35,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Those that `config` lists. Does not connect.
+    /// The safekeepers that `config` lists. Does not connect.
     pub fn new(config: &Config) -> anyhow::Result<Peers> {
         Ok(Peers {
             own_id: config.node_id,
@@ -44,8 +45,8 @@ impl Peers {
         })
     }
 
-    /// How a timeline stands on each of the others. Those that do not answer, or do not have it,
-    /// are left out. Fails if the own token cannot be read.
+    /// A timeline's state on each of the other safekeepers. Those that do not answer, or lack the
+    /// timeline, are left out. Fails if this safekeeper's token cannot be read.
     pub async fn states(&self, id: TimelineId) -> std::io::Result<Vec<TimelineState>> {
         let named = |error: std::io::Error| {
             std::io::Error::new(
@@ -54,6 +55,7 @@ impl Peers {
             )
         };
         let token = &read_token(&self.token_file).map_err(named)?;
+
         let others = self.nodes.all().into_iter().filter(|node| node.node_id != self.own_id);
         let requests = others.map(|peer| async move {
             let request = request(Method::GET, &peer.listen_http, &format!("/v1/timelines/{id}"));
@@ -64,10 +66,11 @@ impl Peers {
                 .ok()?;
             answer.error_for_status().ok()?.json::<TimelineState>().await.ok()
         });
+
         Ok(join_all(requests).await.into_iter().flatten().collect())
     }
 
-    /// Gets `path`, below the timeline's own, from the safekeeper `donor`.
+    /// Gets `path`, relative to the timeline's URL, from the safekeeper `donor`.
     pub async fn get(&self, donor: NodeId, id: TimelineId, path: &str) -> Result<Bytes, ApiError> {
         let peer = self.nodes.find(donor).filter(|_| donor != self.own_id);
         let peer = peer.ok_or_else(|| {
@@ -75,12 +78,14 @@ impl Peers {
         })?;
         let token = read_token(&self.token_file)
             .map_err(|error| ApiError::internal(format!("cannot read the own token: {error}")))?;
+
         let failed = |error: reqwest::Error| {
             ApiError::unavailable(
                 "donor",
                 format!("safekeeper {donor} does not give its copy: {error}"),
             )
         };
+
         let request =
             request(Method::GET, &peer.listen_http, &format!("/v1/timelines/{id}/{path}"));
         let answer = self

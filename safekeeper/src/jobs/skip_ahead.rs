@@ -1,13 +1,14 @@
-//! Brings a member back that was away for longer than the branch's history (hazard H-S40).
+//! Brings back a member that was unreachable for longer than the branch's retention period (hazard
+//! H-S40).
 //!
-//! A leader sends a member the WAL that follows its log. If that has expired, the leader cannot,
-//! and connects again and again. Then the member copies the newest committed WAL from another
-//! member that follows the same leader, and its log goes on there. It keeps its promises and its
-//! history: to the protocol this is an append of that leader, with bytes left out that nobody will
-//! ask for.
+//! A leader sends a member the WAL that follows the member's log. If that WAL has expired, the
+//! leader cannot send it, and reconnects again and again. The member then copies the newest
+//! committed WAL from another member that follows the same leader, and its log goes on there. It
+//! keeps its promises and its history. To the protocol this is an append by that leader, which
+//! leaves out bytes that will never be asked for.
 //!
 //! # Crash story
-//! The copy is made in a folder of its own, which counts for nothing, and which the next attempt
+//! The copy is made in a folder of its own, which is no part of the log, and which the next attempt
 //! empties. For the step that makes it a part of the log, see `timeline::durable_acceptor`.
 
 use std::collections::BTreeMap;
@@ -27,17 +28,18 @@ use crate::storage::wal_segments::WalSegments;
 use crate::timeline::Timeline;
 use crate::timelines::Timelines;
 
-/// How often timelines are looked at. A leader that finds no WAL for this member comes back every
+/// How often timelines are polled. A leader that finds no WAL for this member comes back every
 /// two seconds.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// What it is called among [problems](wire::problems).
+/// The code of this job's entry among [problems](wire::problems).
 const PROBLEM: &str = "member-behind";
-/// A failure that has not come again in this time keeps no leader waiting any more.
+/// The problem is cleared if the failure has not recurred in this time: no leader is waiting any
+/// more.
 const PROBLEM_LIFETIME: Duration = Duration::from_secs(10);
 /// Where the copy is made, in the timeline's directory.
 const FOLDER: &str = "ahead";
 
-/// Looks after timelines whose leader sends nothing, until `shutdown`.
+/// Polls for timelines whose leader sends nothing, until `shutdown`.
 pub async fn run(
     timelines: Arc<Timelines>,
     archive: Arc<WalArchive>,
@@ -46,13 +48,15 @@ pub async fn run(
 ) {
     let problems = &timelines.context.problems;
     let mut failed_at: BTreeMap<TimelineId, Instant> = BTreeMap::new();
+
     let work = async {
         loop {
             tokio::time::sleep(INTERVAL).await;
             for timeline in timelines.open_timelines(Timeline::take_waits_for_leader) {
-                let (id, flush_lsn) = (timeline.id, timeline.published().peer_state.flush_lsn);
-                // An object store that does not answer is reported by others, and the leader will
-                // be back.
+                let id = timeline.id;
+                let flush_lsn = timeline.published().peer_state.flush_lsn;
+                // Other jobs report an object store that does not answer. The leader will
+                // reconnect, which causes another attempt.
                 let begin_lsn = async { archive.open().await?.begin_lsn(id).await };
                 if begin_lsn.await.is_ok_and(|begin_lsn| flush_lsn < begin_lsn)
                     && let Err(error) = skip(&timelines, &peers, timeline).await
@@ -68,6 +72,7 @@ pub async fn run(
                     failed_at.insert(id, Instant::now());
                 }
             }
+
             for (id, _) in failed_at.extract_if(.., |_, at| at.elapsed() > PROBLEM_LIFETIME) {
                 problems.clear(PROBLEM, &id.to_string());
             }
@@ -76,15 +81,17 @@ pub async fn run(
     shutdown.run_until_cancelled(work).await;
 }
 
-/// Lets the timeline's log go on where that of another member is, unless that one still has what
-/// follows this log.
+/// Continues the timeline's log at the position of another member's log. Does nothing if that
+/// member still has the WAL that follows this log.
 async fn skip(
     timelines: &Timelines,
     peers: &Peers,
     timeline: Arc<Timeline>,
 ) -> Result<(), ApiError> {
     let _copying = timelines.copying.lock().await;
-    let (id, own) = (timeline.id, timeline.published().peer_state);
+    let id = timeline.id;
+    let own = timeline.published().peer_state;
+
     let others = peers.states(id).await.map_err(|error| ApiError::internal(error.to_string()))?;
     let followers = others.iter().filter(|other| {
         (other.generation, other.history_term) == (own.generation, own.history_term)
@@ -95,25 +102,35 @@ async fn skip(
             ApiError::unavailable("donor", "no member that follows the same compute answers")
         })?
         .node_id;
+
     let snapshot = Snapshot::fetch(peers, donor, id).await?;
     if snapshot.wal_lsn <= own.flush_lsn {
         return Ok(());
     }
+
     let dir = timelines.timeline_dir(id).join(FOLDER);
-    let (copied, emptied) = (WalSegments::new(&dir, &timeline.identity), dir.clone());
+    let copied = WalSegments::new(&dir, &timeline.identity);
+    let emptied = dir.clone();
     write_copy(move || remove_folder(&emptied).and_then(|()| fs::create_dir(emptied))).await?;
     if snapshot.commit_lsn.bytes_since(snapshot.wal_lsn)
         > timelines.disk_free_bytes().saturating_sub(timelines.context.disk_reserve_bytes)
     {
         return Err(ApiError::unavailable("disk_full", "its disk is too full"));
     }
+
     let outcome = snapshot.copy_wal(peers, donor, id, &copied).await;
     let is_copied = outcome.is_ok();
     let finish = write_copy(move || {
         if is_copied
             && timeline.skip_ahead(snapshot.history.newest(), &copied, snapshot.wal()) == Ok(true)
         {
-            tracing::info!(timeline = %id, %donor, "WAL from {} on has expired: going on at {}", own.flush_lsn, snapshot.commit_lsn);
+            tracing::info!(
+                timeline = %id,
+                %donor,
+                "WAL from {} on has expired: going on at {}",
+                own.flush_lsn,
+                snapshot.commit_lsn
+            );
         }
         remove_folder(&dir)
     });

@@ -1,4 +1,4 @@
-//! Closes timelines that nobody uses, so that thousands of idle branches cost the other jobs
+//! Closes timelines that are not in use, so that thousands of idle branches cost the other jobs
 //! nothing. `timelines` wakes them again.
 
 use std::sync::Arc;

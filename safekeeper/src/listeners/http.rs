@@ -70,7 +70,7 @@ struct Part {
     /// Position of the first byte.
     #[param(value_type = String)]
     from: Lsn,
-    /// Position behind the last byte, which must be in the same segment.
+    /// Position after the last byte, which must be in the same segment.
     #[param(value_type = String)]
     to: Lsn,
 }
@@ -87,7 +87,11 @@ struct Slot {
 
 #[derive(OpenApi)]
 #[openapi(
-    info(title = "Varve safekeeper", description = "One member of the WAL quorum. Every call needs a token: `Authorization: Bearer ...`."),
+    info(
+        title = "Varve safekeeper",
+        description = "One member of the WAL quorum. Every call needs a token: \
+                       `Authorization: Bearer ...`."
+    ),
     paths(
         status,
         list_timelines,
@@ -136,7 +140,7 @@ pub fn router(timelines: Arc<Timelines>, peers: Peers, verifier: Verifier) -> Ro
     with_errors(routes).with_state(AppState { timelines, peers, verifier })
 }
 
-/// Carries a change of a timeline through, even if the client goes away.
+/// Runs a change of a timeline to completion, even if the client disconnects.
 async fn carry_through(
     change: impl Future<Output = Result<Arc<Timeline>, ApiError>> + Send + 'static,
 ) -> Answer<TimelineState> {
@@ -176,7 +180,10 @@ async fn get_metrics(state: AppState) -> Result<String, ApiError> {
 }
 
 /// Who this safekeeper is, and what is wrong with it.
-#[utoipa::path(get, path = "/v1/status", responses((status = 200, body = Status), (status = 401, body = ErrorBody)))]
+#[utoipa::path(
+    get, path = "/v1/status",
+    responses((status = 200, body = Status), (status = 401, body = ErrorBody))
+)]
 async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status> {
     let timelines = &state.timelines;
     let (count, quarantined) = timelines.census();
@@ -188,6 +195,7 @@ async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status>
              on the disk"
         )
     });
+
     Json(Status {
         node_id: timelines.member().node_id,
         incarnation: timelines.member().incarnation,
@@ -200,13 +208,23 @@ async fn status(_: Authenticated, State(state): State<AppState>) -> Json<Status>
 }
 
 /// All timelines in use.
-#[utoipa::path(get, path = "/v1/timelines", responses((status = 200, body = Vec<TimelineState>), (status = 403, body = ErrorBody)))]
+#[utoipa::path(
+    get, path = "/v1/timelines",
+    responses((status = 200, body = Vec<TimelineState>), (status = 403, body = ErrorBody))
+)]
 async fn list_timelines(_: Admin, State(state): State<AppState>) -> Json<Vec<TimelineState>> {
     Json(state.timelines.states())
 }
 
 /// One timeline.
-#[utoipa::path(get, path = "/v1/timelines/{id}", responses((status = 200, body = TimelineState), (status = 404, body = ErrorBody), (status = 410, body = ErrorBody)))]
+#[utoipa::path(
+    get, path = "/v1/timelines/{id}",
+    responses(
+        (status = 200, body = TimelineState),
+        (status = 404, body = ErrorBody),
+        (status = 410, body = ErrorBody)
+    )
+)]
 async fn get_timeline(
     Authenticated(claims): Authenticated,
     State(state): State<AppState>,
@@ -219,7 +237,12 @@ async fn get_timeline(
 /// Makes a timeline. Repeating it changes nothing.
 #[utoipa::path(
     put, path = "/v1/timelines/{id}", params(FromCatalog), request_body = NewTimeline,
-    responses((status = 200, body = TimelineState), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody), (status = 410, body = ErrorBody))
+    responses(
+        (status = 200, body = TimelineState),
+        (status = 400, body = ErrorBody),
+        (status = 409, body = ErrorBody),
+        (status = 410, body = ErrorBody)
+    )
 )]
 async fn create_timeline(
     _: Admin,
@@ -234,7 +257,10 @@ async fn create_timeline(
 }
 
 /// Deletes a timeline for ever. Repeating it changes nothing.
-#[utoipa::path(delete, path = "/v1/timelines/{id}", responses((status = 200), (status = 403, body = ErrorBody)))]
+#[utoipa::path(
+    delete, path = "/v1/timelines/{id}",
+    responses((status = 200), (status = 403, body = ErrorBody))
+)]
 async fn delete_timeline(
     _: Admin,
     State(state): State<AppState>,
@@ -245,14 +271,20 @@ async fn delete_timeline(
 }
 
 /// The timelines that are remembered as deleted.
-#[utoipa::path(get, path = "/v1/tombstones", responses((status = 200, body = Tombstones), (status = 403, body = ErrorBody)))]
+#[utoipa::path(
+    get, path = "/v1/tombstones",
+    responses((status = 200, body = Tombstones), (status = 403, body = ErrorBody))
+)]
 async fn list_tombstones(_: Admin, State(state): State<AppState>) -> Answer<Tombstones> {
     on_disk(move || Ok(state.timelines.tombstones())).await.map(Json)
 }
 
 /// Forgets deleted timelines that the catalog has forgotten. From then on no timeline is made for
 /// an older catalog.
-#[utoipa::path(post, path = "/v1/tombstones/forget", request_body = ForgetTombstones, responses((status = 200), (status = 409, body = ErrorBody)))]
+#[utoipa::path(
+    post, path = "/v1/tombstones/forget", request_body = ForgetTombstones,
+    responses((status = 200), (status = 409, body = ErrorBody))
+)]
 async fn forget_tombstones(
     _: Admin,
     State(state): State<AppState>,
@@ -265,7 +297,11 @@ async fn forget_tombstones(
 /// The last record boundary at or below a position.
 #[utoipa::path(
     get, path = "/v1/timelines/{id}/boundary", params(At),
-    responses((status = 200, body = Boundary), (status = 404, body = ErrorBody, description = "`lsn_before_start` or `lsn_not_committed`"), (status = 410, body = ErrorBody, description = "`lsn_expired`"))
+    responses(
+        (status = 200, body = Boundary),
+        (status = 404, body = ErrorBody, description = "`lsn_before_start` or `lsn_not_committed`"),
+        (status = 410, body = ErrorBody, description = "`lsn_expired`")
+    )
 )]
 async fn get_boundary(
     Authenticated(claims): Authenticated,
@@ -275,6 +311,7 @@ async fn get_boundary(
 ) -> Answer<Boundary> {
     claims.require_timeline(id)?;
     let timeline = state.timelines.get(id)?;
+
     let start_lsn = timeline.identity.start_lsn;
     if at.lsn < start_lsn {
         return Err(ApiError::not_found(
@@ -282,6 +319,7 @@ async fn get_boundary(
             format!("{} lies before this timeline, which begins at {start_lsn}", at.lsn),
         ));
     }
+
     if at.lsn > timeline.commit_lsn() && timeline.has_uncommitted_wal() {
         leaderless_commit::learn_commit_lsn(&state.peers, &timeline).await;
     }
@@ -294,6 +332,7 @@ async fn get_boundary(
         );
         return Err(ApiError::not_found("lsn_not_committed", message));
     }
+
     let found = on_disk(move || {
         record_boundary::find(&timeline.reader(), &timeline.identity, at.lsn)
             .map_err(|error| unreadable(at.lsn, &error))
@@ -307,7 +346,11 @@ async fn get_boundary(
 /// nothing. The answer says what is on disk, in the new generation or in a later one.
 #[utoipa::path(
     put, path = "/v1/timelines/{id}/membership", request_body = Membership,
-    responses((status = 200, body = TimelineState), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+    responses(
+        (status = 200, body = TimelineState),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
 )]
 async fn set_membership(
     _: Admin,
@@ -326,7 +369,10 @@ async fn set_membership(
 ///
 /// Only for safekeepers that do not belong to the quorum any more, once a change of its members is
 /// complete.
-#[utoipa::path(delete, path = "/v1/timelines/{id}/membership", responses((status = 200), (status = 403, body = ErrorBody)))]
+#[utoipa::path(
+    delete, path = "/v1/timelines/{id}/membership",
+    responses((status = 200), (status = 403, body = ErrorBody))
+)]
 async fn retire_copy(
     _: Admin,
     State(state): State<AppState>,
@@ -337,7 +383,10 @@ async fn retire_copy(
 }
 
 /// What a new member needs to know before it copies the WAL.
-#[utoipa::path(get, path = "/v1/timelines/{id}/snapshot", responses((status = 200, body = Object), (status = 404, body = ErrorBody)))]
+#[utoipa::path(
+    get, path = "/v1/timelines/{id}/snapshot",
+    responses((status = 200, body = Object), (status = 404, body = ErrorBody))
+)]
 async fn get_snapshot(
     Authenticated(claims): Authenticated,
     State(state): State<AppState>,
@@ -354,7 +403,11 @@ async fn get_snapshot(
 /// Committed WAL of one segment, as bytes.
 #[utoipa::path(
     get, path = "/v1/timelines/{id}/wal", params(Part),
-    responses((status = 200, body = Vec<u8>), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
+    responses(
+        (status = 200, body = Vec<u8>),
+        (status = 400, body = ErrorBody),
+        (status = 404, body = ErrorBody)
+    )
 )]
 async fn get_wal(
     Authenticated(claims): Authenticated,
@@ -364,6 +417,7 @@ async fn get_wal(
 ) -> Result<axum::body::Bytes, ApiError> {
     claims.require_timeline(id)?;
     let timeline = state.timelines.get(id)?;
+
     let size = timeline.identity.wal_segment_size;
     let commit_lsn = timeline.commit_lsn();
     let in_one_segment = part.from < part.to
@@ -375,6 +429,7 @@ async fn get_wal(
         );
         return Err(ApiError::bad_request("invalid_part", message));
     }
+
     on_disk(move || {
         let read = timeline.reader().read(part.from, part.to.bytes_since(part.from) as usize);
         read.map_err(|error| unreadable(part.to, &error))
@@ -385,7 +440,10 @@ async fn get_wal(
 /// Last term and end of the newest log that this safekeeper has of a timeline; null if it has none.
 ///
 /// If its disk went back in time, that is the log from before.
-#[utoipa::path(get, path = "/v1/timelines/{id}/recovery", responses((status = 200, body = Option<Object>), (status = 403, body = ErrorBody)))]
+#[utoipa::path(
+    get, path = "/v1/timelines/{id}/recovery",
+    responses((status = 200, body = Option<Object>), (status = 403, body = ErrorBody))
+)]
 async fn get_remains(
     _: Admin,
     State(state): State<AppState>,
@@ -394,13 +452,17 @@ async fn get_remains(
     on_disk(move || Ok(lost_quorum::newest_log_here(&state.timelines, id))).await.map(Json)
 }
 
-/// Makes a timeline again after a majority of its quorum was lost. Repeating it changes nothing.
+/// Rebuilds a timeline after a majority of its quorum was lost. Repeating it changes nothing.
 ///
 /// It is made from the archive, from earlier copies on this disk and from what the pageserver has
 /// applied. Commits that none of them has are gone.
 #[utoipa::path(
     put, path = "/v1/timelines/{id}/recovery", request_body = LostTimeline,
-    responses((status = 200, body = TimelineState), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody))
+    responses(
+        (status = 200, body = TimelineState),
+        (status = 400, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
 )]
 async fn recover_timeline(
     _: Admin,
@@ -413,7 +475,14 @@ async fn recover_timeline(
 
 /// How far WAL is archived, and in which term the end of that was written. The log of a new compute
 /// must hold it.
-#[utoipa::path(get, path = "/v1/timelines/{id}/archived", responses((status = 200, body = Object), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
+#[utoipa::path(
+    get, path = "/v1/timelines/{id}/archived",
+    responses(
+        (status = 200, body = Object),
+        (status = 404, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
 async fn get_archived(
     Authenticated(claims): Authenticated,
     State(state): State<AppState>,
@@ -422,13 +491,16 @@ async fn get_archived(
     claims.require_timeline(id)?;
     let whole_segments_lsn = state.timelines.state(id)?.archived_lsn;
     let archive = open_archive(&state).await?;
+
     let (terms, pieces) = futures::future::try_join(archive.terms(id), archive.pieces(id))
         .await
         .map_err(store_failed)?;
+
     // The first release archived WAL without its terms. Until they have been added, the end of such
     // WAL would be taken for an earlier leader's.
     let pieces = pieces.iter().filter(|piece| piece.has_known_writer());
     let lsn = pieces.map(|piece| piece.end_lsn).max().unwrap_or_default().max(whole_segments_lsn);
+
     let writer = terms.iter().rev().find(|(_, start_lsn)| *start_lsn < lsn);
     let (term, _) = writer.ok_or_else(|| {
         ApiError::not_found(
@@ -441,7 +513,14 @@ async fn get_archived(
 
 /// A timeline's physical replication slots, in the order of their names. All safekeepers have the
 /// same.
-#[utoipa::path(get, path = "/v1/timelines/{id}/slots", responses((status = 200, body = Vec<Slot>), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
+#[utoipa::path(
+    get, path = "/v1/timelines/{id}/slots",
+    responses(
+        (status = 200, body = Vec<Slot>),
+        (status = 404, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
 async fn list_slots(
     Authenticated(claims): Authenticated,
     State(state): State<AppState>,

@@ -1,5 +1,5 @@
-//! All numbers of a safekeeper in Prometheus's text format. Positions of timelines are read when
-//! somebody asks for them.
+//! A safekeeper's metrics in Prometheus's text format. The positions of timelines are read at each
+//! scrape.
 
 use prometheus::{Encoder as _, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 
@@ -23,6 +23,7 @@ pub fn render(timelines: &Timelines) -> prometheus::Result<String> {
         "Free space of the data directory",
         timelines.disk_free_bytes(),
     )?;
+
     let labels = &["timeline_id"];
     let flush_lsn = IntGaugeVec::new(
         Opts::new("varve_safekeeper_flush_lsn", "End of the WAL that is durable here"),
@@ -37,6 +38,7 @@ pub fn render(timelines: &Timelines) -> prometheus::Result<String> {
         flush_lsn.with_label_values(&[&id]).set(state.flush_lsn.0 as i64);
         commit_lsn.with_label_values(&[&id]).set(state.commit_lsn.0 as i64);
     }
+
     let awake = timelines.open_timelines(|_| true).len() as u64;
     gauge(
         &registry,
@@ -44,6 +46,7 @@ pub fn render(timelines: &Timelines) -> prometheus::Result<String> {
         "Timelines that are in use or have work left; the others sleep",
         awake,
     )?;
+
     let quarantined = timelines.census().1.len() as u64;
     registry.register(Box::new(flush_lsn))?;
     registry.register(Box::new(commit_lsn))?;
@@ -53,6 +56,7 @@ pub fn render(timelines: &Timelines) -> prometheus::Result<String> {
         "Timelines that cannot be used because their files are damaged or lost",
         quarantined,
     )?;
+
     let mut text = Vec::new();
     TextEncoder::new().encode(&registry.gather(), &mut text)?;
     Ok(String::from_utf8_lossy(&text).into_owned()

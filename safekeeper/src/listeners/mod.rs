@@ -1,4 +1,4 @@
-//! What others can ask a safekeeper, by two ports. Every connection needs a token.
+//! The two ports on which a safekeeper takes requests. Every connection needs a token.
 //!
 //! - [`wal_server`] speaks Postgres's replication protocol: [`replication_command`] parses what
 //!   clients ask for, [`proposer_session`] takes WAL from a compute, [`slots`] keeps replication

@@ -26,8 +26,8 @@ use wire::server::{ClientMessage, CopyReader, Server, Startup};
 
 use crate::timeline::{Stopped, Timeline, wal_len};
 
-/// Most requests that are written and synced together. With so many, the sync is less than a tenth
-/// of the work for each.
+/// Most requests that are written and synced together. With this many, the sync is less than a
+/// tenth of the work for each.
 const GROUP_LEN_MAX: usize = 1024;
 /// A group with this much WAL is full. One connection does not hold much more in memory.
 const GROUP_BYTES_MAX: usize = WAL_PART_LEN_MAX;
@@ -40,11 +40,11 @@ struct PartialAppend {
     request: Request,
     /// Where the next part begins.
     next_lsn: Lsn,
-    /// It has been refused, so the parts that still come are ignored.
+    /// The append has been refused, so the parts that still come are ignored.
     is_refused: bool,
 }
 
-/// What has arrived together.
+/// Messages that have arrived together, and are handled with one sync.
 #[derive(Default)]
 struct Group {
     /// Requests with all of their WAL.
@@ -67,9 +67,9 @@ struct Session {
     term: Term,
     /// The quorum's generation that this proposer was told of.
     generation: Generation,
-    /// Whether it understands a member's standing: proposers of the first release do not.
+    /// Whether the proposer understands a member's standing: proposers of the first release do not.
     knows_standing: bool,
-    /// Whether it understands the feedback of standbys.
+    /// Whether the proposer understands the feedback of standbys.
     knows_feedback: bool,
 }
 
@@ -77,8 +77,8 @@ fn stopped(stopped: Stopped) -> WireError {
     WireError::Protocol(stopped.to_string())
 }
 
-/// Serves a proposer until it leaves, or until the returned future is dropped. `sessions` counts it
-/// until it touches no file any more.
+/// Serves a proposer until it leaves, or until the returned future is dropped. `sessions` tracks
+/// the session until it no longer touches any file.
 pub async fn serve(
     timeline: Arc<Timeline>,
     server: Server<Socket>,
@@ -87,14 +87,17 @@ pub async fn serve(
 ) -> Result<(), WireError> {
     let knows_standing = startup.parameter(STANDING_PARAMETER).is_some();
     let knows_feedback = startup.parameter(FEEDBACK_PARAMETER).is_some();
-    // A tokio socket belongs to one runtime. Detached, it can change to the new thread's.
+
+    // A tokio socket belongs to one runtime. Detached, it can move to the new thread's runtime.
     let (stream, buffered) = server.into_parts();
     let stream = DetachedSocket::new(stream)?;
+
     let main_runtime = Handle::current();
     let session_token = sessions.token();
     let stop = CancellationToken::new();
     let _stop_when_dropped = stop.clone().drop_guard();
     let (outcome_sender, outcome) = oneshot::channel();
+
     std::thread::Builder::new().name("proposer".into()).spawn(move || {
         let serve = async {
             let (reader, writer) =
@@ -111,23 +114,27 @@ pub async fn serve(
                 knows_standing,
                 knows_feedback,
             };
+
             let outcome = tokio::select! {
                 outcome = session.run() => outcome,
                 () = stop.cancelled() => Ok(()),
             };
-            // A proposer that only fetched WAL for another member was no leader, and there may be
-            // one whose files must stay open.
+
+            // A proposer that only fetched WAL for another member was no leader. A real leader may
+            // be connected, and its files must stay open.
             if session.term > Term(0) {
                 timeline.go_idle();
             }
             outcome
         };
+
         let runtime = Builder::new_current_thread().enable_all().build();
         let outcome = runtime.map_err(WireError::Io).and_then(|runtime| runtime.block_on(serve));
         drop(session_token);
-        // If the future was dropped, nobody waits for this.
+        // If the future was dropped, the receiver is gone.
         let _ = outcome_sender.send(outcome);
     })?;
+
     outcome.await.unwrap_or_else(|_| {
         Err(WireError::Protocol("its thread broke: this is a defect, please report it".into()))
     })
@@ -141,6 +148,7 @@ impl Session {
             wal_segment_size: self.timeline.identity.wal_segment_size,
         });
         let mut replies = self.timeline.step(Event::Connected).map_err(stopped)?;
+
         let mut published = self.timeline.subscribe();
         self.generation = published.borrow().peer_state.generation;
         let mut replicas = self.timeline.readers.replicas();
@@ -149,6 +157,7 @@ impl Session {
         }
         let mut feedbacks = self.timeline.readers.feedbacks();
         feedbacks.mark_changed();
+
         loop {
             if feedbacks.has_changed().unwrap_or(false) {
                 let all = feedbacks.borrow_and_update().at(tokio::time::Instant::now());
@@ -160,9 +169,11 @@ impl Session {
                 let all = replicas.borrow_and_update().values().cloned().collect();
                 self.send(&FromSafekeeper::Replicas(all));
             }
+
             self.send_replies(std::mem::take(&mut replies));
             self.writer.flush().await?;
             self.timeline.wake_subscribers();
+
             let first = tokio::select! {
                 biased;
                 message = self.reader.next() => message?,
@@ -186,6 +197,7 @@ impl Session {
                     continue;
                 }
             };
+
             let Some(Group { requests, part }) = self.gather(first).await? else { return Ok(()) };
             if !requests.is_empty() {
                 replies = self.timeline.handle(requests).map_err(stopped)?;
@@ -205,6 +217,7 @@ impl Session {
         if !replies.is_empty() {
             self.answered_at = Instant::now();
         }
+
         for mut reply in replies {
             if let Reply::Greeting { state, .. } | Reply::Vote { state, .. } = &mut reply
                 && !self.knows_standing
@@ -222,24 +235,27 @@ impl Session {
         term: Term,
         generation: Generation,
     ) -> Result<Vec<Reply>, WireError> {
-        // A greeting tells it of the new members.
+        // A greeting tells the proposer of the new members.
         if std::mem::replace(&mut self.generation, generation) != generation {
             return self.timeline.step(Event::Connected).map_err(stopped);
         }
-        // A deposed leader should not have to write first to learn of it.
+
+        // A deposed leader should not have to write first to learn that it was deposed.
         if self.term > Term(0) && term > self.term {
             self.term = term;
             return Ok(vec![Reply::Refused(Refusal::StaleTerm { term })]);
         }
+
         Ok(vec![])
     }
 
-    /// The requests in `first` and in everything that has already arrived behind it; `None` if the
+    /// The requests in `first` and in everything that has already arrived after it; `None` if the
     /// proposer is gone.
     async fn gather(&mut self, first: Option<ClientMessage>) -> Result<Option<Group>, WireError> {
         let mut group = Group::default();
         let mut group_bytes = 0;
         let mut message = first;
+
         loop {
             let body = match message {
                 Some(ClientMessage::CopyData(body)) => body,
@@ -254,6 +270,7 @@ impl Session {
                     return Ok((!group.requests.is_empty()).then_some(group));
                 }
             };
+
             match (
                 ToSafekeeper::decode(body)
                     .map_err(|error| WireError::Protocol(error.to_string()))?,
@@ -284,6 +301,7 @@ impl Session {
                 }
                 _ => return Err(WireError::Protocol("a part of WAL where none belongs".into())),
             }
+
             if group.requests.len() >= GROUP_LEN_MAX || group_bytes >= GROUP_BYTES_MAX {
                 return Ok(Some(group));
             }
@@ -300,17 +318,22 @@ impl Session {
         let Request::Append { generation, term, from, to, commit_lsn } = partial.request else {
             unreachable!("only appends have WAL")
         };
+
         let part_lsn = partial.next_lsn;
         partial.next_lsn = Lsn(part_lsn.0 + wal.len() as u64);
         let is_last = partial.next_lsn >= to;
         let request = partial.request.clone();
+
         if !partial.is_refused
             && let Err(refusal) = self.timeline.stage(&request, part_lsn, wal)?
         {
             partial.is_refused = true;
-            self.partial = self.partial.take().filter(|_| !is_last);
+            if is_last {
+                self.partial = None;
+            }
             return Ok(vec![Reply::Refused(refusal)]);
         }
+
         if is_last {
             let is_refused = self.partial.take().is_some_and(|partial| partial.is_refused);
             return if is_refused {
@@ -319,11 +342,13 @@ impl Session {
                 self.timeline.handle(vec![(request, Bytes::new())])
             };
         }
+
         if self.answered_at.elapsed() < HEARTBEAT_INTERVAL {
             return Ok(vec![]);
         }
-        // The answer to an append of nothing says that this safekeeper lives, and whether its
-        // leader is still the newest.
+
+        // The answer to an empty append says that this safekeeper is alive, and whether its leader
+        // is still the newest.
         self.timeline.handle(vec![(
             Request::Append { generation, term, from, to: from, commit_lsn },
             Bytes::new(),
@@ -341,6 +366,7 @@ impl Session {
                 "WAL from {from} on was asked for, and this member has {start_lsn} to {flush_lsn}"
             )));
         }
+
         let timeline = self.timeline.clone();
         let read = self
             .main_runtime

@@ -68,6 +68,7 @@ impl Command {
                 query.chars().take(100).collect::<String>()
             )
         };
+
         let name = words.next().ok_or("an empty command")?.to_ascii_uppercase();
         let command = match name.as_str() {
             "IDENTIFY_SYSTEM" => Command::IdentifySystem,
@@ -80,14 +81,16 @@ impl Command {
                 Command::Slot(SlotCommand::Read { name: parse_slot_name(words.next())? })
             }
             "DROP_REPLICATION_SLOT" => {
-                let (name, option) = (parse_slot_name(words.next())?, words.next());
+                let name = parse_slot_name(words.next())?;
+                let option = words.next();
                 if option.is_some() && !is_keyword(option, "WAIT") {
                     return Err(unknown());
                 }
                 Command::Slot(SlotCommand::Drop { name, waits: option.is_some() })
             }
             "START_REPLICATION" => {
-                let (mut slot, mut word) = (None, words.next());
+                let mut slot = None;
+                let mut word = words.next();
                 if is_keyword(word, "SLOT") {
                     slot = Some(parse_slot_name(words.next())?);
                     word = words.next();
@@ -95,6 +98,7 @@ impl Command {
                 if is_keyword(word, "PHYSICAL") {
                     word = words.next();
                 }
+
                 let lsn = word
                     .ok_or("START_REPLICATION needs a position")?
                     .parse::<Lsn>()
@@ -110,6 +114,7 @@ impl Command {
             }
             _ => return Err(unknown()),
         };
+
         if words.next().is_some() { Err(unknown()) } else { Ok(command) }
     }
 }
@@ -118,7 +123,7 @@ fn is_keyword(word: Option<&str>, keyword: &str) -> bool {
     word.is_some_and(|word| word.eq_ignore_ascii_case(keyword))
 }
 
-/// Takes all words behind `CREATE_REPLICATION_SLOT`.
+/// Consumes the words after `CREATE_REPLICATION_SLOT`.
 fn parse_create_slot<'a>(words: &mut impl Iterator<Item = &'a str>) -> Result<SlotCommand, String> {
     let name = parse_slot_name(words.next())?;
     let rest = words
@@ -144,6 +149,7 @@ fn parse_create_slot<'a>(words: &mut impl Iterator<Item = &'a str>) -> Result<Sl
                 .into());
         }
     };
+
     Ok(SlotCommand::Create { name, reserves_wal })
 }
 
@@ -152,6 +158,7 @@ fn parse_slot_name(word: Option<&str>) -> Result<String, String> {
     let word = word.unwrap_or_default();
     let quoted = word.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     let name = quoted.map_or_else(|| word.to_ascii_lowercase(), str::to_owned);
+
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     if name.is_empty() || name.len() > SLOT_NAME_LEN_MAX || !name.bytes().all(is_allowed) {
         return Err(format!(
@@ -159,6 +166,7 @@ fn parse_slot_name(word: Option<&str>) -> Result<String, String> {
              digits and underscores"
         ));
     }
+
     Ok(name)
 }
 
@@ -182,6 +190,7 @@ mod tests {
                 pg_timeline_id: id.map(PgTimelineId),
             })
         };
+
         assert_eq!(Command::parse("START_REPLICATION 1/0 TIMELINE 7"), start(None, Some(7)));
         assert_eq!(
             Command::parse("START_REPLICATION SLOT \"a\" PHYSICAL 1/0 TIMELINE 7"),
@@ -206,6 +215,7 @@ mod tests {
         };
         let create =
             |reserves_wal| Ok(Some(SlotCommand::Create { name: "a_1".into(), reserves_wal }));
+
         assert_eq!(slot("CREATE_REPLICATION_SLOT \"a_1\" PHYSICAL"), create(false));
         assert_eq!(slot("CREATE_REPLICATION_SLOT A_1 physical reserve_wal"), create(true));
         assert_eq!(slot("CREATE_REPLICATION_SLOT a_1 PHYSICAL ( RESERVE_WAL)"), create(true));

@@ -39,7 +39,7 @@ const SLOT_MISSING: &str = "slot-missing";
 pub struct SlotError {
     /// An SQLSTATE.
     pub code: &'static str,
-    /// For people.
+    /// The message for the user.
     pub message: String,
 }
 
@@ -130,6 +130,7 @@ where
             }
         }
     };
+
     server.error(error.code, &error.message).await
 }
 
@@ -142,6 +143,7 @@ async fn create(timeline: &Timeline, name: &str, reserves_wal: bool) -> Result<(
             message: format!("this branch has {SLOTS_MAX} replication slots already: drop one"),
         });
     }
+
     if !archive.create_slot(timeline.id, name).await? {
         return Err(SlotError {
             code: "42710",
@@ -201,10 +203,12 @@ impl ActiveSlot {
         lsn: Lsn,
     ) -> Result<ActiveSlot, SlotError> {
         let claim = timeline.readers.claim_slot(&name).ok_or_else(|| SlotError::in_use(&name))?;
+
         let (position, positions) =
             watch::channel(lsn.min(timeline.commit_lsn().max(timeline.identity.start_lsn)));
         let (first_outcome, warning) = oneshot::channel();
         tokio::spawn(follow(timeline.clone(), name, positions, first_outcome));
+
         let warning = timeout(START_TIMEOUT, warning).await.ok().and_then(Result::ok).flatten();
         Ok(ActiveSlot { timeline: timeline.clone(), position, warning, _claim: claim })
     }
@@ -234,6 +238,7 @@ async fn follow(
          --slot {name}'",
         timeline.id
     );
+
     let mut first_outcome = Some(first_outcome);
     let mut backoff = None;
     loop {
@@ -243,17 +248,25 @@ async fn follow(
             Ok(archive_of(&timeline).await?.move_slot(timeline.id, &name, lsn).await?)
         })
         .await;
+
         match &moved {
             Ok(true) => problems.clear(SLOT_MISSING, &name),
             Ok(false) => _ = problems.set(SLOT_MISSING, &name, &missing),
             Err(error) => {
-                tracing::warn!(timeline = %timeline.id, slot = name, "cannot move a slot: {}", error.message)
+                tracing::warn!(
+                    timeline = %timeline.id,
+                    slot = name,
+                    "cannot move a slot: {}",
+                    error.message
+                )
             }
         }
+
         if let Some(first_outcome) = first_outcome.take() {
-            // The stream may have begun without waiting.
+            // The stream may have started without waiting.
             let _ = first_outcome.send(matches!(moved, Ok(false)).then(|| missing.clone()));
         }
+
         if is_last {
             return problems.clear(SLOT_MISSING, &name);
         }
@@ -293,8 +306,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_idle_reader_with_a_missing_slot_makes_few_requests() {
         let (position, mut positions) = watch::channel(Lsn(1));
-        let (begun, mut backoff, mut attempts) = (Instant::now(), None, 0);
-        while begun.elapsed() < Duration::from_secs(3600) {
+        let started = Instant::now();
+        let mut backoff = None;
+        let mut attempts = 0;
+
+        while started.elapsed() < Duration::from_secs(3600) {
             backoff = Some(next_backoff(backoff));
             wait_for_next_move(&mut positions, backoff).await;
             attempts += 1;

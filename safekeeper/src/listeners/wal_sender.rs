@@ -21,11 +21,10 @@ use crate::timeline::readers::Reader;
 /// Most WAL in one message, as in Postgres (`MAX_SEND_SIZE`).
 const CHUNK_LEN_MAX: u64 = 128 << 10;
 const WAL_PAGE_SIZE: u64 = 8192;
-/// A reader that got nothing for so long is told that this safekeeper lives. Stock receivers give
-/// up after 60 s.
+/// A reader that got nothing for this long is sent a keepalive. Stock receivers give up after 60 s.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Shortest time between two messages of new WAL to a replica. Each message wakes up all programs
-/// on the way, beside the commits.
+/// Shortest time between two messages of new WAL to a replica. Each message wakes every process on
+/// its route, and those compete with the commits.
 const REPLICA_INTERVAL: Duration = Duration::from_millis(2);
 /// The same for readers that only store WAL, such as the pageserver. One that asks for an answer
 /// gets the next WAL at once.
@@ -34,13 +33,13 @@ const STORE_INTERVAL: Duration = Duration::from_millis(25);
 /// A stream of WAL to one reader.
 pub struct WalSender<'a> {
     timeline: &'a Timeline,
-    /// Tells the reader from others.
+    /// Distinguishes this reader from others.
     name: String,
     /// Everything before has been sent.
     sent_lsn: Lsn,
     /// Keeps WAL on this disk that has not been sent.
     reader: Reader,
-    /// The stream ends when the newest reign is not this one any more; `None` if the reader does
+    /// The stream ends when the newest term is not this one any more; `None` if the reader does
     /// not care.
     expected_term_start: Option<TermStart>,
     /// Keeps WAL in the archive that the reader does not have on its disk.
@@ -70,7 +69,7 @@ impl<'a> WalSender<'a> {
         }
     }
 
-    /// Streams until the reader ends the copy, leaves, or the newest reign changes. In the first
+    /// Streams until the reader ends the copy, leaves, or the newest term changes. In the first
     /// case the connection can go on, and is returned.
     pub async fn run<S>(
         mut self,
@@ -90,6 +89,7 @@ impl<'a> WalSender<'a> {
         let mut interval = STORE_INTERVAL;
         // No new WAL is sent before this.
         let mut pause_end = None;
+
         loop {
             let (commit_lsn, newest_term_start) = {
                 let published = published.borrow_and_update();
@@ -100,6 +100,7 @@ impl<'a> WalSender<'a> {
                 writer.flush().await?;
                 return Ok(None);
             }
+
             let has_more = self.sent_lsn < commit_lsn && pause_end.is_none();
             if has_more {
                 if let Err(error) = self.send_chunk(&wal, commit_lsn, &mut writer) {
@@ -116,6 +117,7 @@ impl<'a> WalSender<'a> {
                 writer.flush().await?;
                 pause_end = (self.sent_lsn >= commit_lsn).then(|| Instant::now() + interval);
             }
+
             tokio::select! {
                 biased;
                 message = messages.next() => match message? {
@@ -127,7 +129,9 @@ impl<'a> WalSender<'a> {
                         }
                         if status.reply {
                             pause_end = None;
-                            writer.put(b'd', |out| FromSender::Keepalive { end_lsn: commit_lsn, reply: false }.encode(out));
+                            let keepalive =
+                                FromSender::Keepalive { end_lsn: commit_lsn, reply: false };
+                            writer.put(b'd', |out| keepalive.encode(out));
                             writer.flush().await?;
                         }
                     }
@@ -138,17 +142,20 @@ impl<'a> WalSender<'a> {
                     _ => return Ok(None),
                 },
                 () = std::future::ready(()), if has_more => {}
-                () = sleep_until(pause_end.unwrap_or_else(Instant::now)), if pause_end.is_some() => pause_end = None,
+                () = sleep_until(pause_end.unwrap_or_else(Instant::now)),
+                    if pause_end.is_some() => pause_end = None,
                 changed = published.changed(), if pause_end.is_none() => {
                     if changed.is_err() {
-                        put_error(&mut writer, "FATAL", "57P01", "the timeline is no longer served here");
+                        let message = "the timeline is no longer served here";
+                        put_error(&mut writer, "FATAL", "57P01", message);
                         writer.flush().await?;
                         return Ok(None);
                     }
                 }
                 () = tokio::time::sleep(KEEPALIVE_INTERVAL) => {
                     // The answer renews the reader's feedback.
-                    let keepalive = FromSender::Keepalive { end_lsn: commit_lsn, reply: self.feedback.holds_rows() };
+                    let reply = self.feedback.holds_rows();
+                    let keepalive = FromSender::Keepalive { end_lsn: commit_lsn, reply };
                     writer.put(b'd', |out| keepalive.encode(out));
                     writer.flush().await?;
                 }
@@ -184,6 +191,7 @@ impl<'a> WalSender<'a> {
         let end =
             if commit_lsn <= limit { commit_lsn } else { Lsn(limit.0 - limit.0 % WAL_PAGE_SIZE) };
         let wal = reader.read(start, end.bytes_since(start) as usize)?;
+
         self.sent_lsn = Lsn(start.0 + wal.len() as u64);
         writer.put(b'd', |out| FromSender::Wal { start, end_lsn: commit_lsn, wal }.encode(out));
         self.reader.has_received(self.sent_lsn);

@@ -1,8 +1,8 @@
 //! The listener for WAL, in Postgres's replication protocol: proposers write here; pageservers,
 //! stock standbys and `pg_receivewal` read.
 //!
-//! This accepts connections and answers short commands. Writing is the business of
-//! `proposer_session`, streaming that of `wal_sender`.
+//! This module accepts connections and answers short commands. `proposer_session` handles writing,
+//! and `wal_sender` streaming.
 
 use std::sync::Arc;
 
@@ -36,12 +36,15 @@ pub async fn run(
 ) {
     let mut connections = JoinSet::new();
     let proposers = TaskTracker::new();
+
     loop {
         tokio::select! {
             () = shutdown.cancelled() => break,
             Some(_) = connections.join_next() => {}
             accepted = listener.accept() => {
-                let (timelines, verifier, proposers) = (timelines.clone(), verifier.clone(), proposers.clone());
+                let timelines = timelines.clone();
+                let verifier = verifier.clone();
+                let proposers = proposers.clone();
                 let peer = accepted.peer;
                 connections.spawn(async move {
                     if let Err(error) = serve(&timelines, verifier, accepted, &proposers).await {
@@ -51,12 +54,13 @@ pub async fn run(
             }
         }
     }
+
     connections.shutdown().await;
     proposers.close();
     proposers.wait().await;
 }
 
-/// Serves one connection to its end. `proposers` counts those that write.
+/// Serves one connection to its end. `proposers` tracks the connections that write.
 async fn serve(
     timelines: &Timelines,
     verifier: Verifier,
@@ -70,6 +74,7 @@ async fn serve(
         Ok(timeline) => timeline,
         Err((code, message)) => return refuse_all(server, code, &message).await,
     };
+
     // Set once the client has asked for the terms: then it wants to know when they change.
     let mut term_start_told = None;
     loop {
@@ -78,6 +83,7 @@ async fn serve(
             Some(ClientMessage::Query(query)) => query,
             Some(_) => return Err(WireError::Protocol("copy data outside of a copy".into())),
         };
+
         match Command::parse(&query) {
             Err(message) => server.error("42601", &message).await?,
             Ok(Command::StartProposer) => {
@@ -87,6 +93,7 @@ async fn serve(
                         .await?;
                     continue;
                 }
+
                 let name = startup.parameter("application_name").unwrap_or("?");
                 tracing::info!(timeline = %timeline.id, name, "a proposer connected");
                 let outcome =
@@ -99,6 +106,7 @@ async fn serve(
                     server.error("58P01", &message).await?;
                     continue;
                 }
+
                 let slot = match OptionFuture::from(
                     slot.map(|name| ActiveSlot::begin(&timeline, name, lsn)),
                 )
@@ -111,6 +119,7 @@ async fn serve(
                         continue;
                     }
                 };
+
                 let (reader, writer) = server.copy_both().await?;
                 let sender =
                     WalSender::new(&timeline, reader_name(&startup), lsn, term_start_told, slot);
@@ -129,7 +138,7 @@ async fn serve(
     }
 }
 
-/// What tells a reader from others, whichever safekeeper it connects to.
+/// The name that distinguishes a reader from others, whichever safekeeper it connects to.
 fn reader_name(startup: &Startup) -> String {
     let part =
         |name| startup.parameter(name).unwrap_or_default().chars().take(30).collect::<String>();
@@ -175,6 +184,7 @@ fn why_not_streamed(
             identity.start_lsn
         ));
     }
+
     let other = pg_timeline_id.filter(|id| *id != identity.pg_timeline_id)?;
     Some(format!(
         "requested timeline {other} is not served here: this is timeline {}",
@@ -195,6 +205,7 @@ where
     let identity = &timeline.identity;
     let state = published.peer_state;
     let text = |value: &dyn ToString| Some(value.to_string());
+
     match command {
         Command::IdentifySystem => {
             let columns =
@@ -215,10 +226,16 @@ where
                 ("pg_timeline_id", Text),
                 ("term_history", Text),
             ];
-            let to_json = |term_start: &TermStart| json!({ "term": term_start.term, "lsn": term_start.start_lsn });
+            let to_json = |term_start: &TermStart| {
+                json!({
+                    "term": term_start.term,
+                    "lsn": term_start.start_lsn,
+                })
+            };
             let history = serde_json::Value::Array(
                 published.history.term_starts().iter().map(to_json).collect(),
             );
+
             let row = vec![
                 text(&state.commit_lsn),
                 text(&state.flush_lsn),

@@ -4,7 +4,7 @@
 //! timelines/ID/control    CRC-32C of the JSON, 8 hexadecimal digits, a line end, then the JSON
 //! ```
 //! The file is replaced as a whole, so a crash leaves the old or the new one. A damaged file is an
-//! error and is never made anew: the member would vote as if it had promised nothing (hazard H-D2).
+//! error and is never recreated: the member would vote as if it had promised nothing (hazard H-D2).
 
 use std::path::Path;
 use std::{fs, io};
@@ -124,6 +124,7 @@ impl ControlFile {
                 new.start_lsn, new.prev_record_lsn
             ));
         }
+
         let configuration = new.configuration.checked().map_err(|error| error.to_string())?;
         let identity = Identity {
             start_lsn: new.start_lsn,
@@ -134,6 +135,7 @@ impl ControlFile {
             postgres_version: new.postgres_version,
             ancestors: new.ancestors,
         };
+
         Ok(ControlFile {
             version: if identity.postgres_version.is_implied() { 1 } else { 3 },
             identity,
@@ -150,13 +152,15 @@ impl ControlFile {
     /// Notes that this disk has no WAL before `lsn`.
     pub fn give_up_before(&mut self, lsn: Lsn) {
         if lsn > self.local_from_lsn {
-            (self.version, self.local_from_lsn) = (self.version.max(2), lsn);
+            self.version = self.version.max(2);
+            self.local_from_lsn = lsn;
         }
     }
 
     /// Reads the file in a timeline's directory.
     pub fn read(dir: &Path) -> io::Result<ControlFile> {
         let text = fs::read_to_string(dir.join(CONTROL_FILE))?;
+
         let damaged = |what: String| {
             io::Error::new(io::ErrorKind::InvalidData, format!("damaged control file: {what}"))
         };
@@ -165,13 +169,15 @@ impl ControlFile {
         if checksum != format!("{:08x}", crc32c::crc32c(json.as_bytes())) {
             return Err(damaged("wrong checksum".into()));
         }
+
         let control: ControlFile =
             serde_json::from_str(json).map_err(|error| damaged(error.to_string()))?;
         if !(1..=3).contains(&control.version) {
             return Err(damaged(format!("version {} is newer than this program", control.version)));
         }
+
         // The checksum is right, but a person may have edited the file, and the state machine
-        // relies on the order of reigns.
+        // relies on the order of terms.
         History::from_term_starts(control.history.term_starts().to_vec())
             .map_err(|error| damaged(error.to_string()))?;
         Ok(control)

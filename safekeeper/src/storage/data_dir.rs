@@ -1,14 +1,14 @@
 //! The data directory: whose disk this is, and which timelines it has or had.
 //!
-//! ```text
-//! format.json             node, tenant and incarnation; written last when an empty directory is formatted
-//! registration.json       proves that this is the newest state of this disk, see `registration`
-//! lock                    locked for as long as a process uses the directory
-//! known/ID                a mark. Empty: this member belongs to that timeline's quorum. "deleted" or "retired GENERATION": a tombstone
-//! known/catalog_version   stands for the tombstones that were removed, see `timelines::tombstones`
-//! timelines/ID/           control file and WAL segments
-//! earlier/INCARNATION/    `known` and `timelines` of a member that this disk once was, until the quorum has given it newer copies
-//! ```
+//! - `format.json`: node, tenant and incarnation; written last when an empty directory is formatted
+//! - `registration.json`: proves that this is the newest state of this disk, see `registration`
+//! - `lock`: locked for as long as a process uses the directory
+//! - `known/ID`: a mark. If it is empty, this member belongs to that timeline's quorum. If it says
+//!   `deleted` or `retired GENERATION`, it is a tombstone
+//! - `known/catalog_version`: stands for the removed tombstones, see `timelines::tombstones`
+//! - `timelines/ID/`: control file and WAL segments
+//! - `earlier/INCARNATION/`: `known` and `timelines` of a member that this disk once was, until the
+//!   quorum has given the disk newer copies
 //!
 //! A member that has lost a timeline must not take part as if it were new (hazard H-D2). So the
 //! mark is written before a creation is acknowledged. A marked timeline without readable files is
@@ -93,6 +93,7 @@ impl DataDir {
             .with_context(|| format!("cannot make {}", path.display()))?;
         fs::create_dir_all(path.join(KNOWN))?;
         let lock = lock(path)?;
+
         let (format, is_new) = match fs::read(path.join(FORMAT_FILE)) {
             Ok(content) => {
                 let format = serde_json::from_slice::<Format>(&content);
@@ -106,6 +107,7 @@ impl DataDir {
             }
             Err(error) => return Err(error).context("cannot read format.json"),
         };
+
         if format.version != 1
             || format.node_id != config.node_id
             || format.tenant_id != config.tenant_id
@@ -117,6 +119,7 @@ impl DataDir {
                 format.tenant_id
             );
         }
+
         let member = Member { node_id: format.node_id, incarnation: format.incarnation };
         let mut data_dir = DataDir { path: path.clone(), member, is_new, format, _lock: lock };
         data_dir.move_earlier_files()?;
@@ -128,6 +131,7 @@ impl DataDir {
         self.format.before = Some(self.member.incarnation);
         self.format.incarnation = Incarnation(rand::random());
         self.write_format()?;
+
         self.member.incarnation = self.format.incarnation;
         self.move_earlier_files()
     }
@@ -140,6 +144,7 @@ impl DataDir {
     /// middle it does what is left.
     fn move_earlier_files(&mut self) -> std::io::Result<()> {
         let Some(before) = self.format.before else { return Ok(()) };
+
         let target = self.path.join(EARLIER).join(before.to_string());
         fs::create_dir_all(&target)?;
         for name in [TIMELINES, KNOWN] {
@@ -148,9 +153,11 @@ impl DataDir {
             }
             fs::create_dir_all(self.path.join(name))?;
         }
+
         durable_file::sync_dir(&target)?;
         durable_file::sync_dir(&self.path.join(EARLIER))?;
         durable_file::sync_dir(&self.path)?;
+
         self.format.before = None;
         self.write_format()
     }
@@ -196,10 +203,12 @@ impl DataDir {
                 .collect::<std::io::Result<Vec<_>>>()?;
             Ok(names.iter().filter_map(|name| name.to_str()?.parse().ok()).collect())
         };
+
         let mut timelines = BTreeMap::new();
         for id in ids_in(KNOWN)? {
             timelines.insert(id, parse_mark(&fs::read_to_string(self.mark_path(id))?));
         }
+
         for id in ids_in(TIMELINES)? {
             match timelines.get(&id) {
                 // A deletion was interrupted, or an attempt to join that quorum again.
@@ -215,6 +224,7 @@ impl DataDir {
                 timelines.insert(id, Found::Present);
             }
         }
+
         Ok(timelines)
     }
 
@@ -223,7 +233,7 @@ impl DataDir {
     }
 
     /// Remembers for ever that this disk belongs to a timeline's quorum. To be called when its
-    /// files are complete, and before anybody hears of them.
+    /// files are complete, and before they are reported to any other process.
     pub fn mark_as_known(&self, id: TimelineId) -> std::io::Result<()> {
         durable_file::sync_dir(&self.path.join(TIMELINES))?;
         // If the timeline was here before, its tombstone is overwritten. That must be durable, or
@@ -235,13 +245,13 @@ impl DataDir {
 
     /// Deletes a timeline for ever.
     pub fn delete(&self, id: TimelineId) -> std::io::Result<()> {
-        self.bury(id, DELETED)
+        self.write_tombstone(id, DELETED)
     }
 
     /// Ends this disk's part in a timeline's quorum, for that generation and all before it.
     /// Repeating it is harmless.
     pub fn retire(&self, id: TimelineId, generation: Generation) -> std::io::Result<()> {
-        self.bury(id, &format!("{RETIRED}{generation}"))
+        self.write_tombstone(id, &format!("{RETIRED}{generation}"))
     }
 
     /// Removes the tombstone of a deleted timeline. If a crash brings it back, it is removed again.
@@ -275,7 +285,7 @@ impl DataDir {
         )
     }
 
-    fn bury(&self, id: TimelineId, tombstone: &str) -> std::io::Result<()> {
+    fn write_tombstone(&self, id: TimelineId, tombstone: &str) -> std::io::Result<()> {
         durable_file::replace(&self.path.join(KNOWN), &id.to_string(), tombstone.as_bytes())?;
         self.remove_earlier_copies(id)?;
         self.remove_files(id)
@@ -290,11 +300,12 @@ impl DataDir {
     }
 }
 
-/// A process that has just ended, or was killed, keeps its lock until its last thread is gone. So
-/// this waits for a while.
+/// Locks the data directory. A process that has just ended, or was killed, keeps its lock until its
+/// last thread is gone, so this waits for a while.
 fn lock(path: &Path) -> anyhow::Result<File> {
     let lock =
         OpenOptions::new().write(true).create(true).truncate(false).open(path.join("lock"))?;
+
     let deadline = Instant::now() + LOCK_TIMEOUT;
     while let Err(error) = lock.try_lock() {
         if Instant::now() > deadline {
@@ -303,6 +314,7 @@ fn lock(path: &Path) -> anyhow::Result<File> {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
+
     Ok(lock)
 }
 
@@ -317,6 +329,7 @@ fn format_empty(config: &Config) -> anyhow::Result<Format> {
             path.display()
         );
     }
+
     let incarnation = Incarnation(rand::random());
     let format = Format {
         version: 1,
@@ -326,6 +339,7 @@ fn format_empty(config: &Config) -> anyhow::Result<Format> {
         before: None,
     };
     durable_file::replace(path, FORMAT_FILE, &serde_json::to_vec(&format)?)?;
+
     tracing::info!(%incarnation, "formatted {}", path.display());
     Ok(format)
 }

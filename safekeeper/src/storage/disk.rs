@@ -22,7 +22,7 @@ pub fn write_zeros(file: &File, mut from: u64, to: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives back the space of whole blocks between two offsets, whose content nobody needs. Does
+/// Gives back the space of whole blocks between two offsets, whose content is not needed. Does
 /// nothing where the file system has no holes.
 pub fn punch_hole(file: &File, from: u64, to: u64) -> io::Result<()> {
     try_punch(file, from.next_multiple_of(BLOCK_BYTES), to).map(drop)
@@ -55,6 +55,7 @@ fn try_punch(file: &File, from: u64, to: u64) -> io::Result<bool> {
     if from >= to {
         return Ok(true);
     }
+
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     // SAFETY: a system call on a descriptor that we own.
     if unsafe {
@@ -63,6 +64,7 @@ fn try_punch(file: &File, from: u64, to: u64) -> io::Result<bool> {
     {
         return Ok(true);
     }
+
     match io::Error::last_os_error() {
         error if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSPC)) => Ok(false),
         error => Err(error),
@@ -83,7 +85,7 @@ pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Ends the process after a write or sync has failed. Nobody can tell then what is on the disk, and
+/// Ends the process after a write or sync has failed. The content of the disk is then unknown, and
 /// the kernel may report success for a second attempt although the data is lost. The next start
 /// reads what is really there.
 pub fn exit_after_failed_write(what: &str, error: &io::Error) -> ! {
@@ -100,12 +102,12 @@ mod tests {
 
     #[test]
     fn exactly_the_given_bytes_are_erased_with_and_without_holes() {
-        for way in [erase, overwrite_data] {
+        for method in [erase, overwrite_data] {
             let file = tempfile::NamedTempFile::new().unwrap();
             let mut expected = vec![7; 200_000];
             std::fs::write(&file, &expected).unwrap();
 
-            way(file.as_file(), 1001, 150_003).unwrap();
+            method(file.as_file(), 1001, 150_003).unwrap();
             expected[1001..150_003].fill(0);
             assert!(std::fs::read(&file).unwrap() == expected);
         }

@@ -10,7 +10,7 @@
 //! - [`wal_appender`]: writes at the end of that WAL and calls fdatasync
 //! - [`wal_archive`]: the archived segments in the object store
 //! - [`wal_reader`]: reads WAL from this disk, and otherwise from the archive
-//! - [`record_boundary`]: finds the places between two records
+//! - [`record_boundary`]: finds the boundaries between records
 
 pub mod control_file;
 pub mod data_dir;

@@ -23,7 +23,9 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 pub fn find(reader: &WalReader, identity: &Identity, lsn: Lsn) -> io::Result<Boundary> {
     let page_size = PAGE_SIZE as u64;
     let mut pages = 1;
-    let (mut begin_lsn, mut expired) = (Lsn::INVALID, None);
+    let mut begin_lsn = Lsn::INVALID;
+    let mut expired = None;
+
     loop {
         let first_page =
             Lsn((lsn.0 - lsn.0 % page_size).saturating_sub((pages - 1) * page_size)).max(begin_lsn);
@@ -33,6 +35,7 @@ pub fn find(reader: &WalReader, identity: &Identity, lsn: Lsn) -> io::Result<Bou
         } else {
             StreamDecoder::from_page(first_page, identity.wal_segment_size)
         };
+
         match last_boundary(reader, decoder, identity.start_lsn, lsn) {
             Ok(Some(boundary)) => return Ok(boundary),
             Ok(None) => {}
@@ -42,10 +45,12 @@ pub fn find(reader: &WalReader, identity: &Identity, lsn: Lsn) -> io::Result<Bou
                 else {
                     return Err(error);
                 };
-                (begin_lsn, expired) = (later, Some(error));
+                begin_lsn = later;
+                expired = Some(error);
                 continue;
             }
         }
+
         if let Some(error) = expired {
             return Err(error);
         }
@@ -55,6 +60,7 @@ pub fn find(reader: &WalReader, identity: &Identity, lsn: Lsn) -> io::Result<Bou
                 prev_record_lsn: identity.prev_record_lsn,
             });
         }
+
         pages *= 2;
     }
 }
@@ -69,6 +75,7 @@ fn last_boundary(
 ) -> io::Result<Option<Boundary>> {
     let first_lsn = decoder.position();
     let mut last = None;
+
     loop {
         match decoder.next() {
             Ok(Some(record)) => {
@@ -80,7 +87,7 @@ fn last_boundary(
                 let wal = reader.read(at, lsn.bytes_since(at).min(READ_BYTES_MAX) as usize)?;
                 decoder.feed_bytes(at, wal).map_err(invalid_data)?;
             }
-            // Pages behind a segment switch have no headers: the record lies further back.
+            // Pages after a segment switch have no headers: the record lies further back.
             Err(WalError::Zeros { at }) if at == first_lsn && at > start_lsn => return Ok(None),
             Err(error) => return Err(invalid_data(error)),
         }

@@ -1,19 +1,21 @@
 //! Proves that this disk is in its newest state (`docs/rfcs/0005-registration.md`).
 //!
 //! A disk that was restored from a copy has forgotten promises and commits, and cannot tell: all
-//! its files look as they should. So the object store counts. At each start, and after every minute
-//! in which its disk has changed, a safekeeper takes the next number there:
+//! its files look as they should. So the object store keeps a counter. At each start, and after
+//! every minute in which its disk has changed, a safekeeper registers by *taking* the next number
+//! there:
 //!
-//! ```text
-//! TENANT/nodes/safekeeper-ID/NUMBER    20 digits; the content repeats the number and adds a random nonce
-//! registration.json                    in the data directory: the last number and nonce that were taken, and those that are being taken
-//! ```
-//! After a start only the disk with the newest number and its nonce votes. Any other disk is a
-//! *stranger*: it gets a new incarnation, and becomes a member again by a change of the quorum.
+//! - `TENANT/nodes/safekeeper-ID/NUMBER`, in the object store: the name has 20 digits; the content
+//!   repeats the number and adds a random nonce
+//! - `registration.json`, in the data directory: the last number and nonce that were taken, and
+//!   those that are being taken
+//!
+//! After a start only the disk with the newest number and its nonce votes. Any other disk is not
+//! admitted: it gets a new incarnation, and becomes a member again by a change of the quorum.
 //!
 //! # Crash story
 //! A number and its nonce are on the disk before they are put into the object store. After a crash
-//! in between, the next start puts them again; after a crash right behind the put, the next start
+//! in between, the next start puts them again; after a crash right after the put, the next start
 //! recognizes them (hazard H-N12). Old numbers are deleted only after a newer one was listed, so a
 //! disk that went back in time always finds a newer number than its own.
 
@@ -32,16 +34,16 @@ use wire::durable_file;
 use crate::config::Config;
 use crate::storage::data_dir::DataDir;
 
-/// How often a running safekeeper takes a number, or confirms its last one. A restored disk can
-/// lack this much of the past without being found out.
+/// How often a running safekeeper renews or confirms its registration. A restored disk can lack
+/// this much of the past without being detected.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest that a start waits for the object store. Without an answer, the votes of this member
 /// count only together with those of all others.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many of the newest numbers stay in the object store. One would do; two let people see that a
-/// safekeeper lives.
+/// How many of the newest numbers stay in the object store. One would do; two let an operator see
+/// that a safekeeper is alive.
 const NUMBERS_KEPT: usize = 2;
-/// Older numbers are deleted once there are so many, in one request.
+/// Older numbers are deleted once there are this many, in one request.
 const NUMBERS_MAX: usize = 16;
 
 const FILE: &str = "registration.json";
@@ -66,7 +68,7 @@ struct Ticket {
 /// What the object store says about a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is in the newest state of this safekeeper.
+    /// The disk is in the newest state of this safekeeper.
     Newest,
     /// There was a newer state, or another copy of the disk is in use.
     Superseded {
@@ -132,7 +134,7 @@ impl Registration {
         }
     }
 
-    /// The highest number that anybody has taken. Takes none.
+    /// The highest number in the object store. Takes none.
     pub async fn newest_number(&self) -> Result<Option<u64>, BucketError> {
         Ok(self.numbers().await?.pop())
     }
@@ -194,7 +196,7 @@ impl Registration {
         work: impl Future<Output = Result<Verdict, BucketError>>,
     ) -> Result<Verdict, BucketError> {
         tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
-            // Opening it may be what hangs.
+            // Opening the bucket may be what hangs.
             let address = self.bucket.get().map_or_else(
                 || self.object_store.clone().unwrap_or_default(),
                 |bucket| bucket.address(),
@@ -214,6 +216,7 @@ impl Registration {
             }
             return self.take(newest_number + 1).await;
         }
+
         match (ticket.taken, ticket.next) {
             // Neither side has numbers: the disk is from before they were introduced, or new.
             (None, None) if newest.is_none() => self.take(1).await,
@@ -250,6 +253,7 @@ impl Registration {
         else {
             return self.renew().await;
         };
+
         let confirming = async {
             match self.newest_number().await? {
                 Some(newest) if newest == taken.number => Ok(Verdict::Newest),
@@ -258,15 +262,17 @@ impl Registration {
                 _ => self.take(taken.number + 1).await,
             }
         };
+
         self.within(RENEWAL_INTERVAL, confirming).await
     }
 
-    /// As [`Registration::renew`], with one put and no listing. That finds a copy which has taken
-    /// the next number, but not one that has deleted it again: so this is only for a caller whose
-    /// last number is too young for that (hazard H-N73).
+    /// As [`Registration::renew`], with one put and no listing. The put detects a copy of the disk
+    /// that has taken the next number, unless the copy has since deleted that number. So this is
+    /// only for a caller whose last number is too recent for such a deletion (hazard H-N73).
     pub async fn advance(&self) -> Result<Verdict, BucketError> {
         let ticket = self.read_ticket().map_err(ticket_error)?;
         let number = ticket.taken.map_or(0, |pair| pair.number) + 1;
+
         let advancing = async {
             let (next, is_ours) = self.put(number).await?;
             if !is_ours {
@@ -275,11 +281,12 @@ impl Registration {
             self.write_ticket(Ticket { taken: Some(next), next: None }).map_err(ticket_error)?;
             Ok(Verdict::Newest)
         };
+
         self.within(RENEWAL_INTERVAL, advancing).await
     }
 
-    /// Puts `number`, or a higher one that was begun before. Returns it, and whether the object in
-    /// the store is ours.
+    /// Puts `number`, or a higher one that an earlier attempt chose. Returns it, and whether the
+    /// object in the store is ours.
     async fn put(&self, number: u64) -> Result<(Pair, bool), BucketError> {
         let ticket = self.read_ticket().map_err(ticket_error)?;
         // An earlier attempt may still arrive at the object store. So its nonce is used again,
@@ -312,15 +319,16 @@ impl Registration {
         Ok(Verdict::Newest)
     }
 
-    /// Begins anew behind the number `newest`, for a disk that has just become another member. Its
-    /// new incarnation must be durable before: a crash in between then makes the disk a stranger
-    /// once more, and not a member that forgot something.
+    /// Restarts the registration after the number `newest`, for a disk that has just become another
+    /// member. Its new incarnation must be durable first. After a crash in between, the disk is
+    /// then once more not admitted, rather than a member that forgot something.
     pub async fn begin_after(&self, newest: u64) -> std::io::Result<Verdict> {
         let number = newest + 1;
         self.write_ticket(Ticket {
             taken: None,
             next: Some(Pair { number, nonce: rand::random() }),
         })?;
+
         let verdict = self.within(START_TIMEOUT, self.take(number)).await;
         Ok(verdict.unwrap_or_else(|error| Verdict::Unknown(error.to_string())))
     }
@@ -344,12 +352,14 @@ pub struct Admitted {
 pub async fn admit(config: &Config) -> anyhow::Result<Admitted> {
     let settings = config.clone();
     let mut data_dir = tokio::task::spawn_blocking(move || DataDir::open(&settings)).await??;
+
     let registration = Registration::new(
         config.object_store.as_deref(),
         config.tenant_id,
         config.node_id,
         data_dir.path(),
     );
+
     let mut verdict = registration.check().await?;
     if let Verdict::Superseded { newest } = verdict {
         if !data_dir.is_new {
@@ -357,12 +367,14 @@ pub async fn admit(config: &Config) -> anyhow::Result<Admitted> {
             data_dir.become_another_member()?;
             tracing::error!(
                 %old, new = %data_dir.member.incarnation,
-                "this disk is an old copy: start {newest} of this safekeeper is known, and is not on it. It has no vote until 'varve safekeeper replace {}' admits it",
+                "this disk is an old copy: start {newest} of this safekeeper is known, and is not \
+                 on it. It has no vote until 'varve safekeeper replace {}' admits it",
                 config.node_id
             );
         }
         verdict = registration.begin_after(newest).await?;
     }
+
     Ok(Admitted { data_dir, registration, verdict })
 }
 
@@ -379,7 +391,8 @@ mod tests {
     impl Disks {
         fn new() -> Disks {
             let parent = tempfile::tempdir().unwrap();
-            let (store, data_dir) = (parent.path().join("store"), parent.path().join("disk"));
+            let store = parent.path().join("store");
+            let data_dir = parent.path().join("disk");
             std::fs::create_dir(&data_dir).unwrap();
             Disks { _parent: parent, store, data_dir }
         }
@@ -402,21 +415,26 @@ mod tests {
         let disks = Disks::new();
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "adopted once");
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest);
+
         let old = disks.ticket_file();
         for _ in 0..5 {
             assert_eq!(disks.open().renew().await.unwrap(), Verdict::Newest);
         }
+
         let new = disks.ticket_file();
         disks.restore(&old);
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Superseded { newest: 7 });
+
         std::fs::remove_file(disks.data_dir.join(FILE)).unwrap();
         assert_eq!(
             disks.open().check().await.unwrap(),
             Verdict::Superseded { newest: 7 },
             "a copy from before there were numbers"
         );
+
         disks.restore(&new);
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest);
+
         for _ in 8..NUMBERS_MAX {
             disks.open().renew().await.unwrap();
         }
@@ -428,9 +446,11 @@ mod tests {
         let disks = Disks::new();
         disks.open().check().await.unwrap();
         let original = disks.ticket_file();
+
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "the copy starts");
         disks.restore(&original);
         assert_eq!(disks.open().renew().await.unwrap(), Verdict::Superseded { newest: 2 });
+
         for _ in 0..NUMBERS_MAX {
             disks
                 .open()
@@ -438,6 +458,7 @@ mod tests {
                 .await
                 .unwrap();
         }
+
         disks.restore(&original);
         assert_eq!(
             disks.open().renew().await.unwrap(),
@@ -470,16 +491,18 @@ mod tests {
         );
     }
 
-    /// Dying at each step: nobody becomes a stranger by that (hazard H-N12).
+    /// A crash at any step of a registration leaves the disk admitted (hazard H-N12).
     #[tokio::test]
     async fn an_interrupted_registration_goes_on() {
         let disks = Disks::new();
         disks.open().check().await.unwrap();
+
         let mut ticket = disks.open().read_ticket().unwrap();
         ticket.next = Some(Pair { number: 2, nonce: 22 });
         disks.open().write_ticket(ticket).unwrap();
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest, "died before the put");
         assert_eq!(disks.open().newest().await.unwrap(), Some(Pair { number: 2, nonce: 22 }));
+
         let before = disks.ticket_file();
         let ticket = Ticket {
             next: Some(Pair { number: 3, nonce: 33 }),
@@ -494,8 +517,10 @@ mod tests {
             Verdict::Newest,
             "died right after the put"
         );
+
         disks.restore(&before);
         assert!(matches!(disks.open().check().await.unwrap(), Verdict::Superseded { .. }));
+
         disks.open().begin_after(9).await.unwrap();
         assert_eq!(
             disks.open().check().await.unwrap(),
@@ -509,7 +534,8 @@ mod tests {
         let disks = Disks::new();
         let registration = disks.open();
         registration.check().await.unwrap();
-        // One died right after its put.
+
+        // One start crashed right after its put.
         let next = Pair { number: 2, nonce: 22 };
         registration
             .write_ticket(Ticket { next: Some(next), ..registration.read_ticket().unwrap() })
@@ -520,10 +546,12 @@ mod tests {
                 .await
                 .unwrap()
         );
-        // The next one cannot put its own number.
+
+        // The next start cannot put its own number.
         let obstacle = disks.store.join(registration.key(3));
         std::fs::create_dir(&obstacle).unwrap();
         assert!(matches!(registration.check().await.unwrap(), Verdict::Unknown(_)));
+
         std::fs::remove_dir(&obstacle).unwrap();
         assert_eq!(disks.open().check().await.unwrap(), Verdict::Newest);
     }
@@ -533,11 +561,13 @@ mod tests {
         let disks = Disks::new();
         disks.open().check().await.unwrap();
         disks.open().check().await.unwrap();
+
         let store = disks.store.clone();
         let aside = store.with_extension("aside");
         std::fs::rename(&store, &aside).unwrap();
         std::fs::write(&store, "no folder").unwrap();
         assert!(matches!(disks.open().check().await.unwrap(), Verdict::Unknown(_)));
+
         std::fs::remove_file(&store).unwrap();
         assert!(
             matches!(disks.open().check().await.unwrap(), Verdict::StoreOutdated(_)),

@@ -18,12 +18,11 @@ const START: Lsn = Lsn(0x50_1238);
 const PREV: Lsn = Lsn(0x50_1200);
 
 fn identity() -> Identity {
-    let (system_id, pg_timeline_id) = (7, PgTimelineId(3));
     Identity {
         start_lsn: START,
         prev_record_lsn: PREV,
-        system_id,
-        pg_timeline_id,
+        system_id: 7,
+        pg_timeline_id: PgTimelineId(3),
         wal_segment_size: SEGMENT_SIZE,
         postgres_version: types::Major::V17,
         ancestors: vec![],
@@ -63,16 +62,18 @@ impl Log {
     }
 }
 
-/// H-D4: both leaders write a record of the same size behind the same one, so the loser's second
+/// H-D4: both leaders write a record of the same size after the same record, so the loser's second
 /// record fits the winner's first.
 #[test]
 fn wal_of_a_loser_does_not_come_back() {
     let mut log = Log::new();
     let (loser, _) = records("loser", &[50, 60, 70]);
     let (winner, boundaries) = records("winner", &[50]);
+
     log.appender.write(START, &loser).unwrap();
     log.appender.truncate(START).unwrap();
     log.appender.write(START, &winner).unwrap();
+
     assert_eq!(log.recovered_end(START), boundaries[1].lsn);
 }
 
@@ -101,9 +102,11 @@ fn wal_that_a_killed_process_had_not_synced_is_synced_by_the_next() {
 fn a_torn_record_is_wiped_out_at_the_next_start() {
     let mut log = Log::new();
     let (wal, boundaries) = records("x", &[100, 30_000, 100]);
+
     log.appender.write(START, &wal[..wal.len() - 9]).unwrap();
     log.appender.sync().unwrap();
     let end = boundaries[2].lsn;
+
     assert_eq!(log.recovered_end(START), end);
     let behind = log.segments.read(end, 1 << 20).unwrap();
     assert!(behind.iter().all(|byte| *byte == 0));
@@ -118,12 +121,15 @@ fn a_log_at_rest_takes_no_more_space_than_its_wal() {
     let (first, second) = wal.split_at(middle.bytes_since(START) as usize);
     let path = log.segments.path(5);
     let allocated_bytes = || fs::metadata(&path).unwrap().blocks() * 512;
+
     log.appender.write(START, first).unwrap();
     log.appender.sync().unwrap();
     assert!(allocated_bytes() > 500_000, "filled ahead");
+
     log.appender.go_idle(middle).unwrap();
     assert!(allocated_bytes() < 40_000, "{}", allocated_bytes());
     assert_eq!(log.recovered_end(START), middle);
+
     log.appender.write(middle, second).unwrap();
     log.appender.go_idle(boundaries[3].lsn).unwrap();
     assert_eq!(log.recovered_end(START), boundaries[3].lsn);
@@ -133,6 +139,7 @@ fn a_log_at_rest_takes_no_more_space_than_its_wal() {
 fn logs_span_segments_and_lose_the_later_ones_when_cut() {
     let mut log = Log::new();
     let (wal, boundaries) = records("x", &[900_000, 900_000, 900_000]);
+
     // Pieces as they come from the network: of any size.
     let mut at = START;
     for piece in wal.chunks(77_777) {
@@ -142,6 +149,7 @@ fn logs_span_segments_and_lose_the_later_ones_when_cut() {
     log.appender.sync().unwrap();
     assert_eq!(log.segments.numbers().unwrap(), vec![5, 6, 7]);
     assert_eq!(log.recovered_end(START), boundaries[3].lsn);
+
     log.appender.truncate(boundaries[1].lsn).unwrap();
     assert_eq!(log.segments.numbers().unwrap(), vec![5]);
     assert_eq!(log.recovered_end(START), boundaries[1].lsn);
@@ -152,13 +160,16 @@ fn boundaries_are_found_from_any_position() {
     let mut log = Log::new();
     let (wal, boundaries) = records("x", &[10, 20, 8_100, 8_000, 300_000, 3, 900_000, 5, 5]);
     log.appender.write(START, &wal).unwrap();
+
     let reader = WalReader::new(TimelineId([1; 16]), log.segments.clone(), None);
     let find = |lsn: Lsn| record_boundary::find(&reader, &identity(), lsn).unwrap();
+
     for pair in boundaries.windows(2) {
         for lsn in [pair[0].lsn, Lsn(pair[0].lsn.0 + 1), Lsn(pair[1].lsn.0 - 1)] {
             assert_eq!(find(lsn), pair[0], "at {lsn}");
         }
     }
+
     let last = boundaries[boundaries.len() - 1];
     assert_eq!(find(last.lsn), last);
 }
@@ -166,6 +177,7 @@ fn boundaries_are_found_from_any_position() {
 #[test]
 fn a_boundary_is_found_behind_a_segment_switch() {
     use pgformat::records::{rmgr, xlog};
+
     let mut log = Log::new();
     let mut writer = WalWriter::new(identity().wal(), START, PREV);
     writer
@@ -178,8 +190,10 @@ fn a_boundary_is_found_behind_a_segment_switch() {
         })
         .unwrap();
     log.appender.write(START, &writer.into_bytes()).unwrap();
+
     let reader = WalReader::new(TimelineId([1; 16]), log.segments.clone(), None);
     let find = |lsn| record_boundary::find(&reader, &identity(), Lsn(lsn)).unwrap();
+
     assert_eq!(find(0x60_0000), Boundary { lsn: Lsn(0x60_0000), prev_record_lsn: START });
     assert_eq!(find(0x58_0100).lsn, START);
 }

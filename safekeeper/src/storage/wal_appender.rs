@@ -3,7 +3,7 @@
 //!
 //! A segment is a hole when it is made, and is filled with zeros a little ahead of the WAL. So the
 //! fdatasync of a commit has no metadata to write, and an idle branch takes next to no space
-//! (hazard H-D27). What a crash leaves behind the end of the log is the business of `wal_segments`.
+//! (hazard H-D27). `wal_segments` deals with what a crash leaves after the end of the log.
 
 use std::fs::File;
 use std::io;
@@ -42,8 +42,8 @@ struct OpenSegment {
 }
 
 impl WalAppender {
-    /// Writes to `segments`, behind whose log there must be only zeros and holes:
-    /// [`WalSegments::recover`] sees to that.
+    /// Writes to `segments`, after whose log there must be only zeros and holes:
+    /// [`WalSegments::recover`] ensures that.
     pub fn new(segments: WalSegments) -> WalAppender {
         WalAppender { segments, open: None, is_bulk: false }
     }
@@ -55,6 +55,7 @@ impl WalAppender {
         if !is_open && !self.segments.path(number).exists() {
             return Ok(log_end);
         }
+
         Ok(self.open_segment(number, log_end)?.allocated_to.max(log_end))
     }
 
@@ -67,6 +68,7 @@ impl WalAppender {
             let (piece, remaining) =
                 wal.split_at(wal.len().min(segment_end.bytes_since(at) as usize));
             let piece_end = Lsn(at.0 + piece.len() as u64);
+
             let zeros_ahead = if self.is_bulk { 0 } else { ZERO_AHEAD_BYTES };
             let open = self.open_segment(number, at)?;
             if piece_end > open.allocated_to {
@@ -78,6 +80,7 @@ impl WalAppender {
                 )?;
                 open.allocated_to = zeros_end;
             }
+
             open.file.write_all_at(piece, at.bytes_since(segment_start))?;
             open.unsynced_bytes += piece.len();
             at = piece_end;
@@ -90,7 +93,7 @@ impl WalAppender {
         if self.open.as_ref().is_none_or(|open| open.number != number) {
             self.sync()?;
             let file = self.segments.open_or_create(number)?;
-            // A start, a truncation and going idle all leave a hole behind the log's end.
+            // A start, a truncation and going idle all leave a hole after the log's end.
             self.open =
                 Some(OpenSegment { number, file, allocated_to: log_end, unsynced_bytes: 0 });
         }
@@ -107,6 +110,7 @@ impl WalAppender {
         let Some(open) = self.open.as_mut().filter(|open| open.unsynced_bytes > 0) else {
             return Ok(());
         };
+
         open.file.sync_data()?;
         self.is_bulk = open.unsynced_bytes >= BULK_BYTES;
         open.unsynced_bytes = 0;
@@ -119,8 +123,8 @@ impl WalAppender {
         self.segments.wipe_after(log_end)
     }
 
-    /// For when nobody writes any more: closes the file and gives back the space behind the end of
-    /// the log, which a start would have to read as well.
+    /// Closes the file once the timeline has no writer. Also gives back the space after the end of
+    /// the log, which the next start would otherwise have to read.
     pub fn go_idle(&mut self, log_end: Lsn) -> io::Result<()> {
         if let Some(open) = self.open.as_ref().filter(|open| open.allocated_to > log_end) {
             let segment_start = self.segments.identity().segment_start(open.number);

@@ -45,6 +45,7 @@ impl WalArchive {
         if let Some(wal) = cache().get(&segment).filter(|wal| wal.len() > offset) {
             return Ok(wal.clone());
         }
+
         let fetch = async { self.open().await?.read_past(segment, offset).await };
         match tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(fetch)) {
             Ok(wal) if wal.len() > offset => {
@@ -62,8 +63,8 @@ impl WalArchive {
         }
     }
 
-    /// Forgets what was read, because the end of a timeline's archive may be written anew after the
-    /// loss of its quorum.
+    /// Forgets what was read, because the end of a timeline's archive may be written again after
+    /// the loss of its quorum.
     pub fn clear_cache(&self) {
         self.cache.lock().clear();
     }

@@ -6,7 +6,7 @@
 //! `wal_appender`.
 //!
 //! # Crash story
-//! After a crash, anything that was ever written may lie behind the end of the log: torn records,
+//! After a crash, anything that was ever written may lie after the end of the log: torn records,
 //! or whole ones of a leader that lost an election. [`WalSegments::recover`] finds the end, and
 //! erases the rest. That becomes durable when the segment is next opened for writing, so that a
 //! start need not sync a file for each idle timeline; a crash before then leaves the same end to be
@@ -14,7 +14,7 @@
 //! no later scan can take old records for a part of the log (hazard H-D4).
 //!
 //! A process that is killed between a write and its sync leaves whole records that only the kernel
-//! has. The next one reports them as flushed, so [`WalSegments::recover`] syncs what it finds
+//! has. The next process reports them as flushed, so [`WalSegments::recover`] syncs what it finds
 //! (hazard H-D80).
 
 use std::fs::{self, File, OpenOptions};
@@ -36,8 +36,8 @@ use crate::storage::disk;
 
 /// Most bytes read at a time.
 const READ_BYTES_MAX: usize = 1 << 20;
-/// Bytes read first behind what is known to be committed. An idle timeline has nothing there, and a
-/// start looks into every timeline.
+/// Size of the first read after the WAL that is known to be committed. It is small because an idle
+/// timeline has nothing there, and a start checks every timeline.
 const FIRST_READ_BYTES: usize = 8 << 10;
 
 /// The segment files in one directory. Holds none of them open.
@@ -79,12 +79,13 @@ impl WalSegments {
                     .map(|(_, number)| number),
             );
         }
+
         numbers.sort_unstable();
         Ok(numbers)
     }
 
     /// Makes the first segment of a new timeline. The part before `start_lsn` belongs to the
-    /// ancestor or to nobody: made-up page headers say so, and stock readers skip it.
+    /// ancestor, or was never written: made-up page headers say so, and stock readers skip it.
     pub fn create_first(&self) -> io::Result<()> {
         for piece in boot::segment_pieces(self.identity.wal(), self.identity.start_lsn, &[]) {
             let path = self.path(piece.segment);
@@ -116,6 +117,7 @@ impl WalSegments {
                     .truncate(true)
                     .mode(0o600)
                     .open(&unfinished)?;
+
                 file.set_len(u64::from(self.identity.wal_segment_size))?;
                 fs::rename(&unfinished, &path)?;
                 durable_file::sync_dir(&self.dir)?;
@@ -140,7 +142,8 @@ impl WalSegments {
         let range = self.range_in_file(at, len);
         let mut wal = vec![0; range.len()];
         file.read_exact_at(&mut wal, range.start as u64)?;
-        // After reading: the hole may have been made meanwhile.
+
+        // Checked after reading, because the hole may have been made meanwhile.
         if at < self.local_from_lsn() {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
@@ -150,7 +153,7 @@ impl WalSegments {
         Ok(wal.into())
     }
 
-    /// Finds the end of the log after a start, makes the log durable, and wipes what lies behind
+    /// Finds the end of the log after a start, makes the log durable, and wipes what lies after
     /// it. The log is durable at least up to the record boundary `known_end`.
     pub fn recover(&self, known_end: Lsn) -> io::Result<Lsn> {
         self.recover_with(known_end, |path| File::open(path)?.sync_data())
@@ -181,6 +184,7 @@ impl WalSegments {
         let mut log_end = known_end;
         let mut read_to = known_end;
         let mut len = FIRST_READ_BYTES;
+
         loop {
             match decoder.next() {
                 Ok(Some(record)) => log_end = record.end,
@@ -202,10 +206,11 @@ impl WalSegments {
                 }
             }
         }
+
         Ok(log_end)
     }
 
-    /// Leaves nothing but zeros behind `end`.
+    /// Leaves nothing but zeros after `end`.
     pub fn wipe_after(&self, end: Lsn) -> io::Result<()> {
         self.erase_after(end)?.map_or(Ok(()), |file| file.sync_data())
     }
@@ -217,6 +222,7 @@ impl WalSegments {
         let later: Vec<u64> =
             self.numbers()?.into_iter().rev().filter(|number| *number > last).collect();
         self.remove(&later)?;
+
         let segment_size = self.identity.wal_segment_size;
         let file = match OpenOptions::new().read(true).write(true).open(self.path(last)) {
             // The log ends with its segment, and the next one has not been made yet.
@@ -228,6 +234,7 @@ impl WalSegments {
             }
             other => other?,
         };
+
         disk::erase(&file, u64::from(end.segment_offset(segment_size)), u64::from(segment_size))?;
         Ok(Some(file))
     }
@@ -240,6 +247,7 @@ impl WalSegments {
         let file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         file.set_len(u64::from(self.identity.wal_segment_size))?;
+
         let offsets =
             (u64::from(at.segment_offset(self.identity.wal_segment_size))..).step_by(PAGE_SIZE);
         for (page, offset) in
@@ -247,6 +255,7 @@ impl WalSegments {
         {
             file.write_all_at(page, offset)?;
         }
+
         file.sync_all()?;
         durable_file::sync_dir(&self.dir)
     }
@@ -265,7 +274,9 @@ impl WalSegments {
         if self.local_from_lsn.fetch_max(lsn.0, Ordering::SeqCst) >= lsn.0 {
             return Ok(());
         }
+
         self.remove_before(lsn)?;
+
         let file =
             match OpenOptions::new().write(true).open(self.path(self.identity.segment_number(lsn)))
             {
@@ -281,7 +292,7 @@ impl WalSegments {
         Lsn(self.local_from_lsn.load(Ordering::SeqCst))
     }
 
-    /// Moves all of `others` here.
+    /// Moves all segments of `others` into this directory.
     pub fn take_over(&self, others: &WalSegments) -> io::Result<()> {
         for number in others.numbers()? {
             fs::rename(others.path(number), self.path(number))?;

@@ -42,7 +42,8 @@ impl Safekeeper {
     /// timeline.
     async fn commit(&self, wal: &[u8]) {
         let (mut proposer, _) = Proposer::connect(self, 1).await;
-        let (from, end) = (proposer.lead().await, Lsn(START.0 + wal.len() as u64));
+        let from = proposer.lead().await;
+        let end = Lsn(START.0 + wal.len() as u64);
         proposer.append(from, &wal[from.bytes_since(START) as usize..], end).await;
     }
 
@@ -66,10 +67,12 @@ async fn archived_wal_leaves_the_disk_and_can_still_be_read() {
     let mut cluster = Cluster::start(1).await;
     let (wal, end) = records(&[20 << 20, 20 << 20, 100]);
     let node = &mut cluster.nodes[0];
+
     node.commit(&wal).await;
     eventually(async || !node.segment(1).exists() && !node.segment(2).exists()).await;
     assert!(node.segment(3).exists(), "the segment that is being written stays");
     assert!(read_all(node, end).await == wal);
+
     // A start looks for the log's end without the segments that are gone.
     node.restart().await;
     assert_eq!(node.timeline().await["flush_lsn"], json!(end));
@@ -89,12 +92,14 @@ async fn a_damaged_archive_is_repaired_before_wal_leaves_the_disk() {
     let (wal, end) = records(&[12 << 20, 100]);
     cluster.nodes[0].commit(&wal).await;
     eventually(async || !cluster.objects("pieces").is_empty()).await;
+
     for object in [cluster.objects("segments"), cluster.objects("pieces")].concat() {
         let mut damaged = std::fs::read(&object).unwrap();
         *damaged.last_mut().unwrap() ^= 1;
         std::fs::write(object, damaged).unwrap();
     }
     assert!(cluster.verify().await.unwrap_err().to_string().contains("damaged"));
+
     cluster.nodes[0].config.idle_seconds = 0;
     cluster.nodes[0].restart().await;
     eventually(async || cluster.nodes[0].sleeps().await).await;
@@ -117,12 +122,14 @@ async fn expired_wal_is_not_archived_and_readers_are_told() {
     for lsn in [Lsn(end.0 - 8), keep_from, Lsn(0x200_0000), Lsn(START.0 + 8)] {
         assert_eq!(node.boundary(lsn).await["code"], "lsn_expired", "{lsn}");
     }
+
     assert_eq!(
         node.boundary(START).await["prev_record_lsn"],
         json!(PREV),
         "a branch point needs no WAL"
     );
     assert_eq!(node.get(&format!("timelines/{TIMELINE}/archived")).await.1["term"], 1);
+
     let (mut reader, _writer) =
         node.client(Scope::Storage).await.copy_both("START_REPLICATION 0/1000000").await.unwrap();
     let error = reader.next().await.unwrap_err().to_string();
@@ -137,6 +144,7 @@ async fn a_lost_quorum_is_recovered_from_a_trimmed_archive() {
     cluster.nodes[0].commit(&wal).await;
     eventually(async || !cluster.objects("pieces").is_empty()).await;
     cluster.archive().await.trim(TIMELINE, keep_from, SIZE).await.unwrap();
+
     // Without its pieces, the archive holds no whole record.
     for has_pieces in [true, false] {
         cluster.nodes[0].stop().await;
@@ -145,8 +153,12 @@ async fn a_lost_quorum_is_recovered_from_a_trimmed_archive() {
             cluster.objects("pieces").iter().for_each(|piece| std::fs::remove_file(piece).unwrap());
         }
         cluster.nodes[0].restart().await;
+
         let applied = json!({ "lsn": end, "prev_record_lsn": keep_from, "term": 1 });
-        let lost = json!({ "timeline": new_timeline(Term(1), &cluster.members().await), "applied": applied });
+        let lost = json!({
+            "timeline": new_timeline(Term(1), &cluster.members().await),
+            "applied": applied,
+        });
         let (_, state) = cluster.nodes[0]
             .call(reqwest::Method::PUT, &format!("timelines/{TIMELINE}/recovery"), Some(&lost))
             .await;
@@ -165,14 +177,17 @@ async fn a_member_that_lacks_expired_wal_skips_ahead() {
     let mut cluster = Cluster::start(2).await;
     let (wal, end) = records(&[100, 12 << 20, 100]);
     let (first, first_end) = records(&[100]);
+
     cluster.nodes[1].commit(&first).await;
     cluster.nodes[0].commit(&wal).await;
     cluster.archive().await.trim(TIMELINE, Lsn(0x200_0000), SIZE).await.unwrap();
+
     let [donor, node] = &mut cluster.nodes[..] else { panic!("two") };
     eventually(async || !donor.segment(1).exists()).await;
     node.restart().await;
     let [control, segment] =
         [node.file("control"), node.segment(1)].map(|file| std::fs::read(file).unwrap());
+
     let skip = async |node: &Safekeeper| {
         assert_eq!(Proposer::connect(node, 1).await.0.lead().await, first_end);
         eventually(async || node.timeline().await["commit_lsn"] == json!(end)).await;
@@ -185,6 +200,7 @@ async fn a_member_that_lacks_expired_wal_skips_ahead() {
     std::fs::write(node.segment(1), &segment).unwrap();
     node.restart().await;
     skip(node).await;
+
     node.stop().await;
     std::fs::write(node.segment(1), &segment).unwrap();
     node.restart().await;
@@ -199,9 +215,11 @@ async fn an_idle_timeline_sleeps_on_little_disk_and_goes_on() {
     let store = cluster.dir.path().join("store");
     let node = &mut cluster.nodes[0];
     let (wal, end) = records(&[4 << 20, 100]);
+
     node.commit(&wal).await;
     node.restart().await;
     assert!(!node.sleeps().await, "work is left");
+
     node.config.idle_seconds = 0;
     node.restart().await;
     eventually(async || node.sleeps().await).await;
@@ -213,16 +231,19 @@ async fn an_idle_timeline_sleeps_on_little_disk_and_goes_on() {
     std::fs::rename(&store, &away).unwrap();
     std::fs::write(&store, "no folder").unwrap();
     node.restart().await;
+
     assert_eq!(node.get("timelines").await.1, json!([node.timeline().await]));
     assert_eq!(node.get("status").await.1["timelines"], 1);
     assert!(node.sleeps().await);
     assert_eq!(node.boundary(end).await["lsn"], json!(end));
+
     let (wal, end) = records(&[4 << 20, 100, 8 << 20]);
     node.commit(&wal).await;
     node.stop().await;
     std::fs::remove_file(&store).unwrap();
     std::fs::rename(&away, &store).unwrap();
     node.restart().await;
+
     assert!(read_all(node, end).await == wal);
     eventually(async || node.sleeps().await).await;
     assert_eq!(cluster.verify().await.unwrap().end_lsn, end);
@@ -233,10 +254,12 @@ async fn a_sleeping_timeline_forgets_no_promise() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];
     let before = std::fs::read(node.file("control")).unwrap();
+
     node.commit(&[]).await;
     eventually(async || node.sleeps().await).await;
     assert_eq!(Proposer::connect(node, 2).await.1.term, Term(1));
     assert_eq!(node.timeline().await["standing"], "InStep");
+
     eventually(async || node.sleeps().await).await;
     std::fs::write(node.file("control"), before).unwrap();
     assert_eq!(node.boundary(START).await["code"], "timeline_quarantined");
@@ -251,8 +274,10 @@ async fn undecided_wal_is_asked_about_after_a_start_but_not_for_ever() {
         proposer.lead().await;
         proposer.append(START, &wal, START).await;
     };
+
     append(&cluster.nodes[0]).await;
     eventually(async || cluster.nodes[0].sleeps().await).await;
+
     cluster.nodes[0].stop().await;
     append(&cluster.nodes[1]).await;
     cluster.nodes[0].restart().await;
@@ -266,16 +291,18 @@ async fn a_member_joins_a_timeline_whose_wal_has_all_expired() {
     let members = cluster.members().await;
     let path = format!("timelines/{TIMELINE}/membership");
     let (wal, end) = records(&[4 << 20, 100]);
+
     cluster.archive().await.trim(TIMELINE, Lsn::MAX, SIZE).await.unwrap();
     let [donor, node] = &mut cluster.nodes[..] else { panic!("two") };
     donor.commit(&wal).await;
     node.call(reqwest::Method::DELETE, &path, None).await;
-    donor
-        .call(reqwest::Method::PUT, &path, Some(&json!({ "configuration": { "generation": 2, "members": members[..1] }, "term": 1 })))
-        .await;
+
+    let alone = json!({ "configuration": { "generation": 2, "members": members[..1] }, "term": 1 });
+    donor.call(reqwest::Method::PUT, &path, Some(&alone)).await;
     donor.config.idle_seconds = 0;
     donor.restart().await;
     eventually(async || donor.sleeps().await).await;
+
     let join =
         json!({ "configuration": { "generation": 3, "members": members }, "term": 1, "donor": 1 });
     let (_, state) = node.call(reqwest::Method::PUT, &path, Some(&join)).await;
@@ -298,6 +325,7 @@ async fn pieces_stay_until_their_segment_was_read_back() {
         node.config.idle_seconds = 0;
         node.restart().await;
         eventually(async || node.sleeps().await).await;
+
         // Another member has archived the segment, and that copy is damaged.
         let (wal, end) = records(&[4 << 20, 8 << 20]);
         whole.splice(START.segment_offset(SIZE) as usize.., wal.clone());
@@ -305,10 +333,12 @@ async fn pieces_stay_until_their_segment_was_read_back() {
         let segment = archive::Segment::named(TIMELINE, "000000010000000000000001", SIZE).unwrap();
         cluster.archive().await.put(segment, whole.into()).await.unwrap();
         std::fs::write(&cluster.objects("segments")[0], "damaged").unwrap();
+
         let piece = cluster.objects("pieces").remove(0);
         if !has_pieces {
             std::fs::remove_file(&piece).unwrap();
         }
+
         let node = &cluster.nodes[0];
         node.commit(&wal).await;
         eventually(async || !node.segment(1).exists()).await;

@@ -1,5 +1,5 @@
-//! The state machine of `consensus` with the disk that it speaks of. **Here a commit becomes
-//! durable on one safekeeper.**
+//! The state machine of `consensus` together with the disk that holds its state. **Here a commit
+//! becomes durable on one safekeeper.**
 //!
 //! The state machine answers a request with writes and replies. [`DurableAcceptor`] carries out the
 //! writes at once and keeps the replies back; [`DurableAcceptor::sync`] makes all writes durable
@@ -8,13 +8,13 @@
 //!
 //! # Large records
 //! An append ends with a whole record, and Postgres's may have 1020 MiB. Its WAL is written while
-//! it arrives ([`DurableAcceptor::stage`]), behind the end of the log, where it does not count yet.
+//! it arrives ([`DurableAcceptor::stage`]), after the end of the log, where it does not count yet.
 //! The append itself then only moves that end.
 //!
 //! # Crash story
-//! What a proposer that went away has left behind the end of the log is wiped before anything else
-//! is written there, before this member promises anything to another proposer, and by the next
-//! start.
+//! A proposer that disconnects may leave staged WAL after the end of the log. That WAL is wiped
+//! before anything else is written there, before this member promises anything to another proposer,
+//! and by the next start.
 
 use std::io;
 use std::ops::Range;
@@ -35,10 +35,10 @@ use crate::storage::wal_segments::WalSegments;
 use crate::timeline::local_wal::LocalWal;
 
 /// A large record is synced in steps of this size. So the last sync is short, and the proposer can
-/// be told in between that this safekeeper lives.
+/// be told in between that this safekeeper is alive.
 const STAGED_BYTES_MAX: usize = 8 << 20;
 
-/// WAL behind the log's end, of an append that has not arrived whole.
+/// WAL after the log's end, of an append that has not arrived whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Staged {
     /// The term of its leader. A term has one leader, and a leader one log, so the connection over
@@ -63,7 +63,7 @@ pub struct DurableAcceptor {
     staged: Option<Staged>,
     /// The newest write of the state machine that has not been synced.
     newest_write: Option<WriteId>,
-    /// They become true with the next sync.
+    /// Replies that are held back until the next sync makes them true.
     replies: Vec<Reply>,
 }
 
@@ -89,9 +89,11 @@ impl DurableAcceptor {
                  another safekeeper?",
             ));
         }
+
         let local_wal = Arc::new(LocalWal::new(id, dir, &control.identity, context));
         local_wal.give_up_before(control.local_from_lsn)?;
         let segments = local_wal.segments().clone();
+
         let log_end = segments.recover(control.commit_lsn)?;
         if log_end < control.flush_lsn_min {
             let message = format!(
@@ -100,6 +102,7 @@ impl DurableAcceptor {
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
+
         Ok(DurableAcceptor {
             id,
             dir: dir.into(),
@@ -114,7 +117,7 @@ impl DurableAcceptor {
         })
     }
 
-    /// The state machine. After a sync it speaks only of what is on disk.
+    /// The state machine. After a sync all of its state is on disk.
     pub fn acceptor(&self) -> &Acceptor {
         &self.acceptor
     }
@@ -134,9 +137,10 @@ impl DurableAcceptor {
     pub fn handle(&mut self, request: Request, wal: &Bytes) {
         let is_whole = wal.len() == wal_len(&request);
         if !is_whole && !self.has_staged(&request) {
-            // The leader will look again where this log ends, and go on from there.
+            // The leader will check again where this log ends, and go on from there.
             return self.replies.push(Reply::Refused(Refusal::NotJoined));
         }
+
         let mut wal_start = Lsn::INVALID;
         if let Request::Append { from, to, .. } = &request {
             wal_start = *from;
@@ -144,6 +148,7 @@ impl DurableAcceptor {
                 return self.replies.push(Reply::Refused(refusal));
             }
         }
+
         self.step_with_wal(Event::Received(request), wal_start, wal);
     }
 
@@ -174,8 +179,8 @@ impl DurableAcceptor {
         std::mem::take(&mut self.replies)
     }
 
-    /// Closes the WAL file and gives back the space behind the log's end, because nobody writes any
-    /// more.
+    /// Closes the WAL file and gives back the space after the log's end, once the timeline has no
+    /// writer.
     pub fn go_idle(&mut self) {
         let log_end = self.acceptor.written_lsn();
         let idle = self.wipe_staged(log_end).and_then(|()| self.wal.go_idle(log_end));
@@ -191,6 +196,7 @@ impl DurableAcceptor {
             "a start reads from {} on, before {local_from_lsn}",
             self.control.commit_lsn
         );
+
         self.control.resting_lsn = resting_lsn;
         self.control.give_up_before(local_from_lsn);
         self.control
@@ -199,12 +205,13 @@ impl DurableAcceptor {
         self.local_wal.give_up_before(local_from_lsn)
     }
 
-    /// Lets the log go on with `copied`, which holds the committed `wal` of the leader of
-    /// `term_start`, in later segments than this log's end. That is what the leader's appends would
-    /// do, and it is refused when they would be: then the answer is `false`.
+    /// Continues the log with the segments in `copied`, which come after the segment in which this
+    /// log ends. They hold the range `wal`, committed by the leader of `term_start`. This has the
+    /// effect of that leader's appends, and returns `false` where those would be refused.
     ///
-    /// The control file decides. After a crash before it is written, the next start finds the old
-    /// end, and wipes the new segments behind it. After that, the next start removes the old ones.
+    /// Writing the control file is the commit point. After a crash before it, the next start finds
+    /// the old end, and wipes the new segments. After a crash later on, the next start removes the
+    /// old segments.
     pub fn skip_ahead(
         &mut self,
         term_start: TermStart,
@@ -219,8 +226,10 @@ impl DurableAcceptor {
         {
             return false;
         }
+
         self.go_idle();
-        (self.control.commit_lsn, self.control.flush_lsn_min) = (wal.end, wal.end);
+        self.control.commit_lsn = wal.end;
+        self.control.flush_lsn_min = wal.end;
         self.control.give_up_before(wal.start);
         let written = self
             .local_wal
@@ -229,6 +238,7 @@ impl DurableAcceptor {
             .and_then(|()| self.control.write(&self.dir));
         let written = written.and_then(|()| self.local_wal.give_up_before(wal.start));
         written.unwrap_or_else(|error| disk::exit_after_failed_write("copied WAL", &error));
+
         self.acceptor = Acceptor::new(
             self.acceptor.peer_state().member,
             self.control.saved_state(wal.end),
@@ -268,7 +278,11 @@ impl DurableAcceptor {
                 self.wal.write(from, &wal[range])
             }
             Change::Truncate { to } => {
-                tracing::warn!(timeline = %self.id, %to, "cutting off WAL that was never committed");
+                tracing::warn!(
+                    timeline = %self.id,
+                    %to,
+                    "cutting off WAL that was never committed"
+                );
                 self.staged = None;
                 self.wal.sync()?;
                 if self.control.flush_lsn_min > to {
@@ -286,7 +300,8 @@ impl DurableAcceptor {
                 {
                     self.wipe_staged(flush_lsn_min)?;
                 }
-                // The promise speaks of all WAL before it.
+
+                // The promise covers all WAL before it, so that WAL must be durable first.
                 self.wal.sync()?;
                 self.control = ControlFile {
                     configuration,
@@ -328,6 +343,7 @@ impl DurableAcceptor {
                 log_end
             }
         };
+
         // The beginning of this part may have come over an earlier connection. With a gap before
         // it, the append will not count as complete.
         let known = staged_end.bytes_since(at);
@@ -338,10 +354,11 @@ impl DurableAcceptor {
                 Some(Staged { term, start: log_end, end: Lsn(staged_end.0 + wal.len() as u64) });
             self.wal.write(staged_end, &wal)?;
         }
+
         if self.wal.unsynced_bytes() >= STAGED_BYTES_MAX { self.wal.sync() } else { Ok(()) }
     }
 
-    /// Wipes out what was staged behind the log's end.
+    /// Wipes out what was staged after the log's end.
     fn wipe_staged(&mut self, log_end: Lsn) -> io::Result<()> {
         if self.staged.take().is_some() { self.wal.truncate(log_end) } else { Ok(()) }
     }

@@ -1,10 +1,10 @@
 //! How much of a timeline's WAL is on this disk, and whether more of it may come.
 //!
-//! Nobody sets a limit: what a timeline may take follows from what is still free. A single one can
-//! use most of the disk. One that grows without end, because its WAL cannot be archived, is stopped
-//! while the others still find room. The limit rises again by itself when somebody makes room.
-//! (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches",
-//! 1998.)
+//! No limit is configured: what a timeline may take follows from the space that is still free. A
+//! single timeline can use most of the disk. One that grows without end, because its WAL cannot be
+//! archived, is stopped while the others still find room. The limit rises again by itself when
+//! space is freed. (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
+//! switches", 1998.)
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use crate::storage::wal_segments::WalSegments;
 /// A timeline may grow while its WAL takes at most this many times the space that is left. One
 /// alone gets four fifths of the disk, two get four ninths each.
 const SHARE: u64 = 4;
-/// WAL that is still taken on a full disk. A compute that starts, reads and stops writes 80 KiB.
+/// WAL that is still accepted on a full disk. A compute that starts, reads and stops writes 80 KiB.
 const START_BYTES: u64 = 256 << 10;
 
 /// The WAL of one timeline on this disk.
@@ -62,6 +62,7 @@ impl LocalWal {
         if let Some(first_lsn) = *known {
             return Ok(first_lsn);
         }
+
         let identity = self.segments.identity();
         let first = self
             .segments
@@ -102,16 +103,18 @@ impl LocalWal {
             }
             return Ok(());
         };
+
         let since = *full_since.get_or_insert_with(|| {
             tracing::error!(timeline = %self.id, "WAL is refused from now on: {refusal}");
             log_end
         });
+
         let is_start_of_compute =
             to.0 <= since.0 + START_BYTES && self.disk_free_bytes() > self.disk_reserve_bytes / 2;
         if is_start_of_compute { Ok(()) } else { Err(refusal) }
     }
 
-    /// Zero if the disk does not say.
+    /// Zero if the free space cannot be determined.
     fn disk_free_bytes(&self) -> u64 {
         (self.free_bytes)(&self.dir).unwrap_or_default()
     }
@@ -136,8 +139,8 @@ mod tests {
 
     const RESERVE: u64 = 50;
 
-    /// What timelines take that grow by a byte in turn, until the disk of 1000 bytes beside the
-    /// reserve has none for any of them.
+    /// The final sizes of timelines that start at the sizes `local` and grow by one byte in turn,
+    /// until none of them may grow. The disk has 1000 bytes besides the reserve.
     fn filled(mut local: Vec<u64>) -> Vec<u64> {
         loop {
             let before = local.clone();

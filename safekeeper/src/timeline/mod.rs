@@ -1,11 +1,11 @@
 //! One timeline on this safekeeper: requests go in, and what others may know of it comes out.
 //!
-//! Whoever brings a request carries it through to the disk in its own thread: no queue and no other
-//! thread lies between a commit and its fdatasync, which is in [`durable_acceptor`]. Readers never
-//! wait for a writer: they see what was published after the last sync.
+//! The thread that brings a request also writes it to the disk: no queue and no other thread lies
+//! between a commit and its fdatasync, which is in [`durable_acceptor`]. Readers never wait for a
+//! writer: they see what was published after the last sync.
 //!
-//! [`local_wal`] decides when the disk has no room for more WAL; [`readers`] keeps WAL here for
-//! those who stream it.
+//! [`local_wal`] decides when the disk has no room for more WAL; [`readers`] keeps WAL on this disk
+//! for the clients that stream it.
 
 mod durable_acceptor;
 mod local_wal;
@@ -59,8 +59,8 @@ impl Published {
     }
 }
 
-/// The timeline takes nothing any more. Either it was deleted, or a bug left memory and disk in
-/// doubt, and only a restart can tell what holds.
+/// The timeline accepts no requests any more. Either it was deleted, or a bug left memory and disk
+/// in doubt, and only a restart can tell what holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the timeline has been deleted, or needs a restart of the safekeeper")]
 pub struct Stopped;
@@ -83,7 +83,7 @@ pub struct Timeline {
     pub id: TimelineId,
     /// What never changes about it.
     pub identity: Identity,
-    /// Who streams its WAL from here.
+    /// The clients that stream its WAL from here.
     pub readers: Arc<Readers>,
     context: Context,
     local_wal: Arc<LocalWal>,
@@ -96,13 +96,13 @@ pub struct Timeline {
     published: watch::Sender<Published>,
     /// Whether something has changed that subscribers wait for, and they have not been woken yet.
     must_wake_subscribers: AtomicBool,
-    /// Whether a leader has shown its history and sent nothing since. It may look for WAL that
-    /// nobody has any more.
+    /// Whether a leader has shown its history and sent nothing since. The leader may be looking for
+    /// WAL that has expired everywhere.
     waits_for_leader: AtomicBool,
     /// The state in which no member could tell whether the end of the log is committed. Only the
     /// next leader can.
     undecidable: parking_lot::Mutex<Option<PeerState>>,
-    /// When somebody last asked for it.
+    /// When the timeline was last requested.
     used_at: parking_lot::Mutex<Instant>,
 }
 
@@ -162,8 +162,8 @@ impl Timeline {
         if self.is_stopped.load(Ordering::Relaxed) { Err(Stopped) } else { Ok(acceptor) }
     }
 
-    /// Takes nothing from now on, because the files are about to be removed. Waits for a request
-    /// that is being written.
+    /// Refuses all requests from now on, because the files are about to be removed. Waits for a
+    /// request that is being written.
     pub fn stop(&self) {
         if let Ok(_acceptor) = self.lock() {
             self.is_stopped.store(true, Ordering::Relaxed);
@@ -180,6 +180,7 @@ impl Timeline {
                 .store(matches!(request, Request::Elected { .. }), Ordering::Relaxed);
             acceptor.handle(request, &wal);
         }
+
         let replies = acceptor.sync();
         self.publish(acceptor.acceptor());
         Ok(replies)
@@ -210,7 +211,7 @@ impl Timeline {
     /// Saves what is known to be committed, closes the WAL file and gives back the space ahead of
     /// the WAL. The timeline stays in use.
     pub fn go_idle(&self) {
-        // Whoever stopped the timeline takes care of its files.
+        // The files of a stopped timeline are left to the code that stopped it.
         if self.step(Event::Checkpoint).is_ok()
             && let Ok(mut acceptor) = self.lock()
         {
@@ -231,10 +232,11 @@ impl Timeline {
             if old != (saved.term, without_flush_lsn(peer_state)) {
                 self.must_wake_subscribers.store(true, Ordering::Relaxed);
             }
+
             published.term = saved.term;
             published.peer_state = peer_state;
             // A term has one leader, and a leader one log: the rest of the history cannot differ if
-            // its newest reign does not.
+            // its newest term does not.
             if published.history.newest() != saved.history.newest() {
                 published.history = saved.history.clone();
             }
@@ -242,7 +244,7 @@ impl Timeline {
         });
     }
 
-    /// Wakes subscribers if something has changed that they wait for. This is apart from
+    /// Wakes subscribers if something has changed that they wait for. This is separate from
     /// [`Timeline::handle`] so that it does not delay the answers.
     pub fn wake_subscribers(&self) {
         if self.must_wake_subscribers.swap(false, Ordering::Relaxed) {
@@ -271,7 +273,8 @@ impl Timeline {
         state.commit_lsn < state.flush_lsn
     }
 
-    /// Whether there is such WAL, and the other members may know more about it.
+    /// Whether there is WAL that is not known to be committed, and the other members may know more
+    /// about it.
     pub fn is_undecided(&self) -> bool {
         let state = self.published.borrow().peer_state;
         state.commit_lsn < state.flush_lsn && *self.undecidable.lock() != Some(state)
@@ -293,13 +296,13 @@ impl Timeline {
             || self.commit_lsn() <= self.lock_archived().resting_lsn.max(self.identity.start_lsn)
     }
 
-    /// Notes that somebody has asked for it.
+    /// Notes that the timeline has been requested, which keeps it awake.
     pub fn touch(&self) {
         *self.used_at.lock() = Instant::now();
     }
 
-    /// Whether no job has work here, and nobody has asked for it for so long. A stopped one never
-    /// may: waking would undo the stop.
+    /// Whether no job has work here, and the timeline has not been requested for the time `unused`.
+    /// A stopped timeline may never sleep: waking would undo the stop.
     pub fn may_sleep(&self, unused: Duration) -> bool {
         let is_stopped = self.is_stopped.load(Ordering::Relaxed) || self.acceptor.is_poisoned();
         let used_at = *self.used_at.lock();
@@ -391,7 +394,10 @@ impl Timeline {
     /// connected readers still need. If `keep_bytes` is zero, readers do not count: they can get it
     /// from the archive.
     pub fn kept_from(&self, keep_bytes: u64) -> Lsn {
-        let needed_from = self.readers.slowest().filter(|_| keep_bytes > 0).unwrap_or(Lsn::MAX);
+        let needed_from = match self.readers.slowest() {
+            Some(slowest) if keep_bytes > 0 => slowest,
+            _ => Lsn::MAX,
+        };
         Lsn(self.commit_lsn().0.saturating_sub(keep_bytes)).min(needed_from)
     }
 
@@ -422,11 +428,12 @@ impl Timeline {
     pub fn trim(&self, limit: Lsn) -> io::Result<Lsn> {
         let first_lsn = self.first_local_lsn()?;
         let has_whole_segment = first_lsn.0 + u64::from(self.identity.wal_segment_size) <= limit.0;
-        // A start looks for the end of the log from the committed position in the control file on.
-        // So that comes first, and limits what is deleted.
+        // A start searches for the end of the log from the control file's `commit_lsn` on. So that
+        // position is saved first, and limits what is deleted.
         if !has_whole_segment || self.step(Event::Checkpoint).is_err() {
             return Ok(first_lsn);
         }
+
         let saved_commit_lsn =
             self.lock().map(|acceptor| acceptor.control_file().commit_lsn).unwrap_or_default();
         self.local_wal.remove_before(limit.min(saved_commit_lsn))?;

@@ -1,6 +1,6 @@
-//! Who streams a timeline's WAL from this safekeeper, and how far each reader is. It keeps WAL on
-//! this disk for them, and tells proposers what read replicas show and which rows they need.
-//! Forgotten when the process ends: readers connect again.
+//! The clients that stream a timeline's WAL from this safekeeper, and how far each of them is. This
+//! module keeps WAL on this disk for them, and tells proposers what read replicas show and which
+//! rows they need. All of it is forgotten when the process ends: readers connect again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -107,7 +107,8 @@ impl Drop for SlotClaim {
 pub struct Reader {
     all: Arc<Readers>,
     number: u64,
-    /// Tells its feedback from that of readers at other safekeepers, and from before a restart.
+    /// Distinguishes its feedback from that of readers at other safekeepers, and from before a
+    /// restart.
     feedback_id: u64,
 }
 
@@ -138,6 +139,7 @@ impl Reader {
                 }
                 None => !horizon.holds_rows(),
             };
+
             if !is_known {
                 all.insert(self.feedback_id, (horizon, now));
             }
@@ -166,13 +168,15 @@ mod tests {
     #[test]
     fn the_feedback_of_a_silent_standby_expires() {
         let readers = Arc::new(Readers::default());
-        let (reader, mut feedbacks) = (readers.connect(Lsn(8)), readers.feedbacks());
+        let reader = readers.connect(Lsn(8));
+        let mut feedbacks = readers.feedbacks();
         reader.needs_rows(HotStandbyFeedback::default());
         assert!(!feedbacks.has_changed().unwrap(), "its feedback is off");
 
         let horizon = HotStandbyFeedback { xmin: Some(800), catalog_xmin: None };
         reader.needs_rows(horizon);
-        let (told, now) = (feedbacks.borrow_and_update().clone(), Instant::now());
+        let told = feedbacks.borrow_and_update().clone();
+        let now = Instant::now();
         let [Feedback { horizon: passed_on, valid_for, .. }] =
             told.at(now + FEEDBACK_TIMEOUT / 2)[..]
         else {

@@ -48,8 +48,10 @@ impl Fixture {
             resting_lsn: Lsn::INVALID,
             local_from_lsn: Lsn::INVALID,
         };
+
         Timeline::create(dir.path(), &control).unwrap();
         let timeline = Timeline::open(TimelineId([1; 16]), dir.path(), &context).unwrap();
+
         let mut fixture = Fixture { dir, timeline };
         fixture.lead(1, START);
         fixture
@@ -64,6 +66,7 @@ impl Fixture {
         let history =
             History::from_term_starts(vec![first, TermStart { term: Term(term), start_lsn: from }])
                 .unwrap();
+
         let reply = self
             .handle(Request::Elected { generation: GENERATION, term: Term(term), history }, &[]);
         assert_eq!(
@@ -118,7 +121,7 @@ fn log(text: &str, lengths: &[usize]) -> Vec<u8> {
     writer.into_bytes()
 }
 
-/// Gives the parts of `wal` that begin before `until`.
+/// Stages the parts of `wal` that begin before `until`.
 fn stage(fixture: &Fixture, request: &Request, wal: &[u8], until: usize) {
     for (index, part) in
         wal.chunks(100_000).enumerate().take_while(|(index, _)| index * 100_000 < until)
@@ -139,26 +142,30 @@ fn stage(fixture: &Fixture, request: &Request, wal: &[u8], until: usize) {
 #[test]
 fn a_record_that_comes_in_parts_counts_once_it_is_whole() {
     let wal = log("large", &[3 << 20]);
-    let (fixture, request) = (Fixture::new(), append(1, START, &wal));
+    let fixture = Fixture::new();
+    let request = append(1, START, &wal);
+
     stage(&fixture, &request, &wal, wal.len() / 2);
     assert_eq!(
         fixture.handle(request.clone(), &[]),
         Reply::Refused(Refusal::NotJoined),
         "half of it is missing"
     );
-    // Its leader has lost the connection, and begins anew.
+
+    // The leader has lost the connection, and sends the record again.
     stage(&fixture, &request, &wal, wal.len());
     let end = Lsn(START.0 + wal.len() as u64);
     assert_eq!(
         fixture.handle(request, &[]),
         Reply::Flushed { generation: GENERATION, term: Term(1), flush_lsn: end }
     );
+
     let fixture = fixture.restart();
     assert_eq!(fixture.timeline.published().peer_state.flush_lsn, end);
 }
 
-/// H-D4: a record's content is anybody's choice, so what is left of one might pass for records of
-/// whoever writes there next.
+/// H-D4: any client can choose a record's content, so the remains of one record might pass for
+/// records of the next leader that writes there.
 #[test]
 fn nothing_is_left_of_a_record_that_never_became_whole() {
     let (large, small) = (log("large", &[3 << 20]), log("small", &[50]));
@@ -173,7 +180,8 @@ fn nothing_is_left_of_a_record_that_never_became_whole() {
         let behind = fixture.timeline.reader().read(end, 1 << 20).unwrap();
         fixture.segments() == 1 && behind.iter().all(|byte| *byte == 0)
     };
-    // The next leader's WAL, longer or shorter, comes to the same place.
+
+    // The next leader's WAL, longer or shorter, is written at the same position.
     let mut fixture = staged();
     fixture.lead(2, START);
     assert_eq!(
@@ -192,6 +200,7 @@ fn nothing_is_left_of_a_record_that_never_became_whole() {
         Reply::Flushed { generation: GENERATION, term: Term(2), flush_lsn: end }
     );
     assert!(is_clean(&fixture, end));
+
     // The machine loses its power; the proposer goes away.
     assert!(is_clean(&staged().restart(), START));
     let fixture = staged();
@@ -203,10 +212,13 @@ fn nothing_is_left_of_a_record_that_never_became_whole() {
 /// old leader.
 #[test]
 fn a_promise_ends_what_an_earlier_leader_staged() {
-    let (fixture, wal) = (Fixture::new(), log("many", &[40_000; 10]));
+    let fixture = Fixture::new();
+    let wal = log("many", &[40_000; 10]);
+
     stage(&fixture, &append(1, START, &wal), &wal, wal.len() / 2);
     let reply = fixture.handle(Request::Vote { generation: GENERATION, term: Term(2) }, &[]);
     assert!(matches!(reply, Reply::Vote { .. }), "{reply:?}");
+
     assert_eq!(fixture.restart().timeline.published().peer_state.flush_lsn, START);
 }
 
@@ -222,7 +234,9 @@ fn a_timeline_that_fills_the_disk_waits_for_space() {
     let write = |from: Lsn, wal: &[u8]| fixture.handle(append(1, from, wal), wal);
     let wal = vec![1; 17 << 20];
     let end = Lsn(START.0 + wal.len() as u64);
+
     assert_eq!(write(START, &wal), flushed(end));
+
     FREE_BYTES.store(5 << 20, Ordering::Relaxed);
     assert!(matches!(
         write(end, &wal),
@@ -231,6 +245,7 @@ fn a_timeline_that_fills_the_disk_waits_for_space() {
     assert!(fixture.timeline.refusal().is_some());
     let small_end = Lsn(end.0 + 100_000);
     assert_eq!(write(end, &wal[..100_000]), flushed(small_end), "a compute can still start");
+
     FREE_BYTES.store(9 << 20, Ordering::Relaxed);
     assert_eq!(write(small_end, &wal), flushed(Lsn(small_end.0 + wal.len() as u64)));
 }
@@ -249,7 +264,9 @@ fn a_log_skips_ahead_only_where_its_leader_could_append() {
         )
     };
     let far = Lsn(1 << 30);
+
     assert_eq!(skip(&fixture, 1, Lsn(START.0 + 8)), Ok(false), "within its own segment");
+
     fixture.handle(Request::Vote { generation: GENERATION, term: Term(2) }, &[]);
     assert_eq!(
         skip(&fixture, 1, far),
@@ -257,6 +274,7 @@ fn a_log_skips_ahead_only_where_its_leader_could_append() {
         "it has promised to take nothing more from that leader"
     );
     assert_eq!(skip(&fixture, 2, far), Ok(false), "it does not have the history of this one");
+
     fixture.lead(2, START);
     assert_eq!(skip(&fixture, 2, far), Ok(true));
     assert_eq!(fixture.restart().timeline.commit_lsn(), far);

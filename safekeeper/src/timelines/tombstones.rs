@@ -1,9 +1,9 @@
-//! Lets go of the tombstones of deleted timelines, so that they do not pile up.
+//! Removes the tombstones of deleted timelines, so that they do not pile up.
 //!
-//! A tombstone refuses a late request that would make its timeline again, empty, for a compute that
-//! was never stopped. One number does that for any amount of them: the version of a catalog that
-//! has none of these timelines. A request for one of them was decided on an older catalog, and such
-//! requests are refused (hazard H-S59).
+//! A tombstone refuses a late request that would create its timeline again, empty, for a compute
+//! that was never stopped. A single number can replace any number of tombstones: the version of a
+//! catalog that has none of their timelines. A request for one of those timelines was decided on an
+//! older catalog, and such requests are refused (hazard H-S59).
 //!
 //! Crash story: the number is durable before the first tombstone goes. Tombstones that a crash
 //! leaves are removed by the next call.
@@ -61,7 +61,8 @@ impl Timelines {
         new: NewTimeline,
         catalog_version: Option<u64>,
     ) -> Result<Arc<Timeline>, ApiError> {
-        // Held to the end, so that the tombstone cannot go between this check and the one for it.
+        // Held to the end, so that the tombstone cannot go between this check and the check for the
+        // tombstone in `create`.
         let version_min = self.catalog_version_min.read();
         if let Some(version) = catalog_version
             && version < *version_min
@@ -73,6 +74,7 @@ impl Timelines {
             );
             return Err(ApiError::conflict("old_catalog", message));
         }
+
         self.create(id, new)
     }
 }
@@ -89,8 +91,15 @@ mod tests {
 
     fn open(dir: &Path) -> Timelines {
         let config = json!({
-            "node_id": 1, "tenant_id": TenantId([1; 16]), "auth_public_key": "", "token_file": "", "safekeepers_file": "",
-            "data_dir": dir, "listen_pg": "", "listen_http": "", "disk_reserve_bytes": 0,
+            "node_id": 1,
+            "tenant_id": TenantId([1; 16]),
+            "auth_public_key": "",
+            "token_file": "",
+            "safekeepers_file": "",
+            "data_dir": dir,
+            "listen_pg": "",
+            "listen_http": "",
+            "disk_reserve_bytes": 0,
         });
         Timelines::open_unregistered(&serde_json::from_value(config).unwrap()).unwrap()
     }
