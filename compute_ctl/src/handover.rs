@@ -1,20 +1,21 @@
-//! A new primary takes over the pages that a replica on its machine has, so that it does not begin
+//! A new primary takes over the pages of a replica on the same machine, so that it does not start
 //! with an empty cache.
 //!
-//! A replica's files are no state of the database: newer pages are in its buffers, and its stop
-//! writes them only if it has replayed a checkpoint since its last restartpoint (hazard H-N6). So:
+//! A replica's files alone are not a consistent state of the database. Newer pages are in its
+//! buffers, and a shutdown writes those only if the replica has replayed a checkpoint since its
+//! last restartpoint (hazard H-N6). The handover therefore has four steps:
 //!
-//! 1. The primary wins its election, and has its boot record committed. That is a checkpoint,
-//!    changes no page, and nothing follows it yet.
-//! 2. The replica replays it and stops its Postgres. It goes on only if `pg_control` then names
-//!    that record.
-//! 3. It links its files into [`directory`], answers which of their bytes are there, and starts
-//!    anew without them.
-//! 4. The primary takes the main forks of logged relations that have the size which the pageserver
-//!    says. All else it fetches as always.
+//! 1. The primary wins its election and gets its boot record committed. That record is a
+//!    checkpoint, it changes no page, and nothing follows it yet.
+//! 2. The replica replays the record and stops its Postgres. It continues only if `pg_control` then
+//!    names that record.
+//! 3. The replica links its files into [`directory`], reports which of their bytes are local, and
+//!    starts again without them.
+//! 4. The primary takes the main forks of logged relations whose size agrees with the pageserver's.
+//!    It fetches everything else as usual.
 //!
-//! Nothing here is durable, and nothing is needed: after any failure, crash or delay the primary
-//! starts without these pages.
+//! Nothing here is durable or required: after any failure, crash or delay the primary starts
+//! without these pages.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,8 +31,8 @@ use crate::Config;
 use crate::config::Standby;
 use crate::data_directory::WarmFile;
 
-/// Longest that a start waits for a replica: to replay what it lacks, and to write its buffers.
-/// Clients wait meanwhile.
+/// How long a starting primary waits for the replica to catch up and write its buffers. Clients
+/// wait meanwhile.
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A primary's request, and where the answer goes.
@@ -39,23 +40,23 @@ pub type Asked = (HandoverRequest, oneshot::Sender<anyhow::Result<Handover>>);
 /// The requests that reach a replica.
 pub type Requests = mpsc::Receiver<Asked>;
 
-/// Where the replica with this local directory puts its files. Each is named after its place in the
-/// answer.
+/// Where the replica with this local directory puts its files. Each file is named after its index
+/// in the answer.
 pub fn directory(local_dir: &Path) -> PathBuf {
     local_dir.with_extension("handover")
 }
 
-/// The replica's files, by their paths in the data directory. Those that nobody has taken are
-/// deleted when this is dropped.
+/// The files that a replica has handed over. Those that the primary has not used are deleted when
+/// this is dropped.
 pub struct Taken {
-    /// See above.
+    /// The files, by their paths in the data directory.
     pub files: BTreeMap<String, WarmFile>,
     directory: PathBuf,
 }
 
 impl Drop for Taken {
     fn drop(&mut self) {
-        // What stays is deleted by the replica's next start.
+        // The replica's next start deletes any leftovers.
         let _ = std::fs::remove_dir_all(&self.directory);
     }
 }
@@ -69,6 +70,7 @@ pub async fn ask(
     end_lsn: Lsn,
 ) -> anyhow::Result<Taken> {
     let mut taken = Taken { files: BTreeMap::new(), directory: directory(&standby.local_dir) };
+
     let request =
         wire::sockets::request(reqwest::Method::POST, &standby.listen_http, "/v1/handover")
             .timeout(TIMEOUT);
@@ -81,6 +83,7 @@ pub async fn ask(
         .await
         .context("it does not answer in time")?;
     ensure!(answer.status().is_success(), "{}", answer.text().await?);
+
     for (number, file) in answer.json::<Handover>().await?.files.into_iter().enumerate() {
         let remote = file.remote.into_iter().map(|[start, end]| start..end).collect();
         taken.files.insert(
@@ -88,5 +91,6 @@ pub async fn ask(
             WarmFile { content: taken.directory.join(number.to_string()), size: file.size, remote },
         );
     }
+
     Ok(taken)
 }

@@ -28,7 +28,7 @@ struct AppState {
     board: Arc<Board>,
     verifier: Verifier,
     stop: CancellationToken,
-    /// Leads to the replica; absent in a primary.
+    /// Passes handover requests to the replica. `None` in a primary.
     handovers: Option<mpsc::Sender<Asked>>,
 }
 
@@ -41,12 +41,16 @@ impl FromRef<AppState> for Verifier {
 /// Query of `get_status`.
 #[derive(Deserialize, IntoParams)]
 struct StatusQuery {
-    /// While the compute is starting, answer only when that is over, or after a second.
+    /// If the compute is starting, wait up to a second for the start to end before answering.
     wait: Option<bool>,
 }
 
 #[derive(OpenApi)]
-#[openapi(info(title = "Varve compute", description = "One Postgres on Varve's storage."), paths(get_status, stop, hand_over), modifiers(&Conventions))]
+#[openapi(
+    info(title = "Varve compute", description = "One Postgres on Varve's storage."),
+    paths(get_status, stop, hand_over),
+    modifiers(&Conventions)
+)]
 struct ApiDoc;
 
 /// The API's description, as JSON.
@@ -68,6 +72,7 @@ pub async fn serve(
         .route("/v1/status", get(get_status))
         .route("/v1/stop", post(self::stop));
     let routes = routes.route("/v1/handover", post(hand_over));
+
     wire::http_server::serve(
         listener,
         with_errors(routes).with_state(AppState { board, verifier, stop, handovers }),
@@ -80,30 +85,40 @@ async fn metrics(state: AppState) -> Result<String, ApiError> {
     state.board.metrics().map_err(|error| ApiError::internal(error.to_string()))
 }
 
-/// What this compute does, and why it waits if it does.
-#[utoipa::path(get, path = "/v1/status", params(StatusQuery), responses((status = 200, body = Status), (status = 401, body = ErrorBody)))]
+/// What this compute is doing and, if it is waiting, why.
+#[utoipa::path(
+    get,
+    path = "/v1/status",
+    params(StatusQuery),
+    responses((status = 200, body = Status), (status = 401, body = ErrorBody))
+)]
 async fn get_status(
     Authenticated(claims): Authenticated,
     State(state): State<AppState>,
     Query(query): Query<StatusQuery>,
 ) -> Result<Json<Status>, ApiError> {
     claims.require_timeline(state.board.status().timeline_id)?;
+
     if query.wait == Some(true) {
         let _ = tokio::time::timeout(START_WAIT, state.board.started()).await;
     }
     Ok(Json(state.board.status()))
 }
 
-/// Stops Postgres cleanly, and then this process. Answers at once; the API is gone when everything
-/// is over.
-#[utoipa::path(post, path = "/v1/stop", responses((status = 202, body = Status), (status = 401, body = ErrorBody)))]
+/// Stops Postgres cleanly, and then this process. Answers at once. The API disappears when the stop
+/// is complete.
+#[utoipa::path(
+    post,
+    path = "/v1/stop",
+    responses((status = 202, body = Status), (status = 401, body = ErrorBody))
+)]
 async fn stop(_: Admin, State(state): State<AppState>) -> (StatusCode, Json<Status>) {
     state.stop.cancel();
     (StatusCode::ACCEPTED, Json(state.board.status()))
 }
 
-/// For a new primary on this machine: the replica replays the whole log, gives up its pages, and
-/// starts anew.
+/// For a new primary on this machine: the replica replays the whole log, hands over its pages, and
+/// starts again.
 #[utoipa::path(post, path = "/v1/handover", request_body = HandoverRequest,
     responses((status = 200, body = Handover), (status = 409, body = ErrorBody)))]
 async fn hand_over(
@@ -116,12 +131,14 @@ async fn hand_over(
     if !claims.can_write() {
         claims.require_admin()?;
     }
+
     let refused = |reason: String| ApiError::conflict("no_handover", reason);
     let (sender, answer) = oneshot::channel();
     let replica = state.handovers.filter(|_| status.state == compute::State::Running);
     replica
         .and_then(|replica| replica.try_send((request, sender)).ok())
         .ok_or_else(|| refused("this is no running replica".into()))?;
+
     answer
         .await
         .map_err(anyhow::Error::from)

@@ -1,5 +1,6 @@
-//! Makes a described data directory real, in one of two ways: as a FUSE mount whose pages come when
-//! Postgres reads them (lazy), or as plain files that are all fetched first (eager).
+//! Creates a data directory from its description, in one of two ways: as a FUSE mount whose pages
+//! are fetched when Postgres reads them (lazy), or as plain files that are all fetched first
+//! (eager).
 
 use std::sync::Arc;
 
@@ -13,11 +14,11 @@ use crate::page_client::PageSource;
 use crate::status::Board;
 use crate::{Config, Hydrate, eager};
 
-/// Makes `directory` real at `local`'s PGDATA, in the way that `config` asks for. Returns the
-/// mount, if it is one.
+/// Creates `directory` at `local`'s PGDATA, in the way that `config` asks for. Returns the mount,
+/// if there is one.
 ///
-/// `kept_slots` is what the pageserver keeps at the moment of the replication slots; `None` if it
-/// is not to keep their changes.
+/// `kept_slots` is the state of the replication slots that the pageserver currently stores, or
+/// `None` if changes to the slots are not to be stored.
 pub async fn hydrate(
     config: &Config,
     board: &Board,
@@ -34,6 +35,7 @@ pub async fn hydrate(
     board.update(|status| {
         status.hydrate = Some(if mounted.is_some() { "lazy" } else { "eager" }.into())
     });
+
     if mounted.is_none() {
         tracing::info!("without FUSE, replication slots outlive a clean stop only");
         eager::write(&local.data(), &directory, pages, local.owner()).await?;
@@ -58,9 +60,11 @@ async fn mount(
         tracing::info!(reason, "no FUSE here: the whole database is fetched first");
         Ok(None)
     };
+
     if let Err(reason) = fuse::available() {
         return do_without(reason);
     }
+
     let options = fuse::Options {
         mountpoint: local.data(),
         cache_dir: local.join("cache"),
@@ -69,6 +73,7 @@ async fn mount(
         kept_slots,
         problems: board.problems.clone(),
     };
+
     match fuse::mount(options, directory.clone(), pages.clone()).await {
         Ok(mounted) => Ok(Some(mounted)),
         // Containers may show the device and forbid its use, and AppArmor keeps fusermount3 out of

@@ -49,8 +49,8 @@ fn mount_empty(at: &CStr, options: &CStr) -> io::Result<i64> {
     })
 }
 
-/// From now on this process, and all that it starts, can send signals only to each other. Older
-/// kernels do not know this, which is no error.
+/// Restricts this process and its descendants to signalling each other. Older kernels do not
+/// support this, which is not an error.
 fn restrict_signals() {
     let ruleset = Ruleset { handled_access_fs: 0, handled_access_net: 0, scoped: SCOPE_SIGNAL };
     // SAFETY: a structure that outlives the call, with its size.
@@ -68,16 +68,16 @@ fn restrict_signals() {
     }
 }
 
-/// Separates a new process of root's from other computes, before it changes its user. What the
-/// system refuses is left out.
+/// Separates a new root process from other computes, before it changes its user. Steps that the
+/// system refuses are skipped.
 ///
 /// It makes system calls only, so it may be called between fork and exec.
 pub fn separate() {
     // SAFETY: constants.
     unsafe {
-        // With slave mounts, what the machine mounts and unmounts changes here as well, and not the
-        // other way round. Where that cannot be had, as in a chroot, nothing is mounted: the whole
-        // machine would get it.
+        // With slave mounts, the machine's mounts and unmounts propagate to this process, but not
+        // the other way round. Where that is impossible, as in a chroot, nothing is mounted,
+        // because the mount would affect the whole machine.
         if libc::unshare(libc::CLONE_NEWNS) == 0
             && libc::mount(
                 std::ptr::null(),
@@ -90,16 +90,18 @@ pub fn separate() {
             // Parallel queries leave rows there, in files that the computes' common user can read.
             let _ = mount_empty(c"/dev/shm", c"mode=1777");
         }
+
         libc::unshare(libc::CLONE_NEWIPC);
     }
     restrict_signals();
 }
 
-/// What a process of this user sees: everything but some hidden directories. Some directories in
-/// them stay visible.
+/// A view of the file system in which some directories are hidden. Chosen directories inside them
+/// stay visible.
 #[derive(Clone, Debug)]
 pub struct Sandbox {
-    /// Each with room for a descriptor of it, since nothing may be allocated between fork and exec.
+    /// Each path has a slot for its descriptor, since nothing may be allocated between fork and
+    /// exec.
     visible: Vec<(CString, i64)>,
     hidden: Vec<CString>,
     /// Directories between a hidden one and a visible one in it, outermost first.
@@ -110,17 +112,19 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// Hides the directories `hidden`, but for `visible`. All of them must exist.
+    /// Hides the directories `hidden`, except for `visible`. All of them must exist.
     pub fn new(visible: &[&Path], hidden: &[PathBuf]) -> io::Result<Sandbox> {
         let text = |path: &Path| CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from);
         let visible =
             visible.iter().map(|path| path.canonicalize()).collect::<io::Result<Vec<_>>>()?;
         let hidden =
             hidden.iter().map(|path| path.canonicalize()).collect::<io::Result<Vec<_>>>()?;
+
         let is_inside_another =
             |path: &PathBuf| hidden.iter().any(|other| other != path && path.starts_with(other));
         let outermost: Vec<&PathBuf> =
             hidden.iter().filter(|path| !is_inside_another(path)).collect();
+
         let is_hidden = |path: &Path| {
             outermost.iter().any(|hidden| path != *hidden && path.starts_with(hidden))
         };
@@ -128,6 +132,7 @@ impl Sandbox {
             .iter()
             .flat_map(|path| path.ancestors().take_while(|path| is_hidden(path)))
             .collect();
+
         let uid = rustix::process::geteuid().as_raw();
         let gid = rustix::process::getegid().as_raw();
         Ok(Sandbox {
@@ -142,13 +147,13 @@ impl Sandbox {
         })
     }
 
-    /// Lets `command` run in the sandbox. Where the system forbids that, it does not start.
+    /// Makes `command` run in the sandbox. If the system forbids that, the command fails to start.
     pub fn confine(mut self, command: &mut Command) {
-        // SAFETY: between fork and exec only system calls are made, with strings from before.
+        // SAFETY: between fork and exec only system calls are made, with strings built earlier.
         unsafe { command.pre_exec(move || self.enter()) };
     }
 
-    /// Tries whether `command` runs in the sandbox; if not, why.
+    /// Runs `command` in the sandbox, and returns the reason if that fails.
     pub fn try_run(self, mut command: Command) -> Result<(), String> {
         self.confine(&mut command);
         let status =
@@ -168,6 +173,8 @@ impl Sandbox {
                 check(libc::write(file, content.as_ptr().cast(), content.len()) as i64)?;
                 libc::close(file);
             }
+
+            // Clone the visible trees before their parents are hidden, and attach them afterwards.
             let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | AT_RECURSIVE;
             for (path, tree) in &mut self.visible {
                 *tree = check(libc::syscall(
@@ -177,12 +184,14 @@ impl Sandbox {
                     flags,
                 ))?;
             }
+
             for directory in &self.hidden {
                 mount_empty(directory, c"mode=0755,size=64k")?;
             }
             for directory in &self.between {
                 check(libc::mkdir(directory.as_ptr(), 0o755))?;
             }
+
             for (path, tree) in &self.visible {
                 check(libc::syscall(
                     libc::SYS_move_mount,
@@ -193,6 +202,7 @@ impl Sandbox {
                     MOVE_MOUNT_F_EMPTY_PATH,
                 ))?;
             }
+
             // Some systems have no such directory.
             let _ = mount_empty(c"/dev/shm", c"mode=1777");
         }
@@ -221,9 +231,10 @@ mod tests {
         [&visible, &logs].iter().for_each(|path| fs::create_dir_all(path).unwrap());
         let files = [cluster.join("auth.key"), visible.join("own"), dir.path().join("outside")];
         files.iter().for_each(|file| fs::write(file, "x").unwrap());
-        // Nothing can be hidden from root: where the test runs as root, another user takes its
-        // part.
-        let (own, nobody) = (fs::metadata("/proc/self").unwrap().uid(), 65_534);
+
+        // Nothing can be hidden from root, so a test that runs as root switches to another user.
+        let own = fs::metadata("/proc/self").unwrap().uid();
+        let nobody = 65_534;
         let uid = if own == 0 { nobody } else { own };
         let mut sandbox =
             Sandbox::new(&[&visible, &logs], &[cluster.clone(), cluster.join("endpoint-a")])
@@ -235,6 +246,7 @@ mod tests {
             (sandbox.id_maps[1].1, sandbox.id_maps[2].1) =
                 (format!("{nobody} {nobody} 1"), format!("{nobody} {nobody} 1"));
         }
+
         let run = |script: &str| {
             let mut command = Command::new("/bin/sh");
             command.args(["-c", script]).current_dir("/");
@@ -249,14 +261,17 @@ mod tests {
             }
             sandbox.clone().try_run(command)
         };
+
         run("true").expect("this test needs a system that lets users make namespaces");
         let [key, own_file, outside] = files.map(|file| file.display().to_string());
+
         run(&format!(
             "test -e {own_file} && test -e {outside} && test $(id -u) = {uid} && touch \
              {own_file}-new"
         ))
         .unwrap();
         run(&format!("test -d {}", logs.display())).unwrap();
+
         assert!(run(&format!("test -e {key}")).is_err());
         assert!(run(&format!("ls /proc/{}/root/", std::process::id())).is_err());
         assert!(visible.join("own-new").exists() && Path::new(&key).exists());

@@ -1,15 +1,15 @@
-//! From a finished data directory to a Postgres that accepts connections, compute_ctl's own among
-//! them.
+//! Takes a finished data directory to a Postgres that accepts connections, including compute_ctl's
+//! own.
 //!
 //! A cluster's owner may set, rename, lock and drop whatever stock Postgres allows, and the cluster
-//! still starts. This file runs Postgres once, with given settings. Three more build on that:
-//! - `own_sql`: work that must be done before anybody connects, in single-user mode
+//! still starts. This file runs Postgres once, with given settings. Three modules build on that:
+//! - `own_sql`: work that must be done in single-user mode, before any client connects
 //! - `subscriptions`: the part of that work which makes subscriptions safe
-//! - `start`: starts until one works, without settings that were shown to prevent it, and with a
-//!   role for compute_ctl
+//! - `start`: retries until a start works, leaves out the settings that were shown to prevent it,
+//!   and finds a role for compute_ctl
 //!
-//! What the user wrote stays as it is: whenever another text had to stand in `ALTER SYSTEM`'s file,
-//! the user's is put back as soon as Postgres has read the other.
+//! The user's `ALTER SYSTEM` file is preserved. When a run needs other content in that file, the
+//! user's text is put back as soon as Postgres has read the substitute.
 
 mod own_sql;
 mod start;
@@ -34,12 +34,12 @@ use crate::settings::{self, AUTO_CONF, LeftOut, Source, UserSetting};
 use crate::trial::Trials;
 use crate::{Config, access, command_line, cron, program};
 
-/// Between two looks at a Postgres that is starting.
+/// How often a starting Postgres is polled.
 const READY_POLL: Duration = Duration::from_millis(2);
-/// For reading settings, loading libraries and getting memory. Recovery comes later and may take as
-/// long as it needs.
+/// Time allowed for reading settings, loading libraries and allocating memory. Recovery comes later
+/// and may take as long as it needs.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
-/// For a shutdown before anybody has used Postgres.
+/// Time allowed for the shutdown of a Postgres that no client has used yet.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A Postgres that crashes within this time of being ready may do so at every start, too soon for
@@ -54,14 +54,13 @@ pub struct Launch<'a> {
     /// Where the data directory is.
     local: &'a LocalDir,
     instance: Instance,
-    /// What the user has set and is not left out.
+    /// The user's settings that are in effect.
     settings: Vec<UserSetting>,
-    /// What the user has set and Postgres runs without.
+    /// The user's settings that Postgres runs without.
     left_out: Vec<LeftOut>,
-    /// What counts in place of a setting that is left out and whose default would destroy stored
-    /// state.
+    /// Values that replace a left-out setting whose default would destroy stored state.
     fallbacks: Settings,
-    /// Makes `postgresql.conf` of the configuration's part of the settings.
+    /// Renders `postgresql.conf` from the settings that come from the configuration.
     postgresql_conf: &'a (dyn Fn(&Settings) -> String + Sync),
     /// `postgresql.auto.conf` as the user has it.
     auto_conf: Bytes,
@@ -72,7 +71,7 @@ pub struct Launch<'a> {
     pub hold_subscriptions: bool,
     /// No job of `pg_cron` may run.
     pub hold_jobs: bool,
-    /// Postgres has crashed again and again right after it was ready. The start finds out whether a
+    /// Postgres has repeatedly crashed right after it was ready. The start finds out whether a
     /// library is the cause.
     pub suspect_libraries: bool,
 }
@@ -81,24 +80,25 @@ pub struct Launch<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Audience {
     Clients,
-    /// It runs to show whether its settings work. It listens only on its socket, and no
+    /// Postgres runs only to show whether its settings work. It listens only on its socket, and no
     /// subscription runs.
     Nobody,
 }
 
-/// What came of a start.
+/// The result of a start.
 #[derive(Debug)]
 pub struct Launched {
-    /// The role as which compute_ctl can connect. A replica may have none, and can do without.
+    /// The role as which compute_ctl can connect. A replica may have none, and works without one.
     pub role: Option<String>,
     /// Settings that Postgres runs without.
     pub left_out: Vec<LeftOut>,
 }
 
 impl<'a> Launch<'a> {
-    /// A start of the cluster with the control file `control` in `local`, with what `config` and
-    /// `ALTER SYSTEM` have set; `auto_conf` is the latter's file. Commits wait for the standby
-    /// `standby_name`. `postgresql_conf` makes that file of the configuration's settings.
+    /// Prepares a start of the cluster in `local`, whose control file is `control`. The settings
+    /// come from `config` and from `auto_conf`, the file of `ALTER SYSTEM`. Commits wait for the
+    /// standby `standby_name`. `postgresql_conf` renders that file from the configuration's
+    /// settings.
     pub fn new(
         config: &'a Config,
         local: &'a LocalDir,
@@ -117,6 +117,7 @@ impl<'a> Launch<'a> {
             socket_directory: "../run".into(),
             standby_name: standby_name.into(),
         };
+
         let altered = settings::parse_auto_conf(&String::from_utf8_lossy(&auto_conf));
         let (settings, left_out) =
             settings::user_settings(&config.settings, &altered, major, config.replica);
@@ -133,6 +134,7 @@ impl<'a> Launch<'a> {
         } else {
             auto_conf
         };
+
         Ok(Launch {
             config,
             local,
@@ -175,9 +177,9 @@ impl<'a> Launch<'a> {
         line
     }
 
-    /// The database with the jobs of `pg_cron`, if this start may load that. The configuration's
-    /// libraries count even if `ALTER SYSTEM` names others: they are loaded when all of those are
-    /// left out.
+    /// The database with the jobs of `pg_cron`, if this start may load that extension. The
+    /// configuration's libraries count even if `ALTER SYSTEM` names others, because they are loaded
+    /// if all of the latter are left out.
     pub fn jobs_database(&self) -> Option<String> {
         let libraries =
             self.settings.iter().filter(|setting| setting.name == settings::SHARED_LIBRARIES);
@@ -209,7 +211,8 @@ impl<'a> Launch<'a> {
     }
 
     async fn read_control_file(&self) -> anyhow::Result<Vec<u8>> {
-        let (path, owner) = (self.local.data().join("global/pg_control"), self.local.owner());
+        let path = self.local.data().join("global/pg_control");
+        let owner = self.local.owner();
         spawn_blocking(move || owner.impersonate(|| std::fs::read(path)))
             .await?
             .context("cannot read pg_control")
@@ -220,6 +223,7 @@ impl<'a> Launch<'a> {
         let postgresql_conf =
             (self.postgresql_conf)(&settings::configured(&self.settings, self.instance.major));
         let access = access::configuration(&self.config.superuser, access::own_login().as_deref());
+
         let mut files: Vec<(String, Bytes)> =
             access.into_iter().map(|(name, content)| (name, content.into())).collect();
         files.push(("postgresql.conf".into(), postgresql_conf.into()));
@@ -227,38 +231,41 @@ impl<'a> Launch<'a> {
         files
     }
 
-    /// The places in `self.settings` of those with which Postgres does not start even without data,
-    /// each with what Postgres said. Only settings for which `is_candidate` holds take part.
+    /// Finds the settings with which Postgres does not start even without data. Returns the index
+    /// of each in `self.settings`, with Postgres's message. Only settings for which `is_candidate`
+    /// holds are tried.
     async fn try_without_data(
         &self,
         is_candidate: impl Fn(&UserSetting) -> bool,
     ) -> anyhow::Result<Vec<(usize, String)>> {
-        let (config, owner, requirements) =
-            (self.config.clone(), self.local.owner(), self.requirements);
+        let config = self.config.clone();
+        let owner = self.local.owner();
+        let requirements = self.requirements;
         let control = self.read_control_file().await?;
-        let (directory, log) = (self.local.join("trial"), self.local.join("trial.log"));
+        let directory = self.local.join("trial");
+        let log = self.local.join("trial.log");
         let candidates =
             self.settings.iter().cloned().enumerate().filter(|(_, setting)| is_candidate(setting));
-        let (places, candidates): (Vec<usize>, Vec<UserSetting>) = candidates.unzip();
+        let (indexes, candidates): (Vec<usize>, Vec<UserSetting>) = candidates.unzip();
 
         let trying = spawn_blocking(move || {
             Trials::prepare(&config, owner, directory, log, &control, requirements)?
                 .culprits(&candidates)
         });
         let culprits = trying.await??;
-        Ok(culprits.into_iter().map(|(index, reason)| (places[index], reason)).collect())
+        Ok(culprits.into_iter().map(|(index, reason)| (indexes[index], reason)).collect())
     }
 
-    /// Leaves out the settings at these places of `self.settings`, which are in ascending order.
+    /// Leaves out the settings at these indexes of `self.settings`, which are in ascending order.
     fn leave_out(&mut self, culprits: Vec<(usize, String)>) {
-        for (removed, (place, reason)) in culprits.into_iter().enumerate() {
-            let setting = self.settings.remove(place - removed);
+        for (removed, (index, reason)) in culprits.into_iter().enumerate() {
+            let setting = self.settings.remove(index - removed);
             self.left_out.push(LeftOut { setting, reason });
         }
     }
 
-    /// One attempt to start Postgres with `settings`. With `rewrite` they may not be what the data
-    /// directory's files say, and are written there first.
+    /// Makes one attempt to start Postgres with `settings`. Pass `rewrite` if they may differ from
+    /// the data directory's files, so that the files are written first.
     async fn start_with(
         &self,
         postmaster: &mut Option<Postmaster>,
@@ -269,8 +276,8 @@ impl<'a> Launch<'a> {
         let effective = self.effective(settings);
         let mut line = self.command_line(settings);
         for name in settings::SESSION_LIBRARIES {
-            // The user's file will have the whole list again once Postgres runs. That must not
-            // count when Postgres reads the file anew.
+            // Once Postgres runs, the user's file has the whole list again. The command line
+            // overrides it when Postgres reloads the file.
             if self.left_out.iter().any(|left_out| left_out.setting.name == name) {
                 line.push(format!("{name}={}", effective.get(name).map_or("", String::as_str)));
             }
@@ -291,16 +298,16 @@ impl<'a> Launch<'a> {
                     .map(str::to_owned),
             );
         } else if rewrite {
-            // An earlier attempt may have written WAL that nobody has streamed yet.
+            // An earlier attempt may have written WAL that has not been streamed yet.
             line.extend(command_line::wal_keep_size(&effective));
         }
 
         stop(postmaster).await;
         if rewrite {
             self.write_settings(settings).await?;
-            let (data, owner) = (self.local.data(), self.local.owner());
-            // A Postgres that was killed leaves this file, in which the new one's status will be
-            // looked for.
+            let data = self.local.data();
+            let owner = self.local.owner();
+            // A killed Postgres leaves this file behind, and the new one's status is read from it.
             spawn_blocking(move || {
                 owner.impersonate(|| drop(std::fs::remove_file(data.join("postmaster.pid"))))
             })
@@ -311,13 +318,15 @@ impl<'a> Launch<'a> {
             program::postmaster(self.config, self.local.owner(), &self.local.data(), &line)?;
         let started = Postmaster::start(command, &self.local.join("postgres.pid")).await;
         let postmaster = postmaster.insert(started.context("cannot start postgres")?);
+
         let deadline = Instant::now() + OPENING_TIMEOUT;
         self.wait_for_pid_file(postmaster, Some(deadline), |text| !text.is_empty()).await?;
         if rewrite {
-            // Postgres has read the settings. From here on the user changes, or resets, what the
-            // user wrote.
+            // Postgres has read the settings. From here on, `ALTER SYSTEM` must work on the user's
+            // own text.
             self.write_file(AUTO_CONF, self.auto_conf.clone()).await?;
         }
+
         self.wait_for_pid_file(postmaster, Some(deadline), |text| status_line(text).is_some())
             .await?;
         self.wait_for_pid_file(postmaster, None, |text| status_line(text) == Some("ready")).await?;
@@ -325,8 +334,8 @@ impl<'a> Launch<'a> {
         Ok(())
     }
 
-    /// Reads `postmaster.pid` until `is_enough` of it is there. To connect before Postgres is ready
-    /// would cost it a process and a line in its log each time.
+    /// Polls `postmaster.pid` until `is_enough` accepts its content. Polling by connecting would
+    /// cost Postgres a process and a log line for each attempt.
     async fn wait_for_pid_file(
         &self,
         postmaster: &Postmaster,
@@ -343,6 +352,7 @@ impl<'a> Launch<'a> {
             if is_enough(&text) {
                 return Ok(());
             }
+
             if postmaster.is_over() {
                 bail!("postgres did not start ({}): see its log", postmaster.exited().await);
             }
@@ -359,7 +369,9 @@ impl<'a> Launch<'a> {
     async fn write_settings(&self, settings: &[UserSetting]) -> anyhow::Result<()> {
         let conf = (self.postgresql_conf)(&settings::configured(settings, self.instance.major));
         self.write_file("postgresql.conf", conf.into()).await?;
-        let (path, owner) = (self.local.data().join(AUTO_CONF), self.local.owner());
+
+        let path = self.local.data().join(AUTO_CONF);
+        let owner = self.local.owner();
         let auto_conf = settings::auto_conf(&settings::made_in(settings, Source::AlterSystem));
         // Not by `write_file`: a new file of that name would be kept for the next compute
         // (`fuse::kept_files`), and this is not what the user wrote.
@@ -367,13 +379,14 @@ impl<'a> Launch<'a> {
     }
 
     async fn write_file(&self, name: &'static str, content: Bytes) -> anyhow::Result<()> {
-        let (data, owner) = (self.local.data(), self.local.owner());
+        let data = self.local.data();
+        let owner = self.local.owner();
         spawn_blocking(move || owner.impersonate(|| replace_file(&data, name, &content))).await?
     }
 }
 
-/// Ends a Postgres that nobody has used yet: cleanly if it runs, since the next start would
-/// otherwise empty unlogged tables.
+/// Stops a Postgres that no client has used yet. A running one is stopped cleanly, since the next
+/// start would otherwise empty unlogged tables.
 async fn stop(postmaster: &mut Option<Postmaster>) {
     if let Some(running) = postmaster.as_ref().filter(|running| running.ready_since().is_some()) {
         running.stop();
@@ -381,8 +394,8 @@ async fn stop(postmaster: &mut Option<Postmaster>) {
         let _ = timeout(STOP_TIMEOUT, running.exited()).await;
     }
 
-    // On a thread that may wait: a process that waits for a page dies only when the runtime has
-    // answered it.
+    // Kill it on a blocking thread: a process that waits for a page dies only after the runtime has
+    // answered its read.
     if let Some(running) = postmaster.take()
         && let Err(error) = spawn_blocking(move || drop(running)).await
     {

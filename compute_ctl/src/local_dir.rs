@@ -1,20 +1,20 @@
-//! The compute's place on local disk. Nothing in it is worth keeping: each start begins by taking
-//! away whatever is there.
+//! The compute's directory on local disk. Nothing in it is worth keeping: each start begins by
+//! removing whatever is there.
 //!
 //! ```text
-//! LOCAL_DIR/varve-compute   marks this directory as a compute's, in which everything may be deleted
-//! LOCAL_DIR/postgres.pid    the postmaster, so that the next start can make sure that it is over
+//! LOCAL_DIR/varve-compute   marks this as a compute's directory, where everything may be deleted
+//! LOCAL_DIR/postgres.pid    the postmaster, so that the next start can make sure that it is gone
 //! LOCAL_DIR/data/           PGDATA: a FUSE mount, or plain files
 //! LOCAL_DIR/wal/            pg_wal, on plain disk
 //! LOCAL_DIR/tmp/            Postgres's temporary files, on plain disk
 //! LOCAL_DIR/run/            the socket through which only compute_ctl talks to Postgres
-//! LOCAL_DIR/trial/          an empty data directory, to find out which settings Postgres starts with; only if it does not
+//! LOCAL_DIR/trial/          an empty data directory for trying settings; only after a failed start
 //! LOCAL_DIR/cache/          pages behind the FUSE mount
 //! LOCAL_DIR/old-N/          an earlier compute's files, being deleted
 //! ```
-//! A crash at any moment leaves something that the next start takes away in the same manner. Any
-//! part may be deleted at any time (hazard H-D45), the marker too: the directory's permissions say
-//! the same. If a running compute loses a part that it needs, it ends.
+//! The next start removes the remains of a crash in the same way. Any part may be deleted at any
+//! time (hazard H-D45), even the marker, because the directory's permissions are a second marker. A
+//! running compute ends if it loses a part that it needs.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -34,15 +34,15 @@ use crate::postgres_log::{self, Logs};
 use crate::postmaster::{self, Postmaster};
 
 const MARKER: &str = "varve-compute";
-/// Permissions of the directory if Postgres has a group of its own, and if not. The sticky bit has
-/// no effect here, since only the owner may write. It makes them a second marker, which nobody
-/// would set otherwise and which cannot be deleted.
+/// Permissions of the directory with and without a group of Postgres's own. The sticky bit has no
+/// effect here, since only the owner may write. It serves as a second marker, which an ordinary
+/// directory would not have and which cannot be deleted.
 const MODE_FOR_GROUP: u32 = 0o1710;
 const MODE_FOR_ALL: u32 = 0o1711;
-/// Between two checks whether anything was deleted.
+/// How often to check whether anything was deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An empty place for one compute.
+/// The local directory of one compute, empty at its start.
 pub struct LocalDir {
     root: PathBuf,
     owner: Owner,
@@ -56,16 +56,16 @@ pub struct LocalDir {
 }
 
 impl LocalDir {
-    /// Takes away what an earlier compute left in `root`, and makes an empty place in which `owner`
-    /// will run Postgres.
+    /// Removes what an earlier compute left in `root`, and creates the empty directories in which
+    /// `owner` will run Postgres.
     pub fn prepare(root: &Path, owner: Owner) -> anyhow::Result<LocalDir> {
         fs::create_dir_all(root).with_context(|| format!("cannot make {}", root.display()))?;
         let root = root.canonicalize()?;
         clean_up_after(&root)?;
         clear(&root)?;
 
-        // Postgres passes through, and sees nothing but its own directories. If it has no group of
-        // its own, everybody must pass.
+        // Postgres may traverse the directory, but sees only its own subdirectories. If it has no
+        // group of its own, all users must be allowed to traverse.
         let has_own_group = owner.usual_gid.is_some();
         if has_own_group {
             chown(&root, None, Some(owner.gid))?;
@@ -89,12 +89,14 @@ impl LocalDir {
                 chown(&path, Some(owner.uid), Some(owner.gid))?;
             }
         }
+
         let log_dir = postgres_log::directory(&root);
         let logs = Logs::prepare(log_dir.clone(), root.join("data"), owner)
             .with_context(|| format!("cannot make {}", log_dir.display()))?;
 
-        let (run, locked) = (File::open(root.join("run"))?, File::open(&root)?);
-        // Without the lock a cleaner may cost a restart, no more.
+        let run = File::open(root.join("run"))?;
+        let locked = File::open(&root)?;
+        // Without the lock, a cleaner of temporary files can at worst cause a restart.
         let _ = locked.try_lock_shared();
         Ok(LocalDir { root, owner, logs, run, _locked: locked })
     }
@@ -104,7 +106,7 @@ impl LocalDir {
         self.owner
     }
 
-    /// One of the files and directories above.
+    /// The path of one of the entries that the module's documentation lists.
     pub fn join(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
@@ -121,6 +123,7 @@ impl LocalDir {
             ("pg_wal".to_owned(), self.join("wal")),
             ("base/pgsql_tmp".to_owned(), self.join("tmp")),
         ];
+
         let setting = |name: &str| settings.get(name).map(String::as_str);
         if let Some(name) =
             postgres_log::link_name(setting("logging_collector"), setting("log_directory"))
@@ -130,8 +133,8 @@ impl LocalDir {
         links
     }
 
-    /// Looks after the files of the running `postmaster`, which listens at `port`. Returns when one
-    /// was deleted that it cannot do without, with the reason.
+    /// Watches the files of the running `postmaster`, which listens on `port`. Returns an error
+    /// when a file that it needs was deleted.
     pub async fn watch(
         &self,
         postmaster: &Postmaster,
@@ -155,8 +158,8 @@ impl LocalDir {
                 .ok()
                 .flatten()
             {
-                // Not at the first sight: a Postgres that is stopped by hand removes its socket a
-                // moment before it ends.
+                // Wait for a second check: a Postgres that is stopped by hand removes its socket a
+                // moment before it exits.
                 Some(path) if was_missing => return path,
                 missing => was_missing = missing.is_some(),
             }
@@ -169,10 +172,10 @@ impl LocalDir {
     }
 }
 
-/// Something that a running Postgres needs, is gone, and would not be made again. Single files of
-/// `wal` and `cache` are missed by their readers.
+/// Finds a part that a running Postgres needs, that is gone, and that would not be recreated. The
+/// loss of a single file in `wal` or `cache` is noticed by its reader instead.
 fn missing_part(root: &Path, port: u16) -> Option<PathBuf> {
-    // By its name: a replica has another socket in the same directory.
+    // Check the socket by name: a replica has another socket in the same directory.
     let socket = format!("run/.s.PGSQL.{port}");
     let parts = ["wal", "tmp", "run", "cache", "data/global/pg_control", &socket];
     parts
@@ -181,22 +184,23 @@ fn missing_part(root: &Path, port: u16) -> Option<PathBuf> {
         .find(|path| matches!(path.try_exists(), Ok(false)))
 }
 
-/// Ends what a dead compute with the local directory `root` has left: processes and mounts.
+/// Kills the processes and removes the mounts that a dead compute left in its directory `root`.
 pub fn clean_up_after(root: &Path) -> anyhow::Result<()> {
-    // The directory may be gone, and its processes not.
+    // The directory may be gone while its processes still run.
     let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
     postmaster::kill_left_over(&root.join("postgres.pid"))
         .context("an earlier compute's Postgres still runs")?;
     unmount_below(&root)
 }
 
-/// Moves everything out of the way, which is quick, and deletes it in the background, which may not
-/// be.
+/// Moves everything out of the way, which is quick, and deletes it in the background, which may be
+/// slow.
 fn clear(root: &Path) -> anyhow::Result<()> {
     let entries = fs::read_dir(root)?.collect::<Result<Vec<_>, _>>()?;
     if entries.is_empty() {
         return Ok(());
     }
+
     let mode = fs::metadata(root)?.permissions().mode() & 0o7777;
     if !root.join(MARKER).exists() && ![MODE_FOR_GROUP, MODE_FOR_ALL].contains(&mode) {
         bail!(
@@ -205,6 +209,7 @@ fn clear(root: &Path) -> anyhow::Result<()> {
             root.display()
         );
     }
+
     let mut number = 0;
     let old = loop {
         let old = root.join(format!("old-{number}"));
@@ -214,11 +219,12 @@ fn clear(root: &Path) -> anyhow::Result<()> {
             Err(error) => return Err(error.into()),
         }
     };
-    // The marker stays: without it, the next start after a crash here would take the directory for
-    // somebody else's.
+
+    // The marker stays. Without it, the next start after a crash here would not recognize the
+    // directory as a compute's.
     for entry in entries.iter().filter(|entry| entry.file_name() != MARKER) {
         match fs::rename(entry.path(), old.join(entry.file_name())) {
-            // A cleaner was faster.
+            // A cleaner of temporary files deleted it first.
             Err(error)
                 if error.kind() == std::io::ErrorKind::NotFound
                     && entry.path().symlink_metadata().is_err() => {}
@@ -227,9 +233,14 @@ fn clear(root: &Path) -> anyhow::Result<()> {
             }
         }
     }
+
     std::thread::Builder::new().name("delete-old-files".into()).spawn(move || {
         if let Err(error) = fs::remove_dir_all(&old) {
-            tracing::warn!(path = %old.display(), %error, "an earlier compute's files stay until the next start");
+            tracing::warn!(
+                path = %old.display(),
+                %error,
+                "an earlier compute's files stay until the next start"
+            );
         }
     })?;
     Ok(())
@@ -246,9 +257,10 @@ pub fn unmount_below(root: &Path) -> anyhow::Result<()> {
         .map(|path| PathBuf::from(unescape(path)));
     let below: Vec<PathBuf> =
         mountpoints.filter(|mountpoint| mountpoint.starts_with(root)).collect();
-    // Newest first: mounts may lie upon each other.
+
+    // Newest first: mounts may be stacked.
     for mountpoint in below.iter().rev() {
-        // Only root may do it directly.
+        // Only root may unmount directly.
         let with_helper = || {
             Command::new("fusermount3")
                 .args(["-u", "-z"])
@@ -263,7 +275,7 @@ pub fn unmount_below(root: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A path as `/proc/self/mounts` has it, where a blank is `\040`.
+/// Decodes a path from `/proc/self/mounts`, where a space is written as `\040`.
 fn unescape(path: &str) -> String {
     path.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }
@@ -290,19 +302,23 @@ mod tests {
             .zip(owners)
             .map(|(path, owner)| LocalDir::prepare(path, owner).unwrap())
             .collect();
+
         let shell = |owner: Owner, script: &str| {
             let mut command = Command::new("/bin/sh");
             command.args(["-c", script]).current_dir("/");
             owner.apply_to(&mut command);
             command
         };
+
         let secret = format!("echo secret >{0}/data/file && exec sleep 1000", locals[0].display());
         let mut victim = shell(owners[0], &secret).spawn().unwrap();
         let file = locals[0].join("data/file");
         while fs::read_to_string(&file).unwrap_or_default().is_empty() {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
-        let (file, pid) = (file.display(), victim.id());
+
+        let file = file.display();
+        let pid = victim.id();
         let succeeds =
             |owner, script: String| shell(owner, &script).output().unwrap().status.success();
         let reads_own = succeeds(owners[0], format!("cat {file}"));
@@ -312,8 +328,10 @@ mod tests {
             format!("ls /proc/{pid}/root/"),
         ]
         .map(|script| succeeds(owners[1], script));
+
         victim.kill().unwrap();
         victim.wait().unwrap();
+
         assert!(reads_own);
         assert_eq!(intruded, [false; 3]);
     }
@@ -344,15 +362,16 @@ mod tests {
         let owner = Owner { uid: own.uid(), gid: own.gid(), usual_gid: None, is_other_user: false };
         let local = LocalDir::prepare(&root, owner).unwrap();
         fs::write(local.data().join("stale"), "x").unwrap();
+
         // H-D45
         fs::remove_file(local.join(MARKER)).unwrap();
         let local = LocalDir::prepare(&root, owner).unwrap();
         assert_eq!(fs::read_dir(local.data()).unwrap().count(), 0);
 
-        let stranger = dir.path().join("home");
-        fs::create_dir(&stranger).unwrap();
-        fs::write(stranger.join("letter"), "x").unwrap();
-        assert!(LocalDir::prepare(&stranger, owner).is_err());
-        assert!(stranger.join("letter").exists());
+        let foreign = dir.path().join("home");
+        fs::create_dir(&foreign).unwrap();
+        fs::write(foreign.join("letter"), "x").unwrap();
+        assert!(LocalDir::prepare(&foreign, owner).is_err());
+        assert!(foreign.join("letter").exists());
     }
 }

@@ -47,8 +47,8 @@ fn options(major: Major, has_unicode: bool) -> Vec<String> {
     options
 }
 
-/// Whether the Postgres in `postgres_dir` finds the locale `name`. It is asked itself, since it may
-/// use another C library than Varve.
+/// Whether the Postgres in `postgres_dir` finds the locale `name`. Postgres itself is asked, since
+/// it may use a different C library than Varve.
 fn has_locale(postgres_dir: &Path, name: &str) -> bool {
     // `-C` prints a setting and ends. It needs no data directory, and root may run it.
     let mut command = Command::new(postgres_dir.join("bin/postgres"));
@@ -59,8 +59,8 @@ fn has_locale(postgres_dir: &Path, name: &str) -> bool {
     command.output().is_ok_and(|output| output.status.success())
 }
 
-/// What Postgres says if it refuses sessions because this machine lacks the cluster's locale. The
-/// cluster was then made on another one.
+/// Postgres's message if it refuses sessions because this machine lacks the cluster's locale. That
+/// happens when the cluster was created on another machine.
 pub async fn missing_locale(postgres_dir: &Path, socket: &Socket, role: &str) -> Option<String> {
     let dir = postgres_dir.to_owned();
     if !needs_c_library(socket.major)

@@ -14,7 +14,7 @@ const EARLY_CRASHES: &str = "early-crashes";
 /// committed.
 const INHERITED_SUBSCRIPTIONS: &str = "inherited-subscriptions";
 
-/// The notes of one endpoint, in this directory. Without one there are none.
+/// The notes of one endpoint, stored in this directory. Without a directory there are no notes.
 pub struct Notes(Option<PathBuf>);
 
 impl Notes {
@@ -23,13 +23,13 @@ impl Notes {
         Notes(config.endpoint_dir.clone())
     }
 
-    /// The notes in an endpoint's directory, for whoever moves the endpoint to another host.
+    /// The notes in an endpoint's directory, for moving the endpoint to another host.
     pub fn in_dir(endpoint_dir: PathBuf) -> Notes {
         Notes(Some(endpoint_dir))
     }
 
-    /// Whether notes can be written. A compute that was configured by hand may have no place for
-    /// them.
+    /// Whether notes can be written. A compute that was configured by hand may have no directory
+    /// for them.
     pub fn has_directory(&self) -> bool {
         self.0.is_some()
     }
@@ -43,7 +43,7 @@ impl Notes {
         text.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
     }
 
-    /// This compute ends by an early crash.
+    /// Records that this compute ends by an early crash.
     pub fn add_early_crash(&self) {
         if let Err(error) =
             self.write(EARLY_CRASHES, &self.early_crashes().saturating_add(1).to_string())
@@ -52,24 +52,23 @@ impl Notes {
         }
     }
 
-    /// Postgres works: the next early crash is the first in a row.
+    /// Resets the count of early crashes, because Postgres works.
     pub fn forget_early_crashes(&self) {
         self.remove(EARLY_CRASHES);
     }
 
-    /// Whether the branch may still have enabled subscriptions that came from the branch that it
-    /// left.
+    /// Whether the branch may still have enabled subscriptions that it inherited from its parent.
     pub fn has_inherited_subscriptions(&self) -> bool {
         self.0.as_ref().is_some_and(|directory| directory.join(INHERITED_SUBSCRIPTIONS).exists())
     }
 
-    /// Notes that it has, in a way that a crash of the machine does not undo. Postgres is about to
-    /// write a checkpoint from which the next start could not tell.
+    /// Durably records that the branch has inherited subscriptions. Postgres is about to write a
+    /// checkpoint after which the next start could not tell.
     pub fn keep_inherited_subscriptions(&self) -> io::Result<()> {
         self.write(INHERITED_SUBSCRIPTIONS, "")
     }
 
-    /// Notes that it has none any more.
+    /// Records that the branch has no enabled inherited subscriptions any more.
     pub fn forget_inherited_subscriptions(&self) {
         self.remove(INHERITED_SUBSCRIPTIONS);
     }
@@ -102,13 +101,16 @@ mod tests {
         let notes = || Notes(Some(dir.path().to_owned()));
         notes().forget_early_crashes();
         assert_eq!((notes().early_crashes(), notes().has_inherited_subscriptions()), (0, false));
+
         notes().add_early_crash();
         notes().add_early_crash();
         notes().keep_inherited_subscriptions().unwrap();
         assert_eq!((notes().early_crashes(), notes().has_inherited_subscriptions()), (2, true));
+
         notes().forget_early_crashes();
         notes().forget_inherited_subscriptions();
         assert_eq!((notes().early_crashes(), notes().has_inherited_subscriptions()), (0, false));
+
         assert!(
             Notes(None).keep_inherited_subscriptions().is_err(),
             "nobody may rely on a note that is not there"

@@ -1,9 +1,9 @@
 //! Fetches WAL from before Postgres's start, for logical replication slots that are behind.
 //!
-//! The segment in which Postgres goes on writing is completed before it starts, since it reads the
-//! last page from there. The segments before that are fetched while it runs, the oldest first, and
-//! get their names when they are complete. If a slot's consumer needs one too early, Postgres tells
-//! it so, and it tries again.
+//! The segment in which Postgres continues writing is completed before the start, since Postgres
+//! reads the last page from there. Earlier segments are fetched while it runs, oldest first, and
+//! are renamed into place when complete. If a slot's consumer needs one too early, it gets an error
+//! from Postgres and tries again.
 
 use std::fs::OpenOptions;
 use std::ops::Range;
@@ -34,18 +34,18 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// How long a start waits for the segments before the last one.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a start asks again for the last segment, without which all slots are lost for good.
-/// Safekeepers may be starting as well.
+/// How long a start retries fetching the last segment, without which all slots are lost for good.
+/// The safekeepers may be starting as well.
 const LOSS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause before all of them are asked again.
+/// Delay before all safekeepers are asked again.
 const DELAY: Duration = Duration::from_secs(1);
 
-/// No safekeeper gives WAL that replication slots need.
+/// No safekeeper provides the WAL that replication slots need.
 #[derive(Debug, thiserror::Error)]
 #[error("no safekeeper gives the WAL from {from} on, which it needs: {errors}")]
 pub struct Missing {
     from: Lsn,
-    /// What each of them said.
+    /// What each safekeeper answered.
     errors: String,
 }
 
@@ -54,9 +54,9 @@ pub struct Missing {
 #[error("cannot write old WAL")]
 struct CannotWrite;
 
-/// Puts all of `wal` into the `pg_wal` of the Postgres that is about to start at its end. What
-/// takes longer than [`TIMEOUT`] goes on while Postgres runs. Fails with [`Missing`] if no slot can
-/// go on.
+/// Puts all of `wal` into the `pg_wal` of the Postgres that is about to start at its end. After
+/// [`TIMEOUT`], fetching continues in the background. Fails with [`Missing`] if no slot can
+/// continue.
 pub async fn give(
     config: &Config,
     local: &LocalDir,
@@ -74,6 +74,7 @@ pub async fn give(
         directory: local.join("wal"),
         owner: local.owner(),
     };
+
     old_wal.complete_segment(wal.end).await?;
     let problems = problems.clone();
     let fetching = tokio::spawn(async move {
@@ -86,7 +87,7 @@ pub async fn give(
             problems.set("old-wal-missing", "", message);
         }
     });
-    // After that it goes on by itself.
+    // After the timeout the task continues in the background.
     let _ = tokio::time::timeout(TIMEOUT, fetching).await;
     Ok(())
 }
@@ -129,22 +130,20 @@ impl OldWal {
         }
     }
 
-    /// Makes all segments from the one with `from` to the last before the one with `end`.
+    /// Fetches the segments from the one with `from` up to, but excluding, the one with `end`.
     async fn fetch_older_segments(&self, from: Lsn, end: Lsn) -> anyhow::Result<()> {
         let partial = self.directory.join("varve.partial");
         for number in from.segment_number(self.segment_size)..end.segment_number(self.segment_size)
         {
-            let (start, end) = (
-                segment::start(number, self.segment_size),
-                segment::start(number + 1, self.segment_size),
-            );
+            let start = segment::start(number, self.segment_size);
+            let end = segment::start(number + 1, self.segment_size);
             self.fetch(start, end, &partial).await?;
             std::fs::rename(&partial, self.path(number))?;
         }
         Ok(())
     }
 
-    /// Writes `from..to`, which is in one segment, to its place in the file at `path`. Asks one
+    /// Writes `from..to`, which is in one segment, to its offset in the file at `path`. Asks one
     /// safekeeper after the other.
     async fn fetch(&self, from: Lsn, to: Lsn, path: &Path) -> anyhow::Result<()> {
         let mut errors = Vec::new();
@@ -173,6 +172,7 @@ impl OldWal {
                 Client::connect(&self.sockets.address(address), &parameters, &self.token).await?;
             client.copy_both(&format!("START_REPLICATION PHYSICAL {from}")).await
         };
+
         let (mut reader, _writer) = tokio::time::timeout(SILENCE_MAX, connect).await??;
         let mut position = from;
         while position < to {
@@ -185,10 +185,13 @@ impl OldWal {
             if at != position {
                 bail!("it sent WAL from {at} instead of {position}");
             }
+
             wal.truncate(usize::try_from(to.bytes_since(at)).unwrap_or(usize::MAX));
             position = Lsn(at.0 + wal.len() as u64);
-            let (path, offset, owner) =
-                (path.to_owned(), u64::from(at.segment_offset(self.segment_size)), self.owner);
+
+            let path = path.to_owned();
+            let offset = u64::from(at.segment_offset(self.segment_size));
+            let owner = self.owner;
             let write = move || {
                 let file = OpenOptions::new()
                     .write(true)

@@ -30,16 +30,16 @@ pub struct Owner {
     pub is_other_user: bool,
 }
 
-/// Start of the group ids that single computes get: 28 bits that no distribution, container or
-/// directory service gives to anybody by default.
+/// First of the group ids that are given to individual computes. No distribution, container or
+/// directory service assigns this range of 28 bits by default.
 const OWN_GIDS: u32 = 0x7000_0000;
 
 impl Owner {
     /// The user of one compute: `name` if this process is root's, in a group that is derived from
     /// the compute's `identity`, else this process's user.
     ///
-    /// The group keeps a superuser of one branch out of another (hazard H-D14): only it passes
-    /// through the compute's directory, and the kernel lets nobody look into a process of another
+    /// The group keeps a superuser of one branch out of another (hazard H-D14): only that group may
+    /// traverse the compute's directory, and the kernel forbids inspecting a process of another
     /// group. The user is the same for all computes, so that files which the machine's owner gave
     /// to Postgres work everywhere: keys, tablespaces, exports.
     pub fn of_compute(name: &str, identity: &str) -> anyhow::Result<Owner> {
@@ -47,6 +47,7 @@ impl Owner {
         if !owner.is_other_user {
             return Ok(owner);
         }
+
         let mut hasher = DefaultHasher::new();
         identity.hash(&mut hasher);
         let gid = OWN_GIDS | hasher.finish() as u32 & 0x0fff_ffff;
@@ -57,6 +58,7 @@ impl Owner {
             );
             return Ok(owner);
         }
+
         Ok(Owner { gid, usual_gid: Some(owner.gid), ..owner })
     }
 
@@ -71,6 +73,7 @@ impl Owner {
                 is_other_user: false,
             });
         }
+
         let user = nix::unistd::User::from_name(name)
             .with_context(|| format!("cannot look up the user '{name}'"))?;
         match user.map(|user| (user.uid.as_raw(), user.gid.as_raw())) {
@@ -85,7 +88,7 @@ impl Owner {
         }
     }
 
-    /// Lets `command` run as this user.
+    /// Makes `command` run as this user.
     pub fn apply_to(self, command: &mut Command) {
         let Owner { uid, gid, .. } = self;
         if !self.is_other_user {
@@ -96,6 +99,7 @@ impl Owner {
             command.uid(uid).gid(gid);
             return;
         };
+
         let check = |result: libc::c_int| {
             if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
         };
@@ -118,6 +122,7 @@ impl Owner {
         if !self.is_other_user {
             return work();
         }
+
         let impersonating = || {
             // SAFETY: both calls change this thread alone, which ends below, and cannot fail for
             // root. They leave user and group ids as they are, so that the tenant's processes can
@@ -146,7 +151,8 @@ fn is_mapped(gid_map: &str, gid: u32) -> bool {
 /// Puts a file into a directory of Postgres's, whole or not at all. To be called within
 /// [`Owner::impersonate`].
 pub fn replace_file(directory: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
-    let (temporary, path) = (directory.join(format!("{name}.new")), directory.join(name));
+    let temporary = directory.join(format!("{name}.new"));
+    let path = directory.join(name);
     let _ = fs::remove_file(&temporary);
     let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary);
     file.and_then(|mut file| file.write_all(content))
@@ -165,6 +171,7 @@ mod tests {
             !is_mapped("0 100000 65536\n", OWN_GIDS)
                 && is_mapped("0 1000 1\n1 100000 65536\n", 65_536)
         );
+
         let owners =
             ["one", "one", "two"].map(|identity| Owner::of_compute("postgres", identity).unwrap());
         assert_eq!(owners[0], owners[1]);

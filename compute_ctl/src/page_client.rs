@@ -1,16 +1,16 @@
 //! Asks the pageserver for pages, until it answers.
 //!
-//! A question is repeated after a lost connection, a restart of the pageserver or its answer
-//! "busy", until [`DEADLINE`] has passed; one for the states of transactions for as long as it
-//! takes. Reading changes nothing, so asking twice is harmless. The answer "another compute has
-//! taken over" is final.
+//! A question is retried after a lost connection, a restart of the pageserver or the answer "busy",
+//! until [`DEADLINE`] has passed. A question about transaction states is retried without limit.
+//! Reading changes nothing, so asking twice is harmless. The answer "another compute has taken
+//! over" is final.
 //!
 //! Every question carries the proposer's term and the interval `[not_modified_since, read_lsn]`
 //! (see [`wire::pages`]). `read_lsn` is this compute's own commit LSN at the moment of sending, so
 //! a compute that has lost an election without noticing never sees its successor's pages (hazards
 //! H-P11, H-D6). A replica's is the LSN that it has replayed.
 //!
-//! Nothing here knows files, FUSE or what a page means. [`connection`] lies below this file.
+//! This module knows nothing of files, FUSE or the contents of pages. It builds on [`connection`].
 
 mod connection;
 
@@ -32,12 +32,12 @@ use self::connection::{Answer, Connection, Destination, Question};
 use crate::Config;
 use crate::standstill::sleep_awake;
 
-/// How long one question may take with all its repetitions. A backend that waits for a page cannot
-/// be cancelled, so this must end; it is long enough for a restart of the pageserver.
+/// How long one question may take, including retries. A backend that waits for a page cannot be
+/// cancelled, so there must be a limit. This one is long enough for a restart of the pageserver.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// The same once the pageserver has been away for longer than that: more waiting would not help.
+/// The limit once the pageserver has been unreachable for that long: more waiting would not help.
 const DEADLINE_AWAY: Duration = Duration::from_secs(5);
-/// Pause before the first repetition; it doubles up to [`DELAY_MAX`].
+/// Delay before the first retry. It doubles up to [`DELAY_MAX`].
 const DELAY_MIN: Duration = Duration::from_millis(5);
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// Two, so that a large answer on one does not hold up a single page on the other.
@@ -84,11 +84,11 @@ pub trait PageSource: Send + Sync {
         not_modified_since: Lsn,
     ) -> Result<Bytes, PageClientError>;
 
-    /// Has the files of all replication slots kept for the next compute; see `crate::slots`.
+    /// Stores the files of all replication slots for the next compute; see `crate::slots`.
     async fn keep_slots(&self, files: Bytes) -> Result<(), PageClientError>;
 }
 
-/// See the module's text. Its connections end when it is dropped.
+/// A pageserver client that retries, over a small pool of connections. Dropping it closes them.
 pub struct PageClient {
     pageserver: Arc<Destination>,
     connections: Vec<Connection>,
@@ -134,28 +134,29 @@ impl PageClient {
         }
     }
 
-    /// Has the WAL from `lsn` on kept for replication slots whose files the pageserver does not
-    /// get.
+    /// Asks the pageserver to retain the WAL from `lsn` on, for replication slots whose files it
+    /// does not get.
     pub fn hold_wal(&self, lsn: Option<Lsn>) {
         self.pageserver.slots_lsn.send_replace(lsn);
     }
 
     /// Returns when `question` has to be given up.
     async fn deadline(&self, question: &Question) {
-        // Postgres looks up the states of transactions where it cannot bear an error:
-        // `COMMIT PREPARED` would bring all of it down.
+        // Postgres looks up transaction states at points where it cannot tolerate an error: a
+        // failing `COMMIT PREPARED` would bring down the whole server.
         if matches!(question, Question::Pages { file, .. } if file.as_slru().is_some()) {
             return pending().await;
         }
         sleep_awake(DEADLINE.saturating_sub(self.pageserver.away_for()).max(DEADLINE_AWAY)).await;
     }
 
-    /// Asks until there is an answer that counts.
+    /// Retries until there is a final answer or the deadline has passed.
     async fn ask(&self, question: Question) -> Result<Answer, PageClientError> {
         let mut deadline = pin!(self.deadline(&question));
         let mut backoff = Backoff::new(DELAY_MIN, DELAY_MAX);
         let mut is_separate = false;
         let mut was_expired = false;
+
         loop {
             let connection = &self.connections
                 [self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()];
@@ -164,9 +165,13 @@ impl PageClient {
                 biased;
                 answer = connection.ask(question.clone(), is_separate) => answer,
                 () = &mut deadline => {
-                    return Err(PageClientError::Unreachable { question: question.to_string(), last_error: self.pageserver.last_error() });
+                    return Err(PageClientError::Unreachable {
+                        question: question.to_string(),
+                        last_error: self.pageserver.last_error(),
+                    });
                 }
             };
+
             match answer {
                 // The connection broke.
                 None => {}
@@ -176,8 +181,8 @@ impl PageClient {
                     Reason::Fenced if self.pageserver.term() > term => continue,
                     Reason::Fenced => return Err(PageClientError::Fenced(message)),
                     Reason::Busy => self.pageserver.set_last_error(message),
-                    // The commit LSN moves on. If a fresh one is too old as well, history has gone
-                    // on without this compute.
+                    // The retry carries a fresher commit LSN. If that is too old as well, the
+                    // timeline has advanced without this compute.
                     Reason::Expired if was_expired => return Err(PageClientError::Fenced(message)),
                     Reason::Expired => was_expired = true,
                     // Another question in the same request may be at fault.
@@ -195,6 +200,7 @@ impl PageClient {
                 },
                 Some(answer) => return Ok(answer),
             }
+
             sleep(backoff.next_delay()).await;
         }
     }
@@ -215,6 +221,7 @@ impl PageSource for PageClient {
         if blocks.is_empty() {
             return Ok(Bytes::new());
         }
+
         let question = Question::Pages { file, blocks: blocks.to_vec(), not_modified_since };
         if blocks.len() > BLOCKS_PER_REQUEST_MAX {
             return Err(invalid(
@@ -222,6 +229,7 @@ impl PageSource for PageClient {
                 format!("{} pages are too many for one request", blocks.len()),
             ));
         }
+
         match self.ask(question).await? {
             Answer::Pages(pages) => Ok(pages),
             Answer::Snapshot(_) | Answer::Kept | Answer::Refused { .. } => {

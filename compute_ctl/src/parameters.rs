@@ -1,10 +1,10 @@
 //! The settings of Postgres that Varve has to handle, and how it handles each.
 //!
 //! A setting is listed if it changes what is stored, what a start resets, what a stop waits for, or
-//! whether Varve can supervise Postgres. Every run of Postgres is made from [`PARAMETERS`]: a
-//! primary, a replica, a trial start and single-user mode (hazard H-P40). All other settings are
-//! the user's alone. A test compares both groups with `pg_settings`, so a new major's settings have
-//! to be classified.
+//! whether Varve can supervise Postgres. [`PARAMETERS`] determines the settings of every run of
+//! Postgres: a primary, a replica, a trial start and single-user mode (hazard H-P40). All other
+//! settings are left to the user. A test compares both groups with `pg_settings`, so a new major's
+//! settings have to be classified.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -21,16 +21,17 @@ pub type Settings = BTreeMap<String, String>;
 /// Most backends of any kind (`MAX_BACKENDS`, postmaster/postmaster.h).
 pub const BACKENDS_MAX: u32 = 0x3_ffff;
 
-/// Walsenders that are added to what the user asks for: one for the proposer, one for its successor
-/// after a lost connection while Postgres still holds on to the first, one to look around. No
-/// walsender is reserved for superusers, and without one every commit waits for ever.
+/// Walsenders that are added to what the user asks for: one for the proposer, one for its
+/// reconnection while Postgres still holds the lost connection, and one for inspection. No
+/// walsender is reserved for superusers, and without a free one every commit waits for ever.
 const OWN_WAL_SENDERS: u32 = 3;
 
-/// One setting of Postgres, in the majors that have it. An unknown name would stop the others.
+/// One setting of Postgres, with the majors that have it. The other majors would refuse to start
+/// with the unknown name.
 pub struct Parameter {
     /// Its name, in lower case.
     pub name: &'static str,
-    /// The majors for which this entry counts.
+    /// The majors to which this entry applies.
     pub majors: RangeInclusive<Major>,
     /// What Varve does with it.
     pub handling: Handling,
@@ -57,13 +58,13 @@ pub enum Handling {
     },
     /// The user's value counts for the user's sessions. Varve's own sessions have this one.
     OwnSessions(&'static str),
-    /// A replica does not take it over from its primary: it would follow another server, stop
-    /// half-way, or be promoted.
+    /// A replica does not inherit it from its primary, because it could make the replica follow
+    /// another server, stop half-way, or be promoted.
     PrimaryOnly,
 }
 
-/// What tells this Postgres from others: where it is, where it listens, and whose acknowledgement
-/// its commits wait for.
+/// What distinguishes this Postgres from others: where it is, where it listens, and whose
+/// acknowledgement its commits wait for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
     /// Its major.
@@ -76,13 +77,13 @@ pub struct Instance {
     pub port: u16,
     /// Directory of the socket: relative to PGDATA, since a socket's path must be short.
     pub socket_directory: String,
-    /// Name of the only synchronous standby, the proposer. It is random for each start, so that
-    /// nobody else can have it.
+    /// Name of the only synchronous standby, the proposer. It is random for each start, so that no
+    /// other standby can use it.
     pub standby_name: String,
 }
 
 /// What Postgres must have room for. With less it would refuse to start (hazard H-P5), and a
-/// standby's recovery would stand still.
+/// standby's recovery would make no progress.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Requirements {
     /// Prepared transactions that the cluster has.
@@ -99,7 +100,7 @@ pub struct Requirements {
     pub primary: control::Settings,
 }
 
-/// One run of Postgres: all that decides its settings.
+/// One run of Postgres: everything that determines its settings.
 pub struct Run<'a> {
     /// What the user has set.
     pub user: &'a Settings,
@@ -245,12 +246,12 @@ pub const PARAMETERS: &[Parameter] = &[
     entry("wal_receiver_create_temp_slot", ALL, PrimaryOnly),
 ];
 
-/// The entries that count for `major`.
+/// The entries that apply to `major`.
 pub fn of(major: Major) -> impl Iterator<Item = &'static Parameter> {
     PARAMETERS.iter().filter(move |parameter| parameter.majors.contains(&major))
 }
 
-/// What Varve does with the setting `name`; `None` if that is the user's alone.
+/// What Varve does with the setting `name`; `None` if it is left to the user.
 pub fn handling(name: &str, major: Major) -> Option<Handling> {
     of(major).find(|parameter| parameter.name == name).map(|parameter| parameter.handling)
 }
@@ -283,6 +284,7 @@ pub fn last_values(last: &control::Settings) -> Settings {
     if last.wal_level == WAL_LEVEL_LOGICAL {
         values.insert("wal_level".into(), "logical".into());
     }
+
     values
 }
 
@@ -324,6 +326,7 @@ pub fn parse_count(text: &str) -> Option<u32> {
     let octal = text
         .strip_prefix('0')
         .filter(|rest| !rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_digit()));
+
     let number = match (hexadecimal, octal) {
         (Some(digits), _) => f64::from(u32::from_str_radix(digits, 16).ok()?),
         (_, Some(digits)) => f64::from(u32::from_str_radix(digits, 8).ok()?),

@@ -1,8 +1,8 @@
 //! Reads Postgres's system catalogs without Postgres, page by page, for the little that must be
 //! known before it starts.
 //!
-//! Nothing here knows which transactions committed, so every version of a row counts that is still
-//! there: answers may name too much, never too little.
+//! This module does not know which transactions committed, so it considers every row version that
+//! is still on the page. Answers may therefore include too much, but never too little.
 //!
 //! Pure. Layouts are Postgres's (`FormData_pg_class`, `FormData_pg_database`,
 //! `HeapTupleHeaderData`).
@@ -26,32 +26,35 @@ const NAME_LEN: usize = 64;
 
 /// A version of a row.
 struct Row<'a> {
-    /// Its columns, as far as they have a fixed place.
+    /// Its columns, as far as they have a fixed offset.
     fields: &'a [u8],
     /// No later version of the row was ever written.
     is_last: bool,
-    /// The transaction that wrote it, unless the row says that this has ended.
+    /// The transaction that wrote it, unless the hint bits say that the transaction has ended.
     undecided_writer: Option<Xid>,
 }
 
 /// All rows on a page.
 ///
 /// A line pointer is `offset (15 bits) | flags (2), 1 if there is a tuple | length (15)`. A tuple
-/// begins with its writer. It has the place of its next version at byte 12, hints at byte 20, and
-/// at byte 22 the length of its header.
+/// begins with the id of the transaction that wrote it. The location of its next version is at byte
+/// 12, the hint bits are at byte 20, and the length of its header is at byte 22.
 fn rows(content: &Page, block: BlockNumber) -> impl Iterator<Item = Row<'_>> {
     (0..page::item_count(content)).filter_map(move |index| {
         let pointer = page::HEADER_SIZE + 4 * index;
         let item = page::u32_at(content, content.len().min(pointer + 4) - 4);
-        let (offset, flags, len) =
-            ((item & 0x7FFF) as usize, item >> 15 & 3, (item >> 17) as usize);
+        let offset = (item & 0x7FFF) as usize;
+        let flags = item >> 15 & 3;
+        let len = (item >> 17) as usize;
         let tuple =
             content.get(offset..offset + len).filter(|tuple| flags == 1 && tuple.len() > 23)?;
+
         let u16_at = |at: usize| u16::from_le_bytes([tuple[at], tuple[at + 1]]);
         let next_block = u32::from(u16_at(12)) << 16 | u32::from(u16_at(14));
         let next_item = usize::from(u16_at(16));
         let undecided_writer =
             if u16_at(20) & WRITER_HAS_ENDED == 0 { u32_at(tuple, 0) } else { None };
+
         Some(Row {
             fields: tuple.get(usize::from(tuple[22])..)?,
             is_last: (next_block, next_item) == (block, index + 1),
@@ -120,7 +123,9 @@ mod tests {
 
     /// A page with these rows; each says where its next version is.
     fn page_of(rows: &[(Vec<u8>, u16)]) -> Box<Page> {
-        let (mut content, mut upper) = (Box::new([0; BLOCK_SIZE]), BLOCK_SIZE);
+        let mut content = Box::new([0; BLOCK_SIZE]);
+        let mut upper = BLOCK_SIZE;
+
         for (index, (fields, next)) in rows.iter().enumerate() {
             let mut tuple = vec![0; 24];
             tuple[16..18].copy_from_slice(&next.to_le_bytes());
@@ -131,6 +136,7 @@ mod tests {
             let item = upper as u32 | 1 << 15 | (tuple.len() as u32) << 17;
             content[24 + 4 * index..][..4].copy_from_slice(&item.to_le_bytes());
         }
+
         content[12..14].copy_from_slice(&(24 + 4 * rows.len() as u16).to_le_bytes());
         content
     }
@@ -143,6 +149,7 @@ mod tests {
             fields[4..4 + name.len()].copy_from_slice(name.as_bytes());
             fields
         };
+
         let content = page_of(&[(database(5, "old"), 2), (database(5, "new"), 2)]);
         let found = |name: &str, is_last| Database { oid: 5, name: name.into(), is_last };
         assert_eq!(databases(&content, 0), [found("old", false), found("new", true)]);
@@ -153,6 +160,7 @@ mod tests {
             fields[114..116].copy_from_slice(kinds);
             fields
         };
+
         let content = page_of(&[(class(7, b"ur"), 1), (class(8, b"ui"), 2), (class(9, b"pi"), 3)]);
         let found = |file| has_unlogged_index(Major::V17, &content, 0, &BTreeSet::from([file]));
         assert_eq!([7, 8, 9].map(found), [false, true, false]);

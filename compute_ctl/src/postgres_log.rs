@@ -33,13 +33,13 @@ const LIST_BYTES_MAX: u64 = 16 << 10;
 /// does.
 const ROTATION_REQUEST: &str = "logrotate";
 
-/// Problem: Postgres logs to a place that the next start deletes, or to a file that is deleted
+/// Problem: Postgres logs to a directory that the next start deletes, or to a file that is deleted
 /// already.
 const NOT_KEPT: &str = "logs-not-kept";
 /// Problem: the files in use are above the limit by themselves.
 const TOO_LARGE: &str = "logs-too-large";
 
-/// Where the compute with this local directory has them.
+/// The log directory of the compute with this local directory.
 pub fn directory(local_dir: &Path) -> PathBuf {
     if local_dir.ends_with("local") {
         local_dir.with_file_name(DIRECTORY)
@@ -66,7 +66,7 @@ fn make_directory(directory: &Path, owner: Owner) -> io::Result<()> {
 /// The name in the data directory that has to lead to the directory, given the values of
 /// `logging_collector` and `log_directory`.
 ///
-/// Without the collector there is no link, of which every base backup would warn.
+/// Without the collector there is no link, because every base backup would warn about it.
 pub fn link_name<'a>(collector: Option<&str>, log_directory: Option<&'a str>) -> Option<&'a str> {
     let collector = collector?.to_ascii_lowercase();
     let is_on = ["on", "1"].contains(&&*collector)
@@ -113,11 +113,11 @@ enum Action {
     None,
     /// Postgres must open new files.
     Rotate,
-    /// Postgres was asked to, and cannot: it sees a directory that was deleted.
+    /// Postgres was asked to open new files and cannot, because it sees a deleted directory.
     Restart,
 }
 
-/// Looks after the log files of one Postgres.
+/// Supervises the log files of one Postgres.
 #[derive(Clone)]
 pub struct Logs {
     directory: PathBuf,
@@ -147,7 +147,8 @@ impl Logs {
     pub async fn watch(&self, postmaster: &Postmaster, problems: &Problems) {
         let mut action = Action::None;
         loop {
-            let (logs, problems) = (self.clone(), problems.clone());
+            let logs = self.clone();
+            let problems = problems.clone();
             let checking = tokio::task::spawn_blocking(move || logs.check(action, &problems));
             action = checking.await.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot check the log files of postgres");
@@ -163,11 +164,12 @@ impl Logs {
         }
     }
 
-    /// `last` is what the check before this one asked for.
+    /// Checks the log files once. `last` is the result of the previous check.
     fn check(&self, last: Action, problems: &Problems) -> io::Result<Action> {
         if !self.directory.exists() {
             make_directory(&self.directory, self.owner)?;
         }
+
         let current = self.owner.impersonate(|| current_files(&self.data));
         self.delete_surplus(&current, problems)?;
 
@@ -176,6 +178,7 @@ impl Logs {
         let deleted = current.iter().find(|path| {
             path.starts_with(&self.directory) && matches!(path.try_exists(), Ok(false))
         });
+
         match (doomed, deleted) {
             (Some(path), _) => {
                 let remedy =
@@ -218,6 +221,7 @@ impl Logs {
                 deleted.display()
             );
         }
+
         self.owner.impersonate(|| fs::write(self.data.join(ROTATION_REQUEST), ""))?;
         Ok(Action::Rotate)
     }
@@ -234,7 +238,8 @@ impl Logs {
         }
 
         if remaining > self.bytes_max {
-            let (taken, directory) = (remaining >> 20, self.directory.display());
+            let taken = remaining >> 20;
+            let directory = self.directory.display();
             let message = format!(
                 "the files that Postgres is writing in {directory} take {taken} MiB: set \
                  log_rotation_size, and reload"
@@ -314,7 +319,8 @@ mod tests {
     #[test]
     fn a_deleted_log_is_replaced_or_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let (logs, problems) = (logs_in(dir.path()), Problems::default());
+        let logs = logs_in(dir.path());
+        let problems = Problems::default();
         let check = |last| (logs.check(last, &problems).unwrap(), problems.list().len());
         fs::write(logs.data.join("current_logfiles"), "stderr log/current\n").unwrap();
 
@@ -351,9 +357,11 @@ mod tests {
                 .chain(problems.list().into_iter().map(|problem| problem.code))
                 .collect::<Vec<_>>()
         };
+
         assert_eq!(after_check("log/current", 400), ["current", "oldest", "older", "newest"]);
         assert_eq!(after_check("log/current", 250), ["current", "newest"]);
         assert_eq!(after_check("log/current", 50), ["current", TOO_LARGE]);
+
         fs::write(data.join("elsewhere"), "").unwrap();
         assert_eq!(after_check("elsewhere", 400), ["current", NOT_KEPT]);
     }

@@ -3,18 +3,18 @@
 //!
 //! # After a crash
 //! When this process dies, however suddenly, the kernel sends the postmaster SIGQUIT, which ends
-//! all backends at once. A stopped postmaster is continued for that: it has a process group of its
-//! own, and the kernel sends SIGCONT to a stopped group that loses its parent. What still lives
-//! then, because the postmaster was killed too or a program left it, is ended by
-//! [`kill_left_over`].
+//! all backends at once. That works even for a stopped postmaster: it has a process group of its
+//! own, and the kernel sends SIGCONT to a stopped group that loses its parent. Processes can still
+//! survive if the postmaster was killed too, or if a program detached from it. [`kill_left_over`]
+//! ends those.
 //!
 //! # The mark
-//! Every process that comes from Postgres inherits a mark, by which it is found when its parent is
-//! gone. The mark is a number in the limit on file locks (`RLIMIT_LOCKS`), which Linux does not
-//! enforce. The environment would not do: it reads as empty while a process is in `exec`, backends
-//! overwrite theirs with their title, and programs may clear it. It serves only as a second mark,
-//! for systems that have set that limit too low to hold the number. A program that sheds both on
-//! purpose is not found: only a container would stop it.
+//! Every descendant of Postgres inherits a mark, by which it can be found when its parent is gone.
+//! The mark is a number in the limit on file locks (`RLIMIT_LOCKS`), which Linux does not enforce.
+//! The environment alone would not do: it reads as empty while a process is in `exec`, backends
+//! overwrite theirs with their title, and programs may clear it. An environment variable serves
+//! only as a second mark, for systems that have set that limit too low to hold the number. A
+//! program that sheds both marks on purpose is not found: only a container would stop it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -34,8 +34,7 @@ use rustix::process::{
 };
 use tokio::sync::{oneshot, watch};
 
-/// Environment variable that is the second mark. Its value is the path of that compute's file about
-/// the postmaster.
+/// Environment variable that is the second mark. Its value is the path of the compute's pid file.
 const MARK: &str = "VARVE_POSTMASTER";
 /// How long killed processes may take to be gone. One that waits for a disk cannot die earlier.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +42,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A running postmaster. Dropping it kills it with all its children.
 pub struct Postmaster {
     pid: i32,
-    /// The file that tells the next start of this process.
+    /// The file from which the next start learns of this process.
     pid_file: PathBuf,
     process: OwnedFd,
     exited: watch::Receiver<Option<ExitStatus>>,
@@ -59,27 +58,30 @@ impl Postmaster {
     /// go.
     pub async fn start(mut command: Command, pid_file: &Path) -> io::Result<Postmaster> {
         mark(&mut command, pid_file);
+
         let (started, starting) = oneshot::channel();
         let (ended, exited) = watch::channel(None);
         let pid_file = pid_file.to_owned();
         let file = pid_file.clone();
+
         std::thread::Builder::new().name("postmaster".into()).spawn(move || {
-            let begun = command.spawn().and_then(|child| {
+            let spawned = command.spawn().and_then(|child| {
                 let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
                 let process = open_process(pid)?;
                 fs::write(&file, format!("{pid} {}", start_time(pid).unwrap_or_default()))?;
                 Ok((child, pid, process))
             });
-            match begun {
+            match spawned {
                 Err(error) => drop(started.send(Err(error))),
                 Ok((mut child, pid, process)) => {
                     drop(started.send(Ok((pid, process))));
-                    // This fails only if there is no such child, which cannot be: nobody else waits
-                    // for it.
+                    // This fails only if there is no such child, which cannot happen because only
+                    // this thread waits for it.
                     ended.send_replace(child.wait().ok());
                 }
             }
         })?;
+
         let (pid, process) = starting.await.map_err(io::Error::other)??;
         Ok(Postmaster { pid, pid_file, process, exited, ready_since: OnceLock::new() })
     }
@@ -89,12 +91,12 @@ impl Postmaster {
         send_signal(&self.process, Signal::INT);
     }
 
-    /// Has it look for files in its data directory that ask for something, such as new log files.
+    /// Makes the postmaster check its data directory for request files, such as `logrotate`.
     pub fn check_signal_files(&self) {
         send_signal(&self.process, Signal::USR1);
     }
 
-    /// Its exit status, once it is over.
+    /// Waits for the postmaster to exit, and returns its status.
     pub async fn exited(&self) -> ExitStatus {
         let mut exited = self.exited.clone();
         match exited.wait_for(Option::is_some).await.map(|status| *status) {
@@ -114,7 +116,7 @@ impl Postmaster {
         self.ready_since.get().copied()
     }
 
-    /// Whether it is over.
+    /// Whether the postmaster has exited.
     pub fn is_over(&self) -> bool {
         self.exited.borrow().is_some()
     }
@@ -135,11 +137,13 @@ impl Drop for Postmaster {
 }
 
 /// Ties `command` to this process: it gets SIGQUIT when the thread that spawns it ends, and
-/// [`kill_left_over`] finds it with all that it starts. Call this after the change of user has been
-/// set up, which would clear the signal.
+/// [`kill_left_over`] finds it with all that it starts. Call this after setting up the change of
+/// user, because that change would clear the signal.
 pub fn mark(command: &mut Command, pid_file: &Path) {
-    let (parent, number) = (getpid(), Some(mark_number(pid_file)));
+    let parent = getpid();
+    let number = Some(mark_number(pid_file));
     command.env(MARK, pid_file).process_group(0);
+
     let tie = move || {
         // If the system's own limit is lower, the environment has to do.
         let _ = setrlimit(Resource::Locks, Rlimit { current: number, maximum: number });
@@ -151,6 +155,7 @@ pub fn mark(command: &mut Command, pid_file: &Path) {
             Err(io::Error::from_raw_os_error(libc::ESRCH))
         }
     };
+
     // SAFETY: system calls alone, which touch nothing of the parent's.
     unsafe { command.pre_exec(tie) };
 }
@@ -175,14 +180,17 @@ fn kill_postmaster(pid_file: &Path) -> io::Result<()> {
     let Ok(text) = fs::read_to_string(pid_file) else { return Ok(()) };
     let Some((pid, started)) = text.split_once(' ') else { return Ok(()) };
     let Ok(pid) = pid.parse::<i32>() else { return Ok(()) };
-    // Another process may have got the same number since.
+
+    // Another process may have been given the same pid since.
     if start_time(pid).as_deref() != Some(started) {
         return Ok(());
     }
+
     // It may have ended by itself since.
     if let Ok(process) = open_process(pid) {
         kill_tree(pid, &process);
     }
+
     match start_time(pid) {
         Some(time) if time == started => {
             Err(io::Error::other(format!("process {pid} of an earlier compute does not die")))
@@ -197,6 +205,7 @@ pub fn end_child(child: &mut Child) -> io::Result<()> {
     let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
     let process = open_process(pid)?;
     send_signal(&process, Signal::QUIT);
+
     let deadline = Instant::now() + KILL_TIMEOUT;
     while child.try_wait()?.is_none() {
         if Instant::now() > deadline {
@@ -215,16 +224,16 @@ fn open_process(pid: i32) -> io::Result<OwnedFd> {
 }
 
 fn send_signal(process: &OwnedFd, signal: Signal) {
-    // Failing means that the process is over, which is as good.
+    // Failing means that the process has already exited, which is fine.
     let _ = pidfd_send_signal(process, signal);
 }
 
 /// Kills a postmaster and all processes below it.
 ///
-/// Backends are in sessions of their own, so no signal reaches all of them at once. They are looked
-/// for first, while their parent still shows them. One that is forked in between is left to
-/// [`kill_strays`]: freezing the postmaster with SIGSTOP would prevent that, but could leave it
-/// stopped for ever if this process died next.
+/// Backends are in sessions of their own, so no signal reaches all of them at once. They are listed
+/// first, while they are still the postmaster's children. One that is forked in between is left to
+/// [`kill_strays`]. Freezing the postmaster with SIGSTOP would prevent such forks, but could leave
+/// it stopped for ever if this process died next.
 fn kill_tree(pid: i32, postmaster: &OwnedFd) {
     let children: Vec<OwnedFd> =
         descendants(pid).into_iter().filter_map(|child| open_process(child).ok()).collect();
@@ -248,14 +257,15 @@ fn kill_strays(pid_file: &Path) {
     let mut seen = BTreeSet::new();
     let mut killed = Vec::new();
 
-    // A marked process may fork after the list was read, and end before it is looked at. So the
-    // list is read again until all that is new in it is known to be somebody else's.
+    // A marked process may fork after the list was read, and exit before it is checked. So the list
+    // is read again until all its new entries are known to be unmarked.
     let mut may_have_missed = true;
     while may_have_missed && Instant::now() < deadline {
         may_have_missed = false;
+
         for pid in pids().filter(|pid| seen.insert(*pid)) {
-            // Opened before the mark is looked at, so that the signal cannot go to another process
-            // that has got the same number.
+            // Open the process before checking its mark, so that the signal cannot go to another
+            // process that reuses the pid.
             let process = open_process(pid);
             match (process, has_mark(pid, pid_file)) {
                 (_, Some(false)) => continue,
@@ -292,16 +302,18 @@ fn has_mark(pid: i32, pid_file: &Path) -> Option<bool> {
     Some(environment.split(|byte| *byte == 0).any(|other| other == variable))
 }
 
-/// Whether the process or thread `pid` is this process, or comes from it. If that cannot be found
-/// out, the answer is yes.
+/// Whether the process or thread `pid` is this process or one of its descendants. If that cannot be
+/// determined, the answer is yes.
 pub fn is_ours(pid: u32) -> bool {
-    /// No chain of parents is so long, unless numbers are reused while it is read.
+    /// No chain of parents is longer than this, unless pids are reused while it is read.
     const DEPTH_MAX: usize = 1000;
 
     if Path::new(&format!("/proc/self/task/{pid}")).exists() {
         return true;
     }
-    let (own, mut pid) = (getpid().as_raw_nonzero().get(), pid as i32);
+
+    let own = getpid().as_raw_nonzero().get();
+    let mut pid = pid as i32;
     for _ in 0..DEPTH_MAX {
         // 0 stands for the parent of the first process, and for processes outside of this
         // container.
@@ -344,8 +356,8 @@ fn proc_stat(pid: i32) -> Option<ProcStat> {
     })
 }
 
-/// When a process started, in the kernel's ticks: together with its number it names one process for
-/// good.
+/// When a process started, in the kernel's ticks. Together with the pid, this identifies a process
+/// uniquely.
 fn start_time(pid: i32) -> Option<String> {
     proc_stat(pid).filter(|stat| !stat.is_dead).map(|stat| stat.start_time)
 }
@@ -357,6 +369,7 @@ fn descendants(root: i32) -> Vec<i32> {
             proc_stat(pid).filter(|stat| !stat.is_dead).map(|stat| (pid, stat.parent))
         })
         .collect();
+
     let is_below = |mut pid: i32| {
         // Bounded by the number of processes: a loop could only come from numbers reused while we
         // read.
@@ -389,6 +402,7 @@ mod tests {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "setsid sleep 1000 & wait"]);
         let postgres = Postmaster::start(command, pid_file).await.unwrap();
+
         let deadline = Instant::now() + KILL_TIMEOUT;
         loop {
             if let [child] = descendants(postgres.pid)[..]
@@ -407,6 +421,7 @@ mod tests {
     async fn nothing_below_the_postmaster_survives_it() {
         let dir = tempfile::tempdir().unwrap();
         let (postgres, child) = start(&dir.path().join("pid")).await;
+
         postgres.kill();
         wait_gone(child);
         assert!(!postgres.exited().await.success());
@@ -415,7 +430,8 @@ mod tests {
     #[tokio::test]
     async fn programs_that_left_their_parent_are_found() {
         let dir = tempfile::tempdir().unwrap();
-        let (pid_file, stray_file) = (dir.path().join("pid"), dir.path().join("stray"));
+        let pid_file = dir.path().join("pid");
+        let stray_file = dir.path().join("stray");
         let start = async || {
             let mut command = Command::new("/bin/sh");
             command.args(["-c", "setsid sleep 1000 & echo $! >\"$0\""]).arg(&stray_file);
@@ -425,9 +441,11 @@ mod tests {
             assert!(start_time(stray).is_some());
             (postgres, stray)
         };
+
         let (postgres, stray) = start().await;
         drop(postgres);
         wait_gone(stray);
+
         // As if we had crashed.
         let (postgres, stray) = start().await;
         std::mem::forget(postgres);
@@ -439,11 +457,14 @@ mod tests {
     #[tokio::test]
     async fn programs_are_found_without_their_environment() {
         let dir = tempfile::tempdir().unwrap();
-        let (pid_file, stray_file) = (dir.path().join("pid"), dir.path().join("stray"));
+        let pid_file = dir.path().join("pid");
+        let stray_file = dir.path().join("stray");
+
         let mut command = Command::new("/bin/sh");
         command.args(["-c", "env -i setsid sleep 100 & echo $! >\"$0\""]).arg(&stray_file);
         let postgres = Postmaster::start(command, &pid_file).await.unwrap();
         assert!(postgres.exited().await.success());
+
         let stray: i32 = fs::read_to_string(&stray_file).unwrap().trim().parse().unwrap();
         while fs::read_to_string(format!("/proc/{stray}/comm")).unwrap().trim() != "sleep" {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -461,7 +482,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let pid_file = dir.path().join("pid");
         let (postgres, child) = start(&pid_file).await;
-        // Its own mark would find it as well.
+
+        // Use another file, because the mark of the real one would find the process as well.
         let other_file = dir.path().join("other");
         fs::write(&other_file, format!("{} 1", postgres.pid)).unwrap();
         kill_left_over(&other_file).unwrap();
@@ -469,6 +491,7 @@ mod tests {
             !postgres.is_over() && start_time(child).is_some(),
             "another process with the same number is left alone"
         );
+
         fs::copy(&pid_file, &other_file).unwrap();
         kill_left_over(&other_file).unwrap();
         wait_gone(child);

@@ -18,15 +18,17 @@ pub fn postgres(config: &Config, owner: Owner) -> io::Result<Command> {
         .env("PATH", "/usr/local/bin:/usr/bin:/bin")
         .env("LC_ALL", "C")
         .current_dir("/");
+
     owner.apply_to(&mut command);
     if !owner.is_other_user {
         name_user(&mut command);
     }
     if !owner.is_other_user && !config.hidden.is_empty() {
-        // `can_hide` has tried it. If it fails now, Postgres does not start: one that sees the
-        // cluster's keys would be no way out.
+        // `can_hide` has tried the sandbox. If it fails now, Postgres does not start, because a
+        // Postgres that sees the cluster's keys is no acceptable fallback.
         sandbox(config)?.confine(&mut command);
     }
+
     if let Ok(root) = config.local_dir.canonicalize() {
         postmaster::mark(&mut command, &root.join("postgres.pid"));
     }
@@ -66,9 +68,9 @@ fn add_settings(command: &mut Command, settings: &[String]) {
     }
 }
 
-/// Postgres asks for the name of the user that it runs as. Containers that run as any number have
-/// none, and `nss_wrapper` is the usual way to give one: what this process's environment says of
-/// that goes on to `command`.
+/// Passes this process's `nss_wrapper` variables on to `command`. Postgres asks for the name of the
+/// user that it runs as. In a container with an arbitrary user id there is no such name, and
+/// `nss_wrapper` is the usual way to provide one.
 pub fn name_user(command: &mut Command) {
     for name in ["LD_PRELOAD", "NSS_WRAPPER_PASSWD", "NSS_WRAPPER_GROUP"] {
         if let Some(value) = std::env::var_os(name) {
@@ -77,7 +79,7 @@ pub fn name_user(command: &mut Command) {
     }
 }
 
-/// Hides what the configuration names, but for the compute's local directory and its logs.
+/// Hides what the configuration names, except for the compute's local directory and its logs.
 fn sandbox(config: &Config) -> io::Result<Sandbox> {
     std::fs::create_dir_all(&config.local_dir)?;
     let logs = postgres_log::directory(&config.local_dir.canonicalize()?);
@@ -131,6 +133,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = crate::testing::config(dir.path());
         std::fs::create_dir(&config.local_dir).unwrap();
+
         let command = postgres(&config, Owner::find("postgres").unwrap()).unwrap();
         let pid_file = config.local_dir.canonicalize().unwrap().join("postgres.pid");
         assert!(command.get_envs().any(|(_, value)| value == Some(pid_file.as_os_str())));

@@ -1,10 +1,10 @@
-//! One file of the mount: its local bytes, and how missing ones get there.
+//! One file of the mount: its local bytes, and how the missing ones are fetched.
 //!
-//! [`pagefs::Contents`] decides, this carries out. The lock on it is held while bytes are written
-//! into the local file, so that a page that arrives late and a write never mix. It is never held
-//! while waiting for the pageserver.
+//! [`pagefs::Contents`] makes the decisions, and this module does the IO. The lock on the contents
+//! is held while bytes are written into the local file, so that a page that arrives late never
+//! mixes with a write. The lock is never held while waiting for the pageserver.
 //!
-//! The local file may end before the mounted one does: what is not there is zeros.
+//! The local file may be shorter than the mounted one. The rest reads as zeros.
 
 use std::io;
 use std::ops::Range;
@@ -31,36 +31,37 @@ use crate::page_client::PageClientError;
 pub struct Origin {
     /// The pageserver's file.
     pub file: FileTag,
-    /// Which of the files of 1 GiB into which Postgres cuts it.
+    /// The number of the segment. Postgres splits a fork into files of 1 GiB.
     pub segment: u32,
 }
 
 /// Why bytes cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The pageserver does not give them.
+    /// The pageserver did not return them.
     #[error(transparent)]
     Remote(#[from] PageClientError),
-    /// The local disk has a fault.
+    /// The local disk failed.
     #[error("local file: {0}")]
     Local(#[from] io::Error),
 }
 
-/// See the module's text.
+/// A file of the mount, backed by a local file into which remote pages are fetched on demand.
 pub struct MountedFile {
     /// `None` if no byte was ever remote.
     origin: Option<Origin>,
     store: Arc<Store>,
     contents: Mutex<Contents>,
     local: Arc<LocalFile>,
-    /// Notified when blocks that were being fetched have arrived, or will not.
+    /// Notified when a fetch ends, whether or not its blocks have arrived.
     fetch_ended: Notify,
 }
 
 impl MountedFile {
     /// A file with these `contents`, of which nothing is on local disk yet.
     pub fn new(store: &Arc<Store>, origin: Option<Origin>, contents: Contents) -> Arc<MountedFile> {
-        let (local, store) = (store.files.add(), store.clone());
+        let local = store.files.add();
+        let store = store.clone();
         Arc::new(MountedFile {
             origin,
             store,
@@ -70,7 +71,7 @@ impl MountedFile {
         })
     }
 
-    /// As [`MountedFile::new`], with bytes that another mount has given up.
+    /// As [`MountedFile::new`], with bytes that another mount has handed over.
     pub fn from_warm(
         store: &Arc<Store>,
         origin: Origin,
@@ -81,8 +82,8 @@ impl MountedFile {
         file.local.adopt(&warm.content).map(|()| file)
     }
 
-    /// Gives the local file a second name, for another mount. Returns its size and the ranges that
-    /// it lacks, unless there is no such file. This one must not be used any more.
+    /// Hard-links the local file to `to`, for another mount. Returns the file's size and the ranges
+    /// that it lacks, or `None` if there is no local file. `self` must not be used afterwards.
     pub fn hand_over(&self, to: &Path) -> io::Result<Option<(u64, Vec<Range<u64>>)>> {
         let mut contents = self.contents();
         match std::fs::hard_link(self.local.path(), to) {
@@ -91,17 +92,18 @@ impl MountedFile {
         }
     }
 
-    /// Whether it holds states of transactions. Postgres reads those where it cannot bear an error.
+    /// Whether the file holds transaction states. Postgres reads those at points where it cannot
+    /// tolerate an error.
     pub fn is_slru(&self) -> bool {
         self.origin.is_some_and(|origin| origin.file.as_slru().is_some())
     }
 
-    /// Its size, and which of its bytes are local.
+    /// Locks the record of the file's size and of which bytes are local.
     pub fn contents(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock()
     }
 
-    /// All of it. Every byte must be local.
+    /// Reads the whole file. Every byte must be local.
     pub fn read_whole(&self) -> io::Result<Bytes> {
         let mut content = vec![0; self.contents().size() as usize];
         let len = self.read(0, &mut content)?;
@@ -119,6 +121,7 @@ impl MountedFile {
     fn read_within(&self, size: u64, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
         let len = (buffer.len() as u64).min(size.saturating_sub(offset)) as usize;
         let file = self.store.files.open(&self.local)?;
+
         let mut done = 0;
         while done < len {
             match file.read_at(&mut buffer[done..len], offset + done as u64) {
@@ -128,6 +131,7 @@ impl MountedFile {
                 Err(error) => return Err(error),
             }
         }
+
         buffer[done..len].fill(0);
         Ok(len)
     }
@@ -136,12 +140,13 @@ impl MountedFile {
     pub fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut contents = self.contents();
         let file = self.store.files.open(&self.local)?;
+
         self.store.space.write_with_reserve(|| file.write_all_at(data, offset))?;
         contents.written(offset..offset + data.len() as u64);
         Ok(())
     }
 
-    /// Cuts the file off at `size`, or fills it up with zeros.
+    /// Truncates the file to `size`, or extends it with zeros.
     pub fn resize(&self, size: u64) -> io::Result<()> {
         let mut contents = self.contents();
         let file = self.store.files.open(&self.local)?;
@@ -150,10 +155,12 @@ impl MountedFile {
         Ok(())
     }
 
-    /// Reserves disk for `range`. The file then reaches at least to its end, unless `keep_size`.
+    /// Reserves disk space for `range`. Unless `keep_size` is set, the file grows to cover the
+    /// range.
     pub fn allocate(&self, range: Range<u64>, keep_size: bool) -> io::Result<()> {
         let mut contents = self.contents();
         self.store.space.check_not_low()?;
+
         let file = self.store.files.open(&self.local)?;
         rustix::fs::fallocate(
             &*file,
@@ -161,6 +168,7 @@ impl MountedFile {
             range.start,
             range.end - range.start,
         )?;
+
         if !keep_size && range.end > contents.size() {
             contents.resized(range.end);
         }
@@ -171,18 +179,20 @@ impl MountedFile {
         let Some(origin) = self.origin else {
             unreachable!("a file without an origin has no remote bytes")
         };
+
         let first = origin.segment * BLOCKS_PER_SEGMENT;
         let numbers: Vec<BlockNumber> = blocks.iter().map(|block| first + block).collect();
         Ok(self.store.get_pages(origin.file, &numbers).await?)
     }
 
-    /// Returns `true` when all of `range` can be read from the local file, `false` if the disk is
-    /// too full to keep more pages.
+    /// Fetches the missing parts of `range`. Returns `true` when all of it can be read from the
+    /// local file, or `false` if the disk is too full to keep more pages.
     pub async fn fetch(&self, range: Range<u64>) -> Result<bool, ReadError> {
         loop {
-            // Before planning, so that no end of a fetch is missed in between.
+            // Subscribe before planning, so that a fetch that ends in between is not missed.
             let mut fetch_ended = std::pin::pin!(self.fetch_ended.notified());
             fetch_ended.as_mut().enable();
+
             let plan = self.contents().plan(range.clone());
             let fetching = match plan {
                 Plan::Local => return Ok(true),
@@ -192,6 +202,7 @@ impl MountedFile {
                 }
                 Plan::Fetch(blocks) => Fetching { file: self, blocks },
             };
+
             for blocks in fetching.blocks.chunks(BLOCKS_PER_REQUEST_MAX) {
                 if !self.store.space.may_keep_pages((blocks.len() * BLOCK_SIZE) as u64) {
                     return Ok(false);
@@ -229,10 +240,12 @@ impl MountedFile {
         for blocks in blocks.chunks(BLOCKS_PER_REQUEST_MAX) {
             pages.extend_from_slice(&self.get_pages(blocks).await?);
         }
+
         // What is no longer remote was written or fetched meanwhile, and the local file has it.
         let contents = self.contents();
         let len = self.read_within(contents.size(), range.start, buffer)?;
         let end = range.start + len as u64;
+
         for (from, part) in contents.wanted(&blocks) {
             let start = part.start.max(range.start);
             let stop = part.end.min(end);
@@ -247,7 +260,7 @@ impl MountedFile {
     }
 }
 
-/// Blocks on their way. However the fetch ends, others stop waiting for them.
+/// Blocks that are being fetched. Dropping this wakes their waiters, however the fetch ended.
 struct Fetching<'a> {
     file: &'a MountedFile,
     blocks: Vec<BlockNumber>,

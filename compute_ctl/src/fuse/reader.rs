@@ -1,5 +1,5 @@
-//! Answers reads. What is local is answered on the kernel's own reader threads, what must be
-//! fetched in tasks, so that a miss never holds up anybody else.
+//! Answers reads. Local bytes are returned on the threads that receive the kernel's requests.
+//! Remote bytes are fetched in tasks, so that a miss never delays another read.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,12 +17,13 @@ use super::health::Health;
 use super::mounted_file::{MountedFile, ReadError};
 use crate::page_client::PageClientError;
 
-/// Bytes in the largest read and write. Larger ones are slower: less overlap.
+/// Size of the largest read or write, in bytes. Larger requests are slower because they overlap
+/// less.
 pub const REQUEST_LEN_MAX: u32 = 1 << 20;
-/// Requests of that size that may be under way to read ahead, over all files.
+/// Limit on concurrent read-ahead requests of that size, over all files.
 const AHEAD_REQUESTS_MAX: usize = 32;
 
-/// See the module's text.
+/// Serves the reads of a mount, and reads ahead of them.
 pub struct Reader {
     health: Arc<Health>,
     runtime: Handle,
@@ -36,7 +37,7 @@ thread_local! {
 }
 
 impl Reader {
-    /// Fetches in tasks of `runtime`.
+    /// Creates a reader that runs its fetches as tasks of `runtime`.
     pub fn new(health: Arc<Health>, runtime: Handle) -> Reader {
         Reader {
             health,
@@ -52,6 +53,7 @@ impl Reader {
             let mut contents = file.contents();
             (contents.read_ahead(range.clone()), contents.is_local(range.clone()))
         };
+
         if is_local {
             answer(&self.health, file, &range, reply);
         } else {
@@ -64,16 +66,18 @@ impl Reader {
                 reply,
             ));
         }
+
         if let Some(ahead) = ahead {
             self.read_ahead(file, ahead);
         }
     }
 
-    /// Fetches `range` of `file` before anybody asks for it. An error will show when somebody does.
+    /// Prefetches `range` of `file`. An error is only logged: a real read will run into it again.
     fn read_ahead(&self, file: &Arc<MountedFile>, range: Range<u64>) {
         for start in range.clone().step_by(REQUEST_LEN_MAX as usize) {
             let piece = start..range.end.min(start + u64::from(REQUEST_LEN_MAX));
-            let (file, permits) = (file.clone(), self.ahead.clone());
+            let file = file.clone();
+            let permits = self.ahead.clone();
             self.runtime.spawn(async move {
                 let _permit = permits.acquire().await;
                 if let Err(error) = file.fetch(piece).await {
@@ -83,7 +87,7 @@ impl Reader {
         }
     }
 
-    /// Fetches what Postgres will need to start. `sizes` are those of all files of pages.
+    /// Fetches what Postgres will need to start. `sizes` lists the size of every paged file.
     pub fn warm_up(&self, files: &Files, sizes: &[(FileTag, BlockNumber)]) {
         for (file, blocks) in pagefs::needed_first(sizes) {
             if let Some(file) =
@@ -106,6 +110,7 @@ fn answer(health: &Health, file: &MountedFile, range: &Range<u64>, reply: ReplyD
         if buffer.len() < len {
             buffer.resize(len, 0);
         }
+
         match file.read(range.start, &mut buffer[..len]) {
             Ok(len) => reply.data(&buffer[..len]),
             Err(error) => fail_locally(health, &error, reply),
@@ -113,8 +118,8 @@ fn answer(health: &Health, file: &MountedFile, range: &Range<u64>, reply: ReplyD
     });
 }
 
-/// Answers a read that the local disk has failed. A file that is gone stays so: only a new compute
-/// gets its bytes back.
+/// Answers a read that failed on the local disk. A deleted file fails the whole mount, because only
+/// a new compute can get its bytes back.
 fn fail_locally(health: &Health, error: &io::Error, reply: ReplyData) {
     if error.kind() == io::ErrorKind::NotFound {
         health.fail("files in the compute's local directory were deleted".into());
@@ -137,18 +142,23 @@ async fn read_remote(
         if file.fetch(range.clone()).await? {
             return Ok(None);
         }
+
         let mut buffer = vec![0; (range.end - range.start) as usize];
         let len = file.read_through(range.clone(), &mut buffer).await?;
         buffer.truncate(len);
         Ok(Some(buffer))
     };
+
     let outcome = tokio::select! {
         biased;
-        // Pages that come after the end may be those of another compute that has taken over.
+        // Pages that arrive after the mount has stopped may belong to a compute that took over.
         () = health.stopped() => return reply.error(Errno::EIO),
         outcome = reading => outcome,
-        () = cancellations.cancelled(pid), if !file.is_slru() => return reply.error(Errno::ECANCELED),
+        () = cancellations.cancelled(pid), if !file.is_slru() => {
+            return reply.error(Errno::ECANCELED);
+        }
     };
+
     match outcome {
         Ok(None) => answer(&health, &file, &range, reply),
         Ok(Some(buffer)) => reply.data(&buffer),

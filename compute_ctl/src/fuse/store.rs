@@ -12,7 +12,7 @@ use super::disk_space::DiskSpace;
 use super::local_files::LocalFiles;
 use crate::page_client::{PageClientError, PageSource};
 
-/// See the module's text.
+/// The local and remote storage behind the files of one mount.
 pub struct Store {
     /// Where local bytes are.
     pub files: LocalFiles,

@@ -27,10 +27,10 @@ mod postgres;
 const FILE: FileTag = FileTag::new(1663, 5, 16384, Fork::Main);
 const PATH: &str = "base/5/16384";
 
-/// Pages that tell where they are from, after a random while. Remembers what it was asked.
+/// Returns pages that encode their own file and block, after a random delay. Records all requests.
 #[derive(Default)]
 struct Fake {
-    /// Answers for some blocks, instead of pages.
+    /// Errors to return for certain blocks, instead of pages.
     trouble: Mutex<BTreeMap<BlockNumber, PageClientError>>,
     asked: Mutex<Vec<Vec<BlockNumber>>>,
 }
@@ -56,6 +56,7 @@ impl PageSource for Fake {
         assert_eq!(since, Lsn(0x1000));
         self.asked.lock().push(blocks.to_vec());
         tokio::time::sleep(Duration::from_micros(rand::random_range(0..2000))).await;
+
         let trouble = self.trouble.lock();
         match blocks.iter().find_map(|block| trouble.get(block)) {
             Some(error) => Err(error.clone()),
@@ -82,11 +83,13 @@ impl Setup {
 
     async fn with_cache(blocks: BlockNumber, prepare: impl FnOnce(&Path)) -> Setup {
         available().expect("these tests need FUSE");
+
         let dir = tempfile::tempdir().unwrap();
         for name in ["mount", "cache"] {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
         prepare(&dir.path().join("cache"));
+
         let own = fs::metadata("/proc/self").unwrap();
         let options = Options {
             mountpoint: dir.path().join("mount"),
@@ -96,6 +99,7 @@ impl Setup {
             kept_slots: None,
             problems: Problems::default(),
         };
+
         let directory = DataDirectory {
             major: types::Major::V17,
             base_lsn: Lsn(0x1000),
@@ -104,12 +108,13 @@ impl Setup {
             paged_files: vec![PagedFile { file: FILE, source: FILE, blocks }],
             ..DataDirectory::default()
         };
+
         let fake = Arc::new(Fake::default());
         let mounted = mount(options, directory, fake.clone()).await.unwrap();
         Setup { mounted, fake, dir }
     }
 
-    /// Does something with the mounted files, on a thread that may wait for them.
+    /// Runs `work` on the mounted files, on a thread that may block.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> T + Send + 'static,
@@ -123,7 +128,7 @@ fn open(path: &Path) -> File {
     OpenOptions::new().read(true).write(true).open(path).unwrap()
 }
 
-/// Has the kernel write everything back and forget it, so that the next read is ours to answer.
+/// Makes the kernel write back and drop its cached pages, so that the next read reaches the mount.
 fn forget_cached(file: &File) {
     file.sync_all().unwrap();
     fadvise(file, 0, None, Advice::DontNeed).unwrap();
@@ -137,11 +142,13 @@ async fn a_mounted_file_behaves_as_a_plain_one() {
     let compare = |mount: &Path| {
         let file = open(&mount.join(PATH));
         let mut model: Vec<u8> = (0..64).flat_map(|block| remote_page(FILE, block)).collect();
+
         for step in 0..400 {
             let at = rand::random_range(0..70 * BLOCK_SIZE) / if rand::random() { 4096 } else { 1 }
                 * if rand::random() { 4096 } else { 1 };
             let at = at % (80 * BLOCK_SIZE);
             let len = rand::random_range(1..3 * BLOCK_SIZE);
+
             match rand::random_range(0..20) {
                 0 => {
                     model.resize(at, 0);
@@ -171,11 +178,14 @@ async fn a_mounted_file_behaves_as_a_plain_one() {
                     assert!(data == model[at.min(end)..end], "step {step}: {len} bytes at {at}");
                 }
             }
+
             assert_eq!(file.metadata().unwrap().len(), model.len() as u64);
         }
+
         forget_cached(&file);
         assert!(fs::read(mount.join(PATH)).unwrap() == model);
     };
+
     setup.blocking(compare).await;
     assert_eq!(setup.mounted.written_files(), [FILE]);
     setup.mounted.unmount().await.unwrap();
@@ -187,23 +197,28 @@ async fn names_behave_as_postgres_expects() {
     let user_dir = setup.dir.path().join("user");
     fs::create_dir_all(user_dir.join("PG_17_202406281")).unwrap();
     let location = user_dir.clone();
+
     let work = move |mount: &Path| {
         assert_eq!(fs::read(mount.join("PG_VERSION")).unwrap(), b"17\n");
-        // A dropped relation is read on by those who have it open.
+
+        // A dropped relation stays readable for the processes that have it open.
         let file = open(&mount.join(PATH));
         fs::remove_file(mount.join(PATH)).unwrap();
         assert!(!mount.join(PATH).exists());
         let mut page = [0; BLOCK_SIZE];
         file.read_exact_at(&mut page, 3 * BLOCK_SIZE as u64).unwrap();
         assert_eq!(page, remote_page(FILE, 3));
-        // Its name starts anew, with nothing of what was there.
+
+        // A new file of the same name inherits nothing from the old one.
         fs::write(mount.join(PATH), b"new").unwrap();
         assert_eq!(fs::read(mount.join(PATH)).unwrap(), b"new");
+
         // Durable rename over an existing file.
         fs::write(mount.join("base/5/x.tmp"), b"newer").unwrap();
         fs::rename(mount.join("base/5/x.tmp"), mount.join(PATH)).unwrap();
         assert_eq!(fs::read(mount.join(PATH)).unwrap(), b"newer");
         assert_eq!(fs::read_dir(mount.join("base/5")).unwrap().count(), 1);
+
         // Hazard H-P9: tablespaces stay in the mount, other links are refused.
         symlink(&location, mount.join("pg_tblspc/16500")).unwrap();
         let target = fs::read_link(mount.join("pg_tblspc/16500")).unwrap();
@@ -213,14 +228,17 @@ async fn names_behave_as_postgres_expects() {
             symlink("/etc", mount.join("base/5/etc")).unwrap_err().raw_os_error(),
             Some(libc::EPERM)
         );
+
         fs::remove_dir_all(mount.join("base")).unwrap();
     };
     setup.blocking(work).await;
+
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     while fs::read_dir(&user_dir).unwrap().next().is_some() {
         assert!(tokio::time::Instant::now() < deadline, "the user's directory looks taken");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+
     setup.mounted.unmount().await.unwrap();
     assert_eq!(fs::read_dir(setup.dir.path().join("mount")).unwrap().count(), 0);
 }
@@ -236,12 +254,15 @@ async fn a_cold_scan_takes_few_large_requests() {
             assert!(page == remote_page(FILE, block), "{block}");
         }
     };
+
     setup.blocking(scan).await;
+
     let asked = setup.fake.asked.lock().clone();
     let mut blocks = asked.concat();
     blocks.sort_unstable();
     assert_eq!(blocks, (0..4096).collect::<Vec<_>>(), "each page once");
     assert!(asked.len() < 100, "{} requests", asked.len());
+
     setup.mounted.unmount().await.unwrap();
 }
 
@@ -258,11 +279,13 @@ async fn later_segments_have_later_blocks() {
                 file.metadata().unwrap().len(),
                 u64::from(if of < 2 { BLOCKS_PER_SEGMENT } else { 20 }) * BLOCK_SIZE as u64
             );
+
             let mut page = [0; BLOCK_SIZE];
             file.read_exact_at(&mut page, u64::from(block) * BLOCK_SIZE as u64).unwrap();
             assert!(page == remote_page(FILE, of * BLOCKS_PER_SEGMENT + block), "{name}");
         }
     };
+
     setup.blocking(read).await;
     setup.mounted.unmount().await.unwrap();
 }
@@ -279,16 +302,19 @@ async fn an_unreadable_page_fails_its_readers_only() {
     let read = |mount: &Path, block: u64| {
         open(&mount.join(PATH)).read_exact_at(&mut [0; BLOCK_SIZE], block * BLOCK_SIZE as u64)
     };
+
     let errors = setup.blocking(move |mount| {
         [read(mount, 2), read(mount, 0)]
             .map(|result| result.err().and_then(|error| error.raw_os_error()))
     });
     assert_eq!(errors.await, [Some(libc::EIO), None]);
+
     setup.fake.trouble.lock().clear();
     assert!(
         setup.blocking(move |mount| read(mount, 2)).await.is_ok(),
         "trouble that has passed is forgotten"
     );
+
     setup.mounted.unmount().await.unwrap();
 }
 
@@ -300,18 +326,21 @@ async fn a_fenced_compute_loses_its_mount() {
     let read = |mount: &Path, block: u64| {
         open(&mount.join(PATH)).read_exact_at(&mut [0; BLOCK_SIZE], block * BLOCK_SIZE as u64)
     };
+
     assert!(setup.blocking(move |mount| read(mount, 2)).await.is_err());
     assert!(setup.mounted.failed().await.contains("term 9"));
     assert!(setup.blocking(|mount| fs::read(mount.join("PG_VERSION"))).await.is_err());
+
     setup.mounted.unmount().await.unwrap();
 }
 
-/// Hazard H-P4: the kernel swallows the error of a write, and the page would go back to its old
-/// version. Without [`RequiredReply`](health::RequiredReply) this test reads it.
+/// Hazard H-P4: the kernel swallows the error of a write, and the page would revert to its old
+/// version. Without [`RequiredReply`](health::RequiredReply), this test reads that old version.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_write_ends_the_mount() {
     let setup = Setup::new(4).await;
     let cache = setup.dir.path().join("cache");
+
     let held = setup.blocking(|mount| File::open(mount).unwrap()).await;
     let write = move |mount: &Path| {
         let file = open(&mount.join(PATH));
@@ -322,8 +351,10 @@ async fn a_failed_write_ends_the_mount() {
         let _ = fadvise(&file, 0, None, Advice::DontNeed);
         file.read_exact_at(&mut [0; BLOCK_SIZE], 0)
     };
+
     assert!(setup.blocking(write).await.is_err());
     assert!(setup.mounted.failed().await.contains("writing"));
+
     setup.mounted.unmount().await.unwrap();
     assert_eq!(
         fs::read_dir(setup.dir.path().join("mount")).unwrap().count(),
@@ -333,7 +364,7 @@ async fn a_failed_write_ends_the_mount() {
     drop(held);
 }
 
-/// Hazard H-P4: a small disk of its own runs full.
+/// Hazard H-P4: the cache is on a small disk of its own, which fills up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_still_takes_what_was_written() {
     assert!(geteuid().is_root(), "mounting a small disk needs root");
@@ -351,6 +382,7 @@ async fn a_full_disk_still_takes_what_was_written() {
     };
     // 64 of the 96 MiB are the reserve, and the file has 40.
     let setup = Setup::with_cache(5120, small_disk).await;
+
     let work = |mount: &Path| {
         for _ in 0..2 {
             let file = open(&mount.join(PATH));
@@ -360,10 +392,12 @@ async fn a_full_disk_still_takes_what_was_written() {
             );
             forget_cached(&file);
         }
+
         let file = File::create(mount.join("base/5/2")).unwrap();
         for at in 0..40 {
             file.write_all_at(&[at as u8; MIB], (at * MIB) as u64).unwrap();
         }
+
         forget_cached(&file);
         let kept = fs::read(mount.join("base/5/2")).unwrap();
         assert!(
@@ -371,11 +405,14 @@ async fn a_full_disk_still_takes_what_was_written() {
                 .enumerate()
                 .all(|(at, data)| data.iter().all(|byte| *byte == at as u8))
         );
+
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, 50 * MIB as u64)
     };
+
     let refused = setup.blocking(work).await;
     tokio::time::timeout(Duration::from_secs(10), setup.mounted.space_low()).await.unwrap();
     assert_eq!(refused, Err(rustix::io::Errno::NOSPC));
+
     setup.mounted.unmount().await.unwrap();
     rustix::mount::unmount(setup.dir.path().join("cache"), rustix::mount::UnmountFlags::DETACH)
         .unwrap();

@@ -1,8 +1,8 @@
-//! Work that must be done before anybody connects: SQL in single-user mode.
+//! Work that must be done before any client connects: SQL in single-user mode.
 //!
 //! Such a run is a start like any other. It restores origins and prepared transactions, and resets
 //! what its settings switch off. So it has every setting of the user's on which stored state
-//! depends (hazard H-P40), and none of the others, which could stand in its way.
+//! depends (hazard H-P40), and none of the others, which could make it fail.
 
 use tokio::task::spawn_blocking;
 
@@ -19,7 +19,8 @@ const STATISTICS: &str = "pg_stat/pgstat.stat";
 const SAFE_SEARCH_PATH: &str = "SET search_path = pg_catalog, pg_temp;\n";
 
 impl Launch<'_> {
-    /// Does what `repair` found in one database, and returns the indexes that stay unusable.
+    /// Applies the `repairs` that were found for one database, and returns the indexes that stay
+    /// unusable.
     pub async fn repair(&mut self, repairs: &Repairs) -> anyhow::Result<Vec<String>> {
         let mut unusable =
             repair::unusable_indexes(&self.single_user(&repairs.names, &repairs.sql()).await?);
@@ -28,6 +29,7 @@ impl Launch<'_> {
                 &self.single_user(&repairs.names, &repair::reindex(&unusable)).await?,
             );
         }
+
         Ok(unusable)
     }
 
@@ -52,8 +54,8 @@ impl Launch<'_> {
         }
 
         match self.run_single_user(databases, sql).await {
-            // They were not the cause. The trial may have failed only because it had none of the
-            // user's other settings.
+            // The left-out settings were not the cause. The trial may have failed only because it
+            // had none of the user's other settings.
             Err(error) if !error.is::<Locked>() => {
                 (self.settings, self.left_out) = before;
                 self.restore_settings().await?;
@@ -76,8 +78,8 @@ impl Launch<'_> {
             .filter(|setting| parameters::is_for_every_run(&setting.name, self.instance.major));
         let needed: Vec<UserSetting> = needed.cloned().collect();
         let mut line = self.command_line(&needed);
-        // Nobody streams yet. Prepared transactions keep their locks, and nobody can end one while
-        // this runs.
+        // No standby streams yet. Prepared transactions keep their locks, and no session can end
+        // one during this run.
         line.extend(
             ["synchronous_standby_names=", KEEP_ALL_WAL, "lock_timeout=5s"].map(str::to_owned),
         );
@@ -85,9 +87,13 @@ impl Launch<'_> {
         // A library may have statistics of its own kind. A Postgres without that library discards
         // the whole file, so it is put back.
         let has_libraries = self.settings().contains_key(SHARED_LIBRARIES);
-        let (config, owner, data) = (self.config.clone(), self.local.owner(), self.local.data());
-        let (databases, sql) = (databases.to_vec(), format!("{SAFE_SEARCH_PATH}{sql}"));
+        let config = self.config.clone();
+        let owner = self.local.owner();
+        let data = self.local.data();
+        let databases = databases.to_vec();
+        let sql = format!("{SAFE_SEARCH_PATH}{sql}");
         self.write_settings(&needed).await?;
+
         let running = spawn_blocking(move || {
             let path = data.join(STATISTICS);
             let statistics =
@@ -105,8 +111,8 @@ impl Launch<'_> {
         });
         let outcome = running.await?;
 
-        // Also after a failure, which need not prevent the start: what the user wrote would be
-        // lost.
+        // Restore the files after a failure too. The start may still go ahead, and the user's
+        // settings would be lost.
         self.restore_settings().await?;
         outcome
     }

@@ -24,11 +24,11 @@ use crate::{access, parameters};
 
 /// How long a probe must last to show that Postgres does not crash early.
 const OBSERVATION: Duration = EARLY_CRASH.saturating_add(Duration::from_secs(1));
-/// For asking Postgres about the settings of extensions. No commit returns before the start has
-/// ended, so it must not wait for long.
+/// Time allowed for asking Postgres about the settings of extensions. It is short because no commit
+/// returns before the start has ended.
 const SETTINGS_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a probe must achieve, and with that which settings are suspected.
+/// What a probe must achieve, which also determines the suspected settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Goal {
     /// Postgres gets ready, and compute_ctl can log in. Any setting may prevent that.
@@ -82,6 +82,7 @@ impl Launch<'_> {
                 Err(error) => tracing::warn!("cannot check the settings of extensions: {error:#}"),
             }
         }
+
         Ok(launched)
     }
 
@@ -141,6 +142,7 @@ impl Launch<'_> {
             access::OWN_ROLE
         );
         stop(postmaster).await;
+
         self.single_user(&[], access::MAKE_OWN_ROLE).await?;
         self.start_with(postmaster, &self.settings, Audience::Clients, true).await?;
         match self.find_role().await? {
@@ -163,19 +165,19 @@ impl Launch<'_> {
         &mut self,
         postmaster: &mut Option<Postmaster>,
     ) -> anyhow::Result<()> {
-        // It may still hold the memory that a trial needs.
+        // The failed Postgres may still hold the memory that a trial needs.
         stop(postmaster).await;
         let mut culprits = self.try_without_data(|_| true).await?;
 
-        // A library may fail a trial only because it misses its files.
-        for (place, _) in culprits.clone() {
-            if self.settings[place].name != SHARED_LIBRARIES {
+        // A library may fail a trial only because its files are missing there.
+        for (index, _) in culprits.clone() {
+            if self.settings[index].name != SHARED_LIBRARIES {
                 continue;
             }
             let others: Vec<usize> =
-                culprits.iter().map(|(other, _)| *other).filter(|other| *other != place).collect();
+                culprits.iter().map(|(other, _)| *other).filter(|other| *other != index).collect();
             if self.probe(postmaster, &others, Goal::LogIn).await.is_ok() {
-                culprits.retain(|(other, _)| *other != place);
+                culprits.retain(|(other, _)| *other != index);
             }
         }
 
@@ -183,18 +185,18 @@ impl Launch<'_> {
         Ok(())
     }
 
-    /// The places in `self.settings` of those that may keep a probe from its `goal`.
+    /// The indexes in `self.settings` of the settings that may keep a probe from its `goal`.
     fn suspects(&self, goal: Goal) -> Vec<usize> {
         let is_suspect = |UserSetting { name, value, .. }: &UserSetting| match goal {
             Goal::LogIn => !parameters::is_for_every_run(name, self.instance.major),
             Goal::Session => SESSION_LIBRARIES.contains(&name.as_str()) && !value.is_empty(),
             Goal::Last => name == SHARED_LIBRARIES && !value.is_empty(),
         };
-        (0..self.settings.len()).filter(|place| is_suspect(&self.settings[*place])).collect()
+        (0..self.settings.len()).filter(|index| is_suspect(&self.settings[*index])).collect()
     }
 
-    /// Leaves out the settings that keep probes from their `goal`. Fails if probes miss it without
-    /// any suspect too.
+    /// Leaves out the settings that keep probes from their `goal`. Fails if a probe misses the goal
+    /// even with all suspects left out.
     async fn leave_out_by_probes(
         &mut self,
         postmaster: &mut Option<Postmaster>,
@@ -223,18 +225,18 @@ impl Launch<'_> {
         }
     }
 
-    /// Runs Postgres without the settings at the places `absent`, sees whether it reaches `goal`,
-    /// and stops it.
+    /// Runs Postgres without the settings at the indexes `absent`, checks whether it reaches
+    /// `goal`, and stops it.
     async fn probe(
         &self,
         postmaster: &mut Option<Postmaster>,
         absent: &[usize],
         goal: Goal,
     ) -> Outcome {
-        let present = self.settings.iter().enumerate().filter(|(place, _)| !absent.contains(place));
+        let present = self.settings.iter().enumerate().filter(|(index, _)| !absent.contains(index));
         let settings: Vec<UserSetting> = present.map(|(_, setting)| setting.clone()).collect();
         let without: Vec<&UserSetting> =
-            absent.iter().map(|place| &self.settings[*place]).collect();
+            absent.iter().map(|index| &self.settings[*index]).collect();
         tracing::info!(?goal, ?without, "starting postgres without clients, to try its settings");
 
         let outcome = self.reach(postmaster, &settings, goal).await;
@@ -263,6 +265,7 @@ impl Launch<'_> {
         let Some(role) = self.find_role().await? else {
             return if self.config.replica { Ok(()) } else { bail!("compute_ctl cannot log in") };
         };
+
         if goal == Goal::Session
             && let Some(error) = access::library_error(&self.socket(), &role).await
         {

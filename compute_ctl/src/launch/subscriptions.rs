@@ -1,8 +1,8 @@
 //! Makes subscriptions safe before any of their workers can start.
 //!
-//! - A worker tells the publisher what is flushed, and the publisher forgets it. So that must mean
-//!   the quorum, not the local disk (hazard H-P6a). It does only with `synchronous_commit = on`,
-//!   which is no subscription's default.
+//! - A worker tells the publisher what is flushed, and the publisher then forgets it. "Flushed"
+//!   must therefore mean the quorum, not the local disk (hazard H-P6a). That holds only with
+//!   `synchronous_commit = on`, which is not a subscription's default.
 //! - Subscriptions that came with a new branch are *detached*: they are disabled, and forget their
 //!   slots on the publisher. Those slots belong to the branch that this one came from (hazard
 //!   H-P6c).
@@ -75,7 +75,8 @@ impl Launch<'_> {
                 .with_context(|| format!("in database '{database}'"))?;
         }
 
-        let (owner, data) = (self.local.owner(), self.local.data());
+        let owner = self.local.owner();
+        let data = self.local.data();
         if spawn_blocking(move || owner.impersonate(|| has_prepared_subscription(&data))).await?? {
             return Err(Locked.into());
         }
@@ -103,6 +104,7 @@ fn has_prepared_subscription(data: &Path) -> anyhow::Result<bool> {
                 .with_context(|| format!("{} is damaged", path.display()))?,
         );
     }
+
     if prepared.is_empty() {
         return Ok(false);
     }

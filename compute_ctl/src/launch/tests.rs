@@ -57,7 +57,7 @@ fn relaunch<'a>(stock: &'a Stock, auto_conf: &str) -> Launch<'a> {
     launch
 }
 
-/// A cluster that ran with `auto_conf`, did `statements`, and was stopped.
+/// A cluster that ran with `auto_conf`, executed `statements`, and was stopped.
 async fn stock_after(auto_conf: &str, statements: &[&str]) -> Stock {
     let stock = Stock::prepare(PgTimelineId(1)).await;
     let mut postmaster = None;
@@ -80,14 +80,15 @@ fn addresses_as_postgres_wants_them() {
     assert!(split_address("localhost").is_err() && split_address("localhost:99999").is_err());
 }
 
-/// Settings that the user wrote are kept for the next compute from the file: it must not stay as
-/// single-user mode needs it.
+/// The next compute gets the user's settings from this file, so the content that single-user mode
+/// needed must not remain in it.
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_mending_leaves_the_users_settings() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
     let auto_conf = "# mine\nwork_mem = '7MB'\n";
     let mut nowhere = Repairs::default();
     nowhere.names.push("no_such_database".into());
+
     assert!(stock.launch(auto_conf).repair(&nowhere).await.is_err());
     assert_eq!(fs::read_to_string(stock.local.data().join(AUTO_CONF)).unwrap(), auto_conf);
 }
@@ -101,10 +102,12 @@ async fn single_user_mode_changes_nothing_that_settings_keep() {
                      '2'\nshared_preload_libraries = 'auto_explain'\n";
     let stock = stock_after(auto_conf, &["CREATE TABLE t AS SELECT 1 AS i"]).await;
     let statistics = || fs::read(stock.local.data().join("pg_stat/pgstat.stat")).unwrap();
-    let (before, statistics_before) = (control(&stock), statistics());
+    let before = control(&stock);
+    let statistics_before = statistics();
 
     let mut launch = relaunch(&stock, auto_conf);
     launch.secure_subscriptions(Subscriptions::Own).await.unwrap();
+
     let after = control(&stock);
     assert!(after.check_point_lsn > before.check_point_lsn, "single-user mode has run");
     assert_eq!(after.settings, before.settings);
@@ -127,11 +130,13 @@ async fn a_misspelt_setting_does_not_delete_commit_timestamps() {
 
     let mut launch = relaunch(&stock, "track_commit_timestamp = 'onn'\n");
     launch.secure_subscriptions(Subscriptions::Own).await.unwrap();
+
     let mut postmaster = None;
     assert_eq!(
         left_out(&launch.start(&mut postmaster).await.unwrap()),
         ["track_commit_timestamp=onn"]
     );
+
     let mut client = stock.connect("postgres").await;
     assert_eq!(
         value(&mut client, "SELECT pg_xact_commit_timestamp(xmin) IS NOT NULL FROM t").await,
@@ -164,9 +169,11 @@ async fn single_user_mode_runs_no_code_of_a_databases_owner() {
     ];
     let stock = stock_after("", &statements).await;
 
-    let (mut launch, names) = (relaunch(&stock, ""), ["postgres".to_owned()]);
+    let mut launch = relaunch(&stock, "");
+    let names = ["postgres".to_owned()];
     let output = launch.single_user(&names, cron::READ).await.unwrap();
     assert!(output.contains("tables=0"), "{output}");
+
     let output = launch
         .single_user(&names, "SELECT 'calls: ' || count(*) || '.' FROM public.calls\n")
         .await
@@ -214,6 +221,7 @@ async fn held_jobs_are_hidden_from_their_launcher() {
     );
     let mut launch = relaunch(&stock, &auto_conf);
     launch.hold_jobs = true;
+
     let mut postmaster = None;
     assert_eq!(launch.start(&mut postmaster).await.unwrap().left_out, []);
 
@@ -247,9 +255,11 @@ async fn every_run_has_room_for_origins_and_prepared_transactions() {
 
     let mut launch = relaunch(&stock, "max_connections = '20'\n");
     let has = launch.requirements;
+
     assert_eq!((has.origins, has.prepared_transactions, has.prepared_predicate_locks), (12, 1, 2));
     assert!((30_000..30_010).contains(&has.prepared_locks), "{has:?}");
     launch.secure_subscriptions(Subscriptions::Inherited).await.unwrap();
+
     let mut postmaster = None;
     assert_eq!(launch.start(&mut postmaster).await.unwrap().left_out, []);
 
@@ -274,6 +284,7 @@ async fn held_subscriptions_cannot_be_dropped_but_their_lock_can_be_ended() {
     launch.hold_subscriptions = true;
     let mut postmaster = None;
     launch.start(&mut postmaster).await.unwrap();
+
     let mut client = stock.connect("postgres").await;
     assert_eq!(value(&mut client, "SHOW max_logical_replication_workers").await, "0");
     value(&mut client, "ROLLBACK PREPARED 'lock'").await;
@@ -284,7 +295,7 @@ async fn held_subscriptions_cannot_be_dropped_but_their_lock_can_be_ended() {
     );
 }
 
-/// H-P41: nobody sees its row yet, and the transaction holds no lock on it.
+/// H-P41: the subscription's row is not visible yet, and the transaction holds no lock on it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_subscription_that_a_prepared_transaction_created_does_not_count_as_detached() {
     let auto_conf = "max_prepared_transactions = '2'\n";
@@ -377,7 +388,8 @@ async fn a_job_that_a_prepared_transaction_scheduled_does_not_count_as_moved() {
     ];
     let stock = stock_after(auto_conf, &statements).await;
 
-    let (mut launch, names) = (relaunch(&stock, auto_conf), ["postgres".to_owned()]);
+    let mut launch = relaunch(&stock, auto_conf);
+    let names = ["postgres".to_owned()];
     let start = cron::Start { timeline: stock.config.timeline_id, port: 5001, has_ancestors: true };
     let plan =
         cron::Plan::new(&launch.single_user(&names, cron::READ).await.unwrap(), start).unwrap();
@@ -446,11 +458,13 @@ async fn a_passing_failure_costs_no_setting() {
         drop(taken);
         std::future::pending::<()>().await;
     };
+
     let mut postmaster = None;
     let launched = tokio::select! {
         launched = launch.start(&mut postmaster) => launched.unwrap(),
         () = freeing => unreachable!(),
     };
+
     assert_eq!(launched.left_out, []);
 }
 
@@ -494,7 +508,7 @@ async fn after_early_crashes_only_the_library_that_crashes_is_left_out() {
     assert_eq!(crashing, ["shared_preload_libraries=pg_prewarm"]);
 }
 
-/// All that stock Postgres lets a cluster's owner do, and that once kept it from starting again.
+/// Applies changes that stock Postgres allows a cluster's owner and that could prevent a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_depends_on_nothing_that_an_owner_may_change() {
     let statements = [
@@ -530,6 +544,7 @@ async fn a_start_depends_on_nothing_that_an_owner_may_change() {
         ]
     );
     assert_eq!(fs::read_to_string(&file).unwrap(), auto_conf, "the user's text stays");
+
     let mut client = access::connect(&launch.socket(), access::OWN_ROLE).await.unwrap();
     assert_eq!(value(&mut client, "SHOW work_mem").await, "7MB");
     drop(client);
@@ -550,6 +565,7 @@ async fn postgres_logs_on_after_its_log_directory_was_deleted() {
     std::os::unix::fs::symlink(&logs, stock.local.data().join("log")).unwrap();
     let mut postmaster = None;
     relaunch(&stock, "logging_collector = 'on'\n").start(&mut postmaster).await.unwrap();
+
     let has_file = async || {
         while !fs::read_dir(&logs).is_ok_and(|mut files| files.next().is_some()) {
             tokio::time::sleep(READY_POLL).await;
@@ -559,7 +575,11 @@ async fn postgres_logs_on_after_its_log_directory_was_deleted() {
     fs::remove_dir_all(&logs).unwrap();
     let problems = wire::problems::Problems::default();
     tokio::select! {
-        error = stock.local.watch(postmaster.as_ref().unwrap(), crate::testing::SOCKET_PORT, &problems) => panic!("{error}"),
+        error = stock.local.watch(
+            postmaster.as_ref().unwrap(),
+            crate::testing::SOCKET_PORT,
+            &problems,
+        ) => panic!("{error}"),
         found = timeout(Duration::from_secs(60), has_file()) => found.unwrap(),
     }
 }

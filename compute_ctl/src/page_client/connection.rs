@@ -1,11 +1,11 @@
-//! One connection to the pageserver, which carries many questions at once and is made again
-//! whenever it breaks.
+//! One connection to the pageserver. It carries many questions at once and reconnects whenever it
+//! breaks.
 //!
-//! Questions about single pages of one file that wait to be sent go out as one request. A question
-//! that was under way when the connection broke gets no answer: its sender asks again.
+//! Queued questions about pages of the same file go out as one request. A question that was in
+//! flight when the connection broke gets no answer, and its sender asks again.
 //!
-//! The connection is also the compute's lease on history, and keeps its timeline awake: it says
-//! where the compute reads, asked or not.
+//! The connection is also the compute's lease on history, and keeps its timeline awake. It reports
+//! the LSN at which the compute reads even while there are no questions.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,27 +27,27 @@ use wire::problems::Problems;
 
 /// A connection on which a question has waited this long is taken for dead.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// Pause before a broken connection is made again; it doubles up to [`DELAY_MAX`].
+/// Delay before reconnecting. It doubles up to [`DELAY_MAX`].
 const DELAY_MIN: Duration = Duration::from_millis(5);
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// Questions that may wait to be sent on one connection: as many as FUSE's `max_background`. More
 /// wait at their senders.
 const QUEUE_MAX: usize = 256;
-/// Between two looks whether the lease can move.
+/// How often to check whether the lease can advance.
 const LEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Problem: there is no connection to the pageserver.
 const AWAY: &str = "pageserver-away";
 
-/// The pageserver, as all connections to it know it.
+/// The pageserver, and the state that all connections to it share.
 pub struct Destination {
     address: Address,
-    /// Read anew for each connection, so that a token can be replaced while a compute runs.
+    /// Read again for each connection, so that a token can be replaced while a compute runs.
     token_file: PathBuf,
     timeline_id: TimelineId,
     term: watch::Receiver<Term>,
     commit_lsn: watch::Receiver<Lsn>,
-    /// The oldest WAL that slots need which the pageserver does not know of.
+    /// The oldest WAL needed by slots that the pageserver does not know of.
     pub slots_lsn: watch::Sender<Option<Lsn>>,
     last_error: Mutex<String>,
     /// Since when there is no connection.
@@ -72,7 +72,7 @@ pub enum Question {
         /// As of exactly this LSN.
         at: Lsn,
     },
-    /// To keep the files of replication slots.
+    /// Store these files of replication slots.
     KeepSlots(Bytes),
 }
 
@@ -84,7 +84,7 @@ pub enum Answer {
     Snapshot(Box<Snapshot>),
     /// The slots are kept.
     Kept,
-    /// The pageserver does not do it.
+    /// The pageserver refused the request.
     Refused {
         /// What follows from that.
         reason: Reason,
@@ -102,10 +102,10 @@ struct Call {
     answer: oneshot::Sender<Answer>,
 }
 
-/// Who waits for the answer to a request, and how many of its pages each gets; zero for what is no
-/// page.
+/// The callers that wait for one request, each with the number of pages that it gets. The number is
+/// zero if the request is not for pages.
 type Waiting = Vec<(usize, oneshot::Sender<Answer>)>;
-/// A request to be sent, and who waits for the answer.
+/// A request to be sent, and the callers that wait for it.
 type Group = (Question, Waiting);
 
 /// One request that is under way.
@@ -117,7 +117,7 @@ struct Sent {
 /// The requests that are under way on one connection, by id.
 type Pending = Mutex<BTreeMap<u64, Sent>>;
 
-/// See the module's text. It ends when this is dropped.
+/// A handle to the task that runs one connection. The task ends when the handle is dropped.
 pub struct Connection(mpsc::Sender<Call>);
 
 impl Connection {
@@ -154,8 +154,8 @@ impl fmt::Display for Question {
 }
 
 impl Destination {
-    /// The pageserver at `address`, which nobody has tried yet. `term` and `commit_lsn` are this
-    /// compute's own at any time.
+    /// Describes the pageserver at `address`, without connecting. `term` and `commit_lsn` follow
+    /// this compute's current values.
     pub fn new(
         address: Address,
         token_file: PathBuf,
@@ -213,7 +213,7 @@ impl Destination {
     }
 }
 
-/// Keeps the connection open for as long as anybody may ask.
+/// Keeps the connection open until its handle is dropped.
 async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
     let mut backoff = Backoff::new(DELAY_MIN, DELAY_MAX);
     while !calls.is_closed() {
@@ -223,8 +223,8 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
                 *pageserver.lost_at() = None;
                 pageserver.problems.clear(AWAY, "");
                 let pending = Pending::default();
-                // Whoever still waits in `pending` when this ends learns it by the loss of the
-                // channel, and asks again.
+                // When this ends, the callers still in `pending` see their channels close and ask
+                // again.
                 tokio::select! {
                     ended = send_calls(&pageserver, writer, &mut calls, &pending) => ended,
                     ended = receive_answers(reader, &pending) => ended,
@@ -233,8 +233,13 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
             Ok(Err(error)) => Err(error),
             Err(_) => Err(WireError::Protocol(format!("{} does not answer", pageserver.address))),
         };
+
         let Err(error) = ended else { return };
-        tracing::warn!(pageserver = %pageserver.address, %error, "page stream lost, connecting again");
+        tracing::warn!(
+            pageserver = %pageserver.address,
+            %error,
+            "page stream lost, connecting again"
+        );
         pageserver.set_last_error(error.to_string());
         if pageserver.lost_at().get_or_insert_with(Instant::now).elapsed() > DELAY_MAX {
             let message = format!(
@@ -244,22 +249,25 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
             );
             pageserver.problems.set(AWAY, "", message);
         }
+
         sleep(backoff.next_delay()).await;
     }
 }
 
-/// Sends questions; everything that waits goes out together. Ends without an error when nobody can
-/// ask any more.
+/// Sends questions, all queued ones together. Returns `Ok` when the connection's handle is dropped.
 async fn send_calls(
     pageserver: &Destination,
     mut writer: CopyWriter,
     calls: &mut mpsc::Receiver<Call>,
     pending: &Pending,
 ) -> Result<(), WireError> {
-    let (mut id, mut new_calls, mut body) = (0, Vec::new(), BytesMut::new());
-    let mut looks = interval(LEASE_INTERVAL);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut id = 0;
+    let mut new_calls = Vec::new();
+    let mut body = BytesMut::new();
+    let mut lease_ticks = interval(LEASE_INTERVAL);
+    lease_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut lease = None;
+
     loop {
         let groups = tokio::select! {
             count = calls.recv_many(&mut new_calls, QUEUE_MAX) => {
@@ -268,14 +276,16 @@ async fn send_calls(
                 }
                 merge(new_calls.drain(..).filter(|call| !call.answer.is_closed()))
             }
-            _ = looks.tick() => {
-                let (read_lsn, slots_lsn) = (*pageserver.commit_lsn.borrow(), *pageserver.slots_lsn.borrow());
+            _ = lease_ticks.tick() => {
+                let read_lsn = *pageserver.commit_lsn.borrow();
+                let slots_lsn = *pageserver.slots_lsn.borrow();
                 if lease.replace((read_lsn, slots_lsn)) == Some((read_lsn, slots_lsn)) {
                     continue;
                 }
                 vec![(lease_question(slots_lsn.unwrap_or_default().min(read_lsn)), Waiting::new())]
             }
         };
+
         for (question, waiting) in groups {
             id += 1;
             // Read before the request is encoded: while the commit LSN is borrowed, the proposer
@@ -286,6 +296,7 @@ async fn send_calls(
             writer.copy_data(&body);
             pending.lock().insert(id, Sent { at: Instant::now(), waiting });
         }
+
         writer.flush().await?;
     }
 }
@@ -316,6 +327,7 @@ fn request(id: u64, question: Question, term: Term, commit_lsn: Lsn) -> Request 
 /// Puts questions about the same file together, as far as one request can hold them.
 fn merge(calls: impl Iterator<Item = Call>) -> Vec<Group> {
     let (mut merged, mut separate): (Vec<Group>, Vec<Group>) = Default::default();
+
     for Call { question, is_separate, answer } in calls {
         let Question::Pages { file, blocks, not_modified_since } = &question else {
             separate.push((question, vec![(0, answer)]));
@@ -326,6 +338,7 @@ fn merge(calls: impl Iterator<Item = Call>) -> Vec<Group> {
             separate.push((question, vec![waiting]));
             continue;
         }
+
         let group = merged.iter_mut().find_map(|(other, others)| match other {
             Question::Pages { file: other_file, blocks: all, not_modified_since: since }
                 if other_file == file
@@ -344,6 +357,7 @@ fn merge(calls: impl Iterator<Item = Call>) -> Vec<Group> {
             None => merged.push((question, vec![waiting])),
         }
     }
+
     merged.append(&mut separate);
     merged
 }
@@ -362,6 +376,7 @@ async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<()
                 continue;
             }
         };
+
         let response =
             Response::decode(message).map_err(|error| WireError::Protocol(error.to_string()))?;
         let sent = pending.lock().remove(&response.id);
@@ -372,7 +387,7 @@ async fn receive_answers(mut reader: CopyReader, pending: &Pending) -> Result<()
     }
 }
 
-/// Hands an answer to those who wait for it. Some may have given up since.
+/// Hands an answer to the callers that wait for it. Some may have given up since.
 fn deliver(mut waiting: Waiting, body: ResponseBody) -> Result<(), WireError> {
     let count: usize = waiting.iter().map(|(count, _)| count).sum();
     match body {

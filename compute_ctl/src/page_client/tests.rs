@@ -31,6 +31,7 @@ async fn fake(behaviour: Arc<Behaviour>) -> Fake {
         issuer.issue("ep", Scope::Compute, TenantId([1; 16]), Some(TIMELINE), 60),
     )
     .unwrap();
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Address::Tcp(listener.local_addr().unwrap().to_string());
     let verifier = issuer.verifier(TenantId([1; 16]));
@@ -40,6 +41,7 @@ async fn fake(behaviour: Arc<Behaviour>) -> Fake {
             tokio::spawn(answer(stream, verifier.clone(), behaviour.clone()));
         }
     });
+
     let (commit_lsn, receiver) = watch::channel(Lsn(0x2000));
     let term = watch::channel(Term(3)).1;
     let client = PageClient::start(Destination::new(
@@ -62,11 +64,13 @@ async fn answer(stream: tokio::net::TcpStream, verifier: Verifier, behaviour: Ar
     let (mut reader, mut writer) = server.copy_both().await.unwrap();
     while let Ok(Some(ClientMessage::CopyData(body))) = reader.next().await {
         let request = Request::decode(body).unwrap();
+
         let is_lease =
             matches!(&request.body, RequestBody::GetPages { blocks, .. } if blocks.is_empty());
         let Some(body) = (if is_lease { pages(&request) } else { behaviour(&request) }) else {
             return;
         };
+
         let mut out = BytesMut::new();
         Response { id: request.id, body }.encode(&mut out);
         writer.copy_data(&out);
@@ -97,6 +101,7 @@ async fn many_questions_at_once_get_their_own_answers() {
                 .map(|pages| (pages[0], pages[BLOCK_SIZE], pages.len()))
         }
     });
+
     for (block, answer) in futures::future::join_all(asked).await.into_iter().enumerate() {
         assert_eq!(answer, Ok((block as u8, (block + 1) as u8, 2 * BLOCK_SIZE)));
     }
@@ -114,6 +119,7 @@ async fn lost_connections_and_busy_servers_are_asked_again() {
             _ => pages(request),
         }))
         .await;
+
     assert_eq!(fake.client.get_pages(FILE, &[7], BASE).await.map(|pages| pages[0]), Ok(7));
 }
 
@@ -128,9 +134,11 @@ async fn the_interval_ends_at_the_own_commit_lsn() {
         pages(request)
     }))
     .await;
+
     fake.client.get_pages(FILE, &[1], BASE).await.unwrap();
     fake.commit_lsn.send_replace(Lsn(0x3000));
     fake.client.get_pages(FILE, &[1], BASE).await.unwrap();
+
     assert_eq!(*seen.lock(), [(Term(3), BASE, Lsn(0x2000)), (Term(3), BASE, Lsn(0x3000))]);
 }
 
@@ -152,6 +160,7 @@ async fn one_bad_block_fails_only_those_who_asked_for_it() {
         _ => pages(request),
     }))
     .await;
+
     let asked = (0..40u32).map(|block| {
         let client = fake.client.clone();
         async move { client.get_pages(FILE, &[block], BASE).await }
@@ -161,11 +170,13 @@ async fn one_bad_block_fails_only_those_who_asked_for_it() {
     }
 }
 
-/// The clock jumps whenever everybody waits.
+/// The paused clock jumps ahead whenever all tasks wait.
 #[tokio::test(start_paused = true)]
 async fn without_a_pageserver_reads_fail_soon_and_transactions_wait() {
-    let (term, commit_lsn) = (watch::channel(Term(3)).1, watch::channel(Lsn(0x2000)).1);
-    let (nowhere, problems) = (Address::Unix("/nonexistent".into()), Problems::default());
+    let term = watch::channel(Term(3)).1;
+    let commit_lsn = watch::channel(Lsn(0x2000)).1;
+    let nowhere = Address::Unix("/nonexistent".into());
+    let problems = Problems::default();
     let client = PageClient::start(Destination::new(
         nowhere,
         "/nonexistent".into(),
@@ -174,17 +185,20 @@ async fn without_a_pageserver_reads_fail_soon_and_transactions_wait() {
         commit_lsn,
         problems.clone(),
     ));
+
     let fails_after = async || {
-        let begun = Instant::now();
+        let started = Instant::now();
         assert!(matches!(
             client.get_pages(FILE, &[1], BASE).await,
             Err(PageClientError::Unreachable { .. })
         ));
-        begun.elapsed()
+        started.elapsed()
     };
+
     assert!(fails_after().await >= DEADLINE, "it may be restarting");
     assert!(fails_after().await < 2 * DEADLINE_AWAY);
     assert_eq!(problems.list()[0].code, "pageserver-away");
+
     let states = FileTag::slru(SlruKind::ALL[0], 0);
     assert!(
         timeout(Duration::from_secs(3600), client.get_pages(states, &[1], BASE)).await.is_err()

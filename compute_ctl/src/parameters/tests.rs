@@ -13,7 +13,7 @@ const HARMLESS_CATEGORIES: [&str; 4] = [
     "Connections and Authentication / SSL",
 ];
 
-/// The settings of other categories that were judged to be the user's alone.
+/// The settings of other categories that were classified as left to the user.
 fn users_alone() -> BTreeSet<&'static str> {
     let lines = include_str!("users_alone.txt").lines().filter(|line| !line.starts_with('#'));
     lines.flat_map(str::split_whitespace).collect()
@@ -25,6 +25,7 @@ async fn every_setting_of_this_postgres_is_classified() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
     let mut postmaster = None;
     stock.launch("").start(&mut postmaster).await.unwrap();
+
     let sql = "SELECT lower(name), category, context, coalesce(boot_val, '') FROM pg_settings";
     let rows = stock.connect("postgres").await.query(sql).await.unwrap();
     let rows: Vec<[String; 4]> = rows
@@ -48,6 +49,7 @@ async fn every_setting_of_this_postgres_is_classified() {
             None => unclassified.push(name),
         }
     }
+
     assert!(
         unclassified.is_empty(),
         "add each of these to PARAMETERS or to users_alone.txt: {unclassified:?}"

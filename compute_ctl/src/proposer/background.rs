@@ -2,8 +2,8 @@
 //! WAL, asking what is committed elsewhere.
 //!
 //! Each piece of work is a task of its own. It ends with a [`Report`] to the loop, which alone
-//! decides what follows; a report that comes after the proposer has ended is lost, and nobody needs
-//! it.
+//! decides what follows. A report that comes after the proposer has ended is dropped, which is
+//! harmless.
 
 use std::time::Duration;
 
@@ -21,22 +21,21 @@ use super::postgres::{Source, StreamRequest};
 use super::spill::Piece;
 use super::witnesses::Witnesses;
 
-/// Pauses between attempts to connect to one safekeeper: the first, and the longest that doubling
-/// it gives.
+/// Backoff between attempts to connect to one safekeeper. The delay doubles up to the maximum.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// What came of a piece of slow work.
+/// The result of a piece of slow work.
 pub enum Report {
-    /// A safekeeper can be talked to.
+    /// A connection to a safekeeper is ready.
     Connected(Link),
-    /// An attempt to connect to a safekeeper failed, for this reason. There will be others.
+    /// An attempt to connect to a safekeeper failed, for this reason. It will be retried.
     Unreachable(NodeId, String),
     /// A safekeeper is no longer on the list, and is not connected to any more.
     Unlisted(NodeId),
     /// The list of safekeepers was read.
     ListRead,
-    /// WAL was fetched from a donor, or nobody had it.
+    /// WAL was fetched from a donor, or no donor had it.
     Fetched {
         /// The safekeeper that lacks it.
         node_id: NodeId,
@@ -85,6 +84,7 @@ impl Background {
             timeline_id: config.timeline_id,
             token_file: config.token_file.clone(),
         };
+
         (
             Background { safekeepers: config.safekeepers.clone(), credentials, witnesses, reports },
             receiver,
@@ -98,7 +98,7 @@ impl Background {
         });
     }
 
-    /// Reads the list of safekeepers anew, on a thread that may wait for a slow disk.
+    /// Reads the list of safekeepers again, on a thread that may wait for a slow disk.
     pub fn read_list(&self) {
         let safekeepers = self.safekeepers.clone();
         self.spawn(async move {
@@ -114,6 +114,7 @@ impl Background {
         let Background { safekeepers, credentials, reports, .. } = self.clone();
         self.spawn(async move {
             sleep(delay).await;
+
             let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
             loop {
                 let Some(node) =
@@ -128,15 +129,16 @@ impl Background {
                     }
                     Err(error) => error.to_string(),
                 };
+
                 let _ = reports.send(Report::Unreachable(node_id, reason));
                 sleep(backoff.next_delay()).await;
             }
         });
     }
 
-    /// Gets WAL from `from` on for the safekeeper `node_id`. `donors` have it, each up to a
-    /// position of its own, and are asked in this order. If none gives it, the report comes after a
-    /// pause of `failure_delay`.
+    /// Fetches WAL from `from` on for the safekeeper `node_id`. Each of the `donors` has it up to
+    /// its own position, and they are asked in order. If all of them fail, the report is delayed by
+    /// `failure_delay`.
     pub fn fetch(
         &self,
         node_id: NodeId,
@@ -156,6 +158,7 @@ impl Background {
                     break;
                 }
             }
+
             if wal.is_err() {
                 sleep(failure_delay).await;
             }
@@ -165,9 +168,11 @@ impl Background {
 
     /// Waits for `delay`, then connects to Postgres, once, to stream its WAL from `from` on.
     pub fn connect_postgres(&self, request: &StreamRequest, from: Lsn, delay: Duration) {
-        let (address, user, standby_name) =
-            (request.address.clone(), request.user.clone(), request.standby_name.clone());
+        let address = request.address.clone();
+        let user = request.user.clone();
+        let standby_name = request.standby_name.clone();
         let options = request.options.clone();
+
         self.spawn(async move {
             sleep(delay).await;
             Report::PostgresConnected(

@@ -26,36 +26,36 @@ use super::standby::{FromPostgres, Standby};
 use super::{Config, ProposerError};
 use crate::standstill::StandstillDetector;
 
-/// How long safekeepers may not know of a commit when no WAL follows that could carry the news to
-/// them.
+/// Longest that safekeepers go without hearing of a commit, when no WAL follows to carry the news.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(5);
-/// Longest that WAL is held back from a safekeeper, and so what a commit loses when one of the
-/// faster ones suddenly stands still.
+/// Longest that WAL is held back from a safekeeper. This is also the extra latency of a commit when
+/// one of the faster safekeepers suddenly stalls.
 const HOLD_BACK: Duration = Duration::from_millis(4);
 /// Most messages from Postgres that are taken at once, of 128 KiB each at most.
 const MESSAGES_AT_ONCE: usize = 8;
-/// How often an idle leader shows that it lives, and notices that a safekeeper does not.
+/// How often an idle leader shows that it is alive, and checks for silent safekeepers.
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// Time between two heartbeats after which this process, or the whole machine, must have stood
-/// still.
+/// A gap this long between two heartbeats means that this process, or the whole machine, was
+/// suspended.
 const STANDSTILL: Duration = Duration::from_secs(5);
-/// Pause before a connection that broke is made again.
+/// Delay before reconnecting after a connection broke.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// The same after a safekeeper has refused to take part.
 const REFUSED_DELAY: Duration = Duration::from_secs(1);
-/// Pause after WAL for a lagging safekeeper could not be fetched. The next attempt begins with a
+/// Delay after WAL for a lagging safekeeper could not be fetched. The next attempt begins with a
 /// new connection, which may cost an election.
 const FETCH_FAILURE_DELAY: Duration = Duration::from_millis(200);
 /// The same if a majority has that WAL, so that no commit waits for it.
 const FETCH_FAILURE_DELAY_COMMITTED: Duration = Duration::from_millis(2000);
 
-/// Longest pause after the first campaign, which doubles with each that is lost.
+/// Upper bound of the delay after the first campaign. It doubles with each lost campaign.
 const CAMPAIGN_DELAY: Duration = Duration::from_millis(1500);
 const CAMPAIGN_DELAY_MAX: Duration = Duration::from_secs(15);
 
-/// After so many campaigns that nobody else won, votes must be missing that cannot be had.
+/// After this many campaigns without any winner, the election must be lacking votes that cannot be
+/// obtained.
 const CAMPAIGNS_MAX: u32 = 2;
-/// What people are told then (`consensus::Standing`).
+/// The reason that is reported then (`consensus::Standing`).
 const UNDECIDED: &str = "some safekeepers may have forgotten commits: all of them must vote, \
                          unless the pageserver and the object store can tell";
 
@@ -92,7 +92,7 @@ pub struct Outlets {
 }
 
 impl Outlets {
-    /// Nothing has happened yet. The receiver is the other end of `ready`.
+    /// Creates the outlets in their initial state. The receiver is the other end of `ready`.
     pub fn new() -> (Outlets, oneshot::Receiver<Lsn>) {
         let (ready, won) = oneshot::channel();
         let outlets = Outlets {
@@ -109,7 +109,7 @@ impl Outlets {
 
 /// One thing that happened.
 enum Happened {
-    /// `None` once nobody can ask for anything any more.
+    /// `None` once all handles have been dropped.
     Command(Option<Command>),
     FromSafekeeper(Member, Result<FromSafekeeper, String>),
     FromPostgres(FromPostgres),
@@ -119,7 +119,7 @@ enum Happened {
     HeartbeatDue,
 }
 
-/// See the module's text.
+/// The proposer's event loop, which connects the state machine to Postgres and the safekeepers.
 pub struct Driver {
     core: Proposer,
     commands: mpsc::Receiver<Command>,
@@ -128,7 +128,7 @@ pub struct Driver {
     safekeepers: Safekeepers,
     standby: Standby,
     outlets: Outlets,
-    /// The configuration's outlet for the same as `outlets.waiting`.
+    /// The configuration's channel, which gets the same values as `outlets.waiting`.
     waiting: Option<watch::Sender<Option<String>>>,
     problems: Problems,
     /// When safekeepers must hear of the newest commit, if they have not.
@@ -146,7 +146,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// A proposer that has not begun.
+    /// Creates a proposer. It does nothing until it is run.
     pub fn new(config: Config, commands: mpsc::Receiver<Command>, outlets: Outlets) -> Driver {
         let (background, reports) = Background::new(&config);
         Driver {
@@ -175,6 +175,7 @@ impl Driver {
         loop {
             self.safekeepers.send_now();
             self.standby.send_now();
+
             let outcome = match self.wait().await {
                 Happened::Command(None) => return,
                 Happened::Command(Some(command)) => self.on_command(command),
@@ -192,20 +193,21 @@ impl Driver {
                 }
                 Happened::HeartbeatDue => self.on_heartbeat(),
             };
+
             if let Err(error) = outcome {
                 return self.fail(error);
             }
         }
     }
 
-    /// Ends the proposer, and tells whoever waits for it why.
+    /// Ends the proposer, and passes `error` to all its waiters.
     pub fn fail(mut self, error: ProposerError) {
         tracing::error!("the proposer ends: {error}");
         self.outlets.failure.send_replace(Some(error.clone()));
         self.standby.fail(&error);
     }
 
-    /// What a commit waits for comes first.
+    /// Waits for the next event. Events on the commit path have priority.
     async fn wait(&mut self) -> Happened {
         let (mut due_at, mut due) = (self.heartbeat_at, Happened::HeartbeatDue);
         for (at, earlier) in
@@ -215,9 +217,12 @@ impl Driver {
                 (due_at, due) = (at, earlier);
             }
         }
+
         tokio::select! {
             biased;
-            (member, message) = self.safekeepers.next() => Happened::FromSafekeeper(member, message),
+            (member, message) = self.safekeepers.next() => {
+                Happened::FromSafekeeper(member, message)
+            }
             event = self.standby.next() => Happened::FromPostgres(event),
             Some(report) = self.reports.recv() => Happened::Report(report),
             command = self.commands.recv() => Happened::Command(command),
@@ -230,11 +235,12 @@ impl Driver {
         let mut effects = VecDeque::from(self.core.step(event));
         if self.core.phase() == Phase::Leader && *self.outlets.term.borrow() != self.core.term() {
             tracing::info!(term = %self.core.term(), end_lsn = %self.core.end_lsn(), "elected");
-            // Before anybody else can hear of it.
+            // Publish the term before the effects tell other processes of it.
             self.outlets.term.send_replace(self.core.term());
             self.campaigns = 0;
             self.report_quorum();
         }
+
         while let Some(effect) = effects.pop_front() {
             match effect {
                 Effect::Send { to, request } => {
@@ -290,7 +296,9 @@ impl Driver {
     /// Takes `first` and what has arrived behind it, which then goes to the safekeepers in one
     /// piece.
     fn on_postgres(&mut self, first: FromPostgres) -> Result<(), ProposerError> {
-        let (mut next, mut new_end) = (Some(first), None);
+        let mut next = Some(first);
+        let mut new_end = None;
+
         for taken in 1..=MESSAGES_AT_ONCE {
             match next.take() {
                 Some(FromPostgres::Message(message)) => {
@@ -303,11 +311,12 @@ impl Driver {
                 next = self.standby.next().now_or_never();
             }
         }
+
         self.on_extended(new_end)
     }
 
-    /// The log ends at `new_end` now, if anywhere new: the state machine will have the WAL sent to
-    /// the safekeepers.
+    /// Tells the state machine that the log now ends at `new_end`, if it has grown. The state
+    /// machine then has the WAL sent to the safekeepers.
     fn on_extended(&mut self, new_end: Option<Lsn>) -> Result<(), ProposerError> {
         new_end.map_or(Ok(()), |new_end| self.step(Event::Extended(new_end)))
     }
@@ -316,8 +325,10 @@ impl Driver {
         if let Some(ready) = self.outlets.ready.take() {
             let _ = ready.send(lsn);
         }
+
         self.outlets.commit_lsn.send_replace(lsn);
         self.standby.on_committed(lsn);
+
         let now = Instant::now();
         // Earlier commits have gone out with the WAL since.
         self.announce_at = self.core.has_unannounced_commit().then(|| now + ANNOUNCE_DELAY);
@@ -334,9 +345,10 @@ impl Driver {
             Ok(FromSafekeeper::Reply(reply)) => {
                 let is_greeting = matches!(reply, Reply::Greeting { .. });
                 if is_greeting {
-                    // It may name members that are new on the list.
+                    // A greeting may name members that are new on the list.
                     self.safekeepers.read_list();
                 }
+
                 self.step(Event::Received { from, reply })?;
                 if is_greeting && self.core.phase() == Phase::Waiting {
                     self.campaign()?;
@@ -376,7 +388,7 @@ impl Driver {
                 self.safekeepers.on_fetched(node_id, from, wal);
                 return self.step(Event::Fetched { node_id, from, to });
             }
-            // The election since then has begun a new attempt.
+            // A later election has already started a new attempt.
             Report::Fetched { term, wal: Err(_), .. } if term != self.core.term() => {}
             // A new connection begins with a new attempt, perhaps at another donor.
             Report::Fetched { node_id, wal: Err(error), .. } => {
@@ -393,17 +405,18 @@ impl Driver {
         Ok(())
     }
 
-    /// Gives a safekeeper up until a new connection is made.
+    /// Drops the connection to a safekeeper, and schedules a new one.
     fn lose(&mut self, node_id: NodeId, reason: String) -> Result<(), ProposerError> {
         tracing::warn!("connection to safekeeper {node_id} lost: {reason}");
         self.safekeepers.reconnect(node_id, reason, RECONNECT_DELAY);
         self.standby.on_replicas(node_id, vec![]);
+
         self.step(Event::Disconnected(node_id))?;
         self.report_quorum();
         Ok(())
     }
 
-    /// A safekeeper refuses to take part, for a reason that people should know.
+    /// A safekeeper refuses to take part, for a reason that operators should see.
     fn on_refused(&mut self, node_id: NodeId, refusal: &Refusal) {
         tracing::error!("safekeeper {node_id} refuses: {refusal}");
         self.safekeepers.on_refused(node_id, refusal.to_string(), REFUSED_DELAY);
@@ -429,22 +442,26 @@ impl Driver {
         let now = Instant::now();
         self.heartbeat_at = now + HEARTBEAT;
         self.safekeepers.read_list();
+
         let is_awakened = self.standstill.has_stood_still();
         if is_awakened {
             tracing::info!("this process stood still for a while");
             self.safekeepers.on_awakened(now);
         }
+
         for node_id in self.safekeepers.silent(now) {
             self.lose(node_id, format!("silent for {} s", SILENCE_MAX.as_secs()))?;
         }
+
         if matches!(self.core.phase(), Phase::Waiting | Phase::Candidate) {
             return self.campaign_if_due(now);
         }
+
         let no_quorum = self.outlets.waiting.borrow().clone();
         self.standby.on_heartbeat(now, no_quorum);
         self.step(Event::Announce)?;
         if is_awakened {
-            // The answers to this announcement must come as soon.
+            // The shorter timeout applies to the answers to this announcement too.
             self.safekeepers.on_awakened(now);
         }
         Ok(())
@@ -455,6 +472,7 @@ impl Driver {
             self.campaign()?;
             self.report_quorum();
         }
+
         // While others are still being asked what is committed, the time of the next campaign may
         // have passed. Then the usual heartbeat is soon enough.
         if self.campaign_at > now {
@@ -463,25 +481,27 @@ impl Driver {
         Ok(())
     }
 
-    /// Asks for votes, and again after a pause if that does not decide anything. The pause is
-    /// random, so that two candidates do not keep each other from winning, and grows, since each
-    /// attempt is a write on every safekeeper.
+    /// Asks for votes, and schedules another attempt in case this one decides nothing. The delay is
+    /// random, so that two candidates do not keep each other from winning. It also grows, since
+    /// each attempt is a write on every safekeeper.
     fn campaign(&mut self) -> Result<(), ProposerError> {
-        let pause_max = (CAMPAIGN_DELAY * 2_u32.pow(self.campaigns.min(4))).min(CAMPAIGN_DELAY_MAX);
-        self.campaign_at = Instant::now() + rand::random_range(pause_max / 3..pause_max);
+        let delay_max = (CAMPAIGN_DELAY * 2_u32.pow(self.campaigns.min(4))).min(CAMPAIGN_DELAY_MAX);
+        self.campaign_at = Instant::now() + rand::random_range(delay_max / 3..delay_max);
         self.heartbeat_at = self.heartbeat_at.min(self.campaign_at);
+
         let term = self.core.term();
         let outcome = self.step(Event::Campaign);
-        // Without a majority nobody was asked, and the term is the same.
+        // Without a majority no safekeeper was asked, and the term is the same.
         self.campaigns += u32::from(self.core.term() > term);
         outcome
     }
 
-    /// Tells people what is missing for a quorum, or that nothing is.
+    /// Publishes what is missing for a quorum, or that nothing is.
     fn report_quorum(&self) {
         let is_undecided = self.campaigns > CAMPAIGNS_MAX && self.core.phase() == Phase::Candidate;
         let missing = self.safekeepers.missing_quorum(self.core.configuration());
         let reason = missing.or_else(|| is_undecided.then(|| UNDECIDED.to_owned()));
+
         for outlet in self.waiting.iter().chain([&self.outlets.waiting]) {
             outlet.send_if_modified(|old| {
                 let is_new = *old != reason;
@@ -489,6 +509,7 @@ impl Driver {
                 is_new
             });
         }
+
         match reason {
             Some(reason) => {
                 self.problems.set(

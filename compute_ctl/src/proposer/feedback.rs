@@ -1,13 +1,14 @@
 //! Which rows the queries of standbys still need (`hot_standby_feedback`), so that `VACUUM` on the
 //! primary leaves them (hazard H-P54).
 //!
-//! Standbys tell the safekeeper from which they stream, which passes it on with a time for which it
-//! counts. Postgres hears the oldest of all, as the feedback of its one standby. Feedback outlives
-//! its connection, so a standby can change safekeepers without losing its rows. It ends when it is
-//! not renewed, so a standby that vanishes or hangs holds up `VACUUM` for a minute at most.
+//! Standbys tell the safekeeper from which they stream, which passes the feedback on with a
+//! validity period. Postgres gets the oldest of all, as the feedback of its one standby. Feedback
+//! outlives its connection, so a standby can change safekeepers without losing its rows. Feedback
+//! expires when it is not renewed, so a standby that vanishes or hangs holds up `VACUUM` for a
+//! minute at most.
 //!
-//! Postgres never moves a slot's `xmin` back. A standby that joins with an older one than the
-//! others have is protected once it has caught up with that.
+//! Postgres never moves a slot's `xmin` back. A standby that joins with an older `xmin` than the
+//! others is protected only once it has caught up with the slot's.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 use wire::proposer::Feedback;
 use wire::replication::HotStandbyFeedback;
 
-/// The feedback of each standby's connection, and until when it counts.
+/// The feedback of each standby's connection, and when it expires.
 #[derive(Debug, Default)]
 pub struct Horizons(BTreeMap<u64, (HotStandbyFeedback, Instant)>);
 
@@ -46,8 +47,9 @@ mod tests {
 
     #[test]
     fn the_oldest_feedback_counts_until_it_is_replaced_or_expires() {
-        let (mut horizons, begun) = (Horizons::default(), Instant::now());
-        let at = |seconds| begun + Duration::from_secs(seconds);
+        let mut horizons = Horizons::default();
+        let started = Instant::now();
+        let at = |seconds| started + Duration::from_secs(seconds);
         let horizon = |xmin, catalog_xmin| HotStandbyFeedback { xmin, catalog_xmin };
         let told = |standby, horizon| {
             vec![Feedback { standby, horizon, valid_for: Duration::from_secs(60) }]

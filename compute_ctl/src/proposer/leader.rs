@@ -1,5 +1,5 @@
-//! The proposer as the rest of compute_ctl sees it: [`elect`] starts it, and the [`Leader`] that
-//! comes of it writes WAL.
+//! The proposer as the rest of compute_ctl sees it: [`elect`] starts it, and the resulting
+//! [`Leader`] writes WAL.
 
 use std::time::Duration;
 
@@ -44,8 +44,10 @@ pub async fn elect(config: Config) -> Result<Leader, ProposerError> {
         commit_lsn: outlets.commit_lsn.subscribe(),
         failure: outlets.failure.subscribe(),
     };
+
     let waiting = outlets.waiting.subscribe();
     start_thread(Driver::new(config, commands_receiver, outlets))?;
+
     match timeout(time_limit.unwrap_or(Duration::MAX), won).await {
         Ok(Ok(start_lsn)) => Ok(Leader { start_lsn, ..leader }),
         Ok(Err(_)) => Err(leader.failure()),
@@ -104,9 +106,9 @@ impl Leader {
     /// Makes the quorum a synchronous standby of the Postgres at `address`, which must have been
     /// started at the end of the log.
     ///
-    /// Returns the end of the log once Postgres has said that no more will come, or is gone after
-    /// it was to stop, and everything that came is committed. Dropping the future ends the
-    /// streaming.
+    /// Returns the end of the log once all received WAL is committed and no more will come. That is
+    /// the case when Postgres says so, or when it is gone after it was told to stop. Dropping the
+    /// future ends the streaming.
     ///
     /// - `user` is a role with the right to replicate, `standby_name` the name in Postgres's
     ///   `synchronous_standby_names`.
@@ -114,7 +116,7 @@ impl Leader {
     /// - Connections that break are made again, until `stopping` is cancelled. Do that when
     ///   Postgres is told to stop, and when it has ended by itself.
     /// - If the last WAL of a stopping Postgres cannot be committed for lack of a quorum, its
-    ///   connection is dropped: it would wait for ever.
+    ///   connection is dropped, since Postgres would otherwise wait for ever.
     pub async fn stream(
         &self,
         address: Address,
@@ -156,7 +158,7 @@ impl Leader {
     /// the storage, and end.
     pub async fn fenced(&self) -> ProposerError {
         let mut failure = self.failure.clone();
-        // An error means that the proposer is gone, which is no better.
+        // An error means that the proposer is gone, which counts as a failure too.
         let _ = failure.wait_for(Option::is_some).await;
         self.failure()
     }

@@ -1,8 +1,8 @@
 //! One connection to a safekeeper. Each member of the quorum has one for the protocol; others are
 //! made to fetch WAL for a member that lags.
 //!
-//! What a safekeeper does not take at once waits here, so that a slow one delays nobody else. How
-//! much that can be is bounded by the state machine.
+//! Messages that a safekeeper does not accept at once are queued here, so that a slow safekeeper
+//! does not delay the others. The state machine bounds the length of that queue.
 
 use std::collections::VecDeque;
 use std::io;
@@ -34,8 +34,8 @@ const DONATION_BYTES: u32 = 2 << 20;
 const DONATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most WAL that is copied to a socket in one go: commits wait meanwhile.
 const PART_BYTES: usize = 512 << 10;
-/// Appends are joined up to this length, and only one of less is held back: it is the syncs of
-/// small ones that cost.
+/// Appends are joined up to this length, and only shorter ones are held back. The syncs of small
+/// appends are the expensive ones.
 const SMALL_BYTES: u64 = 64 << 10;
 
 /// What is needed to connect to any safekeeper.
@@ -87,7 +87,7 @@ fn protocol_error(what: impl Into<String>) -> WireError {
     WireError::Protocol(what.into())
 }
 
-/// One small append that does what `first` and then `second` do.
+/// Joins two consecutive appends into one, if the result is still small.
 fn join(first: &Request, second: &Request) -> Option<Request> {
     let Request::Append { generation, term, from, to: middle, .. } = *first else { return None };
     let Request::Append { to, commit_lsn, .. } = *second else { return None };
@@ -134,12 +134,14 @@ impl Link {
             (STANDING_PARAMETER, "on"),
             (FEEDBACK_PARAMETER, "on"),
         ];
+
         let client = Client::connect(
             &credentials.sockets.address(address),
             &parameters,
             &wire::auth::read_token(&credentials.token_file)?,
         )
         .await?;
+
         let (mut reader, writer) = client.copy_both("START_PROPOSER").await?;
         match receive(&mut reader).await? {
             FromSafekeeper::Hello { member, wal_segment_size }
@@ -170,12 +172,18 @@ impl Link {
             *last = both;
             return last_wal.extend(wal);
         }
+
         self.queue.push_back(Queued { request: Some(request), wal: wal.collect() });
     }
 
     /// Whether all that is queued may wait.
     fn holds_back(&self) -> bool {
-        let is_small = |queued: &Queued| matches!(queued.request, Some(Request::Append { from, to, .. }) if to.bytes_since(from) < SMALL_BYTES);
+        let is_small = |queued: &Queued| {
+            matches!(
+                queued.request,
+                Some(Request::Append { from, to, .. }) if to.bytes_since(from) < SMALL_BYTES
+            )
+        };
         self.is_held_back && self.queue.len() == 1 && self.queue.iter().all(is_small)
     }
 
@@ -185,7 +193,8 @@ impl Link {
             && !self.holds_back()
             && let Some(Queued { request, wal }) = self.queue.front_mut()
         {
-            let (mut part, mut room) = (Vec::new(), PART_BYTES);
+            let mut part = Vec::new();
+            let mut room = PART_BYTES;
             while room > 0
                 && let Some(piece) = wal.front_mut()
             {
@@ -196,6 +205,7 @@ impl Link {
                     wal.pop_front();
                 }
             }
+
             let message = match request.take() {
                 Some(request) => ToSafekeeper::Request { request, wal: Bytes::new() },
                 None => ToSafekeeper::Part(Bytes::new()),
@@ -204,6 +214,7 @@ impl Link {
                 message.encode(out);
                 part.iter().for_each(|bytes| out.extend_from_slice(bytes));
             });
+
             if wal.is_empty() {
                 self.queue.pop_front();
             }
@@ -218,8 +229,8 @@ impl Link {
         }
     }
 
-    /// Goes on with sending, a part at a time, so that a safekeeper that lags delays nobody else.
-    /// Ready only when that fails.
+    /// Continues sending, a part at a time, so that a lagging safekeeper does not delay the others.
+    /// Ready only when sending fails.
     pub fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         if let Err(error) = self.fill_buffer() {
             return Poll::Ready(error);
@@ -227,6 +238,7 @@ impl Link {
         if self.writer.queued() == 0 {
             return Poll::Pending;
         }
+
         match pin!(self.writer.flush()).poll(context) {
             Poll::Ready(Err(error)) => return Poll::Ready(error),
             Poll::Ready(Ok(())) if !self.queue.is_empty() => context.waker().wake_by_ref(),
@@ -250,6 +262,7 @@ pub async fn fetch(
     let mut link = Link::connect(address, credentials).await?;
     let mut decoder = StreamDecoder::boundaries(from, link.wal_segment_size);
     let mut window = Window::new(from, Spill::new(credentials.spill_dir.clone()));
+
     while window.end() == from {
         let at = decoder.position();
         let len = u32::try_from(end.bytes_since(at)).unwrap_or(u32::MAX).min(DONATION_BYTES);
@@ -257,9 +270,10 @@ pub async fn fetch(
         ToSafekeeper::Read { term, from: at, len }.encode(&mut body);
         link.writer.copy_data(&body);
         link.writer.flush().await?;
+
         let piece = loop {
             match within(DONATION_TIMEOUT, receive(&mut link.reader)).await? {
-                // No more than was asked for: past `end` the donor's log may be another.
+                // No more than was asked for: past `end` the donor's log may differ.
                 FromSafekeeper::Wal { from, wal }
                     if from == at && (1..=len as usize).contains(&wal.len()) =>
                 {
@@ -271,9 +285,11 @@ pub async fn fetch(
                 other => return Err(protocol_error(format!("{other:?} instead of WAL"))),
             }
         };
+
         let last = last_record(&mut decoder, at, piece.clone())
             .map_err(|error| protocol_error(error.to_string()))?;
         window.push(piece, last.map(|record| record.end));
     }
+
     Ok((window.end(), window.slices(from, window.end()).collect()))
 }

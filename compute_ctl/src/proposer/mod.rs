@@ -16,7 +16,7 @@
 //! acknowledgement that leaves.
 //!
 //! # Files, from the bottom up
-//! Each uses only those above it in this list. This one has what all of them share.
+//! Each uses only those above it in this list. This file has the types that all of them share.
 //! ```text
 //! spill        WAL in memory or, if a record is too large for that, in a file
 //! window       the newest WAL, at hand for safekeepers that are a little behind
@@ -65,7 +65,7 @@ pub use leader::{Leader, elect};
 pub struct Config {
     /// The timeline to write.
     pub timeline_id: TimelineId,
-    /// File with the token that gives the right to write it. Read anew for each connection, since
+    /// File with the token that gives the right to write it. Read again for each connection, since
     /// it is renewed.
     pub token_file: PathBuf,
     /// Names this compute in the safekeepers' logs: its endpoint and generation.
@@ -88,7 +88,7 @@ pub struct Config {
     /// Holds the reason while there is no quorum, and `None` while there is one, for as long as the
     /// proposer lives.
     pub waiting: Option<watch::Sender<Option<String>>>,
-    /// Gets whatever holds up commits, or soon may.
+    /// Receives the problems that hold up commits, or soon may.
     pub problems: Problems,
 }
 
@@ -101,7 +101,7 @@ pub enum ProposerError {
     /// Another compute writes this timeline now. This one must end for good (hazard H-D26).
     #[error("fenced: {0}")]
     Fenced(String),
-    /// The quorum's best log lacks WAL that was committed. People must decide.
+    /// The quorum's best log lacks WAL that was committed. An operator must decide.
     #[error(
         "the quorum has lost data: WAL up to {commit_lsn} was committed, and the safekeepers that \
          answer have it up to {end_lsn} only. Bring back the missing ones; if they are gone for \

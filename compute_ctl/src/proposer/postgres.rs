@@ -62,11 +62,13 @@ impl Source {
             ("wal_sender_timeout", "0"),
         ];
         let mut client = Client::connect(address, &parameters, "").await?;
+
         match client.query(&format!("CREATE_REPLICATION_SLOT {SLOT} PHYSICAL RESERVE_WAL")).await {
             // `duplicate_object`: an earlier connection made it.
             Err(WireError::Server { code, .. }) if code == "42710" => {}
             other => drop(other?),
         }
+
         let (reader, writer) =
             client.copy_both(&format!("START_REPLICATION SLOT {SLOT} PHYSICAL {from}")).await?;
         Ok(Source { reader, writer })

@@ -3,8 +3,8 @@
 //!
 //! Each replica streams from one safekeeper, which passes on what the replica reports. A replica
 //! that changes to another safekeeper still counts for [`GRACE`], since its clients go on reading.
-//! One that is away for longer delays no commit any more. If it still runs, it shows the past, as a
-//! stock standby does that lost its primary.
+//! A replica that is disconnected for longer no longer delays commits. If it still runs, it shows
+//! stale data, like a stock standby that has lost its primary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,11 +18,11 @@ use wire::proposer::Replica;
 /// one that hangs after 60 s at the latest.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// A replica that has applied nothing for so long, although there is something to apply, needs
-/// somebody's attention. Postgres itself lets a query delay recovery for 30 s at most.
+/// A replica is reported as stuck if it has WAL to apply and applies none for this long. Postgres
+/// itself lets a query delay recovery for 30 s at most.
 const STANDSTILL: Duration = Duration::from_secs(60);
 
-/// All replicas of which safekeepers have told lately. Names are `USER/APPLICATION_NAME`; a
+/// All replicas that safekeepers have reported recently. Names are `USER/APPLICATION_NAME`; a
 /// replica's user is its endpoint's name.
 #[derive(Debug, Default)]
 pub struct Replicas {
@@ -43,6 +43,7 @@ impl Replicas {
     /// safekeeper cannot be reached.
     pub fn update(&mut self, safekeeper: NodeId, now: Instant, replicas: Vec<Replica>) {
         let before = self.connected.insert(safekeeper, replicas).unwrap_or_default();
+
         let is_connected =
             |name: &str| self.connected.values().flatten().any(|replica| replica.name == name);
         self.missing.retain(|name, _| !is_connected(name));
@@ -58,8 +59,8 @@ impl Replicas {
         connected.chain(missing).fold(commit_lsn, Lsn::min)
     }
 
-    /// Replicas that have stood still for [`STANDSTILL`] although more is committed, with how far
-    /// they have applied the WAL.
+    /// Replicas that have made no progress for [`STANDSTILL`] although more is committed, with how
+    /// far they have applied the WAL.
     fn stuck(&mut self, now: Instant, commit_lsn: Lsn) -> Vec<(String, Lsn)> {
         let mut behind = BTreeMap::new();
         for replica in
@@ -73,11 +74,12 @@ impl Replicas {
             behind.insert(replica.name.clone(), (replica.apply_lsn, since));
         }
         self.behind = behind;
+
         let stuck = self.behind.iter().filter(|(_, (_, since))| now >= *since + STANDSTILL);
         stuck.map(|(name, (apply_lsn, _))| (name.clone(), *apply_lsn)).collect()
     }
 
-    /// Keeps `problems` up to date with the replicas that stand still.
+    /// Keeps `problems` up to date with the replicas that make no progress.
     pub fn report_stuck(&mut self, now: Instant, commit_lsn: Lsn, problems: &Problems) {
         let mut recovered = std::mem::take(&mut self.reported);
         for (name, apply_lsn) in self.stuck(now, commit_lsn) {
@@ -93,6 +95,7 @@ impl Replicas {
             recovered.remove(&endpoint);
             self.reported.insert(endpoint);
         }
+
         recovered.iter().for_each(|endpoint| problems.clear("replica-stuck", endpoint));
     }
 }
@@ -103,27 +106,32 @@ mod tests {
 
     #[test]
     fn the_slowest_replica_counts_even_between_two_safekeepers() {
-        let (mut replicas, begun) = (Replicas::default(), Instant::now());
+        let mut replicas = Replicas::default();
+        let started = Instant::now();
         let replica = |name: &str, lsn| Replica { name: name.into(), apply_lsn: Lsn(lsn) };
-        assert_eq!(replicas.apply_lsn(begun, Lsn(100)), Lsn(100));
-        replicas.update(NodeId(1), begun, vec![replica("a", 70), replica("b", 90)]);
-        assert_eq!(replicas.apply_lsn(begun, Lsn(100)), Lsn(70));
+
+        assert_eq!(replicas.apply_lsn(started, Lsn(100)), Lsn(100));
+        replicas.update(NodeId(1), started, vec![replica("a", 70), replica("b", 90)]);
+        assert_eq!(replicas.apply_lsn(started, Lsn(100)), Lsn(70));
+
         // "a" is on its way to another safekeeper, and gets there.
-        replicas.update(NodeId(1), begun, vec![replica("b", 90)]);
-        assert_eq!(replicas.apply_lsn(begun, Lsn(100)), Lsn(70));
-        replicas.update(NodeId(2), begun, vec![replica("a", 80)]);
-        assert_eq!(replicas.apply_lsn(begun, Lsn(100)), Lsn(80));
-        // Its safekeeper dies, and it never comes back.
-        replicas.update(NodeId(2), begun, vec![]);
-        assert_eq!(replicas.apply_lsn(begun + GRACE / 2, Lsn(100)), Lsn(80));
-        assert_eq!(replicas.apply_lsn(begun + GRACE, Lsn(100)), Lsn(90));
+        replicas.update(NodeId(1), started, vec![replica("b", 90)]);
+        assert_eq!(replicas.apply_lsn(started, Lsn(100)), Lsn(70));
+        replicas.update(NodeId(2), started, vec![replica("a", 80)]);
+        assert_eq!(replicas.apply_lsn(started, Lsn(100)), Lsn(80));
+
+        // Its safekeeper dies, and "a" never comes back.
+        replicas.update(NodeId(2), started, vec![]);
+        assert_eq!(replicas.apply_lsn(started + GRACE / 2, Lsn(100)), Lsn(80));
+        assert_eq!(replicas.apply_lsn(started + GRACE, Lsn(100)), Lsn(90));
     }
 
     #[test]
     fn a_replica_that_stands_still_is_noticed() {
-        let (mut replicas, begun) = (Replicas::default(), Instant::now());
+        let mut replicas = Replicas::default();
+        let started = Instant::now();
         let mut stuck_after = |seconds: u64, apply_lsn, commit_lsn| {
-            let now = begun + Duration::from_secs(seconds);
+            let now = started + Duration::from_secs(seconds);
             replicas.update(
                 NodeId(1),
                 now,
@@ -131,6 +139,7 @@ mod tests {
             );
             replicas.stuck(now, Lsn(commit_lsn)).len()
         };
+
         assert_eq!(
             [stuck_after(0, 70, 100), stuck_after(50, 80, 100), stuck_after(100, 80, 110)],
             [0, 0, 0],

@@ -1,15 +1,15 @@
-//! The connections to all safekeepers: who can be reached, who has fallen silent, and whether they
-//! make up a quorum.
+//! The connections to all safekeepers: which are reachable, which have fallen silent, and whether
+//! they make up a quorum.
 //!
 //! All of them are read and written in the proposer's loop, without tasks or queues in between,
 //! because a commit passes here twice.
 //!
 //! # The slower minority gets its WAL in batches
-//! A commit waits for a majority, and what the others do meanwhile only takes processors and disks
-//! from it. So while commits follow each other closely, those whose answers were not needed for the
-//! last one are *held back*: they get all that has gathered every few milliseconds. Then they race
-//! with the rest again, and whoever is slow or gone is held back next. To the protocol this is a
-//! slow network.
+//! A commit waits only for a majority, and the work of the other safekeepers competes with it for
+//! processors and disks. So while commits follow each other closely, the safekeepers whose answers
+//! were not needed for the last one are *held back*: they get the accumulated WAL every few
+//! milliseconds. Then they race with the rest again, and the ones that are slow or gone are held
+//! back next. To the protocol this looks like a slow network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -30,14 +30,14 @@ use super::link::Link;
 use super::spill::Piece;
 use super::window::Window;
 
-/// Time without an answer after which a connection counts as dead, for hosts that vanish without a
-/// word.
+/// Time without an answer after which a connection counts as dead. This catches hosts that vanish
+/// without closing their connections.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// The same, right after this machine stood still: other machines may have given the connection up
-/// meanwhile, which would not show here.
+/// The timeout right after this machine was suspended. Other machines may have dropped the
+/// connection meanwhile, which would not show here.
 const SILENCE_MAX_AWAKENED: Duration = Duration::from_secs(5);
 
-/// See the module's text.
+/// The proposer's links to the listed safekeepers, and the reason for each link that is missing.
 pub struct Safekeepers {
     background: Background,
     nodes: Nodes,
@@ -48,8 +48,8 @@ pub struct Safekeepers {
     links: BTreeMap<NodeId, Link>,
     /// Why the others have no link.
     unreachable: BTreeMap<NodeId, String>,
-    /// Those among the unreachable that answer, and refuse to take part: when their disk is full,
-    /// for example.
+    /// The unreachable safekeepers that do answer but refuse to take part, for example because
+    /// their disk is full.
     refusing: BTreeSet<NodeId>,
 }
 
@@ -67,7 +67,7 @@ impl Safekeepers {
         }
     }
 
-    /// Starts to connect to everyone who is new on the list.
+    /// Starts to connect to every safekeeper that is new on the list.
     pub fn connect_listed(&mut self) {
         for node in self.nodes.last_read() {
             if self.listed.insert(node.node_id) {
@@ -76,7 +76,7 @@ impl Safekeepers {
         }
     }
 
-    /// Reads the list anew, in the background.
+    /// Reads the list again, in the background.
     pub fn read_list(&mut self) {
         if !self.is_reading_list {
             self.is_reading_list = true;
@@ -128,7 +128,7 @@ impl Safekeepers {
         self.refusing.insert(node_id);
     }
 
-    /// What people can do when there is no quorum.
+    /// What an operator can do when there is no quorum.
     pub fn next_step(&self) -> &'static str {
         if self.refusing.is_empty() {
             "Start the missing safekeepers"
@@ -137,8 +137,8 @@ impl Safekeepers {
         }
     }
 
-    /// Why those who can be reached are no quorum; `None` if they are one. Without a
-    /// `configuration` nobody has said yet who has a vote.
+    /// Why the reachable safekeepers are no quorum, or `None` if they are one. `configuration` is
+    /// `None` until a safekeeper has said which members have a vote.
     pub fn missing_quorum(&self, configuration: Option<&Configuration>) -> Option<String> {
         let (present, all) = (self.links.len(), self.listed.len());
         let is_present = |member| self.links.values().any(|link| link.member == member);
@@ -147,6 +147,7 @@ impl Safekeepers {
         if is_quorum {
             return None;
         }
+
         let reasons: Vec<String> = self
             .unreachable
             .iter()
@@ -167,6 +168,7 @@ impl Safekeepers {
             Request::Append { from, to, .. } if from < to => (*from, *to),
             _ => return link.send(request, std::iter::empty()),
         };
+
         let is_all =
             |wal: &[Piece]| wal.iter().map(Piece::len).sum::<u64>() == to.bytes_since(from);
         match link.fetched.take().filter(|(start, wal)| *start == from && is_all(wal)) {
@@ -182,13 +184,13 @@ impl Safekeepers {
         }
     }
 
-    /// Holds back those that do not have the WAL up to `commit_lsn`, which has just been committed
-    /// without them.
+    /// Holds back the safekeepers that do not have the WAL up to `commit_lsn`, which has just been
+    /// committed without them.
     pub fn hold_back_slower(&mut self, commit_lsn: Lsn) {
         self.links.values_mut().for_each(|link| link.is_held_back = link.flush_lsn < commit_lsn);
     }
 
-    /// Lets all have what is queued for them, until the next commit.
+    /// Stops holding back any safekeeper, until the next commit.
     pub fn release(&mut self) {
         self.links.values_mut().for_each(|link| link.is_held_back = false);
     }
@@ -207,7 +209,8 @@ impl Safekeepers {
             Ok(None) => Err("closed by the safekeeper".into()),
             Err(error) => Err(error.to_string()),
         };
-        // Lists of replicas come unasked: they are no answer.
+
+        // Lists of replicas are unsolicited, so they do not count as an answer.
         if !matches!(message, Ok(FromSafekeeper::Replicas(_)))
             && let Some(link) = self.links.get_mut(&member.node_id)
         {
@@ -241,8 +244,9 @@ impl Safekeepers {
         self.links.iter().filter(|(_, link)| is_silent(link)).map(|(node_id, _)| *node_id).collect()
     }
 
-    /// This machine stood still. Whoever owes an answer has [`SILENCE_MAX_AWAKENED`] from now on:
-    /// answers may be on their way, and other machines may have stood still as well.
+    /// Call this after the machine was suspended. A safekeeper that owes an answer gets
+    /// [`SILENCE_MAX_AWAKENED`] from now on: answers may be on their way, and other machines may
+    /// have been suspended as well.
     pub fn on_awakened(&mut self, now: Instant) {
         let since = now.checked_sub(SILENCE_MAX - SILENCE_MAX_AWAKENED).unwrap_or(now);
         for link in self.links.values_mut() {

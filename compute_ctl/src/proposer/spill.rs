@@ -90,7 +90,10 @@ impl Spill {
     /// Moves `wal` to disk. If that fails it stays in memory: commits are worth more than memory.
     pub fn store(&mut self, wal: Bytes) -> Piece {
         self.write(&wal).unwrap_or_else(|error| {
-            tracing::warn!(directory = %self.directory.display(), "a large WAL record stays in memory: {error}");
+            tracing::warn!(
+                directory = %self.directory.display(),
+                "a large WAL record stays in memory: {error}"
+            );
             Piece::Memory(wal)
         })
     }
@@ -100,6 +103,7 @@ impl Spill {
             Some(existing) => existing,
             None => self.file.insert((Arc::new(tempfile::tempfile_in(&self.directory)?), 0)),
         };
+
         file.write_all_at(wal, *end)?;
         let place = *end..*end + wal.len() as u64;
         *end = place.end;
@@ -123,6 +127,7 @@ mod tests {
         let mut spill = Spill::new(dir.path().into());
         spill.store(Bytes::from_static(b"before"));
         let wal = Bytes::from_static(b"0123456789");
+
         for mut piece in [
             Piece::from(wal.clone()),
             spill.store(wal.clone()),
@@ -135,6 +140,7 @@ mod tests {
             assert_eq!(piece.take(3).unwrap(), "56");
             assert_eq!((piece.len(), piece.take(3).unwrap().len()), (0, 0));
         }
+
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "its files have no names");
     }
 }

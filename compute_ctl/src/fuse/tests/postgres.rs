@@ -11,7 +11,7 @@ use super::*;
 use crate::owner::Owner;
 use crate::testing::{postgres_dir, read_pages};
 
-/// The files of a stopped cluster as a pageserver with a random latency.
+/// Serves the files of a stopped cluster like a pageserver, with random latency.
 struct Cluster {
     data: PathBuf,
     latency_max: Duration,
@@ -37,7 +37,7 @@ impl PageSource for Cluster {
 }
 
 impl Cluster {
-    /// Everything in the cluster but WAL, which is on plain disk and linked.
+    /// Describes everything in the cluster except the WAL, which stays on plain disk behind a link.
     fn describe(&self, wal: PathBuf) -> DataDirectory {
         let mut all = DataDirectory {
             major: crate::testing::major(),
@@ -96,6 +96,7 @@ impl Installation {
         let path = self.dir.join(name);
         fs::create_dir(&path).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
+
         if self.owner.is_other_user {
             chown(&path, Some(self.owner.uid), Some(self.owner.gid)).unwrap();
         }
@@ -108,6 +109,7 @@ impl Installation {
              full_page_writes=off -c shared_buffers=16MB -c autovacuum_naptime=1",
             self.dir.join("run").display()
         );
+
         // Not through pg_ctl, which would detach it: only descendants of this process may delete
         // files of the mount.
         let log = self.dir.join("log");
@@ -118,6 +120,7 @@ impl Installation {
             .args(settings.split(' '))
             .stderr(fs::OpenOptions::new().append(true).open(&log).unwrap());
         let mut postmaster = command.spawn().unwrap();
+
         while !fs::read_to_string(data.join("postmaster.pid"))
             .is_ok_and(|text| text.contains("\nready"))
         {
@@ -128,6 +131,7 @@ impl Installation {
             );
             std::thread::sleep(Duration::from_millis(10));
         }
+
         std::thread::spawn(move || postmaster.wait());
     }
 
@@ -189,7 +193,7 @@ const CHANGE: &[&str] = &[
     "CHECKPOINT",
 ];
 
-/// Indexes agree with their tables, by every access method.
+/// Checks that the indexes of every access method agree with the table. Returns the table's totals.
 fn check(postgres: &Installation, database: &str) -> String {
     let damage = "SELECT count(*) FROM verify_heapam('t')";
     assert_eq!(postgres.sql(database, damage), "0");
@@ -198,6 +202,7 @@ fn check(postgres: &Installation, database: &str) -> String {
         "SELECT bt_index_check(oid, true) FROM pg_class WHERE relkind = 'i' AND relam = 403 AND \
          relname NOT LIKE 'pg_toast%'",
     );
+
     let by = |setting: &str, condition: &str| {
         postgres.sql(
             database,
@@ -207,6 +212,7 @@ fn check(postgres: &Installation, database: &str) -> String {
             ),
         )
     };
+
     for condition in [
         "word = md5('77')",
         "numbers @> ARRAY[42]",
@@ -219,18 +225,21 @@ fn check(postgres: &Installation, database: &str) -> String {
             "{condition}"
         );
     }
+
     postgres.sql(database, "SELECT count(*), sum(amount), sum(id) FROM t")
 }
 
 fn exercise(postgres: &Installation, data: &Path) {
     postgres.start(data);
     let before = check(postgres, "postgres");
+
     let location = postgres.directory("space");
     postgres.sql("postgres", &format!("CREATE TABLESPACE space LOCATION '{}'", location.display()));
     for sql in CHANGE {
         postgres.sql("postgres", sql);
     }
     postgres.sql("postgres", "ALTER TABLE u SET TABLESPACE space");
+
     let after = check(postgres, "postgres");
     assert_ne!(before, after);
     assert_eq!(
@@ -238,17 +247,21 @@ fn exercise(postgres: &Installation, data: &Path) {
         0,
         "the tablespace's files are in the mount"
     );
+
     postgres.stop(data);
     postgres.start(data);
     assert_eq!(check(postgres, "postgres"), after);
     assert_eq!(postgres.sql("postgres", "SELECT count(*) FROM u"), "25000");
+
     check(postgres, "copied");
     postgres.sql("postgres", "DROP DATABASE copied");
     postgres.stop(data);
+
     let log = fs::read_to_string(postgres.dir.join("log")).unwrap();
     let bad = |line: &str| {
         ["ERROR", "FATAL", "PANIC", "WARNING"].iter().any(|level| line.contains(level))
     };
+
     // Stopping ends whatever autovacuum is doing.
     let trouble: Vec<&str> = log
         .lines()
@@ -261,6 +274,7 @@ fn exercise(postgres: &Installation, data: &Path) {
 async fn stock_postgres_runs_on_a_mount() {
     let installation = postgres_dir();
     available().expect("this test needs FUSE");
+
     let dir =
         tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir().unwrap();
     let owner = Owner::find("postgres").unwrap();
@@ -268,8 +282,10 @@ async fn stock_postgres_runs_on_a_mount() {
     postgres.directory("run");
     fs::File::create(dir.path().join("log")).unwrap();
     chown(dir.path().join("log"), Some(owner.uid), Some(owner.gid)).unwrap();
-    let (stock, wal, mountpoint) =
-        (postgres.directory("stock"), dir.path().join("wal"), postgres.directory("data"));
+
+    let stock = postgres.directory("stock");
+    let wal = dir.path().join("wal");
+    let mountpoint = postgres.directory("data");
     let making = postgres.clone();
     let data = stock.clone();
     let waldir = wal.clone();
@@ -297,6 +313,7 @@ async fn stock_postgres_runs_on_a_mount() {
     })
     .await
     .unwrap();
+
     let source = Cluster { data: stock, latency_max: Duration::from_millis(1) };
     let directory = source.describe(wal);
     let options = Options {
@@ -308,10 +325,12 @@ async fn stock_postgres_runs_on_a_mount() {
         problems: Problems::default(),
     };
     let mounted = mount(options, directory, Arc::new(source)).await.unwrap();
+
     let running = spawn_blocking(move || exercise(&postgres, &mountpoint));
     tokio::select! {
         ended = running => ended.unwrap(),
         reason = mounted.failed() => panic!("{reason}"),
     }
+
     mounted.unmount().await.unwrap();
 }
