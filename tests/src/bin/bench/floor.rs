@@ -1,4 +1,4 @@
-//! What the machine itself takes for the smallest work that a commit needs.
+//! Lower bounds: the time that the machine itself needs for the minimal work of a commit.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -14,12 +14,13 @@ use crate::{Size, median, microseconds};
 pub struct Floor {
     file: File,
     content: Vec<u8>,
-    /// Written so far.
+    /// Bytes written so far.
     pub at: u64,
 }
 
 impl Floor {
-    /// Into a file of zeros with room for `count` writes of `len` bytes: as Postgres writes WAL.
+    /// Writes into a file of zeros with room for `count` writes of `len` bytes: as Postgres writes
+    /// WAL.
     pub fn new(dir: &Path, len: usize, count: usize) -> Floor {
         let floor = Floor::growing(dir, len);
         floor
@@ -30,12 +31,12 @@ impl Floor {
         floor
     }
 
-    /// Into a file that grows.
+    /// Writes into a file that grows.
     pub fn growing(dir: &Path, len: usize) -> Floor {
         Floor { file: tempfile::tempfile_in(dir).expect("a file"), content: vec![1; len], at: 0 }
     }
 
-    /// The time for the next one.
+    /// Does the next write, and returns how long it took.
     pub fn write(&mut self) -> Duration {
         let start = Instant::now();
         self.file
@@ -65,6 +66,7 @@ pub fn files_floor(dir: &Path, files: usize, time: Duration) -> f64 {
         (0..COUNT).take_while(|_| start.elapsed() < time).map(|_| floor.write()).count() as f64
             / start.elapsed().as_secs_f64()
     };
+
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..files).map(|_| scope.spawn(write)).collect();
         threads.into_iter().map(|thread| thread.join().expect("no panic")).sum()
@@ -83,6 +85,7 @@ pub fn quorum_floor(dir: &Path, size: Size) -> Duration {
     let begin = Barrier::new(4);
     let end = Barrier::new(4);
     let done = Mutex::new(Vec::new());
+
     let member = || {
         let mut floor = Floor::new(dir, 512, size.samples);
         for _ in 0..size.samples {
@@ -92,6 +95,7 @@ pub fn quorum_floor(dir: &Path, size: Size) -> Duration {
             end.wait();
         }
     };
+
     std::thread::scope(|scope| {
         (0..3).for_each(|_| drop(scope.spawn(member)));
         let sample = |_| {
@@ -106,13 +110,15 @@ pub fn quorum_floor(dir: &Path, size: Size) -> Duration {
     })
 }
 
-/// A question to another thread over loopback, and its answer, each of so many bytes.
+/// The median time of a request to another thread over loopback and its answer, with these lengths
+/// in bytes.
 pub fn round_trip_floor(question_len: usize, answer_len: usize, size: Size) -> Duration {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let mut near =
         TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
     let (mut far, _) = listener.accept().expect("a connection");
     [&near, &far].into_iter().for_each(wire::tcp::send_unpaced);
+
     std::thread::scope(|scope| {
         scope.spawn(move || {
             let mut question = vec![0; question_len];
@@ -120,6 +126,7 @@ pub fn round_trip_floor(question_len: usize, answer_len: usize, size: Size) -> D
             far.set_nodelay(true).expect("no delay");
             while far.read_exact(&mut question).is_ok() && far.write_all(&answer).is_ok() {}
         });
+
         near.set_nodelay(true).expect("no delay");
         let question = vec![0; question_len];
         let mut answer = vec![0; answer_len];
@@ -131,13 +138,14 @@ pub fn round_trip_floor(question_len: usize, answer_len: usize, size: Size) -> D
             start.elapsed()
         };
         let time = median((0..size.samples).map(&mut sample).collect());
+
         // Ends the other thread.
         drop(near);
         time
     })
 }
 
-/// A new file of 512 bytes, durable with its name.
+/// The median time to create a file of 512 bytes and make both it and its name durable.
 pub fn small_file_floor(dir: &Path, count: usize) -> Duration {
     let dir = tempfile::tempdir_in(dir).expect("a directory");
     let one = |number: usize| {
@@ -147,5 +155,6 @@ pub fn small_file_floor(dir: &Path, count: usize) -> Duration {
         File::open(&dir).and_then(|dir| dir.sync_all()).expect("a durable name");
         start.elapsed()
     };
+
     median((0..count).map(one).collect())
 }

@@ -1,9 +1,8 @@
 //! How costs grow with the number of relations in one database, of branches of one parent, and of
 //! restores of one branch.
 //!
-//! One cluster grows from size to size. Beside each figure stands its exponent since the size
-//! before: 0 for a cost that does not grow, 1 for one that grows in proportion, 2 for one that
-//! grows with the square.
+//! One cluster grows from size to size. Each figure is printed with its growth exponent since the
+//! previous size: 0 for a constant cost, 1 for a linear one, 2 for a quadratic one.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,10 +18,10 @@ use crate::{Size, median, milliseconds};
 const TABLES_PER_COMMIT: usize = 100;
 /// How often a short operation is repeated for its median.
 const REPEATS: usize = 5;
-/// The time to create a branch is the median of so many, the last ones before a size is reached.
+/// The time to create a branch is the median of this many, the last ones before a size is reached.
 const LAST_BRANCHES: usize = 100;
-/// The times of a restore and of a test are the medians of so many, the last ones before a size is
-/// reached.
+/// The times of a restore and of a test are the medians of this many, the last ones before a size
+/// is reached.
 const LAST_RESTORES: usize = 50;
 const STORAGE_ROLES: [&str; 3] = ["control-plane", "pageserver", "safekeeper-1"];
 
@@ -96,12 +95,14 @@ pub async fn relations(counts: &[usize]) {
     let cluster = Cluster::start(&[]);
     let url = cluster.url("main");
     let mut figures = Figures::default();
+
     for &count in counts {
         println!("\n{count} tables in one database");
         let before = std::mem::replace(&mut figures.count, count);
         let start = Instant::now();
         create_tables(&url, before..count).await;
         figures.time("CREATE TABLE, mean", start.elapsed() / (count - before) as u32);
+
         figures.command(&cluster, &["endpoint", "stop"]);
         figures.first_query(&cluster, "main");
 
@@ -120,12 +121,14 @@ pub async fn relations(counts: &[usize]) {
                 .expect("a table")
         };
         figures.time("create and drop one table", median_of(create_and_drop).await);
+
         figures.command(&cluster, &["branch", "create", "child"]);
         figures.command(&cluster, &["branch", "delete", "child"]);
         figures.command(&cluster, &["status"]);
         for id in ["pageserver", "endpoint-main"] {
             figures.resources(id, pid(&cluster, id));
         }
+
         figures.command(&cluster, &["down"]);
         figures.bytes("object store", disk_bytes(&cluster.dir.join("objects")));
         figures.command(&cluster, &["up"]);
@@ -153,11 +156,13 @@ pub async fn branches(counts: &[usize], size: Size) {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE counter AS SELECT 0 AS branches");
     let mut figures = Figures::default();
+
     for &count in counts {
         println!("\n{count} branches of one parent");
         let before = std::mem::replace(&mut figures.count, count);
         let api = Api::of(&cluster);
         let client = Cluster::connect(&cluster.url("main")).await.expect("a connection");
+
         let mut times = Vec::new();
         for number in before + 1..=count {
             client
@@ -166,11 +171,13 @@ pub async fn branches(counts: &[usize], size: Size) {
                 .expect("a commit");
             times.push(api.create_branch(&format!("b{number}")).await);
         }
+
         figures.time("create a branch, mean", times.iter().sum::<Duration>() / times.len() as u32);
         figures.time(
             "create a branch, median of the last",
             median(times.into_iter().rev().take(LAST_BRANCHES).collect()),
         );
+
         let mut deletions = Vec::new();
         for number in 0..REPEATS {
             let name = format!("brief-{count}-{number}");
@@ -202,11 +209,14 @@ pub async fn restores(counts: &[usize]) {
     cluster.sql("main", "CREATE TABLE fixture AS SELECT generate_series(1, 1000) AS a");
     let moment = cluster.varve(&["lsn"]);
     let mut figures = Figures::default();
+
     for &count in counts {
         println!("\n{count} tests, each after a restore");
         let before = std::mem::replace(&mut figures.count, count);
         let url = cluster.url("main");
-        let (mut restores, mut tests) = (Vec::new(), Vec::new());
+        let mut restores = Vec::new();
+        let mut tests = Vec::new();
+
         for _ in before..count {
             let start = Instant::now();
             cluster.varve(&["branch", "restore", "main", "--at", &moment]);
@@ -221,6 +231,7 @@ pub async fn restores(counts: &[usize]) {
             assert_eq!(written, 1000, "the rows of the test before are gone");
             tests.push(start.elapsed());
         }
+
         for (name, times) in [
             ("varve branch restore, median of the last", restores),
             ("one test, median of the last", tests),
@@ -255,6 +266,7 @@ pub async fn restores(counts: &[usize]) {
             entries_below(&cluster.dir.join("safekeeper-1/data")) as f64,
             "",
         );
+
         for id in STORAGE_ROLES {
             figures.resources(id, pid(&cluster, id));
         }
@@ -264,6 +276,7 @@ pub async fn restores(counts: &[usize]) {
         {
             figures.command(&cluster, command);
         }
+
         figures.first_query(&cluster, "main");
         figures.command(&cluster, &["down"]);
         figures.bytes("object store", disk_bytes(&cluster.dir.join("objects")));
@@ -280,12 +293,13 @@ fn entries_below(path: &Path) -> usize {
         .sum()
 }
 
-/// What the storage roles use while nobody asks them anything.
+/// What the storage roles use while they get no requests.
 async fn at_rest(cluster: &Cluster, figures: &mut Figures, size: Size) {
     let seconds = 5 * size.seconds;
     let roles = STORAGE_ROLES.map(|id| (id, pid(cluster, id)));
     let cpu_before = roles.map(|(_, pid)| usage(pid).1);
     tokio::time::sleep(Duration::from_secs(seconds.into())).await;
+
     for ((id, pid), before) in roles.into_iter().zip(cpu_before) {
         figures.time(&format!("{id} at rest: CPU a second"), (usage(pid).1 - before) / seconds);
         figures.resources(&format!("{id} at rest"), pid);

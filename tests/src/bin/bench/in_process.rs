@@ -34,19 +34,32 @@ impl Log {
         let alone = parent.join("safekeepers.toml");
         std::fs::write(&alone, "safekeepers = []").expect("a list of safekeepers");
         let config = json!({
-            "node_id": 1, "tenant_id": TenantId([1; 16]), "auth_public_key": "", "token_file": "", "safekeepers_file": alone, "data_dir": dir.path(),
-            "listen_pg": "", "listen_http": "", "disk_reserve_bytes": 0,
+            "node_id": 1,
+            "tenant_id": TenantId([1; 16]),
+            "auth_public_key": "",
+            "token_file": "",
+            "safekeepers_file": alone,
+            "data_dir": dir.path(),
+            "listen_pg": "",
+            "listen_http": "",
+            "disk_reserve_bytes": 0,
         });
         let timelines =
             Timelines::open_unregistered(&serde_json::from_value(config).expect("a configuration"))
                 .expect("a safekeeper");
+
         let new = json!({
-            "start_lsn": START.0, "prev_record_lsn": START.1, "system_id": 7, "pg_timeline_id": 1, "wal_segment_size": 1 << 24,
+            "start_lsn": START.0,
+            "prev_record_lsn": START.1,
+            "system_id": 7,
+            "pg_timeline_id": 1,
+            "wal_segment_size": 1 << 24,
             "configuration": { "generation": GENERATION, "members": [timelines.member()] },
         });
         let timeline = timelines
             .create(TimelineId([1; 16]), serde_json::from_value(new).expect("a timeline"))
             .expect("a timeline");
+
         let history = History::new(START.0).succeeded_by(TERM, START.0);
         timeline
             .handle(vec![(
@@ -54,10 +67,11 @@ impl Log {
                 Bytes::new(),
             )])
             .expect("it follows");
+
         Log { timeline, end: START.0, dir }
     }
 
-    /// `count` messages at once, until they are durable.
+    /// Appends `count` messages at once, and returns the time until they are durable.
     fn append(&mut self, wal: &Bytes, count: usize) -> Duration {
         let start = Instant::now();
         let message = |_| {
@@ -74,10 +88,14 @@ impl Log {
                 wal.clone(),
             )
         };
+
         let requests = (0..count).map(message).collect();
         let replies = self.timeline.handle(requests).expect("it takes WAL");
         assert!(
-            matches!(replies.last(), Some(Reply::Flushed { flush_lsn, .. }) if *flush_lsn == self.end),
+            matches!(
+                replies.last(),
+                Some(Reply::Flushed { flush_lsn, .. }) if *flush_lsn == self.end
+            ),
             "{replies:?}"
         );
         start.elapsed()
@@ -91,6 +109,7 @@ pub fn run(size: Size) {
         "\nOne safekeeper in process: durable appends, one at a time, against write and fdatasync \
          in a file of zeros"
     );
+
     let mut log = Log::new(&disk);
     for len in [8, 1 << 10, 8 << 10, 128 << 10, 1 << 20] {
         let samples = (size.samples / 2).min((64 << 20) / len);
@@ -102,6 +121,7 @@ pub fn run(size: Size) {
         let floor = microseconds(median(floor));
         println!("  {len:7} bytes  {ours:6.0} µs  {floor:6.0} µs  ratio {:.2}", ours / floor);
     }
+
     let record = Bytes::from(vec![1; 64]);
     for count in [1, 100, size.samples * 5] {
         let mut batch = || {
@@ -132,6 +152,7 @@ pub fn run(size: Size) {
         "  {} MiB by size of message, against sequential writes of 1 MiB with an fdatasync each",
         total >> 20
     );
+
     for len in [8 << 10, 128 << 10, 1 << 20] {
         let mut log = Log::new(&disk);
         let wal = Bytes::from(vec![1; len]);
@@ -139,12 +160,14 @@ pub fn run(size: Size) {
         let mut floor = Floor::growing(log.dir.path(), 1 << 20);
         let mut ours = Duration::ZERO;
         let mut bare = Duration::ZERO;
+
         while floor.at < total as u64 {
             ours += log.append(&wal, group);
             while floor.at < log.end.bytes_since(START.0) {
                 bare += floor.write();
             }
         }
+
         let ours = log.end.bytes_since(START.0) as f64 / microseconds(ours);
         let floor = floor.at as f64 / microseconds(bare);
         println!("  {len:7} bytes  {ours:5.0} MB/s  {floor:5.0} MB/s  ratio {:.2}", ours / floor);

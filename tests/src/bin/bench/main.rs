@@ -1,9 +1,9 @@
 //! Benchmarks against stock Postgres and against the machine itself, in one run:
 //! `cargo xtask bench`.
 //!
-//! Absolute figures change with the machine and with what else runs there; the ratios count.
-//! Without arguments this prints the table of `docs/performance.md`. Some parts look closer at one
-//! role, and run only if they are named.
+//! Absolute figures vary with the machine and its other load, so it is the ratios that matter.
+//! Without arguments this prints the table of `docs/performance.md`. Some parts examine one role in
+//! more detail, and run only if they are named.
 
 mod api;
 mod floor;
@@ -39,10 +39,18 @@ struct Arguments {
     #[arg(long)]
     tiny: bool,
     /// How often Varve and its peer take turns.
-    #[arg(long, default_value_t = REAL.rounds, value_parser = clap::builder::RangedU64ValueParser::<usize>::from(1..=8))]
+    #[arg(
+        long,
+        default_value_t = REAL.rounds,
+        value_parser = clap::builder::RangedU64ValueParser::<usize>::from(1..=8)
+    )]
     rounds: usize,
     /// How many tests the part `restores` runs.
-    #[arg(long, default_value_t = REAL.restores, value_parser = clap::builder::RangedU64ValueParser::<usize>::from(100..=1_000_000))]
+    #[arg(
+        long,
+        default_value_t = REAL.restores,
+        value_parser = clap::builder::RangedU64ValueParser::<usize>::from(100..=1_000_000)
+    )]
     restores: usize,
     /// Measure once under `perf`, say where the CPU time went, and leave the recordings in this
     /// directory.
@@ -50,7 +58,7 @@ struct Arguments {
     profile: Option<PathBuf>,
 }
 
-/// In the order in which they run.
+/// The parts of the benchmark, in the order in which they run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Part {
     /// One INSERT with its commit.
@@ -116,12 +124,14 @@ fn main() {
             .extend(Part::value_variants().iter().filter(|part| tiny || **part <= Part::Branching));
     }
     parts.sort_unstable();
+
     let size = if tiny {
         TINY
     } else {
         Size { rounds: if profile.is_some() { 1 } else { rounds }, restores, ..REAL }
     };
     let bench = Bench::new(size, profile);
+
     // Parts that follow each other share their servers. A machine has one cluster at a time.
     let mut servers = None;
     for part in parts {
@@ -130,6 +140,7 @@ fn main() {
         }
         run(part, &bench, &mut servers, tiny);
     }
+
     bench.print();
 }
 

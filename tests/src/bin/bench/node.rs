@@ -36,6 +36,7 @@ impl Node {
         std::fs::create_dir(&dir).expect("a directory");
         let token = issuer.issue("bench", Scope::Admin, TENANT, None, 24 * 3600);
         std::fs::write(dir.join("token"), &token).expect("a token");
+
         let [listen_pg, listen_http] =
             [(); 2].map(|()| format!("127.0.0.1:{}", harness::free_port()));
         let peers = format!(
@@ -43,6 +44,7 @@ impl Node {
              '{listen_http}'\n"
         );
         std::fs::write(dir.join("safekeepers.toml"), peers).expect("a list of safekeepers");
+
         let config = [
             format!(
                 "node_id = {number}\ntenant_id = '{TENANT}'\nauth_public_key = '{}'",
@@ -56,6 +58,7 @@ impl Node {
             format!("listen_pg = '{listen_pg}'\nlisten_http = '{listen_http}'\n"),
         ];
         std::fs::write(dir.join("config"), config.join("\n")).expect("a configuration");
+
         let process = run(&dir);
         let node =
             Node { dir, listen_pg, listen_http, token, http: reqwest::Client::new(), process };
@@ -63,7 +66,8 @@ impl Node {
         node
     }
 
-    /// Ends it in good order and starts it again. Returns how long each took, until it answers.
+    /// Stops the safekeeper cleanly and starts it again. Returns how long the stop took, and how
+    /// long the start took until the safekeeper answered.
     pub async fn restart(&mut self) -> (Duration, Duration) {
         let start = Instant::now();
         self.stop();
@@ -74,7 +78,7 @@ impl Node {
     }
 
     fn stop(&mut self) {
-        // SAFETY: a plain system call on our own child, which nobody has waited for.
+        // SAFETY: a plain system call on our own child, which has not been reaped yet.
         unsafe { libc::kill(self.process.id() as i32, libc::SIGTERM) };
         self.process.wait().expect("it ends");
     }
@@ -109,9 +113,14 @@ impl Node {
     /// Makes a timeline.
     pub async fn create(&self, id: TimelineId, members: &[Member]) {
         let body = json!({
-            "start_lsn": START.0, "prev_record_lsn": START.1, "system_id": 7, "pg_timeline_id": 1, "wal_segment_size": 1 << 24,
+            "start_lsn": START.0,
+            "prev_record_lsn": START.1,
+            "system_id": 7,
+            "pg_timeline_id": 1,
+            "wal_segment_size": 1 << 24,
             "configuration": { "generation": 1, "members": members },
         });
+
         let url = format!("http://{}/v1/timelines/{id}", self.listen_http);
         let answer = self
             .http
@@ -134,6 +143,7 @@ impl Node {
                 .expect("a connection");
         let (reader, writer) =
             client.copy_both("START_PROPOSER").await.expect("a proposer's connection");
+
         let mut leader =
             Leader { reader, writer, generation: Generation(0), term: Term(0), end: Lsn(0) };
         let FromSafekeeper::Hello { .. } = leader.receive().await else { panic!("no hello") };
@@ -142,6 +152,7 @@ impl Node {
         else {
             panic!("no greeting")
         };
+
         (leader.generation, leader.term, leader.end) =
             (configuration.generation, Term(state.term.0 + 1), state.flush_lsn);
         let history = state.history.succeeded_by(leader.term, leader.end);
@@ -149,6 +160,7 @@ impl Node {
             Request::Elected { generation: leader.generation, term: leader.term, history },
             Bytes::new(),
         );
+
         leader.flushed().await;
         leader
     }

@@ -17,7 +17,7 @@ use crate::{median, microseconds, pgbench};
 const PAGE_BYTES: usize = 8192;
 /// Bytes of a request for one page.
 const REQUEST_BYTES: usize = 60;
-/// So many pages are read again and again: 32 MiB, which fit into the pageserver's caches.
+/// This many pages are read again and again: 32 MiB, which fit into the pageserver's caches.
 const PAGES: u32 = 4096;
 
 /// Blocks of one large table, asked for over one connection.
@@ -32,12 +32,13 @@ struct Reader {
 
 impl Reader {
     async fn connect(cluster: &Cluster) -> Reader {
-        let place = "SELECT '1663/' || d.oid || '/' || pg_relation_filenode('pgbench_accounts') \
-                     || ' ' || pg_relation_size('pgbench_accounts') / 8192 FROM pg_database d \
-                     WHERE datname = current_database()";
-        let place = cluster.sql("main", place);
-        let (file, blocks) = place.split_once(' ').expect("a file and its size");
+        let sql = "SELECT '1663/' || d.oid || '/' || pg_relation_filenode('pgbench_accounts') || \
+                   ' ' || pg_relation_size('pgbench_accounts') / 8192 FROM pg_database d WHERE \
+                   datname = current_database()";
+        let answer = cluster.sql("main", sql);
+        let (file, blocks) = answer.split_once(' ').expect("a file and its size");
         let blocks = blocks.parse::<u32>().expect("a number").min(PAGES);
+
         let (reader, writer) = cluster.page_stream("main").await;
         let lsn = cluster.varve(&["lsn"]).parse().expect("an LSN");
         Reader {
@@ -59,24 +60,30 @@ impl Reader {
         self.writer.put(b'd', |out| request.encode(out));
     }
 
-    /// Asks for `count` pages each in `requests`, with `depth` of them under way. Returns the
-    /// median time of one, and pages a second.
+    /// Sends `requests` requests for `count` pages each, with `depth` of them in flight. Returns
+    /// the median time of one request, and pages per second.
     async fn run(&mut self, requests: usize, depth: usize, count: u32) -> (Duration, f64) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut sent = HashMap::new();
         let mut times = Vec::new();
+
         while times.len() < requests {
             for id in times.len() + sent.len()..requests.min(times.len() + depth) {
                 sent.insert(id as u64, Instant::now());
                 self.ask(id as u64, count);
             }
             self.writer.flush().await.expect("the questions leave");
-            // As a compute does: all answers that are there, then all questions that are due.
+
+            // As a compute does: read all answers that have arrived, then send all requests that
+            // are due.
             let mut arrived = Some(self.reader.next().await);
             while let Some(message) = arrived {
                 let answer = Response::decode(message.expect("an answer").expect("an answer"))
                     .expect("an answer");
-                let has_pages = matches!(&answer.body, ResponseBody::Pages { pages, .. } if pages.len() == count as usize * PAGE_BYTES);
+                let has_pages = matches!(
+                    &answer.body,
+                    ResponseBody::Pages { pages, .. } if pages.len() == count as usize * PAGE_BYTES
+                );
                 assert!(has_pages, "{:?}", answer.body);
                 times.push(sent.remove(&answer.id).expect("it was asked").elapsed());
                 arrived = if sent.is_empty() {
@@ -86,7 +93,8 @@ impl Reader {
                 };
             }
         }
-        (median(times), (requests * count as usize) as f64 / begun.elapsed().as_secs_f64())
+
+        (median(times), (requests * count as usize) as f64 / started.elapsed().as_secs_f64())
     }
 }
 
@@ -95,6 +103,7 @@ pub fn get_pages(bench: &Bench, servers: &Servers) {
     let size = bench.size;
     let mut reader = bench.block_on(Reader::connect(&servers.cluster));
     bench.block_on(reader.run(size.samples, 1, 32));
+
     let mut run = |requests, depth, count| {
         bench.measure(|| bench.block_on(reader.run(requests, depth, count)))
     };
@@ -107,11 +116,13 @@ pub fn get_pages(bench: &Bench, servers: &Servers) {
         peer: "a bare ping-pong of as many bytes",
         goal,
     };
+
     bench.compare(
         work("GetPage from memory", "µs", Goal::AtMost(45.0)),
         |_| microseconds(run(5 * size.samples, 1, 1).0),
         |_| microseconds(floor(1)),
     );
+
     let under_way = work("the same, 16 under way", "pages/s", Goal::AtLeast(100_000.0));
     bench.compare(under_way, |_| run(25 * size.samples, 16, 1).1, |_| rate_floor(16));
     let batches = work("the same, in batches of 32", "pages/s", Goal::AtLeast(200_000.0));
@@ -124,6 +135,7 @@ pub fn ingest(bench: &Bench, servers: &Servers) {
     let rows = (*scale as usize * pgbench::ACCOUNTS / 8).min(125 * bench.size.samples);
     let these_rows =
         |round: usize| format!("aid > {} AND aid <= {}", round * rows, (round + 1) * rows);
+
     // Returns how many records it wrote.
     let update = |url: &str, rows: &str| {
         let records =
@@ -138,13 +150,15 @@ pub fn ingest(bench: &Bench, servers: &Servers) {
         );
         records() - before
     };
+
     let pageserver = cluster.process("pageserver");
     let position = format!(
         "http://{}/v1/timelines/{}/position",
         pageserver["listen_http"].as_str().expect("an address"),
         cluster.timeline_of("main")
     );
-    let (http, token) = (reqwest::Client::new(), cluster.varve(&["token"]));
+    let http = reqwest::Client::new();
+    let token = cluster.varve(&["token"]);
     let ingest_lsn = async || {
         let position: serde_json::Value =
             http.get(&position).bearer_auth(&token).send().await.ok()?.json().await.ok()?;
@@ -153,15 +167,18 @@ pub fn ingest(bench: &Bench, servers: &Servers) {
     let end_lsn = || {
         query(url, "SELECT flush_lsn FROM pg_stat_replication").parse::<Lsn>().expect("a position")
     };
+
     let varve = |round| {
-        // Brings the catalogs to the compute that it needs while the pageserver is frozen. The
-        // table it has written itself.
+        // Makes the compute fetch the catalogs that it needs while the pageserver is frozen. It
+        // already has the table, which it wrote itself.
         update(url, "aid = 1");
         end_lsn();
-        // Not killed: it would come back by itself.
+
+        // Freeze the pageserver: if it were killed, it would be restarted.
         cluster.signal_all("pageserver", libc::SIGSTOP);
         let records = update(url, &these_rows(round));
         let end_lsn = end_lsn();
+
         bench.measure(|| {
             cluster.signal_all("pageserver", libc::SIGCONT);
             let start = Instant::now();
@@ -171,7 +188,8 @@ pub fn ingest(bench: &Bench, servers: &Servers) {
             microseconds(start.elapsed()) / records
         })
     };
-    // The same records as Varve's.
+
+    // Without full-page images, stock Postgres writes the same records as Varve's.
     stock.set("full_page_writes", "off");
     let recovery = |round| {
         query(&stock.url, "CHECKPOINT");
@@ -179,6 +197,7 @@ pub fn ingest(bench: &Bench, servers: &Servers) {
         stock.stop("immediate");
         bench.measure(|| stock.recover()) * 1e6 / records
     };
+
     bench.compare(
         Work {
             name: "WAL ingest".into(),

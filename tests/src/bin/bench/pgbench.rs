@@ -8,7 +8,7 @@ use crate::table::{Bench, Goal, Work};
 /// Rows of `pgbench_accounts` for each unit of scale.
 pub const ACCOUNTS: usize = 100_000;
 
-/// Makes and fills its tables.
+/// Makes and fills pgbench's tables.
 pub fn load(url: &str, scale: u32) {
     postgres_tool("pgbench", &["-i", "-q", "-s", &scale.to_string(), url]);
 }
@@ -39,10 +39,12 @@ fn rate(url: &str, seconds: u32, clients: u32, arguments: &[&str]) -> f64 {
     let length =
         if seconds > 1 { format!("--time={seconds}") } else { "--transactions=5".to_owned() };
     let clients = format!("--client={clients}");
+
     let text = postgres_tool(
         "pgbench",
         &[&["-n", "-M", "prepared", "-j", "2", &clients, &length], arguments, &[url]].concat(),
     );
+
     let line = text
         .lines()
         .find(|line| line.starts_with("tps = "))

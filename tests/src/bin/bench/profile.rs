@@ -24,13 +24,15 @@ impl Recording {
             .filter(|word| !word.is_empty())
             .collect();
         let file = dir.join(format!("{}.data", words.join("-").to_lowercase()));
-        // It records for as long as `cat` runs, which it starts when it is ready.
+
+        // perf records for as long as `cat` runs, which it starts when it is ready.
         let mut command = Command::new("perf");
         command
             .args(["record", "-q", "-a", "-g", "-F", "2000", "-e", "cpu-clock", "-o"])
             .arg(&file)
             .arg("cat");
         let mut perf = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect(NO_PERF);
+
         let mut echo = String::new();
         let _ = perf.stdin.as_mut().expect("a pipe").write_all(b"\n");
         let _ = BufReader::new(perf.stdout.as_mut().expect("a pipe")).read_line(&mut echo);
@@ -38,12 +40,13 @@ impl Recording {
         Recording { title: title.to_owned(), file, perf }
     }
 
-    /// Ends it, and prints the threads and the functions that took the most time. `swapper` is a
-    /// CPU that has nothing to do.
+    /// Ends the recording, and prints the threads and the functions that took the most time.
+    /// `swapper` is a CPU that has nothing to do.
     pub fn report(mut self) {
         // This closes the input of `cat`.
         assert!(self.perf.wait().expect("perf ends").success(), "{NO_PERF}");
         println!("\n{}\nperf report -i {}", self.title, self.file.display());
+
         for (columns, percent_min) in [("comm", "0.5"), ("comm,sym", "0.7")] {
             let mut command = Command::new("perf");
             command.args([
@@ -58,6 +61,7 @@ impl Recording {
                 "--percent-limit",
                 percent_min,
             ]);
+
             let report = command.arg("-i").arg(&self.file).output().expect(NO_PERF);
             println!();
             String::from_utf8_lossy(&report.stdout)

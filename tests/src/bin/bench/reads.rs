@@ -65,6 +65,7 @@ pub fn cold(bench: &Bench, servers: &Servers) {
             .expect("a statement");
         // Other rows in each round, so that the pageserver has not just read them.
         let mut random = rand::rngs::StdRng::seed_from_u64(round as u64);
+
         let one = |_| {
             let aid = random.random_range(1..=rows as i32);
             let start = Instant::now();

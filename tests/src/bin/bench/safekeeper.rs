@@ -23,6 +23,7 @@ pub async fn run(size: Size) {
     for number in 1..=3 {
         nodes.push(Node::start(dir.path(), number).await);
     }
+
     appends(&nodes[0], dir.path(), size).await;
     quorum(&nodes, dir.path(), size).await;
 }
@@ -31,6 +32,7 @@ async fn appends(node: &Node, dir: &Path, size: Size) {
     let alone = TimelineId([2; 16]);
     node.create(alone, &[node.member().await]).await;
     let mut leader = node.lead(alone).await;
+
     println!(
         "\nOne safekeeper over loopback: durable appends, one at a time, against write and \
          fdatasync"
@@ -40,17 +42,20 @@ async fn appends(node: &Node, dir: &Path, size: Size) {
         let wal = Bytes::from(vec![1; len]);
         let mut times = Vec::new();
         let mut floor = Floor::new(dir, len, samples);
+
         for _ in 0..samples {
             let start = Instant::now();
             leader.append(&wal, Lsn::INVALID);
             leader.flushed().await;
             times.push((start.elapsed(), floor.write()));
         }
+
         let (ours, floor): (Vec<_>, Vec<_>) = times.into_iter().unzip();
         let ours = microseconds(median(ours));
         let floor = microseconds(median(floor));
         println!("  {len:7} bytes  {ours:6.0} µs  {floor:6.0} µs  ratio {:.2}", ours / floor);
     }
+
     for (len, total) in [
         (64, 64 * size.samples * 20),
         (8 << 10, size.samples << 18),
@@ -60,6 +65,7 @@ async fn appends(node: &Node, dir: &Path, size: Size) {
         let start = Instant::now();
         let goal = Lsn(leader.end.0 + total as u64);
         let mut flushed = leader.end;
+
         while flushed < goal {
             // As much under way as a walproposer allows.
             while leader.end < goal && leader.end.bytes_since(flushed) < 16 << 20 {
@@ -67,6 +73,7 @@ async fn appends(node: &Node, dir: &Path, size: Size) {
             }
             flushed = leader.flushed().await;
         }
+
         let time = microseconds(start.elapsed());
         println!(
             "  {len:7} bytes at full speed: {:.1} µs a message, {:.0} MB/s",
@@ -74,6 +81,7 @@ async fn appends(node: &Node, dir: &Path, size: Size) {
             total as f64 / time
         );
     }
+
     println!(
         "  The disk alone, 1 MiB and an fdatasync each: {:.0} MB/s",
         bulk_floor(dir, size.samples << 18)
@@ -90,6 +98,7 @@ async fn quorum(nodes: &[Node], dir: &Path, size: Size) {
         node.create(TIMELINE, &members).await;
         leaders.push(node.lead(TIMELINE).await);
     }
+
     let sync = fdatasync_floor(dir, size);
     let loopback = round_trip_floor(64, 64, size);
     let both = quorum_floor(dir, size);
@@ -101,6 +110,7 @@ async fn quorum(nodes: &[Node], dir: &Path, size: Size) {
         microseconds(both),
         microseconds(loopback)
     );
+
     for clients in [1, 4, 16, 64] {
         let start = Instant::now();
         let mut times = commits(&mut leaders, clients, size.samples * clients.min(8)).await;
@@ -108,6 +118,7 @@ async fn quorum(nodes: &[Node], dir: &Path, size: Size) {
         times.sort_unstable();
         let p50 = times[times.len() / 2];
         let p99 = times[times.len() * 99 / 100];
+
         println!(
             "  {clients:2} clients  {rate:6.0}/s  p50 {:5.0} µs  p99 {:5.0} µs  p50 / (fdatasync \
              + round trip) {:.2}, / (three files + round trip) {:.2}",
@@ -127,6 +138,7 @@ async fn commits(leaders: &mut [Leader], clients: usize, count: usize) -> Vec<Du
     let mut under_way = VecDeque::new();
     let mut idle = clients;
     let wal = Bytes::from(vec![1; COMMIT_LEN * clients]);
+
     while times.len() < count {
         if idle > 0 {
             let start = Instant::now();
@@ -140,12 +152,14 @@ async fn commits(leaders: &mut [Leader], clients: usize, count: usize) -> Vec<Du
             }
             idle = 0;
         }
+
         let (member, lsn) = tokio::select! {
             lsn = one.answer() => (0, lsn),
             lsn = two.answer() => (1, lsn),
             lsn = three.answer() => (2, lsn),
         };
         flushed[member] = lsn;
+
         let mut sorted = flushed;
         sorted.sort_unstable();
         while let Some((_, start)) = under_way.pop_front_if(|(end, _)| *end <= sorted[1]) {
@@ -153,6 +167,7 @@ async fn commits(leaders: &mut [Leader], clients: usize, count: usize) -> Vec<Du
             idle += 1;
         }
     }
+
     // What is still under way must not be taken for an answer to the next run.
     for (leader, flushed) in [one, two, three].into_iter().zip(flushed) {
         let mut lsn = flushed;
@@ -163,12 +178,13 @@ async fn commits(leaders: &mut [Leader], clients: usize, count: usize) -> Vec<Du
     times
 }
 
-/// How fast a member that was away gets what it missed, while a real compute leads.
+/// How fast a member that was unreachable gets the WAL it missed, while a real compute leads.
 pub async fn catch_up(cluster: &Cluster, size: Size) {
     let total = size.samples << 18;
     let lagging = cluster.process("safekeeper-3");
     cluster.url("main");
-    // Not killed: it would come back by itself.
+
+    // Freeze the safekeeper: if it were killed, it would be restarted.
     cluster.signal_all("safekeeper-3", libc::SIGSTOP);
     cluster.sql(
         "main",
@@ -178,6 +194,7 @@ pub async fn catch_up(cluster: &Cluster, size: Size) {
             total >> 20
         ),
     );
+
     let main = cluster.json(&["status"])["timelines"]
         .as_array()
         .and_then(|all| all.iter().find(|timeline| timeline["branch"] == "main").cloned())
@@ -189,6 +206,7 @@ pub async fn catch_up(cluster: &Cluster, size: Size) {
         .filter_map(|member| member["flush_lsn"].as_str()?.parse::<Lsn>().ok())
         .max()
         .expect("a member");
+
     cluster.signal_all("safekeeper-3", libc::SIGCONT);
     let url = format!(
         "http://{}/v1/timelines/{}",
@@ -197,6 +215,7 @@ pub async fn catch_up(cluster: &Cluster, size: Size) {
     );
     let http = reqwest::Client::new();
     let token = cluster.varve(&["token"]);
+
     let flushed = async || {
         let state: serde_json::Value = http
             .get(&url)
@@ -209,6 +228,7 @@ pub async fn catch_up(cluster: &Cluster, size: Size) {
             .expect("a state");
         state["flush_lsn"].as_str().expect("a position").parse::<Lsn>().expect("a position")
     };
+
     let first = flushed().await;
     let mut start = Instant::now();
     let mut now = Lsn::INVALID;
@@ -218,6 +238,7 @@ pub async fn catch_up(cluster: &Cluster, size: Size) {
         start = if now == first { Instant::now() } else { start };
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
+
     let ours = goal.bytes_since(first) as f64 / microseconds(start.elapsed());
     let floor = bulk_floor(&cluster.dir, total);
     println!(

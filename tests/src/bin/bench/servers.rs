@@ -5,10 +5,10 @@ use harness::Cluster;
 use crate::pgbench;
 use crate::stock::Stock;
 
-/// Both are running.
+/// The two running servers that are compared.
 pub struct Servers {
     pub cluster: Cluster,
-    /// Of the cluster's branch main.
+    /// The URL of the cluster's branch main.
     pub url: String,
     pub stock: Stock,
     /// The scale of pgbench's tables; zero while there are none.
@@ -16,13 +16,13 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Without any table.
+    /// Starts both, without any table.
     pub fn start() -> Servers {
         let cluster = Cluster::start(&[]);
         Servers { url: cluster.url("main"), cluster, stock: Stock::start(), scale: 0 }
     }
 
-    /// Those that are `kept` from the part before, or new ones.
+    /// The servers that are `kept` from the previous part, or new ones.
     pub fn any(kept: &mut Option<Servers>) -> &mut Servers {
         kept.get_or_insert_with(Servers::start)
     }
@@ -37,7 +37,7 @@ impl Servers {
         servers
     }
 
-    /// Varve's, then stock Postgres's.
+    /// Varve's URL, then stock Postgres's.
     pub fn urls(&self) -> [&str; 2] {
         [&self.url, &self.stock.url]
     }

@@ -1,4 +1,4 @@
-//! What a user waits for who starts an endpoint, or makes a branch.
+//! How long a user waits when starting an endpoint or making a branch.
 
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ pub fn endpoints(bench: &Bench) {
     let Servers { cluster, url, stock, .. } = &Servers::start();
     let api = Api::of(cluster);
     let stop = || bench.block_on(api.post("/v1/endpoints/main/stop"));
+
     let varve_start = || {
         let start = Instant::now();
         bench.block_on(api.post("/v1/endpoints/main/start"));
@@ -28,6 +29,7 @@ pub fn endpoints(bench: &Bench) {
         stop();
         bench.measure(varve_start)
     };
+
     let stock = |_| {
         stock.stop("fast");
         bench.measure(|| {
@@ -37,6 +39,7 @@ pub fn endpoints(bench: &Bench) {
             milliseconds(start.elapsed())
         })
     };
+
     let work = |name: &str, goal| Work {
         name: name.into(),
         unit: "ms",
@@ -51,6 +54,7 @@ pub fn endpoints(bench: &Bench) {
         stop();
         bench.measure_at_once(varve_start)
     };
+
     bench.compare(
         work(&format!("the same right after {step} more tables were made"), 1000.0),
         after_creating,
@@ -82,13 +86,16 @@ pub fn branches(bench: &Bench) {
     bench
         .block_on(client.batch_execute("CREATE TABLE counter AS SELECT 0 AS branches"))
         .expect("a table");
+
     let create = |number: usize| {
         bench
             .block_on(client.batch_execute(&format!("UPDATE counter SET branches = {number}")))
             .expect("a commit");
         bench.block_on(api.create_branch(&format!("b{number}")))
     };
-    let (each_round, many) = (bench.size.samples.div_ceil(100), 5 * bench.size.samples);
+
+    let each_round = bench.size.samples.div_ceil(100);
+    let many = 5 * bench.size.samples;
     let compare = |name: String, first: usize| {
         let numbers = |round| first + round * each_round..first + (round + 1) * each_round;
         bench.compare(
@@ -98,7 +105,9 @@ pub fn branches(bench: &Bench) {
         );
     };
     compare("a branch through the API".into(), 0);
-    // Several at once and not each at a position of its own, which would take longer than all else.
+
+    // The branches in between are made concurrently and share a position. One commit for each would
+    // take longer than all the rest.
     let others = futures::stream::iter(bench.size.rounds * each_round..many);
     let api = &api;
     bench.block_on(others.for_each_concurrent(8, |number| async move {

@@ -22,6 +22,7 @@ impl Stock {
         let dir = tempfile::Builder::new().prefix("varve-stock-").tempdir().expect("a directory");
         std::os::unix::fs::chown(dir.path(), harness::postgres_user(), None)
             .expect("Postgres's directory");
+
         let port = harness::free_port();
         let primary = dir.path().join("primary");
         as_postgres(
@@ -39,12 +40,14 @@ impl Stock {
                 &primary.to_string_lossy(),
             ],
         );
+
         let settings = format!(
             "port = {port}\nlisten_addresses = '127.0.0.1'\nunix_socket_directories = ''\n"
         );
         let configuration =
             std::fs::OpenOptions::new().append(true).open(primary.join("postgresql.conf"));
         configuration.and_then(|mut file| file.write_all(settings.as_bytes())).expect("settings");
+
         pg_ctl(&primary, &["start"]);
         Stock {
             url: format!("postgresql://postgres@127.0.0.1:{port}/postgres"),
@@ -68,6 +71,7 @@ impl Stock {
             pg_ctl(&standby, &["-o", &format!("-p {}", harness::free_port()), "start"]);
             self.servers.push(standby);
         }
+
         self.set("synchronous_standby_names", "ANY 1 (a, b)");
         let synchronous = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
         harness::eventually("both standbys count", || query(&self.url, synchronous) == "2");
@@ -102,8 +106,8 @@ impl Stock {
         pg_ctl(&self.servers[0], &["-m", mode, "stop"]);
     }
 
-    /// Starts the stopped primary. `pg_ctl` looks only ten times a second whether it is ready, so
-    /// this returns before.
+    /// Starts the stopped primary, and returns without waiting for it: `pg_ctl` polls for readiness
+    /// only ten times a second.
     pub fn begin_start(&self) {
         pg_ctl(&self.servers[0], &["-W", "start"]);
     }
@@ -142,17 +146,16 @@ fn pg_ctl(server: &Path, arguments: &[&str]) {
     );
 }
 
-/// Drops all files below `path` from the kernel's cache, and nobody else's.
+/// Drops all files below `path` from the kernel's cache, and no other files.
 fn forget(path: &Path) {
     if path.is_dir() {
         return std::fs::read_dir(path)
             .expect("a directory")
             .for_each(|entry| forget(&entry.expect("a file").path()));
     }
+
     let file = File::open(path).expect("a file");
     // SAFETY: a system call on a descriptor that `file` owns.
-    assert_eq!(
-        unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) },
-        0
-    );
+    let outcome = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+    assert_eq!(outcome, 0);
 }

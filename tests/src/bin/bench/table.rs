@@ -10,9 +10,9 @@ use tokio::runtime::Runtime;
 use crate::Size;
 use crate::profile::Recording;
 
-/// The machine counts as quiet when it has used at most one tick of CPU time, 10 ms, in so long.
+/// The machine counts as quiet when it has used at most one tick of CPU time, 10 ms, in this time.
 const QUIET: Duration = Duration::from_millis(150);
-/// Longest wait for that.
+/// Longest wait for the machine to become quiet.
 const QUIET_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What Varve aims for.
@@ -31,7 +31,7 @@ pub enum Goal {
 /// What one row of the table is about.
 pub struct Work {
     pub name: String,
-    /// Of both figures.
+    /// The unit of both figures.
     pub unit: &'static str,
     /// What is measured beside Varve.
     pub peer: &'static str,
@@ -75,6 +75,7 @@ impl Bench {
             self.title.replace(format!("{}: {}", work.name, work.peer));
             (ours, peer(number))
         };
+
         let figures: Vec<(f64, f64)> = (0..self.size.rounds).map(round).collect();
         let row = row(&work, &figures);
         eprintln!("{row}");
@@ -90,7 +91,8 @@ impl Bench {
         self.measure_at_once(work)
     }
 
-    /// As [`Bench::measure`], for work whose point is that something else has not ended.
+    /// As [`Bench::measure`], without the wait: for work that is meant to overlap with background
+    /// activity.
     pub fn measure_at_once<T>(&self, work: impl FnOnce() -> T) -> T {
         let recording =
             self.profiles.as_ref().map(|dir| Recording::start(dir, &self.title.borrow()));
@@ -123,12 +125,14 @@ fn row(work: &Work, figures: &[(f64, f64)]) -> String {
     let ours = Spread::of(figures.iter().map(|(ours, _)| *ours));
     let peer = Spread::of(figures.iter().map(|(_, peer)| *peer));
     let ratio = Spread::of(figures.iter().map(|(ours, peer)| ours / peer));
+
     let (goal, is_met) = match work.goal {
         Goal::AtMost(limit) => (format!("≤ {}", number(limit)), ours.median <= limit),
         Goal::AtLeast(limit) => (format!("≥ {}", number(limit)), ours.median >= limit),
         Goal::RatioAtMost(limit) => (format!("ratio ≤ {limit}"), ratio.median <= limit),
         Goal::RatioAtLeast(limit) => (format!("ratio ≥ {limit}"), ratio.median >= limit),
     };
+
     let verdict = if is_met { "met" } else { "**missed**" };
     format!(
         "| {}, {} | {ours} | {} | {peer} | {ratio} | {goal} | {verdict} |",
@@ -160,7 +164,7 @@ impl std::fmt::Display for Spread {
     }
 }
 
-/// With as many digits as a noisy machine is worth.
+/// Formats a figure with only as many digits as are meaningful on a noisy machine.
 fn number(value: f64) -> String {
     match value {
         ..10.0 => format!("{value:.2}"),

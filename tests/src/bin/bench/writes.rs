@@ -20,11 +20,13 @@ pub fn commit(bench: &Bench, servers: &Servers) {
     let client = bench.block_on(Cluster::connect(&servers.url)).expect("a connection");
     bench.block_on(client.batch_execute(TABLE)).expect("a table");
     let insert = bench.block_on(client.prepare(INSERT)).expect("a statement");
+
     let one = |_| {
         let start = Instant::now();
         bench.block_on(client.execute(&insert, &[])).expect("a commit");
         start.elapsed()
     };
+
     let peer = "the second of three fdatasyncs at once + loopback";
     bench.compare(
         Work {
@@ -49,6 +51,7 @@ pub fn insert(bench: &Bench, servers: &Servers) {
     for url in servers.urls() {
         harness::query(url, TABLE);
     }
+
     let script = Script {
         name: "INSERT only",
         arguments: &["-f", &file.path().to_string_lossy()],
@@ -74,6 +77,7 @@ pub fn load(bench: &Bench, scale: u32) -> Servers {
             start.elapsed().as_secs_f64()
         })
     };
+
     let servers = RefCell::new(None);
     bench.compare(
         Work {

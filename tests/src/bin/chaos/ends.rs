@@ -1,4 +1,4 @@
-//! Ways to end a Postgres in the middle of its work. Clients lose their connections, but nothing
+//! Ways to kill a Postgres in the middle of its work. Clients lose their connections, but nothing
 //! that was acknowledged.
 
 use std::time::Duration;
@@ -41,6 +41,7 @@ pub async fn end_postgres(
             cluster.varve(&["up"]);
         }
     }
+
     eventually("the endpoint answers again", || {
         cluster.output(&["psql", "main", "--", "-c", "SELECT 1"]).status.success()
     });
@@ -56,6 +57,7 @@ async fn restart_compute(cluster: &Cluster, random: &mut StdRng) {
     let count = random.random_range(0..=3);
     let start = random.random_range(0.0..1.5);
     let length = random.random_range(0.0..CUT_SECONDS);
+
     cluster.lose("endpoint-main");
     let cut = tokio::spawn(async move {
         tokio::time::sleep(Duration::from_secs_f64(start)).await;
@@ -65,6 +67,7 @@ async fn restart_compute(cluster: &Cluster, random: &mut StdRng) {
             tokio::time::sleep(Duration::from_secs_f64(length)).await;
         }
     });
+
     eventually("the endpoint starts again", || {
         cluster.output(&["connection-string", "main"]).status.success()
     });
@@ -77,13 +80,10 @@ fn kill_backend(cluster: &Cluster) {
         "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> \
          pg_backend_pid() ORDER BY random() LIMIT 1",
     );
+
     // SAFETY: a plain system call on a process of our own cluster.
-    assert_eq!(
-        unsafe { libc::kill(pid.parse().expect("a backend"), libc::SIGKILL) },
-        0,
-        "{}",
-        std::io::Error::last_os_error()
-    );
+    let outcome = unsafe { libc::kill(pid.parse().expect("a backend"), libc::SIGKILL) };
+    assert_eq!(outcome, 0, "{}", std::io::Error::last_os_error());
 }
 
 /// One safekeeper gets back what its disk had some hundred transactions ago, and another one hangs
@@ -104,10 +104,12 @@ async fn restore_disk(cluster: &Cluster, ledger: &Ledger, random: &mut StdRng) {
             "{program} {arguments:?}"
         );
     };
+
     cluster.signal_all(id, libc::SIGSTOP);
     run("cp", &["-a", &disk, &copy]);
     cluster.signal_all(id, libc::SIGCONT);
     ledger.progress(300).await;
+
     // The disks are exchanged while the safekeeper is frozen, not after it has died: it may be
     // started again at once.
     cluster.signal_all(id, libc::SIGSTOP);
@@ -115,19 +117,21 @@ async fn restore_disk(cluster: &Cluster, ledger: &Ledger, random: &mut StdRng) {
     run("mv", &[&copy, &disk]);
     run("sync", &["-f", &disk]);
     cluster.signal_all(id, libc::SIGKILL);
+
     cluster.signal_all(other, libc::SIGSTOP);
     cluster.lose("endpoint-main");
     pause(random, 20.0).await;
     cluster.signal_all(other, libc::SIGCONT);
     cluster.varve(&["up"]);
+
     // If the old disk lacks less than a minute, it may be the newest that the object store knows.
     // Then it stays a member, and elections make sure that nothing of that minute is lost.
     let number = id.trim_start_matches("safekeeper-");
     let members = cluster.json(&["safekeeper", "list"]);
-    let is_stranger = |member: &serde_json::Value| {
+    let is_not_admitted = |member: &serde_json::Value| {
         member["node_id"].as_u64() == number.parse().ok() && member["state"] == "stranger"
     };
-    if members.as_array().expect("a list").iter().any(is_stranger) {
+    if members.as_array().expect("a list").iter().any(is_not_admitted) {
         cluster.varve(&["safekeeper", "replace", number]);
     }
 }

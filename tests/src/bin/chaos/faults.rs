@@ -22,7 +22,7 @@ pub enum Fault {
     Majority,
     /// A process hangs for some seconds, like a machine behind a broken switch.
     Hang,
-    /// All processes, or all of one kind, stand still for more than a minute, as when a laptop
+    /// All processes, or all of one kind, are frozen for more than a minute, as when a laptop
     /// sleeps or a host is paused.
     Sleep,
     /// What one safekeeper sends gets lost, or what others send to it, or both; perhaps its machine
@@ -30,13 +30,13 @@ pub enum Fault {
     SafekeeperCut,
     /// The compute and the pageserver reach only one safekeeper: commits wait.
     MajorityCut,
-    /// Nobody reaches the pageserver.
+    /// The pageserver is unreachable.
     PageserverCut,
     /// The pageserver dies, perhaps with its disk.
     Pageserver,
     /// The control plane dies.
     ControlPlane,
-    /// Nothing breaks: somebody makes a branch and looks at it.
+    /// Nothing breaks: a user makes a branch and reads it.
     Branch,
 }
 
@@ -55,8 +55,8 @@ pub const FAULTS: [Fault; 12] = [
     Fault::Branch,
 ];
 
-/// Longest time that a process is cut off: longer than the silence after which the proposer gives a
-/// safekeeper up.
+/// Longest time that a process is cut off. It exceeds the timeout after which the proposer gives up
+/// on a silent safekeeper.
 pub const CUT_SECONDS: f64 = 25.0;
 
 /// Names of the safekeepers' processes. There are three whenever a fault begins.
@@ -107,18 +107,19 @@ pub fn random_network_trouble(cluster: &Cluster, random: &mut StdRng) -> Option<
     }
 }
 
-/// Waits for up to so many seconds.
+/// Waits for a random time of up to `seconds`.
 pub async fn pause(random: &mut StdRng, seconds: f64) {
     tokio::time::sleep(Duration::from_secs_f64(random.random_range(0.0..seconds))).await;
 }
 
-/// Lets a fault happen, and puts right afterwards what does not come back by itself.
+/// Injects a fault, and afterwards repairs what does not recover by itself.
 pub async fn inject(fault: Fault, cluster: &Cluster, ledger: &Ledger, random: &mut StdRng) {
     let mut safekeepers = safekeepers(cluster);
     safekeepers.rotate_left(random.random_range(0..3));
     let id = safekeepers[0].as_str();
     let other = safekeepers[1].as_str();
     let number = id.trim_start_matches("safekeeper-");
+
     // Either the process's machine is gone, or only the process died and has to come back by
     // itself.
     let comes_back = random.random_bool(0.5)
@@ -127,6 +128,7 @@ pub async fn inject(fault: Fault, cluster: &Cluster, ledger: &Ledger, random: &m
             Fault::Safekeeper | Fault::Majority | Fault::Pageserver | Fault::ControlPlane
         );
     let kill = |id: &str| if comes_back { cluster.crash(id) } else { cluster.kill(id) };
+
     match fault {
         Fault::Safekeeper => kill(id),
         Fault::SafekeeperDisk => {
@@ -167,8 +169,9 @@ pub async fn inject(fault: Fault, cluster: &Cluster, ledger: &Ledger, random: &m
             }
         }
         Fault::ControlPlane => kill("control-plane"),
-        Fault::Branch => look_at_branch(cluster, ledger),
+        Fault::Branch => check_new_branch(cluster, ledger),
     }
+
     pause(random, 1.0).await;
     if comes_back {
         println!("         back by itself");
@@ -193,6 +196,7 @@ async fn cut_safekeeper(cluster: &Cluster, id: &str, ledger: &Ledger, random: &m
 async fn cut_majority(cluster: &Cluster, ids: [&str; 2], ledger: &Ledger, random: &mut StdRng) {
     let ports = ids.map(|id| port(&cluster.process(id), "listen_pg"));
     let _cut = network::cut(&ports, Lost::All);
+
     // What had arrived may still be acknowledged.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let before = ledger.acknowledged();
@@ -201,10 +205,11 @@ async fn cut_majority(cluster: &Cluster, ids: [&str; 2], ledger: &Ledger, random
 }
 
 /// A new branch has everything that was acknowledged before.
-fn look_at_branch(cluster: &Cluster, ledger: &Ledger) {
+fn check_new_branch(cluster: &Cluster, ledger: &Ledger) {
     let before = ledger.acknowledged();
     cluster.varve(&["branch", "create", "look"]);
     let found: u64 = cluster.sql("look", "SELECT count(*) FROM entry").parse().expect("a number");
+
     assert!(
         found >= before,
         "{before} transactions were acknowledged before the branch was made, and it has {found}"
@@ -229,11 +234,13 @@ async fn sleep(cluster: &Cluster, random: &mut StdRng) {
         1 => vec!["pageserver".into()],
         _ => vec![String::new()],
     };
+
     let seconds = random.random_range(61..80);
     println!(
         "         {} for {seconds} s",
         if parts[0].is_empty() { "all processes".into() } else { parts.join(", ") }
     );
+
     let all = |signal| parts.iter().for_each(|part| cluster.signal_all(part, signal));
     all(libc::SIGSTOP);
     tokio::time::sleep(Duration::from_secs(seconds)).await;

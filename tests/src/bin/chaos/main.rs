@@ -20,17 +20,19 @@ fn main() {
         .map(|argument| argument.parse::<u64>().expect("usage: chaos [MINUTES] [SEED]"));
     let minutes = arguments.next().unwrap_or(10);
     let seed = arguments.next().unwrap_or_else(rand::random);
+
     // Must come before the runtime makes threads: a thread stays in the network in which it began.
     if let Err(reason) = harness::isolate() {
         eprintln!("chaos breaks a network of its own: {reason}");
         std::process::exit(1);
     }
+
     println!("seed {seed}, {minutes} minutes");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(run(Duration::from_secs(60 * minutes), StdRng::seed_from_u64(seed)));
 }
 
-/// Waits until the replica shows what its primary does. Nothing ever starts it again.
+/// Waits until the replica shows what its primary does. This program never restarts the replica.
 async fn compare_replica(replica: &str, primary: &str) {
     let entries = async |url: &str| {
         let client = Cluster::connect(url).await.ok()?;
@@ -38,30 +40,34 @@ async fn compare_replica(replica: &str, primary: &str) {
             client.query_one("SELECT count(*), sum(number)::bigint FROM entry", &[]).await.ok()?;
         Some((row.get::<_, i64>(0), row.get::<_, Option<i64>>(1)))
     };
+
     let expected = entries(primary).await.expect("the primary answers");
-    let begun = Instant::now();
+    let started = Instant::now();
     while entries(replica).await != Some(expected) {
-        assert!(begun.elapsed() < harness::TIMEOUT, "the replica does not get to {expected:?}");
+        assert!(started.elapsed() < harness::TIMEOUT, "the replica does not get to {expected:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 async fn run(length: Duration, mut random: StdRng) {
-    let begun = Instant::now();
+    let started = Instant::now();
     let cluster = Cluster::start_on_own_disk();
     let _lines = network::put_between_roles(&cluster);
     let replica = cluster.start_replica();
+
     let (mut rounds, mut faults, mut transactions) = (0, 0, 0);
-    while begun.elapsed() < length {
+    while started.elapsed() < length {
         let mut url = cluster.url("main");
         let ledger = Ledger::start(&url, 4).await;
+
         for _ in 0..random.random_range(1..6) {
             let fault = FAULTS[random.random_range(0..FAULTS.len())];
-            println!("{:5.0} s  {fault:?}", begun.elapsed().as_secs_f64());
+            println!("{:5.0} s  {fault:?}", started.elapsed().as_secs_f64());
             let trouble = random_network_trouble(&cluster, &mut random);
             faults::inject(fault, &cluster, &ledger, &mut random).await;
             drop(trouble);
             faults += 1;
+
             let healed = Instant::now();
             ledger.progress(100).await;
             println!(
@@ -69,22 +75,26 @@ async fn run(length: Duration, mut random: StdRng) {
                 healed.elapsed().as_secs_f64()
             );
         }
+
         assert_eq!(
             ledger.errors(),
             Vec::<String>::new(),
             "clients notice nothing but the end of their Postgres"
         );
+
         if random.random_bool(0.7) {
             let end = ENDS[random.random_range(0..ENDS.len())];
-            println!("{:5.0} s  the end of Postgres: {end:?}", begun.elapsed().as_secs_f64());
+            println!("{:5.0} s  the end of Postgres: {end:?}", started.elapsed().as_secs_f64());
             let _trouble = random_network_trouble(&cluster, &mut random);
             url = ends::end_postgres(end, &cluster, &ledger, &mut random).await;
         }
+
         transactions += ledger.acknowledged();
         ledger.check(&url).await;
         compare_replica(&replica, &url).await;
         rounds += 1;
     }
+
     println!(
         "{rounds} rounds, {faults} faults, {transactions} acknowledged transactions: nothing \
          lost, doubled or invented"

@@ -1,9 +1,9 @@
 //! A network of this program's own, in which packets can be lost or delayed. [`put_between_roles`]
 //! makes all roles talk over its loopback device, where each listens at ports of its own.
 //!
-//! Packets are told apart by these ports. A role's own requests to others leave from ports that
-//! nobody knows. So a role that is cut off can no longer be asked for anything, but still reaches
-//! others itself.
+//! Packets are told apart by these ports. A role's own requests to others leave from ephemeral
+//! ports, which the rules do not know. So a role that is cut off receives no requests, but still
+//! reaches others itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use wire::nodes::{Node, Nodes};
 
-/// Between two looks at which safekeepers there are.
+/// How often the list of safekeepers is polled.
 const NODES_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Restarts `cluster` so that its roles reach each other over TCP. They need the directory that is
@@ -23,6 +23,7 @@ pub fn put_between_roles(cluster: &Cluster) -> TempDir {
     let outside = tempfile::tempdir().expect("a directory");
     let pageserver = cluster.process("pageserver");
     cluster.varve(&["down"]);
+
     std::fs::create_dir(outside.path().join("sockets")).expect("a directory");
     std::fs::remove_dir_all(cluster.dir.join("sockets")).expect("the cluster's sockets");
     std::os::unix::fs::symlink(outside.path().join("sockets"), cluster.dir.join("sockets"))
@@ -54,6 +55,7 @@ pub fn put_between_roles(cluster: &Cluster) -> TempDir {
         std::fs::write(list.with_extension("new"), Nodes::to_toml(&nodes))?;
         std::fs::rename(list.with_extension("new"), &list)
     };
+
     write_list().expect("a file");
     tokio::spawn(async move {
         while write_list().is_ok() {
@@ -67,6 +69,7 @@ pub fn put_between_roles(cluster: &Cluster) -> TempDir {
         "compute",
         &format!("{setting}\npageserver = {{ listen_pg = \"{pg}\", listen_http = \"{http}\" }}"),
     );
+
     // The disk may lose power.
     assert!(
         std::process::Command::new("sync")
@@ -116,6 +119,7 @@ fn lose(name: &str, ports: &[u16], lost: Lost, which: &str) {
         Lost::Answers => rule("sport"),
         Lost::All => rule("dport") + &rule("sport"),
     };
+
     run(&["nft", &table(name, &rules)]).expect("a rule");
 }
 

@@ -12,14 +12,14 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::time::sleep;
 
 const HOSTS_MAX: usize = 5;
-/// The whole ledger is compared after so many faults.
+/// The whole ledger is compared after this many faults.
 const FAULTS_PER_ROUND: usize = 8;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     /// As many hosts die as the quorum can spare.
     KillMinority,
-    /// More do, or all.
+    /// More hosts die than that, or all of them.
     KillMajority,
     /// A minority hears no other host, and still reaches clients and the object store.
     CutMinority,
@@ -27,7 +27,7 @@ enum Fault {
     CutPair,
     /// One host reaches only the other hosts.
     CutStore,
-    /// One host stands still for some seconds.
+    /// One host is frozen for some seconds.
     Pause,
     /// One host comes back with a copy of its disk from before an earlier start, or with an empty
     /// one.
@@ -67,39 +67,47 @@ struct Chaos {
 
 pub async fn run(length: Duration, seed: u64) {
     println!("seed {seed}");
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut chaos = Chaos {
         hosts: Hosts::start(3).await,
         random: StdRng::seed_from_u64(seed),
         copies: BTreeMap::new(),
         worst: Duration::ZERO,
     };
+
     let (mut faults, mut transactions) = (0, 0);
-    while begun.elapsed() < length {
+    while started.elapsed() < length {
         let count = chaos.hosts.running().len();
         let ledger = crate::start_load(&chaos.hosts, count).await;
-        if count < HOSTS_MAX && begun.elapsed() > length * count as u32 / 8 {
-            println!("{:5} s  host {} is added", begun.elapsed().as_secs(), count + 1);
+        if count < HOSTS_MAX && started.elapsed() > length * count as u32 / 8 {
+            println!("{:5} s  host {} is added", started.elapsed().as_secs(), count + 1);
             chaos.hosts.add(count + 1);
             chaos.hosts.await_ready();
         }
+
         chaos.hosts.varve(
             1,
             &["endpoint", if chaos.random.random() { "start" } else { "stop" }, "--standby"],
         );
+
         for _ in 0..FAULTS_PER_ROUND {
             let fault = *FAULTS.choose(&mut chaos.random).expect("a fault");
             let mut order = chaos.hosts.running();
             order.shuffle(&mut chaos.random);
-            println!("{:5} s  {fault:?}, hosts in the order {order:?}", begun.elapsed().as_secs());
+            println!(
+                "{:5} s  {fault:?}, hosts in the order {order:?}",
+                started.elapsed().as_secs()
+            );
             chaos.inject(fault, &order, &ledger).await;
             chaos.hosts.await_ready();
             ledger.progress(100).await;
             faults += 1;
         }
+
         transactions += ledger.acknowledged();
         ledger.check(&chaos.hosts.url(1)).await;
     }
+
     println!(
         "{faults} faults, {transactions} acknowledged transactions: nothing lost, doubled or \
          invented"
@@ -110,12 +118,13 @@ pub async fn run(length: Duration, seed: u64) {
 impl Chaos {
     /// Demands a commit through each of these hosts, and that the clients go on.
     async fn goes_on(&mut self, through: &[usize], ledger: &Ledger) {
-        let begun = Instant::now();
+        let started = Instant::now();
         for host in through {
             self.hosts.commit_through(*host).await;
         }
-        println!("         commits after {:.1?}", begun.elapsed());
-        self.worst = self.worst.max(begun.elapsed());
+
+        println!("         commits after {:.1?}", started.elapsed());
+        self.worst = self.worst.max(started.elapsed());
         ledger.progress(50).await;
     }
 
@@ -123,10 +132,11 @@ impl Chaos {
         sleep(Duration::from_millis(self.random.random_range(0..6000))).await;
     }
 
-    /// Does something to the first hosts of `order`, and takes it back.
+    /// Injects a fault on the first hosts of `order`, and undoes it.
     async fn inject(&mut self, fault: Fault, order: &[usize], ledger: &Ledger) {
         let (minority, majority) = order.split_at((order.len() - 1) / 2);
         let (host, others) = (order[0], &order[1..]);
+
         match fault {
             Fault::KillMinority => {
                 minority.iter().for_each(|host| self.hosts.kill(*host));

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use harness::{Hosts, Ledger, eventually, in_own_network};
 
-/// Between two transactions of one client. All hosts share this machine's cores.
+/// Delay between two transactions of one client. All hosts share this machine's cores.
 const CLIENT_DELAY: Duration = Duration::from_millis(5);
 
 #[derive(Parser)]
@@ -53,15 +53,19 @@ async fn start_load(hosts: &Hosts, count: usize) -> Ledger {
 async fn time_failovers(tries: usize, standby: bool) {
     let mut hosts = Hosts::start(3).await;
     let ledger = start_load(&hosts, 3).await;
+
     let mut times = Vec::new();
     for number in 0..tries {
         ledger.progress(100).await;
-        // At least every other time the pageserver is lost with it.
-        let (endpoint, pageserver) = (hosts.host_of("endpoint-main"), hosts.host_of("pageserver"));
+
+        // At least every other time the pageserver is lost with the endpoint.
+        let endpoint = hosts.host_of("endpoint-main");
+        let pageserver = hosts.host_of("pageserver");
         let with_pageserver = number % 2 == 1 || endpoint == pageserver;
         if with_pageserver && endpoint != pageserver {
             gather(&hosts, pageserver).await;
         }
+
         let victim = hosts.host_of("endpoint-main");
         if standby {
             hosts.varve(victim, &["endpoint", "start", "--standby"]);
@@ -70,19 +74,22 @@ async fn time_failovers(tries: usize, standby: bool) {
             });
             hosts.varve(victim, &["endpoint", "start", "--standby"]);
         }
-        let begun = Instant::now();
+
+        let started = Instant::now();
         hosts.kill(victim);
         hosts.commit_through(hosts.running()[number / 2 % 2]).await;
-        times.push(begun.elapsed());
+        times.push(started.elapsed());
         println!(
             "{:3}  n{victim} with the endpoint{}: {:.2?}",
             number + 1,
             if with_pageserver { " and the pageserver" } else { "" },
-            begun.elapsed()
+            started.elapsed()
         );
+
         hosts.boot(victim);
         hosts.await_ready();
     }
+
     let transactions = ledger.acknowledged();
     ledger.check(&hosts.url(1)).await;
     times.sort();
@@ -101,7 +108,8 @@ async fn gather(hosts: &Hosts, host: usize) {
     for verb in ["drain", "resume"] {
         others.iter().for_each(|name| drop(hosts.varve(host, &["node", verb, name])));
     }
+
     hosts.commit_through(host).await;
-    // Until all nodes have read that they are resumed.
+    // Wait until all nodes have read that they are resumed.
     tokio::time::sleep(Duration::from_secs(1)).await;
 }

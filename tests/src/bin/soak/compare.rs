@@ -15,7 +15,7 @@ use wire::pages::{BLOCKS_PER_REQUEST_MAX, Request, RequestBody, Response, Respon
 use crate::events::crash;
 use crate::run::Run;
 
-/// Fewer pages than `initdb` makes: a comparison of less has overlooked files.
+/// Fewer pages than `initdb` makes: a comparison that covers fewer than this has overlooked files.
 const PAGES_MIN: usize = 2500;
 
 /// Stops all endpoints and standbys, and fails at the first page that differs.
@@ -24,12 +24,14 @@ pub fn all_branches(run: &Run) {
     for branch in &run.branches {
         cluster.varve(&["endpoint", "stop", "--branch", branch.name]);
     }
+
     // The answers must come from what is stored, not from a cache.
     crash(cluster, "pageserver");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     for branch in &run.branches {
         let lsn = cluster.varve(&["lsn", branch.name]).parse().expect("an LSN");
         branch.standby.finish(lsn);
+
         let (reader, writer) = runtime.block_on(cluster.page_stream(branch.name));
         let compared = runtime
             .block_on(compare(Pageserver { reader, writer, lsn }, &branch.standby.data_dir()));
@@ -52,6 +54,7 @@ impl Pageserver {
             .encode(&mut out);
         self.writer.copy_data(&out);
         self.writer.flush().await.expect("the question leaves");
+
         let answer = self.reader.next().await.expect("a connection").expect("an answer");
         Response::decode(answer).expect("an answer").body
     }
@@ -85,11 +88,13 @@ async fn compare(mut pageserver: Pageserver, data_dir: &Path) -> usize {
         let stock = std::fs::read(path).expect("a file of the standby");
         let size = sizes.remove(&file).unwrap_or_else(|| panic!("only stock Postgres has {file}"));
         let mut stored = pageserver.read(file, size).await;
+
         assert!(
             stored.len() <= stock.len(),
             "{file} has {size} blocks, and {} in stock Postgres",
             stock.len() / BLOCK_SIZE
         );
+
         // Postgres adds empty pages to a file without WAL, and the base backup has them.
         stored.resize(stock.len(), 0);
         for (block, (stock, stored)) in
@@ -99,6 +104,7 @@ async fn compare(mut pageserver: Pageserver, data_dir: &Path) -> usize {
             compared += 1;
         }
     }
+
     assert!(sizes.is_empty(), "stock Postgres does not have these files: {sizes:?}");
     compared
 }
@@ -115,7 +121,9 @@ fn files_of_pages(data_dir: &Path) -> Vec<(FileTag, PathBuf)> {
             pagefs::parse(&path.strip_prefix(data_dir).expect("a path below it").to_string_lossy())
         {
             assert_eq!(segment, 0, "{file} has more than 1 GiB, too much for this disk");
-            files.extend((file.fork != Fork::Fsm).then_some((file, path)));
+            if file.fork != Fork::Fsm {
+                files.push((file, path));
+            }
         }
     }
     files

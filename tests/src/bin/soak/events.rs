@@ -17,7 +17,7 @@ use crate::run::{Branch, Run};
 
 /// Where the object store's folder lies in the cluster's directory while it fails.
 const STORE_ASIDE: &str = "objects-aside";
-/// Standbys get a new token so often: a third of the time for which one is valid.
+/// How often standbys get a new token: a third of the time for which one is valid.
 const TOKEN_RENEWAL: Duration = Duration::from_secs(20 * 60);
 
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +33,7 @@ enum Event {
     /// An endpoint is restarted between two connections of its clients: from then on they need the
     /// pageserver's pages.
     RestartEndpoint,
-    /// Somebody reads a moment near the far end of the window.
+    /// A user reads a moment near the far end of the retention period.
     ReadThePast,
 }
 
@@ -53,6 +53,7 @@ pub fn let_happen(run: &Run) {
     let mut renewed = Instant::now();
     std::fs::write(run.cluster.dir.join(STORE_ASIDE), "")
         .expect("a file to take the folder's place");
+
     loop {
         let mut events = EVENTS;
         events.shuffle(&mut random);
@@ -64,6 +65,7 @@ pub fn let_happen(run: &Run) {
             run.say(&format!("{event:?}"));
             happen(event, run, &mut random);
         }
+
         if renewed.elapsed() > TOKEN_RENEWAL {
             run.branches.iter().for_each(|branch| branch.standby.renew_token(&run.cluster));
             renewed = Instant::now();
@@ -75,6 +77,7 @@ fn happen(event: Event, run: &Run, random: &mut StdRng) {
     let cluster = &run.cluster;
     let branch = &run.branches[random.random_range(0..run.branches.len())];
     let length = Duration::from_secs_f64(run.options.pause * random.random_range(0.2..2.0));
+
     match event {
         Event::KillPageserver => crash(cluster, "pageserver"),
         Event::KillSafekeeper => {
@@ -102,6 +105,7 @@ fn happen(event: Event, run: &Run, random: &mut StdRng) {
 pub fn crash(cluster: &Cluster, id: &str) {
     let address = cluster.process(id)["listen_http"].as_str().expect("an address").to_owned();
     cluster.crash(id);
+
     eventually(&format!("{id} is back"), || {
         std::thread::sleep(Duration::from_millis(300));
         let status: Value = serde_json::from_slice(&cluster.output(&["status", "--json"]).stdout)
@@ -142,19 +146,22 @@ fn exchange(one: &Path, other: &Path) {
     assert_eq!(outcome, 0, "{}", std::io::Error::last_os_error());
 }
 
-/// Without this, a cluster that keeps less than its window would pass best.
+/// Reads a moment near the far end of the retention period. Without this check, a cluster that
+/// keeps too little history would get the best results.
 fn read_the_past(run: &Run, branch: &Branch) {
-    let window = Duration::from_secs(run.options.window);
-    let age = window.mul_f64(0.8).min(run.begun.elapsed());
+    let retention = Duration::from_secs(run.options.window);
+    let age = retention.mul_f64(0.8).min(run.begun.elapsed());
     let asked = Instant::now();
     let moment = (jiff::Timestamp::now() - age).to_string();
+
     let output =
         run.cluster.output(&["psql", branch.name, "--at", &moment, "--", "-XAtqc", IS_BALANCED]);
     let error = String::from_utf8_lossy(&output.stderr);
-    if error.contains("oldest") && age + asked.elapsed() >= window {
+    if error.contains("oldest") && age + asked.elapsed() >= retention {
         run.say("the moment left the window before it was read");
         return;
     }
+
     assert_eq!(
         String::from_utf8_lossy(&output.stdout).trim(),
         "t",

@@ -1,4 +1,4 @@
-//! What clients do. None of them tries anything again: an error ends the run.
+//! What clients do. None of them retries anything: an error ends the run.
 //!
 //! Rows are filled with random bytes or letters. pgbench's own blanks shrink to a tenth when they
 //! are stored, which would hide garbage.
@@ -43,6 +43,7 @@ fn fill(table: &str, first: u32, last: u32) -> String {
 pub fn create_tables(url: &str, options: &Options) {
     let scale = options.scale;
     postgres_tool("pgbench", &["-i", "-I", "dt", url]);
+
     let rows = format!(
         "INSERT INTO pgbench_branches SELECT id, 0 FROM generate_series(1, {scale}) id;
          INSERT INTO pgbench_tellers SELECT id, (id - 1) / 10 + 1, 0 FROM generate_series(1, 10 * \
@@ -52,6 +53,7 @@ pub fn create_tables(url: &str, options: &Options) {
            FROM generate_series(1, 100000 * {scale}) id"
     );
     execute(url, &rows);
+
     postgres_tool("pgbench", &["-i", "-I", "vp", url]);
     for table in (0..BULK_TABLES).map(|number| format!("bulk{number}")) {
         execute(url, &format!("{}; {}", create(&table), fill(&table, 1, options.rows)));
@@ -63,12 +65,14 @@ pub fn pgbench(run: &Run, branch: &Branch) {
     let rate = run.options.rate.to_string();
     let seconds = run.options.pause.ceil().max(2.0).to_string();
     let mut transactions = 0;
+
     while run.goes_on() {
         let _connected = branch.in_use.read().expect("no restart has failed");
         let report = postgres_tool(
             "pgbench",
             &["-n", "-M", "prepared", "-c", "2", "-R", &rate, "-T", &seconds, &branch.url],
         );
+
         let number = |label: &str| {
             report.split_once(label)?.1.split_whitespace().next()?.parse::<u64>().ok()
         };
@@ -76,6 +80,7 @@ pub fn pgbench(run: &Run, branch: &Branch) {
         assert_eq!(number("failed transactions:").unwrap_or(0), 0, "{report}");
         transactions += number("actually processed:").expect("pgbench counts its transactions");
     }
+
     run.say(&format!("{}: {transactions} transactions of pgbench", branch.name));
 }
 
@@ -89,12 +94,14 @@ pub fn bulk(run: &Run, branch: &Branch, mut random: StdRng) {
             waiting = round_of_operations(run.options.rows, &mut random);
             continue;
         };
+
         let connected = branch.in_use.read().expect("no restart has failed");
         execute(&branch.url, &statements);
         drop(connected);
         done += 1;
         run.sleep(run.options.pause * random.random_range(0.5..1.5));
     }
+
     run.say(&format!("{}: {done} bulk operations", branch.name));
 }
 
@@ -114,6 +121,7 @@ fn round_of_operations(rows: u32, random: &mut StdRng) -> Vec<String> {
         format!("BEGIN; {}; {}; ROLLBACK", create("never"), fill("never", 1, rows / 4)),
         "TRUNCATE pgbench_history; VACUUM FULL pgbench_tellers; VACUUM pgbench_accounts".to_owned(),
     ];
+
     operations.shuffle(random);
     operations
 }

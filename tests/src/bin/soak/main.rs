@@ -1,10 +1,10 @@
-//! Shows that a cluster with a short window of history runs for long on a small disk:
+//! Shows that a cluster with a short retention period runs for long on a small disk:
 //! `cargo xtask soak`.
 //!
 //! Three branches are written (`load`) while processes are killed and the object store fails
-//! (`events`). The run fails if a client gets an error, if a moment inside the window cannot be
-//! read, if more is stored than the data and the window need (`space`), or if in the end a page
-//! differs from that of a stock Postgres which replayed the same WAL (`standby`, `compare`).
+//! (`events`). The run fails if a client gets an error, if a moment inside the retention period
+//! cannot be read, if more is stored than the data and that period need (`space`), or if in the end
+//! a page differs from that of a stock Postgres which replayed the same WAL (`standby`, `compare`).
 
 mod compare;
 mod events;
@@ -26,6 +26,7 @@ fn main() {
     let options = Options::parse();
     println!("{options:?}");
     let cluster = start_cluster(&options);
+
     load::create_tables(&cluster.url("main"), &options);
     let main = Branch::follow(&cluster, "main", None);
     let child = Branch::follow(&cluster, "child", Some("main"));
@@ -35,6 +36,7 @@ fn main() {
 
     let worst = work(&run);
     println!("No client got an error.\n{worst}");
+
     compare::all_branches(&run);
     worst.check();
     if run.options.seconds > 2 * run.options.window {
@@ -58,11 +60,12 @@ fn start_cluster(options: &Options) -> Cluster {
             Cluster::start(&arguments)
         }
     };
+
     // With the default, three safekeepers would fill more than half of the disk with archived WAL
     // of three branches.
     cluster.configure("safekeeper", &format!("wal_keep_bytes = {}", 32 << 20));
-    // Whatever the window, the archive keeps the WAL since the last checkpoint began: a replica
-    // would start there.
+    // Whatever the retention period, the archive keeps the WAL since the last checkpoint began: a
+    // replica would start there.
     cluster.configure("compute", "settings = { checkpoint_timeout = '30s' }");
     cluster
 }
@@ -80,6 +83,7 @@ fn work(run: &Run) -> space::Worst {
                 }),
             );
         }
+
         let worst = run.end_on_failure(|| space::watch(run, &store));
         let over = Instant::now();
         while !workers.iter().all(|worker| worker.is_finished()) {
