@@ -1,21 +1,25 @@
-//! A cluster on this machine: where its directory is, what stands in it, and the settings that stay
+//! A cluster on this machine: where its directory is, what it contains, and the settings that stay
 //! the same between starts.
 //!
 //! ```text
 //! DIR/cluster.toml       settings; written once, atomically, as the last step of making a cluster
-//! DIR/safekeepers.toml   where the safekeepers are; replaced atomically when one comes or goes, read by all roles
+//! DIR/safekeepers.toml   where the safekeepers are; replaced atomically when one comes or goes,
+//!                        read by all roles
 //! DIR/*.toml.good        the last version of each of these that had no mistake (see `settings`)
 //! DIR/store.toml         where the objects are, for all users to read
 //! DIR/auth.key           the signing key of all tokens (mode 0600)
 //! DIR/auth.keys          the public keys whose tokens count, read by all roles (see `tokens`)
 //! DIR/catalog.version    the newest version of the catalog that was seen in the object store
-//! DIR/run/ID.json        one running process each, locked by it for as long as it lives (see `processes`)
-//! DIR/sockets/           the Unix socket of each listener, for this user alone (see `wire::sockets`)
-//! DIR/ID/                configuration, token, log and data of one process: safekeeper-1, pageserver, endpoint-main...
+//! DIR/run/ID.json        one running process each, locked by it for as long as it lives
+//!                        (see `processes`)
+//! DIR/sockets/           the Unix socket of each listener, for this user alone
+//!                        (see `wire::sockets`)
+//! DIR/ID/                configuration, token, log and data of one process: safekeeper-1,
+//!                        pageserver, endpoint-main...
 //! DIR/objects/           the object store, unless another one was given
 //! ```
-//! A directory without `cluster.toml` or its copy is no cluster yet: whatever an interrupted start
-//! left there is made anew.
+//! A directory without `cluster.toml` or its copy is not a cluster yet: whatever an interrupted
+//! start left there is created again.
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -51,9 +55,9 @@ pub const POSTGRES_USER: &str = "postgres";
 pub const OBJECTS_DIR: &str = "objects";
 /// The folder below DIR with the Unix sockets.
 pub const SOCKETS_DIR: &str = "sockets";
-/// The key of `[configuration.pageserver]` with the cluster's window of history.
+/// The key of `[configuration.pageserver]` with the cluster's retention period.
 pub const HISTORY_KEY: &str = "history_seconds";
-/// With less free space WAL will soon have no place.
+/// With less free space, there will soon be no room for WAL.
 pub const FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// How many safekeepers a new cluster has.
@@ -100,7 +104,8 @@ impl Cluster {
         Cluster::with_settings(dir, settings)
     }
 
-    /// Makes the files count as they are, for a start of the whole cluster or node, and opens it.
+    /// Adopts the files as they are now, for a start of the whole cluster or node, and opens the
+    /// cluster.
     pub fn adopt_edits(dir: &Path) -> anyhow::Result<Cluster> {
         let cluster = Cluster::open_as_edited(dir)?;
         settings::adopt(dir)?;
@@ -138,6 +143,7 @@ impl Cluster {
     pub fn create(dir: &Path, new: &NewCluster) -> anyhow::Result<Cluster> {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
         let dir = dir.canonicalize()?;
+
         let object_store = match &new.object_store {
             None => format!("file://{}", dir.join(OBJECTS_DIR).display()),
             Some(given) => object_store_url(given)?,
@@ -146,12 +152,14 @@ impl Cluster {
         let postgres_ids = user_ids(&postgres_user)?;
         let postgres =
             postgres::choose(new.postgres_dir.as_deref(), postgres_ids, new.postgres_version)?;
+
         // The control plane (which is no node, and only needs an address), the pageserver and the
         // safekeepers: all at once, so that no two of them get the same port.
         let mut nodes = new_nodes([0, 1].into_iter().chain(1..=SAFEKEEPERS))?;
         let api = nodes.remove(0).listen_http;
         let pageserver = nodes.remove(0);
         let safekeepers = nodes;
+
         let settings = Settings {
             tenant_id: TenantId(rand::random()),
             object_store,
@@ -165,10 +173,11 @@ impl Cluster {
             pageserver,
             configuration: Configuration::default(),
         };
+
         write_private(&dir.join(KEY_FILE), &Issuer::generate().to_hex())?;
         write_private(&dir.join(SAFEKEEPERS_FILE), &Nodes::to_toml(&safekeepers))?;
         write_private(&dir.join(SETTINGS_FILE), &toml::to_string(&settings)?)?;
-        // A power failure must not take these names away from the data that comes next.
+        // Make the directory entries durable before any data depends on them.
         std::fs::File::open(&dir)?.sync_all()?;
         Cluster::adopt_edits(&dir)
     }
@@ -182,7 +191,7 @@ impl Cluster {
         write_private(&file, &text)
     }
 
-    /// Puts the cluster's window of history into `cluster.toml`.
+    /// Puts the cluster's retention period into `cluster.toml`.
     pub fn set_history(&self, seconds: u64) -> anyhow::Result<()> {
         self.check_edits()?;
         let file = self.dir.join(SETTINGS_FILE);
@@ -193,7 +202,8 @@ impl Cluster {
                 file.display()
             )
         })?;
-        // Neither a power failure nor a later typo may bring a shorter window back.
+
+        // Neither a power failure nor a later typo may bring a shorter retention period back.
         config_file::update(&file, &text)?;
         config_file::update(&good_copy(&file), &text)
     }
@@ -237,7 +247,7 @@ impl Cluster {
         self.dir.join(PUBLIC_KEYS_FILE)
     }
 
-    /// Changes where the safekeepers are. All roles see it at their next look.
+    /// Changes where the safekeepers are. All roles see it at their next poll.
     pub fn set_safekeepers(&self, nodes: &[Node]) -> anyhow::Result<()> {
         // The copy comes first, so that no crash leaves it older than the file.
         self.keep_safekeepers(nodes)?;
@@ -345,14 +355,14 @@ impl Cluster {
     }
 }
 
-/// How long a process's token is valid. It is renewed at half of that, so the control plane may be
-/// away for a weekend. People copy that of a read replica for their stock standbys, where nobody
-/// renews it.
+/// How long a process's token is valid. It is renewed after half that time, so the control plane
+/// may be down for a weekend. A read replica's token lasts longer: people copy it for their stock
+/// standbys, where it is never renewed.
 pub fn role_token_ttl_secs(scope: Scope) -> u64 {
     24 * 3600 * if scope == Scope::Replica { 365 } else { 7 }
 }
 
-/// The URL of an object store that somebody has named; a plain path is a folder.
+/// The URL of an object store that a user has named; a plain path is a folder.
 pub fn object_store_url(given: &str) -> anyhow::Result<String> {
     Ok(if given.contains("://") {
         given.to_owned()
@@ -384,13 +394,14 @@ fn with_setting(text: &str, name: &str, value: &str) -> Option<String> {
     };
     let mut top_level = text.lines().take_while(|line| !line.trim_start().starts_with('['));
     let line_number = top_level.position(sets_it)?;
+
     let new_line = format!("{name} = {}", toml::Value::from(value));
     let mut lines: Vec<&str> = text.lines().collect();
     lines[line_number] = &new_line;
     Some(lines.join("\n") + "\n")
 }
 
-/// The cluster's window of history, in seconds, in a pageserver's configuration.
+/// The cluster's retention period, in seconds, in a pageserver's configuration.
 pub fn history_in(configuration: &toml::Table) -> u64 {
     configuration
         .get(HISTORY_KEY)
@@ -398,7 +409,7 @@ pub fn history_in(configuration: &toml::Table) -> u64 {
         .unwrap_or(HISTORY_SECONDS_DEFAULT)
 }
 
-/// `text` (TOML) with this window of history, and everything else as it was.
+/// `text` (TOML) with this retention period, and everything else as it was.
 fn with_history(text: &str, seconds: u64) -> String {
     const SECTION: &str = "[configuration.pageserver]";
     let new_line = format!("{HISTORY_KEY} = {seconds}");
@@ -406,6 +417,7 @@ fn with_history(text: &str, seconds: u64) -> String {
         .lines()
         .filter(|line| line.split('=').next().map(str::trim) != Some(HISTORY_KEY))
         .collect();
+
     match lines.iter().position(|line| line.trim_start().starts_with(SECTION)) {
         Some(header) => lines.insert(header + 1, &new_line),
         None => lines.extend(["", SECTION, &new_line]),
@@ -434,6 +446,7 @@ pub mod tests {
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
             std::fs::write(file, "x").unwrap();
         }
+
         std::fs::write(
             dir.join(SETTINGS_FILE),
             settings(&format!("file://{}/objects", dir.display())),

@@ -1,7 +1,7 @@
-//! Deletes a cluster for good, and nothing that is somebody else's.
+//! Deletes a cluster for good, and leaves alone all files that are not the cluster's.
 //!
-//! `run/` says until all data is gone that nobody may start anything, and `cluster.toml` goes after
-//! it, so that an interrupted deletion can be repeated.
+//! `run/` forbids starting any process, so it stays until all data is gone. `cluster.toml` goes
+//! after it, so that an interrupted deletion can be repeated.
 
 use std::path::{Path, PathBuf};
 
@@ -17,11 +17,12 @@ use crate::tokens::OLD_KEY_FILE;
 /// What is deleted last, in this order.
 const LAST: [&str; 4] = ["run", SETTINGS_FILE, SAFEKEEPERS_FILE, KEY_FILE];
 
-/// Deletes a cluster, which must be down. What Varve did not make in its directory stays, and so
-/// does what links there lead to: the places that they lead to are returned.
+/// Deletes a cluster, which must be down. Files in its directory that Varve did not make stay, and
+/// so do the targets of symbolic links. Returns those targets.
 pub fn delete(cluster: &Cluster) -> anyhow::Result<Vec<PathBuf>> {
     local_dirs::delete_outside_logs(cluster)?;
-    let mut linked_places = Vec::new();
+
+    let mut link_targets = Vec::new();
     for entry in std::fs::read_dir(&cluster.dir)?.collect::<Result<Vec<_>, _>>()? {
         let path = entry.path();
         let name = entry.file_name();
@@ -30,7 +31,7 @@ pub fn delete(cluster: &Cluster) -> anyhow::Result<Vec<PathBuf>> {
             continue;
         }
         if entry.file_type()?.is_symlink() {
-            linked_places.extend(path.canonicalize().ok());
+            link_targets.extend(path.canonicalize().ok());
         } else if name == OBJECTS_DIR {
             delete_objects(cluster, &path)?;
             continue;
@@ -40,22 +41,24 @@ pub fn delete(cluster: &Cluster) -> anyhow::Result<Vec<PathBuf>> {
         }
         remove(&path)?;
     }
+
     for name in LAST {
         remove(&cluster.dir.join(name))?;
     }
-    // It stays if something else is in it.
+    // The directory stays if something else is in it.
     let _ = std::fs::remove_dir(&cluster.dir);
-    Ok(linked_places)
+    Ok(link_targets)
 }
 
-/// Whether the object store may still have something of this cluster. One that is no folder is not
-/// asked.
+/// Whether the object store may still have something of this cluster. Only a store that is a folder
+/// is checked.
 pub fn may_have_objects(cluster: &Cluster) -> bool {
     let folder = cluster.settings.object_folder();
     folder.is_none_or(|folder| folder.join(cluster.settings.tenant_id.to_string()).exists())
 }
 
-/// Other clusters may keep their objects in the same folder: theirs stay.
+/// Deletes this cluster's objects. Other clusters may keep their objects in the same folder: theirs
+/// stay.
 fn delete_objects(cluster: &Cluster, folder: &Path) -> anyhow::Result<()> {
     remove(&folder.join(cluster.settings.tenant_id.to_string()))?;
     // Besides clusters there are only the object store's own attempts to write.
@@ -68,12 +71,13 @@ fn delete_objects(cluster: &Cluster, folder: &Path) -> anyhow::Result<()> {
 /// Whether Varve made `path`, which is called `name` in a cluster's directory.
 fn is_made_by_varve(path: &Path, name: &str) -> bool {
     if roles::has_directory(name) {
-        // People may call something of theirs so too. A process's directory has one of these, even
-        // half deleted.
+        // A user's directory may have such a name too. A process's directory has one of these
+        // entries, even when half deleted.
         return ["config.toml", "token", "log", "data", "local", compute_ctl::LOG_DIRECTORY]
             .iter()
             .any(|part| path.join(part).exists());
     }
+
     let files = [
         SETTINGS_FILE,
         SAFEKEEPERS_FILE,
@@ -84,6 +88,7 @@ fn is_made_by_varve(path: &Path, name: &str) -> bool {
         "control-plane.log",
         "control-plane.old",
     ];
+
     // Left by a crash in `write_private`.
     let is_unfinished = name.strip_suffix(".new").is_some_and(|name| {
         files.contains(&name) || ["cluster", "safekeepers", "auth"].contains(&name)
@@ -129,6 +134,7 @@ mod tests {
             "objects/.tmp/x",
             &ours,
         ];
+
         let cluster = cluster_with(&dir, &own);
         assert!(may_have_objects(&cluster));
         assert_eq!(delete(&cluster).unwrap(), Vec::<PathBuf>::new());
@@ -139,6 +145,7 @@ mod tests {
         std::fs::create_dir(&disk).unwrap();
         std::fs::write(disk.join("log"), "x").unwrap();
         std::os::unix::fs::symlink(&disk, dir.join("safekeeper-1")).unwrap();
+
         assert_eq!(delete(&cluster).unwrap(), [disk.canonicalize().unwrap()]);
         assert!(disk.join("log").exists() && foreign.iter().all(|file| dir.join(file).exists()));
         assert!(

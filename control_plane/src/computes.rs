@@ -35,7 +35,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest that a port may stay taken before the endpoint goes to another one.
 const PORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks at whether a compute is ready, or a port is free.
+/// The interval between checks of whether a compute is ready, or a port is free.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Starts a branch's compute if it is not running, and returns once it accepts connections. From
@@ -43,6 +43,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub async fn start(state: &SharedState, branch: &str, kind: EndpointKind) -> Result<(), ApiError> {
     state.catalog.get().await?.live_branch(branch)?;
     prepare_replica(state, branch, kind).await?;
+
     let id = kind.process_id(branch);
     let lock = state.process_lock(&id);
     let _starting = lock.lock().await;
@@ -58,13 +59,14 @@ pub fn check_settings(state: &SharedState, id: &str) -> anyhow::Result<()> {
     process_start::check_configuration::<compute_ctl::Config>(&state.cluster, Role::Compute, id)
 }
 
-/// Starts a branch's compute that has died, unless somebody stopped or started it meanwhile.
+/// Starts a branch's compute that has died, unless it was stopped or started meanwhile.
 pub async fn start_again(
     state: &SharedState,
     branch: &str,
     kind: EndpointKind,
 ) -> Result<(), ApiError> {
     prepare_replica(state, branch, kind).await?;
+
     let id = kind.process_id(branch);
     let lock = state.process_lock(&id);
     let _starting = lock.lock().await;
@@ -74,6 +76,7 @@ pub async fn start_again(
     {
         return Ok(());
     }
+
     start_locked(state, branch, kind).await
 }
 
@@ -87,6 +90,7 @@ async fn prepare_replica(
     if kind != EndpointKind::Replica {
         return Ok(());
     }
+
     let id = EndpointKind::Primary.process_id(name);
     let _starting = state.process_lock(&id).lock_owned().await;
     let catalog = state.catalog.get().await?;
@@ -94,6 +98,7 @@ async fn prepare_replica(
     else {
         return Ok(());
     };
+
     let should_run = should_run(state, branch, EndpointKind::Primary);
     state.processes.allow_start(&id).map_err(internal)?;
     start_locked(state, name, EndpointKind::Primary).await?;
@@ -104,17 +109,18 @@ async fn prepare_replica(
 async fn start_locked(state: &SharedState, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
     let branch = state.catalog.get().await?.branch(name)?.clone();
     let id = kind.process_id(name);
-    // One that has been killed keeps its lock until its last thread is gone: only an answer is a
-    // sign of life.
+    // A compute that has been killed keeps its lock until its last thread is gone, so only an
+    // answer proves that it runs.
     if state.processes.is_running(&id) && await_ready(state, &branch, kind).await? {
         return Ok(());
     }
+
     let assigned_port = branch.port_of(kind);
     let port = usable_port(assigned_port).await?;
     let branch = state
         .catalog
         .update(|catalog| {
-            // Whoever deletes it has stopped its endpoint, or does so next.
+            // Refuse a deleted branch: the deletion has stopped its endpoint, or does so next.
             let mut branch = catalog.live_branch(name)?.clone();
             if kind == EndpointKind::Primary {
                 branch.generation = Generation(branch.generation.0 + 1);
@@ -128,6 +134,7 @@ async fn start_locked(state: &SharedState, name: &str, kind: EndpointKind) -> Re
             Ok(branch)
         })
         .await?;
+
     launch(state, &branch, kind, port).await
 }
 
@@ -142,6 +149,7 @@ pub async fn start_placed(
     let id = kind.process_id(name);
     let _starting = state.process_lock(&id).lock_owned().await;
     state.processes.allow_start(&id).map_err(internal)?;
+
     let mut branch = state.catalog.get().await?.live_branch(name)?.clone();
     let notes = Notes::in_dir(state.cluster.process_dir(&id));
     if !state.processes.is_running(&id) || !await_ready(state, &branch, kind).await? {
@@ -158,6 +166,7 @@ pub async fn start_placed(
             catalog.branches.put(branch.clone());
             Ok(branch)
         };
+
         branch = state.catalog.update(next_start).await?;
         make_private_dir(&state.cluster.process_dir(&id), None).map_err(internal)?;
         notes.forget_inherited_subscriptions();
@@ -166,7 +175,8 @@ pub async fn start_placed(
         }
         launch(state, &branch, kind, usable_port(0).await?).await?;
     }
-    // Before any client gets there, and makes a subscription of its own.
+
+    // Clear the flag before any client can connect and create a subscription of its own.
     if branch.may_inherit_subscriptions
         && kind == EndpointKind::Primary
         && !notes.has_inherited_subscriptions()
@@ -186,7 +196,8 @@ async fn launch(
     kind: EndpointKind,
     port: u16,
 ) -> Result<(), ApiError> {
-    let (name, id) = (&branch.name, kind.process_id(&branch.name));
+    let name = &branch.name;
+    let id = kind.process_id(name);
     let catalog = state.catalog.get().await?;
     spawn_compute(
         state,
@@ -203,6 +214,7 @@ async fn launch(
             format!("the endpoint of '{name}' does not start: {error:#}"),
         )
     })?;
+
     if !await_ready(state, branch, kind).await? {
         let log = log_tail(&state.cluster.process_log(&id));
         return Err(ApiError::unavailable(
@@ -224,22 +236,26 @@ async fn spawn_compute(
     let cluster = &state.cluster;
     let settings = cluster.current_settings()?;
     let id = kind.process_id(&branch.name);
+
     // A node has chosen its Postgres before it could read the catalog.
     let postgres_dir = match settings.postgres_version == major {
         true => settings.postgres_dir.clone(),
         false => postgres::find(cluster.postgres_ids()?, Some(major))?.dir,
     };
+
     let scope = if kind == EndpointKind::Replica { Scope::Replica } else { Scope::Compute };
     let token_file = process_start::write_token(cluster, &id, scope, Some(branch.timeline_id))?;
     let dir = cluster.process_dir(&id);
     // Postgres's own user passes through here to its data, and cannot list or read anything: the
     // files are for their owner only.
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o711))?;
+
     let object_folder =
         settings.object_folder().filter(|folder| folder.exists()).map(PathBuf::from);
     let replica = state.processes.find(&EndpointKind::Replica.process_id(&branch.name));
     let standby = replica
         .filter(|replica| replica.running && branch.has_standby && kind == EndpointKind::Primary);
+
     let config = compute_ctl::Config {
         endpoint_id: id.clone(),
         generation: branch.generation,
@@ -275,6 +291,7 @@ async fn spawn_compute(
         }),
         settings: BTreeMap::new(),
     };
+
     process_start::start(state, Role::Compute, &id, &config).await
 }
 
@@ -288,6 +305,7 @@ async fn await_ready(
     let deadline = Instant::now() + START_TIMEOUT;
     let mut reason = String::from("it does not answer");
     let api = ApiClient::new("", &state.cluster, Duration::from_secs(5));
+
     loop {
         let Some(process) = state.processes.find(&id).filter(|process| process.running) else {
             return Ok(false);
@@ -302,6 +320,7 @@ async fn await_ready(
             }
             reason = status.reason.unwrap_or_else(|| "it is not ready".into());
         }
+
         if Instant::now() > deadline {
             let log = log_tail(&state.cluster.process_log(&id));
             let message =
@@ -312,7 +331,7 @@ async fn await_ready(
     }
 }
 
-/// Stops a branch's compute until somebody starts it; committed data stays.
+/// Stops a branch's compute until it is started again; committed data stays.
 pub async fn stop(state: &SharedState, name: &str, kind: EndpointKind) -> Result<(), ApiError> {
     let id = kind.process_id(name);
     let lock = state.process_lock(&id);
@@ -320,7 +339,7 @@ pub async fn stop(state: &SharedState, name: &str, kind: EndpointKind) -> Result
     stop_locked(state, id).await
 }
 
-/// Stops the compute `id` cleanly, without a note that it shall stay so. Needs its lock.
+/// Stops the compute `id` cleanly, without marking it to stay stopped. Needs its lock.
 pub async fn pause(state: &SharedState, id: String) -> Result<(), ApiError> {
     let processes = state.processes.clone();
     blocking::run(move || processes.stop(&id, STOP_TIMEOUT)).await
@@ -344,7 +363,7 @@ pub async fn answers(state: &SharedState, id: &str) -> bool {
     api.get_quickly::<compute::Status>("/v1/status").await.is_ok()
 }
 
-/// Whether a compute ran here before, and nobody stopped it.
+/// Whether a compute ran here before, and was not stopped on purpose.
 pub fn should_run(state: &SharedState, branch: &Branch, kind: EndpointKind) -> bool {
     !branch.ephemeral
         && state
@@ -363,9 +382,9 @@ async fn stop_locked(state: &SharedState, id: String) -> Result<(), ApiError> {
     blocking::run(stop).await
 }
 
-/// The port that an endpoint had before, so that connection strings stay right; another one for the
-/// time being if somebody took it. The Postgres of a compute that was killed needs a moment to let
-/// go.
+/// The port that an endpoint had before, so that connection strings stay right, or a temporary one
+/// if another program has taken it. This waits a little first: the Postgres of a killed compute
+/// needs a moment to release its port.
 async fn usable_port(assigned: u16) -> Result<u16, ApiError> {
     let deadline = Instant::now() + PORT_TIMEOUT;
     while assigned != 0 && Instant::now() < deadline {
@@ -374,6 +393,7 @@ async fn usable_port(assigned: u16) -> Result<u16, ApiError> {
         }
         sleep(POLL_INTERVAL).await;
     }
+
     free_ports(1)
         .map(|ports| ports[0])
         .map_err(|error| ApiError::internal(format!("no free port: {error}")))

@@ -25,15 +25,15 @@ pub fn parse<T: DeserializeOwned>(toml: &Toml) -> anyhow::Result<T> {
     Ok(value)
 }
 
-/// Fails unless what stands at `path` can be a `T`, or a part of one.
+/// Fails unless the value at `path` can be a `T`, or a part of one.
 fn check<T: DeserializeOwned>(toml: &Toml, path: &[&str]) -> anyhow::Result<()> {
     let Some(part) = find(toml, path) else { return Ok(()) };
     let whole = part.span();
 
     match T::deserialize(ValueDeserializer::from(part)) {
         Ok(_) => Ok(()),
-        // Varve adds the other keys. Serde misses them only after it has accepted all that are
-        // there.
+        // Varve adds the other keys. Serde reports them missing only after it has accepted all that
+        // are present.
         Err(error)
             if error.message().starts_with("missing field") && error.span() == Some(whole) =>
         {

@@ -3,7 +3,7 @@
 //! `varve up` starts it. After that the storage roles watch it, since they run wherever there is
 //! something to lose: the first of them that lives starts it again. So anything may die, also the
 //! control plane in the middle of starting others. Only when all of them die at once, as when the
-//! machine does, somebody has to say `varve up`.
+//! machine does, an operator has to run `varve up`.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -20,9 +20,9 @@ use crate::roles::{CONTROL_PLANE, Role};
 
 /// Longest that the management API may take until it answers.
 const API_TIMEOUT: Duration = Duration::from_secs(20);
-/// Between two looks at whether a new process is ready.
+/// The interval between checks of whether a new process is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Between two looks of a role at whether its node lives.
+/// How often a role checks whether its node is alive.
 const NODE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest that a compute outlives its node to end its processes: its disk may hang.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,19 +39,23 @@ pub async fn start(cluster: &Cluster) -> anyhow::Result<()> {
     let log = log_file(&cluster.dir);
     let dir =
         cluster.dir.to_str().context("the cluster's directory has a name that is not UTF-8")?;
+
     processes.await_deleted_records();
     for id in [CLUSTER, CONTROL_PLANE] {
         processes.allow_start(id)?;
     }
+
     let mut child = None;
     let deadline = Instant::now() + API_TIMEOUT;
     loop {
-        // Both count: a killed process looks alive until its last thread is gone.
+        // Require both the lock and an answer: a killed process looks alive until its last thread
+        // is gone.
         let api = ApiClient::of_control_plane(cluster, Duration::from_secs(2));
         let is_running = processes.is_running(CONTROL_PLANE);
         if is_running && api.get_bytes("/healthz", &[]).await.is_ok() {
             return Ok(());
         }
+
         if child.is_none() && !is_running {
             if let Some(earlier) = processes.list().into_iter().find(Process::runs_without_sockets)
             {
@@ -62,7 +66,9 @@ pub async fn start(cluster: &Cluster) -> anyhow::Result<()> {
             }
             child = Some(spawn_role(Role::ControlPlane, &["--dir", dir], &log)?);
         }
-        // If it ended because somebody else started one at the same moment, that one will do.
+
+        // If our child exited because another control plane was started at the same moment, that
+        // one will do.
         let has_ended = !is_running
             && child.as_mut().is_some_and(|child| !matches!(child.try_wait(), Ok(None)));
         if has_ended || Instant::now() > deadline {
@@ -85,16 +91,17 @@ pub fn watch(cluster_dir: PathBuf, own_id: String) {
             }
         }
     };
+
     if let Err(error) = std::thread::Builder::new().name("watch".into()).spawn(watch) {
         tracing::error!(%error, "nobody here watches the control plane");
     }
 }
 
-/// Runs beside a role of a node, and kills this process once that node has ended. Whoever starts
-/// the node starts all of it again.
+/// Runs beside a role of a node, and kills this process once that node has exited. The node's next
+/// start brings all its roles back.
 ///
-/// A compute first ends the programs that its Postgres has started: with the node gone, nobody else
-/// would.
+/// A compute first ends the programs that its Postgres has started: with the node gone, no other
+/// process would.
 pub fn end_with_node(cluster_dir: &Path) -> anyhow::Result<()> {
     let node = Processes::new(cluster_dir)
         .find(CONTROL_PLANE)
@@ -117,24 +124,27 @@ pub fn end_with_node(cluster_dir: &Path) -> anyhow::Result<()> {
         while std::os::unix::process::parent_id() == node {
             std::thread::sleep(NODE_CHECK_INTERVAL);
         }
+
         if let Some(local_dir) = local_dir {
             let (done, is_done) = std::sync::mpsc::channel();
             let _ = std::thread::Builder::new()
                 .spawn(move || done.send(compute_ctl::clean_up_after(&local_dir)));
             let _ = is_done.recv_timeout(CLEAN_UP_TIMEOUT);
         }
-        // SAFETY: a plain system call. It is the end that every role is made for.
+
+        // SAFETY: a plain system call. Every role is designed to survive being killed.
         unsafe { libc::raise(libc::SIGKILL) };
     };
     Ok(std::thread::Builder::new().name("watch".into()).spawn(watch).map(drop)?)
 }
 
-/// Does nothing if the control plane lives, was stopped on purpose, has to wait, or is another
-/// storage role's business.
+/// Restarts the control plane. Does nothing if it is alive, was stopped on purpose, is in its
+/// restart backoff, or if another storage role is responsible for the restart.
 fn start_again(cluster_dir: &Path, processes: &Processes, own_id: &str) -> anyhow::Result<()> {
     let Some(dead) = processes.find(CONTROL_PLANE).filter(|process| !process.running) else {
         return Ok(());
     };
+
     let is_living_storage = |process: &Process| {
         process.running && matches!(process.record.role, Role::Safekeeper | Role::Pageserver)
     };
@@ -146,16 +156,19 @@ fn start_again(cluster_dir: &Path, processes: &Processes, own_id: &str) -> anyho
     if processes.is_stopped(CONTROL_PLANE) || !is_ours {
         return Ok(());
     }
+
     let log = log_file(cluster_dir);
     let failures = processes.note_failure(&dead.record, &log);
     if restarts::decide(&failures, Timestamp::now()) != Decision::Start {
         return Ok(());
     }
+
     tracing::warn!("the control plane has died: starting it again");
     let mut child =
         role_command(Role::ControlPlane, &["--dir", &cluster_dir.display().to_string()], &log)?
             .spawn()?;
-    // Once it has registered, the next look tells how things are.
+
+    // Once it has registered, the next poll takes over.
     let deadline = Instant::now() + ERROR_DELAY;
     while !processes.is_running(CONTROL_PLANE) && Instant::now() < deadline {
         if let Some(status) = child.try_wait()? {
@@ -167,6 +180,7 @@ fn start_again(cluster_dir: &Path, processes: &Processes, own_id: &str) -> anyho
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+
     // Collects its exit status, whenever that comes.
     std::thread::Builder::new().name("wait".into()).spawn(move || child.wait())?;
     Ok(())

@@ -2,13 +2,13 @@
 //!
 //! A branch expires when the clock has passed its `expires_at` *and* the time that it had left when
 //! this process first saw it has really gone by. So a clock that jumps ahead deletes nothing early,
-//! and one that jumps back keeps the branch longer. A branch that is overdue at first sight may owe
-//! that to a wrong clock: it gets some more time, in which it is named as a problem.
+//! and one that jumps back keeps the branch longer. A branch that is overdue when first seen may be
+//! so because of a wrong clock. It gets a grace period, during which it is listed as a problem.
 //!
-//! An ephemeral branch expires by silence (hazard H-S21). That is counted in looks, so it stands
-//! still while the machine sleeps.
+//! An ephemeral branch expires after a time without use (hazard H-S21). That time is counted in
+//! polls, so it does not advance while the machine sleeps.
 //!
-//! Nothing here is durable: after a crash all waiting begins anew.
+//! Nothing here is durable: after a crash all waiting starts again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,9 +17,10 @@ use jiff::Timestamp;
 
 use crate::branch::{Branch, BranchId};
 
-/// Between two calls of [`Deadlines::look`] for one branch.
+/// The interval between two calls of [`Deadlines::look`] for one branch.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// What an overdue branch gets, unless its whole life was shorter: enough for a clock to be set.
+/// The grace period of an overdue branch, unless the branch's whole lifetime was shorter. It is
+/// long enough for a clock to be corrected.
 const GRACE: Duration = Duration::from_secs(15 * 60);
 /// How long an ephemeral branch whose client never renews it may be without endpoint and requests.
 const UNUSED_MAX: Duration = Duration::from_secs(3600);
@@ -29,16 +30,16 @@ const UNUSED_MAX: Duration = Duration::from_secs(3600);
 pub struct Now {
     /// What the machine takes for date and time.
     pub clock: Timestamp,
-    /// Since the machine started, sleep included. Nobody can set it.
+    /// The time since the machine booted, sleep included. It cannot be set.
     pub uptime: Duration,
 }
 
-/// What a look at a branch has found.
+/// The result of checking a branch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// It stays.
     Keep,
-    /// The clock says that it has expired, and it stays for so much longer.
+    /// The clock says that it has expired, and it stays for this much longer.
     Overdue(Duration),
     /// It is to be deleted.
     Expired,
@@ -64,12 +65,12 @@ impl Deadlines {
         }
     }
 
-    /// Somebody uses the branch.
+    /// Records that the branch is in use.
     pub fn renew(&mut self, branch: &Branch) {
         self.silence.remove(&branch.branch_id);
     }
 
-    /// Judges a branch, [`POLL_INTERVAL`] after the last look at it.
+    /// Checks a branch, [`POLL_INTERVAL`] after its last poll.
     pub fn look(&mut self, branch: &Branch, now: Now) -> Verdict {
         if branch.ephemeral {
             *self.silence.entry(branch.branch_id).or_default() += POLL_INTERVAL;
@@ -77,22 +78,25 @@ impl Deadlines {
         self.judge(branch, now)
     }
 
-    /// Judges a branch between two looks.
+    /// Checks a branch between two polls, without counting any time as unused.
     pub fn judge(&mut self, branch: &Branch, now: Now) -> Verdict {
         let lease = branch.lease_seconds.map_or(UNUSED_MAX, Duration::from_secs);
         if self.silence.get(&branch.branch_id).is_some_and(|silence| *silence > lease) {
             return Verdict::Expired;
         }
+
         let Some(at) = branch.expires_at else { return Verdict::Keep };
         let earliest = match self.earliest.get(&branch.branch_id) {
             Some((known, earliest)) if *known == at => *earliest,
             _ => {
-                let grace = time_until(at, branch.created_at).map_or(GRACE, |life| life.min(GRACE));
+                let grace =
+                    time_until(at, branch.created_at).map_or(GRACE, |lifetime| lifetime.min(GRACE));
                 let earliest = now.uptime + time_until(at, now.clock).unwrap_or(grace);
                 self.earliest.insert(branch.branch_id, (at, earliest));
                 earliest
             }
         };
+
         match earliest.saturating_sub(now.uptime) {
             _ if now.clock < at => Verdict::Keep,
             Duration::ZERO => Verdict::Expired,
@@ -129,6 +133,7 @@ mod tests {
             ..catalog().branch("dev").unwrap().clone()
         };
         let mut deadlines = Deadlines::default();
+
         assert_eq!(deadlines.look(&branch, now(0, 0)), Verdict::Keep);
         assert_eq!(
             deadlines.look(&branch, now(YEAR, 1)),
@@ -154,6 +159,7 @@ mod tests {
             ..catalog().branch("dev").unwrap().clone()
         };
         let mut deadlines = Deadlines::default();
+
         for _ in 0..3 {
             deadlines.renew(&branch);
             assert_eq!(
@@ -161,6 +167,7 @@ mod tests {
                 [Verdict::Keep; 2]
             );
         }
+
         assert_eq!(deadlines.look(&branch, now(0, 0)), Verdict::Expired);
         assert_eq!(
             deadlines.look(&Branch { lease_seconds: None, ..branch }, now(0, 0)),

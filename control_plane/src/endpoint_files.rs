@@ -17,14 +17,14 @@ pub async fn delete(state: &SharedState, name: &str) -> Result<(), ApiError> {
     let ids = EndpointKind::ALL.map(|kind| kind.process_id(name));
     blocking::run(move || {
         for id in ids.iter().filter(|id| !processes.is_running(id)) {
-            // Once its record is forgotten, nobody else would look for what a killed compute has
-            // left.
+            // Clean up after a killed compute now: once its record is forgotten, nothing will.
             if processes.find(id).is_some()
                 && let Err(error) =
                     compute_ctl::clean_up_after(&local_dirs::of_compute(&cluster, id)?)
             {
                 tracing::warn!("{error:#}");
             }
+
             for dir in [cluster.process_dir(id), local_dirs::reachable_by_postgres(&cluster, id)?] {
                 // Files that stay are disposable, and a new endpoint of that name clears them.
                 let _ = fs::remove_dir_all(dir);
@@ -77,6 +77,7 @@ fn link_files(from: &Path, to: &Path) -> anyhow::Result<()> {
     if !from.exists() {
         return Ok(());
     }
+
     make_private_dir(to, None)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -94,6 +95,7 @@ fn copy_files(from: &Path, to: &Path, is_wanted: impl Fn(&str) -> bool) -> anyho
     if !from.exists() {
         return Ok(());
     }
+
     make_private_dir(to, None)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;

@@ -35,7 +35,7 @@ pub struct Endpoint {
     #[schema(value_type = u32)]
     pub generation: Generation,
     /// Whether it is started again when it ends, and by `varve up` after `varve down`: it ran
-    /// before, and nobody stopped it.
+    /// before, and was not stopped on purpose.
     #[serde(default)]
     pub should_run: bool,
     /// The node that has it, if the cluster has several hosts.
@@ -72,6 +72,7 @@ pub async fn describe(
         });
         (url, computes::should_run(state, branch, kind), None)
     };
+
     Ok(Endpoint {
         branch: branch.name.clone(),
         replica: kind == EndpointKind::Replica,
@@ -106,7 +107,7 @@ pub async fn start(
     describe_named(state, name, kind).await
 }
 
-/// Says whether a branch's read replica is its standby.
+/// Sets whether a branch's read replica is its standby.
 pub async fn set_standby(
     state: &SharedState,
     name: &str,
@@ -135,7 +136,7 @@ async fn start_on_node(
     placement::start(state, node, name, kind).await
 }
 
-/// Stops a branch's compute until somebody starts it; committed data stays.
+/// Stops a branch's compute until it is started again; committed data stays.
 pub async fn stop(
     state: &SharedState,
     name: &str,
@@ -154,8 +155,8 @@ pub async fn stop(
 /// Stops a branch's compute and starts it again. If something is missing that a start needs, it
 /// goes on running instead.
 ///
-/// Dying in between leaves it stopped on purpose on one machine, as `varve endpoint stop` does.
-/// Among nodes, the next in control starts it.
+/// On one machine, a crash in between leaves the endpoint stopped on purpose, as
+/// `varve endpoint stop` does. In a cluster of nodes, the next node in control starts it.
 pub async fn restart(
     state: &SharedState,
     branch: &str,
@@ -168,6 +169,7 @@ pub async fn restart(
         );
         ApiError { message, ..error }
     })?;
+
     if let Some(node) = &state.node {
         let _placing = placement::lock(state, branch, kind).await;
         placement::stop(state, node, state.catalog.get().await?.live_branch(branch)?, kind, true)
@@ -178,7 +180,7 @@ pub async fn restart(
     start(state, branch, kind).await
 }
 
-/// Looks for what a start needs: settings, Postgres, the object store, a quorum and the pageserver.
+/// Checks what a start needs: settings, Postgres, the object store, a quorum and the pageserver.
 async fn check_start(
     state: &SharedState,
     branch: &str,
@@ -187,7 +189,8 @@ async fn check_start(
     let catalog = state.catalog.get().await?;
     let timeline_id = catalog.live_branch(branch)?.timeline_id;
     computes::check_settings(state, &kind.process_id(branch)).map_err(internal)?;
-    // Each start is a change of the catalog: so this makes one, which changes nothing.
+
+    // Each start changes the catalog, so test that with an empty change.
     state.catalog.update(|catalog| Ok(catalog.live_branch(branch).map(drop)?)).await?;
     state.storage.commit_lsn(timeline_id, &catalog.quorum).await?;
     state.storage.applied_wal(timeline_id).await.map(drop)
@@ -201,8 +204,8 @@ pub async fn remove(state: &SharedState, branch: &str) -> Result<(), ApiError> {
     endpoint_files::delete(state, branch).await
 }
 
-/// Both endpoints of a branch, stopped for a moment. Nobody starts them until this is dropped; then
-/// those that ran start by themselves.
+/// Both endpoints of a branch, stopped for a moment. They cannot be started until this value is
+/// dropped; then those that ran restart automatically.
 pub struct Paused {
     were_running: Vec<EndpointKind>,
     locks: Vec<OwnedMutexGuard<()>>,
@@ -223,6 +226,7 @@ impl Paused {
             }
             return Ok(paused);
         }
+
         for kind in EndpointKind::ALL {
             let id = kind.process_id(name);
             paused.locks.push(state.process_lock(&id).lock_owned().await);
@@ -235,6 +239,7 @@ impl Paused {
                 paused.were_running.push(kind);
             }
         }
+
         for kind in paused.were_running.iter().rev() {
             computes::pause(state, kind.process_id(name)).await?;
         }
@@ -260,7 +265,7 @@ impl Paused {
     }
 }
 
-/// `text` as it may stand anywhere in a URL.
+/// `text` encoded for use anywhere in a URL.
 fn urlencode(text: &str) -> String {
     const ENCODED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');

@@ -26,35 +26,37 @@ pub fn now() -> Now {
     Now { clock: Timestamp::now(), uptime: Duration::from_secs(time.tv_sec.unsigned_abs()) }
 }
 
-/// Looks at the branches that expire until the control plane ends.
+/// Polls the branches that expire, until the control plane exits.
 pub async fn keep_polling(state: Arc<SharedState>) {
     let mut named = BTreeSet::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(catalog) = state.catalog.get().await else { continue };
-        let overdue = look(&state, &catalog).await;
+        let overdue = poll(&state, &catalog).await;
         named.difference(&overdue).for_each(|name| state.problems.clear(PROBLEM, name));
         named = overdue;
     }
 }
 
-/// Returns the names of the branches that have expired and are still there.
-async fn look(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
+/// Deletes expired branches, and returns the names of those that are still there.
+async fn poll(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
     let now = now();
     state.deadlines().keep(|id| catalog.branches.live(id).is_some());
     let mut overdue = BTreeSet::new();
+
     for branch in catalog.branches.watched() {
         if branch.deleting {
             continue;
         }
         let name = &branch.name;
-        // Of a client that never renews, its endpoint is the only sign.
+        // If the client never renews, a running endpoint is the only sign of use.
         if branch.ephemeral
             && branch.lease_seconds.is_none()
             && EndpointKind::ALL.iter().any(|kind| endpoints::is_running(state, branch, *kind))
         {
             state.deadlines().renew(branch);
         }
+
         let verdict = state.deadlines().look(branch, now);
         let message = match verdict {
             Verdict::Overdue(left) if left > SOON => format!(
@@ -70,6 +72,7 @@ async fn look(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
                 }
             },
         };
+
         state.problems.set(PROBLEM, name, message);
         overdue.insert(name.clone());
     }
@@ -78,15 +81,17 @@ async fn look(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
 
 async fn delete(state: &SharedState, seen: &Branch) -> Result<(), ApiError> {
     let _changing = state.change_lock.lock().await;
-    // Somebody may have given it more time: while this waited, through another control plane, or by
-    // a put whose answer was lost. Storing a version finds all of that out.
+    // The expiry may have been extended: while this task waited for the lock, through another
+    // control plane, or by a put whose answer was lost. Storing a version reveals all three.
     let branch =
         state.catalog.update(|catalog| Ok(catalog.branches.live(seen.branch_id).cloned())).await?;
+
     let Some(branch) =
         branch.filter(|branch| state.deadlines().judge(branch, now()) == Verdict::Expired)
     else {
         return Ok(());
     };
+
     tracing::info!(branch = branch.name, "it has expired");
     branch_reconciler::begin_deletion(state, &branch).await
 }

@@ -3,7 +3,7 @@
 //!
 //! To the safekeepers this is a start of the endpoint that wins its election and dies: they have
 //! promised a higher term than any earlier start can have. The next start has a higher one again,
-//! so a fence needs no undoing, be it whole or interrupted.
+//! so a fence needs no undoing, whether it finished or was interrupted.
 
 use std::time::Duration;
 
@@ -31,9 +31,11 @@ pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Bra
     let next_start = |branch: &mut Branch| branch.generation = Generation(branch.generation.0 + 1);
     let branch =
         state.catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await?;
+
     let quorum = state.catalog.get().await?.quorum.clone();
     let token = state.cluster.admin_token().map_err(internal)?;
     let term = Term(Term::before(branch.generation).0 + 1);
+
     let mut votes = FuturesUnordered::new();
     for node in state.cluster.safekeepers.all() {
         let request = Request::Vote { generation: quorum.generation, term };
@@ -47,6 +49,7 @@ pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Bra
             ),
         ));
     }
+
     let mut voters = Vec::new();
     let mut reason = String::from("they do not answer");
     while let Some(vote) = votes.next().await {
@@ -59,6 +62,7 @@ pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Bra
             return Ok(branch);
         }
     }
+
     let advice = state.cluster.deployment().start_storage();
     let message =
         format!("too few safekeepers stop taking commits of '{}': {reason}. {advice}", branch.name);
@@ -81,10 +85,12 @@ async fn ask_for_vote(
     ];
     let client = Client::connect(&address, &parameters, token).await?;
     let (mut reader, mut writer) = client.copy_both("START_PROPOSER").await?;
+
     let mut message = BytesMut::new();
     ToSafekeeper::Request { request, wal: bytes::Bytes::new() }.encode(&mut message);
     writer.copy_data(&message);
     writer.flush().await?;
+
     let mut speaker = None;
     loop {
         match FromSafekeeper::decode(

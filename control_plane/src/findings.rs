@@ -20,7 +20,7 @@ pub struct ClusterProblem {
     pub problem: Problem,
 }
 
-/// Collects problems during one look at the cluster.
+/// Collects problems during one check of the cluster.
 #[derive(Default)]
 pub struct Findings(pub Vec<ClusterProblem>);
 
@@ -52,11 +52,10 @@ impl Findings {
     /// The problems for people: with names of branches instead of timeline ids, and once for all
     /// processes that say the same. `branches` has the names by timeline id.
     ///
-    /// A message that begins with "it" means the process: that one's name takes the place of the
-    /// word.
+    /// A message that begins with "it" refers to the process, whose name replaces that word.
     pub fn in_words(&self, branches: &BTreeMap<String, &str>) -> Vec<String> {
         let mut texts: Vec<(String, Vec<&str>)> = Vec::new();
-        let mut places = BTreeMap::new();
+        let mut indexes = BTreeMap::new();
         for ClusterProblem { process, problem } in &self.0 {
             let message = &problem.message;
             let text = match branches.get(&problem.subject) {
@@ -67,8 +66,9 @@ impl Findings {
                     .strip_prefix("it ")
                     .map_or_else(|| format!(": {message}"), |predicate| format!(" {predicate}")),
             };
-            let place = *places.entry(text.clone()).or_insert(texts.len());
-            match texts.get_mut(place) {
+
+            let index = *indexes.entry(text.clone()).or_insert(texts.len());
+            match texts.get_mut(index) {
                 Some((_, processes)) => processes.push(process),
                 None => texts.push((text, vec![process])),
             }

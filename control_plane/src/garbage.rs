@@ -8,7 +8,7 @@
 //! A deleted timeline leaves a file on each safekeeper, and its first and last manifests in the
 //! object store. They refuse late writers while the catalog still names the timeline. Afterwards no
 //! compute is started on it and no branch is made from it, and its id never comes again. A late
-//! manifest is then garbage that nobody reads. Safekeepers could still take commits for a timeline
+//! manifest is then garbage that is never read. Safekeepers could still take commits for a timeline
 //! that was made again, so they go on refusing that by the version of the catalog.
 //!
 //! Crash story: the safekeepers' tombstones go last, and they are what starts a removal. After a
@@ -29,9 +29,9 @@ use crate::branch::Stage;
 use crate::catalog::Catalog;
 use crate::state::SharedState;
 
-/// Between two rounds.
+/// The interval between two rounds.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// After a round that has failed.
+/// The delay after a round that has failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// Tombstones are removed when a safekeeper has this many. Each removal lists all timelines in the
 /// object store.
@@ -106,6 +106,7 @@ async fn remove_tombstones(state: &SharedState) -> anyhow::Result<()> {
         .map(async |safekeeper| Some((safekeeper.tombstones().await.ok()?, safekeeper)));
     let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     let Ok(catalog) = state.catalog.get().await else { return Ok(()) };
+
     let has_many = answers
         .iter()
         .any(|(tombstones, _)| forgotten(&catalog, tombstones).len() >= TOMBSTONES_MAX);
@@ -124,8 +125,8 @@ async fn remove_tombstones(state: &SharedState) -> anyhow::Result<()> {
         remove_from_store(state, &without_wal).await?;
     }
 
-    // No branch is being made from an older catalog meanwhile. This catalog is newer than the
-    // lists: what it lacks was there before.
+    // With the lock held, no branch is being created from an older catalog. This catalog is newer
+    // than the lists of tombstones, so a listed timeline that it lacks has been removed from it.
     let _changing = state.change_lock.lock().await;
     state.catalog.refresh().await?;
     let catalog = state.catalog.get().await?;

@@ -49,6 +49,7 @@ pub async fn position_at(
     state.deadlines().renew(branch);
     let end =
         state.storage.commit_lsn(branch.timeline_id, &catalog.quorum).await?.max(branch.start_lsn);
+
     let lsn = match at {
         None => end,
         Some(Moment::Lsn(lsn)) if lsn > end => {
@@ -72,11 +73,12 @@ pub async fn position_at(
             lsn_at(state, branch, time, beginning).await?.min(end)
         }
     };
+
     Ok(Position { timeline_id: catalog.branches.owner_of(branch, lsn), lsn })
 }
 
-/// Where a new timeline begins that is to be what `source` was `at` a moment: the timeline that it
-/// leaves, and the place.
+/// The branch point for a new timeline that is to be what `source` was `at` a moment: the ancestor
+/// timeline, and the record boundary in it.
 pub async fn branch_point(
     state: &SharedState,
     source: &Branch,
@@ -118,7 +120,7 @@ fn oldest_moment(branch: &Branch, history: &History) -> String {
     format!("the oldest moment of '{}' is {time}{}", branch.name, history.oldest_lsn)
 }
 
-/// Refuses a time before the first data or in the future, which must be a mistake.
+/// Refuses a time before the cluster's bootstrap or in the future, which must be a mistake.
 fn check_time(time: Timestamp, beginning: Timestamp, now: Timestamp) -> Result<(), ApiError> {
     if time > now {
         return Err(ApiError::bad_request(

@@ -29,9 +29,10 @@ const WEEKDAYS: [&str; 7] =
 /// Why a text gives no time.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It does not look like one.
+    /// The text does not look like a time.
     NoTime,
-    /// It looks like one, but has no meaning or several. The text says what to write instead.
+    /// The text looks like a time, but has no meaning or several. The string says what to write
+    /// instead.
     Advice(String),
 }
 
@@ -104,12 +105,12 @@ fn number<T: std::str::FromStr>(digits: &str) -> Result<T, Refusal> {
     digits.parse().map_err(|_| NoTime)
 }
 
-/// The place in `names` of the name that begins with `word`, which has at least three letters.
-fn place_in(names: &[&str], word: &str) -> Option<i8> {
+/// The index in `names` of the name that begins with `word`, which has at least three letters.
+fn index_in(names: &[&str], word: &str) -> Option<i8> {
     (0..)
         .zip(names)
         .find(|(_, name)| word.len() >= 3 && name.starts_with(word))
-        .map(|(place, _)| place)
+        .map(|(index, _)| index)
 }
 
 impl<'a> Fields<'a> {
@@ -139,12 +140,13 @@ impl<'a> Fields<'a> {
     /// Adds a word that begins with a letter.
     fn add_name(&mut self, word: &'a str) -> Result<(), Refusal> {
         let lower = word.to_ascii_lowercase();
-        if let Some(place) = place_in(&MONTHS, &lower) {
-            return set(&mut self.month, place + 1);
+        if let Some(index) = index_in(&MONTHS, &lower) {
+            return set(&mut self.month, index + 1);
         }
-        if let Some(place) = place_in(&WEEKDAYS, &lower) {
-            return set(&mut self.weekday, place);
+        if let Some(index) = index_in(&WEEKDAYS, &lower) {
+            return set(&mut self.weekday, index);
         }
+
         match lower.as_str() {
             "at" => Ok(()),
             "yesterday" => set(&mut self.days_from_today, -1),
@@ -444,7 +446,14 @@ mod tests {
         #[test]
         fn what_postgres_and_date_print_is_read_back(time in any_time(), quarters in -48..=56_i32) {
             let elsewhere = TimeZone::fixed(Offset::from_seconds(quarters * 900).unwrap());
-            let with_offset = ["%F %T%.f%:z", "%F %T%.f %z", "%a, %d %b %Y %T%.f %z", "%FT%T,%9f%:z", "%d.%m.%Y %T%.f %z", "@%s%.f"];
+            let with_offset = [
+                "%F %T%.f%:z",
+                "%F %T%.f %z",
+                "%a, %d %b %Y %T%.f %z",
+                "%FT%T,%9f%:z",
+                "%d.%m.%Y %T%.f %z",
+                "@%s%.f",
+            ];
             let with_abbreviation = [
                 "%F %T%.f %Z",
                 "%d.%m.%Y %T%.f %Z",
@@ -453,7 +462,12 @@ mod tests {
                 "%a %b %e %T%.f %Z %Y",
                 "%a %d %b %Y %I:%M:%S%.f %p %Z",
             ];
-            for (zone, formats) in [(elsewhere, with_offset), (berlin(), with_abbreviation), (TimeZone::UTC, with_abbreviation)] {
+
+            for (zone, formats) in [
+                (elsewhere, with_offset),
+                (berlin(), with_abbreviation),
+                (TimeZone::UTC, with_abbreviation),
+            ] {
                 for format in formats {
                     let text = time.to_zoned(zone.clone()).strftime(format).to_string();
                     prop_assert_eq!(parse(&text, &now()), Ok(time), "{}", text);
@@ -466,7 +480,10 @@ mod tests {
             let local = time.to_zoned(TimeZone::UTC);
             let is_clear = local.day() > 12 || local.day() == local.month();
             for format in ["%m/%d/%Y %T%.f UTC", "%d/%m/%Y %T%.f UTC"] {
-                prop_assert_eq!(parse(&local.strftime(format).to_string(), &now()).ok(), is_clear.then_some(time));
+                prop_assert_eq!(
+                    parse(&local.strftime(format).to_string(), &now()).ok(),
+                    is_clear.then_some(time)
+                );
             }
         }
 
@@ -474,14 +491,19 @@ mod tests {
         #[test]
         fn what_was_valid_means_the_same(time in any_time(), count in 1..500_u32) {
             let local = |civil: DateTime| Ok(berlin().to_timestamp(civil).unwrap());
-            for format in ["%F", "%F %H", "%F %R", "%FT%T%.f", "%Y%m%d", "%Y%m%dT%H%M%S", "%F %H%M"] {
+            for format in
+                ["%F", "%F %H", "%F %R", "%FT%T%.f", "%Y%m%d", "%Y%m%dT%H%M%S", "%F %H%M"]
+            {
                 let text = time.strftime(format).to_string();
                 prop_assert_eq!(parse(&text, &now()), local(text.parse().unwrap()), "{}", text);
             }
+
             for format in ["%H", "%R", "%T%.f", "T%R"] {
                 let text = time.strftime(format).to_string();
-                prop_assert_eq!(parse(&text, &now()), local(now().date().to_datetime(text.parse().unwrap())), "{}", text);
+                let meant = local(now().date().to_datetime(text.parse().unwrap()));
+                prop_assert_eq!(parse(&text, &now()), meant, "{}", text);
             }
+
             for unit in ["s", "m", " hours", "d", " weeks", "mo"] {
                 let text = format!("{count}{unit} ago");
                 let meant = now().checked_add(text.parse::<jiff::Span>().unwrap()).unwrap();
@@ -490,7 +512,9 @@ mod tests {
         }
 
         #[test]
-        fn any_text_gives_a_time_or_a_refusal(text in "([0-9]{1,4}|[0-9]{12}|[-+:.,/ @T]|é|in |ago|pm|Nov|Sun|UTC|today|y){0,12}") {
+        fn any_text_gives_a_time_or_a_refusal(
+            text in "([0-9]{1,4}|[0-9]{12}|[-+:.,/ @T]|é|in |ago|pm|Nov|Sun|UTC|today|y){0,12}"
+        ) {
             // A time that was understood is printed in answers, and must be understood again.
             if let Ok(time) = parse(&text, &now()) {
                 prop_assert_eq!(parse(&time.to_string(), &now()), Ok(time));

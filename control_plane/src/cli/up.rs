@@ -44,8 +44,8 @@ pub struct Up {
     /// start), or auto
     #[arg(long, value_name = "HOW", value_parser = ["auto", "lazy", "eager"])]
     hydrate: Option<String>,
-    /// How far back branches without a window of their own can be read and restored: 12h, 30d
-    /// [default: as it is; 7d at first]
+    /// How far back branches without a retention period of their own can be read and restored: 12h,
+    /// 30d [default: as it is; 7d at first]
     #[arg(long, value_name = "DURATION", value_parser = duration::seconds)]
     history: Option<u64>,
 }
@@ -68,6 +68,7 @@ impl Up {
         if let Some(seconds) = self.history {
             cluster.set_history(seconds)?;
         }
+
         spinner.set_message("starting the safekeepers and the pageserver");
         let session = Session::new(cluster)?;
         session.block_on(control_plane_process::start(&session.cluster))?;
@@ -89,6 +90,7 @@ impl Up {
                 process.record.id
             ));
         }
+
         spinner.set_message("starting Postgres");
         let main = session.block_on(waiting::with_reports(
             &session.api,
@@ -96,6 +98,7 @@ impl Up {
             start_endpoints(&session),
         ))?;
         spinner.finish_and_clear();
+
         let ready = Ready {
             api: session.cluster.api_url(),
             connection_string: main.connection_string,
@@ -104,6 +107,7 @@ impl Up {
         if options.json {
             return print_json(&ready);
         }
+
         print(format_args!("Varve is up in {}.", ready.dir.display()))?;
         print(format_args!("  Postgres  {}", ready.connection_string.unwrap_or_default()))?;
         print(format_args!("  API       {}", ready.api))?;
@@ -124,6 +128,7 @@ impl Up {
             };
             return Cluster::create(dir, &new);
         }
+
         let cluster = Cluster::open_as_edited(dir)?;
         cluster.check_local()?;
         if self.object_store.is_some() {
@@ -134,10 +139,9 @@ impl Up {
                 dir.display()
             );
         }
-        let (present, advice) = (
-            cluster.settings.postgres_version,
-            "name another --dir for a new cluster, and move the data with pg_dump",
-        );
+
+        let present = cluster.settings.postgres_version;
+        let advice = "name another --dir for a new cluster, and move the data with pg_dump";
         if let Some(other) = self.postgres_version.filter(|major| *major != present) {
             bail!(
                 "the cluster in {} is of PostgreSQL {present}, and cannot become {other}: {advice}",
@@ -150,13 +154,14 @@ impl Up {
                 dir.display()
             );
         }
+
         confirm::ask(options, || self.loss_of_history(&cluster))?;
         self.change_settings(&cluster)?;
         Cluster::adopt_edits(dir)
     }
 
-    /// The window may get shorter by `--history`, or by an edit of `cluster.toml` since the
-    /// pageserver's last start.
+    /// Describes the history that this start deletes. The retention period may be shortened by
+    /// `--history`, or by an edit of `cluster.toml` since the pageserver's last start.
     fn loss_of_history(&self, cluster: &Cluster) -> anyhow::Result<Option<String>> {
         let in_file = history_in(&cluster.settings.configuration.pageserver);
         let old = process_start::last_configuration(cluster, PAGESERVER)?
@@ -164,12 +169,13 @@ impl Up {
         Ok(confirm::shorter_cluster_history(old, self.history.unwrap_or(in_file)))
     }
 
-    /// Puts the given Postgres and way to get pages into `cluster.toml`.
+    /// Writes the given Postgres directory and hydration mode into `cluster.toml`.
     fn change_settings(&self, cluster: &Cluster) -> anyhow::Result<()> {
         let postgres_dir = self.choose_postgres(cluster)?;
         let postgres_dir =
             postgres_dir.to_str().context("a directory with a name that is not UTF-8")?;
         let hydrate = self.hydrate.as_ref().unwrap_or(&cluster.settings.hydrate);
+
         let mut changed = false;
         for (name, value, old) in [
             (
@@ -184,6 +190,7 @@ impl Up {
                 changed = true;
             }
         }
+
         let is_running_compute =
             |process: &Process| process.running && process.record.role == Role::Compute;
         if changed && Processes::new(&cluster.dir).list().iter().any(is_running_compute) {
@@ -198,6 +205,7 @@ impl Up {
         if let Some(given) = &self.postgres_dir {
             return Ok(postgres::check(given, major)?.dir);
         }
+
         let present = &cluster.settings.postgres_dir;
         let Err(reason) = postgres::check(present, major) else { return Ok(present.clone()) };
         let found = postgres::find(cluster.postgres_ids()?, major)
@@ -215,6 +223,7 @@ async fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
         let path = format!("/v1/endpoints/{}/start?replica={replica}", branch_name::encode(branch));
         session.api.post::<Endpoint>(&path, &()).await
     };
+
     let endpoints: Vec<Endpoint> = session.api.get("/v1/endpoints", &[]).await?;
     let others = endpoints
         .iter()
@@ -225,6 +234,7 @@ async fn start_endpoints(session: &Session) -> anyhow::Result<Endpoint> {
                 warn(format_args!("{error}"));
             }
         });
+
     let (main, ()) = tokio::join!(start(MAIN, false), starting_others);
     Ok(main?)
 }

@@ -1,8 +1,8 @@
-//! Makes one problem of all that an outage of the object store causes. No IO.
+//! Merges all problems caused by an outage of the object store into one. No IO.
 //!
 //! Each job that needs the store reports its own failure, with the store's sentence
 //! (`bucket::outage`) in the message. That sentence, and not the code, tells which problems belong
-//! to the outage: the same codes also stand for damage, which must stay in sight.
+//! to the outage: the same codes also stand for damage, which must stay visible.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -28,9 +28,9 @@ const WITNESSES: [&str; 10] = [
     "history-pending",
     "deletion",
 ];
-/// Follow from any outage, and do not say why.
+/// Problems that follow from any outage, and do not name their cause.
 const CONSEQUENCES: [&str; 3] = ["no-control", "upload-behind", "ingest-slowed"];
-/// Commits wait. People must see that, whatever the cause.
+/// Problems that make commits wait. People must see them, whatever the cause.
 const NEVER_MERGED: [&str; 3] = ["no-quorum", "waiting", "refusing-wal"];
 
 /// The problems to show, with the outage first if there is one, and those that it stands for.
@@ -48,6 +48,7 @@ pub fn merge(problems: Vec<ClusterProblem>) -> (Vec<ClusterProblem>, Vec<Cluster
         [node] => (node.to_owned(), sentence),
         ref nodes => ("nodes".to_owned(), format!("on {}, {sentence}", nodes.join(", "))),
     };
+
     let outage = ClusterProblem {
         process,
         problem: Problem { code: STORE_AWAY.into(), subject: String::new(), message },
@@ -55,7 +56,8 @@ pub fn merge(problems: Vec<ClusterProblem>) -> (Vec<ClusterProblem>, Vec<Cluster
     ([vec![outage], others].concat(), merged)
 }
 
-/// What most witnesses say. A timeout counts last: whoever gave up early has not heard the cause.
+/// The cause that most witnesses name. A timeout ranks last: a job that gave up early never learned
+/// the real cause.
 fn best_sentence(problems: &[ClusterProblem]) -> Option<String> {
     let witnesses =
         problems.iter().filter(|found| WITNESSES.contains(&found.problem.code.as_str()));
@@ -82,7 +84,8 @@ fn belongs_to_outage(found: &ClusterProblem) -> bool {
     match code.as_str() {
         code if NEVER_MERGED.contains(&code) => false,
         code if code == STORE_AWAY || CONSEQUENCES.contains(&code) => true,
-        // The archive stands still, as seen from outside. A single safekeeper's problem says why.
+        // The archive makes no progress, as seen from outside. A single safekeeper's problem says
+        // why.
         "archive-behind" if found.process == "safekeepers" => true,
         // An attempt is under way, and has not failed yet.
         "deletion" if message.ends_with("is being deleted") => true,
@@ -134,9 +137,12 @@ mod tests {
             ("pageserver", "upload-behind", "it has not moved"),
             ("safekeepers", "archive-behind", "it has not moved"),
         ];
+
         assert_eq!(merged(&problems), [("cluster".into(), STORE_AWAY.into(), refused.clone())]);
+
         problems.push(("n2", STORE_AWAY, &quoted));
         assert_eq!(merged(&problems), [("n2".into(), STORE_AWAY.into(), refused.clone())]);
+
         problems.extend([
             ("n1", STORE_AWAY, late.as_str()),
             ("nodes", "no-control", "nothing is moved"),

@@ -5,7 +5,8 @@
 //!                           7432     other nodes, over TLS
 //!                           7433     its safekeeper, for stock standbys
 //!                           7600...  Postgres: the other endpoints
-//! at its loopback address   7400...  its own roles, and the ways to the management API and the pageserver
+//! at its loopback address   7400...  its own roles, and the routes to the management API and
+//!                                    the pageserver
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -23,7 +24,7 @@ pub const PORTS_PER_NODE: u16 = 2;
 /// Other endpoints get ports from here on.
 pub const FIRST_BRANCH_PORT: u16 = 7600;
 
-/// The service at which nodes ask each other how they are.
+/// The service at which nodes ask each other for their health reports.
 pub const REPORTS: &str = "reports";
 /// The management API of the node that is in control.
 pub const API: &str = "api";
@@ -64,6 +65,7 @@ pub fn check_host(text: &str) -> anyhow::Result<String> {
         );
         return Ok(address.to_string());
     }
+
     let is_label = |label: &str| {
         !label.is_empty()
             && label.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter))
@@ -86,7 +88,7 @@ pub struct Loopback {
 }
 
 impl Loopback {
-    /// That of one node.
+    /// The loopback address of one node.
     pub fn of(tenant_id: TenantId, node_id: NodeId) -> Loopback {
         let [_, _, high, low] = node_id.0.to_be_bytes();
         Loopback { address: Ipv4Addr::new(127, 64 + tenant_id.0[0] % 128, high, low), node_id }

@@ -29,7 +29,8 @@ use crate::{blocking, server};
 /// Longest that a node which is asked to end waits for endpoints, and then for each storage role.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(60);
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for the object store while a key is exchanged at the start, or a number is taken.
+/// Longest wait for the object store while a key is exchanged at the start, or the registration is
+/// renewed.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Nodes that are asked to end together get their signals within this time.
 const SIGNAL_SPREAD: Duration = Duration::from_millis(500);
@@ -47,6 +48,7 @@ pub async fn run(
         return Ok(());
     };
     let Joined { node, cluster, listener, numbers } = joined?;
+
     let node = Arc::new(node);
     // Without the object store the old key has to do, if there is one.
     let exchanged = bucket::within(
@@ -58,6 +60,7 @@ pub async fn run(
     let exchanged = exchanged.map_err(anyhow::Error::from).flatten();
     exchanged.or_else(|error| cluster.admin_token().map(drop).map_err(|_| error))?;
     let state = Arc::new(SharedState::open(cluster, Some(node.clone())).await?);
+
     let mut tasks = JoinSet::new();
     tasks.spawn(Routing::start(state.clone(), node.clone()).await?.run());
     tasks.spawn(node.relay.clone().accept_peers(listener, REPORTS, reports::handler(node.clone())));
@@ -70,6 +73,7 @@ pub async fn run(
     tasks.spawn(hosting::keep_sweeping(state.clone(), node.clone()));
     tasks.spawn(readiness::run(state.clone(), node.clone()));
     tasks.spawn(control(state.clone(), node.clone()));
+
     let living = async {
         let is_removed = node.until(|view| {
             view.roster
@@ -82,16 +86,19 @@ pub async fn run(
         }
         stop(&state, &node).await
     };
+
     tokio::select! {
         stopped = living => stopped,
-        served = server::serve(state.clone(), node.loopback.api(), CancellationToken::new()) => served,
-        overtaken = keep_taking_numbers(&node, numbers) => overtaken,
+        served = server::serve(state.clone(), node.loopback.api(), CancellationToken::new()) => {
+            served
+        }
+        overtaken = keep_renewing_registration(&node, numbers) => overtaken,
         ended = tasks.join_next() => Err(anyhow!("background work failed: {ended:?}")),
     }
 }
 
-/// Ends what is left of the last start. Its ends were the node's, and are no reason to wait before
-/// a role is started.
+/// Kills and forgets the processes of the node's last start. They exited with the node, so their
+/// exits are no reason for a restart backoff.
 fn forget_processes(processes: &Processes) -> anyhow::Result<()> {
     for process in processes.list().iter().filter(|process| process.record.id != CONTROL_PLANE) {
         processes.stop(&process.record.id, Duration::ZERO)?;
@@ -100,8 +107,8 @@ fn forget_processes(processes: &Processes) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Does the work of the whole cluster whenever this node is in control. To lose control in the
-/// middle of a step is like a crash there.
+/// Does the work of the whole cluster whenever this node is in control. Losing control in the
+/// middle of a step has the same effect as a crash there.
 async fn control(state: Arc<SharedState>, node: Arc<Node>) {
     loop {
         node.until(|view| view.is_in_control().then_some(())).await;
@@ -110,31 +117,36 @@ async fn control(state: Arc<SharedState>, node: Arc<Node>) {
         tasks.spawn(failover::run(state.clone(), node.clone()));
         tasks.spawn(quorum::run(state.clone(), node.clone()));
         tokio::select! {
-            () = node.until(|view| (!view.is_in_control()).then_some(())) => tracing::info!("this node is not in control any more"),
-            ended = tasks.join_next() => return tracing::error!("background work failed: {ended:?}"),
+            () = node.until(|view| (!view.is_in_control()).then_some(())) => {
+                tracing::info!("this node is not in control any more")
+            }
+            ended = tasks.join_next() => {
+                return tracing::error!("background work failed: {ended:?}");
+            }
         }
         tasks.shutdown().await;
         state.problems.clear_all();
     }
 }
 
-/// Renews the node's registration, again and again. Returns when a copy of this node has taken a
-/// number (hazard H-N2).
-async fn keep_taking_numbers(
+/// Renews the node's registration every [`NUMBER_INTERVAL`]. Returns when a copy of this node has
+/// taken a start number (hazard H-N2).
+async fn keep_renewing_registration(
     node: &Node,
     (numbers, verdict): (Registration, Verdict),
 ) -> anyhow::Result<()> {
     let mut is_registered = !matches!(verdict, Verdict::Unknown(_));
-    // When the last number was begun, by both clocks: only the wall clock counts the time in which
+    // When the last renewal started, by both clocks: only the wall clock counts the time in which
     // a machine was suspended.
     let mut last: Option<(Instant, SystemTime)> = None;
     let mut unlisted = 0;
+
     loop {
-        let begun = (Instant::now(), SystemTime::now());
+        let started = (Instant::now(), SystemTime::now());
         let last_age = last
             .map(|(instant, time)| instant.elapsed().max(time.elapsed().unwrap_or(Duration::MAX)));
         let lists = must_list_numbers(last_age, unlisted, node.view().is_degraded());
-        let taking = async {
+        let renewing = async {
             match (is_registered, lists) {
                 (false, _) => numbers.check().await.ok(),
                 (true, true) => numbers.renew().await.ok(),
@@ -143,7 +155,8 @@ async fn keep_taking_numbers(
         };
 
         // A failure is counted, which makes the node read the store and report what is wrong.
-        match bucket::within(&**node.roster.bucket(), STORE_TIMEOUT, taking).await.ok().flatten() {
+        match bucket::within(&**node.roster.bucket(), STORE_TIMEOUT, renewing).await.ok().flatten()
+        {
             Some(Verdict::Superseded { newest }) => {
                 bail!("another copy of this node has taken start number {newest}: this one ends")
             }
@@ -152,9 +165,9 @@ async fn keep_taking_numbers(
                 sleep(SHORT_INTERVAL).await;
             }
             Some(Verdict::Newest | Verdict::StoreOutdated(_)) => {
-                (is_registered, last) = (true, Some(begun));
+                (is_registered, last) = (true, Some(started));
                 unlisted = if lists { 0 } else { unlisted + 1 };
-                sleep_until(begun.0 + NUMBER_INTERVAL).await;
+                sleep_until(started.0 + NUMBER_INTERVAL).await;
             }
         }
     }
@@ -164,8 +177,11 @@ async fn keep_taking_numbers(
 /// H-N21).
 async fn stop(state: &SharedState, node: &Node) -> anyhow::Result<()> {
     node.report(|report| (report.is_stopping, report.is_ready) = (true, false));
-    // Also those of other nodes that stop at the same time: they need this one's safekeeper.
+
+    // Also wait for the computes of other nodes that stop at the same time: they need this node's
+    // safekeeper.
     sleep(SIGNAL_SPREAD).await;
+
     let have_stopped = |view: &View| {
         view.reports
             .values()
@@ -173,8 +189,9 @@ async fn stop(state: &SharedState, node: &Node) -> anyhow::Result<()> {
             .then_some(())
     };
     let _ = timeout(ENDPOINTS_TIMEOUT, node.until(have_stopped)).await;
-    let (processes, ids) =
-        (state.processes.clone(), [PAGESERVER.to_owned(), safekeeper_id(node.id())]);
+
+    let processes = state.processes.clone();
+    let ids = [PAGESERVER.to_owned(), safekeeper_id(node.id())];
     let stop = move || {
         processes.keep_stopped(CLUSTER)?;
         ids.iter().try_for_each(|id| processes.stop(id, STORAGE_TIMEOUT))

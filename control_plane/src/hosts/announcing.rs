@@ -1,8 +1,8 @@
 //! Tells the nodes that a command has changed the roster, so that they need not poll for it.
 //!
-//! A command has no key that nodes know, and needs none: a node reads the roster whenever it turns
-//! a caller away, since that may be a new node. It believes only the object store, and asks that at
-//! most once a second.
+//! A command has no key that nodes know, and needs none. A node reads the roster whenever it
+//! rejects a caller, since the caller may be a new node. The node trusts only the object store, and
+//! reads from it at most once a second.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::hosts::roster::Roster;
 
 /// Longest wait for the first node to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longest wait for the others after that. Those that are later hear it from the first.
+/// Longest wait for the others after that. Slower nodes learn of the change from the first.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Tells the nodes that the roster `before` has become `after`.

@@ -19,13 +19,13 @@ const PATH_FILE: &str = "node.path";
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// Its name in the roster, where its address and its roles stand too.
+    /// Its name in the roster, which also has its address and its roles.
     pub name: String,
     /// `s3://bucket/prefix`, or a folder that all nodes share.
     pub object_store: String,
     /// Its own folder.
     pub dir: PathBuf,
-    /// Shows that this file was made for that entry of the roster. It opens nothing without the
+    /// Shows that this file was made for that entry of the roster. It grants no access without the
     /// right to write to the object store.
     pub ticket: String,
     /// The IP address to listen at, if the node's address is not one of this host's own.
@@ -91,6 +91,7 @@ impl NodeConfig {
                 "the window of history belongs to the whole cluster: 'varve history' sets it";
             return Err(toml.mistake(toml.text.find(HISTORY_KEY), reason).into());
         }
+
         if let Some(dir) = &config.postgres_dir
             && let Err(error) = postgres::check(dir, config.postgres_version)
         {

@@ -22,32 +22,32 @@ use crate::hosts::view::{Reason, View};
 use crate::roles::{EndpointKind, PAGESERVER};
 use crate::state::SharedState;
 
-/// Between two looks while nothing changes.
+/// The poll interval while nothing changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After a move, the same thing stays where it is for so long. That doubles with each further move,
-/// up to [`DELAY_MAX`].
+/// After a move, the same process stays where it is for this long. The backoff doubles with each
+/// further move, up to [`DELAY_MAX`].
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(30);
-/// After so long without a move the doubling begins anew.
+/// After this long without a move, the backoff is reset.
 const CALM: Duration = Duration::from_secs(60);
-/// After a majority has found together, those who were alone still miss the others for a moment.
-/// Nobody counts as lost for so long.
+/// After a partition heals, nodes that were isolated still report the others as unreachable for a
+/// moment. For this long, no node counts as lost.
 const REUNION: Duration = Duration::from_secs(3);
 
-/// The last move of one thing.
+/// The last move of one process.
 #[derive(Clone, Copy, Debug)]
 struct Move {
     at: Instant,
-    pause: Duration,
-    /// The node that it left, and that node's [life](crate::hosts::view::Report::boot_id) then.
+    delay: Duration,
+    /// The node that it left, and that node's [boot id](crate::hosts::view::Report::boot_id) then.
     origin: (NodeId, u64),
 }
 
-/// Keeps hosts that are only slow from handing their work round and round (hazard H-N9). No IO.
+/// Keeps hosts that are only slow from passing their work around endlessly (hazard H-N9). No IO.
 #[derive(Default)]
 struct MoveBackoff {
     moves: BTreeMap<String, Move>,
-    /// Of each node, the life that was heard of last.
+    /// The last boot id that each node has reported.
     boot_ids: BTreeMap<NodeId, u64>,
 }
 
@@ -62,20 +62,21 @@ impl MoveBackoff {
         self.moves.retain(|_, last| now - last.at < CALM && !had_died(last.origin));
     }
 
-    /// Whether `subject` may leave `origin` now. If so, that is noted.
+    /// Whether `subject` may leave `origin` now. If so, the move is recorded.
     fn allow(&mut self, subject: &str, origin: NodeId, now: Instant) -> bool {
-        let pause = match self.moves.get(subject) {
-            Some(last) if now - last.at < last.pause => return false,
-            Some(last) => (2 * last.pause).min(DELAY_MAX),
+        let delay = match self.moves.get(subject) {
+            Some(last) if now - last.at < last.delay => return false,
+            Some(last) => (2 * last.delay).min(DELAY_MAX),
             None => DELAY_MIN,
         };
+
         let origin = (origin, self.boot_ids.get(&origin).copied().unwrap_or_default());
-        self.moves.insert(subject.into(), Move { at: now, pause, origin });
+        self.moves.insert(subject.into(), Move { at: now, delay, origin });
         true
     }
 }
 
-/// One thing that cannot stay where it is, or is nowhere.
+/// A process that cannot stay on its node, or has no node.
 struct Due {
     /// The id of its process.
     id: String,
@@ -90,11 +91,13 @@ fn due(view: &View) -> Vec<Due> {
         // The first node of a new cluster would get everything.
         return vec![];
     }
+
     // `None` if it can stay.
     let origin = |node_id: Option<NodeId>, is_failing| match node_id {
         None => Some(None),
         Some(id) => Some(Some((id, view.reason_to_leave(id, is_failing)?))),
     };
+
     let owner = view.roster.pageserver;
     let is_failing = owner
         .and_then(|id| view.reports.get(&id))
@@ -105,10 +108,13 @@ fn due(view: &View) -> Vec<Due> {
         origin,
         target: view.node_for_pageserver(),
     });
+
     let endpoints = view.wanted_endpoints().filter_map(|(branch, kind)| {
-        let (node_id, target) =
-            (branch.placement(kind).node_id, || view.node_for_endpoint(branch, kind));
-        // Beside its primary a standby protects nothing. It has given its pages once that serves.
+        let node_id = branch.placement(kind).node_id;
+        let target = || view.node_for_endpoint(branch, kind);
+
+        // A standby on its primary's node protects nothing. Once the primary serves, the standby
+        // has handed over its pages and can move.
         let is_spent = kind == EndpointKind::Replica
             && branch.has_standby
             && node_id == branch.placement.node_id;
@@ -117,6 +123,7 @@ fn due(view: &View) -> Vec<Due> {
                 is_spent && view.is_serving(branch, EndpointKind::Primary) && target().is_some()
             })
         };
+
         let is_failing = view.endpoint(branch, kind).is_some_and(|report| report.is_failing);
         let origin =
             origin(node_id, is_failing).or_else(|| Some(Some((spent()?, Reason::Asked))))?;
@@ -127,6 +134,7 @@ fn due(view: &View) -> Vec<Due> {
             target: target(),
         })
     });
+
     pageserver.into_iter().chain(endpoints).collect()
 }
 
@@ -149,7 +157,7 @@ pub fn stranded(view: &View) -> Vec<(String, String)> {
     stranded.map(describe).collect()
 }
 
-/// Never returns.
+/// Starts the moves that are due whenever the view changes, for as long as this node is in control.
 pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     let mut changes = node.subscribe();
     let mut backoff = MoveBackoff::default();
@@ -160,6 +168,7 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
             let ended = ended.map_or_else(|error| error.id(), |(id, ())| id);
             moving.retain(|_, task| *task != ended);
         }
+
         let view = changes.borrow_and_update().clone();
         backoff.observe(&view, Instant::now());
         let is_settled = view.majority_since.is_some_and(|since| since.elapsed() > REUNION);
@@ -179,6 +188,7 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
                 tasks.spawn(async move { attempt(&state, &node, &due).await }).id(),
             );
         }
+
         let _ = timeout(POLL_INTERVAL, changes.changed()).await;
     }
 }
@@ -192,7 +202,7 @@ async fn attempt(state: &SharedState, node: &Node, due: &Due) {
         Ok(()) => state.problems.clear("move-failed", &due.id),
         Err(error) => {
             tracing::warn!("{} is not moved: {error}", due.id);
-            // Then somebody else has moved it.
+            // `branch_changed` is no problem: a concurrent change has already moved the endpoint.
             if error.code != "branch_changed" {
                 state.problems.set(
                     "move-failed",
@@ -237,7 +247,8 @@ async fn move_endpoint(
     origin: Option<(NodeId, Reason)>,
 ) -> Result<(), ApiError> {
     let _placing = placement::lock(state, &seen.name, kind).await;
-    // Whoever had the lock may have placed, renamed or restored it.
+    // The previous holder of the lock may have placed the endpoint, or renamed or restored the
+    // branch.
     let catalog = state.catalog.get().await?;
     let Some(mut branch) = catalog
         .same_branch(seen)
@@ -247,10 +258,12 @@ async fn move_endpoint(
     else {
         return Ok(());
     };
+
     if origin.is_some_and(|(_, reason)| reason == Reason::Asked) {
         // A clean stop keeps statistics and sequences exact.
         branch = placement::stop(state, node, &branch, kind, true).await?;
     }
+
     // Chosen only now, with the loads after all earlier moves.
     let view = View {
         catalog: Some(state.catalog.get().await?),
@@ -271,15 +284,18 @@ mod tests {
     /// Hazard H-N9.
     #[test]
     fn pauses_double_while_hosts_only_stand_still() {
-        let (mut backoff, mut view, start) =
-            (MoveBackoff::default(), view(1, 3, &[]), Instant::now());
+        let mut backoff = MoveBackoff::default();
+        let mut view = view(1, 3, &[]);
+        let start = Instant::now();
         let mut may_move = |view: &View, second: u64| {
             let now = start + Duration::from_secs(second);
             backoff.observe(view, now);
             backoff.allow("x", NodeId(2), now)
         };
+
         let moves: Vec<u64> = (0..100).filter(|second| may_move(&view, *second)).collect();
         assert_eq!(moves, [0, 1, 3, 7, 15, 31, 61, 91]);
+
         view.reports.entry(NodeId(2)).or_default().boot_id = 1;
         assert!(may_move(&view, 100), "that node had really died");
     }

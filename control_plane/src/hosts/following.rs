@@ -14,9 +14,9 @@ use crate::hosts::view::View;
 use crate::state::SharedState;
 use crate::{tokens, up};
 
-/// How often a node decides whether to read. Deciding asks nobody.
+/// How often a node decides whether to read. The decision itself costs no request.
 const TICK: Duration = Duration::from_millis(250);
-/// A store that takes longer for the roster counts as away.
+/// A store that takes longer for the roster counts as unreachable.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The versions of the roster and the catalog that this node has read.
@@ -43,12 +43,13 @@ async fn situation(state: &SharedState, node: &Node, view: &View) -> Situation {
     }
 }
 
-/// Reads roster and catalog whenever they may be newer. Never returns.
+/// Reads roster and catalog whenever they may be newer.
 pub async fn keep_reading(state: Arc<SharedState>, node: Arc<Node>) {
     let view = node.view();
     let first = situation(&state, &node, &view).await;
     let has_succeeded = read_and_report(&state, &node, &view, Read::Everything).await;
     let mut polls = Polls::new(Instant::now(), first, has_succeeded);
+
     loop {
         let view = node.view();
         let situation = situation(&state, &node, &view).await;
@@ -65,8 +66,8 @@ pub async fn keep_reading(state: Arc<SharedState>, node: Arc<Node>) {
     }
 }
 
-/// Reads, tells the other nodes and people how that went, and returns whether it succeeded. `view`
-/// is from before.
+/// Reads from the store, reports the outcome to the other nodes and as a problem, and returns
+/// whether the read succeeded. `view` is from before the read.
 async fn read_and_report(state: &SharedState, node: &Node, view: &View, what: Read) -> bool {
     let mut outcome = read(state, node, what).await;
     if outcome.is_ok() && is_behind(view, own_versions(state, node).await) {
@@ -108,6 +109,7 @@ async fn read(state: &SharedState, node: &Node, what: Read) -> anyhow::Result<()
         }
         anyhow::Ok(())
     };
+
     tokio::try_join!(
         async { bucket::within(store, STORE_TIMEOUT, reading_roster).await? },
         reading_catalog
@@ -115,7 +117,7 @@ async fn read(state: &SharedState, node: &Node, what: Read) -> anyhow::Result<()
     .map(drop)
 }
 
-/// Puts each roster and catalog that this node reads or writes into its view. Never returns.
+/// Puts each roster and catalog that this node reads or writes into its view.
 pub async fn keep_viewing(state: Arc<SharedState>, node: Arc<Node>) {
     let (mut rosters, mut catalogs) = (node.roster.subscribe(), state.catalog.subscribe());
     loop {
@@ -124,6 +126,7 @@ pub async fn keep_viewing(state: Arc<SharedState>, node: Arc<Node>) {
         let catalog = state.catalog.get().await.ok();
         let accepted = tokens::accept_keys(&state.cluster, &roster.token_keys());
         node.change_view(|view| (view.roster, view.catalog) = (roster.clone(), catalog));
+
         if let Err(error) = accepted {
             node.problems.set(
                 "keys-outdated",
@@ -133,6 +136,7 @@ pub async fn keep_viewing(state: Arc<SharedState>, node: Arc<Node>) {
             sleep(SHORT_INTERVAL).await;
             continue;
         }
+
         node.problems.clear("keys-outdated", "");
         node.report(|report| report.roster_version = roster.version);
         tokio::select! { _ = rosters.changed() => {}, _ = catalogs.changed() => {} }

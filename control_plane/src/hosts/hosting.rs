@@ -16,20 +16,20 @@ use crate::roles::EndpointKind;
 use crate::state::SharedState;
 use crate::{blocking, computes, endpoint_files, local_dirs};
 
-/// Between two looks at whether a compute lives.
+/// The interval between checks of whether a compute is alive.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Between two questions to its management API.
+/// The interval between health checks of a compute's management API.
 const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
-/// A compute that has left so many of them unanswered in a row hangs, and is killed.
+/// A compute that has left this number of health checks unanswered in a row hangs, and is killed.
 const UNANSWERED_MAX: u32 = 5;
-/// A pageserver that this node has missed at so many of them is not lost, or it would have moved:
-/// the network between the two is broken.
+/// If this node cannot reach the pageserver at more than this number of health checks in a row, the
+/// network between the two is broken. A pageserver that was lost would have been moved by then.
 const WITHOUT_PAGES_MAX: u32 = 3;
-/// After so many short lives or failed starts in a row, another node may try.
+/// After this number of early exits or failed starts in a row, another node may try.
 const FAILURES_MAX: u32 = 3;
 /// A compute that lived this long was healthy.
 const HEALTHY_UPTIME: Duration = Duration::from_secs(30);
-/// Between two looks for files of endpoints that are not here any more.
+/// The interval between sweeps for files of endpoints that are not here any more.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One endpoint that is placed here.
@@ -43,13 +43,14 @@ struct Hosted {
     placed_at: u64,
 }
 
-/// Follows the view. Never returns.
+/// Starts and stops this node's endpoints as their placements in the view change.
 pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     let mut changes = node.subscribe();
     let mut tasks: BTreeMap<String, (u64, CancellationToken)> = BTreeMap::new();
     loop {
         let view = changes.borrow_and_update().clone();
         tasks.retain(|id, _| view.own().endpoints.contains_key(id));
+
         let here = view
             .wanted_endpoints()
             .filter(|(branch, kind)| branch.placement(*kind).node_id == Some(node.id()));
@@ -68,20 +69,23 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
             )
         });
         let wanted: BTreeMap<String, Hosted> = here.collect();
+
         for (id, (placed_at, stop)) in &tasks {
             if wanted.get(id).is_none_or(|hosted| hosted.placed_at != *placed_at) {
                 stop.cancel();
             }
         }
+
         for (id, hosted) in wanted {
             tasks.entry(id).or_insert_with(|| {
                 let (placed_at, stop) = (hosted.placed_at, CancellationToken::new());
-                // It is in the report from now until its task ends.
+                // The endpoint is in the report from now until its task ends.
                 hosted.report(|_| {});
                 tokio::spawn(hosted.run(stop.clone()));
                 (placed_at, stop)
             });
         }
+
         node.report(|report| {
             report.catalog_version = view.catalog.as_ref().map_or(0, |catalog| catalog.version)
         });
@@ -99,6 +103,7 @@ impl Hosted {
     async fn run(self, stop: CancellationToken) {
         stop.run_until_cancelled(self.keep_serving()).await;
         self.report(|report| report.boot_id = None);
+
         // A clean stop needs the quorum, and the term that this compute has.
         let is_hopeless = |view: &View| {
             let branch =
@@ -108,6 +113,7 @@ impl Hosted {
                 .is_some_and(|id| id != view.own_id);
             (has_moved || !view.has_majority()).then_some(())
         };
+
         let stopped = tokio::select! {
             stopped = computes::stop(&self.state, &self.branch, self.kind) => stopped,
             () = self.node.until(is_hopeless) => computes::kill(&self.state, &self.id).await,
@@ -115,6 +121,7 @@ impl Hosted {
         if let Err(error) = stopped {
             tracing::error!("{} was not stopped: {error}", self.id);
         }
+
         self.node.problems.clear("start-failed", &self.id);
         self.node.report(|report| drop(report.endpoints.remove(&self.id)));
     }
@@ -122,7 +129,7 @@ impl Hosted {
     async fn keep_serving(&self) {
         let mut failures = 0;
         loop {
-            let begun = Instant::now();
+            let attempted_at = Instant::now();
             let started =
                 computes::start_placed(&self.state, &self.branch, self.kind, self.placed_at).await;
             if let Err(error) = started {
@@ -147,8 +154,9 @@ impl Hosted {
                 self.watch().await;
                 self.report(|report| report.boot_id = None);
             }
+
             // A start that only takes long is no failure.
-            failures = if begun.elapsed() > HEALTHY_UPTIME { 0 } else { failures + 1 };
+            failures = if attempted_at.elapsed() > HEALTHY_UPTIME { 0 } else { failures + 1 };
             self.report(|report| report.is_failing = failures >= FAILURES_MAX);
             sleep(Duration::from_secs((1 << failures.min(5)) / 4)).await;
         }
@@ -161,6 +169,7 @@ impl Hosted {
                 sleep(POLL_INTERVAL).await;
             }
         };
+
         let hanging = async {
             let (mut unanswered, mut without_pages) = (0, 0);
             while unanswered < UNANSWERED_MAX {
@@ -178,6 +187,7 @@ impl Hosted {
             // If it cannot be killed, the next start says so.
             let _ = computes::kill(&self.state, &self.id).await;
         };
+
         tokio::select! { () = ending => {}, () = hanging => {} }
         if let Some(process) = self.state.processes.find(&self.id) {
             self.state
@@ -188,11 +198,12 @@ impl Hosted {
 }
 
 /// Deletes the pages of endpoints that are not here any more, and their logs once their branches
-/// are gone. Never returns.
+/// are gone.
 pub async fn keep_sweeping(state: Arc<SharedState>, node: Arc<Node>) {
     loop {
         sleep(SWEEP_INTERVAL).await;
         let Ok(catalog) = state.catalog.get().await else { continue };
+
         let entries = std::fs::read_dir(&state.cluster.dir).into_iter().flatten().flatten();
         for id in
             entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<Vec<_>>()
@@ -202,6 +213,7 @@ pub async fn keep_sweeping(state: Arc<SharedState>, node: Arc<Node>) {
             if node.view().own().endpoints.contains_key(&id) || state.processes.is_running(&id) {
                 continue;
             }
+
             state.processes.forget(&id);
             let (cluster, id) = (state.cluster.clone(), id.clone());
             let mut swept =

@@ -3,9 +3,10 @@
 //!
 //! # Start numbers (hazard H-N2)
 //! A node takes the next number of `TENANT/nodes/node-ID/` at its start and then every 18 seconds,
-//! as its safekeeper does for its own disk. A folder that lacks the newest number, or lies
-//! elsewhere than at its last start, is a copy or a new one. Before it writes anything it watches
-//! the numbers for longer than that: if they move, the original lives, and the copy ends.
+//! as its safekeeper does for its own disk. A folder that lacks the newest number, or is not where
+//! it was at its last start, is a copy or a new one. Before such a node writes anything, it watches
+//! the numbers for longer than that interval. If they advance, the original is alive, and the copy
+//! exits.
 //!
 //! # Crash story
 //! A key is on the disk before the roster names it. After a crash in between, the next start
@@ -35,9 +36,9 @@ use crate::{local_dirs, postgres};
 
 /// The node's key for TLS, below its directory.
 pub const NODE_KEY_FILE: &str = "node.key";
-/// Says where the directory lay at the last start.
+/// Records where the directory was at the last start.
 const PLACE_FILE: &str = "place";
-/// Says which object store was found to be good.
+/// Records which object store has passed the probe.
 const PROBED_FILE: &str = "probed";
 /// A node that has started before waits no longer for the object store (hazard H-N13).
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,11 +51,12 @@ pub struct Joined {
     pub cluster: Cluster,
     /// For the other nodes.
     pub listener: TcpListener,
-    /// Its numbers, and what the object store said of them.
+    /// Its registration, and the object store's verdict on it.
     pub numbers: (Registration, Verdict),
 }
 
-/// See the module's text. `dir` exists, and no other process uses it.
+/// Joins the cluster: finds the node's entry in the roster, makes sure that no copy of the node
+/// runs, and registers its key. `dir` exists, and no other process uses it.
 pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
     let (store, has_store) = open_roster(config, dir).await?;
     let roster = store.get();
@@ -69,6 +71,7 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
             config.name
         )
     })?;
+
     let listen = config.listen.clone().unwrap_or_else(|| entry.address.clone());
     let address = with_port(&listen, entry.port);
     let listener = TcpListener::bind(&address).await.with_context(|| {
@@ -77,21 +80,24 @@ pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
              \"0.0.0.0\" in the node's file"
         )
     })?;
+
     let numbers = Registration::of_node(&config.object_store, roster.tenant_id, entry.node_id, dir);
     probe_once(&**store.bucket(), config, dir).await?;
-    let verdict = take_number(&numbers, dir, &config.name).await?;
+    let verdict = register_start(&numbers, dir, &config.name).await?;
+
     let node = Node::new(entry.clone(), listen, store, Relay::new(open_identity(dir)?));
     let cluster = prepare_dir(config, dir, &node, &roster)?;
     if has_store {
         let has_fuse = has_fuse(&cluster)?;
-        let (key, version) =
-            (Some(node.relay.public_key().clone()), Some(env!("CARGO_PKG_VERSION").to_owned()));
+        let key = Some(node.relay.public_key().clone());
+        let version = Some(env!("CARGO_PKG_VERSION").to_owned());
         let register = |entry: &mut NodeEntry| {
             (entry.key, entry.version, entry.has_fuse) = (key.clone(), version.clone(), has_fuse);
             entry.encodes_names = true;
         };
         node.roster.update(|roster| node.own_entry(roster).map(register)).await?;
     }
+
     Ok(Joined { node, cluster, listener, numbers: (numbers, verdict) })
 }
 
@@ -109,6 +115,7 @@ async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterS
             .inspect_err(|error| tracing::warn!("going on with the nodes known before: {error:#}"));
         return Ok((store, refreshed.is_ok()));
     }
+
     loop {
         match RosterStore::find(bucket.clone()).await {
             Ok(found) => {
@@ -126,34 +133,36 @@ async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterS
     }
 }
 
-/// Tells one folder on one machine from a copy of it.
-fn place_of(dir: &Path) -> std::io::Result<String> {
+/// A fingerprint that distinguishes one folder on one machine from a copy of it.
+fn fingerprint_of(dir: &Path) -> std::io::Result<String> {
     let machine = ["/etc/machine-id", "/sys/class/dmi/id/product_uuid"]
         .map(|file| std::fs::read_to_string(file).unwrap_or_default());
     Ok(format!("{}{} {}\n", machine.concat(), dir.display(), std::fs::metadata(dir)?.ino()))
 }
 
-/// Refuses an object store that does not honour conditional puts (hazard H-D11). That is tried
-/// whenever the way to it is new.
+/// Refuses an object store that does not honour conditional puts (hazard H-D11). The probe runs
+/// whenever the route to the store has changed.
 async fn probe_once(bucket: &dyn Bucket, config: &NodeConfig, dir: &Path) -> anyhow::Result<()> {
     let endpoints = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_PROFILE"]
         .map(|name| std::env::var(name).unwrap_or_default());
-    let (file, way) =
-        (dir.join(PROBED_FILE), format!("{} {}\n", config.object_store, endpoints.join(" ")));
-    if std::fs::read_to_string(&file).is_ok_and(|probed| probed == way) {
+    let file = dir.join(PROBED_FILE);
+    let route = format!("{} {}\n", config.object_store, endpoints.join(" "));
+    if std::fs::read_to_string(&file).is_ok_and(|probed| probed == route) {
         return Ok(());
     }
+
     bucket::probe(bucket).await?;
-    write_private(&file, &way)
+    write_private(&file, &route)
 }
 
-async fn take_number(numbers: &Registration, dir: &Path, name: &str) -> anyhow::Result<Verdict> {
-    let place = place_of(dir)?;
+async fn register_start(numbers: &Registration, dir: &Path, name: &str) -> anyhow::Result<Verdict> {
+    let fingerprint = fingerprint_of(dir)?;
     let has_moved =
-        std::fs::read_to_string(dir.join(PLACE_FILE)).map_or(true, |last| last != place);
+        std::fs::read_to_string(dir.join(PLACE_FILE)).map_or(true, |last| last != fingerprint);
     if has_moved {
         await_silence(numbers, name).await?;
     }
+
     let mut verdict = numbers.check().await?;
     if let Verdict::Superseded { newest } = verdict {
         if !has_moved {
@@ -161,21 +170,23 @@ async fn take_number(numbers: &Registration, dir: &Path, name: &str) -> anyhow::
         }
         verdict = numbers.begin_after(newest).await?;
     }
+
     ensure!(
         !matches!(verdict, Verdict::Superseded { .. }),
         "another copy of the node '{name}' has just started: this one ends"
     );
-    write_private(&dir.join(PLACE_FILE), &place)?;
+    write_private(&dir.join(PLACE_FILE), &fingerprint)?;
     Ok(verdict)
 }
 
-/// Fails if somebody else takes this node's numbers.
+/// Watches this node's registration for [`WATCH_TIME`], and fails if another copy renews it.
 async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()> {
     let Some(newest) = numbers.newest_number().await? else { return Ok(()) };
     let timeout = WATCH_TIME.as_secs();
     tracing::warn!(
         "this folder is new, or a copy: looking for {timeout} s whether '{name}' runs elsewhere"
     );
+
     for _ in 0..timeout {
         sleep(Duration::from_secs(1)).await;
         if numbers.newest_number().await? != Some(newest) {
@@ -207,8 +218,8 @@ fn open_identity(dir: &Path) -> anyhow::Result<Identity> {
     })
 }
 
-/// Writes the files from which roles and commands learn where they are. They are made anew at each
-/// start.
+/// Writes the files from which roles and commands learn where they are. The files are rewritten at
+/// each start.
 fn prepare_dir(
     config: &NodeConfig,
     dir: &Path,
@@ -217,7 +228,8 @@ fn prepare_dir(
 ) -> anyhow::Result<Cluster> {
     let postgres_user =
         config.postgres_user.as_deref().unwrap_or(cluster::POSTGRES_USER).to_owned();
-    // Whoever is in control makes the first data.
+
+    // The node in control bootstraps the cluster, which needs Postgres too.
     let needs_postgres = config.postgres_dir.is_some()
         || node.entry.is(NodeRole::Compute)
         || node.entry.is(NodeRole::Control);
@@ -233,6 +245,7 @@ fn prepare_dir(
         .transpose()?
         .map(|found| (found.dir, found.version.major))
         .unwrap_or_default();
+
     let hydrate = config.hydrate.clone().unwrap_or_else(|| "auto".into());
     let settings = Settings {
         tenant_id: roster.tenant_id,
@@ -247,6 +260,7 @@ fn prepare_dir(
         pageserver: node.loopback.way_to_pageserver(),
         configuration: config.configuration.clone(),
     };
+
     write_private(&dir.join(SAFEKEEPERS_FILE), &wire::nodes::Nodes::to_toml(&[]))?;
     write_private(
         &dir.join(SETTINGS_FILE),

@@ -6,8 +6,8 @@
 //! hosts.
 //!
 //! # A host is lost
-//! 1. Its reports stay away, and the other nodes say so in theirs (`reports`).
-//! 2. When a majority misses it (`view`), the node in control gives its endpoints and its
+//! 1. Its reports stop arriving, and the other nodes say so in theirs (`reports`).
+//! 2. When a majority cannot reach it (`view`), the node in control gives its endpoints and its
 //!    pageserver to others (`failover`).
 //! 3. Those read that in the catalog and the roster (`following`), and start them (`hosting`,
 //!    `pages`).

@@ -1,4 +1,4 @@
-//! What all parts of a running node share. It knows none of them.
+//! What all parts of a running node share. This module depends on none of them.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node that has heard nobody yet.
+    /// A node that has not heard from any other node yet.
     pub fn new(entry: NodeEntry, listen: String, roster: RosterStore, relay: Relay) -> Node {
         let own_id = entry.node_id;
         let reports = [(own_id, Report { boot_id: rand::random(), ..Report::default() })].into();
@@ -67,21 +67,21 @@ impl Node {
         Ok(entry)
     }
 
-    /// What it knows now.
+    /// What the node knows now.
     pub fn view(&self) -> View {
         self.view.borrow().clone()
     }
 
-    /// Tells whenever that changes.
+    /// Signals whenever the view changes.
     pub fn subscribe(&self) -> watch::Receiver<View> {
         self.view.subscribe()
     }
 
-    /// Returns the first thing that `look` finds, now or after a change.
-    pub async fn until<T>(&self, mut look: impl FnMut(&View) -> Option<T>) -> T {
+    /// Returns the first value that `check` finds in the view, now or after a change.
+    pub async fn until<T>(&self, mut check: impl FnMut(&View) -> Option<T>) -> T {
         let mut changes = self.subscribe();
         loop {
-            if let Some(found) = look(&changes.borrow_and_update()) {
+            if let Some(found) = check(&changes.borrow_and_update()) {
                 return found;
             }
             // The sender is our own.
@@ -89,7 +89,7 @@ impl Node {
         }
     }
 
-    /// Changes what it knows, and wakes whoever waits if that is news.
+    /// Changes the view, and wakes the subscribers if anything is new.
     pub fn change_view(&self, change: impl FnOnce(&mut View)) {
         let versions = |view: &View| {
             (view.roster.version, view.catalog.as_ref().map(|catalog| catalog.version))
@@ -105,7 +105,7 @@ impl Node {
         });
     }
 
-    /// Changes what it says about itself.
+    /// Changes what the node reports about itself.
     pub fn report(&self, change: impl FnOnce(&mut Report)) {
         self.change_view(|view| change(view.reports.entry(view.own_id).or_default()));
     }

@@ -1,8 +1,8 @@
 //! Runs the pageserver while the roster gives it to this node, and kills it when it does not.
 //!
-//! Its writer epochs fence the one before it. If that one was only cut off, it may open a timeline
-//! once more before it hears of the move, and so fence the right one: that is then started anew.
-//! Nothing here is durable.
+//! The pageserver's writer epochs fence its predecessor. A predecessor that was only cut off may
+//! open a timeline once more before it learns of the move, and so fence the rightful pageserver,
+//! which is then restarted. Nothing here is durable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,15 +19,16 @@ use crate::roles::PAGESERVER;
 use crate::state::SharedState;
 use crate::storage_roles::{self, StorageRole};
 
-/// Between two looks.
+/// The interval between checks of the pageserver.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A pageserver that has not answered for so long, or has been without the object store, may do
+/// A pageserver that has not answered for this long, or has been without the object store, may do
 /// better on another node.
 const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// For a clean stop, after which there is less WAL to read again.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Never returns.
+/// Supervises the pageserver while the roster assigns it to this node, removes it otherwise, and
+/// reports its health.
 pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     let mut answered_at = Instant::now();
     let mut was_ours = false;
@@ -35,12 +36,13 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
         let is_ours = storage_roles::has_pageserver(&node.view());
         let is_moved =
             node.until(|view| (storage_roles::has_pageserver(view) != is_ours).then_some(()));
-        let looking = async {
+        let checking = async {
             let outcome = if is_ours {
                 supervise(&state, &node, was_ours).await
             } else {
                 give_up(&state, &node).await.map(|()| None)
             };
+
             let history_seconds = outcome
                 .inspect_err(|error| tracing::warn!("the pageserver: {error}"))
                 .ok()
@@ -54,13 +56,15 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
                     (history_seconds, is_failing)
             });
         };
-        looking.await;
+        checking.await;
+
         was_ours = is_ours;
         let _ = timeout(POLL_INTERVAL, is_moved).await;
     }
 }
 
-/// Returns the window of history of a pageserver that answers and need not be started anew.
+/// Starts or restarts the pageserver as needed. Returns its retention period if it answers and
+/// needs no restart.
 async fn supervise(
     state: &SharedState,
     node: &Node,
@@ -73,6 +77,7 @@ async fn supervise(
             .await
             .map_err(internal)?;
     }
+
     let Ok(report) = state.storage.pageserver_report().await else { return Ok(None) };
     let configuration =
         process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)?;
@@ -81,6 +86,7 @@ async fn supervise(
     if !is_fenced && history_seconds == node.roster.get().history_seconds {
         return Ok(Some(history_seconds));
     }
+
     // If the pageserver has moved, it must not fence its successor by a new start.
     if node.roster.refresh().await.map_err(internal)?.pageserver == Some(node.id()) {
         tracing::info!(is_fenced, "the pageserver is started anew");
@@ -96,8 +102,9 @@ async fn give_up(state: &SharedState, node: &Node) -> Result<(), ApiError> {
         return Ok(());
     }
     let _stopping = state.process_lock(PAGESERVER).lock_owned().await;
-    let (processes, data) =
-        (state.processes.clone(), state.cluster.process_dir(PAGESERVER).join("data"));
+
+    let processes = state.processes.clone();
+    let data = state.cluster.process_dir(PAGESERVER).join("data");
     let end = move || {
         processes.stop(PAGESERVER, Duration::ZERO)?;
         processes.forget(PAGESERVER);

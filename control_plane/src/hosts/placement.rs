@@ -3,9 +3,9 @@
 //!
 //! # Crash story
 //! Each step is one change of the catalog, which nodes follow by themselves (`hosting`). An
-//! endpoint that should run and has no node gets one from whoever is in control next (`failover`).
-//! Two that decide at the same time cannot both succeed: a change counts only if the placement
-//! still is what its author saw.
+//! endpoint that should run and has no node gets one from the next node in control (`failover`).
+//! Two nodes that decide at the same time cannot both succeed: a change counts only if the
+//! placement still is what its author saw.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,13 +29,13 @@ const TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a start waits for the last nodes to open the endpoint's port.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Keeps this node from moving an endpoint, and from starting or stopping it for somebody else.
+/// Keeps this node from moving an endpoint, and from starting or stopping it for another request.
 pub async fn lock(state: &SharedState, branch: &str, kind: EndpointKind) -> OwnedMutexGuard<()> {
     state.process_lock(&format!("placing {}", kind.process_id(branch))).lock_owned().await
 }
 
-/// How clients reach an endpoint: through any node that leads there. Nobody here knows the
-/// password.
+/// How clients reach an endpoint: through any proxy node. The string has no password, since nodes
+/// do not know it.
 pub fn connection_string(roster: &Roster, port: u16) -> String {
     let proxies = roster.nodes.iter().filter(|node| {
         node.is(NodeRole::Proxy) && node.key.is_some() && node.state != NodeState::Leaving
@@ -66,6 +66,7 @@ pub async fn start(
         place(state, &branch, kind, true, Some(target)).await?;
     }
     drop(placing);
+
     let version = state.catalog.get().await?.version;
     let outcome = |view: &View| {
         let catalog = view.catalog.as_ref().filter(|catalog| catalog.version >= version)?;
@@ -82,6 +83,7 @@ pub async fn start(
         Err(format!("the endpoint of '{name}' does not start: 'varve status' tells why"))
     });
     outcome.map_err(|reason| ApiError::unavailable("endpoint_start_failed", reason))?;
+
     let has_spread = |view: &View| {
         view.reports.values().all(|report| report.catalog_version >= version).then_some(())
     };
@@ -89,8 +91,8 @@ pub async fn start(
     Ok(())
 }
 
-/// Takes an endpoint from its node, and returns once that has stopped it or is not heard. Needs the
-/// [`lock`].
+/// Takes an endpoint from its node, and returns once that node has stopped it or is unreachable.
+/// Needs the [`lock`].
 pub async fn stop(
     state: &SharedState,
     node: &Node,
@@ -102,9 +104,12 @@ pub async fn stop(
     if before.node_id.is_none() && before.should_run == should_run {
         return Ok(branch.clone());
     }
+
     let branch = place(state, branch, kind, should_run, None).await?;
     let Some(node_id) = before.node_id else { return Ok(branch) };
-    let (id, version) = (kind.process_id(&branch.name), branch.placement(kind).placed_at);
+
+    let id = kind.process_id(&branch.name);
+    let version = branch.placement(kind).placed_at;
     let has_stopped = |view: &View| {
         let report = view.reports.get(&node_id);
         report
@@ -123,7 +128,7 @@ pub async fn stop(
     Ok(branch)
 }
 
-/// Says where an endpoint is to run, unless somebody else has done so since it was `seen`. Needs
+/// Records where an endpoint is to run, unless its placement has changed since it was `seen`. Needs
 /// the [`lock`].
 pub async fn place(
     state: &SharedState,
@@ -141,6 +146,7 @@ pub async fn place(
             .filter(|branch| !(branch.deleting && should_run))
             .ok_or_else(|| CatalogError::Changed(seen.name.clone()))?
             .clone();
+
         branch
             .set_placement(kind, Placement { should_run, node_id, placed_at: catalog.version + 1 });
         if should_run && branch.port_of(kind) == 0 {
@@ -151,6 +157,7 @@ pub async fn place(
             };
             branch.set_port_of(kind, port);
         }
+
         catalog.branches.put(branch.clone());
         Ok(branch)
     };

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// Least time between two reads that no newer version has asked for, and so the interval while
 /// something is wrong.
 pub const SHORT_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval when a node has been missed for [`RECENT`]: it may stay away for days.
+/// The interval when a node has been unreachable for [`RECENT`]: it may stay so for days.
 const DEGRADED_INTERVAL: Duration = Duration::from_secs(10);
 const RECENT: Duration = Duration::from_secs(60);
 /// Between two listings of the roster by the node in control, for commands that could not call any
@@ -23,15 +23,15 @@ const CATALOG_CHECK_INTERVAL: Duration = Duration::from_secs(200);
 /// Between two reads of everything by every node.
 const FULL_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A copy of a node watches the node's numbers for so long before it starts (hazard H-N2). Earlier
-/// versions do too, so this cannot grow.
+/// A copy of a node watches the node's start numbers for this long before it starts (hazard H-N2).
+/// Earlier versions do too, so this value cannot grow.
 pub const WATCH_TIME: Duration = Duration::from_secs(22);
-/// From the beginning of one number to that of the next. The rest of [`WATCH_TIME`] is for a slow
-/// put, or a second attempt.
+/// From the start of one renewal of the registration to that of the next. The rest of
+/// [`WATCH_TIME`] is for a slow put, or a second attempt.
 pub const NUMBER_INTERVAL: Duration = Duration::from_secs(18);
 /// A copy that has taken the next number leaves it in the store for at least this long.
 const NUMBER_LIFETIME: Duration = Duration::from_secs(20);
-/// Numbers between two listings, which also delete the old ones.
+/// Renewals between two listings of the start numbers. A listing also deletes the old ones.
 const NUMBERS_PER_LISTING: u32 = 100;
 
 /// What a node knows without asking the store.
@@ -41,7 +41,7 @@ pub struct Situation {
     pub is_behind: bool,
     /// It hears a majority.
     pub has_majority: bool,
-    /// It misses a node, or nobody is in control.
+    /// It cannot reach a node, or no node is in control.
     pub is_degraded: bool,
     /// It is in control.
     pub is_in_control: bool,
@@ -100,6 +100,7 @@ impl Polls {
         let Some(catalog_age) = self.catalog_read_at.map(|read_at| now - read_at) else {
             return (roster_age >= SHORT_INTERVAL).then_some(Read::Everything);
         };
+
         if situation.is_behind {
             return Some(Read::Everything);
         }
@@ -113,11 +114,13 @@ impl Polls {
         if has_failed || !situation.has_majority || catalog_age >= catalog_interval {
             return Some(Read::Everything);
         }
+
         if situation.unknown_callers != self.last.unknown_callers
             || self.degraded_since.is_some_and(|since| now - since < RECENT)
         {
             return Some(Read::Roster);
         }
+
         if !situation.is_in_control || roster_age < ROSTER_INTERVAL {
             return None;
         }
@@ -144,9 +147,9 @@ impl Polls {
 /// Whether a node must list the numbers after it has put its next one. Without that it finds only a
 /// copy whose number is still there (hazard H-N73).
 ///
-/// `last_age` is the time since the beginning of its last number, `None` if that failed. `unlisted`
-/// numbers were taken since a listing. A machine that was resumed from a snapshot may have seen no
-/// time pass, but it misses the other nodes.
+/// `last_age` is the time since its last renewal started, `None` if that failed. `unlisted` counts
+/// the renewals since the last listing. A machine that was resumed from a snapshot may have seen no
+/// time pass, but it finds the other nodes unreachable.
 pub fn must_list_numbers(last_age: Option<Duration>, unlisted: u32, is_degraded: bool) -> bool {
     last_age.is_none_or(|age| age >= NUMBER_LIFETIME)
         || unlisted >= NUMBERS_PER_LISTING
@@ -189,12 +192,14 @@ mod tests {
             };
             reads(Situation { is_in_control, ..calm() }, DAY).into_iter().map(cost).sum::<u64>()
         };
+
         let (mut numbers, mut unlisted) = (0, 0);
         for _ in 0..DAY / NUMBER_INTERVAL.as_secs() {
             let lists = must_list_numbers(Some(NUMBER_INTERVAL + TICK), unlisted, false);
             (numbers, unlisted) =
                 if lists { (numbers + 3, 0) } else { (numbers + 1, unlisted + 1) };
         }
+
         // The rest is for the safekeepers and the pageserver, as with `varve up`.
         let month = 30 * (requests(true) + 2 * requests(false) + 3 * numbers);
         assert!(month < 720_000 - 150_000, "{month}");
