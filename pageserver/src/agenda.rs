@@ -2,13 +2,16 @@
 //! sleep (hazard H-S19).
 //!
 //! ```text
-//! TENANT/agenda/TIMELINE.AGE.WINDOW.NONCE   empty: wake the timeline when the cluster has this age. WINDOW was the cluster's, in seconds
-//! TENANT/agenda/complete                    empty: timelines of the first release, which had no agenda, are on it
+//! TENANT/agenda/TIMELINE.AGE.RETENTION.NONCE
+//!     empty: wake the timeline when the cluster has this age. RETENTION is the cluster's
+//!     retention period when the note was written, in seconds
+//! TENANT/agenda/complete
+//!     empty: timelines of the first release, which had no agenda, are on it
 //! ```
-//! Names say everything, so one listing reads a thousand notes, and a change costs the same however
-//! many there are. A branch that nobody has used has no note.
+//! The names hold all information, so one listing reads a thousand notes, and a change costs the
+//! same however many there are. A branch that was never used has no note.
 //!
-//! Crash story: a note is written before work is made, and a new note before the old ones are
+//! Crash story: a note is written before work is created, and a new note before the old ones are
 //! deleted. The earliest counts, so a crash wakes a timeline once too often at worst. No name is
 //! used twice, so a late deletion hits no newer note. A lost note loses no data: its work waits for
 //! the timeline's next use.
@@ -23,7 +26,7 @@ use types::{TenantId, TimelineId};
 
 /// The age in the note of a timeline that is at work.
 const AT_WORK: u64 = 0;
-/// The age in the note of a sleeping timeline that is to be looked at as soon as possible.
+/// The age in the note of a sleeping timeline that is to be checked as soon as possible.
 const SOON: u64 = 1;
 const COMPLETE: &str = "complete";
 
@@ -34,11 +37,11 @@ struct Note {
     is_ours: bool,
 }
 
-/// See the module's text.
+/// The durable notes that say when each timeline has to be woken for work.
 pub struct Agenda {
     bucket: Arc<dyn Bucket>,
     folder: String,
-    /// The cluster's window.
+    /// The cluster's retention period.
     history_seconds: u64,
     notes: Mutex<BTreeMap<TimelineId, Vec<Note>>>,
     /// Whether timelines of the first release were on the agenda when it was loaded.
@@ -46,7 +49,7 @@ pub struct Agenda {
 }
 
 impl Agenda {
-    /// Reads all notes. Those that reckoned with a longer window than the cluster's
+    /// Reads all notes. Those that assumed a longer retention period than the cluster's
     /// `history_seconds` are due.
     pub async fn load(
         bucket: Arc<dyn Bucket>,
@@ -63,10 +66,12 @@ impl Agenda {
             let age = if retention > history_seconds { age.min(SOON) } else { age };
             Some((id, Note { key: key.clone(), age, is_ours: false }))
         };
+
         let mut notes: BTreeMap<TimelineId, Vec<Note>> = BTreeMap::new();
         for (id, note) in keys.iter().filter_map(parse) {
             notes.entry(id).or_default().push(note);
         }
+
         let was_complete = keys.contains(&format!("{folder}{COMPLETE}"));
         Ok(Agenda { bucket, folder, history_seconds, notes: Mutex::new(notes), was_complete })
     }
@@ -99,7 +104,7 @@ impl Agenda {
         self.is_due(id, AT_WORK)
     }
 
-    /// Sees to it that the next start wakes a timeline. The caller keeps it from falling asleep.
+    /// Ensures that the next start wakes a timeline. The caller keeps it from falling asleep.
     /// Repeating it costs nothing.
     pub async fn begin_work(&self, id: TimelineId) -> Result<(), BucketError> {
         if self.has_note(id, |note| note.is_ours && note.age == AT_WORK) {
@@ -113,14 +118,16 @@ impl Agenda {
     pub async fn set(&self, id: TimelineId, age: Option<u64>) -> Result<(), BucketError> {
         let mut old = Vec::new();
         for note in self.notes().get_mut(&id).into_iter().flatten() {
-            // Should its deletion fail, nobody knows whether it is there.
+            // If its deletion fails, it is unknown whether the note still exists.
             note.is_ours = false;
             old.push(note.key.clone());
         }
+
         if let Some(age) = age {
             self.add(id, age).await?;
         }
         self.bucket.delete_all(&old).await?;
+
         let mut notes = self.notes();
         let left = notes.entry(id).or_default();
         left.retain(|note| !old.contains(&note.key));
@@ -142,13 +149,15 @@ impl Agenda {
         Ok(())
     }
 
-    /// Has `all` timelines looked at once. After an error or a crash it is repeated.
+    /// Schedules one check of each timeline in `all`. After an error or a crash the call is
+    /// repeated.
     pub async fn complete(&self, all: Vec<TimelineId>) -> Result<(), BucketError> {
         for id in all {
             if !self.has_note(id, |_| true) {
                 self.add(id, SOON).await?;
             }
         }
+
         self.bucket
             .put_if_absent(&format!("{}{COMPLETE}", self.folder), Bytes::new())
             .await
@@ -168,6 +177,7 @@ mod tests {
             Agenda::load(bucket.clone(), TenantId([1; 16]), retention).await.unwrap()
         };
         let [working, sleeping, done, upgraded] = [1, 2, 3, 4].map(|byte| TimelineId([byte; 16]));
+
         let agenda = load(60).await;
         for id in [working, working, sleeping, done] {
             agenda.begin_work(id).await.unwrap();
@@ -180,6 +190,7 @@ mod tests {
         assert_eq!((agenda.due(89), agenda.due(90)), (vec![working], vec![working, sleeping]));
         assert_eq!(load(30).await.due(50), [working, sleeping], "the window was shortened");
         assert!(!agenda.was_complete);
+
         agenda.complete(vec![sleeping, upgraded]).await.unwrap();
         let agenda = load(60).await;
         assert!(agenda.was_complete && agenda.is_at_work(working) && !agenda.is_at_work(upgraded));

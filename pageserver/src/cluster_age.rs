@@ -4,8 +4,8 @@
 //! ```text
 //! TENANT/age/SECONDS     empty; the highest number counts
 //! ```
-//! A crash loses the seconds since the last save, so history is kept that much longer. One between
-//! storing a number and deleting the lower ones leaves those to the next save.
+//! A crash loses the seconds since the last save, so history is kept that much longer. A crash
+//! between storing a number and deleting the lower ones leaves those to the next save.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,8 +15,8 @@ use bucket::{Bucket, BucketError};
 use bytes::Bytes;
 use types::TenantId;
 
-/// Most that one step counts for. A longer one means that the machine slept, and nobody could look
-/// at history meanwhile.
+/// The most that one step adds to the age. A longer step means that the machine was suspended, and
+/// history could not be read meanwhile.
 const STEP_MAX: Duration = Duration::from_secs(5);
 
 /// The time until the next save, in a process that has run for `uptime` and keeps
@@ -26,7 +26,7 @@ pub fn save_interval(history_seconds: u64, uptime: Duration) -> Duration {
     Duration::from_secs((history_seconds / 16).clamp(1, uptime.as_secs().clamp(60, 900)))
 }
 
-/// See the module's text.
+/// Counts the time for which the cluster has run, and saves it in the object store.
 pub struct ClusterAge {
     bucket: Arc<dyn Bucket>,
     folder: String,
@@ -34,7 +34,7 @@ pub struct ClusterAge {
 }
 
 impl ClusterAge {
-    /// Goes on from what was saved last.
+    /// Resumes from what was saved last.
     pub async fn load(
         bucket: Arc<dyn Bucket>,
         tenant_id: TenantId,
@@ -69,6 +69,7 @@ impl ClusterAge {
         let key = |seconds: u64| format!("{}{seconds}", self.folder);
         let seconds = self.seconds();
         self.bucket.put_if_absent(&key(seconds), Bytes::new()).await?;
+
         let lower: Vec<String> =
             self.saved().await?.into_iter().filter(|saved| *saved < seconds).map(key).collect();
         self.bucket.delete_all(&lower).await
@@ -92,12 +93,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let bucket = bucket::open(dir.path().to_str().unwrap()).await.unwrap();
         let load = async || ClusterAge::load(bucket.clone(), TenantId([1; 16])).await.unwrap();
+
         let age = load().await;
         for elapsed in [4, 365 * 24 * 3600, 2] {
             age.advance(Duration::from_secs(elapsed));
             age.save().await.unwrap();
         }
         age.advance(Duration::from_secs(3));
+
         assert_eq!((age.seconds(), load().await.seconds()), (14, 11));
         assert_eq!(age.saved().await.unwrap(), [11]);
     }

@@ -14,13 +14,14 @@ pub struct Config {
     pub node_id: NodeId,
     /// The tenant whose timelines it serves.
     pub tenant_id: TenantId,
-    /// Ed25519 public key that checks the token of everybody who connects: 64 hexadecimal digits.
+    /// Ed25519 public key that checks the token of every client: 64 hexadecimal digits.
     pub auth_public_key: String,
-    /// File with the public keys that count in its place, one a line. Read anew for each token.
+    /// File with the public keys to use instead of that key, one per line. Read again for each
+    /// token.
     #[serde(default)]
     pub auth_keys_file: Option<PathBuf>,
     /// File with the pageserver's own token, with which it reads the WAL of every timeline from
-    /// safekeepers. Read anew for each connection.
+    /// safekeepers. Read again for each connection.
     pub token_file: PathBuf,
     /// Directory for local copies of layers. All of it may be deleted while the pageserver is
     /// stopped.
@@ -35,14 +36,14 @@ pub struct Config {
     pub socket_dir: Option<PathBuf>,
     /// URL of the object store that keeps the layers: `file:///...` or `s3://bucket/prefix`.
     pub object_store: String,
-    /// Whoever starts it has made sure that this store honours conditional puts. Trying that takes
-    /// seconds, for which a failover would wait.
+    /// The process that starts the pageserver has already checked that this store honours
+    /// conditional puts. That check takes seconds, which would delay a failover.
     #[serde(default)]
     pub object_store_is_probed: bool,
     /// File with the addresses of the safekeepers, see [`wire::nodes`].
     pub safekeepers_file: PathBuf,
-    /// How far back timelines without a window of their own can be read, in seconds for which the
-    /// cluster has run.
+    /// How far back timelines without a retention period of their own can be read, in seconds for
+    /// which the cluster has run.
     #[serde(default = "default_history_seconds")]
     pub history_seconds: u64,
     /// How much memory and local disk may be used.
@@ -78,7 +79,7 @@ pub struct Limits {
     pub copies_mib: u32,
     /// Local disk for layers that wait for the object store. When it is used up, ingest waits.
     pub unsent_mib: u32,
-    /// How long a timeline that nobody uses stays awake.
+    /// How long an unused timeline stays awake.
     pub idle_seconds: u32,
 }
 
@@ -117,6 +118,7 @@ mod tests {
         let config: Config = toml::from_str(SMALLEST).unwrap();
         assert_eq!(config.limits, Limits::default());
         assert_eq!(toml::from_str::<Config>(&toml::to_string(&config).unwrap()).unwrap(), config);
+
         assert!(
             toml::from_str::<Config>(&format!("object_stor = 1\n{SMALLEST}"))
                 .unwrap_err()

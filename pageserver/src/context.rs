@@ -1,7 +1,7 @@
 //! What all timelines and listeners of this process share: the object store, the safekeepers,
 //! caches, metrics and the list of problems.
 //!
-//! Nothing here knows a single timeline. After a crash all of it is made anew.
+//! Nothing here is specific to one timeline. After a crash all of it is built again.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::replication_slots::ReplicationSlots;
 use crate::retention::{Mark, work_interval};
 use crate::safekeepers::Safekeepers;
 
-/// Pauses between attempts to reach an object store that does not answer.
+/// Delays between attempts to reach an object store that does not answer.
 pub const OBJECT_STORE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
@@ -37,7 +37,7 @@ pub const OBJECT_STORE_BACKOFF: Backoff =
 pub struct Context {
     /// This pageserver's number in its cluster.
     pub node_id: NodeId,
-    /// Checks the token of everybody who connects.
+    /// Checks the token of every client.
     pub verifier: Verifier,
     /// All versions of all keys of all timelines.
     pub storage: Arc<Storage>,
@@ -47,9 +47,9 @@ pub struct Context {
     pub age: ClusterAge,
     /// Which timelines have work due.
     pub agenda: Agenda,
-    /// The window of timelines that have none of their own, in seconds.
+    /// The retention period of timelines that have none of their own, in seconds.
     pub history_seconds: u64,
-    /// How long a timeline that nobody uses stays awake.
+    /// How long an unused timeline stays awake.
     pub idle_time: Duration,
     /// The computes' files of replication slots.
     pub replication_slots: ReplicationSlots,
@@ -59,7 +59,7 @@ pub struct Context {
     pub page_cache: PageCache,
     /// The metrics of this process.
     pub metrics: Metrics,
-    /// What needs somebody's attention here.
+    /// What needs an operator's attention here.
     pub problems: Problems,
     /// Directory in which imported archives are unpacked. Emptied by each start.
     pub scratch_dir: PathBuf,
@@ -79,10 +79,12 @@ impl Context {
         let _ = std::fs::remove_dir_all(&scratch_dir);
         std::fs::create_dir_all(&scratch_dir)
             .with_context(|| format!("cannot make {}", scratch_dir.display()))?;
+
         let (bucket, age, agenda) = open_bucket(&config).await?;
         let storage =
             Storage::open(storage_config(&config), bucket.clone(), Arc::new(PageMaterializer))
                 .await?;
+
         Ok(Arc::new(Context {
             node_id: config.node_id,
             verifier: Verifier::from_hex(&config.auth_public_key, config.tenant_id)
@@ -128,8 +130,8 @@ fn storage_config(config: &Config) -> StorageConfig {
         layer_bytes: bytes(config.limits.layer_mib),
         disk_bytes: u64::from(config.limits.copies_mib) << 20,
         unsent_bytes: u64::from(config.limits.unsent_mib) << 20,
-        // Upkeep uploads as often as each timeline's window needs it. This is for the time in which
-        // that waits for the object store.
+        // Upkeep uploads as often as each timeline's retention period requires. This interval only
+        // matters while upkeep waits for the object store.
         flush_interval: 2 * work_interval(u64::MAX),
         ..StorageConfig::new(config.data_dir.join("layers"), config.tenant_id)
     }
@@ -150,6 +152,7 @@ async fn open_bucket(config: &Config) -> anyhow::Result<(Arc<dyn Bucket>, Cluste
                 tokio::try_join!(ClusterAge::load(bucket.clone(), config.tenant_id), agenda)?;
             Ok((bucket, age, agenda))
         };
+
         match probed.await {
             Ok(opened) => return Ok(opened),
             Err(error @ BucketError::Unavailable(_)) => {

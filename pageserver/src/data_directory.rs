@@ -23,11 +23,11 @@ use crate::timeline::Attributes;
 
 /// Bytes of values in one part of the content.
 const PART_BYTES: usize = 8 << 20;
-/// No small file that is kept comes near this; others (logs) may be of any size and are passed
-/// over.
+/// No small file that is kept comes near this size. Others (logs) may be of any size and are
+/// skipped.
 const SMALL_FILE_MAX: u64 = 64 << 20;
 /// Directories whose content does not outlive a restart of Postgres, or is read in other ways.
-const PASSED_OVER: [&str; 9] = [
+const SKIPPED_DIRECTORIES: [&str; 9] = [
     "pg_wal",
     "pg_subtrans",
     "pg_notify",
@@ -69,6 +69,7 @@ pub fn inspect(dir: &Path) -> Result<(Imported, Attributes), DataDirectoryError>
     })?;
     let control = ControlFile::decode(&control)
         .map_err(|error| DataDirectoryError::Refused(error.to_string()))?;
+
     if control.state != DbState::ShutDown {
         return refuse(format!(
             "Postgres was not stopped cleanly ({:?}): start it, then stop it with 'pg_ctl stop -m \
@@ -81,9 +82,12 @@ pub fn inspect(dir: &Path) -> Result<(Imported, Attributes), DataDirectoryError>
             "tablespaces cannot be imported: move their tables to pg_default first".into(),
         );
     }
+
     let (prev_record_lsn, lsn) = last_record(dir, &control)?;
-    let (system_id, wal_segment_size) = (control.system_id, control.segment_size());
-    let (postgres_version, data_checksums) = (control.major, control.data_checksums());
+    let system_id = control.system_id;
+    let wal_segment_size = control.segment_size();
+    let postgres_version = control.major;
+    let data_checksums = control.data_checksums();
     let imported = Imported { lsn, prev_record_lsn, system_id, wal_segment_size, postgres_version };
     let pg_timeline_id = control.check_point.timeline;
     Ok((
@@ -107,6 +111,7 @@ fn last_record(dir: &Path, control: &ControlFile) -> Result<(Lsn, Lsn), DataDire
     let damaged = |reason: String| {
         DataDirectoryError::Refused(format!("the last checkpoint at {start}: {reason}"))
     };
+
     let mut decoder = StreamDecoder::new(start, segment_size).of(control.major);
     let mut number = start.segment_number(segment_size);
     loop {
@@ -116,6 +121,7 @@ fn last_record(dir: &Path, control: &ControlFile) -> Result<(Lsn, Lsn), DataDire
         let skipped = decoder.position().bytes_since(segment::start(number, segment_size)) as usize;
         let bytes =
             bytes.get(skipped..).ok_or_else(|| damaged(format!("pg_wal/{name} ends before it")))?;
+
         decoder.feed(decoder.position(), bytes).map_err(|error| damaged(error.to_string()))?;
         match decoder.next().map_err(|error| damaged(error.to_string()))? {
             Some(record) if record.start == start => return Ok((record.start, record.end)),
@@ -145,6 +151,7 @@ pub fn read_content(
 ) -> Result<(), DataDirectoryError> {
     let (small_files, mut segments) = list_files(dir)?;
     segments.sort_unstable();
+
     let mut writer = PartWriter { parts, part: Vec::new(), bytes: 0 };
     for path in small_files {
         if std::fs::metadata(dir.join(&path))?.len() <= SMALL_FILE_MAX {
@@ -163,6 +170,7 @@ pub fn read_content(
             }
         }
     }
+
     read_pages(dir, &segments, attributes.data_checksums, &mut writer)?;
     writer.send()
 }
@@ -178,7 +186,7 @@ fn list_files(dir: &Path) -> io::Result<(Vec<String>, Vec<PageSegment>)> {
             let path = directory.join(entry.file_name());
             let file_type = entry.file_type()?;
             if file_type.is_dir()
-                && !PASSED_OVER.iter().any(|passed_over| path == Path::new(passed_over))
+                && !SKIPPED_DIRECTORIES.iter().any(|skipped| path == Path::new(skipped))
             {
                 directories.push(path);
             } else if file_type.is_file() {
@@ -205,6 +213,7 @@ fn read_pages(
     let init_forks = segments.iter().filter(|segment| segment.file.fork == Fork::Init);
     let unlogged: BTreeSet<FileTag> =
         init_forks.map(|segment| segment.file.with_fork(Fork::Main)).collect();
+
     for (index, PageSegment { file, number, path }) in segments.iter().enumerate() {
         let is_emptied = file.fork != Fork::Init && unlogged.contains(&file.with_fork(Fork::Main));
         let mut blocks = number * pagefs::BLOCKS_PER_SEGMENT;
@@ -217,6 +226,7 @@ fn read_pages(
                 writer,
             )?;
         }
+
         let is_last_of_file = segments.get(index + 1).is_none_or(|next| next.file != *file);
         if is_last_of_file && (!is_emptied || file.fork == Fork::Main) {
             writer.push(
@@ -245,12 +255,14 @@ fn read_segment(
             path.display()
         )));
     }
+
     let mut reader = io::BufReader::with_capacity(1 << 20, File::open(path)?);
     for block in first..first + blocks {
         let mut page = [0; BLOCK_SIZE];
         reader.read_exact(&mut page)?;
+
         // Readers get each page with a new checksum, so damage that is let in here would never
-        // show. Postgres takes a damaged page of a map for zeros.
+        // show. Postgres treats a damaged page of the free space map or visibility map as zeros.
         if has_checksums && !pgformat::checksum::is_right(&page, block) {
             if matches!(file.fork, Fork::Fsm | Fork::Vm) {
                 continue;
@@ -260,6 +272,7 @@ fn read_segment(
                 path.display()
             )));
         }
+
         if page.iter().any(|byte| *byte != 0) {
             writer.push(Key::page(file, block), Bytes::copy_from_slice(&page))?;
         }

@@ -11,7 +11,7 @@ use types::TimelineId;
 
 use crate::timeline::Timeline;
 
-/// A timeline from when somebody wants it until it sleeps again, or turns out not to exist.
+/// A timeline from its first request until it sleeps again, or turns out not to exist.
 pub struct Entry {
     /// The timeline's id.
     pub id: TimelineId,
@@ -21,7 +21,7 @@ pub struct Entry {
     pub timeline: OnceLock<Arc<Timeline>>,
     /// Cancelled when the timeline is closed in this process. Its next use makes a new entry.
     pub closing: CancellationToken,
-    /// Somebody else has written its manifest, and a task finds out who that was.
+    /// Another writer has written its manifest, and a task is finding out which one.
     pub is_fenced: AtomicBool,
     /// A task does its upkeep.
     pub has_upkeep: AtomicBool,
@@ -35,13 +35,15 @@ pub struct EntryState {
     pub trouble: Option<String>,
     /// It cannot be opened, because another pageserver has taken it over while it slept.
     pub is_moved: bool,
-    /// Replication slots that keep WAL from before the window, with what to do about each.
+    /// Replication slots that keep WAL from before the retention period, with what to do about
+    /// each.
     pub lagging_slots: Vec<String>,
     /// Who uses it.
     pub usage: Usage,
 }
 
-/// Who uses a timeline. If two of these are equal and without users, nobody has used it in between.
+/// Who uses a timeline. If two readings are equal and have no users, the timeline was not used in
+/// between.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Requests and connections that use it now.
@@ -70,7 +72,7 @@ pub struct InUse {
 }
 
 impl InUse {
-    /// For whoever holds the gate of `entry`, whose `timeline` this is.
+    /// The caller must hold the gate of `entry`, and `timeline` must be that entry's timeline.
     pub fn new(entry: Arc<Entry>, timeline: Arc<Timeline>) -> InUse {
         entry.state().usage.users += 1;
         InUse { entry, timeline }

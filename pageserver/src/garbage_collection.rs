@@ -1,11 +1,12 @@
-//! Gives up the pages and archived WAL that have left a timeline's window, and says who keeps more.
-//! `retention.rs` has the rules.
+//! Garbage collection: drops the pages and archived WAL that have left a timeline's retention
+//! period, and reports who keeps more. `retention.rs` has the rules.
 //!
 //! Crash story: each step is durable before the next begins, and any can be repeated.
-//! 1. The agenda has the timeline, so the next start goes on with what follows.
-//! 2. The manifest names the oldest moment, so no earlier one is taken for it (hazard H-S14).
+//! 1. The agenda has the timeline, so the next start continues with the steps below.
+//! 2. The manifest names the oldest moment, so no earlier moment is mistaken for it (hazard H-S14).
 //! 3. The manifest has the cutoff. Merges drop pages from then on.
-//! 4. The manifest says which WAL goes. Only the timeline's owner can write that (hazard H-S10).
+//! 4. The manifest says which WAL is dropped. Only the timeline's owner can write that (hazard
+//!    H-S10).
 //! 5. The archive is trimmed.
 
 use layers::StorageError;
@@ -18,22 +19,22 @@ use crate::resume_point::ResumePoint;
 use crate::retention::Retention;
 use crate::timeline::Timeline;
 
-/// Somebody who needs WAL from `lsn` on (hazard H-S5).
+/// A consumer that needs WAL from `lsn` on (hazard H-S5).
 struct WalNeed {
     lsn: Lsn,
-    /// Who that is, and how it ends.
+    /// Which consumer that is, and what ends its need.
     why: String,
-    /// It does not end by itself.
+    /// The need does not end by itself.
     is_lasting: bool,
 }
 
 impl Timeline {
-    /// The length of its window, in seconds.
+    /// The length of its retention period, in seconds.
     pub fn history_seconds(&self, context: &Context) -> u64 {
         self.retention.borrow().seconds.unwrap_or(context.history_seconds)
     }
 
-    /// Changes the window, durably. Writes nothing if `change` leaves it as it is.
+    /// Changes the retention state, durably. Writes nothing if `change` leaves it as it is.
     pub async fn change_retention(
         &self,
         context: &Context,
@@ -45,15 +46,16 @@ impl Timeline {
         if retention == *self.retention.borrow() {
             return Ok(());
         }
+
         context.agenda.begin_work(self.id).await?;
         self.store.set_attributes(self.attributes.to_json(&retention)).await?;
         self.retention.send_replace(retention);
         Ok(())
     }
 
-    /// Moves the window on to now, and the cutoff after it. Returns whether the cutoff has moved. A
-    /// timeline that `is_resting` gets a mark for its last changes at once, since it will not be
-    /// awake when the next is due.
+    /// Advances the retention period to now, and the cutoff after it. Returns whether the cutoff
+    /// has moved. A timeline that `is_resting` gets a mark for its last changes at once, since it
+    /// will not be awake when the next is due.
     pub async fn advance_retention(
         &self,
         context: &Context,
@@ -61,6 +63,7 @@ impl Timeline {
     ) -> Result<bool, StorageError> {
         let remote_consistent_lsn = self.store.lsns().remote_consistent_lsn;
         let mark = context.mark(remote_consistent_lsn);
+
         self.change_retention(context, |retention| {
             let seconds = retention.seconds.unwrap_or(context.history_seconds);
             let slots_lsn = *self.slots_lsn.borrow();
@@ -73,20 +76,22 @@ impl Timeline {
             }
         })
         .await?;
-        // Leases after the window: whoever takes a lease and then looks at the window is either
-        // seen here or sees the new window.
+
+        // Read the leases after changing the retention. A reader that takes a lease and then checks
+        // the retention is either seen here or sees the new retention.
         let Some(cutoff) = self.cutoff(remote_consistent_lsn.min(self.hidden_end())) else {
             return Ok(false);
         };
         if cutoff <= self.store.gc_cutoff() {
             return Ok(false);
         }
+
         context.agenda.begin_work(self.id).await?;
         context.storage.advance_cutoff(&self.store, cutoff).await?;
         Ok(true)
     }
 
-    /// The cutoff that window and leases allow, up to `end`.
+    /// The cutoff that the retention period and leases allow, up to `end`.
     fn cutoff(&self, end: Lsn) -> Option<Lsn> {
         self.retention.borrow().cutoff(
             self.store.origin().lsn(),
@@ -101,10 +106,11 @@ impl Timeline {
         if self.store.is_hidden() { self.store.highest_pin().unwrap_or_default() } else { Lsn::MAX }
     }
 
-    /// Gives up, in the manifest, the WAL that nobody needs. Returns who keeps older WAL than the
-    /// window does and will not stop by itself.
+    /// Marks, in the manifest, the WAL that is no longer needed. Returns the consumers that keep
+    /// WAL from before the retention period and will not stop by themselves.
     pub async fn advance_wal_cutoff(&self, context: &Context) -> Result<Vec<String>, ReadError> {
         let Some(edge) = self.wal_edge().await? else { return Ok(Vec::new()) };
+
         let oldest_reader = self
             .leases
             .holds()
@@ -114,6 +120,7 @@ impl Timeline {
         let needs =
             self.wal_needs_before(context, edge, oldest_reader.max(self.store.gc_cutoff())).await?;
         let wal_cutoff = needs.iter().map(|need| need.lsn).fold(edge, Lsn::min);
+
         if self.has_segment_before(wal_cutoff) {
             self.change_retention(context, |retention| retention.wal_cutoff = wal_cutoff).await?;
         }
@@ -124,14 +131,14 @@ impl Timeline {
         lsn.segment_number(self.attributes.wal_segment_size)
     }
 
-    /// Whether a whole segment of its own WAL before `lsn` has not been given up.
+    /// Whether a whole segment of its own WAL before `lsn` is still retained.
     fn has_segment_before(&self, lsn: Lsn) -> bool {
         self.segment(lsn)
             > self.segment(self.retention.borrow().wal_cutoff.max(self.store.origin().lsn()))
     }
 
     /// The oldest WAL that the kept pages need: the whole record that ends at the cutoff, which is
-    /// read to make a branch there. `None` if there is nothing to give up before it.
+    /// read to make a branch there. `None` if there is nothing to collect before it.
     ///
     /// Existing branches need no WAL of their ancestor once its pages are uploaded, and the cutoff
     /// is never beyond that.
@@ -141,9 +148,11 @@ impl Timeline {
             // Only branch points are left, and further branches there are made from the branches.
             return Ok(Some(Lsn::MAX));
         }
+
         if !self.has_segment_before(cutoff) || cutoff > self.hidden_end() {
             return Ok(None);
         }
+
         Ok(Some(match ResumePoint::find(self, cutoff).await? {
             Some(resume_point) => resume_point.prev_record_lsn,
             None => self.redo_lsn(cutoff).await?,
@@ -161,6 +170,7 @@ impl Timeline {
         if self.store.is_hidden() {
             return Ok(Vec::new());
         }
+
         let redo_lsn = self.redo_lsn(oldest_reader).await?;
         let why = format!(
             "a replica starts from the checkpoint at {redo_lsn}, and needs the WAL since then: \
@@ -192,6 +202,7 @@ impl Timeline {
             );
             needs.push(WalNeed { lsn, why, is_lasting: true });
         }
+
         needs.retain(|need| self.segment(need.lsn) < self.segment(edge));
         Ok(needs)
     }
@@ -208,8 +219,8 @@ impl Timeline {
             .map_err(|error| ReadError::unreadable(format!("the cluster's state at {at}: {error}")))
     }
 
-    /// The compute that reads the furthest before the window, if one does, with what to do about
-    /// it.
+    /// The compute that reads the furthest before the retention period, if one does, with what to
+    /// do about it.
     pub fn lagging_compute(&self) -> Option<String> {
         let oldest = self.retention.borrow().oldest?.lsn;
         let (lsn, name) = self
@@ -218,6 +229,7 @@ impl Timeline {
             .into_iter()
             .filter_map(|hold| Some((hold.lsn, hold.compute?)))
             .min()?;
+
         let lsn = lsn.max(self.store.gc_cutoff());
         (lsn < oldest).then(|| {
             format!(
@@ -231,6 +243,7 @@ impl Timeline {
     pub async fn space(&self, context: &Context) -> Result<Space, ReadError> {
         let head = self.ingest_lsn();
         let _lease = self.leases.take(head);
+
         let mut held_by = Vec::from_iter(self.lagging_compute());
         let oldest = self.retention.borrow().oldest;
         if let Some(oldest) = oldest.filter(|oldest| self.has_segment_before(oldest.lsn)) {
@@ -241,6 +254,7 @@ impl Timeline {
                     .map(|need| need.why),
             );
         }
+
         if self.stop_reason().is_some() || !self.store.stats().trouble.is_empty() {
             let uploaded = self.store.lsns().remote_consistent_lsn;
             held_by.push(format!(
@@ -248,10 +262,12 @@ impl Timeline {
                  see 'varve status'"
             ));
         }
+
         let mut blocks = 0;
         if !self.store.is_hidden() {
             blocks = self.files(head).await?.iter().map(|(_, blocks)| u64::from(*blocks)).sum();
         }
+
         let layers = self.store.space().await?;
         Ok(Space {
             layer_bytes: layers.stored_bytes,

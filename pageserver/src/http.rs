@@ -54,7 +54,7 @@ struct AtTime {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct FromCatalog {
-    /// The version of the catalog from which the caller has computed the window.
+    /// The version of the catalog from which the caller has computed the retention period.
     catalog_version: Option<u64>,
 }
 
@@ -93,7 +93,8 @@ pub struct FileEntry {
 #[openapi(
     info(
         title = "Varve pageserver",
-        description = "Timelines and their pages at any LSN. Every call under /v1 needs a token: `Authorization: Bearer ...`."
+        description = "Timelines and their pages at any LSN. Every call under /v1 needs a token: \
+                       `Authorization: Bearer ...`."
     ),
     paths(
         status,
@@ -151,15 +152,24 @@ async fn metrics(AppState(timelines): AppState) -> Result<String, ApiError> {
         .map_err(|error| ApiError::internal(error.to_string()))
 }
 
-/// The timelines that are awake, how far each has come, and what needs somebody's attention. Wakes
-/// none.
-#[utoipa::path(get, path = "/v1/status", responses((status = 200, body = Status), (status = 401, body = ErrorBody)))]
+/// The timelines that are awake, the progress of each, and the problems that need attention. Wakes
+/// no timeline.
+#[utoipa::path(
+    get,
+    path = "/v1/status",
+    responses((status = 200, body = Status), (status = 401, body = ErrorBody))
+)]
 async fn status(_: Admin, State(AppState(timelines)): State<AppState>) -> Json<Status> {
     Json(timelines.status())
 }
 
 /// One timeline. Wakes it if it sleeps.
-#[utoipa::path(get, path = "/v1/timelines/{id}", params(("id" = String, Path)), responses((status = 200, body = TimelineStatus), (status = 404, body = ErrorBody)))]
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}",
+    params(("id" = String, Path)),
+    responses((status = 200, body = TimelineStatus), (status = 404, body = ErrorBody))
+)]
 async fn get_timeline(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
@@ -171,8 +181,19 @@ async fn get_timeline(
 
 /// Makes a branch. Waits until its ancestor has ingested the WAL that it begins with. Repeating it
 /// changes nothing.
-#[utoipa::path(put, path = "/v1/timelines/{id}", params(("id" = String, Path)), request_body = NewTimeline,
-    responses((status = 200, body = TimelineStatus), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody), (status = 410, body = ErrorBody), (status = 503, body = ErrorBody)))]
+#[utoipa::path(
+    put,
+    path = "/v1/timelines/{id}",
+    params(("id" = String, Path)),
+    request_body = NewTimeline,
+    responses(
+        (status = 200, body = TimelineStatus),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody),
+        (status = 410, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
 async fn put_timeline(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
@@ -184,7 +205,12 @@ async fn put_timeline(
 }
 
 /// Deletes a timeline and its data. Succeeds if it is deleted already.
-#[utoipa::path(delete, path = "/v1/timelines/{id}", params(("id" = String, Path)), responses((status = 200), (status = 409, body = ErrorBody)))]
+#[utoipa::path(
+    delete,
+    path = "/v1/timelines/{id}",
+    params(("id" = String, Path)),
+    responses((status = 200), (status = 409, body = ErrorBody))
+)]
 async fn delete_timeline(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
@@ -194,9 +220,14 @@ async fn delete_timeline(
     Ok(Json(serde_json::json!({ "deleted": id })))
 }
 
-/// Which of these timelines were deleted, as hidden ones are when nothing stands on them any more.
-/// Wakes none.
-#[utoipa::path(post, path = "/v1/deleted_timelines", request_body = TimelineIds, responses((status = 200, body = TimelineIds), (status = 503, body = ErrorBody)))]
+/// Which of these timelines were deleted. A hidden timeline is deleted once no branch depends on
+/// it. Wakes no timeline.
+#[utoipa::path(
+    post,
+    path = "/v1/deleted_timelines",
+    request_body = TimelineIds,
+    responses((status = 200, body = TimelineIds), (status = 503, body = ErrorBody))
+)]
 async fn deleted_timelines(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
@@ -216,7 +247,12 @@ async fn deleted_timelines(
 
 /// Takes a timeline away from its users. It keeps what its branches need, and is deleted once it
 /// has none. Succeeds if it is gone.
-#[utoipa::path(put, path = "/v1/timelines/{id}/hidden", params(("id" = String, Path)), responses((status = 200), (status = 503, body = ErrorBody)))]
+#[utoipa::path(
+    put,
+    path = "/v1/timelines/{id}/hidden",
+    params(("id" = String, Path)),
+    responses((status = 200), (status = 503, body = ErrorBody))
+)]
 async fn hide(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
@@ -226,8 +262,13 @@ async fn hide(
     Ok(Json(serde_json::json!({ "hidden": id })))
 }
 
-/// The window of history, and the oldest moment that can be read.
-#[utoipa::path(get, path = "/v1/timelines/{id}/history", params(("id" = String, Path)), responses((status = 200, body = History), (status = 404, body = ErrorBody)))]
+/// The retention period, and the oldest moment that can be read.
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/history",
+    params(("id" = String, Path)),
+    responses((status = 200, body = History), (status = 404, body = ErrorBody))
+)]
 async fn get_history(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
@@ -236,10 +277,19 @@ async fn get_history(
     Ok(Json(point_in_time::history(&timelines.lineage(id).await?, &timelines.context).await?))
 }
 
-/// Sets the window of history. A shorter one gives up history at once, and a longer one brings none
-/// back. Refused (`old_catalog`) if the timeline has its window from a newer catalog.
-#[utoipa::path(put, path = "/v1/timelines/{id}/history", params(("id" = String, Path), FromCatalog), request_body = SetHistory,
-    responses((status = 200, body = History), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
+/// Sets the retention period. A shorter one drops history at once, and a longer one brings none
+/// back. Refused (`old_catalog`) if the timeline has its retention period from a newer catalog.
+#[utoipa::path(
+    put,
+    path = "/v1/timelines/{id}/history",
+    params(("id" = String, Path), FromCatalog),
+    request_body = SetHistory,
+    responses(
+        (status = 200, body = History),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
 async fn put_history(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
@@ -248,7 +298,9 @@ async fn put_history(
     Json(SetHistory { seconds }): Json<SetHistory>,
 ) -> Answer<History> {
     run_to_the_end(async move {
-        let (lineage, context) = (timelines.lineage(id).await?, &timelines.context);
+        let lineage = timelines.lineage(id).await?;
+        let context = &timelines.context;
+
         let mut outcome = Ok(());
         let changed = lineage[0].change_retention(context, |retention| {
             outcome = retention.set_seconds(seconds, catalog_version);
@@ -272,7 +324,12 @@ async fn put_history(
 }
 
 /// What a timeline holds in the object store, and why.
-#[utoipa::path(get, path = "/v1/timelines/{id}/space", params(("id" = String, Path)), responses((status = 200, body = Space), (status = 404, body = ErrorBody)))]
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/space",
+    params(("id" = String, Path)),
+    responses((status = 200, body = Space), (status = 404, body = ErrorBody))
+)]
 async fn space(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
@@ -283,8 +340,17 @@ async fn space(
 
 /// Makes a timeline from a cleanly stopped data directory, given as a tar archive. Answers once
 /// everything is in the object store.
-#[utoipa::path(put, path = "/v1/timelines/{id}/import", params(("id" = String, Path)), request_body(content = Vec<u8>, content_type = "application/x-tar"),
-    responses((status = 200, body = Imported), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody)))]
+#[utoipa::path(
+    put,
+    path = "/v1/timelines/{id}/import",
+    params(("id" = String, Path)),
+    request_body(content = Vec<u8>, content_type = "application/x-tar"),
+    responses(
+        (status = 200, body = Imported),
+        (status = 400, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
 async fn import(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
@@ -296,11 +362,15 @@ async fn import(
         .map(Json)
 }
 
-/// The LSN that a moment means: right after the last commit, in the order of WAL, that no commit
-/// later than `at` precedes. Refused are a moment in the future (`time_in_future`) and one before
-/// the history begins (`time_before_history`).
-#[utoipa::path(get, path = "/v1/timelines/{id}/lsn", params(("id" = String, Path), AtTime),
-    responses((status = 200, body = AtLsn), (status = 404, body = ErrorBody)))]
+/// The LSN that a moment means. In the order of the WAL, find the first commit that is newer than
+/// `at`: the answer is the end of the last commit before that one. Refuses a moment in the future
+/// (`time_in_future`) and one before the history begins (`time_before_history`).
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/lsn",
+    params(("id" = String, Path), AtTime),
+    responses((status = 200, body = AtLsn), (status = 404, body = ErrorBody))
+)]
 async fn lsn_at(
     _: Admin,
     State(AppState(timelines)): State<AppState>,
@@ -314,8 +384,16 @@ async fn lsn_at(
 }
 
 /// One page: 8192 bytes. The header `x-varve-lsn` names the LSN at which it was read.
-#[utoipa::path(get, path = "/v1/timelines/{id}/page", params(("id" = String, Path), PageQuery),
-    responses((status = 200, content_type = "application/octet-stream"), (status = 404, body = ErrorBody), (status = 410, body = ErrorBody)))]
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/page",
+    params(("id" = String, Path), PageQuery),
+    responses(
+        (status = 200, content_type = "application/octet-stream"),
+        (status = 404, body = ErrorBody),
+        (status = 410, body = ErrorBody)
+    )
+)]
 async fn page(
     Authenticated(claims): Authenticated,
     State(AppState(timelines)): State<AppState>,
@@ -327,12 +405,14 @@ async fn page(
         .file
         .parse()
         .map_err(|error: types::FileTagError| ReadError::invalid(error.to_string()))?;
+
     let timeline = timelines.follow(id).await?;
     let lsn = timeline.wait_for_or_newest(query.lsn).await?;
     let _lease = timeline.leases.take(lsn);
     let mut pages =
         timeline.pages(&[(file, query.block)], lsn, Some(&timelines.context.page_cache)).await?;
     let page = pages.pop().unwrap_or_else(|| Err(ReadError::busy("no answer")))?;
+
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     if let Ok(lsn) = HeaderValue::from_str(&lsn.to_string()) {
@@ -342,8 +422,12 @@ async fn page(
 }
 
 /// Every relation fork and SLRU segment with its size.
-#[utoipa::path(get, path = "/v1/timelines/{id}/files", params(("id" = String, Path), LsnQuery),
-    responses((status = 200, body = Vec<FileEntry>), (status = 404, body = ErrorBody)))]
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/files",
+    params(("id" = String, Path), LsnQuery),
+    responses((status = 200, body = Vec<FileEntry>), (status = 404, body = ErrorBody))
+)]
 async fn files(
     Authenticated(claims): Authenticated,
     State(AppState(timelines)): State<AppState>,
@@ -354,6 +438,7 @@ async fn files(
     let timeline = timelines.follow(id).await?;
     let lsn = timeline.wait_for_or_newest(query.lsn).await?;
     let _lease = timeline.leases.take(lsn);
+
     let files = timeline.files(lsn).await?;
     Ok(Json(
         files
@@ -365,7 +450,12 @@ async fn files(
 
 /// The end of the WAL that is applied, and the term that wrote it. The log of a new compute must
 /// hold both.
-#[utoipa::path(get, path = "/v1/timelines/{id}/position", params(("id" = String, Path)), responses((status = 200, body = Applied), (status = 404, body = ErrorBody)))]
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/position",
+    params(("id" = String, Path)),
+    responses((status = 200, body = Applied), (status = 404, body = ErrorBody))
+)]
 async fn position(
     Authenticated(claims): Authenticated,
     State(AppState(timelines)): State<AppState>,
@@ -379,7 +469,7 @@ async fn position(
     Ok(Json(Applied { lsn, prev_record_lsn, term }))
 }
 
-/// Carries a change through even if its client goes away in the middle.
+/// Carries a change through even if its client disconnects midway.
 async fn run_to_the_end<T: Send + 'static>(
     work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
 ) -> Result<T, ApiError> {

@@ -1,7 +1,7 @@
 //! Makes a timeline from a cleanly stopped data directory, which arrives as a tar archive.
 //!
-//! The archive is unpacked first. The LSN at which everything counts stands in `pg_control` and in
-//! the last WAL segment, and these may come anywhere in it.
+//! The archive is unpacked first. The LSN of the import is recorded in `pg_control` and in the last
+//! WAL segment, and these files may come anywhere in the archive.
 //!
 //! Crash story: no safekeeper has WAL from before the timeline's beginning, so an import that a
 //! crash interrupts cannot be completed. The timeline is created with a manifest that says
@@ -37,7 +37,8 @@ where
     E: std::error::Error + Send + Sync + 'static,
 {
     let dir = context.scratch_dir.join(format!("import-{id}"));
-    // It may have been deleted since the start. If it cannot be made, the next step says why.
+    // The scratch directory may have been deleted since the start. If it cannot be created, the
+    // next step says why.
     let _ = tokio::fs::create_dir_all(&context.scratch_dir).await;
     // An existing directory also keeps out a second import of this timeline, for example a repeated
     // request: the files of both would mix.
@@ -50,6 +51,7 @@ where
             _ => ApiError::internal(format!("{}: {error}", dir.display())),
         });
     }
+
     let unpacked = dir.clone();
     let reading = tokio::task::spawn_blocking(move || {
         unpack(tar, &unpacked).and_then(|()| data_directory::inspect(&unpacked))
@@ -61,6 +63,7 @@ where
         Ok(Err(error)) => Err(error.into()),
         Err(error) => Err(ApiError::internal(error.to_string())),
     };
+
     // If this fails, the next start deletes the files.
     let _ = tokio::fs::remove_dir_all(&dir).await;
     outcome
@@ -81,12 +84,14 @@ async fn create(
         .create(id, origin, unfinished.to_json(&Retention::default()))
         .await
         .map_err(change_failed)?;
+
     if !Attributes::of(&store)?.unfinished {
         return Err(ApiError::conflict(
             "timeline_exists",
             format!("timeline {id} exists already: import into a new one"),
         ));
     }
+
     let outcome = match fill(&store, dir, imported, attributes).await {
         Ok(()) => store
             .set_attributes(attributes.to_json(&Retention::default()))
@@ -109,12 +114,13 @@ async fn fill(
     attributes: Attributes,
 ) -> Result<(), ApiError> {
     let lsn = imported.lsn;
-    // Two parts ahead: reading files and storing them go on at the same time.
+    // Two parts ahead: reading files and storing them overlap.
     let (sender, mut parts) = mpsc::channel::<Part>(2);
     let dir = dir.to_owned();
     let reading = tokio::task::spawn_blocking(move || {
         data_directory::read_content(&dir, attributes, &sender)
     });
+
     while let Some(part) = parts.recv().await {
         store
             .put(lsn, part.into_iter().map(|(key, value)| (key, lsn, value)).collect())
@@ -122,6 +128,7 @@ async fn fill(
             .map_err(change_failed)?;
     }
     reading.await.map_err(|error| ApiError::internal(error.to_string()))??;
+
     // Last, so that it shows that everything was stored.
     let resume_point = ResumePoint { prev_record_lsn: imported.prev_record_lsn, term: Term(0) };
     store
@@ -170,6 +177,7 @@ impl<I: Iterator<Item = Result<Bytes, E>>, E: std::error::Error + Send + Sync + 
                 Some(piece) => self.piece = piece.map_err(io::Error::other)?,
             }
         }
+
         let len = buffer.len().min(self.piece.len());
         self.piece.copy_to_slice(&mut buffer[..len]);
         Ok(len)

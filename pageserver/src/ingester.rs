@@ -2,10 +2,10 @@
 //! thread that may wait.
 //!
 //! Versions of several records are stored by one `put`, and readers see all of them once it has
-//! ended. Each `put` also stores a [`ResumePoint`], which is all that is needed to go on after a
+//! ended. Each `put` also stores a [`ResumePoint`], which is all that is needed to resume after a
 //! crash.
 //!
-//! To find out what a record changes, `keyspace` looks into storage; [`WriteBuffer`] is its
+//! To find out what a record changes, `keyspace` reads from storage; [`WriteBuffer`] is its
 //! [`View`]. Sizes of files, which nearly every record needs, are kept in memory. Other things, for
 //! example the files of a dropped database, are searched in storage, and everything from before the
 //! record is put there first.
@@ -34,7 +34,7 @@ const COPIED_BLOCKS: u32 = 1024;
 /// Most file sizes in memory: some 10 MiB.
 const SIZES_MAX: usize = 100_000;
 
-/// Why ingest cannot go on.
+/// Why ingest cannot continue.
 #[derive(Debug)]
 pub enum Failure {
     /// The WAL does not continue what was ingested.
@@ -67,7 +67,7 @@ pub struct Ingester {
     /// The versions that one record makes. Kept between records to reuse its memory.
     versions: Vec<(Key, Lsn, Value)>,
     /// Whether the first record of this stream has been ingested.
-    has_begun: bool,
+    has_started: bool,
 }
 
 impl Ingester {
@@ -84,6 +84,7 @@ impl Ingester {
             .of(major)
             .after(resume_point.prev_record_lsn);
         let buffer = WriteBuffer::new(timeline, from, resume_point.prev_record_lsn, history);
+
         let loading = tokio::task::spawn_blocking(move || {
             ClusterState::load(&buffer).map(|state| (state, buffer))
         });
@@ -91,19 +92,20 @@ impl Ingester {
             loading.await.map_err(|error| ReadError::unreadable(error.to_string()))?.map_err(
                 |error| ReadError::unreadable(format!("the cluster's state at {from}: {error}")),
             )?;
+
         Ok(Ingester {
             major,
             decoder,
             ingest: Ingest::new(state),
             buffer,
             versions: Vec::new(),
-            has_begun: false,
+            has_started: false,
         })
     }
 
-    /// Ingests the records that `pieces` of WAL complete, and returns how many that were. Records
-    /// before a failure are stored; after one, this value is of no use any more. Blocks: call it on
-    /// a thread that may.
+    /// Ingests the records that `pieces` of WAL complete, and returns their number. Records before
+    /// a failure are stored; after a failure this value must not be used again. This call blocks,
+    /// so it needs a thread that may block.
     pub fn feed(&mut self, pieces: Vec<(Lsn, Bytes)>) -> Result<u64, Failure> {
         let mut record_count = 0;
         let outcome = self.ingest_records(pieces, &mut record_count);
@@ -139,18 +141,21 @@ impl Ingester {
         if record.rmid >= CUSTOM_RMGR_MIN {
             timeline.note_custom_wal(&record.name(), start);
         }
+
         self.versions.clear();
         let copies = self.ingest.apply(start, end, record, &self.buffer, &mut self.versions)?;
         if !copies.is_empty() {
             self.buffer.copy_files(&copies, start, end)?;
         }
+
         if record.rmid == rmgr::XLOG && record.kind() == xlog::CHECKPOINT_SHUTDOWN {
             // A compute has ended or begins: none is left that works with visibility maps of the
             // first release.
             timeline.store.trust_after(end);
         }
+
         self.buffer.append(start, end, &mut self.versions);
-        self.has_begun = true;
+        self.has_started = true;
         Ok(())
     }
 
@@ -159,7 +164,7 @@ impl Ingester {
     /// connection is broken.
     fn decoder_failure(&self, error: &WalError) -> Failure {
         match error {
-            WalError::Prev { .. } if !self.has_begun => Failure::Diverged(error.to_string()),
+            WalError::Prev { .. } if !self.has_started => Failure::Diverged(error.to_string()),
             _ => Failure::Temporary(error.to_string()),
         }
     }
@@ -233,6 +238,7 @@ impl WriteBuffer {
         if end == self.timeline.ingest_lsn() {
             return Ok(());
         }
+
         let resume_point = ResumePoint {
             prev_record_lsn: pending.prev_record_lsn,
             term: term_before(&self.history, end),
@@ -245,6 +251,7 @@ impl WriteBuffer {
             pending.failure = Some(error.clone());
             return Err(error);
         }
+
         self.timeline.set_ingest_lsn(end);
         if self.timeline.copy_progress().is_some_and(|progress| progress.record_end <= end) {
             self.timeline.set_copy_progress(None);
@@ -259,9 +266,10 @@ impl WriteBuffer {
     /// Readers see them once the record's own versions are put.
     ///
     /// Pieces that were stored stay when a later one fails: the next stream comes to the same
-    /// record and goes on there. After a crash copying begins anew.
+    /// record and continues there. After a crash copying starts over.
     fn copy_files(&self, copies: &[FileCopy], start: Lsn, end: Lsn) -> Result<(), Failure> {
         self.put().map_err(Failure::Storage)?;
+
         let timeline = &self.timeline;
         let pages_total: u64 = copies.iter().map(|copy| u64::from(copy.blocks)).sum();
         let earlier = timeline.copy_progress().filter(|progress| progress.record_end == end);
@@ -277,6 +285,7 @@ impl WriteBuffer {
                 if timeline.closing.is_cancelled() {
                     return Err(Failure::Temporary("the timeline is being closed".into()));
                 }
+
                 let versions = self.copied_pages(copy, blocks, start, end)?;
                 self.runtime
                     .block_on(timeline.store.put_ahead(end, versions))
@@ -291,7 +300,7 @@ impl WriteBuffer {
         Ok(())
     }
 
-    /// The versions that copies of `blocks` are. Pages of zeros need none, and a page that cannot
+    /// The versions for the copies of `blocks`. Pages of zeros need none, and a page that cannot
     /// be read becomes one that cannot be read either.
     fn copied_pages(
         &self,
@@ -305,6 +314,7 @@ impl WriteBuffer {
             blocks.clone().map(|block| (copy.from, block)).collect();
         let reading = self.timeline.pages(&wanted, self.timeline.ingest_lsn(), None);
         let pages = self.runtime.block_on(reading).map_err(temporary)?;
+
         let mut versions = Vec::with_capacity(pages.len());
         for (block, page) in blocks.zip(pages) {
             let value = match page {
@@ -330,6 +340,7 @@ impl View for WriteBuffer {
         if let Some(size) = self.pending.borrow().sizes.get(&file) {
             return Ok(size.clone());
         }
+
         let at = self.timeline.ingest_lsn();
         let mut sizes =
             self.runtime.block_on(self.timeline.sizes(&[file], at)).map_err(view_error)?;

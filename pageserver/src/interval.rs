@@ -46,6 +46,7 @@ impl Interval {
 pub fn group_by_lsn(intervals: &[Interval], ingest_lsn: Lsn) -> Vec<(Lsn, Vec<usize>)> {
     let mut by_upper_end: Vec<usize> = (0..intervals.len()).collect();
     by_upper_end.sort_by_key(|index| intervals[*index].read_lsn);
+
     let mut groups: Vec<(Lsn, Vec<usize>)> = Vec::new();
     for index in by_upper_end {
         match groups.last_mut() {
@@ -93,17 +94,22 @@ mod tests {
         #[test]
         fn every_read_is_answered_once_and_inside_its_interval(ends: Vec<(u8, u8)>, ingest: u8) {
             let ingest_lsn = Lsn(u64::from(ingest));
-            let ends: Vec<(u64, u64)> = ends.iter().map(|(a, b)| (u64::from(*a.min(b)), u64::from(*a.max(b)))).collect();
+            let ends: Vec<(u64, u64)> =
+                ends.iter().map(|(a, b)| (u64::from(*a.min(b)), u64::from(*a.max(b)))).collect();
             let mut intervals = intervals(&ends);
             intervals.retain(|interval| interval.is_answerable(ingest_lsn));
+
             let mut answered = Vec::new();
             for (lsn, members) in group_by_lsn(&intervals, ingest_lsn) {
                 for index in members {
                     let Interval { not_modified_since, read_lsn } = intervals[index];
-                    proptest::prop_assert!(not_modified_since <= lsn && lsn <= read_lsn && lsn <= ingest_lsn);
+                    proptest::prop_assert!(
+                        not_modified_since <= lsn && lsn <= read_lsn && lsn <= ingest_lsn
+                    );
                     answered.push(index);
                 }
             }
+
             answered.sort_unstable();
             proptest::prop_assert_eq!(answered, (0..intervals.len()).collect::<Vec<_>>());
         }

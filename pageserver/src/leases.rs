@@ -1,4 +1,4 @@
-//! Who still reads a timeline's past: its history is not given up beyond any lease.
+//! Who still reads a timeline's past: garbage collection never passes a lease.
 //!
 //! A compute's connection has a lease that follows its requests, and each read has one while it
 //! runs. Nothing here is durable: after a crash a timeline that was awake keeps everything until
@@ -63,7 +63,7 @@ impl Leases {
         self.take(lsn).set_lingering(true);
     }
 
-    /// Ends the leases of readers that have been away for `grace`.
+    /// Ends the leases of readers that have been gone for `grace`.
     pub fn expire(&self, now: Instant, grace: Duration) {
         self.all().retain(|_, hold| {
             hold.left_at.is_none_or(|left_at| now.duration_since(left_at) < grace)
@@ -86,7 +86,8 @@ impl Lease {
         self.change(|hold| hold.lsn = lsn);
     }
 
-    /// Whether it holds on after it is dropped, until [`Leases::expire`] ends it.
+    /// Sets whether the lease keeps holding history after it is dropped, until [`Leases::expire`]
+    /// ends it.
     pub fn set_lingering(&mut self, lingers: bool) {
         self.lingers = lingers;
     }
@@ -108,16 +109,20 @@ mod tests {
 
     #[test]
     fn a_lease_outlives_its_connection_for_a_while() {
-        let (leases, grace) = (Leases::default(), Duration::from_secs(3600));
+        let leases = Leases::default();
+        let grace = Duration::from_secs(3600);
         let held = || leases.holds().iter().map(|hold| hold.lsn.0).collect::<Vec<_>>();
-        let (mut replica, read) = (leases.take_for_compute("replica".into()), leases.take(Lsn(7)));
+        let mut replica = leases.take_for_compute("replica".into());
+        let read = leases.take(Lsn(7));
         leases.expire(Instant::now() + grace, grace);
         assert_eq!(held(), [0, 7]);
+
         replica.move_to(Lsn(5));
         replica.set_lingering(true);
         drop((replica, read));
         leases.expire(Instant::now(), grace);
         assert_eq!(held(), [5]);
+
         leases.expire(Instant::now() + grace, grace);
         assert!(held().is_empty());
     }

@@ -20,9 +20,9 @@
 //!
 //! # The end of history
 //! 1. [`watcher`]: a timeline is awake, or the [`agenda`] says that it has work due
-//! 2. [`upkeep`]: each second its window moves on, until it falls asleep
+//! 2. [`upkeep`]: each second its retention period advances, until it falls asleep
 //! 3. [`retention`]: where the cutoff is, by the [`cluster_age`] and by [`leases`]
-//! 4. [`garbage_collection`]: storage and the WAL archive give up what is before it
+//! 4. [`garbage_collection`]: storage and the WAL archive drop what is before it
 //!
 //! # All files, from the bottom up
 //! A file uses only files of its own line and of lines above it in this list.
@@ -96,16 +96,22 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     else {
         return Ok(());
     };
+
     let timelines = Timelines::new(context.clone());
     watcher::start(&timelines);
     tracing::info!(pg = pg.address(), http = http.address(), "serving");
+
     context.tasks.spawn(page_service::serve(timelines.clone(), pg));
     let serving = wire::http_server::serve(http, http::router(timelines), context.stopping.clone());
     tokio::select! {
         () = serving => {}
         // Connections that stay open do not hold up the end.
-        () = async { context.stopping.cancelled().await; tokio::time::sleep(STOP_TIMEOUT).await } => {}
+        () = async {
+            context.stopping.cancelled().await;
+            tokio::time::sleep(STOP_TIMEOUT).await
+        } => {}
     }
+
     stop(&context).await;
     Ok(())
 }
@@ -119,6 +125,7 @@ async fn stop(context: &Context) {
         let (closed, saved) = tokio::join!(context.storage.close(), context.age.save());
         closed.and(saved.map_err(Into::into))
     });
+
     match saved.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {

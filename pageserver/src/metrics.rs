@@ -1,5 +1,5 @@
 //! The metrics of this process, in Prometheus's text format. LSNs are read from the timelines when
-//! somebody asks.
+//! the metrics are scraped.
 
 use prometheus::{
     Encoder as _, Histogram, HistogramOpts, IntCounter, IntGaugeVec, Opts, Registry, TextEncoder,
@@ -23,7 +23,7 @@ pub struct Metrics {
     pub wal_records: IntCounter,
     /// Bytes of WAL ingested.
     pub wal_bytes: IntCounter,
-    /// Seconds from taking on a batch of page reads to its answer.
+    /// Seconds from accepting a batch of page reads to its answer.
     pub batch_seconds: Histogram,
 }
 
@@ -41,6 +41,7 @@ impl Metrics {
             registry.register(Box::new(gauge.clone()))?;
             Ok(gauge)
         };
+
         let buckets = exponential_buckets(0.000_05, 2.0, 18)?;
         let batch_seconds = Histogram::with_opts(
             HistogramOpts::new(
@@ -50,6 +51,7 @@ impl Metrics {
             .buckets(buckets),
         )?;
         registry.register(Box::new(batch_seconds.clone()))?;
+
         Ok(Metrics {
             positions: gauge(
                 "varve_pageserver_lsn",
@@ -91,9 +93,11 @@ impl Metrics {
         self.healthy.reset();
         self.layer_bytes.reset();
         self.layers_per_read.reset();
+
         let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         for store in stores {
-            let (id, stats) = (store.id().to_string(), store.stats());
+            let id = store.id().to_string();
+            let stats = store.stats();
             self.positions
                 .with_label_values(&[id.as_str(), "cutoff"])
                 .set(number(store.gc_cutoff().0));
@@ -105,6 +109,7 @@ impl Metrics {
                 .set(number(stats.local_only_bytes));
             self.layers_per_read.with_label_values(&[&id]).set(number(stats.runs));
         }
+
         for timeline in &status.timelines {
             let id = timeline.timeline_id.to_string();
             self.healthy
@@ -120,6 +125,7 @@ impl Metrics {
                 self.positions.with_label_values(&[id.as_str(), kind]).set(number(lsn.0));
             }
         }
+
         let mut text = Vec::new();
         TextEncoder::new().encode(&self.registry.gather(), &mut text)?;
         Ok(String::from_utf8_lossy(&text).into_owned()

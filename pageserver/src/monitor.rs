@@ -15,15 +15,15 @@ use wire::problems::Problems;
 use crate::entry::{Entry, EntryState};
 use crate::timeline::{CopyProgress, StopReason};
 
-/// How long trouble may last that mostly passes.
+/// How long trouble that usually passes by itself may last before it is a problem.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long committed WAL may be unreadable. Commits do not wait for it, but a compute that starts
 /// does.
 const INGEST_LAG_MAX: Duration = Duration::from_secs(30);
 /// How long ingested WAL may be missing in the object store. It is written there every minute.
 const UPLOAD_LAG_MAX: Duration = Duration::from_secs(300);
-/// How long somebody may need more than the window. Slots and replicas are some seconds behind even
-/// when all is well.
+/// How long a consumer may need history from before the retention period. Slots and replicas are
+/// some seconds behind even when all is well.
 const HOLD_MAX: Duration = Duration::from_secs(60);
 
 /// The state of a timeline at one moment.
@@ -45,13 +45,13 @@ pub struct Observation {
     pub remote_consistent_lsn: Lsn,
     /// Kinds of storage's background work that fail, and why.
     pub failing_work: Vec<(&'static str, String)>,
-    /// Layers of which bytes are lost.
+    /// Layers that are damaged.
     pub damaged_layers: Vec<String>,
     /// Pages that cannot be read because an extension writes its own kind of WAL.
     pub unreadable_pages: Option<String>,
     /// Why storage slows ingest down.
     pub slowed: Option<String>,
-    /// Who keeps history from before the window, with what to do about it.
+    /// Who keeps history from before the retention period, with what to do about it.
     pub held_by: Vec<String>,
     /// Why its upkeep fails.
     pub upkeep_trouble: Option<String>,
@@ -64,8 +64,9 @@ impl Observation {
         let Some(timeline) = entry.timeline.get() else {
             return Observation { cannot_open: trouble, ..Observation::default() };
         };
+
         let remote_consistent_lsn = timeline.uploaded_lsn();
-        // A hidden timeline is to get no further.
+        // A hidden timeline is not meant to ingest any further.
         let end = if timeline.store.is_hidden() { remote_consistent_lsn } else { Lsn::MAX };
         let stats = timeline.store.stats();
         Observation {
@@ -96,7 +97,7 @@ struct Symptom {
     message: String,
 }
 
-/// An LSN that another one was to reach, since some moment.
+/// An LSN that a lagging position has to reach, and when that target was set.
 #[derive(Clone, Copy, Debug)]
 struct Target {
     lsn: Lsn,
@@ -157,6 +158,7 @@ impl Monitor {
                 lasting.insert(key, since);
             }
         }
+
         for (code, subject) in self.since.keys().filter(|key| !lasting.contains_key(key)) {
             problems.clear(code, subject);
         }
@@ -174,10 +176,12 @@ impl Monitor {
                 format!("the pageserver cannot open the timeline and keeps trying: {reason}");
             return vec![Symptom { code: "timeline-not-open", tolerance: TIMEOUT, message }];
         }
+
         let mut found = match &observation.stop_reason {
             Some(reason) => vec![stopped(reason, observation.ingest_lsn)],
             None => self.lags(now, id, observation),
         };
+
         for (work, error) in &observation.failing_work {
             let message = format!("{work} fails and is tried again: {error}");
             found.push(Symptom { code: "storage-work-failing", tolerance: TIMEOUT, message });
@@ -232,6 +236,7 @@ impl Monitor {
             ingest_lsn,
             UPLOAD_LAG_MAX,
         );
+
         let mut found = Vec::new();
         if let Some(reason) = &observation.receiver_trouble {
             let message = format!(
@@ -256,6 +261,7 @@ impl Monitor {
             );
             found.push(Symptom { code: "ingest-behind", tolerance: Duration::ZERO, message });
         }
+
         if upload_lags {
             let message = format!(
                 "the object store has pages only up to {remote_consistent_lsn}, although \
@@ -330,18 +336,21 @@ mod tests {
             failing_work: vec![("uploading", "away".into())],
             ..Observation::default()
         };
+
         assert!(story.after(0, &waiting).is_empty());
         assert!(story.after(9, &waiting).is_empty());
         assert!(story.after(1, &well).is_empty());
         assert!(story.after(9, &waiting).is_empty(), "the time begins anew");
         assert_eq!(story.after(10, &waiting), ["ingest-waiting", "storage-work-failing"]);
         assert!(story.after(1, &well).is_empty());
+
         let stuck = Observation {
             stop_reason: Some(StopReason::Stuck("a record".into())),
             damaged_layers: vec!["object x".into()],
             ..Observation::default()
         };
         assert_eq!(story.after(1, &stuck), ["ingest-stuck", "layer-damaged"]);
+
         assert_eq!(
             story.after(
                 11,
@@ -371,6 +380,7 @@ mod tests {
             slowed: Some("merges lag".into()),
             ..Observation::default()
         };
+
         assert!(story.after(0, &held).is_empty());
         assert_eq!(story.after(59, &held), ["ingest-slowed"]);
         assert_eq!(story.after(1, &held), ["history-held", "history-stuck", "ingest-slowed"]);
@@ -389,6 +399,7 @@ mod tests {
             remote_consistent_lsn: Lsn(remote_consistent_lsn),
             ..Observation::default()
         };
+
         // Always a little behind, but moving: this is how it is under load.
         for step in 1..100 {
             assert!(
@@ -396,6 +407,7 @@ mod tests {
                 "{step}"
             );
         }
+
         assert!(story.after(20, &at(2000, 990, 990)).is_empty());
         assert_eq!(story.after(31, &at(3000, 1990, 990)), ["ingest-behind"]);
         assert!(story.after(1, &at(3000, 3000, 990)).is_empty());

@@ -15,8 +15,8 @@ use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Key, KeyKind, Lsn};
 
 use crate::error::ReadError;
 
-/// So many records are applied right where a request is served, in less than a millisecond. More go
-/// to other threads, in portions of this size.
+/// Up to this many records are applied right where a request is served, in less than a millisecond.
+/// More go to other threads, in portions of this size.
 const RECORDS_PER_PORTION: usize = 500;
 
 static ZERO_PAGE: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(vec![0; BLOCK_SIZE]));
@@ -82,11 +82,12 @@ pub fn with_checksum(file: FileTag, block: BlockNumber, page: Bytes) -> Bytes {
     Bytes::copy_from_slice(&copy)
 }
 
-/// Builds all pages, in their order. Much work is spread over threads.
+/// Builds all pages, in their order. If that is much work, it is spread over threads.
 pub async fn build_pages(pages: Vec<PageVersions>) -> Vec<BuiltPage> {
     if pages.iter().map(PageVersions::record_count).sum::<usize>() <= RECORDS_PER_PORTION {
         return pages.into_iter().map(PageVersions::build).collect();
     }
+
     let running = portions(pages).into_iter().map(async |portion| {
         let page_count = portion.len();
         let built = tokio::task::spawn_blocking(move || {

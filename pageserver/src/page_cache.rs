@@ -14,7 +14,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use types::{BLOCK_SIZE, Key, Lsn, TimelineId};
 
-/// The least recently used page goes first.
+/// A cache of built pages, which evicts the least recently used page first.
 pub struct PageCache {
     pages: Mutex<LruCache<(TimelineId, Key), CachedPage>>,
 }
@@ -82,9 +82,11 @@ mod tests {
 
     #[test]
     fn only_pages_inside_the_readers_range_count() {
-        let (cache, key) = (PageCache::new(1), Key::page(FileTag::new(1663, 5, 1, Fork::Main), 7));
+        let cache = PageCache::new(1);
+        let key = Key::page(FileTag::new(1663, 5, 1, Fork::Main), 7);
         cache.put(TIMELINE, key, page(50));
         cache.put(TIMELINE, key, page(40));
+
         assert_eq!(cache.get(TIMELINE, key, Lsn(49), Lsn(50), Lsn(50)), Some(page(50)));
         assert_eq!(
             cache.get(TIMELINE, key, Lsn(10), Lsn(49), Lsn(50)),

@@ -75,12 +75,14 @@ async fn serve_connection(timelines: &Timelines, accepted: Accepted) -> Result<(
     else {
         return Ok(());
     };
+
     while let Some(message) = server.next().await? {
         let query = match message {
             ClientMessage::Query(query) => query,
             ClientMessage::Terminate => return Ok(()),
             _ => return Err(WireError::Protocol("a copy message outside of a copy".into())),
         };
+
         match parse(&query) {
             None => server.error(SYNTAX_ERROR, HELP).await?,
             Some(Command::PageStream(id)) => match startup.claims.require_timeline(id) {
@@ -120,12 +122,14 @@ async fn show(
     if let Err(error) = allowed {
         return server.error(NOT_ALLOWED, &error.to_string()).await;
     }
+
     let table = match command {
         Command::ShowVersions { timeline, file, block, lsn } => {
             show_versions(timelines, timeline, file, block, lsn).await
         }
         Command::ShowTimelines | Command::PageStream(_) => Ok(show_timelines(timelines)),
     };
+
     match table {
         Err(error) => server.error(FAILED, &error.message).await,
         Ok(Table { columns, rows }) => {
@@ -197,11 +201,13 @@ mod tests {
         let id = TimelineId([0xab; 16]);
         assert_eq!(parse(&format!("pagestream {id}")), Some(Command::PageStream(id)));
         assert_eq!(parse("SHOW  timelines;\n"), Some(Command::ShowTimelines));
+
         let file = FileTag::new(1663, 5, 1259, Fork::Vm);
         assert_eq!(
             parse(&format!("show versions {id} 1663/5/1259/vm 3 0/10;")),
             Some(Command::ShowVersions { timeline: id, file, block: 3, lsn: Some(Lsn(16)) })
         );
+
         for query in [
             "",
             "select 1",

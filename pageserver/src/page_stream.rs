@@ -1,17 +1,17 @@
 //! Answers the requests of one compute: pages, snapshots, and replication slots that are to be
 //! kept.
 //!
-//! The way of a request for pages, which [`crate::page_service`] has let in:
+//! The path of a request for pages, which [`crate::page_service`] has let in:
 //! 1. [`serve`] takes all requests that have arrived. While they are answered, the next ones gather
 //!    in the socket
 //! 2. [`Session::begin`] checks them. Those that can be answered at once become a batch; those that
-//!    must wait for WAL go on alone ([`answer_late`])
+//!    must wait for WAL continue alone ([`answer_late`])
 //! 3. [`answer_batch`] lets [`crate::interval`] choose as few LSNs as possible, since storage is
 //!    searched once for each
 //! 4. [`answer_at`] reads the pages ([`Timeline::pages`])
 //!
-//! A request that waits holds up nobody: it has no thread and no memory for pages meanwhile (hazard
-//! H-D21). All of a connection's work lives in one task and ends with it.
+//! A request that waits holds up no other: it has no thread and no memory for pages meanwhile
+//! (hazard H-D21). All of a connection's work lives in one task and ends with it.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -39,7 +39,7 @@ use crate::timeline::Timeline;
 /// Most requests that are answered together. FUSE sends at most 256 at a time; more would only
 /// delay the first.
 const BATCH_REQUESTS_MAX: usize = 256;
-/// A batch takes on no further request once it asks for so many pages, so that they are sent while
+/// A batch accepts no further request once it asks for this many pages, so that they are sent while
 /// the processor's cache has them.
 const BATCH_PAGES_MAX: usize = 128;
 /// Batches of one connection that are answered at the same time: one waits for a cold layer while
@@ -48,16 +48,16 @@ const BATCHES_MAX: usize = PAGES_MAX / BATCH_PAGES_MAX;
 /// Requests of one connection that wait for something; more are told to come back. Four times what
 /// a compute keeps outstanding.
 const WAITING_MAX: usize = 1024;
-/// While so many requests wait, files of replication slots are refused: they can be large, and a
+/// While this many requests wait, files of replication slots are refused: they can be large, and a
 /// compute sends one set at a time.
 const WAITING_WITH_FILES_MAX: usize = 4;
 /// Answers wait in memory until the peer takes them; above this, nothing new is read from it.
 const UNSENT_BYTES_MAX: usize = 16 << 20;
 
-/// Pages that one connection may have in memory, from looking for them until they are sent: 64 MiB.
+/// Pages that one connection may have in memory, from their lookup until they are sent: 64 MiB.
 /// Work beyond that waits and holds nothing.
 const PAGES_MAX: usize = 8192;
-/// A snapshot counts as so many pages: it lists every file.
+/// A snapshot counts as this many pages: it lists every file.
 const SNAPSHOT_PAGES: usize = 1024;
 /// Longest that a new connection waits for its timeline to get onto the agenda. Without the object
 /// store computes must still read.
@@ -74,9 +74,10 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<(), WireError> {
     let closing = timeline.closing.clone();
     let lease = timeline.leases.take_for_compute(claims.sub.clone());
-    // After a crash the next start is to look for this compute's WAL, and to wait for its lease. If
+    // After a crash the next start must check for this compute's WAL, and to wait for its lease. If
     // this fails, upkeep repeats it.
     let _ = tokio::time::timeout(AGENDA_TIMEOUT, context.agenda.begin_work(timeline.id)).await;
+
     let mut session = Session {
         context,
         timeline,
@@ -88,11 +89,13 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
         batches: 0,
         waiting: 0,
     };
+
     loop {
         if writer.queued() < UNSENT_BYTES_MAX {
             session.unsent.clear();
         }
-        // What is furthest along comes first.
+
+        // Work that is closest to completion has priority.
         tokio::select! {
             biased;
             () = closing.cancelled() => return Ok(()),
@@ -104,7 +107,9 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
                     queue(&mut writer, session.finish(finished));
                 }
             }
-            message = reader.next(), if session.batches < BATCHES_MAX && writer.queued() < UNSENT_BYTES_MAX => {
+            message = reader.next(),
+                if session.batches < BATCHES_MAX && writer.queued() < UNSENT_BYTES_MAX =>
+            {
                 let Some(requests) = gather(&mut reader, message?)? else { return Ok(()) };
                 queue(&mut writer, session.begin(requests));
             }
@@ -121,6 +126,7 @@ fn gather<S: AsyncRead + AsyncWrite + Unpin>(
     let Some(first) = decode(first)? else { return Ok(None) };
     let mut page_count = first.body.pages();
     let mut requests = vec![first];
+
     while requests.len() < BATCH_REQUESTS_MAX
         && page_count < BATCH_PAGES_MAX
         && let Some(message) = reader.next().now_or_never()
@@ -233,6 +239,7 @@ impl Session {
         let oldest_read =
             requests.iter().map(|request| request.read_lsn).fold(ingest_lsn, Lsn::min);
         let lease = Arc::new(self.timeline.leases.take(oldest_read));
+
         for Request { id, term, not_modified_since, read_lsn, body } in requests {
             let Some(interval) = Interval::new(not_modified_since, read_lsn) else {
                 let message =
@@ -240,6 +247,7 @@ impl Session {
                 answers.push(refusal(id, ReadError::invalid(message)));
                 continue;
             };
+
             // Any other term is one that safekeepers have to be asked about. Zero is a reader that
             // is no compute.
             let is_term_known = term == Term(0) || term == newest_term;
@@ -264,6 +272,7 @@ impl Session {
                 },
             }
         }
+
         if !batch.is_empty() {
             self.begin_batch(batch, lease);
         }
@@ -295,6 +304,7 @@ impl Session {
         let context = self.context.clone();
         let timeline = self.timeline.clone();
         let page_memory = self.page_memory.clone();
+
         self.running.push(Box::pin(async move {
             let _lease = lease;
             let answer =
@@ -309,6 +319,7 @@ impl Session {
         let context = self.context.clone();
         let timeline = self.timeline.clone();
         let page_memory = self.page_memory.clone();
+
         self.running.push(Box::pin(async move {
             let _lease = lease;
             let memory =
@@ -319,13 +330,13 @@ impl Session {
     }
 }
 
-/// Waits until so many more pages may be in memory.
+/// Waits until `pages` more pages may be in memory.
 async fn reserve(page_memory: Arc<Semaphore>, pages: usize) -> PageMemory {
     // The semaphore is never closed.
     page_memory.acquire_many_owned(pages.min(PAGES_MAX) as u32).await.ok()
 }
 
-/// Answers a request that may have to wait: for WAL, or for the safekeepers' word on its term.
+/// Answers a request that may have to wait: for WAL, or for the safekeepers to confirm its term.
 async fn answer_late(
     context: &Context,
     timeline: &Timeline,
@@ -340,20 +351,23 @@ async fn answer_late(
         context.replication_slots.keep(timeline.id, term, files).await?;
         return Ok((Answer::Other(Response { id, body: ResponseBody::Kept }), None));
     }
+
     timeline.check_readable()?;
     timeline.check_term(term, &context.safekeepers).await?;
     timeline.wait_for(interval.not_modified_since()).await?;
+
     let memory = reserve(
         page_memory,
         if body == RequestBody::GetSnapshot { SNAPSHOT_PAGES } else { body.pages() },
     )
     .await;
+
     let lsn = interval.newest(timeline.ingest_lsn());
     let response = match body {
         RequestBody::KeepSlots(_) => unreachable!("answered above"),
         RequestBody::GetSnapshot => {
             let mut snapshot = timeline.snapshot(lsn, &context.safekeepers).await?;
-            // Only a compute goes on with them.
+            // Only a compute needs the replication slots.
             if term > Term(0) {
                 snapshot.slots = context.replication_slots.newest(timeline.id).await?;
             }
@@ -408,12 +422,14 @@ async fn answer_at(
     requests: &[&PageRequest],
 ) -> Result<Vec<Answer>, ReadError> {
     timeline.check_readable()?;
+
     let wanted: Vec<(FileTag, BlockNumber)> = requests
         .iter()
         .flat_map(|request| request.blocks.iter().map(|block| (request.file, *block)))
         .collect();
     let mut pages = timeline.pages(&wanted, lsn, Some(&context.page_cache)).await?.into_iter();
     context.metrics.pages_sent.inc_by(wanted.len() as u64);
+
     let answer = |request: &&PageRequest| {
         // In two steps: with an error among them, the rest must still be taken, or the next request
         // would get it.

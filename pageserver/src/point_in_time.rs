@@ -2,8 +2,8 @@
 //!
 //! `keyspace` has the rule and its reasons (`pageserver/keyspace/src/commit_times.rs`,
 //! `clock_steps.rs`); this file reads what the rule needs and says why a moment has no answer.
-//! Commit times from before the window are gone, so an earlier moment would be taken for the oldest
-//! that is left: it is refused (hazard H-S14).
+//! Commit times from before the retention period are gone, so an earlier moment would be mistaken
+//! for the oldest that is left. Such a moment is refused (hazard H-S14).
 
 use jiff::{SignedDuration, Timestamp};
 use keyspace::{ClockSteps, CommitIndex, Searched};
@@ -23,12 +23,12 @@ use crate::timeline::Timeline;
 /// Clocks of two hosts differ by less, so a moment that is "now" for one of them is not the future.
 const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_secs(2);
 
-/// The place right after the last commit, in the order of WAL, that no commit later than `time`
-/// precedes. Everything that is committed when this is called counts, ingested or not. `lineage` is
-/// the timeline, then its ancestors.
+/// The LSN that `time` means: in the order of the WAL, the end of the last commit before the first
+/// one that is newer than `time`. Everything that is committed when this is called counts, ingested
+/// or not. `lineage` is the timeline, then its ancestors.
 ///
-/// If that commit is older than the window, the answer is the window's edge, where the same rows
-/// are. Either stays readable for a while, so that a branch can be made there.
+/// If that commit is older than the retention period, the answer is the start of that period, which
+/// shows the same rows. Either LSN stays readable for a while, so that a branch can be made there.
 pub async fn lsn_at(
     lineage: &[InUse],
     time: Timestamp,
@@ -36,6 +36,7 @@ pub async fn lsn_at(
 ) -> Result<Lsn, ApiError> {
     let timeline = &lineage[0];
     timeline.check_visible()?;
+
     let now = Timestamp::now();
     if time.duration_since(now) > CLOCK_TOLERANCE {
         let message = format!(
@@ -43,10 +44,12 @@ pub async fn lsn_at(
         );
         return Err(ApiError::bad_request("time_in_future", message));
     }
+
     timeline.wait_for(timeline.ask_for_commit_lsn(safekeepers).await?).await?;
     let (oldest, _leases) = hold_oldest(lineage).await?;
     check_is_kept(time, oldest, Timestamp::now())?;
     let lsn = timeline.last_commit_until(time, oldest).await?.max(oldest.lsn);
+
     for holder in lineage {
         holder.leases.expect_reader(lsn);
         if holder.store.origin().lsn() <= lsn {
@@ -92,20 +95,23 @@ async fn hold_oldest(lineage: &[InUse]) -> Result<(Edge, Vec<Lease>), ReadError>
     let timeline = &lineage[0];
     let leases: Vec<Lease> =
         lineage.iter().map(|timeline| timeline.leases.take(Lsn::INVALID)).collect();
-    let windows: Vec<_> = lineage
+
+    let retentions: Vec<_> = lineage
         .iter()
         .map(|timeline| (timeline.store.origin().lsn(), timeline.retention.borrow().clone()))
         .collect();
-    let Some(edge) = retention::edge(&windows) else {
-        let lsn = windows.last().map_or(Lsn::INVALID, |(origin, _)| *origin);
+    let Some(edge) = retention::edge(&retentions) else {
+        let lsn = retentions.last().map_or(Lsn::INVALID, |(origin, _)| *origin);
         return Ok((Edge { lsn, time: timeline.first_moment().await? }, leases));
     };
-    for (lease, (_, retention)) in leases.iter().zip(&windows) {
+
+    for (lease, (_, retention)) in leases.iter().zip(&retentions) {
         lease.move_to(retention.oldest.map_or(Lsn::INVALID, |oldest| oldest.lsn));
     }
     if timeline.store.is_hidden() {
         return Ok((edge, leases));
     }
+
     // Commits have the time of the compute's clock, which may be ahead of this one.
     let steps = timeline.clock_steps(timeline.ingest_lsn()).await?;
     let latest_time = timeline.cluster_state(edge.lsn).await?.latest_commit_time();
@@ -113,6 +119,7 @@ async fn hold_oldest(lineage: &[InUse]) -> Result<(Edge, Vec<Lease>), ReadError>
     let last_commit = latest_time.and_then(|latest| {
         Timestamp::from_microsecond(steps.time_reached(edge.lsn, latest, now)).ok()
     });
+
     let time = match (edge.time.filter(|time| *time <= Timestamp::now()), last_commit) {
         (Some(time), _) => last_commit.max(Some(time)),
         // This clock tells nothing, or was wrong then. The last commit is known to the second.
@@ -137,7 +144,7 @@ impl CommitIndex for Timeline {
 }
 
 impl Timeline {
-    /// The end of the last commit that no commit later than `time` precedes, in a history that
+    /// The end of the last commit before the first one that is newer than `time`, in a history that
     /// begins at `oldest`.
     async fn last_commit_until(&self, time: Timestamp, oldest: Edge) -> Result<Lsn, ReadError> {
         let head = self.ingest_lsn();
@@ -173,7 +180,7 @@ impl Timeline {
     }
 
     /// The moment at which the imported cluster had been stopped, or that of the first commit if
-    /// that is earlier. Only for a history of which no commit has been given up.
+    /// that is earlier. Only for a history of which no commit has been garbage collected.
     async fn first_moment(&self) -> Result<Option<Timestamp>, ReadError> {
         let head = self.ingest_lsn().min(self.hidden_end());
         let imported_at = self
@@ -221,6 +228,7 @@ mod tests {
         let check = |time, oldest| {
             check_is_kept(year(time), Edge { lsn: Lsn(16), time: Some(year(oldest)) }, year(2030))
         };
+
         assert!(check(2028, 2028).is_ok());
         assert!(check(2027, 2028).unwrap_err().message.contains("begins at 2028-01-01"));
         let message = check(2029, 2099).unwrap_err().message;

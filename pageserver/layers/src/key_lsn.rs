@@ -10,10 +10,10 @@ use types::{Key, Lsn, Value};
 /// A version of a key, as layers hold it.
 pub type Entry = (Key, Lsn, Value);
 
-/// A range of places.
+/// A range in the order by key and LSN.
 pub type Span = Range<KeyLsn>;
 
-/// The places that both have; `None` if there are none.
+/// The intersection of two spans; `None` if it is empty.
 pub fn overlap(a: &Span, b: &Span) -> Option<Span> {
     Some(a.start.max(b.start)..a.end.min(b.end)).filter(|both| !both.is_empty())
 }
@@ -36,7 +36,7 @@ pub struct KeyLsn(pub [u8; KeyLsn::LEN]);
 impl Ord for KeyLsn {
     #[inline]
     fn cmp(&self, other: &KeyLsn) -> Ordering {
-        // The two overlap, where they are equal if the second one matters.
+        // The two numbers share some bytes. Those are equal whenever the second number decides.
         let number = |key_lsn: &KeyLsn, at: usize| u128::from_be_bytes(array_at(&key_lsn.0, at));
         number(self, 0)
             .cmp(&number(other, 0))
@@ -52,16 +52,16 @@ impl PartialOrd for KeyLsn {
 }
 
 impl KeyLsn {
-    /// Bytes of a place.
+    /// Length of the encoding, in bytes.
     pub const LEN: usize = Key::LEN + 8;
     /// Before every entry.
     pub const MIN: KeyLsn = KeyLsn([0; KeyLsn::LEN]);
     /// After every entry.
     pub const END: KeyLsn = KeyLsn([u8::MAX; KeyLsn::LEN]);
-    /// All places.
+    /// The span that contains every entry.
     pub const ALL: Span = KeyLsn::MIN..KeyLsn::END;
 
-    /// The place of the version of `key` at `lsn`.
+    /// The key and LSN of the version of `key` at `lsn`.
     pub fn new(key: &Key, lsn: Lsn) -> KeyLsn {
         let mut bytes = [0; KeyLsn::LEN];
         bytes[..Key::LEN].copy_from_slice(&key.encode());
@@ -69,7 +69,7 @@ impl KeyLsn {
         KeyLsn(bytes)
     }
 
-    /// The place right after this one.
+    /// The next `KeyLsn` in the order.
     pub fn next(mut self) -> KeyLsn {
         if let Some(last) = self.0.iter().rposition(|byte| *byte < u8::MAX) {
             self.0[last] += 1;
@@ -78,7 +78,7 @@ impl KeyLsn {
         self
     }
 
-    /// The places of all versions of its key.
+    /// The span of all versions of its key.
     pub fn key_span(self) -> Span {
         let (mut first, mut last) = (self, self);
         first.0[Key::LEN..].fill(0);
@@ -142,6 +142,7 @@ mod tests {
         };
         let key_lsns: Vec<KeyLsn> =
             (0..KeyLsn::LEN).flat_map(|at| [(at, 0), (at, 7), (at, 255)]).map(with).collect();
+
         for (a, b) in key_lsns.iter().flat_map(|a| key_lsns.iter().map(move |b| (a, b))) {
             assert_eq!(a.cmp(b), a.0.cmp(&b.0), "{a} and {b}");
         }

@@ -1,4 +1,4 @@
-//! A layer file where it lies: in the object store, on the local disk, or both.
+//! A layer file, which is stored in the object store, on the local disk, or in both.
 //!
 //! The local file is a copy that nothing relies on once the layer is uploaded: if it is missing or
 //! damaged, the object store answers. It is removed with the last reader, unless the layer is part
@@ -28,9 +28,9 @@ use crate::search::Search;
 
 /// Blocks that a merge reads with one request: about two megabytes of entries.
 const BLOCKS_AT_ONCE: usize = 64;
-/// How long merges leave damaged bytes alone: the first time, and at most.
+/// How long merges wait before they retry damaged bytes: the first delay and the longest.
 const DAMAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
-/// With so many damaged parts, merges treat the whole file as damaged.
+/// With this many damaged parts, merges treat the whole file as damaged.
 const DAMAGED_PARTS_MAX: usize = 8;
 
 /// A file on the local disk that is removed with its owner, unless it is to be kept.
@@ -46,7 +46,8 @@ pub struct LocalFile {
 }
 
 impl LocalFile {
-    /// A file that goes with its owner. `present` says whether it is there, or is being written.
+    /// A file that is removed when its owner is dropped. `present` says whether it is there, or is
+    /// being written.
     pub const fn new(path: PathBuf, present: bool) -> LocalFile {
         LocalFile {
             path,
@@ -70,6 +71,7 @@ impl LocalFile {
         if let Some(bytes) = bucket::cached::read(&self.path, &range) {
             return Ok(bytes);
         }
+
         let (path, held) = (self.path.clone(), self.held().clone());
         let read = move || {
             let file = held.map_or_else(|| File::open(path).map(Arc::new), Ok)?;
@@ -78,6 +80,7 @@ impl LocalFile {
             file.read_exact_at(&mut bytes, range.start)?;
             Ok(bytes.into())
         };
+
         tokio::task::spawn_blocking(read).await.map_err(std::io::Error::other)?
     }
 
@@ -86,12 +89,16 @@ impl LocalFile {
         &self.path
     }
 
-    /// Removes the file now. Whoever has it open goes on reading; others go to the object store.
+    /// Removes the file now. Readers that have it open continue; others read from the object store.
     pub fn remove(&self) {
         if self.present.swap(false, Relaxed)
             && let Err(error) = fs::remove_file(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove a local copy of a layer");
+            tracing::warn!(
+                path = %self.path.display(),
+                %error,
+                "cannot remove a local copy of a layer"
+            );
         }
     }
 }
@@ -114,9 +121,10 @@ pub struct Layer {
     pub local: LocalFile,
     /// Its key in the object store.
     pub object: String,
-    /// Counts up with each layer that this process writes or opens. Caches know the layer by it.
+    /// Counts up with each layer that this process writes or opens. It is the layer's key in
+    /// caches.
     pub number: u64,
-    /// The parts that the object store did not give as they were written, by their first byte.
+    /// The parts that the object store did not return intact, by their offset.
     damage: Mutex<BTreeMap<u64, Damage>>,
     context: Arc<Context>,
 }
@@ -124,7 +132,7 @@ pub struct Layer {
 /// Bytes that are lost, as far as is known.
 #[derive(Clone)]
 pub struct Damage {
-    /// The places that cannot be read.
+    /// The keys and LSNs that cannot be read.
     pub span: Span,
     /// What is wrong, for people.
     pub message: String,
@@ -160,13 +168,13 @@ impl Layer {
         self.damage.lock()
     }
 
-    /// What is lost of it, as far as reads have met it.
+    /// The damage that reads have found in this layer so far.
     pub fn damage(&self) -> Vec<Damage> {
         self.damaged_parts().values().cloned().collect()
     }
 
-    /// Remembers whether the object store could give the part at `offset`, which holds `span`.
-    /// Damage can end: somebody may put a good copy of the object in its place.
+    /// Remembers whether the object store could return the part at `offset`, which holds `span`.
+    /// Damage can go away: an operator may replace the object with a good copy.
     fn note_outcome(&self, offset: u64, span: Span, error: Option<&StorageError>) {
         let mut parts = self.damaged_parts();
         match error {
@@ -217,13 +225,17 @@ impl Layer {
                 Err(trouble) if self.uploaded.load(Relaxed) => {
                     // If it is not present any more, it was only removed to make room.
                     if self.local.present.load(Relaxed) {
-                        tracing::warn!(%trouble, "a local copy of a layer is bad: reading the object store");
+                        tracing::warn!(
+                            %trouble,
+                            "a local copy of a layer is bad: reading the object store"
+                        );
                         self.local.remove();
                     }
                 }
                 outcome => return outcome,
             }
         }
+
         let read = self
             .context
             .bucket
@@ -234,11 +246,12 @@ impl Layer {
             decode(&bytes)
                 .map_err(|damage| StorageError::Corrupt(format!("{}: {damage}", self.object)))
         });
+
         self.note_outcome(range.start, span, part.as_ref().err());
         part
     }
 
-    /// One index, kept in memory for others.
+    /// Reads one index through the cache.
     async fn index(&self, number: usize) -> Result<Arc<Index>, StorageError> {
         let (span, range) = self.meta.index(number);
         let offset = range.start;
@@ -251,13 +264,14 @@ impl Layer {
                 Err("it holds other keys than the manifest says".into())
             }
         };
+
         self.context
             .indexes
             .get((self.number, offset), Index::bytes, self.load(range, span, decode))
             .await
     }
 
-    /// One block, kept in memory for others.
+    /// Reads one block through the cache.
     async fn block(&self, index: &Index, number: usize) -> Result<Arc<Block>, StorageError> {
         let block = &index.blocks[number];
         let load = self.load(block.range.clone(), index.block_span(number), |bytes| {
@@ -266,9 +280,9 @@ impl Layer {
         self.context.blocks.get((self.number, block.range.start), Block::bytes, load).await
     }
 
-    /// The first blocks with entries in `span`, with one request and for a reader that needs them
-    /// once, and the place at which to go on. They end before a damaged block, so an error is about
-    /// the very first one.
+    /// Reads the first blocks with entries in `span` in one request, bypassing the block cache.
+    /// Also returns the key and LSN at which to continue. The result ends before a damaged block,
+    /// so an error is always about the very first block.
     pub async fn read_blocks(&self, span: &Span) -> Result<(Vec<Block>, KeyLsn), StorageError> {
         let index_number = self.meta.indexes_in(span).start;
         let index = self.index(index_number).await?;
@@ -277,6 +291,7 @@ impl Layer {
         let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else {
             return Ok((Vec::new(), self.meta.index(index_number).0.end));
         };
+
         let start = first.range.start;
         let decode = |bytes: &[u8]| {
             let stored = |block: &BlockRef| {
@@ -294,6 +309,7 @@ impl Layer {
                 .chain(wanted[1..].iter().map_while(|next| block(next).ok()))
                 .collect())
         };
+
         let blocks: Vec<Block> = self
             .load(start..last.range.end.max(start), index.block_span(numbers.start), decode)
             .await?;
@@ -350,8 +366,9 @@ impl Layer {
         Ok(self.first_block(span).await?.is_some())
     }
 
-    /// The newest whole version up to `at` of the first `limit` keys in `span` that have one, or of
-    /// some more. Blocks with nothing but older versions of one key are not read.
+    /// The newest whole version up to `at` of each of the first `limit` keys in `span` that have
+    /// one. The result may have more than `limit` keys. Blocks that hold only older versions of one
+    /// key are not read.
     pub async fn scan(
         &self,
         mut span: Span,
@@ -363,12 +380,13 @@ impl Layer {
                 StorageError::Corrupt(format!("{}: an entry has no valid key", self.object))
             })
         };
+
         let mut found: Vec<(Key, Version)> = Vec::new();
         while found.len() < limit
             && let Some(block) = self.first_block(span.clone()).await?
         {
             let entries = block.entries_in(&span);
-            // The last key may go on in further blocks.
+            // The last key may continue in further blocks.
             let last = block.key_lsn(entries.end - 1);
             for entry in
                 entries.take_while(|entry| block.key_lsn(*entry).key_bytes() != last.key_bytes())
@@ -380,6 +398,7 @@ impl Layer {
                     found.push((key, Version { lsn: key_lsn.lsn(), value }));
                 }
             }
+
             let mut search = Search::new(key_of(last)?, Lsn::INVALID);
             if let Some(own) = overlap(&search.span(at), &span)
                 && self.search(&mut search, &own).await?

@@ -37,6 +37,7 @@ impl FromStr for LayerName {
             let number = u64::from_str_radix(part(9..25)?, 16).ok()?;
             Some(LayerName { epoch, number })
         })();
+
         parsed
             .filter(|name| name.to_string() == text)
             .ok_or_else(|| format!("'{text}' is no name of a layer"))
@@ -78,30 +79,30 @@ pub struct LayerMeta {
     pub size: u64,
     /// Byte at which its first index begins.
     pub index_offset: u64,
-    /// For each further index: the place of the first entry that it describes, and the byte at
-    /// which it begins.
+    /// For each further index: the key and LSN of the first entry that it describes, and the byte
+    /// at which it begins.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_indexes: Vec<(KeyLsn, u64)>,
-    /// Place of its first entry.
+    /// Key and LSN of its first entry.
     pub first: KeyLsn,
-    /// Place of its last entry.
+    /// Key and LSN of its last entry.
     pub last: KeyLsn,
     /// Lowest LSN of an entry.
     pub min_lsn: Lsn,
     /// Highest LSN of an entry.
     pub max_lsn: Lsn,
-    /// In the order of their places. Not empty, except as format 1 stored it.
+    /// Sorted by key and LSN. Not empty, except as format 1 stored it.
     #[serde(default)]
     pub samples: Vec<Sample>,
 }
 
 impl LayerMeta {
-    /// The places from its first entry to its last.
+    /// The span from its first entry to its last.
     pub fn span(&self) -> Span {
         self.first..self.last.next()
     }
 
-    /// The index with this number: the places that it describes, and its bytes in the file.
+    /// The index with this number: the span that it describes, and its bytes in the file.
     pub fn index(&self, number: usize) -> (Span, Range<u64>) {
         let start = number
             .checked_sub(1)
@@ -128,7 +129,7 @@ impl LayerMeta {
         self.size * count as u64 / self.samples.len() as u64
     }
 
-    /// Whether a file can be as this says.
+    /// Whether this description is consistent, so that a file could match it.
     pub fn is_possible(&self) -> bool {
         let mut indexes = (0..=self.more_indexes.len()).map(|number| self.index(number));
         let has_indexes = indexes.all(|(span, bytes)| !span.is_empty() && !bytes.is_empty());

@@ -6,35 +6,39 @@
 //!
 //! # The files, from the bottom up
 //!
-//! Each uses only files above it in this table.
+//! Each uses only files that come before it in this list.
 //!
-//! | file | what it does |
-//! |---|---|
-//! | `config`, `error`, `materialize` | settings; what can go wrong; what storage must know about values |
-//! | `backoff`, `backpressure` | pauses between attempts of work that fails; pauses of ingest while merges are behind |
-//! | `key_lsn`, `search`, `retention` | the order of entries; the versions that a read needs; where somebody may still read |
-//! | `layer_meta`, `tree` | what is known of a file; **how files lie on each other** |
-//! | `manifest` | what a manifest says |
-//! | `manifest/rules` | **who writes what first, and what may be deleted when** |
-//! | `manifest/format_1`, `stored`, `sequence` | the bytes of manifests; those of one timeline in the object store |
-//! | `format`, `cache` | the bytes of a layer file; parts of such files in memory |
-//! | `context` | what all timelines share |
-//! | `layer`, `files` | a file where it lies; all files of a timeline |
-//! | `memory` | versions that are in no file yet |
-//! | `timeline/state`, `timeline` | everything about a timeline that changes; waiting for changes |
-//! | `timeline/publish` | makes the state durable |
-//! | `timeline/lookup`, `timeline/whole` | finds versions, in ancestors too; builds whole values from deltas |
-//! | `timeline/read`, `put`, `space` | what readers, ingest and people call |
-//! | `write`, `upload` | memory to files; files to the object store |
-//! | `compaction/plan` | what to merge next |
-//! | `compaction/merge`, `prune`, `rewrite` | several runs as one stream; **what is dropped**; from runs to new layers |
-//! | `compaction/unsent` | merges without the object store |
-//! | `compaction/inherit/plan`, `estimate` | **when a timeline copies from its ancestor**; what it needs there |
-//! | `compaction/inherit` | copies that, and moves the timeline's pin |
-//! | `compaction` | takes one step after the other |
-//! | `workers` | does all this in the background, and repeats what fails |
-//! | `storage/restore`, `storage/budget` | a timeline from its newest manifest; shares of memory and disk |
-//! | `storage`, `storage/delete`, `sleep` | all timelines of a tenant |
+//! - `config`, `error`, `materialize`: settings; errors; what storage must know about values
+//! - `backoff`, `backpressure`: delays between retries; delays of ingest while merges are behind
+//! - `key_lsn`, `search`, `retention`: the order of entries; the versions that a read needs; the
+//!   LSNs that must stay readable
+//! - `layer_meta`, `tree`: what is known of a file; **how files are stacked**
+//! - `manifest`: what a manifest says
+//! - `manifest/rules`: **who writes what first, and what may be deleted when**
+//! - `manifest/format_1`, `stored`, `sequence`: the encoding of manifests; one timeline's manifests
+//!   in the object store
+//! - `format`, `cache`: the encoding of a layer file; parts of such files in memory
+//! - `context`: what all timelines share
+//! - `layer`, `files`: one file, local or remote; all files of a timeline
+//! - `memory`: versions that are in no file yet
+//! - `timeline/state`, `timeline`: the mutable state of a timeline; waiting for changes
+//! - `timeline/publish`: makes the state durable
+//! - `timeline/lookup`, `timeline/whole`: finds versions, in ancestors too; builds whole values
+//!   from deltas
+//! - `timeline/read`, `put`, `space`: the calls for readers, for ingest and for reports on space
+//! - `write`, `upload`: memory to files; files to the object store
+//! - `compaction/plan`: what to merge next
+//! - `compaction/merge`, `prune`, `rewrite`: several runs as one stream; **what is dropped**; from
+//!   runs to new layers
+//! - `compaction/unsent`: merges without the object store
+//! - `compaction/inherit/plan`, `estimate`: **when a timeline copies from its ancestor**; what it
+//!   needs there
+//! - `compaction/inherit`: copies that, and moves the timeline's pin
+//! - `compaction`: takes one step after the other
+//! - `workers`: does all this in the background, and retries what fails
+//! - `storage/restore`, `storage/budget`: a timeline from its newest manifest; shares of memory and
+//!   disk
+//! - `storage`, `storage/delete`, `sleep`: all timelines of a tenant
 
 mod backoff;
 mod backpressure;

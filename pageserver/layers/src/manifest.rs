@@ -1,8 +1,9 @@
 //! What a manifest says: which layers make up a timeline, and who may write it.
 //!
 //! A timeline has a sequence of small objects, numbered from one, each created with a conditional
-//! put. The newest one holds. [`stored`] knows their bytes and [`sequence`] reads and writes them;
-//! the order in which manifests and layers are written and deleted follows the rules in [`rules`].
+//! put. The newest one is authoritative. [`stored`] knows their bytes and [`sequence`] reads and
+//! writes them; the order in which manifests and layers are written and deleted follows the rules
+//! in [`rules`].
 
 pub mod format_1;
 pub mod rules;
@@ -51,10 +52,10 @@ impl Origin {
     }
 }
 
-/// Why some versions of a timeline may lie in two places, as deltas in its own layers and made
-/// whole further down.
+/// Why some versions of a timeline may be stored twice: as deltas in its own layers, and as whole
+/// values further down.
 ///
-/// Earlier releases would pass over the whole value and build the page on nothing. So a manifest
+/// Earlier releases would skip the whole value and build the page on nothing. So a manifest
 /// with an overlap has a format that they refuse (hazard H-S80).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -62,7 +63,7 @@ pub enum Overlap {
     /// The timeline has a copy of its ancestor's versions after this LSN. The overlap ends when its
     /// base has moved here.
     Lowering(Lsn),
-    /// It has a copy from a move that was given up.
+    /// It has a copy from a move that was abandoned.
     Lasting,
 }
 
@@ -71,32 +72,32 @@ pub enum Overlap {
 pub struct Head {
     /// Where the timeline began. Never changes.
     pub origin: Origin,
-    /// Where reads go on that find nothing here. The same as `origin`, until the timeline has
-    /// inherited what its ancestor held.
+    /// Where a read continues if it finds nothing in this timeline. The same as `origin`, until the
+    /// timeline has inherited what its ancestor held.
     pub base: Origin,
     /// The layers hold everything up to here.
     pub remote_consistent_lsn: Lsn,
     /// Nothing that can be seen from here on has been dropped. Only grows, and never beyond
     /// `remote_consistent_lsn`.
     pub gc_cutoff: Lsn,
-    /// Versions up to here count for nobody, of the keys of which the first release may have stored
-    /// wrong ones. [`Lsn::MAX`] until it is known when the last process that worked with them has
-    /// ended.
+    /// The first release may have stored wrong versions of some keys. Versions of those keys up to
+    /// this LSN are ignored. [`Lsn::MAX`] until it is known when the last process that worked with
+    /// them has ended.
     pub distrusted_until: Lsn,
-    /// Whether versions may lie in two places.
+    /// Whether versions may be stored twice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlap: Option<Overlap>,
     /// Written only by earlier releases, while they inherit: they have copied the ancestor's keys
-    /// before this place, and go on from there.
+    /// before this key and LSN, and continue from there.
     #[serde(default, skip_serializing)]
     pub inherited_until: Option<KeyLsn>,
-    /// A timeline that may have a pin for this one which is not needed: it has been left, or is not
-    /// stood on yet.
+    /// A timeline that may hold an unneeded pin for this one: either this timeline has left it, or
+    /// is not based on it yet.
     pub former_ancestor: Option<TimelineId>,
-    /// It only exists for its branches: nothing is added, and nothing after the highest pin is
-    /// kept.
+    /// The timeline only exists for its branches: nothing is added, and nothing after the highest
+    /// pin is kept.
     pub hidden: bool,
-    /// It is gone; its objects are being removed.
+    /// The timeline is deleted; its objects are being removed.
     pub deleted: bool,
 }
 
@@ -105,7 +106,7 @@ pub struct Head {
 pub struct Content {
     /// Its positions and its state.
     pub head: Head,
-    /// Whatever the creator of the timeline wants to find again.
+    /// Opaque data that the creator of the timeline stores with it.
     pub attributes: serde_json::Value,
     /// Branches and where they begin. What they see there is kept, also before `gc_cutoff`.
     pub pins: Arc<BTreeMap<TimelineId, Lsn>>,
@@ -145,7 +146,7 @@ impl Content {
     }
 }
 
-/// A manifest's place in its sequence, and who wrote it.
+/// A manifest's position in its sequence, and who wrote it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
     /// Its number in the sequence, from one.
@@ -164,17 +165,17 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// Of the first manifest of a timeline. `nonce` is random.
+    /// The stamp of the first manifest of a timeline. `nonce` is random.
     pub const fn first(nonce: u64) -> Stamp {
         Stamp { sequence: 1, writer_epoch: 1, attached_at: 1, nonce, checked_since: Some(1) }
     }
 
-    /// Of the next manifest of the same writer.
+    /// The stamp of the next manifest of the same writer.
     pub const fn next(&self, nonce: u64) -> Stamp {
         Stamp { sequence: self.sequence + 1, nonce, ..*self }
     }
 
-    /// Of the manifest with which another writer attaches.
+    /// The stamp of the manifest with which another writer attaches.
     pub fn attaching(&self, nonce: u64) -> Stamp {
         let sequence = self.sequence + 1;
         let checked_since = self.checked_since.or(Some(sequence));

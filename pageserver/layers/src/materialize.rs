@@ -11,12 +11,13 @@ use crate::Version;
 /// What a whole value says, as far as that decides how long it is kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Meaning {
-    /// How something is from then on. It is kept for as long as a reader can see it.
+    /// The state of something from that LSN on. It is kept for as long as a reader can see it.
     State,
-    /// That something happened, for example a commit. It is dropped once the cutoff has reached it.
+    /// A record that something happened, for example a commit. It is dropped once the cutoff has
+    /// reached it.
     Event,
-    /// That something does not exist any more, which is the same as a key without versions. It is
-    /// dropped once it hides nothing.
+    /// A record that something does not exist any more, which is the same as a key without
+    /// versions. It is dropped once it hides nothing.
     Tombstone {
         /// The keys whose guard it is.
         hides: Option<RangeInclusive<Key>>,
@@ -48,7 +49,7 @@ pub trait Materialize: Send + Sync {
         Meaning::State
     }
 
-    /// Whether the first release may have stored wrong versions of `key`. They count for nobody,
-    /// see [`crate::Timeline::trust_after`].
+    /// Whether the first release may have stored wrong versions of `key`. Such versions are
+    /// ignored, see [`crate::Timeline::trust_after`].
     fn is_distrusted(&self, key: &Key) -> bool;
 }

@@ -14,8 +14,8 @@ use crate::Value;
 use crate::key_lsn::Entry;
 use crate::search::Search;
 
-/// Memory of a key without its versions: its places in the map and in the set, with the free room
-/// beside them.
+/// Memory of a key without its versions: its slots in the map and in the set, with the free room
+/// around them.
 const KEY_BYTES: usize = 110;
 /// Content is copied into blocks of memory of at least and at most this size, so that nothing keeps
 /// a large receive buffer alive.
@@ -24,7 +24,7 @@ const BLOCK_BYTES: (usize, usize) = (4 << 10, 1 << 20);
 /// Versions by key and LSN.
 #[derive(Default)]
 pub struct MemoryLayer {
-    /// Of each key at least one, oldest first.
+    /// At least one version for each key, oldest first.
     versions: HashMap<Key, Vec<Version>>,
     /// The keys of `versions`, in their order.
     keys: BTreeSet<Key>,
@@ -57,13 +57,14 @@ impl MemoryLayer {
             Vec::with_capacity(1)
         });
         let Err(index) = find(versions, lsn) else { return false };
+
         let room_before = versions.capacity();
         versions.insert(index, Version { lsn, value });
         self.list_room += versions.capacity() - room_before;
         true
     }
 
-    /// Takes a version back.
+    /// Undoes the insertion of a version.
     pub fn remove(&mut self, key: Key, lsn: Lsn) {
         let Some(versions) = self.versions.get_mut(&key) else { return };
         versions.retain(|version| version.lsn != lsn);
@@ -74,8 +75,8 @@ impl MemoryLayer {
         }
     }
 
-    /// Puts a value in the place of another that means the same: a whole one for a delta. Does
-    /// nothing if there is no other.
+    /// Replaces a value with an equivalent one: a delta with a whole value. Does nothing if the key
+    /// has no version at `lsn`.
     pub fn replace(&mut self, key: Key, lsn: Lsn, value: &Value) {
         let value = self.copy_value(value);
         if let Some(versions) = self.versions.get_mut(&key)
@@ -99,6 +100,7 @@ impl MemoryLayer {
             self.free = BytesMut::with_capacity(size);
             self.block_bytes += size;
         }
+
         self.free.extend_from_slice(bytes);
         self.free.split().freeze()
     }
@@ -153,8 +155,10 @@ impl MemoryLayer {
         let mut keys = self.keys.iter();
         // The key at which the last piece ended, and what is left of its versions.
         let (mut key, mut rest): (Key, &[Version]) = (Key::MIN, &[]);
+
         std::iter::from_fn(move || {
-            let (mut piece, mut bytes) = (Vec::new(), 0);
+            let mut piece = Vec::new();
+            let mut bytes = 0;
             while bytes < piece_bytes {
                 if let Some(version) = rest.split_off_first() {
                     bytes += version.value.bytes().len() + size_of::<Entry>();

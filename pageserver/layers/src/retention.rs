@@ -1,4 +1,4 @@
-//! At which LSNs somebody may still read, so that merges leave out what none of them sees. Pure:
+//! The LSNs that must stay readable, so that merges can drop what is visible at none of them. Pure:
 //! values in, values out.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,12 +12,12 @@ pub struct Pins {
     /// For each child that is inheriting, a second position that must stay readable. Not durable: a
     /// crash ends the copy, too.
     holds: BTreeMap<TimelineId, Lsn>,
-    /// Both of these. Every read of a branch looks here.
+    /// Pins and holds together, by LSN. Every read of a branch consults this set.
     by_lsn: BTreeSet<(Lsn, TimelineId)>,
 }
 
 impl Pins {
-    /// As a manifest has them.
+    /// The pins that a manifest lists, without any holds.
     pub fn new(by_child: Arc<BTreeMap<TimelineId, Lsn>>) -> Pins {
         Pins {
             by_lsn: by_child.iter().map(|(child, lsn)| (*lsn, *child)).collect(),
@@ -26,7 +26,7 @@ impl Pins {
         }
     }
 
-    /// For a manifest.
+    /// The pins in the form that a manifest stores.
     pub const fn by_child(&self) -> &Arc<BTreeMap<TimelineId, Lsn>> {
         &self.by_child
     }
@@ -91,7 +91,7 @@ impl Pins {
 pub struct Retention {
     /// From here on everything stays readable.
     pub cutoff: Lsn,
-    /// Nobody reads after this.
+    /// There are no reads after this LSN.
     pub ceiling: Lsn,
     /// Where branches begin before the cutoff, in order.
     pins: Vec<Lsn>,
@@ -109,8 +109,8 @@ impl Retention {
         Retention { cutoff, ceiling, pins }
     }
 
-    /// The first position from `lsn` on at which somebody may read. A version at `lsn` that does
-    /// not count there counts for nobody.
+    /// The first position from `lsn` on that must stay readable. If a version at `lsn` is not
+    /// visible there, it is not visible to any reader.
     pub fn first_reader(&self, lsn: Lsn) -> Option<Lsn> {
         let pin = self.pins.get(self.pins.partition_point(|pin| *pin < lsn));
         (lsn <= self.ceiling).then(|| pin.copied().unwrap_or(lsn.max(self.cutoff)))

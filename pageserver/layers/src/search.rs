@@ -1,4 +1,4 @@
-//! The versions that a read needs, gathered from the newest place down: those of one key, or one of
+//! The versions that a read needs, gathered from the newest layer down: those of one key, or one of
 //! each key in a range.
 
 use types::{Key, Lsn};
@@ -8,7 +8,7 @@ use crate::{Value, Version};
 
 /// One key of a read, and the versions found so far.
 pub struct Search {
-    /// The key that is looked for.
+    /// The key to find.
     pub key: Key,
     /// Only versions above this LSN count.
     pub floor: Lsn,
@@ -22,7 +22,7 @@ impl Search {
         Search { key, floor, found: Vec::new() }
     }
 
-    /// The places of the versions that count for a reader at `at`.
+    /// The span of the versions that count for a reader at `at`.
     pub fn span(&self, at: Lsn) -> Span {
         KeyLsn::new(&self.key, self.floor).next()..KeyLsn::new(&self.key, at).next()
     }
@@ -39,9 +39,9 @@ impl Search {
 
     /// Takes the next older version. Returns whether the search is done.
     ///
-    /// Versions can lie in two layers, as deltas in one and made whole in the other. Each counts
-    /// once, and a whole one takes the place of the deltas up to it: the value on which those build
-    /// may be gone.
+    /// Versions can be stored in two layers, as deltas in one and as a whole value in the other.
+    /// Each counts once. A whole value replaces the deltas up to its LSN, because the value on
+    /// which those build may be gone.
     pub fn add(&mut self, lsn: Lsn, value: &Value) -> bool {
         if value.is_whole() {
             self.found.truncate(self.found.partition_point(|newer| newer.lsn > lsn));
@@ -61,23 +61,27 @@ impl Search {
 
 /// The newest whole version of each of the first keys in a range.
 pub struct Scan {
-    /// Where it still looks: once it is full, no key behind its last one counts.
+    /// The span that is left to scan. Once the result is full, keys after its last one do not
+    /// matter.
     pub span: Span,
-    /// Most keys that it keeps.
+    /// The maximum number of keys in the result.
     pub limit: usize,
     /// In the order of the keys.
     pub found: Vec<(Key, Version)>,
 }
 
 impl Scan {
-    /// Takes what an older place has in `span`: its first `limit` keys at least, in their order.
+    /// Adds what an older layer has in `span`: at least its first `limit` keys, in order.
     pub fn add(&mut self, older: impl IntoIterator<Item = (Key, Version)>) {
         self.found.extend(older);
-        // It merges the two runs, and leaves the newer version of a key in front.
+        // The stable sort merges the two runs, and leaves the newer version of a key in front.
         self.found.sort_by_key(|(key, _)| *key);
         self.found.dedup_by_key(|(key, _)| *key);
         self.found.truncate(self.limit);
-        if let Some((last, _)) = self.found.last().filter(|_| self.found.len() == self.limit) {
+
+        if self.found.len() == self.limit
+            && let Some((last, _)) = self.found.last()
+        {
             self.span.end = KeyLsn::new(last, Lsn::INVALID);
         }
     }
@@ -91,8 +95,10 @@ mod tests {
     /// them.
     #[test]
     fn a_whole_value_replaces_the_deltas_that_it_contains() {
-        let (delta, whole) = (Value::Delta("delta".into()), Value::Whole("whole".into()));
+        let delta = Value::Delta("delta".into());
+        let whole = Value::Whole("whole".into());
         let mut search = Search::new(Key::MIN, Lsn::INVALID);
+
         assert!([9, 7, 5, 7, 5].iter().all(|lsn| !search.add(Lsn(*lsn), &delta)));
         assert!(search.add(Lsn(7), &whole));
         assert_eq!(

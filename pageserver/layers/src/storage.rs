@@ -1,4 +1,4 @@
-//! All timelines of one tenant: makes them, opens them, and sees to it that each is open once.
+//! All timelines of one tenant: creates them, opens them, and ensures that each is open only once.
 
 mod budget;
 mod delete;
@@ -24,12 +24,12 @@ use crate::manifest::{Content, Origin, Stamp, rules};
 use crate::timeline::Timeline;
 use crate::{Materialize, StorageConfig, StorageError};
 
-/// How often the memory is shared out anew and old changes are looked for.
+/// How often memory is shared out again and timelines are checked for old unwritten changes.
 const TICK: Duration = Duration::from_secs(1);
 /// How long opening a timeline waits for the attaching manifest; after that reads begin without it.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(3);
-/// A sleeping writer can take the next number once or twice before it notices. More is a duel of
-/// two pageservers.
+/// A suspended writer can take the next manifest number once or twice before it notices. More
+/// failures mean that two pageservers are competing for the timeline.
 const ATTACH_TRIES: usize = 4;
 /// Ancestors that are opened by nested calls. Each takes some of the stack, so the rest of a longer
 /// lineage is opened in a loop.
@@ -47,8 +47,8 @@ pub struct Storage {
     timelines: Mutex<BTreeMap<TimelineId, Slot>>,
     /// The stamp of the last manifest of each timeline that this process has put to sleep.
     sleepers: Mutex<BTreeMap<TimelineId, Stamp>>,
-    /// Shared by all who open, make or delete timelines: none falls asleep under their hands.
-    /// Nobody ever waits to write.
+    /// Read-locked while a timeline is opened, created or deleted, so that none is put to sleep
+    /// meanwhile. The write lock is only ever tried, never awaited.
     opening: RwLock<()>,
 }
 
@@ -71,6 +71,7 @@ impl Storage {
         made.map_err(|error| {
             StorageError::Unavailable(format!("{}: {error}", config.dir.display()))
         })?;
+
         let context = Arc::new(Context::new(config, bucket, materialize));
         let storage = Arc::new(Storage {
             context,
@@ -90,8 +91,7 @@ impl Storage {
         self.sleepers.lock()
     }
 
-    /// The timelines that are open: because somebody asked for them, or for one that stands on
-    /// them.
+    /// The timelines that are open, either on request or as the ancestor of an open timeline.
     pub fn open_ids(&self) -> Vec<TimelineId> {
         self.open_timelines().iter().map(|timeline| timeline.id()).collect()
     }
@@ -109,8 +109,8 @@ impl Storage {
         sequence::read_newest(&*self.context.bucket, &self.context.prefix(id)).await
     }
 
-    /// The timelines of which the object store has something, with one listing. Deleted ones are
-    /// among them: opening them says so.
+    /// The timelines that have objects in the object store, found with one listing. This includes
+    /// deleted timelines; opening one of those reports that it is gone.
     pub async fn timelines(&self) -> Result<Vec<TimelineId>, StorageError> {
         let folder = format!("{}/timelines/", self.context.config.tenant_id);
         Ok(self
@@ -123,10 +123,10 @@ impl Storage {
             .collect())
     }
 
-    /// Gives up what can be seen only before `cutoff`: reads there are refused from now on, and
-    /// merges free the space. Branches keep what they stand on. Returns the cutoff that is durable
-    /// now. It never goes back, and never beyond `remote_consistent_lsn`, where ingest goes on
-    /// after a crash.
+    /// Releases what is visible only before `cutoff`: reads there are refused from now on, and
+    /// merges free the space. Branches keep what they depend on. Returns the cutoff that is durable
+    /// now. The cutoff never moves back, and never beyond `remote_consistent_lsn`, where ingest
+    /// resumes after a crash.
     pub async fn advance_cutoff(
         &self,
         timeline: &Timeline,
@@ -141,10 +141,12 @@ impl Storage {
                 |(lsn, _): &(Lsn, TimelineId)| *lsn < cutoff || (state.hidden && *lsn == cutoff);
             (cutoff, state.pins.since(state.gc_cutoff).take_while(is_passed).collect::<Vec<_>>())
         };
+
         // From here on these pins cost space.
         for (lsn, child) in passed_pins {
             self.unpin_if_orphan(timeline, child, lsn).await?;
         }
+
         timeline.change(|state| {
             if cutoff > state.gc_cutoff {
                 state.gc_cutoff = cutoff;
@@ -154,7 +156,7 @@ impl Storage {
         timeline.publish().await.map(|()| cutoff)
     }
 
-    /// Makes a timeline. If it exists with the same origin it is opened instead; with another
+    /// Creates a timeline. If it exists with the same origin it is opened instead; with another
     /// origin this is a [`StorageError::Conflict`].
     pub async fn create(
         &self,
@@ -168,6 +170,7 @@ impl Storage {
                 loaded => loaded,
             }
         });
+
         let timeline = timeline.await?;
         if timeline.origin() != origin {
             return Err(StorageError::Conflict(format!(
@@ -178,12 +181,12 @@ impl Storage {
         Ok(timeline)
     }
 
-    /// Opens a timeline, and its ancestors. The same one each time.
+    /// Opens a timeline and its ancestors. Repeated calls return the same instance.
     pub async fn open_timeline(&self, id: TimelineId) -> Result<Arc<Timeline>, StorageError> {
         self.open_slot(id, self.load(id, Vec::new())).await
     }
 
-    /// The timeline in `id`'s slot, opened by `open` if nobody else does.
+    /// The timeline in `id`'s slot, opened by `open` unless another task opens it first.
     async fn open_slot(
         &self,
         id: TimelineId,
@@ -204,8 +207,8 @@ impl Storage {
                 halted.map_or_else(|| Ok(timeline.clone()), Err)
             }
             Err(error) => {
-                // Slots of timelines that do not exist must not pile up. Two owners are the map and
-                // this call: nobody else is opening it.
+                // Slots of timelines that do not exist must not pile up. If the only two owners are
+                // the map and this call, no other task is opening the timeline.
                 let mut slots = self.slots();
                 if slot.get().is_none() && Arc::strong_count(&slot) == 2 {
                     slots.remove(&id);
@@ -230,6 +233,7 @@ impl Storage {
                     .filter(|manifest| !manifest.content.head.deleted)
                     .ok_or(StorageError::NotFound(id))?;
                 let is_ours = self.is_still_ours(id, &newest.stamp)?;
+
                 let open = |other| self.open_ancestor(other, &descendants);
                 let ancestor = match newest.content.head.base {
                     Origin::Root { .. } => None,
@@ -240,6 +244,7 @@ impl Storage {
                         Some(Err(StorageError::NotFound(_))) => None,
                         opened => opened.transpose()?,
                     };
+
                 let manifests = ManifestSequence::resume(
                     self.context.bucket.clone(),
                     self.context.prefix(id),
@@ -248,7 +253,8 @@ impl Storage {
                 );
                 let timeline = restore::restore(&self.context, id, ancestor, manifests).await?;
                 timeline.change(|state| state.former_ancestor = former_ancestor);
-                // Whoever wrote before may have been faster with one more manifest. Then that one
+
+                // The previous writer may have been faster with one more manifest. Then that one
                 // counts: see rule 8 of `manifest::rules`.
                 if let Ok(Err(StorageError::Fenced { .. })) =
                     tokio::time::timeout(ATTACH_TIMEOUT, timeline.publish()).await
@@ -259,6 +265,7 @@ impl Storage {
                     Err(StorageError::Fenced { .. }) if timeline.is_fenced() => continue,
                     outcome => outcome?,
                 }
+
                 self.sleepers().remove(&id);
                 timeline.start();
                 return Ok(timeline);
@@ -302,8 +309,8 @@ impl Storage {
 
     /// Creates the first manifest, after the ancestor's pin is durable.
     ///
-    /// Dying between the two leaves a pin without a child, which goes when the cutoff reaches it;
-    /// repeating the call completes it.
+    /// A crash between the two leaves a pin without a child, which is removed when the cutoff
+    /// reaches it. Repeating the call completes the creation.
     async fn create_new(
         &self,
         id: TimelineId,
@@ -320,6 +327,7 @@ impl Storage {
                 Some(ancestor)
             }
         };
+
         let content = Content::empty(origin, attributes);
         let manifests =
             ManifestSequence::begin(self.context.bucket.clone(), self.context.prefix(id), content)
@@ -329,28 +337,30 @@ impl Storage {
                 "timeline {id} was deleted, or another pageserver makes it: use a new id"
             ))
         };
+
         let timeline =
             restore::restore(&self.context, id, ancestor, manifests.ok_or_else(exists)?).await?;
         timeline.start();
         Ok(timeline)
     }
 
-    /// Whether a timeline is open here, but somebody else has written its manifest.
+    /// Whether a timeline is open here, but another writer has written its manifest.
     pub fn is_fenced(&self, id: TimelineId) -> bool {
         self.open_one(id).is_some_and(|timeline| timeline.is_fenced())
     }
 
     /// Closes a timeline that was fenced by a late manifest of the writer *before* us, and its open
-    /// descendants, as if the process had died for them: opening them again goes on from that
-    /// manifest. Returns which they are; none if another pageserver has taken the timeline over.
+    /// descendants, as if the process had died for them: opening them again continues from that
+    /// manifest. Returns their ids; none if another pageserver has taken the timeline over.
     ///
     /// Such a manifest can land late when the object store was slow. The writer before us may also
-    /// be an attempt of this process to open the timeline that ended in the middle, since nobody
-    /// waited for it any more.
+    /// be an attempt of this process to open the timeline, which was cancelled midway because its
+    /// caller stopped waiting.
     pub async fn close_overtaken(&self, id: TimelineId) -> Result<Vec<TimelineId>, StorageError> {
         let Some(overtaken) = self.open_one(id).filter(|timeline| timeline.is_fenced()) else {
             return Ok(Vec::new());
         };
+
         let newest = self.newest_manifest(id).await?;
         let is_overtaken = |newest: Manifest| {
             rules::is_overtaken(
@@ -362,12 +372,14 @@ impl Storage {
         if !newest.is_some_and(is_overtaken) {
             return Ok(Vec::new());
         }
+
         let mut open = self.open_timelines();
-        // Itself first: whoever opens a descendant now will notice, and abandon that. We must name
-        // it all the same, so the timelines that were open before count as well as those that are
-        // open after.
+        // The timeline itself comes first: a task that opens a descendant now will notice, and
+        // abandon that descendant. We must still return its id, so we check the timelines that were
+        // open before as well as those that are open after.
         self.abandon(&overtaken).await;
         open.extend(self.open_timelines());
+
         let mut ids = vec![id];
         for timeline in open {
             if !ids.contains(&timeline.id())
@@ -380,7 +392,7 @@ impl Storage {
         Ok(ids)
     }
 
-    /// Stops a timeline for good and makes room for the same one to be opened anew.
+    /// Stops a timeline for good and frees its slot, so that it can be opened again.
     async fn abandon(&self, timeline: &Arc<Timeline>) {
         timeline.change(|state| {
             state.halted = Some(StorageError::Unavailable(format!(
@@ -389,6 +401,7 @@ impl Storage {
             )))
         });
         timeline.stop().await;
+
         let mut slots = self.slots();
         if slots
             .get(&timeline.id())
@@ -414,6 +427,7 @@ impl Storage {
                     .into(),
             )),
         };
+
         for timeline in timelines {
             timeline.stop().await;
             timeline.change(|state| {

@@ -1,11 +1,11 @@
 //! One timeline: its parts, and how they wait for each other. The files in the folder `timeline`
 //! add what can be done with it.
 //!
-//! Everything that changes is in one [`State`] under one lock. Whoever changes it wakes those who
-//! wait for something in it: readers, ingest and the background work ([`crate::workers`]), which
-//! share nothing else.
+//! Everything that changes is in one [`State`] under one lock. Each change wakes the tasks that
+//! wait on the state: readers, ingest and the background work ([`crate::workers`]), which share
+//! nothing else.
 //!
-//! Crash story: memory and local files are lost, as if never put; ingest goes on from
+//! Crash story: memory and local files are lost, as if never put; ingest resumes from
 //! `remote_consistent_lsn`.
 
 pub mod lookup;
@@ -43,13 +43,13 @@ pub struct TimelineStats {
     pub layer_bytes: u64,
     /// Bytes of the files that are not uploaded yet.
     pub local_only_bytes: u64,
-    /// The most files of this timeline that a read looks through.
+    /// The most files of this timeline that a read searches.
     pub runs: u64,
     /// Why ingest is slowed down or waits, if it does.
     pub slowed: Option<String>,
     /// Kinds of background work whose last attempt failed, and why.
     pub trouble: Vec<(&'static str, String)>,
-    /// Layers of which bytes are lost, as far as reads have met them.
+    /// The damaged layers that reads have found so far.
     pub damage: Vec<String>,
 }
 
@@ -67,8 +67,8 @@ pub struct Timeline {
     state: RwLock<State>,
     /// Changes with the state, except when a `put` only moves the end of history.
     changes: watch::Sender<()>,
-    /// Changes whenever the state does. Apart, because puts are many and wake nobody but readers of
-    /// branches.
+    /// Changes whenever the state does. It is separate from `changes` because puts are frequent and
+    /// only need to wake readers of branches.
     arrivals: watch::Sender<()>,
     /// The background work.
     pub(crate) workers: Mutex<JoinSet<()>>,
@@ -106,34 +106,34 @@ impl Timeline {
         self.origin
     }
 
-    /// What its creator, or [`Timeline::set_attributes`], wanted to be remembered.
+    /// The opaque data stored at its creation or by [`Timeline::set_attributes`].
     pub fn attributes(&self) -> serde_json::Value {
         self.state().attributes.clone()
     }
 
-    /// How far it has come.
+    /// How far its versions are ingested, written and uploaded.
     pub fn lsns(&self) -> TimelineLsns {
         self.state().lsns
     }
 
-    /// The timeline on which it stands now, and where. That is its origin, until it has inherited
-    /// from a hidden ancestor.
+    /// The timeline on which it is based now, and at which LSN. That is its origin, until it has
+    /// inherited from a hidden ancestor.
     pub fn ancestor(&self) -> Option<(Arc<Timeline>, Lsn)> {
         let state = self.state();
         state.ancestor.clone().map(|ancestor| (ancestor, state.base.lsn()))
     }
 
-    /// Where the history begins that is kept; zero while all of it is.
+    /// Where the retained history begins; zero while all history is retained.
     pub fn gc_cutoff(&self) -> Lsn {
         self.state().gc_cutoff
     }
 
-    /// The timelines that stand on this one, and where.
+    /// The timelines that are based on this one, and at which LSNs.
     pub fn pins(&self) -> BTreeMap<TimelineId, Lsn> {
         BTreeMap::clone(self.state().pins.by_child())
     }
 
-    /// The last position on which another timeline stands.
+    /// The last position on which another timeline is based.
     pub fn highest_pin(&self) -> Option<Lsn> {
         self.state().pins.highest()
     }
@@ -148,7 +148,7 @@ impl Timeline {
         self.state().files.clone()
     }
 
-    /// What it holds.
+    /// Its sizes, and the health of its background work.
     pub fn stats(&self) -> TimelineStats {
         let slowed = self.why_slowed();
         let state = self.state();
@@ -170,7 +170,7 @@ impl Timeline {
         }
     }
 
-    /// Whether somebody else has written its manifest, so that nothing can be read or written here
+    /// Whether another writer has written its manifest, so that nothing can be read or written here
     /// any more.
     pub(crate) fn is_fenced(&self) -> bool {
         matches!(self.state().halted, Some(StorageError::Fenced { .. }))
@@ -187,7 +187,7 @@ impl Timeline {
     /// put.
     ///
     /// Only the first call changes anything, so it does not matter how often WAL is read again.
-    /// Dying before the next manifest leaves everything as it was, and the next call counts; no
+    /// A crash before the next manifest leaves everything as it was, and the next call counts; no
     /// version is trusted too early.
     pub fn trust_after(&self, lsn: Lsn) {
         if self.is_distrusted() {
@@ -227,7 +227,7 @@ impl Timeline {
         self.state.write()
     }
 
-    /// Changes the state and wakes everybody who waits for something in it.
+    /// Changes the state and wakes all tasks that wait for something in it.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let result = change(&mut self.state_mut());
         self.changes.send_replace(());
@@ -249,7 +249,7 @@ impl Timeline {
             if let Some(found) = check(&self.state()) {
                 return found;
             }
-            // It fails only if the sender is gone, and that lives in `self`.
+            // This fails only if the sender is gone, and `self` owns the sender.
             let _ = changes.changed().await;
         }
     }
@@ -261,6 +261,7 @@ impl Timeline {
         if self.state().trouble.get(work) == message.as_ref() {
             return;
         }
+
         match message {
             Some(message) => {
                 tracing::warn!(timeline = %self.id, work, error = message, "will be tried again");

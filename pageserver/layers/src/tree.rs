@@ -1,16 +1,17 @@
-//! How a timeline's layers lie on each other. Pure: manifests store this value, and merges are
+//! How a timeline's layers are stacked. Pure: manifests store this value, and merges are
 //! planned on it.
 //!
 //! ```text
-//!  newer  ┌────────────────────────────────────┐
-//!         ├────────────────────────────────────┤  shared runs: a stretch of history each, over all keys
+//!  newer  ┌────────────────────────────────────┐  shared runs: each is a stretch of history
+//!         ├────────────────────────────────────┤  over all keys
 //!         ├───────────┬──────────┬─────────────┤
-//!         ├───────────┤          ├─────────────┤  cells: a range of places each, with their own stack of runs
-//!  older  └───────────┴──────────┴─────────────┘
+//!         ├───────────┤          ├─────────────┤  partitions: each is a range of keys and LSNs
+//!  older  └───────────┴──────────┴─────────────┘  with its own stack of runs
 //! ```
-//! Of two versions of a key the older one lies further down, or in a cell further left. Cells end
-//! at places, not at keys, since the history of one key can be larger than a merge. A run consists
-//! of *slices* of files, so cells are split and joined without reading a byte.
+//! Of two versions of a key the older one lies further down, or in a partition further left. A
+//! partition ends at a key and LSN, not just at a key, since the history of one key can be larger
+//! than a merge. A run consists of *slices* of files, so partitions are split and joined without
+//! reading a byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -28,7 +29,7 @@ use crate::layer_meta::{LayerMeta, LayerName, Sample};
 pub struct Slice {
     /// The layer.
     pub layer: LayerName,
-    /// The places of the entries that are meant.
+    /// The span of the entries that belong to the slice.
     pub span: Span,
     /// About how many bytes these take.
     pub bytes: u64,
@@ -37,7 +38,7 @@ pub struct Slice {
     pub cutoff: Lsn,
 }
 
-/// Slices in the order of their places, without overlap. Not empty.
+/// Slices sorted by key and LSN, without overlap. Not empty.
 pub type Run = Vec<Slice>;
 
 /// About how many bytes a run has.
@@ -70,8 +71,8 @@ pub struct Tree {
     pub layers: BTreeMap<LayerName, Arc<LayerMeta>>,
     /// Oldest first.
     pub shared: Vec<SharedRun>,
-    /// The runs of each cell, oldest first, by the cell's first place. A cell ends where the next
-    /// begins; the first begins at [`KeyLsn::MIN`].
+    /// The runs of each partition, oldest first, by the key and LSN at which the partition begins.
+    /// A partition ends where the next begins; the first begins at [`KeyLsn::MIN`].
     pub partitions: BTreeMap<KeyLsn, Vec<Run>>,
 }
 
@@ -86,16 +87,12 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// The places of the cell in which `key_lsn` lies.
+    /// The span of the partition that contains `key_lsn`.
     pub fn partition_at(&self, key_lsn: KeyLsn) -> Span {
         let start =
             self.partitions.range(..=key_lsn).next_back().map_or(KeyLsn::MIN, |(start, _)| *start);
-        start
-            ..self
-                .partitions
-                .range((Excluded(key_lsn), Unbounded))
-                .next()
-                .map_or(KeyLsn::END, |(end, _)| *end)
+        let next = self.partitions.range((Excluded(key_lsn), Unbounded)).next();
+        start..next.map_or(KeyLsn::END, |(end, _)| *end)
     }
 
     /// The runs that may have entries in `span`. Older versions of a key come first.
@@ -127,13 +124,13 @@ impl Tree {
         self.layers.values().map(|layer| layer.size).sum()
     }
 
-    /// The most runs that lie on each other anywhere.
+    /// The height of the tallest stack of runs.
     pub fn depth(&self) -> usize {
         self.shared.len() + self.partitions.values().map(Vec::len).max().unwrap_or(0)
     }
 
-    /// Takes in new layers, which come in the order of their places. Returns them as a run that the
-    /// caller puts in its place.
+    /// Registers new layers, which must be sorted by key and LSN. Returns them as a run, which the
+    /// caller inserts into the tree.
     pub fn add(&mut self, layers: impl IntoIterator<Item = Arc<LayerMeta>>) -> Run {
         let slice = |layer: Arc<LayerMeta>| {
             let slice = Slice {
@@ -163,7 +160,7 @@ impl Tree {
         Some(clipped.collect::<Run>()).filter(|run| !run.is_empty())
     }
 
-    /// Gives each cell its part of a run: `add` gets the cell's runs and that part.
+    /// Gives each partition its part of a run: `add` gets the partition's runs and that part.
     pub fn spread(&mut self, run: &Run, mut add: impl FnMut(&mut Vec<Run>, Run)) {
         let (Some(first), Some(last)) = (run.first(), run.last()) else { return };
         let mut key_lsn = first.span.start;
@@ -176,7 +173,7 @@ impl Tree {
         }
     }
 
-    /// Lets a cell begin at `key_lsn`.
+    /// Starts a new partition at `key_lsn`.
     pub fn split(&mut self, key_lsn: KeyLsn) {
         let partition = self.partition_at(key_lsn);
         let runs = self.partitions.remove(&partition.start).unwrap_or_default();
@@ -189,9 +186,9 @@ impl Tree {
         }
     }
 
-    /// Adds the cell that begins at `key_lsn` to the one before it. No key may have versions on
-    /// both sides, unless that one has a single run: an older version could come to lie above a
-    /// newer one.
+    /// Joins the partition that begins at `key_lsn` to the one before it. No key may have versions
+    /// on both sides, unless the earlier partition has a single run. Otherwise an older version
+    /// could end up above a newer one.
     pub fn join(&mut self, key_lsn: KeyLsn) {
         let right = self.partitions.remove(&key_lsn).unwrap_or_default();
         let start = self.partition_at(key_lsn).start;
@@ -214,6 +211,7 @@ impl Tree {
                 && is_in_order
                 && run.iter().all(|slice| has_layer(slice) && is_inside(slice, bounds))
         };
+
         let is_possible = self.layers.values().all(|layer| layer.is_possible())
             && self.partitions.contains_key(&KeyLsn::MIN)
             && self

@@ -13,20 +13,22 @@ use crate::timeline::Timeline;
 use crate::timeline::state::Replaced;
 
 impl Timeline {
-    /// Uploads the oldest run that is only here, and says so in a manifest. Then deletes replaced
-    /// layers.
+    /// Uploads the oldest run that exists only locally, and says so in a manifest. Then deletes
+    /// replaced layers.
     pub(crate) async fn upload_next(&self) -> Result<(), StorageError> {
         let oldest = {
             // Under the lock, so that no merge of waiting runs takes this one meanwhile.
             let files = &self.state().files;
             files.unsent().first().map(|oldest| files.open(&oldest.run, &KeyLsn::ALL))
         };
+
         if let Some(run) = oldest {
             for (layer, _) in run {
                 self.upload(&layer).await?;
             }
             self.change(|state| state.compaction.ask());
         }
+
         self.publish().await?;
         self.delete_replaced().await
     }
@@ -36,6 +38,7 @@ impl Timeline {
         if layer.uploaded.load(Relaxed) {
             return Ok(());
         }
+
         let path = layer.local.path();
         let bytes =
             layer.local.read(0..layer.meta.size).await.map_err(|error| {
@@ -47,6 +50,7 @@ impl Timeline {
                 layer.object
             )));
         }
+
         layer.uploaded.store(true, Relaxed);
         layer.local.hold(None);
         if self.context.bucket.is_local() {
@@ -78,6 +82,7 @@ impl Timeline {
                 .map(|replaced| replaced.layer.object.clone())
                 .collect()
         };
+
         self.context.bucket.delete_all(&objects).await?;
         let is_deleted = |replaced: &mut Replaced| objects.contains(&replaced.layer.object);
         let deleted: Vec<Replaced> =
@@ -90,12 +95,14 @@ impl Timeline {
     /// `named` are the layers of the manifest from which we attach.
     pub(crate) async fn attach(&self, named: &BTreeSet<LayerName>) -> Result<(), StorageError> {
         self.publish().await?;
+
         let mut leftovers =
             self.context.bucket.list(&self.context.layers_prefix(self.id()), usize::MAX).await?;
         leftovers.retain(|key| {
             let name: Option<LayerName> = key.rsplit('/').next().and_then(|name| name.parse().ok());
             name.is_some_and(|name| rules::is_leftover(&name, self.epoch, named))
         });
+
         self.context.bucket.delete_all(&leftovers).await?;
         self.change(|state| state.is_attached = true);
         Ok(())

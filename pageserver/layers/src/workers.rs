@@ -1,16 +1,16 @@
-//! What goes on in the background of a timeline: workers that share nothing but its state.
+//! The background workers of a timeline. They share nothing but its state.
 //!
 //! - *write*: full memory layers to local files (`write`). Needs memory for one piece and the local
 //!   disk, and waits for nothing else, so that it always makes room for ingest (hazard H-D21).
 //! - *upload*: new files to the object store, then the manifest that names them; then layers that
 //!   no manifest names are deleted ([`crate::upload`]).
-//! - *merge*: few large runs out of many small ones, without what nobody can read any more
+//! - *merge*: few large runs out of many small ones, without what no reader can see any more
 //!   ([`crate::compaction`]).
 //! - *merge unsent*: the same for runs that wait for the object store, on the local disk.
 //!
 //! Each repeats its step after an error, waiting longer each time, and says in the timeline's
-//! status what is wrong; a panic is such an error. Dying at any point loses local files and leaves
-//! objects without a manifest, which the next writer that attaches removes.
+//! status what is wrong; a panic is such an error. A crash at any point loses local files and
+//! leaves objects without a manifest, which the next writer that attaches removes.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -83,6 +83,7 @@ impl Timeline {
                 self.clone().attach_in_background(state.files.layers.keys().copied().collect()),
             );
         }
+
         for work in [Work::Write, Work::Upload, Work::Merge, Work::MergeUnsent] {
             workers.spawn(self.clone().work(work));
         }
@@ -105,14 +106,15 @@ impl Timeline {
     }
 
     /// To be called each second or so: writes what has been in memory for long, and wakes up the
-    /// workers when a pause is over or the ancestor has changed.
+    /// workers when a delay has passed or the ancestor has changed.
     pub(crate) fn tick(&self) {
         let config = &self.context.config;
         let may_inherit = self.is_ancestry_check_due();
+
         let state = self.state();
         let is_old =
             state.dirty_since.is_some_and(|since| since.elapsed() >= config.flush_interval);
-        // A branch is only as durable as what it stands on (hazard H-S9).
+        // A branch is only as durable as what it depends on (hazard H-S9).
         let is_pinned = state.pins.highest().is_some_and(|pin| {
             state.lsns.disk_consistent_lsn < pin && pin <= state.lsns.ingest_lsn
         });
@@ -121,6 +123,7 @@ impl Timeline {
             may_inherit || state.compaction.retry_at.is_some_and(|at| at <= Instant::now());
         let must_delete = state.replaced.iter().any(|replaced| replaced.is_unused(config.grace));
         drop(state);
+
         if must_write {
             self.change(State::freeze);
         }
@@ -148,7 +151,7 @@ impl Timeline {
         let mut progress = Progress::default();
         let mut backoff = BACKOFF;
         loop {
-            // Work that has failed is tried again even if somebody else has done it since: only a
+            // Work that has failed is tried again even if another task has done it since: only a
             // success ends its report.
             let is_wanted = |state: &State| {
                 work.is_wanted(state, config) || state.trouble.contains_key(work.name())
@@ -165,6 +168,7 @@ impl Timeline {
             if is_halted {
                 return;
             }
+
             let step = async {
                 match work {
                     Work::Write => self.write_oldest().await,
@@ -178,6 +182,7 @@ impl Timeline {
                 .catch_unwind()
                 .await
                 .unwrap_or_else(|panic| Err(defect(&*panic)));
+
             self.report(work.name(), outcome.as_ref().err());
             match outcome {
                 Ok(()) => backoff.reset(),

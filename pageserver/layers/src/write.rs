@@ -40,7 +40,7 @@ pub struct RunWriter {
     epoch: u32,
     /// Size at which a new file begins.
     file_bytes: u64,
-    /// The places ahead at which a new file begins.
+    /// The upcoming keys and LSNs at which a new file begins.
     borders: VecDeque<KeyLsn>,
     /// Whether its time counts as that of merges.
     is_merge: bool,
@@ -89,6 +89,7 @@ impl RunWriter {
                 self.borders.pop_front();
                 self.end_file()?;
             }
+
             let mut output = match self.output.take() {
                 Some(output) => output,
                 None => Box::new(self.begin_file()?),
@@ -100,6 +101,7 @@ impl RunWriter {
                 self.end_file()?;
             }
         }
+
         match &mut self.output {
             Some(output) => output.file.write_all(&output.encoder.take()),
             None => Ok(()),
@@ -115,6 +117,7 @@ impl RunWriter {
         let Some((last_bytes, meta)) = encoder.finish(name) else { return Ok(()) };
         file.write_all(&last_bytes)?;
         local.hold(Some(file));
+
         self.layers.push(Arc::new(Layer::new(
             self.context.clone(),
             self.timeline,
@@ -134,6 +137,7 @@ impl RunWriter {
     ) -> Result<RunWriter, StorageError> {
         let context = self.context.clone();
         let is_merge = self.is_merge;
+
         let work = move || {
             self.add(&entries)?;
             if are_last {
@@ -144,6 +148,7 @@ impl RunWriter {
         let task = tokio::task::spawn_blocking(move || {
             if is_merge { context.merge_clock.count(work) } else { work() }
         });
+
         let outcome = task.await.map_err(io::Error::other).and_then(|outcome| outcome);
         outcome.map_err(|error| {
             StorageError::Unavailable(format!("cannot write a layer to the local disk: {error}"))
@@ -160,6 +165,7 @@ impl Timeline {
     /// Turns the oldest full memory layer into files.
     pub(crate) async fn write_oldest(&self) -> Result<(), StorageError> {
         let Some(frozen) = self.state().frozen.front().cloned() else { return Ok(()) };
+
         // The cutoff does not reach what is not uploaded.
         let mut chains = ChainShortener::new(self, &EVERYTHING, Some(SHORT_TIMEOUT));
         let mut writer = RunWriter::new(self);
@@ -168,6 +174,7 @@ impl Timeline {
             writer = writer.write(piece, false).await?;
         }
         let layers = writer.write(Vec::new(), true).await?.take_finished();
+
         self.change(|state| {
             if !layers.is_empty() {
                 state.edit_tree(layers, |tree, run| {

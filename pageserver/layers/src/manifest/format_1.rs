@@ -1,5 +1,5 @@
-//! Reads manifests of format 1, each of which says everything. Their runs become the stack of one
-//! cell, which merges then split.
+//! Reads manifests of format 1, each of which describes the whole timeline. Their runs become the
+//! stack of one partition, which merges then split.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::key_lsn::KeyLsn;
 use crate::layer_meta::{LayerMeta, Sample};
 use crate::tree::Tree;
 
-/// Writers of format 1 kept so many manifests of their epoch.
+/// Writers of format 1 kept this many manifests of their epoch.
 pub const KEPT: u64 = 8;
 
 #[derive(Deserialize)]
@@ -39,12 +39,14 @@ struct Run {
 /// What a stored manifest says.
 pub fn decode(bytes: &[u8]) -> serde_json::Result<(Stamp, Content)> {
     let old: Manifest = serde_json::from_slice(bytes)?;
+
     // Of these files only two entries are known, until they are merged for the first time.
     let with_samples = |layer: LayerMeta| {
         let samples =
             [layer.first, layer.last].map(|key_lsn| Sample { key_lsn, until: None }).to_vec();
         Arc::new(LayerMeta { samples, ..layer })
     };
+
     let mut tree = Tree::default();
     let runs = old
         .runs
@@ -53,6 +55,7 @@ pub fn decode(bytes: &[u8]) -> serde_json::Result<(Stamp, Content)> {
         .map(|run| tree.add(run.layers.into_iter().map(with_samples)))
         .collect();
     tree.partitions.insert(KeyLsn::MIN, runs);
+
     let empty = Content::empty(old.origin, old.attributes);
     let head = Head {
         remote_consistent_lsn: old.remote_consistent_lsn,

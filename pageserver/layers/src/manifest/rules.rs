@@ -1,13 +1,13 @@
 //! The rules about order: who writes what first, and what may be deleted when.
 //!
-//! They keep a timeline whole when two pageservers both believe that it is theirs, when a writer
-//! sleeps for long, and when the outcome of a put is unknown. Each rule is a predicate that the
-//! code asks where it acts.
+//! They keep a timeline intact when two pageservers both believe that it is theirs, when a writer
+//! is suspended for a long time, and when the outcome of a put is unknown. Each rule is a predicate
+//! that the code calls where it acts.
 //!
 //! 1. **Attaching** is to write the next manifest with a higher `writer_epoch` ([`can_follow`]).
-//!    Whoever wrote before finds the number of its own next manifest taken: it has been fenced and
+//!    The previous writer finds the number of its own next manifest taken: it has been fenced and
 //!    stops everything. Reads may begin before the attaching put has landed.
-//! 2. A writer has **one put outstanding**, and repeats the same bytes until it knows their fate
+//! 2. A writer has **one put outstanding**, and repeats the same bytes until it knows the outcome
 //!    ([`can_begin_put`]). Each manifest carries a random nonce, so that the writer can tell its
 //!    own from another's (hazard H-D10).
 //! 3. Old manifests are deleted, so a writer that slept may find its next number free. A put
@@ -17,20 +17,20 @@
 //!    ([`can_delete_manifest`]).
 //! 4. **Layers come before the manifest** that names them ([`nameable_runs`]). A layer's name is
 //!    epoch + random number, never used twice. A layer is deleted only after a manifest of ours
-//!    without it is durable ([`can_delete_layer`]): whoever attaches later starts from that
+//!    without it is durable ([`can_delete_layer`]): a writer that attaches later starts from that
 //!    manifest or a newer one, so it never names the layer again.
 //! 5. Layers of an older epoch that the newest manifest does not name are **left over** from a
-//!    crash ([`is_leftover`]). They can go after attaching: the next manifest of their writer will
-//!    be refused.
+//!    crash ([`is_leftover`]). They can be deleted after attaching: the next manifest of their
+//!    writer will be refused.
 //! 6. **A branch is pinned first**: its parent's manifest names (child, LSN) before the child's
 //!    first manifest exists ([`is_pinned`], hazards H-D8, H-S7). A pin without a child is removed
 //!    when it would begin to cost something ([`is_orphan_pin`]).
-//! 7. **A timeline is deleted** by a last manifest that says so; only then do its layers go
+//! 7. **A timeline is deleted** by a last manifest that says so; only then are its layers deleted
 //!    ([`can_delete_all_layers`]), and then the pin in its parent. The first manifest and the last
 //!    stay, and fence other writers.
 //! 8. The writer before us may have been faster with **one more manifest**, or an attempt of this
 //!    process to attach may land late ([`is_overtaken`]). That manifest counts, because WAL may
-//!    have been dropped on its word, and nobody else has taken the timeline over.
+//!    have been dropped in reliance on it, and no other pageserver has taken the timeline over.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ use super::{Content, Stamp};
 use crate::layer_meta::LayerName;
 
 /// Rule 1: whether `next` may be put after `newest`. Only the writer of `newest` continues its
-/// epoch; everybody else begins a higher one.
+/// epoch; any other writer begins a higher one.
 pub const fn can_follow(newest: &Stamp, next: &Stamp, is_newest_ours: bool) -> bool {
     let continues_epoch =
         next.writer_epoch == newest.writer_epoch && next.attached_at == newest.attached_at;
@@ -90,8 +90,8 @@ pub fn is_pinned(parent: &Content, child: TimelineId, lsn: Lsn) -> bool {
     parent.pins.get(&child) == Some(&lsn)
 }
 
-/// Rule 6: whether a pin holds nothing, given the newest manifest of its child. That there is none
-/// proves nothing: it may land later.
+/// Rule 6: whether a pin holds nothing, given the newest manifest of its child. A missing manifest
+/// proves nothing, because it may land later.
 pub fn is_orphan_pin(child: Option<&Content>) -> bool {
     child.is_some_and(|child| child.head.deleted)
 }
@@ -126,7 +126,9 @@ mod tests {
     #[test]
     fn only_the_writer_of_an_epoch_continues_it() {
         let newest = Stamp::first(1).next(2);
-        let (next, attaching) = (newest.next(3), newest.attaching(3));
+        let next = newest.next(3);
+        let attaching = newest.attaching(3);
+
         assert!(can_follow(&newest, &next, true));
         assert!(can_follow(&newest, &attaching, false));
         assert!(!can_follow(&newest, &next, false), "another writer has to attach");

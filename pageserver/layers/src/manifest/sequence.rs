@@ -1,10 +1,11 @@
 //! The sequence of a timeline's manifests in the object store: reads its end and adds to it, by the
 //! rules in `rules`.
 //!
-//! Dying before a put: the old manifest holds, and layers that only the new one names are left
-//! over; the next writer to attach removes them. Dying after it: the new one holds. A caller that
-//! goes away in the middle, or an unknown outcome: the manifest stays unresolved, and whoever comes
-//! next repeats that very put before anything else.
+//! After a crash before a put, the old manifest stays authoritative. Layers that only the new one
+//! names are left over, and the next writer to attach removes them. After a crash that follows the
+//! put, the new manifest is authoritative. If the caller is cancelled midway or the outcome is
+//! unknown, the manifest stays unresolved, and the next caller repeats that same put before
+//! anything else.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ const REQUESTS_AT_ONCE: usize = 32;
 /// The end of one timeline's sequence, and the manifest that is to follow it.
 pub struct ManifestSequence {
     bucket: Arc<dyn Bucket>,
-    /// Where the timeline's objects lie, with a slash at the end.
+    /// The prefix of the timeline's objects, with a slash at the end.
     prefix: String,
     /// The newest manifest that is known to be durable.
     newest: Manifest,
@@ -44,7 +45,7 @@ pub enum Outcome {
 }
 
 impl ManifestSequence {
-    /// Puts the first manifest of a new timeline; `None` if somebody else has done so.
+    /// Puts the first manifest of a new timeline; `None` if another writer has done so.
     pub async fn begin(
         bucket: Arc<dyn Bucket>,
         prefix: String,
@@ -62,7 +63,7 @@ impl ManifestSequence {
         }))
     }
 
-    /// Goes on after `newest`. `is_ours` says that this process has put it and left nothing
+    /// Continues after `newest`. `is_ours` says that this process has put it and left nothing
     /// unfinished; otherwise the next manifest attaches.
     pub const fn resume(
         bucket: Arc<dyn Bucket>,
@@ -109,6 +110,7 @@ impl ManifestSequence {
         if self.is_ours && self.newest.content == content {
             return Ok(false);
         }
+
         let nonce = rand::random();
         let newest = self.newest.stamp;
         let next = if self.is_ours { newest.next(nonce) } else { newest.attaching(nonce) };
@@ -118,6 +120,7 @@ impl ManifestSequence {
                 next.sequence
             )));
         }
+
         self.unresolved = Some(encode(Some(&self.newest), next, content)?);
         Ok(true)
     }
@@ -130,25 +133,27 @@ impl ManifestSequence {
     /// Puts the prepared manifest. After an error its outcome is unknown, and the next call repeats
     /// the same put.
     pub async fn put(&mut self) -> Result<Outcome, StorageError> {
-        // It stays in its place while we wait: the caller may go away.
+        // Cloned and not taken, because the caller may be cancelled while we wait.
         let Some((next, body)) = self.unresolved.clone() else { return Ok(Outcome::Durable) };
         let number = next.stamp.sequence;
         let key = key(&self.prefix, number);
         let is_created = bucket::put_once(&*self.bucket, &key, body).await?;
-        // Rule 3: another writer may have gone on and deleted this number since we looked.
+
+        // Rule 3: another writer may have continued and deleted this number since we last read.
         if !is_created
             || newest_key(&*self.bucket, &self.prefix).await?.is_some_and(|newest| newest < key)
         {
             return Ok(Outcome::Refused { number });
         }
+
         self.newest = next;
         self.is_ours = true;
         self.unresolved = None;
         Ok(Outcome::Durable)
     }
 
-    /// Deletes the manifests that the newest has made obsolete. If that fails, some kilobytes stay
-    /// that nobody reads.
+    /// Deletes the manifests that the newest has made obsolete. A failure only leaves a few unused
+    /// kilobytes behind.
     pub async fn delete_obsolete(&self) {
         let keys: Vec<String> =
             self.newest.obsolete().iter().map(|number| key(&self.prefix, *number)).collect();
@@ -170,7 +175,8 @@ pub async fn read_newest(
             Err(damage @ StorageError::Corrupt(_)) => damage,
             outcome => return outcome.map(Some),
         };
-        // Nothing is wrong if its writer has gone on and deleted old manifests since the listing.
+
+        // Nothing is wrong if its writer has continued and deleted old manifests since the listing.
         newest = newest_key(bucket, prefix).await?;
         if newest == Some(key) {
             return Err(damage);
@@ -192,6 +198,7 @@ async fn read_chain(
     let damaged = |key: &str, damage: String| StorageError::Corrupt(format!("{key}: {damage}"));
     let last = bucket.get(last_key).await?;
     let numbers = Manifest::builds_on(&last).map_err(|damage| damaged(last_key, damage))?;
+
     let read = |number| async move {
         let key = key(prefix, number);
         (bucket.get(&key).await, key)
@@ -202,6 +209,7 @@ async fn read_chain(
         before = Some(Manifest::decode(before, &bytes?).map_err(|damage| damaged(&key, damage))?);
     }
     let manifest = Manifest::decode(before, &last).map_err(|damage| damaged(last_key, damage))?;
+
     if key(prefix, manifest.stamp.sequence) != last_key {
         return Err(damaged(
             last_key,

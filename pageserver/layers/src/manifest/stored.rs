@@ -96,7 +96,7 @@ struct Chain {
     room: usize,
     /// The manifests that the snapshot has made obsolete.
     obsolete: Vec<u64>,
-    /// Those that the next one will.
+    /// The manifests that the next snapshot will make obsolete.
     deletable: Vec<u64>,
 }
 
@@ -120,10 +120,10 @@ impl Manifest {
             stamp,
             snapshot: base.map_or(stamp.sequence, |base| base.chain.snapshot),
             previous: base.and_then(|base| base.chain.checksum),
-            obsolete: before
-                .filter(|_| base.is_none())
-                .map(|before| before.deletable(&stamp))
-                .unwrap_or_default(),
+            obsolete: match before {
+                Some(before) if base.is_none() => before.deletable(&stamp),
+                _ => Vec::new(),
+            },
             head: content.head,
             changes: changes(base.map_or(&blank(content.head), |base| &base.content), &content),
         };
@@ -151,15 +151,18 @@ impl Manifest {
             let deletable = kept.filter(|number| *number > stamp.attached_at).collect();
             return Ok(Manifest { stamp, content, chain: Chain { deletable, ..Chain::default() } });
         };
+
         if edit.previous != before.as_ref().and_then(|before| before.chain.checksum) {
             return Err("it does not follow the manifest before it".into());
         }
+
         let chain = chain(before.as_ref(), &edit, checksum, bytes.len());
         let mut content = before.map_or_else(
             || blank(edit.head),
             |before| Content { head: edit.head, ..before.content },
         );
         edit.changes.into_iter().for_each(|change| apply(&mut content, change));
+
         Ok(Manifest { stamp: edit.stamp, content, chain })
     }
 
@@ -180,7 +183,7 @@ impl Manifest {
     }
 }
 
-/// What a snapshot is an edit of.
+/// The empty content to which a snapshot's changes apply.
 fn blank(head: Head) -> Content {
     Content { head, ..Content::empty(head.origin, serde_json::Value::Null) }
 }
@@ -209,23 +212,25 @@ fn read_edit(bytes: &[u8]) -> Result<Option<(Edit, u32)>, String> {
             ));
         }
     }
+
     let Envelope { checksum, edit, .. } = serde_json::from_slice(bytes).map_err(text)?;
     if crc32c::crc32c(edit.get().as_bytes()) != checksum {
         return Err("it does not match its checksum".into());
     }
+
     Ok(Some((serde_json::from_str(edit.get()).map_err(text)?, checksum)))
 }
 
 fn changes(old: &Content, new: &Content) -> Vec<Change> {
     let mut changes = Vec::new();
-    changes.extend(
-        (old.attributes != new.attributes).then(|| Change::Attributes(new.attributes.clone())),
-    );
+    if old.attributes != new.attributes {
+        changes.push(Change::Attributes(new.attributes.clone()));
+    }
     changes.extend(differences(&old.pins, &new.pins, Change::Pin));
     changes.extend(differences(&old.tree.layers, &new.tree.layers, Change::Layer));
-    changes.extend(
-        (old.tree.shared != new.tree.shared).then(|| Change::Shared(new.tree.shared.clone())),
-    );
+    if old.tree.shared != new.tree.shared {
+        changes.push(Change::Shared(new.tree.shared.clone()));
+    }
     changes.extend(differences(&old.tree.partitions, &new.tree.partitions, Change::Partition));
     changes
 }
@@ -239,6 +244,7 @@ fn differences<K: Copy + Ord, V: Clone + Eq>(
     if std::ptr::eq(old, new) {
         return changes;
     }
+
     let mut old = old.iter().peekable();
     for (key, value) in new {
         while let Some((removed, _)) = old.next_if(|(old_key, _)| *old_key < key) {
@@ -262,6 +268,7 @@ fn apply(content: &mut Content, change: Change) {
             None => map.remove(&key),
         };
     }
+
     match change {
         Change::Attributes(attributes) => content.attributes = attributes,
         Change::Pin(child, lsn) => set(Arc::make_mut(&mut content.pins), child, lsn),

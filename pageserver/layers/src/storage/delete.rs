@@ -1,8 +1,8 @@
-//! Deletes timelines, and forgets what was promised to branches that are gone.
+//! Deletes timelines, and removes the pins of branches that are gone.
 //!
-//! Order: a last manifest says "deleted"; the layers go; the ancestor's pin goes (rule 7 of
-//! `manifest::rules`). Dying in between leaves a timeline that does not open any more, and
-//! repeating the call does what is left.
+//! The order: a last manifest says "deleted", then the layers are deleted, then the ancestor's pin
+//! is removed (rule 7 of `manifest::rules`). A crash in between leaves a timeline that cannot be
+//! opened any more, and repeating the call finishes the deletion.
 
 use std::io;
 use std::sync::Arc;
@@ -26,8 +26,10 @@ impl Storage {
                 "another pageserver works with timeline {id}"
             )));
         }
+
         let layers = self.context.bucket.list(&self.context.layers_prefix(id), usize::MAX).await?;
         self.context.bucket.delete_all(&layers).await?;
+
         let base = if let Origin::Branch { ancestor, .. } = last.head.base {
             Some(ancestor)
         } else {
@@ -37,7 +39,7 @@ impl Storage {
             match self.open_timeline(ancestor).await {
                 Ok(ancestor) => {
                     // The furthest first: once the nearest has lost its pin it may be deleted, and
-                    // the way to the others with it.
+                    // the others could then no longer be found.
                     for holder in ancestor.lineage().into_iter().rev() {
                         holder.unpin(id).await?;
                     }
@@ -47,6 +49,7 @@ impl Storage {
                 Err(error) => return Err(error),
             }
         }
+
         self.slots().remove(&id);
         match tokio::fs::remove_dir_all(self.context.dir(id)).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -62,7 +65,7 @@ impl Storage {
         Ok(self.newest_manifest(id).await?.is_some_and(|newest| newest.content.head.deleted))
     }
 
-    /// Sees to it that the newest manifest says "deleted", and returns what it says.
+    /// Ensures that the newest manifest says "deleted", and returns what it says.
     async fn write_last_manifest(&self, id: TimelineId) -> Result<Content, StorageError> {
         match self.open_timeline(id).await {
             Ok(timeline) => {
@@ -71,12 +74,13 @@ impl Storage {
                         break;
                     }
                 }
+
                 timeline.close_for_deletion()?;
                 timeline.stop().await;
                 timeline.publish().await?;
                 Ok(timeline.manifests.lock().await.content().clone())
             }
-            // An earlier attempt got so far, or the object store has lost its ancestor.
+            // An earlier attempt got this far, or the object store has lost its ancestor.
             Err(StorageError::NotFound(_)) => {
                 if let Some(halted) = self.open_one(id) {
                     halted.publish().await?;
@@ -100,6 +104,7 @@ impl Storage {
                 "timeline {id} has branches, for example {child}: delete them first"
             )));
         }
+
         let last = Content::deleted(newest.content.head);
         let mut manifests = ManifestSequence::resume(
             self.context.bucket.clone(),
@@ -127,17 +132,19 @@ impl Storage {
         if self.sleepers().contains_key(&child) {
             return Ok(false);
         }
+
         let mut newest = match self.newest_manifest(child).await {
             Err(StorageError::Corrupt(_)) => return Ok(false),
             newest => newest?.map(|newest| newest.content),
         };
-        // Whoever makes a timeline holds its slot.
+
+        // A task that is creating a timeline holds its slot.
         let is_being_made = self
             .slots()
             .get(&child)
             .is_some_and(|slot| slot.initialized() || Arc::strong_count(slot) > 1);
         if newest.is_none() && !is_being_made {
-            // Its first manifest may still be on the way, so we take that number.
+            // Its first manifest may still be in flight, so we take that number.
             let head = Content::empty(
                 Origin::Branch { ancestor: timeline.id(), lsn },
                 serde_json::Value::Null,
@@ -151,6 +158,7 @@ impl Storage {
             .await?;
             newest = taken.map(|manifests| manifests.content().clone());
         }
+
         let is_orphan = rules::is_orphan_pin(newest.as_ref());
         if is_orphan {
             timeline.unpin(child).await?;

@@ -20,8 +20,8 @@ use crate::manifest::sequence::ManifestSequence;
 use crate::timeline::Timeline;
 use crate::timeline::state::State;
 
-/// The timeline as its newest manifest describes it. Local files that this does not name are
-/// removed: their WAL comes again (hazard H-D22).
+/// The timeline as its newest manifest describes it. Local files that the manifest does not name
+/// are removed, and their WAL is ingested again (hazard H-D22).
 pub async fn restore(
     context: &Arc<Context>,
     id: TimelineId,
@@ -30,12 +30,14 @@ pub async fn restore(
 ) -> Result<Arc<Timeline>, StorageError> {
     let content = manifests.content();
     let copies = find_copies(context, id, content).await?;
+
     let layer = |meta: &Arc<LayerMeta>| {
         let is_copied = copies.contains(&meta.name.to_string());
         let local = LocalFile::new(context.layer_path(id, meta.name), is_copied);
         local.keep.store(true, Relaxed);
         Arc::new(Layer::new(context.clone(), id, meta.clone(), local, true))
     };
+
     let files = Files::new(content.tree.clone(), content.tree.layers.values().map(layer));
     let state = State::restored(content, files, ancestor, manifests.is_settled());
     Ok(Arc::new(Timeline::new(context.clone(), id, manifests, state)))
@@ -49,11 +51,12 @@ async fn find_copies(
     content: &Content,
 ) -> Result<BTreeSet<String>, StorageError> {
     let mut sizes = BTreeMap::new();
-    // Beside a local object store copies would gain nothing.
+    // If the object store is local, copies would gain nothing.
     if !context.bucket.is_local() {
         sizes
             .extend(content.tree.layers.values().map(|layer| (layer.name.to_string(), layer.size)));
     }
+
     let dir = context.dir(id);
     let path = dir.clone();
     let swept = tokio::task::spawn_blocking(move || sweep(&path, &sizes))
@@ -70,6 +73,7 @@ fn sweep(dir: &Path, sizes: &BTreeMap<String, u64>) -> io::Result<BTreeSet<Strin
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
         entries => entries?,
     };
+
     let mut copies = BTreeSet::new();
     for entry in entries {
         let entry = entry?;

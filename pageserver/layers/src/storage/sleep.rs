@@ -1,9 +1,9 @@
-//! Closes timelines that have nothing to do. Of a sleeping one 32 bytes are left in memory, and
-//! nothing runs.
+//! Closes timelines that have nothing to do. A sleeping timeline takes 32 bytes of memory and has
+//! no tasks.
 //!
-//! Nothing is written for it, so a crash changes nothing. If its newest manifest is still ours when
-//! it is opened again, its epoch goes on: attaching each time would leave two manifests for ever
-//! (hazard H-S19).
+//! Falling asleep writes nothing, so a crash changes nothing. If a timeline's newest manifest is
+//! still ours when it is opened again, its epoch continues: attaching each time would leave two
+//! manifests for ever (hazard H-S19).
 
 use types::TimelineId;
 
@@ -13,13 +13,14 @@ use crate::manifest::Stamp;
 use crate::timeline::Timeline;
 
 impl Storage {
-    /// Closes a timeline, unless it has work left or an open timeline stands on it. Returns whether
-    /// it is closed now. Whoever still has it gets [`StorageError::Unavailable`], and opens it
-    /// again.
+    /// Closes a timeline, unless it has work left or an open timeline depends on it. Returns
+    /// whether it is closed now. Callers that still hold it get [`StorageError::Unavailable`] and
+    /// must open it again.
     pub async fn sleep(&self, id: TimelineId) -> bool {
         let timeline = {
-            let Ok(_nobody_opens) = self.opening.try_write() else { return false };
+            let Ok(_exclusive) = self.opening.try_write() else { return false };
             let Some(timeline) = self.open_one(id) else { return true };
+
             let needs_it = |other: &Timeline| {
                 let state = other.state();
                 state
@@ -33,13 +34,15 @@ impl Storage {
             if has_open_branches || !timeline.is_idle() {
                 return false;
             }
+
             let Some(stamp) = timeline.halt_if_idle() else { return false };
             self.sleepers().insert(id, stamp);
             self.slots().remove(&id);
             timeline
         };
+
         timeline.stop().await;
-        // Nobody would count its local copies against their limit.
+        // The local copies of a closed timeline would not be counted against the disk limit.
         timeline.files().layers.values().for_each(|layer| layer.local.remove());
         true
     }
@@ -68,17 +71,18 @@ impl Storage {
 }
 
 impl Timeline {
-    /// Halts the timeline if its newest manifest says all about it, and returns that manifest's
-    /// stamp.
+    /// Halts the timeline if its newest manifest describes its whole state, and returns that
+    /// manifest's stamp.
     fn halt_if_idle(&self) -> Option<Stamp> {
         let manifests =
             self.manifests.try_lock().ok().filter(|manifests| manifests.is_settled())?;
         self.change(|state| {
             if state.content(self.origin()) != *manifests.content() {
-                // Somebody has given up publishing a change. Each step of compaction does that
-                // first.
+                // A caller stopped before its change was published. Wake compaction, each step of
+                // which publishes first.
                 state.compaction.ask();
             }
+
             state.is_idle().then(|| {
                 state.halted = Some(StorageError::Unavailable(format!(
                     "timeline {} was idle and has been closed",

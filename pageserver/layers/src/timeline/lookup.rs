@@ -1,8 +1,8 @@
-//! Looks for versions where a timeline has them: in memory, then in files from the newest run to
+//! Searches a timeline for versions: in memory, then in files from the newest run to
 //! the oldest, then in the ancestor as of the branch point.
 //!
 //! Whether a position is still kept is checked under the lock under which the files are taken.
-//! Those files stay for as long as the read needs them, wherever the cutoff goes meanwhile.
+//! Those files stay for as long as the read needs them, even if the cutoff advances meanwhile.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -23,16 +23,16 @@ use crate::{StorageError, Version};
 /// restart.
 const ANCESTOR_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Who looks.
+/// On whose behalf a search runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Looker {
-    /// A reader, who is refused where history has been given up.
+    /// A reader, which is refused at LSNs that are no longer retained.
     Reader,
     /// The timeline's own background work, which knows what has been dropped so far.
     Owner,
 }
 
-/// Where a search goes on, and as of which LSN.
+/// Where a search continues, and as of which LSN.
 type Below = Option<(Arc<Timeline>, Lsn)>;
 
 impl Timeline {
@@ -88,6 +88,7 @@ impl Timeline {
                 .for_each(|search| self.search_memory(&state, search, at));
             (state.files.clone(), below(&state, at))
         };
+
         let unfinished = searches.iter_mut().filter(|search| search.goes_on(at));
         let reads: FuturesUnordered<_> =
             unfinished.map(|search| files.search(search, at)).collect();
@@ -99,9 +100,10 @@ impl Timeline {
         if state.distrusted_until > search.floor
             && self.context.materialize.is_distrusted(&search.key)
         {
-            // It also keeps out the versions of ancestors, which are older still.
+            // This also keeps out the versions of ancestors, which are older still.
             search.floor = state.distrusted_until;
         }
+
         for layer in state.memory_layers() {
             if !search.is_done() {
                 layer.search(search, at);
@@ -125,6 +127,7 @@ impl Timeline {
         };
         let mut scan =
             Scan { span: start..KeyLsn::new(&to, Lsn::INVALID), limit, found: Vec::new() };
+
         let mut below = self.scan_here(&mut scan, from, to, at).await?;
         while let Some((ancestor, at)) = below {
             ancestor.wait_for_lsn(at).await?;
@@ -148,12 +151,13 @@ impl Timeline {
                 .for_each(|layer| scan.add(layer.scan(from, to, at).take(scan.limit)));
             (state.files.clone(), below(&state, at))
         };
+
         files.scan(scan, at).await?;
         Ok(below)
     }
 
     /// After a restart an ancestor may have to read WAL again before it knows everything that its
-    /// branches stand on.
+    /// branches depend on.
     async fn wait_for_lsn(&self, lsn: Lsn) -> Result<(), StorageError> {
         let reached = self.wait_for(self.arrivals.subscribe(), |state| match &state.halted {
             Some(error) => Some(Err(error.clone())),

@@ -22,12 +22,14 @@ impl Timeline {
                 }
                 state.content(self.origin)
             };
+
             if !manifests.prepare(content)? {
                 return Ok(());
             }
             if let Some(nonce) = manifests.attaching_nonce() {
                 self.context.note_attempt(nonce);
             }
+
             match manifests.put().await? {
                 Outcome::Durable => {
                     let durable = manifests.content().head.remote_consistent_lsn;
@@ -58,8 +60,8 @@ impl Timeline {
     /// its highest pin. It must have ingested up to there. Durable when this returns; repeat it
     /// after an error.
     ///
-    /// All that branches stand on is uploaded first, since no WAL is read for a hidden timeline
-    /// after a crash (hazard H-S8).
+    /// Everything that branches depend on is uploaded first, since no WAL is read for a hidden
+    /// timeline after a crash (hazard H-S8).
     pub async fn hide(&self) -> Result<(), StorageError> {
         self.flush().await?;
         self.change(|state| {
@@ -82,6 +84,7 @@ impl Timeline {
     pub(crate) async fn pin(&self, child: TimelineId, lsn: Lsn) -> Result<(), StorageError> {
         self.change(|state| state.check_readable(lsn).map(|()| state.pins.insert(child, lsn)))?;
         self.publish().await?;
+
         if !rules::is_pinned(self.manifests.lock().await.content(), child, lsn) {
             return Err(StorageError::Conflict(format!(
                 "timeline {child} is being deleted: use a new id"
@@ -90,8 +93,7 @@ impl Timeline {
         Ok(())
     }
 
-    /// Takes back what was promised to a branch that is gone, and lets merges free what only that
-    /// one saw.
+    /// Removes the pin of a branch that is gone, and lets merges free what only that branch saw.
     pub(crate) async fn unpin(&self, child: TimelineId) -> Result<(), StorageError> {
         self.change(|state| {
             if state.pins.remove(child).is_some_and(|lsn| lsn < state.gc_cutoff || state.hidden) {

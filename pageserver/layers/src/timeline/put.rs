@@ -18,10 +18,10 @@ use crate::manifest::Origin;
 /// Full layers that wait to be written. With the one that fills, a timeline holds at most three
 /// times its share of memory.
 const FROZEN_MAX: usize = 2;
-/// What is put ahead fills layers of a fraction of the usual size: a change larger than memory
-/// shall leave most of it to others.
+/// Versions that are put ahead fill layers of a fraction of the usual size, so that a change larger
+/// than memory leaves most of the memory to other timelines.
 const AHEAD_FRACTION: usize = 4;
-/// How often a `put` that waits for room on the local disk looks again.
+/// How often a `put` that waits for room on the local disk checks again.
 const DISK_DELAY: Duration = Duration::from_millis(100);
 
 impl Timeline {
@@ -38,9 +38,9 @@ impl Timeline {
         self.put_when_there_is_room(Some(end), end, &batch).await
     }
 
-    /// Adds a part of the versions at `lsn`, which is after `ingest_lsn`. Nobody sees them before a
-    /// [`Timeline::put`] has reached `lsn`, so one change can be larger than memory. Dying in
-    /// between leaves versions that nobody sees, and that come again with the same values.
+    /// Adds a part of the versions at `lsn`, which is after `ingest_lsn`. They stay invisible until
+    /// a [`Timeline::put`] has reached `lsn`, so one change can be larger than memory. A crash in
+    /// between leaves invisible versions, which are put again later with the same values.
     pub async fn put_ahead(
         &self,
         lsn: Lsn,
@@ -60,13 +60,15 @@ impl Timeline {
             self.state().check_running()?;
             tokio::time::sleep(DISK_DELAY).await;
         }
+
         let now = self.context.merge_clock.nanos();
         let merges_busy =
             Duration::from_nanos(now.saturating_sub(self.merge_nanos.swap(now, Relaxed)));
-        let pause = backpressure::pause(self.depth_to_merge(), merges_busy);
-        if !pause.is_zero() {
-            tokio::time::sleep(pause).await;
+        let delay = backpressure::pause(self.depth_to_merge(), merges_busy);
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
+
         loop {
             if let Some(outcome) = self.try_put(end, last, batch) {
                 return outcome;
@@ -84,7 +86,7 @@ impl Timeline {
             && !self.files().unsent().is_empty()
     }
 
-    /// The uploaded layers that a read may meet; zero if merges can do nothing about it.
+    /// How many uploaded layers a read may have to search; zero if merges cannot reduce that.
     fn depth_to_merge(&self) -> usize {
         let state = self.state();
         if state.compaction.is_wanted() {
@@ -94,8 +96,8 @@ impl Timeline {
         }
     }
 
-    /// See [`crate::TimelineStats::slowed`]. The first step of slowing down belongs to ordinary
-    /// work.
+    /// See [`crate::TimelineStats::slowed`]. The first step of backpressure is normal, and is not
+    /// reported.
     pub(super) fn why_slowed(&self) -> Option<String> {
         if self.is_disk_full() {
             return Some(format!(
@@ -118,6 +120,7 @@ impl Timeline {
     ) -> Option<Result<(), StorageError>> {
         let layer_bytes = self.context.layer_bytes.load(Relaxed);
         let layer_bytes = if end.is_none() { layer_bytes / AHEAD_FRACTION } else { layer_bytes };
+
         let mut state = self.state_mut();
         if let Some(error) = &state.halted {
             return Some(Err(error.clone()));
@@ -128,6 +131,7 @@ impl Timeline {
                 self.id
             ))));
         }
+
         let ingest_lsn = state.lsns.ingest_lsn;
         let end = end.unwrap_or(ingest_lsn);
         let is_import = self.origin == Origin::Root { lsn: ingest_lsn };
@@ -142,6 +146,7 @@ impl Timeline {
             );
             return Some(Err(StorageError::Invalid(message)));
         }
+
         let is_full = state.open.bytes() >= layer_bytes;
         if is_full {
             if state.frozen.len() >= FROZEN_MAX {
@@ -149,12 +154,14 @@ impl Timeline {
             }
             state.freeze();
         }
+
         let outcome = insert(&mut state, batch, is_import);
         if outcome.is_ok() && (end > ingest_lsn || !batch.is_empty()) {
             state.lsns.ingest_lsn = end;
             state.dirty_since.get_or_insert_with(Instant::now);
         }
         drop(state);
+
         self.arrivals.send_replace(());
         // Also after a refused batch: the layer that was full waits to be written.
         if is_full {
@@ -164,8 +171,8 @@ impl Timeline {
     }
 
     /// Writes everything that was put before this call to the object store. When it returns,
-    /// `remote_consistent_lsn` is at least what `ingest_lsn` was. While the object store is away it
-    /// waits.
+    /// `remote_consistent_lsn` is at least what `ingest_lsn` was. While the object store is
+    /// unreachable, this call waits.
     pub async fn flush(&self) -> Result<(), StorageError> {
         // Several puts may end at one LSN, so the LSN alone does not say that all of them are
         // stored: their layers must be, too.
@@ -173,6 +180,7 @@ impl Timeline {
             state.freeze();
             (state.lsns.ingest_lsn, state.frozen.back().cloned())
         });
+
         self.wait(|state| {
             if let Some(error) = &state.halted {
                 return Some(Err(error.clone()));
@@ -185,6 +193,7 @@ impl Timeline {
                 .then_some(Ok(()))
         })
         .await?;
+
         // If the LSN had not moved, the uploaded layers may not be in a manifest yet.
         self.publish().await
     }

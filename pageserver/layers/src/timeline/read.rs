@@ -12,12 +12,12 @@ use crate::retention::EVERYTHING;
 use crate::search::Search;
 use crate::{StorageError, Version};
 
-/// A read that finds so many times `deltas_max` deltas in a row leaves a whole value behind.
+/// A read that finds more than this many times `deltas_max` deltas in a row stores a whole value.
 const CHAIN_MAX: usize = 4;
 
 impl Timeline {
     /// For each `(key, floor)` its versions with `floor < lsn <= at`, oldest first, beginning with
-    /// the newest whole one if there is one. Looks through ancestors. `at` must not be above
+    /// the newest whole one if there is one. Searches ancestors too. `at` must not be above
     /// `ingest_lsn`.
     pub async fn versions(
         &self,
@@ -27,8 +27,8 @@ impl Timeline {
         self.read(at, || self.try_versions(keys, at)).await
     }
 
-    /// Repeats a read that may have failed because it went on to an ancestor which was left
-    /// meanwhile.
+    /// Runs a read, and repeats it if it may have failed because it continued in an ancestor that
+    /// the timeline left meanwhile.
     async fn read<T, F: Future<Output = Result<T, StorageError>>>(
         &self,
         at: Lsn,
@@ -53,6 +53,7 @@ impl Timeline {
             keys.iter().map(|(key, floor)| Search::new(*key, *floor)).collect();
         self.search(&mut searches, at, Looker::Reader).await?;
         let found: Vec<Vec<Version>> = searches.into_iter().map(Search::into_versions).collect();
+
         for ((key, _), versions) in keys.iter().zip(&found) {
             if let Some(last) = versions.last()
                 && versions.len() > CHAIN_MAX * self.context.config.deltas_max
@@ -64,11 +65,12 @@ impl Timeline {
     }
 
     /// Makes a version whole that is still in the open layer, so that the next reader of a hot page
-    /// does not go through all that this one did.
+    /// does not have to apply all those deltas again.
     async fn make_whole_in_memory(&self, key: Key, lsn: Lsn) {
         if !self.state().open.contains(key, lsn) {
             return;
         }
+
         let mut whole_values = WholeValues::new(self, &EVERYTHING, Some(SHORT_TIMEOUT));
         match whole_values.build(&key, lsn, &[]).await {
             Ok(None) => {}
@@ -107,12 +109,13 @@ impl Timeline {
             let wanted = limit - found.len();
             let step = self.newest_whole(from, to, at, wanted).await?;
             let last = step.last().filter(|_| step.len() == wanted).map(|(key, _)| *key);
+
             for (key, version) in step {
                 if !self.context.materialize.is_distrusted(&key) {
                     found.push((key, version));
                     continue;
                 }
-                // Only a search knows from where on each timeline trusts it.
+                // Only a search knows from which LSN on each timeline trusts this key.
                 let oldest = self
                     .try_versions(&[(key, Lsn::INVALID)], at)
                     .await?
@@ -123,6 +126,7 @@ impl Timeline {
                     oldest.filter(|version| version.value.is_whole()).map(|whole| (key, whole)),
                 );
             }
+
             let Some(last) = last else { break };
             from = Bound::Excluded(last);
         }

@@ -1,4 +1,4 @@
-//! What a timeline's bytes are kept for: finds out for some of them who can still see them.
+//! Estimates what a timeline's bytes are kept for, by checking who can still see a sample of them.
 
 use futures::{StreamExt, TryStreamExt, stream};
 use types::Lsn;
@@ -9,10 +9,10 @@ use crate::key_lsn::KeyLsn;
 use crate::retention::Retention;
 use crate::{Meaning, StorageError};
 
-/// Entries that are looked at, at equal distances: each share is right to some percent of the
-/// whole.
+/// Entries that are probed, at equal distances. Each share is then accurate to a few percent of the
+/// total.
 const PROBES: u64 = 256;
-/// Entries that are looked at at the same time.
+/// Entries that are probed at the same time.
 const PROBES_AT_ONCE: usize = 16;
 
 /// Bytes of a timeline's layers, without its ancestors'. The first number is exact; the others are
@@ -27,7 +27,7 @@ pub struct Space {
     pub history_bytes: u64,
     /// What else its branches see.
     pub branch_bytes: u64,
-    /// What nobody can see. Merges free it once there is enough of it in one place.
+    /// What no reader can see. Merges free it once there is enough of it in one place.
     pub reclaimable_bytes: u64,
 }
 
@@ -40,22 +40,25 @@ enum Use {
 }
 
 impl Timeline {
-    /// What its layers hold. Reads some hundred entries, however large it is.
+    /// What its layers hold. Reads a few hundred entries, however large the timeline is.
     pub async fn space(&self) -> Result<Space, StorageError> {
         let tree = self.files().tree.clone();
         let retention = self.state().retention();
         let stored_bytes = tree.bytes();
         let named_bytes: u64 = tree.slices().map(|slice| slice.bytes).sum();
+
         let mut probes = Vec::new();
         let mut sum = 0;
         for (sample, bytes) in tree.slices().flat_map(|slice| tree.samples(slice)) {
             sum += bytes;
             probes.resize((sum * PROBES).div_ceil(named_bytes.max(1)) as usize, sample.key_lsn);
         }
+
         let uses = stream::iter(probes)
             .map(|key_lsn| self.use_of(key_lsn, &retention))
             .buffer_unordered(PROBES_AT_ONCE);
         let uses: Vec<Use> = uses.try_collect().await?;
+
         let share = |wanted: Use| {
             named_bytes * uses.iter().filter(|found| **found == wanted).count() as u64
                 / uses.len().max(1) as u64
@@ -92,6 +95,7 @@ impl Timeline {
         let floor =
             WholeValues::new(self, retention, None).floor(&key, at).await?.unwrap_or(Lsn::INVALID);
         let versions = self.search_one(key, floor, at).await?;
+
         let found = versions.iter().find(|version| version.lsn == key_lsn.lsn());
         Ok(found.is_some_and(|found| {
             !found.value.is_whole()

@@ -21,7 +21,8 @@ use crate::memory::MemoryLayer;
 use crate::retention::{Pins, Retention};
 use crate::tree::{Run, Tree};
 
-/// How far a timeline has come. Each is the end of a `put`, and none is ahead of the one before it.
+/// The progress of a timeline, as three LSNs. Each is the end of a `put`, and none is ahead of the
+/// one before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimelineLsns {
     /// Up to here versions are in memory, and visible to readers.
@@ -53,7 +54,7 @@ pub struct Replaced {
 }
 
 impl Replaced {
-    /// From now on.
+    /// Marks `layer` as replaced from now on.
     pub fn new(layer: Arc<Layer>) -> Replaced {
         Replaced { since: Instant::now(), layer }
     }
@@ -64,7 +65,7 @@ impl Replaced {
     }
 }
 
-/// Whether compaction has to look at the timeline.
+/// Whether compaction has to check the timeline.
 pub struct CompactionRequests {
     /// Counts up whenever there may be something new to do.
     pub asked: u64,
@@ -75,7 +76,7 @@ pub struct CompactionRequests {
 }
 
 impl CompactionRequests {
-    /// There may be something new to do.
+    /// Notes that there may be something new to do.
     pub const fn ask(&mut self) {
         self.asked += 1;
     }
@@ -108,11 +109,11 @@ pub struct State {
     pub files: Arc<Files>,
     /// Layers that are to be deleted.
     pub replaced: Vec<Replaced>,
-    /// Whether compaction has to look.
+    /// Whether compaction has to check the timeline.
     pub compaction: CompactionRequests,
     /// Whether what earlier writers left behind has been removed.
     pub is_attached: bool,
-    /// How far it has come.
+    /// How far versions are ingested, written and uploaded.
     pub lsns: TimelineLsns,
     /// See [`Head::base`].
     pub base: Origin,
@@ -229,13 +230,14 @@ impl State {
         self.dirty_since = None;
     }
 
-    /// Changes the tree: `edit` gets the `new` layers as a run, and puts it in its place. Layers
-    /// that it leaves without a slice are deleted.
+    /// Changes the tree: `edit` gets the `new` layers as a run, and inserts it into the tree.
+    /// Layers that it leaves without a slice are deleted.
     pub fn edit_tree(&mut self, new: Vec<Arc<Layer>>, edit: impl FnOnce(&mut Tree, Run)) {
         let mut tree = Tree::clone(&self.files.tree);
         let run = tree.add(new.iter().map(|layer| layer.meta.clone()));
         edit(&mut tree, run);
         tree.sweep();
+
         let is_named = |layer: &Arc<Layer>| tree.layers.contains_key(&layer.meta.name);
         let (named, others): (Vec<_>, Vec<_>) =
             self.files.layers.values().cloned().chain(new).partition(is_named);
@@ -243,6 +245,7 @@ impl State {
         self.replaced.extend(
             others.into_iter().filter(|layer| layer.uploaded.load(Relaxed)).map(Replaced::new),
         );
+
         self.files = Arc::new(Files::new(Arc::new(tree), named));
     }
 
@@ -265,9 +268,11 @@ impl State {
             hidden: self.hidden,
             deleted: false,
         };
+
         if let Some(StorageError::NotFound(_)) = self.halted {
             return Content::deleted(head);
         }
+
         if sent < tree.shared.len() {
             let tree = Arc::make_mut(&mut tree);
             tree.shared.truncate(sent);
@@ -290,7 +295,7 @@ impl State {
         is_written && is_uploaded && is_tidy && self.halted.is_none()
     }
 
-    /// The last position at which somebody may read. It never rises.
+    /// The last position that must stay readable. It never rises.
     fn ceiling(&self) -> Lsn {
         if self.hidden { self.pins.highest().unwrap_or(Lsn::INVALID) } else { Lsn::MAX }
     }
@@ -304,8 +309,8 @@ impl State {
         )
     }
 
-    /// Refuses a position outside of [`State::retention`], and one before a root's first: "nothing"
-    /// would be a guess there.
+    /// Refuses a position outside of [`State::retention`], and one before the start of a root
+    /// timeline. An empty answer would be a guess there.
     pub fn check_kept(&self, at: Lsn) -> Result<(), StorageError> {
         let oldest = if let Origin::Root { lsn } = self.base {
             lsn.max(self.gc_cutoff)

@@ -53,6 +53,7 @@ impl<'a> WholeValues<'a> {
         // and an older one would bring back what was truncated.
         let Some(reader) = self.retention.first_reader(lsn) else { return Ok(None) };
         let Some(floor) = self.floor(key, reader).await? else { return Ok(None) };
+
         let found;
         let versions: &[Version] = if newest.first().is_some_and(|first| first.value.is_whole()) {
             newest
@@ -63,11 +64,13 @@ impl<'a> WholeValues<'a> {
             found = self.search(*key, floor, lsn).await?;
             &found
         };
+
         // Versions at or below the floor were truncated away.
         let counting = &versions[versions.partition_point(|version| version.lsn <= floor)..];
         if counting.is_empty() {
             return Ok(None);
         }
+
         let whole = self
             .timeline
             .context
@@ -85,6 +88,7 @@ impl<'a> WholeValues<'a> {
         let trusted_after = self.timeline.trusted_after(key);
         let user = &self.timeline.context.materialize;
         let Some(guard) = user.guard(key) else { return Ok(Some(trusted_after)) };
+
         let Some(guard) = self.guard(guard, at).await? else { return Ok(None) };
         let floor = user.floor(key, &guard).map_err(StorageError::Corrupt)?;
         Ok(Some(floor.unwrap_or(at).max(trusted_after)))
@@ -94,12 +98,14 @@ impl<'a> WholeValues<'a> {
         if let Some(known) = self.guards.get(&(key, at)) {
             return Ok(known.clone());
         }
+
         let newest = self
             .search(key, Lsn::INVALID, at)
             .await?
             .pop()
             .filter(|newest| newest.value.is_whole());
         let value = newest.map(|newest| Bytes::copy_from_slice(newest.value.bytes()));
+
         if self.guards.first_key_value().is_some_and(|((other, _), _)| *other != key) {
             self.guards.clear();
         }
@@ -119,15 +125,22 @@ impl<'a> WholeValues<'a> {
         let Some(time_limit) = &mut self.time_limit else {
             return retry(|| timeline.search_one(key, floor, at)).await;
         };
-        let begun = Instant::now();
+
+        let started = Instant::now();
         let read = timeout(*time_limit, timeline.search_one(key, floor, at)).await;
-        *time_limit = time_limit.saturating_sub(begun.elapsed());
+        *time_limit = time_limit.saturating_sub(started.elapsed());
         read.map_err(|_| StorageError::Unavailable("reading older layers takes too long".into()))?
     }
 
-    /// Reading goes on with the deltas if a whole value cannot be had.
+    /// Logs that a whole value could not be built. Reads continue to use the deltas.
     pub fn warn(&self, key: &Key, lsn: Lsn, error: &StorageError) {
-        tracing::warn!(timeline = %self.timeline.id, ?key, %lsn, %error, "a long chain of changes stays as it is");
+        tracing::warn!(
+            timeline = %self.timeline.id,
+            ?key,
+            %lsn,
+            %error,
+            "a long chain of changes stays as it is"
+        );
     }
 }
 
@@ -173,9 +186,11 @@ impl<'a> ChainShortener<'a> {
                 self.skips_key = false;
                 self.chain.clear();
             }
+
             if self.has_given_up || self.skips_key {
                 continue;
             }
+
             if value.is_whole() {
                 self.chain.clear();
             }
@@ -183,6 +198,7 @@ impl<'a> ChainShortener<'a> {
             if self.chain.len() <= deltas_max {
                 continue;
             }
+
             match self.whole_values.build(key, *lsn, &self.chain).await {
                 Ok(Some(whole)) => {
                     *value = whole;

@@ -48,7 +48,7 @@ async fn drop_file(timeline: &Timeline) {
 }
 
 impl Site {
-    /// The windows of these timelines pass, and the work that follows ends.
+    /// Lets the retention period of these timelines pass, and waits for the work that follows.
     pub async fn expire(&self, timelines: &[&Arc<Timeline>]) {
         let timelines: Vec<Arc<Timeline>> =
             timelines.iter().map(|timeline| Arc::clone(timeline)).collect();
@@ -59,7 +59,7 @@ impl Site {
         settle(&timelines).await;
     }
 
-    /// Deletes the hidden timelines on which nothing stands, as the pageserver does.
+    /// Deletes the hidden timelines that have no branches, as the pageserver does.
     async fn delete_unused(&self, hidden: &mut Vec<Arc<Timeline>>) {
         while let Some(unused) = hidden.iter().position(|hidden| hidden.pins().is_empty()) {
             self.storage.delete(hidden.remove(unused).id()).await.unwrap();
@@ -96,11 +96,11 @@ async fn ten_restores_leave_one_copy() {
     assert_content(&timeline, 90..110, 0).await;
 }
 
-/// The branch is restored more often than once a window, so its own window never passes its
+/// The branch is restored more than once per retention period, so its own cutoff never passes its
 /// beginning.
 #[tokio::test(start_paused = true)]
 async fn a_chain_that_keeps_growing_stays_short_and_copies_little() {
-    const WINDOW: usize = 3;
+    const RETAINED: usize = 3;
     const ROUNDS: u32 = 60;
     let (site, mut timeline) = site().await;
     write_other(&timeline, 0..500).await;
@@ -115,16 +115,16 @@ async fn a_chain_that_keeps_growing_stays_short_and_copies_little() {
         timeline.hide().await.unwrap();
         hidden.insert(0, std::mem::replace(&mut timeline, restored));
 
-        site.expire(&hidden.iter().skip(WINDOW).collect::<Vec<_>>()).await;
+        site.expire(&hidden.iter().skip(RETAINED).collect::<Vec<_>>()).await;
         site.delete_unused(&mut hidden).await;
         assert!(
-            hidden.len() <= WINDOW + 4 && depth(&timeline) == hidden.len(),
+            hidden.len() <= RETAINED + 4 && depth(&timeline) == hidden.len(),
             "{} ancestors in round {round}",
             hidden.len()
         );
     }
 
-    site.assert_pages(500 + ROUNDS as usize + 5 * WINDOW);
+    site.assert_pages(500 + ROUNDS as usize + 5 * RETAINED);
     let written = site.take_pages_written();
     assert!(
         written <= 6 * 6 * ROUNDS as usize,
@@ -135,13 +135,15 @@ async fn a_chain_that_keeps_growing_stays_short_and_copies_little() {
     assert_content(&timeline, 100..100 + ROUNDS, 0).await;
 }
 
-/// All of these restores lie inside the window, so none of the timelines can go yet.
+/// All of these restores lie inside the retention period, so none of the timelines can be deleted
+/// yet.
 #[tokio::test(start_paused = true)]
 async fn a_long_lineage_opens_within_the_stack() {
     const DEPTH: usize = 1500;
     let (site, root) = site().await;
     let lsn = write(&root, 10..11, 0).await;
     root.flush().await.unwrap();
+
     let mut ancestor = root.id();
     for number in 0..DEPTH as u128 {
         let child = TimelineId(number.to_be_bytes());
@@ -247,7 +249,7 @@ async fn a_restore_copies_nothing_until_that_frees_space_and_then_once() {
         site.take_pages_written().saturating_sub(3 * changed)
     };
 
-    // The flush, the cut into cells and one merge write each changed page.
+    // The flush, the split into partitions and one merge write each changed page.
     assert_eq!(change(10..30).await, 0);
     let copied = change(30..210).await;
     assert!(
@@ -261,7 +263,7 @@ async fn a_restore_copies_nothing_until_that_frees_space_and_then_once() {
 }
 
 /// The copy has pages that only the grandchild sees. No later write says that they are garbage when
-/// it goes.
+/// the grandchild is deleted.
 #[tokio::test(start_paused = true)]
 async fn what_was_inherited_for_a_grandchild_goes_with_it() {
     let (site, old) = site().await;
@@ -282,7 +284,7 @@ async fn what_was_inherited_for_a_grandchild_goes_with_it() {
 }
 
 /// Lets the restored branch inherit, and kills the process at one put of that. Returns whether
-/// there were so many puts.
+/// there were that many puts.
 async fn die_while_inheriting(puts: u32, leaves: bool) -> bool {
     let (site, [old, early, restored]) = dropped_after_a_restore().await;
     // With a root below it, leaving the ancestor takes a new pin, too.
@@ -297,6 +299,7 @@ async fn die_while_inheriting(puts: u32, leaves: bool) -> bool {
     let ids = [inheriting.id(), sibling.id()];
     site.expire(&[&old]).await;
     inheriting.flush().await.unwrap();
+
     site.bucket.puts_until_away.store(puts, Relaxed);
     let outcome = site.storage.advance_cutoff(&inheriting, Lsn::MAX).await;
     tokio::time::sleep(Duration::from_secs(10)).await;

@@ -25,9 +25,10 @@ fn lsn(json: &Json) -> Lsn {
     serde_json::from_value(json.clone()).unwrap()
 }
 
-/// `None` if it refuses the timeline.
+/// Reads a timeline's manifests as that release does; `None` if it refuses the timeline.
 fn read_format_2(bucket: &FaultyBucket, timeline: TimelineId) -> Option<Stored> {
     let folder = format!("/{timeline}/manifests/");
+
     let objects = bucket.objects.lock();
     let manifests = objects.iter().filter(|(key, _)| key.contains(&folder));
     let mut chain: Vec<Json> =
@@ -55,7 +56,7 @@ fn read_format_2(bucket: &FaultyBucket, timeline: TimelineId) -> Option<Stored> 
     Some(stored)
 }
 
-/// Returns whether that release opens `child`. If so, it must find the pin where the child stands,
+/// Returns whether that release opens `child`. If so, it must find the pin at the child's base,
 /// and no version in both timelines.
 fn opens_and_is_plain(bucket: &FaultyBucket, child: TimelineId) -> bool {
     let ancestor = read_format_2(bucket, id(1)).expect("only the timeline that moves is refused");
@@ -91,6 +92,7 @@ async fn states_while_lowering() -> Vec<BTreeMap<String, Bytes>> {
     for delta in ["first", "second"] {
         put(&old, [(page(10), Value::Delta(delta.into()))]).await;
     }
+
     let child = site.branch(3, &old, write_odd_pages(&old, 1).await).await;
     old.hide().await.unwrap();
     site.expire(&[&old]).await;
@@ -105,8 +107,9 @@ async fn states_while_lowering() -> Vec<BTreeMap<String, Bytes>> {
 
 /// Returns whether the earlier release opens the branch in this state, and whether it does after
 /// this one has opened it again.
-async fn go_on_from(state: &BTreeMap<String, Bytes>, loses_sibling: bool) -> (bool, bool) {
-    let (dir, bucket) = (tempfile::tempdir().unwrap(), Arc::new(FaultyBucket::default()));
+async fn resume_from(state: &BTreeMap<String, Bytes>, loses_sibling: bool) -> (bool, bool) {
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = Arc::new(FaultyBucket::default());
     *bucket.objects.lock() = state.clone();
     let opens_at_once = opens_and_is_plain(&bucket, id(3));
 
@@ -115,6 +118,7 @@ async fn go_on_from(state: &BTreeMap<String, Bytes>, loses_sibling: bool) -> (bo
         site.storage.delete(id(2)).await.unwrap();
         site.expire(&[&site.storage.open_timeline(id(1)).await.unwrap()]).await;
     }
+
     let child = site.storage.open_timeline(id(3)).await.unwrap();
     let opens_later = opens_and_is_plain(&site.bucket, id(3));
 
@@ -135,15 +139,15 @@ async fn an_earlier_release_refuses_a_branch_whose_pin_is_being_lowered() {
     for (loses_sibling, expected) in [(false, with_sibling), (true, without_sibling)] {
         let mut outcomes = Vec::new();
         for state in &states {
-            outcomes.push(go_on_from(state, loses_sibling).await);
+            outcomes.push(resume_from(state, loses_sibling).await);
         }
         outcomes.dedup();
         assert_eq!(outcomes, expected);
     }
 }
 
-/// The earlier release has come to the last key of the hidden timeline. What that inherited now
-/// would never reach the child.
+/// The earlier release has copied up to the last key of the hidden timeline. Anything that the
+/// hidden timeline inherited now would never reach the child.
 #[tokio::test(start_paused = true)]
 async fn a_timeline_that_an_earlier_release_has_partly_copied_inherits_nothing() {
     let (site, root) = site().await;
@@ -153,11 +157,13 @@ async fn a_timeline_that_an_earlier_release_has_partly_copied_inherits_nothing()
     middle.hide().await.unwrap();
     root.hide().await.unwrap();
     drop(middle);
+
     let (dir, bucket) = site.die(root);
     let end = "ff".repeat(Key::LEN + 8);
     bucket.land_next_manifest(id(3), |head| head["inherited_until"] = end.into());
 
     let site = Site { storage: open(dir.path(), &bucket).await, dir, bucket };
+
     let middle = site.storage.open_timeline(id(2)).await.unwrap();
     site.storage.advance_cutoff(&middle, lsn).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;

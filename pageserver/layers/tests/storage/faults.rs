@@ -1,4 +1,4 @@
-//! An object store that is away, damaged files, and memory that is always short.
+//! An object store that is unreachable, damaged files, and memory that is always short.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,8 +11,8 @@ use crate::support::{
     FaultyBucket, ROOT, SIZE, Site, Size, delta, id, local_files, noise, open, page, read, until,
 };
 
-/// Hundreds of full layers, with readers, and at first without an object store: ingest goes on and
-/// reads have a bound.
+/// Hundreds of full layers, with readers, and at first without an object store: ingest continues
+/// and reads have a bound.
 #[tokio::test(start_paused = true)]
 async fn ingest_never_stands_still() {
     let (site, timeline) = Site::new().await;
@@ -20,6 +20,7 @@ async fn ingest_never_stands_still() {
         .put(Lsn(1), vec![(SIZE, Lsn(1), Size { blocks: Some(7), ..Size::default() }.encode())])
         .await
         .unwrap();
+
     let reader = tokio::spawn({
         let timeline = timeline.clone();
         async move {
@@ -34,6 +35,7 @@ async fn ingest_never_stands_still() {
             }
         }
     });
+
     site.bucket.is_away.store(true, Relaxed);
     let mut lsn = 1;
     for round in 0..300 {
@@ -52,11 +54,13 @@ async fn ingest_never_stands_still() {
             assert_eq!(timeline.lsns().remote_consistent_lsn, Lsn(1));
         }
     }
+
     assert!(!reader.is_finished(), "{:?}", reader.await);
     reader.abort();
     site.bucket.failing_percent.store(0, Relaxed);
     timeline.flush().await.unwrap();
     until("few runs are left", || timeline.stats().runs < 16).await;
+
     let expected: String =
         (2..=lsn).filter(|lsn| (lsn - 2) % 100 % 7 == 0).map(|lsn| format!("{lsn},")).collect();
     assert_eq!(String::from_utf8_lossy(&read(&timeline, 1, Lsn(lsn)).await), expected);
@@ -94,12 +98,14 @@ async fn damaged_local_copies_are_replaced_by_the_object_store() {
         .await
         .unwrap();
     timeline.flush().await.unwrap();
+
     let (dir, bucket) = site.die(timeline);
     let files = local_files(&dir);
     assert_eq!(files.len(), 1);
     let mut bytes = std::fs::read(&files[0]).unwrap();
     bytes[10] ^= 1;
     std::fs::write(&files[0], &bytes).unwrap();
+
     let timeline = open(dir.path(), &bucket).await.open_timeline(id(1)).await.unwrap();
     assert_eq!(read(&timeline, 0, Lsn(2)).await, vec![b'x'; 5000]);
 
@@ -117,11 +123,13 @@ async fn reads_begin_before_the_attaching_manifest_lands() {
     let (site, timeline) = Site::new().await;
     timeline.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
     timeline.flush().await.unwrap();
+
     let (dir, bucket) = site.die(timeline);
     bucket.loses_manifest_answers.store(true, Relaxed);
     let storage = open(dir.path(), &bucket).await;
     let timeline = storage.open_timeline(id(1)).await.unwrap();
     assert_eq!(read(&timeline, 0, Lsn(2)).await, b"2,");
+
     timeline.put(Lsn(3), vec![delta(0, 3)]).await.unwrap();
     assert_eq!(read(&timeline, 0, Lsn(3)).await, b"2,3,");
     bucket.loses_manifest_answers.store(false, Relaxed);
@@ -133,6 +141,7 @@ async fn reads_begin_before_the_attaching_manifest_lands() {
 #[tokio::test(start_paused = true)]
 async fn several_puts_can_end_at_one_position() {
     let (site, timeline) = Site::new().await;
+
     for block in 0..200 {
         timeline
             .put(Lsn(1), vec![(page(block), Lsn(1), Value::Whole(vec![block as u8; 300].into()))])
@@ -143,6 +152,7 @@ async fn several_puts_can_end_at_one_position() {
         }
     }
     timeline.flush().await.unwrap();
+
     let (_, bucket) = site.die(timeline);
     let elsewhere = tempfile::tempdir().unwrap();
     let timeline = open(elsewhere.path(), &bucket).await.open_timeline(id(1)).await.unwrap();
@@ -152,10 +162,11 @@ async fn several_puts_can_end_at_one_position() {
     assert_eq!(timeline.scan(page(0), page(1000), Lsn(1), 150).await.unwrap().len(), 150);
 }
 
-/// A hot page: one reader goes through everything, the next ones do not (hazard H-D25).
+/// A hot page: one reader applies all deltas, and later readers do not (hazard H-D25).
 #[tokio::test(start_paused = true)]
 async fn hot_pages_in_memory_become_whole() {
     let (_site, timeline) = Site::with(|config| config.layer_bytes = 64 << 20).await;
+
     // A truncation in the middle: what was before it must not come back with the whole value
     // (hazard H-P2).
     let truncation =
@@ -163,6 +174,7 @@ async fn hot_pages_in_memory_become_whole() {
     let size = (SIZE, Lsn(2), Size { blocks: Some(1), ..Size::default() }.encode());
     let deltas = (2..=1000).filter(|lsn| *lsn != 500).map(|lsn| delta(0, lsn));
     timeline.put(Lsn(1000), deltas.chain([truncation, size]).collect()).await.unwrap();
+
     let expected: String = (501..=1000).map(|lsn| format!("{lsn},")).collect();
     // A reader that does not know about the truncation must not spoil it for the others.
     assert_eq!(
@@ -182,21 +194,25 @@ async fn without_an_object_store_reads_and_the_disk_keep_their_bounds() {
     let (site, timeline) =
         Site::with(|config| (config.unsent_bytes, config.file_bytes) = (DISK, DISK)).await;
     site.bucket.is_away.store(true, Relaxed);
+
     let put = |lsn: u64| {
         timeline.put(
             Lsn(lsn),
             vec![(page(lsn as u32), Lsn(lsn), Value::Whole(noise(lsn, 10_000).into()))],
         )
     };
+
     let mut lsn = 2;
     while tokio::time::timeout(Duration::from_millis(10), put(lsn)).await.is_ok() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         lsn += 1;
         assert!(lsn < 300 && timeline.stats().runs <= 5, "{:?}", timeline.stats());
     }
+
     let local: u64 = local_files(&site.dir).iter().map(|file| file.metadata().unwrap().len()).sum();
     assert!((DISK..DISK + 50_000).contains(&local), "{local}");
     assert!(timeline.stats().slowed.unwrap().contains("wait for the object store"));
+
     site.bucket.is_away.store(false, Relaxed);
     put(lsn).await.unwrap();
     timeline.flush().await.unwrap();
@@ -214,8 +230,10 @@ async fn a_cold_read_fetches_one_small_index() {
     timeline.put(Lsn(2), (0..200_000).map(whole).collect()).await.unwrap();
     timeline.flush().await.unwrap();
     until("its local copy is gone", || local_files(&site.dir).is_empty()).await;
+
     assert_eq!(read(&timeline, 123_456, Lsn(2)).await, b"123456");
     assert!(site.bucket.bytes_read.load(Relaxed) < 64 << 10);
+
     let (dir, bucket) = site.die(timeline);
     let config =
         layers::StorageConfig { cache_bytes: 64 << 20, ..crate::support::config(dir.path()) };
@@ -231,8 +249,8 @@ async fn a_cold_read_fetches_one_small_index() {
     );
 }
 
-/// The rest of its file is merged and freed, its own keys give errors, and a good copy ends all
-/// that.
+/// The rest of the damaged file is merged and freed. Only the block's own keys give errors, until a
+/// good copy replaces the file.
 #[tokio::test(start_paused = true)]
 async fn a_damaged_block_costs_its_own_keys_only() {
     let (site, timeline) = Site::with(|config| {
@@ -245,6 +263,7 @@ async fn a_damaged_block_costs_its_own_keys_only() {
     timeline.put(Lsn(2), (0..100).map(|block| whole(block, 2)).collect()).await.unwrap();
     timeline.flush().await.unwrap();
     until("its local copy is gone", || local_files(&site.dir).is_empty()).await;
+
     let (key, good) = site
         .bucket
         .objects
@@ -256,6 +275,7 @@ async fn a_damaged_block_costs_its_own_keys_only() {
     let mut bad = good.to_vec();
     bad[good.len() / 2] ^= 1;
     site.bucket.objects.lock().insert(key.clone(), bad.into());
+
     for lsn in 3..=40 {
         timeline
             .put(Lsn(lsn), (0..100).step_by(2).map(|block| whole(block, lsn)).collect())
@@ -265,18 +285,21 @@ async fn a_damaged_block_costs_its_own_keys_only() {
         site.storage.advance_cutoff(&timeline, Lsn(lsn)).await.unwrap();
         until("the merges end", || timeline.is_idle()).await;
     }
+
     let stats = timeline.stats();
     assert!(
         stats.runs <= 10 && stats.layer_bytes < 3 * good.len() as u64 && stats.damage.len() == 1,
         "{stats:?}"
     );
+
     let mut lost = Vec::new();
     for block in 0..100 {
-        lost.extend(
-            crate::support::try_read(&timeline, block, Lsn(40)).await.is_err().then_some(block),
-        );
+        if crate::support::try_read(&timeline, block, Lsn(40)).await.is_err() {
+            lost.push(block);
+        }
     }
     assert_eq!(lost, [49, 51]);
+
     site.bucket.objects.lock().insert(key.clone(), good);
     tokio::time::sleep(Duration::from_secs(3700)).await;
     assert!(
@@ -295,6 +318,7 @@ async fn local_copies_have_a_limit() {
             .flat_map(|n| (n ^ block).wrapping_mul(0x9E37_79B9).to_le_bytes())
             .collect::<Vec<u8>>()
     };
+
     for block in 0..20 {
         timeline
             .put(
@@ -305,6 +329,7 @@ async fn local_copies_have_a_limit() {
             .unwrap();
     }
     timeline.flush().await.unwrap();
+
     let local =
         || local_files(&site.dir).iter().map(|file| file.metadata().unwrap().len()).sum::<u64>();
     until("the copies fit", || local() <= 10_000).await;
@@ -314,7 +339,7 @@ async fn local_copies_have_a_limit() {
     }
 }
 
-/// One record makes one value of a key. The second of two would hide the first without a word.
+/// One record makes one value of a key. The second of two would silently hide the first.
 #[tokio::test(start_paused = true)]
 async fn a_second_value_is_refused() {
     let (_site, timeline) = Site::new().await;
@@ -322,10 +347,12 @@ async fn a_second_value_is_refused() {
         let message = outcome.unwrap_err().to_string();
         assert!(message.contains("got a second value at 0/"), "{message}");
     };
+
     timeline.put(Lsn(1), vec![delta(0, 1)]).await.unwrap();
     refused(timeline.put(Lsn(1), vec![delta(1, 1), delta(0, 1)]).await);
     refused(timeline.put(Lsn(3), vec![delta(0, 2), delta(0, 3), delta(0, 3)]).await);
     timeline.put(Lsn(3), vec![delta(0, 2), delta(0, 3)]).await.unwrap();
+
     assert!(
         timeline.put(Lsn(4), vec![delta(1, 3)]).await.is_err(),
         "readers have seen everything at that position"
@@ -336,7 +363,7 @@ async fn a_second_value_is_refused() {
     );
 }
 
-/// A batch that is refused may have closed a full layer before: that is written all the same.
+/// A batch that is refused may have closed a full layer first. That layer must still be written.
 #[tokio::test(start_paused = true)]
 async fn a_refused_batch_holds_up_no_full_layer() {
     let (_site, timeline) = Site::new().await;
@@ -344,6 +371,7 @@ async fn a_refused_batch_holds_up_no_full_layer() {
         .put(Lsn(2), vec![(page(0), Lsn(2), Value::Whole(vec![b'x'; 10_000].into()))])
         .await
         .unwrap();
+
     // Time for the background work to find nothing to do.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(timeline.put(Lsn(3), vec![delta(0, 3), delta(0, 3)]).await.is_err());
@@ -365,6 +393,7 @@ async fn a_hanging_object_store_does_not_stop_ingest() {
     timeline.put(Lsn(101), batch(0)).await.unwrap();
     timeline.flush().await.unwrap();
     until("local copies are gone", || local_files(&site.dir).is_empty()).await;
+
     site.bucket.holds_reads.store(true, Relaxed);
     for round in 1..50 {
         let put = timeline.put(Lsn(1 + (round + 1) * 100), batch(round));
@@ -399,17 +428,21 @@ async fn background_work_survives_a_panic() {
             false
         }
     }
-    let (dir, bucket) = (tempfile::tempdir().unwrap(), Arc::new(FaultyBucket::default()));
+
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = Arc::new(FaultyBucket::default());
     let breaks = Arc::new(Breaks(20.into()));
     let storage = layers::Storage::open(crate::support::config(dir.path()), bucket, breaks.clone())
         .await
         .unwrap();
     let timeline = storage.create(id(1), ROOT, serde_json::Value::Null).await.unwrap();
+
     timeline.put(Lsn(300), (2..=300).map(|lsn| delta(0, lsn)).collect()).await.unwrap();
     let flushing = tokio::spawn({
         let timeline = timeline.clone();
         async move { timeline.flush().await }
     });
+
     until("the defect is reported", || {
         timeline.stats().trouble.iter().any(|(_, error)| error.contains("a defect for a while"))
     })
@@ -418,7 +451,7 @@ async fn background_work_survives_a_panic() {
     assert_eq!((breaks.0.load(Relaxed), timeline.stats().trouble), (0, Vec::new()));
 }
 
-/// A run of which bytes are lost is left out of merges for longer and longer. The others are
+/// A damaged run is left out of merges for longer and longer. The others are
 /// merged, and the damage is reported.
 #[tokio::test(start_paused = true)]
 async fn a_damaged_layer_holds_up_no_other_merge() {
@@ -429,42 +462,51 @@ async fn a_damaged_layer_holds_up_no_other_merge() {
     timeline.put(Lsn(2), vec![whole(2)]).await.unwrap();
     timeline.flush().await.unwrap();
     until("its local copy is gone", || local_files(&site.dir).is_empty()).await;
+
     let damaged =
         site.bucket.objects.lock().keys().find(|key| key.contains("/layers/")).unwrap().clone();
     let good = site.bucket.objects.lock()[&damaged].clone();
     site.bucket.objects.lock().insert(damaged.clone(), vec![0; good.len()].into());
+
     for lsn in 3..60 {
         timeline.put(Lsn(lsn), vec![whole(lsn)]).await.unwrap();
         timeline.flush().await.unwrap();
         tokio::time::sleep(Duration::from_secs(40)).await;
     }
+
     let stats = timeline.stats();
     assert!(stats.runs <= 10, "{stats:?}");
     assert!(matches!(&stats.damage[..], [message] if message.contains(&damaged)), "{stats:?}");
-    // Somebody found a copy.
+
+    // An operator restores a good copy.
     site.bucket.objects.lock().insert(damaged, good);
     assert_eq!(read(&timeline, 2, Lsn(2)).await, [2; 100]);
     assert_eq!(timeline.stats().damage, Vec::<String>::new());
 }
 
-/// A manifest of a newer version, or a damaged one, costs its own timeline and no other.
+/// A manifest of a newer version, or a damaged one, affects its own timeline and no other.
 #[tokio::test(start_paused = true)]
 async fn one_unreadable_manifest_harms_nobody_else() {
-    let (dir, bucket) = (tempfile::tempdir().unwrap(), Arc::new(FaultyBucket::default()));
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = Arc::new(FaultyBucket::default());
     let storage = open(dir.path(), &bucket).await;
     for number in [1, 2] {
         storage.create(id(number), ROOT, serde_json::Value::Null).await.unwrap();
     }
     drop(storage);
+
     let key =
         bucket.objects.lock().keys().find(|key| key.contains(&id(1).to_string())).unwrap().clone();
     let good = bucket.objects.lock().insert(key.clone(), "{\"format\": 2".into()).unwrap();
+
     let storage = open(dir.path(), &bucket).await;
     assert_eq!(storage.timelines().await.unwrap(), [id(1), id(2)]);
-    assert!(
-        matches!(storage.open_timeline(id(1)).await.err(), Some(StorageError::Corrupt(message)) if message.contains(&key))
-    );
+    assert!(matches!(
+        storage.open_timeline(id(1)).await.err(),
+        Some(StorageError::Corrupt(message)) if message.contains(&key)
+    ));
     storage.open_timeline(id(2)).await.unwrap().flush().await.unwrap();
+
     bucket.objects.lock().insert(key, good);
     storage.open_timeline(id(1)).await.unwrap().flush().await.unwrap();
 }
@@ -472,12 +514,14 @@ async fn one_unreadable_manifest_harms_nobody_else() {
 #[tokio::test(start_paused = true)]
 async fn trouble_ends_also_if_somebody_else_did_the_work() {
     let (site, timeline) = Site::new().await;
+
     site.bucket.refuses_manifests.store(true, Relaxed);
     timeline.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
     until("the upload fails", || {
         timeline.stats().trouble.iter().any(|(work, _)| *work == "uploading")
     })
     .await;
+
     site.bucket.refuses_manifests.store(false, Relaxed);
     timeline.set_attributes(1.into()).await.unwrap();
     until("nothing is reported", || timeline.stats().trouble.is_empty()).await;

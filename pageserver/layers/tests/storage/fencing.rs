@@ -8,14 +8,16 @@ use types::Lsn;
 
 use crate::support::{FaultyBucket, ROOT, Site, delta, id, open, read, until};
 
-/// The old writer sleeps while the new one writes `manifests` manifests, then wakes up and goes on.
+/// The old writer sleeps while the new one writes `manifests` manifests, then wakes up and
+/// continues.
 async fn sleep_through(manifests: u64, unresolved: bool) {
     let (old_site, old) = Site::new().await;
     let bucket = old_site.bucket.clone();
     old.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
     old.flush().await.unwrap();
+
     if unresolved {
-        // Its last manifest has landed, but it does not know.
+        // The old writer's last manifest lands, but the answer is lost.
         let before = bucket.objects.lock().len();
         bucket.loses_manifest_answers.store(true, Relaxed);
         old.put(Lsn(3), vec![delta(0, 3)]).await.unwrap();
@@ -26,7 +28,8 @@ async fn sleep_through(manifests: u64, unresolved: bool) {
         bucket.is_away.store(true, Relaxed);
         bucket.loses_manifest_answers.store(false, Relaxed);
     }
-    // Asleep: it does nothing while the other one works. Its timers are far in the future or fail
+
+    // The old writer does nothing while the new one works. Its timers are far in the future or fail
     // on the first request.
     bucket.is_away.store(false, Relaxed);
     let new_dir = tempfile::tempdir().unwrap();
@@ -34,6 +37,7 @@ async fn sleep_through(manifests: u64, unresolved: bool) {
     let new = new_storage.open_timeline(id(1)).await.unwrap();
     let from = new.lsns().ingest_lsn.0;
     assert_eq!(from, if unresolved { 3 } else { 2 });
+
     for lsn in from + 1..=from + manifests {
         new.put(Lsn(lsn), vec![delta(0, lsn)]).await.unwrap();
         new.flush().await.unwrap();
@@ -82,10 +86,12 @@ async fn branches_hold_their_parent() {
     let storage = &site.storage;
     parent.put(Lsn(9), vec![delta(0, 5), delta(0, 9)]).await.unwrap();
     let branch = |lsn| Origin::Branch { ancestor: id(1), lsn: Lsn(lsn) };
+
     let ahead = storage.create(id(2), branch(10), serde_json::Value::Null).await.err();
     assert!(matches!(ahead, Some(StorageError::Ahead { .. })), "{ahead:?}");
     let child = storage.create(id(2), branch(5), serde_json::Value::Null).await.unwrap();
     assert_eq!(read(&child, 0, Lsn(5)).await, b"5,", "a branch at L holds what ends at L");
+
     assert!(Arc::ptr_eq(
         &child,
         &storage.create(id(2), branch(5), serde_json::Value::Null).await.unwrap()
@@ -96,11 +102,13 @@ async fn branches_hold_their_parent() {
     ));
 
     assert!(matches!(storage.delete(id(1)).await, Err(StorageError::Conflict(_))));
+
     // Also after a restart: the pin is in the manifest.
     drop(child);
     let (dir, bucket) = site.die(parent);
     let storage = open(dir.path(), &bucket).await;
     assert!(matches!(storage.delete(id(1)).await, Err(StorageError::Conflict(_))));
+
     storage.delete(id(2)).await.unwrap();
     storage.delete(id(1)).await.unwrap();
     assert_eq!(storage.open_timeline(id(1)).await.err(), Some(StorageError::NotFound(id(1))));
@@ -120,6 +128,7 @@ async fn what_a_crash_left_behind_is_removed() {
     timeline.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
     timeline.flush().await.unwrap();
     let (dir, bucket) = site.die(timeline);
+
     let named = |wanted: &str| {
         bucket
             .objects
@@ -129,9 +138,11 @@ async fn what_a_crash_left_behind_is_removed() {
             .count()
     };
     assert_eq!(named(""), 1);
+
     let layer = bucket.objects.lock().keys().find(|key| key.contains("/layers/")).unwrap().clone();
     let left = format!("{}00000001-00000000deadbeef", &layer[..layer.len() - 25]);
     bucket.objects.lock().insert(left, bytes::Bytes::from_static(b"half a layer"));
+
     let storage = open(dir.path(), &bucket).await;
     let timeline = storage.open_timeline(id(1)).await.unwrap();
     until("the leftover is gone", || named("deadbeef") == 0).await;
@@ -139,8 +150,8 @@ async fn what_a_crash_left_behind_is_removed() {
     assert_eq!(read(&timeline, 0, Lsn(2)).await, b"2,");
 }
 
-/// The object store was slow: the old writer's last manifest lands after the new one has begun to
-/// work. It counts, and the new one goes on from it.
+/// The object store was slow: the old writer's last manifest lands after the new writer has started
+/// to work. That manifest counts, and the new writer continues from it.
 #[tokio::test(start_paused = true)]
 async fn a_predecessors_late_manifest_is_no_end() {
     let (old_site, old) = Site::new().await;
@@ -156,9 +167,10 @@ async fn a_predecessors_late_manifest_is_no_end() {
     bucket.refuses_manifests.store(true, Relaxed);
     let new_dir = tempfile::tempdir().unwrap();
     let storage = open(new_dir.path(), &bucket).await;
-    let (new, child) =
-        (storage.open_timeline(id(1)).await.unwrap(), storage.open_timeline(id(2)).await.unwrap());
+    let new = storage.open_timeline(id(1)).await.unwrap();
+    let child = storage.open_timeline(id(2)).await.unwrap();
     assert_eq!(new.lsns().ingest_lsn, Lsn(3));
+
     bucket.land_next_manifest(id(1), |_| ());
     bucket.refuses_manifests.store(false, Relaxed);
     assert!(matches!(new.flush().await, Err(StorageError::Fenced { .. })));
@@ -170,19 +182,21 @@ async fn a_predecessors_late_manifest_is_no_end() {
         matches!(child.put(Lsn(9), Vec::new()).await, Err(StorageError::Unavailable(_))),
         "whoever knows the old one must look again"
     );
-    let (new, child) =
-        (storage.open_timeline(id(1)).await.unwrap(), storage.open_timeline(id(2)).await.unwrap());
+
+    let new = storage.open_timeline(id(1)).await.unwrap();
+    let child = storage.open_timeline(id(2)).await.unwrap();
     new.put(Lsn(9), vec![delta(0, 9)]).await.unwrap();
     new.flush().await.unwrap();
     assert_eq!(
         (read(&new, 0, Lsn(9)).await, read(&child, 0, Lsn(2)).await),
         (b"2,3,9,".to_vec(), b"2,".to_vec())
     );
+
     assert_eq!(storage.close_overtaken(id(1)).await.unwrap(), []);
 }
 
-/// Whoever asked for the timeline went away while its attaching manifest was on the way. That lands
-/// when the next attempt has begun to work.
+/// The call that opened the timeline was cancelled while its attaching manifest was in flight. That
+/// manifest lands after the next attempt has started to work.
 #[tokio::test(start_paused = true)]
 async fn an_attempt_of_our_own_is_no_other_pageserver() {
     let (site, timeline) = Site::new().await;
@@ -198,6 +212,7 @@ async fn an_attempt_of_our_own_is_no_other_pageserver() {
             .is_err()
     );
     bucket.holds_manifest_puts.store(false, Relaxed);
+
     let key = bucket.objects.lock().keys().find(|key| key.contains("/manifests/")).unwrap().clone();
     let late = bucket.objects.lock().remove(&key).unwrap();
     bucket.refuses_manifests.store(true, Relaxed);
@@ -217,15 +232,18 @@ async fn an_attempt_of_our_own_is_no_other_pageserver() {
 /// good.
 #[tokio::test(start_paused = true)]
 async fn an_orphan_can_be_deleted() {
-    let (dir, bucket) = (tempfile::tempdir().unwrap(), Arc::new(FaultyBucket::default()));
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = Arc::new(FaultyBucket::default());
     let storage = open(dir.path(), &bucket).await;
     storage.create(id(1), ROOT, serde_json::Value::Null).await.unwrap();
     storage
         .create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(1) }, serde_json::Value::Null)
         .await
         .unwrap();
+
     drop(storage);
     bucket.objects.lock().retain(|key, _| !key.contains(&format!("/timelines/{}/", id(1))));
+
     let storage = open(dir.path(), &bucket).await;
     assert_eq!(storage.timelines().await.unwrap(), [id(2)]);
     assert_eq!(storage.open_timeline(id(2)).await.err(), Some(StorageError::NotFound(id(1))));

@@ -26,6 +26,7 @@ fn manifests(bucket: &FaultyBucket) -> Vec<(String, Bytes)> {
 #[tokio::test(start_paused = true)]
 async fn a_branch_costs_a_small_edit_however_many_there_are() {
     let (site, parent) = Site::new().await;
+
     for number in 0..1000_u128 {
         let child = TimelineId(number.to_be_bytes());
         site.storage
@@ -34,9 +35,11 @@ async fn a_branch_costs_a_small_edit_however_many_there_are() {
             .unwrap();
         assert!(site.storage.sleep(child).await);
     }
+
     let stored = manifests(&site.bucket);
     assert!(stored.len() <= 130, "{} manifests", stored.len());
     assert!(stored.len() > 2 && stored[2..].iter().all(|(_, edit)| edit.len() < 600));
+
     let (dir, bucket) = site.die(parent);
     assert_eq!(
         open(dir.path(), &bucket).await.open_timeline(id(1)).await.unwrap().pins().len(),
@@ -52,10 +55,12 @@ async fn a_lost_or_changed_edit_is_refused() {
         timeline.put(Lsn(lsn), vec![delta(0, lsn)]).await.unwrap();
         timeline.flush().await.unwrap();
     }
+
     let (dir, bucket) = site.die(timeline);
     let storage = open(dir.path(), &bucket).await;
     let stored = manifests(&bucket);
     assert_eq!(stored.len(), 4);
+
     for (number, (key, good)) in stored.iter().enumerate() {
         let changed = |from: &str, to: &str| {
             Some(Bytes::from(String::from_utf8_lossy(good).replace(from, to)))
@@ -68,6 +73,7 @@ async fn a_lost_or_changed_edit_is_refused() {
             number.checked_sub(1).map(|before| (Some(stored[before].1.clone()), "manifest")),
         );
         faults.extend((number + 1 < stored.len()).then_some((None, "has lost")));
+
         for (bad, reason) in faults {
             bucket.objects.lock().remove(key);
             bucket.objects.lock().extend(bad.map(|bad| (key.clone(), bad)));
@@ -87,12 +93,15 @@ async fn a_lost_or_changed_edit_is_refused() {
 async fn the_number_after_a_manifest_of_format_1_stays_taken() {
     let (site, timeline) = Site::new().await;
     let (dir, bucket) = site.die(timeline);
+
     let old = json!({
-        "format": 1, "sequence": 1, "writer_epoch": 1, "attached_at": 1, "nonce": 7, "origin": { "root": { "lsn": "0/1" } },
-        "attributes": 5, "remote_consistent_lsn": "0/9", "gc_cutoff": "0/0", "pins": {}, "runs": [], "deleted": false
+        "format": 1, "sequence": 1, "writer_epoch": 1, "attached_at": 1, "nonce": 7,
+        "origin": { "root": { "lsn": "0/1" } }, "attributes": 5, "remote_consistent_lsn": "0/9",
+        "gc_cutoff": "0/0", "pins": {}, "runs": [], "deleted": false
     });
     let (key, _) = manifests(&bucket).remove(0);
     bucket.objects.lock().insert(key, old.to_string().into());
+
     let storage = open(dir.path(), &bucket).await;
     let timeline = storage.open_timeline(id(1)).await.unwrap();
     assert!(
@@ -100,6 +109,7 @@ async fn the_number_after_a_manifest_of_format_1_stays_taken() {
             && timeline.attributes() == 5
             && timeline.lsns().ingest_lsn == Lsn(9)
     );
+
     for number in 0..200 {
         timeline.set_attributes(number.into()).await.unwrap();
     }
@@ -113,12 +123,14 @@ async fn waking_a_timeline_writes_nothing() {
     let (site, parent) = Site::new().await;
     parent.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
     assert!(!site.storage.sleep(id(1)).await, "it has something in memory");
+
     site.storage
         .create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(2) }, Value::Null)
         .await
         .unwrap();
     until("it is uploaded", || parent.is_idle()).await;
     let objects = site.bucket.sizes("");
+
     for _ in 0..1000 {
         let child = site.storage.open_timeline(id(2)).await.unwrap();
         assert_eq!(read(&child, 0, Lsn(2)).await, b"2,");
@@ -130,7 +142,7 @@ async fn waking_a_timeline_writes_nothing() {
     assert_eq!((site.bucket.sizes(""), site.storage.open_ids()), (objects, Vec::new()));
 }
 
-/// So many processes open the timeline, one after the other.
+/// Opens the timeline `times` times, each time as a new process.
 async fn start(bucket: &Arc<FaultyBucket>, times: usize) {
     let dir = tempfile::tempdir().unwrap();
     for _ in 0..times {
@@ -156,7 +168,7 @@ async fn starts_leave_no_manifests_behind() {
     }
 }
 
-/// H-D1, H-S63. The number that it puts next is free again.
+/// H-D1, H-S63. The manifest number that the old writer puts next is free again.
 #[tokio::test(start_paused = true)]
 async fn a_writer_that_slept_through_many_starts_is_fenced() {
     let (site, old) = Site::new().await;
@@ -204,9 +216,11 @@ async fn a_former_owner_makes_no_branch_behind_the_cutoff() {
     let (old_site, old) = Site::new().await;
     old.put(Lsn(3), vec![delta(0, 2), delta(0, 3)]).await.unwrap();
     old.flush().await.unwrap();
+
     let dir = tempfile::tempdir().unwrap();
     let storage = open(dir.path(), &old_site.bucket).await;
     storage.advance_cutoff(&storage.open_timeline(id(1)).await.unwrap(), Lsn(3)).await.unwrap();
+
     let made = old_site
         .storage
         .create(id(2), Origin::Branch { ancestor: id(1), lsn: Lsn(2) }, Value::Null)
@@ -214,8 +228,8 @@ async fn a_former_owner_makes_no_branch_behind_the_cutoff() {
     assert!(matches!(made, Err(StorageError::Fenced { .. })));
 }
 
-/// H-D1. It read the newest manifest and slept before its put. The owner has gone on, and has
-/// deleted the number that it wants.
+/// H-D1. A writer read the newest manifest and slept before its put. Meanwhile the owner has
+/// continued, and has deleted the number that this writer wants.
 #[tokio::test(start_paused = true)]
 async fn a_writer_that_slept_while_attaching_is_fenced() {
     let (site, owner) = Site::new().await;
@@ -224,12 +238,14 @@ async fn a_writer_that_slept_while_attaching_is_fenced() {
     site.bucket.refuses_manifests.store(true, Relaxed);
     let late = storage.open_timeline(id(1)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(10)).await;
+
     site.bucket.refuses_manifests.store(false, Relaxed);
     owner.put(Lsn(2), vec![delta(0, 2)]).await.unwrap();
     owner.flush().await.unwrap();
     for number in 0..200 {
         owner.set_attributes(number.into()).await.unwrap();
     }
+
     assert!(matches!(late.flush().await, Err(StorageError::Fenced { .. })));
     tokio::time::sleep(Duration::from_secs(100)).await;
     assert_eq!(site.bucket.sizes("/layers/").len(), 1, "the owner's layer is no leftover");
@@ -239,9 +255,11 @@ async fn a_writer_that_slept_while_attaching_is_fenced() {
 async fn a_sleeping_timeline_is_not_taken_back_from_its_new_owner() {
     let (site, _) = Site::new().await;
     assert!(site.storage.sleep(id(1)).await);
+
     let dir = tempfile::tempdir().unwrap();
     let storage = open(dir.path(), &site.bucket).await;
     let new = storage.open_timeline(id(1)).await.unwrap();
+
     for _ in 0..2 {
         assert!(matches!(
             site.storage.open_timeline(id(1)).await,
@@ -259,8 +277,10 @@ async fn a_pin_without_a_branch_goes_and_the_branch_cannot_come_later() {
         .await
         .unwrap();
     parent.hide().await.unwrap();
+
     let (dir, bucket) = site.die(parent);
     let (on_its_way, _) = bucket.objects.lock().pop_last().unwrap();
+
     let storage = open(dir.path(), &bucket).await;
     let parent = storage.open_timeline(id(1)).await.unwrap();
     storage.advance_cutoff(&parent, Lsn(1)).await.unwrap();

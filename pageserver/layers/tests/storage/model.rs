@@ -1,8 +1,8 @@
 //! Random histories against the simplest model there is: a copy of everything after each change.
 //!
 //! The store holds one file that grows, shrinks and is dropped, and some notes that come and go as
-//! prepared transactions do. Cells and layers are so small that the file's size and its pages are
-//! merged apart from each other.
+//! prepared transactions do. Partitions and layers are so small that the file's size and its pages
+//! are merged apart from each other.
 //!
 //! Beside every page, the model checks the bounds on space and on the depth of ancestry: see
 //! [`World::check_bounds`].
@@ -31,10 +31,10 @@ const START: Lsn = Lsn(100);
 const LARGE: usize = 3000;
 /// Bytes that a timeline may keep for nothing: indexes, sizes and notes.
 const OVERHEAD: usize = 1600;
-/// With merges of this size, a cell holds several pages, and all whole pages are large: as outside
-/// of tests.
+/// With merges of this size, a partition holds several pages, and all whole pages are large: as
+/// outside of tests.
 const ROOMY_MERGE: u64 = 4 << 20;
-/// With merges of this size, most keys have cells of their own.
+/// With merges of this size, most keys have partitions of their own.
 const TIGHT_MERGE: u64 = 128 << 10;
 
 /// Most steps concern the current timeline. A percentage is a position in its history.
@@ -52,7 +52,7 @@ enum Step {
         first: BTreeSet<u32>,
         dies: bool,
     },
-    /// The file shrinks to so many blocks, or is dropped.
+    /// The file shrinks to this many blocks, or is dropped.
     Shrink(Option<u32>),
     /// A note comes or goes.
     Note(u32),
@@ -77,14 +77,14 @@ enum Step {
     Switch(usize),
     /// Another timeline is deleted, whether or not it has branches.
     Delete(usize),
-    /// Gives up history.
+    /// Advances the cutoff.
     Forget {
         percent: u64,
     },
-    /// All timelines give up all history, and the process dies at this put of the work that
+    /// All timelines release all history, and the process dies at this put of the work that
     /// follows.
     Interrupt(u32),
-    /// All timelines give up all history, and the work that follows ends.
+    /// All timelines release all history, and the work that follows ends.
     Expire,
     /// Reads everything.
     Read {
@@ -99,15 +99,18 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (0..BLOCKS, 1..5_usize).prop_map(|(block, count)| Step::Put(vec![block; count])),
         2 => (0..BLOCKS).prop_map(Step::Whole),
         3 => proptest::collection::btree_set(0..BLOCKS, 1..6).prop_map(Step::Load),
-        1 => (proptest::collection::btree_set(0..BLOCKS - 1, 0..5), any::<bool>()).prop_map(|(first, dies)| Step::Ahead { first, dies }),
+        1 => (proptest::collection::btree_set(0..BLOCKS - 1, 0..5), any::<bool>())
+            .prop_map(|(first, dies)| Step::Ahead { first, dies }),
         4 => proptest::option::of(0..BLOCKS).prop_map(Step::Shrink),
         4 => (0..NOTES).prop_map(Step::Note),
         6 => Just(Step::Flush),
         4 => Just(Step::Rest),
         1 => Just(Step::Sleep),
-        2 => (any::<bool>(), proptest::bool::weighted(0.1))
-            .prop_map(|(lose_local_files, first_release)| Step::Crash { lose_local_files, first_release }),
-        4 => (recent(), any::<bool>()).prop_map(|(percent, is_restore)| Step::Branch { percent, is_restore }),
+        2 => (any::<bool>(), proptest::bool::weighted(0.1)).prop_map(
+            |(lose_local_files, first_release)| Step::Crash { lose_local_files, first_release }
+        ),
+        4 => (recent(), any::<bool>())
+            .prop_map(|(percent, is_restore)| Step::Branch { percent, is_restore }),
         2 => (0..8_usize).prop_map(Step::Switch),
         2 => (0..8_usize).prop_map(Step::Delete),
         5 => recent().prop_map(|percent| Step::Forget { percent }),
@@ -197,9 +200,11 @@ async fn notes(timeline: &Timeline, at: Lsn) -> Result<BTreeSet<Key>, StorageErr
 
 impl World {
     async fn new(merge_bytes: u64) -> World {
-        let (dir, bucket) = (tempfile::tempdir().unwrap(), Arc::new(FaultyBucket::default()));
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = Arc::new(FaultyBucket::default());
         let storage = open(&dir, &bucket, merge_bytes).await;
         storage.create(id(1), Origin::Root { lsn: START }, serde_json::Value::Null).await.unwrap();
+
         let batches = vec![Batch { end: START, entries: Vec::new(), after: Truth::default() }];
         let wal = Wal { batches, cutoff: Lsn::INVALID, trusted: Lsn::INVALID, is_hidden: false };
         World {
@@ -235,6 +240,7 @@ impl World {
         let Batch { mut end, mut after, .. } = self.wal().at(100).clone();
         let mut size = read_size(&*self.timeline().await, end).await.unwrap();
         let mut sizes = BTreeMap::new();
+
         let file = after.file.get_or_insert_default();
         for (key, lsn, value) in &pages {
             if file.len() <= key.block as usize {
@@ -243,10 +249,13 @@ impl World {
                 sizes.insert(*lsn, (SIZE, *lsn, size.encode()));
             }
             let written = &mut file[key.block as usize];
-            written.retain(|_| !value.is_whole());
+            if value.is_whole() {
+                written.clear();
+            }
             written.push((*lsn, value.clone()));
             end = *lsn;
         }
+
         Batch { end, entries: pages.into_iter().chain(sizes.into_values()).collect(), after }
     }
 
@@ -264,12 +273,14 @@ impl World {
         let (ahead, last) = batch.entries.split_at(first.len());
         self.timeline().await.put_ahead(batch.end, ahead.to_vec()).await.unwrap();
         self.check(100).await;
+
         if dies {
             tokio::time::sleep(Duration::from_secs(100)).await;
             self.crash(false, false).await;
             self.check(100).await;
             self.timeline().await.put_ahead(batch.end, ahead.to_vec()).await.unwrap();
         }
+
         self.timeline().await.put(batch.end, last.to_vec()).await.unwrap();
         self.wal().batches.push(batch);
     }
@@ -295,11 +306,15 @@ impl World {
         };
         self.storage = open(&self.dir, &self.bucket, self.merge_bytes).await;
         drop(dir);
-        for id in self.wals.keys().filter(|_| first_release) {
-            self.bucket.land_next_manifest(*id, |head| {
-                head["distrusted_until"] = Lsn::MAX.to_string().into()
-            });
+
+        if first_release {
+            for id in self.wals.keys() {
+                self.bucket.land_next_manifest(*id, |head| {
+                    head["distrusted_until"] = Lsn::MAX.to_string().into()
+                });
+            }
         }
+
         for (id, wal) in &mut self.wals {
             let timeline = self.storage.open_timeline(*id).await.unwrap();
             let from = timeline.lsns().ingest_lsn;
@@ -308,14 +323,16 @@ impl World {
                 "not the end of a put: {from}"
             );
             assert_eq!(timeline.is_hidden(), wal.is_hidden);
+
             if !wal.is_hidden {
                 read_size(&timeline, from).await.expect("ingest reads where it goes on");
                 for batch in wal.batches.iter().filter(|batch| batch.end > from) {
                     timeline.put(batch.end, batch.entries.clone()).await.unwrap();
                 }
             }
+
             assert!(timeline.is_distrusted() || !first_release);
-            // Also if the process died before it had written down that it trusts.
+            // Also if the process died before it had recorded from where it trusts.
             if timeline.is_distrusted() {
                 wal.trusted = wal.at(100).end;
                 timeline.trust_after(wal.trusted);
@@ -328,6 +345,7 @@ impl World {
         let child = id(self.timelines_made);
         let mut wal = self.wal().clone();
         let lsn = wal.at(percent).end;
+
         match self
             .storage
             .create(
@@ -340,11 +358,13 @@ impl World {
             Err(StorageError::Expired { .. }) if lsn < wal.cutoff => return,
             created => drop(created.unwrap()),
         }
+
         wal.batches.retain(|batch| batch.end <= lsn);
         // Before its beginning a branch sees what its ancestors still have.
         wal.cutoff = lsn;
         wal.trusted = wal.trusted.min(lsn);
         self.wals.insert(child, wal);
+
         if is_restore {
             let old = std::mem::replace(&mut self.current, child);
             self.delete(old).await;
@@ -374,16 +394,18 @@ impl World {
         }
     }
 
-    /// Gives up history, while a scan right before the new cutoff has begun and takes long.
+    /// Advances the cutoff while a slow scan right before the new cutoff is in progress.
     async fn forget(&mut self, percent: u64) {
         let timeline = self.timeline().await;
         let cutoff = self.wal().at(percent).end.max(self.wal().cutoff);
         let before = self.wal().at(percent * 3 / 4).clone();
+
         self.bucket.delay_ms.store(3000, Relaxed);
         let mut scan = Box::pin(maybe_done(notes(&timeline, before.end)));
         let _ = futures::poll!(&mut scan);
         self.bucket.delay_ms.store(0, Relaxed);
         self.wal().cutoff = self.storage.advance_cutoff(&timeline, cutoff).await.unwrap();
+
         // Time passes for hidden timelines, too.
         for (id, _) in self.wals.iter().filter(|(_, wal)| wal.is_hidden) {
             self.storage
@@ -391,6 +413,7 @@ impl World {
                 .await
                 .unwrap();
         }
+
         scan.as_mut().await;
         match scan.as_mut().take_output().unwrap() {
             Err(StorageError::Expired { .. }) if before.end < self.wal().cutoff => {}
@@ -407,8 +430,8 @@ impl World {
         timelines
     }
 
-    /// Moves each cutoff to the end of its timeline, as the pageserver does when the window has
-    /// passed. `before` runs when all is uploaded.
+    /// Moves each cutoff to the end of its timeline, as the pageserver does when the retention
+    /// period has passed. `before` runs when all is uploaded.
     async fn forget_all(&mut self, before: impl FnOnce(&FaultyBucket)) {
         let timelines = self.timelines().await;
         for timeline in &timelines {
@@ -440,7 +463,7 @@ impl World {
         self.check_all([100]).await;
     }
 
-    /// Gives up all history, and deletes the hidden timelines that this frees.
+    /// Releases all history, and deletes the hidden timelines that this frees.
     async fn expire(&mut self) {
         loop {
             let count = self.wals.len();
@@ -451,6 +474,7 @@ impl World {
                 break;
             }
         }
+
         self.check_all([100]).await;
         self.check_bounds().await;
     }
@@ -472,14 +496,14 @@ impl World {
         // A delta brings its key and LSN along.
         let readable: usize = versions.map(|(_, value)| value.bytes().len() + 20).sum();
         let stored: usize = self.bucket.sizes("/layers/").iter().sum();
-        // The estimates of garbage take pages to be of one size, and much smaller than a cell.
+        // The estimates of garbage take pages to be of one size, and much smaller than a partition.
         if self.merge_bytes == ROOMY_MERGE || (readable == 0 && timelines.len() == 1) {
-            // A quarter of a cell may be garbage, and a pin may hold a third more than its timeline
-            // needs. Together that is 16/9 of what can be read, and both shares are estimated from
-            // samples.
+            // A quarter of a partition may be garbage, and a pin may hold a third more than its
+            // timeline needs. Together that is 16/9 of what can be read, and both shares are
+            // estimated from samples.
             //
-            // No pin moves for less than a 2048th of a merge. A cell that ends inside the history
-            // of a key keeps one version of it.
+            // No pin moves for less than a 2048th of a merge. A partition that ends inside the
+            // history of a key keeps one version of it.
             let slack = OVERHEAD + self.merge_bytes as usize / 2048;
             assert!(
                 stored <= 2 * readable + slack * timelines.len(),
@@ -503,8 +527,8 @@ impl World {
         }
     }
 
-    /// One branch after the other drops its file. Then all but the oldest go. Next to nothing may
-    /// be left.
+    /// One branch after the other drops its file. Then all but the oldest are deleted. Almost
+    /// nothing may be left.
     async fn clear(&mut self) {
         let visible = self.visible();
         for id in &visible {
@@ -521,7 +545,7 @@ impl World {
         assert_eq!(self.wals.len(), 1);
     }
 
-    /// Every branch at these positions.
+    /// Checks every branch at these positions.
     async fn check_all(&mut self, percents: impl IntoIterator<Item = u64> + Clone) {
         let current = self.current;
         for id in self.visible() {
@@ -533,10 +557,13 @@ impl World {
         self.current = current;
     }
 
-    /// Everything at a position. Where history was given up, storage may say so instead.
+    /// Checks everything at a position. Where history is no longer retained, storage may say so
+    /// instead.
     async fn check(&self, percent: u64) {
-        let (timeline, wal) = (self.timeline().await, &self.wals[&self.current]);
+        let timeline = self.timeline().await;
+        let wal = &self.wals[&self.current];
         let Batch { end: at, after, .. } = wal.at(percent);
+
         let compare = async {
             assert_eq!(
                 read_size(&timeline, *at).await?.blocks,
@@ -557,6 +584,7 @@ impl World {
             assert_eq!(notes(&timeline, *at).await?, after.notes, "notes at {at}");
             Ok(())
         };
+
         match compare.await {
             Err(StorageError::Expired { .. }) if *at < wal.cutoff => {}
             outcome => outcome.unwrap(),
@@ -639,15 +667,18 @@ fn run(steps: Vec<Step>, merge_bytes: u64, failing_percent: u32) {
     runtime.block_on(async {
         let mut world = World::new(merge_bytes).await;
         world.bucket.is_uneven.store(failing_percent > 0, Relaxed);
+
         for step in steps {
             world.take(step, failing_percent).await;
             world.check(100).await;
         }
+
         let timelines = world.timelines().await;
         for timeline in &timelines {
             timeline.flush().await.unwrap();
         }
         settle(&timelines).await;
+
         world.check_all((0..=100).step_by(5)).await;
         world.expire().await;
         world.clear().await;
@@ -671,15 +702,26 @@ fn space_does_not_grow_with_the_number_of_steps() {
 
 proptest! {
     // For a longer search set `PROPTEST_CASES`.
-    #![proptest_config(ProptestConfig { cases: 128, max_shrink_iters: 400, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 128,
+        max_shrink_iters: 400,
+        rng_seed: RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn every_page_at_every_position(steps in proptest::collection::vec(step(), 1..150), merge_bytes in merge_bytes()) {
+    fn every_page_at_every_position(
+        steps in proptest::collection::vec(step(), 1..150),
+        merge_bytes in merge_bytes(),
+    ) {
         run(steps, merge_bytes, 0);
     }
 
     #[test]
-    fn also_on_a_failing_object_store(steps in proptest::collection::vec(step(), 1..150), merge_bytes in merge_bytes()) {
+    fn also_on_a_failing_object_store(
+        steps in proptest::collection::vec(step(), 1..150),
+        merge_bytes in merge_bytes(),
+    ) {
         run(steps, merge_bytes, 30);
     }
 }

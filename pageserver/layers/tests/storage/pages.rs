@@ -46,14 +46,14 @@ pub async fn assert_content(timeline: &Timeline, blocks: Range<u32>, round: u64)
 }
 
 impl Site {
-    /// Gives up all history, and waits for the merges.
+    /// Releases all history, and waits for the merges.
     pub async fn forget(&self, timeline: &Timeline) {
         timeline.flush().await.unwrap();
         self.storage.advance_cutoff(timeline, Lsn::MAX).await.unwrap();
         until("the merges end", || timeline.is_idle()).await;
     }
 
-    /// The object store holds so many pages, and at most 40 percent more.
+    /// Asserts that the object store holds `pages` pages, and at most 40 percent more.
     #[track_caller]
     pub fn assert_pages(&self, pages: usize) {
         let stored = self.bucket.sizes("/layers/").iter().sum::<usize>() / PAGE;

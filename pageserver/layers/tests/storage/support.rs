@@ -25,12 +25,12 @@ use types::{FileTag, Fork, Key, KeyKind, Lsn, TenantId, TimelineId};
 #[derive(Default)]
 pub struct FaultyBucket {
     pub objects: Mutex<BTreeMap<String, Bytes>>,
-    /// So many of a hundred requests fail; half of them took effect.
+    /// The percentage of requests that fail. Half of those take effect all the same.
     pub failing_percent: AtomicU32,
     /// All requests fail, and none takes effect.
     pub is_away: AtomicBool,
-    /// The store goes away after so many more puts, of which the last takes effect without an
-    /// answer. Zero for never.
+    /// The store becomes unreachable after this many more puts, of which the last takes effect
+    /// without an answer. Zero for never.
     pub puts_until_away: AtomicU32,
     /// Puts of manifests take effect, but no answer comes back.
     pub loses_manifest_answers: AtomicBool,
@@ -40,7 +40,7 @@ pub struct FaultyBucket {
     pub refuses_manifests: AtomicBool,
     /// Reading parts of objects never ends.
     pub holds_reads: AtomicBool,
-    /// Reading parts of objects takes so many milliseconds.
+    /// Reading parts of objects takes this many milliseconds.
     pub delay_ms: AtomicU64,
     /// Some puts and reads of parts take long, so that tasks overtake each other.
     pub is_uneven: AtomicBool,
@@ -59,8 +59,8 @@ impl FaultyBucket {
         BucketError::Unavailable("injected".into())
     }
 
-    /// Stores one more manifest of a timeline's last writer, as if its put had been on the way for
-    /// long.
+    /// Stores one more manifest of a timeline's last writer, as if its put had been in flight for a
+    /// long time.
     pub fn land_next_manifest(
         &self,
         timeline: TimelineId,
@@ -79,13 +79,16 @@ impl FaultyBucket {
         let folder = format!("/{timeline}/manifests/");
         let (key, newest) = objects.iter().find(|(key, _)| key.contains(&folder)).unwrap();
         let newest: serde_json::Value = serde_json::from_slice(newest).unwrap();
+
         let mut edit = newest["edit"].clone();
         let sequence = edit["stamp"]["sequence"].as_u64().unwrap() + 1;
         edit["stamp"]["sequence"] = sequence.into();
         edit["stamp"]["nonce"] = 7.into();
         edit["previous"] = newest["checksum"].clone();
         change(&mut edit);
-        let manifest = serde_json::json!({ "format": 2, "checksum": crc32c::crc32c(edit.to_string().as_bytes()), "edit": edit });
+
+        let checksum = crc32c::crc32c(edit.to_string().as_bytes());
+        let manifest = serde_json::json!({ "format": 2, "checksum": checksum, "edit": edit });
         let (folder, _) = key.rsplit_once('/').unwrap();
         let next = format!("{folder}/{:016x}", u64::MAX - sequence);
         assert!(objects.insert(next, manifest.to_string().into()).is_none());
@@ -111,7 +114,7 @@ impl FaultyBucket {
             >> 8
     }
 
-    async fn dawdle(&self) {
+    async fn delay_at_random(&self) {
         if self.is_uneven.load(Relaxed)
             && let exponent @ 0..10 = self.roll() % 61
         {
@@ -129,6 +132,7 @@ impl FaultyBucket {
         if self.is_away.load(Relaxed) || (fails && dice.is_multiple_of(2)) {
             return Err(FaultyBucket::trouble());
         }
+
         let outcome = request(&mut self.objects.lock());
         if fails { Err(FaultyBucket::trouble()) } else { outcome }
     }
@@ -137,10 +141,11 @@ impl FaultyBucket {
 #[async_trait]
 impl Bucket for FaultyBucket {
     async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Put, BucketError> {
-        self.dawdle().await;
+        self.delay_at_random().await;
         if self.refuses_manifests.load(Relaxed) && key.contains("/manifests/") {
             return Err(FaultyBucket::trouble());
         }
+
         let outcome = self.serve(|objects| {
             if objects.contains_key(key) {
                 return Ok(Put::Exists);
@@ -155,6 +160,7 @@ impl Bucket for FaultyBucket {
             }
             Ok(Put::Created)
         });
+
         if self.puts_until_away.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1)
         {
             self.is_away.store(true, Relaxed);
@@ -177,13 +183,14 @@ impl Bucket for FaultyBucket {
     }
 
     async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
-        self.dawdle().await;
+        self.delay_at_random().await;
         if self.holds_reads.load(Relaxed) {
             std::future::pending::<()>().await;
         }
         if let delay @ 1.. = self.delay_ms.load(Relaxed) {
             tokio::time::sleep(Duration::from_millis(delay)).await;
         }
+
         self.bytes_read.fetch_add(range.end - range.start, Relaxed);
         let object = self.get(key).await?;
         Ok(object.slice(range.start as usize..range.end as usize))
@@ -403,6 +410,7 @@ pub async fn settle(timelines: &[Arc<Timeline>]) {
     };
     let stored =
         || timelines.iter().map(|timeline| (timeline.pins(), timeline.stats())).collect::<Vec<_>>();
+
     loop {
         until("all work ends", is_idle).await;
         let before = stored();
@@ -413,7 +421,7 @@ pub async fn settle(timelines: &[Arc<Timeline>]) {
     }
 }
 
-/// Lets background work go on until `done`; time is simulated.
+/// Lets background work run until `done`; time is simulated.
 pub async fn until(what: &str, mut done: impl FnMut() -> bool) {
     for _ in 0..10_000 {
         if done() {
