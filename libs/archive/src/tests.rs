@@ -52,12 +52,15 @@ impl Store {
 
     /// With all of [`wal`], the first two segments as earlier versions archived them.
     async fn filled() -> Store {
-        let (store, wal) = (Store::new().await, wal());
+        let store = Store::new().await;
+        let wal = wal();
+
         for (number, wal) in (1..).zip(&wal[..2]) {
             let name = segment(number).name();
             store.put(&name, wal).await;
             store.put(&format!("checksums/{name}.{:08x}", crc32c::crc32c(wal)), &[]).await;
         }
+
         store.archive.put(segment(3), wal[2].clone()).await.unwrap();
         store.archive.put(segment(4), wal[3].clone()).await.unwrap();
         store.archive.extend_beginning(segment(5), wal[4].clone()).await.unwrap();
@@ -105,7 +108,9 @@ impl Store {
 
 #[tokio::test]
 async fn copies_lie_side_by_side_and_the_first_right_one_counts() {
-    let (store, wal) = (Store::new().await, wal().remove(0));
+    let store = Store::new().await;
+    let wal = wal().remove(0);
+
     let other = zstd::encode_all(&wal[..], 9).unwrap();
     store
         .put(
@@ -119,8 +124,10 @@ async fn copies_lie_side_by_side_and_the_first_right_one_counts() {
         )
         .await;
     assert!(store.archive.read(segment(1)).await.unwrap() == wal, "another encoder's");
+
     store.flip_a_byte("segments/").await;
     assert!(matches!(store.archive.read(segment(1)).await, Err(ArchiveError::Damaged { .. })));
+
     store.archive.put(segment(1), wal.clone()).await.unwrap();
     assert!(store.archive.read(segment(1)).await.unwrap() == wal);
     assert!(
@@ -144,8 +151,9 @@ async fn uploaders_with_outdated_listings_leave_no_gap() {
     let wal: Bytes = (0..100_000_u32).map(|number| (number % 251) as u8).collect();
     let mut members = vec![(Beginning::of(segment(1), vec![]), 0); 3];
     let mut archived = 0;
+
     for _ in 0..150 {
-        // Each merges and removes pieces that the others still know.
+        // Each member merges and removes pieces that the others still know.
         let (known, len) = &mut members[chance.random_range(0..3)];
         *len += chance.random_range(1..600);
         *known = if chance.random_ratio(1, 20) {
@@ -165,12 +173,14 @@ async fn a_beginning_grows_by_pieces_that_stay_few() {
     let store = Store::new().await;
     let wal: Bytes = (0..160_000).map(|_| rand::random::<u8>()).collect();
     let mut sent = std::collections::BTreeMap::new();
+
     for len in (1000..=wal.len()).step_by(1000) {
         store.archive.extend_beginning(segment(1), wal.slice(..len)).await.unwrap();
         let files = store.files("").await;
         assert!(files.len() <= 20, "{} pieces", files.len());
         sent.extend(files.into_iter().map(|file| (file.clone(), file.metadata().unwrap().len())));
     }
+
     let sent: u64 = sent.values().sum();
     assert!(
         sent < 5 * wal.len() as u64,
@@ -181,16 +191,20 @@ async fn a_beginning_grows_by_pieces_that_stay_few() {
 
 #[tokio::test]
 async fn pieces_are_checked_and_can_be_repaired() {
-    let (store, wal) = (Store::new().await, wal().remove(0));
+    let store = Store::new().await;
+    let wal = wal().remove(0);
     let archive = &store.archive;
-    // As the first release had it.
+
+    // A piece in the format of the first release.
     store.put(&format!("partial/{}.0000000000100010", segment(1).name()), &wal[..16]).await;
     assert_eq!(archive.read(segment(1)).await.unwrap(), wal[..16]);
     store.assert_bytes_are_exact().await;
+
     for len in [100, 200, 200, 150] {
         archive.extend_beginning(segment(1), wal.slice(..len)).await.unwrap();
     }
     assert_eq!(store.files("").await.len(), 2);
+
     // Two members at once.
     tokio::try_join!(
         archive.extend_beginning(segment(1), wal.slice(..300)),
@@ -198,13 +212,16 @@ async fn pieces_are_checked_and_can_be_repaired() {
     )
     .unwrap();
     assert_eq!(archive.read(segment(1)).await.unwrap(), wal[..400]);
+
     store.flip_a_byte("pieces/").await;
     assert!(matches!(archive.read(segment(1)).await, Err(ArchiveError::Damaged { .. })));
     std::fs::remove_file(&store.files("").await[0]).unwrap();
     assert!(matches!(archive.read(segment(1)).await, Err(ArchiveError::Damaged { .. })));
+
     archive.repair_beginning(segment(1), wal.slice(..400)).await.unwrap();
     assert_eq!(archive.read(segment(1)).await.unwrap(), wal[..400]);
-    // WAL that began anew does not build on what was there.
+
+    // WAL that was started again does not build on the earlier pieces.
     archive.extend_beginning(segment(1), wal.slice(8..508)).await.unwrap();
     assert_eq!(archive.read(segment(1)).await.unwrap(), wal[8..508]);
 }
@@ -215,6 +232,7 @@ async fn trimmed_wal_is_expired_and_missing_wal_is_not() {
     let all = store.verify().await.unwrap();
     assert_eq!((all.segments, all.records), (4, 15));
     store.assert_bytes_are_exact().await;
+
     store.archive.trim(ID, Lsn(segment(2).end().0 - 8), SIZE).await.unwrap();
     assert_eq!(
         store.verify().await.unwrap(),
@@ -231,6 +249,7 @@ async fn trimmed_wal_is_expired_and_missing_wal_is_not() {
 
     store.archive.forget(segment(4)).await.unwrap();
     assert!(store.verify().await.unwrap_err().to_string().contains("missing"));
+
     store.archive.trim(ID, Lsn::MAX, SIZE).await.unwrap();
     assert_eq!(store.archive.bytes(ID).await.unwrap(), 0);
     store.archive.delete(ID).await.unwrap();
@@ -239,7 +258,8 @@ async fn trimmed_wal_is_expired_and_missing_wal_is_not() {
 
 #[tokio::test]
 async fn a_branch_is_restored_through_its_ancestors() {
-    let (store, wal) = (Store::filled().await, wal());
+    let store = Store::filled().await;
+    let wal = wal();
     let fork = Lsn(segment(3).start().0 + 1000);
     let stretch = |id: u8, pg, start_lsn| Stretch {
         timeline_id: TimelineId([id; 16]),
@@ -258,6 +278,7 @@ async fn a_branch_is_restored_through_its_ancestors() {
     let own =
         Segment { timeline_id: TimelineId([4; 16]), pg_timeline_id: PgTimelineId(7), ..segment(3) };
     let fetch = async |segment: Segment| lineage.segment(&store.archive, &segment.name()).await;
+
     assert_eq!(
         lineage.history("00000007.history").unwrap(),
         "1\t0/3003E8\tbranch\n4\t0/3003E8\tbranch\n"
@@ -266,6 +287,7 @@ async fn a_branch_is_restored_through_its_ancestors() {
         (lineage.history("00000001.history"), lineage.history("00000002.history")),
         (None, None)
     );
+
     assert!(fetch(own).await.unwrap().is_none() && fetch(segment(4)).await.unwrap().is_none());
     let parents = fetch(segment(3)).await.unwrap().unwrap();
     assert!(
@@ -278,11 +300,13 @@ async fn a_branch_is_restored_through_its_ancestors() {
     assert!(
         !first.is_whole && first.content[..1501] == [&wal[2][..1000], &[99; 500], &[0]].concat()
     );
+
     store.archive.forget(segment(2)).await.unwrap();
     assert!(
         matches!(fetch(segment(2)).await, Err(ArchiveError::Damaged { .. })),
         "a gap is not the end"
     );
+
     store.archive.trim(ID, segment(4).start(), SIZE).await.unwrap();
     assert!(matches!(fetch(segment(2)).await, Err(ArchiveError::Expired { .. })));
     assert_eq!(fetch(own).await.unwrap().unwrap().missing_before, Some(fork));

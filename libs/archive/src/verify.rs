@@ -46,12 +46,13 @@ pub async fn verify(
             decoder,
         )
     };
+
     let segments = archive.segments(id, segment_size).await?;
     let (mut findings, mut decoder) = begin_at(archive.begin_lsn(id).await?);
     for (index, segment) in segments.iter().enumerate() {
         if segment.end() > findings.start_lsn {
             match archive.read(*segment).await {
-                // The beginning has overtaken this reader.
+                // The archive was trimmed past this reader: start again at its new beginning.
                 Err(ArchiveError::Expired { begin_lsn, .. }) => {
                     (findings, decoder) = begin_at(begin_lsn)
                 }
@@ -77,6 +78,7 @@ fn check_segment(
     let offset = offset.ok_or_else(|| {
         segment.damaged(format!("the segment that holds {position} is missing before it"))
     })?;
+
     decoder
         .feed_bytes(position, wal.slice(offset as usize..))
         .map_err(|error| segment.damaged(error))?;
@@ -84,6 +86,7 @@ fn check_segment(
         findings.records += 1;
         findings.end_lsn = record.end;
     }
+
     findings.segments += usize::from(wal.len() == segment.size as usize);
     Ok(())
 }

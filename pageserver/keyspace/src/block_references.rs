@@ -1,5 +1,5 @@
-//! Pages that a record names: the record is stored beside each of them. And the visibility map,
-//! whose pages older releases did not name.
+//! Stores a record beside each page that it names. Also clears bits of the visibility map, whose
+//! pages older releases of Postgres did not name.
 
 use std::borrow::Cow;
 
@@ -22,6 +22,7 @@ pub fn store_record(
     if record.blocks.is_empty() {
         return Ok(());
     }
+
     let stamping = hints_are_logged.then(|| redo::with_logged_hints(record)).flatten();
     let record = stamping.map_or_else(|| without_old_tuple(record), Cow::Owned);
     for block in &record.blocks {
@@ -33,11 +34,13 @@ pub fn store_record(
             )?;
             continue;
         }
+
         let has_image = block.image.as_ref().is_some_and(|image| image.apply);
         // A hint that is logged without its page changes nothing (`full_page_writes` is off).
         if !has_image && record.rmid == rmgr::XLOG && record.kind() == xlog::FPI_FOR_HINT {
             continue;
         }
+
         let stored = changes.encoder.encode(&record, block);
         // A record that brings the page's image, or initialises the page, does not need the old
         // one.
@@ -48,7 +51,7 @@ pub fn store_record(
     Ok(())
 }
 
-/// Behind their own data, deletes and updates may bring the old tuple for logical decoding: up to a
+/// After their own data, deletes and updates may bring the old tuple for logical decoding: up to a
 /// gigabyte with `REPLICA IDENTITY FULL`. No page needs it, so it is not stored.
 fn without_old_tuple(record: &Record) -> Cow<'_, Record> {
     // Sizes of `xl_heap_delete` and `xl_heap_update`.
@@ -57,6 +60,7 @@ fn without_old_tuple(record: &Record) -> Cow<'_, Record> {
         (rmgr::HEAP, heap::UPDATE | heap::HOT_UPDATE) => 14,
         _ => return Cow::Borrowed(record),
     };
+
     if record.main.len() <= size {
         return Cow::Borrowed(record);
     }

@@ -1,5 +1,5 @@
-//! What one record changes, collected: one version for each key, however many of the record's parts
-//! change it. Storage refuses a second one.
+//! Collects what one record changes into one version for each key, however many of the record's
+//! parts change that key. Storage refuses a second version at the same LSN.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,9 @@ use crate::view::{View, ViewError};
 /// Pages that a record copies without holding them (`CREATE DATABASE .. STRATEGY file_copy`,
 /// `ALTER DATABASE .. SET TABLESPACE`).
 ///
-/// Whoever stores the record's versions copies them, in pieces that fit: each page of `from` that
-/// is not all zeros, as of before the record, becomes a version of the same block of `to` at the
-/// record's end.
+/// The caller that stores the record's versions also copies these pages, in batches that fit. Each
+/// page of `from` that is not all zeros, as of before the record, becomes a version of the same
+/// block of `to` at the record's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileCopy {
     /// The file that is copied.
@@ -86,6 +86,7 @@ impl<'a> Changes<'a> {
                 }
             }
         }
+
         if !self.sizes.is_empty() {
             self.out.extend(
                 self.sizes
@@ -101,7 +102,7 @@ impl<'a> Changes<'a> {
         self.out.push((key, self.end, value));
     }
 
-    /// Puts a small thing that is no page.
+    /// Puts a small value that is not a page.
     pub fn put_whole(&mut self, key: Key, value: impl Into<Bytes>) {
         self.put(key, Value::Whole(value.into()));
     }
@@ -183,6 +184,7 @@ impl<'a> Changes<'a> {
             (None, Some(spc)) => Key { spc, db: 0, ..from },
             (None, None) => Key { kind: KeyKind::Page, ..Key::MIN },
         };
+
         let mut files = Vec::new();
         for (key, value) in self.scan(from, to)? {
             let size = FileSize::decode(&value)

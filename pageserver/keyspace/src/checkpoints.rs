@@ -11,7 +11,7 @@ use crate::error::Fault;
 use crate::state::ClusterState;
 use crate::{epilogue, slru};
 
-/// Checkpoints, counters and settings. Images of pages are not for here.
+/// Checkpoints, counters and settings. Page images are handled in `block_references`.
 pub fn xlog_redo(
     state: &mut ClusterState,
     record: &Record,

@@ -1,10 +1,10 @@
 //! Finds commits by their time after a clock was set back (hazard H-P50).
 //!
 //! `commit_times` indexes only the commits that raise the highest time so far. After one commit
-//! with a time in the future that would be none. So a commit whose time is more than [`STEP_MIN`]
-//! below the highest is noted as a *step* of the clock, and the highest time starts again from
-//! there. The steps divide the WAL into *periods*. Within a period the rule of `commit_times`
-//! holds, and a history without steps is one period.
+//! with a time in the future, no further commit would be indexed. So a commit whose time is more
+//! than [`STEP_MIN`] below the highest is noted as a *step* of the clock, and the highest time
+//! starts again from there. The steps divide the WAL into *periods*. Within a period the rule of
+//! `commit_times` holds, and a history without steps is one period.
 //!
 //! A step does not say which clock was wrong, the one before or the one after it. A time T means
 //! the earliest period that has a commit later than T, as in stock recovery, unless a later period
@@ -32,7 +32,7 @@ const STEPS_MAX: usize = 100;
 /// Keys that are read at a time.
 const SCAN_STEP: usize = 256;
 
-/// Times are Postgres's.
+/// One step back of the clock. Times are Postgres's: microseconds since 2000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Step {
     /// End of the last commit before the step.
@@ -131,7 +131,9 @@ impl ClockSteps {
     /// [`crate::ClusterState::latest_commit_time`] there. A time in the future is replaced by that
     /// of the step which corrected it. Times are in microseconds since 1970.
     pub fn time_reached(&self, lsn: Lsn, latest_time: i64, now: i64) -> i64 {
-        let (latest_time, now) = (postgres_time(latest_time), postgres_time(now));
+        let latest_time = postgres_time(latest_time);
+        let now = postgres_time(now);
+
         let mut reached = latest_time;
         if latest_time > now {
             // The step's LSN is the end of the last commit, which may lie before `lsn`.
@@ -154,7 +156,8 @@ impl ClockSteps {
 
     fn periods(&self, searched: &Searched) -> Vec<Period> {
         let mut periods = Vec::with_capacity(self.0.len() + 1);
-        let (mut start, mut first_time) = (Lsn::INVALID, i64::MIN);
+        let mut start = Lsn::INVALID;
+        let mut first_time = i64::MIN;
         for step in &self.0 {
             periods.push(Period { start, end: step.lsn, first_time, highest_time: step.from });
             (start, first_time) = (step.lsn, step.to);
@@ -192,7 +195,7 @@ impl ClockSteps {
 }
 
 impl Period {
-    /// Whether the earlier periods jump over this one's beginning, and over all up to `time`.
+    /// Whether the earlier periods have no commit from this period's first time up to `time`.
     async fn was_skipped_until<I: CommitIndex>(
         &self,
         time: i64,
@@ -205,9 +208,10 @@ impl Period {
         {
             return Ok(false);
         }
+
         let until = time.max(self.first_time.saturating_add(STEP_MIN));
-        let (from, to) =
-            (commit_times::key(self.first_time), commit_times::key(until.saturating_add(1)));
+        let from = commit_times::key(self.first_time);
+        let to = commit_times::key(until.saturating_add(1));
         Ok(index.commits(from, to, self.start, 1).await?.is_empty())
     }
 

@@ -1,16 +1,17 @@
-//! From a time to the place in WAL that it means: right after the last commit, in the order of WAL,
-//! that no commit with a later time precedes.
+//! Maps a time to a position in the WAL: the end of the last commit before the first commit that is
+//! later than this time.
 //!
 //! A reader there sees the rows that `recovery_target_time` gives, which stops before the first
 //! later commit (hazards H-P24, H-D23). But what that later transaction did without waiting for its
 //! commit stays out: `DROP DATABASE` removes the files first.
 //!
-//! Times do not rise along the WAL: clocks step back, and a transaction takes its time before its
-//! place in WAL. But the first commit later than T is also the first one at which the *highest time
-//! so far* is later than T. So one key for each commit that raises the highest time is enough. The
-//! first key after T has the answer as its value: the end of the commit before that one. If there
-//! is no such key, the last commit of all is the answer ([`crate::LAST_COMMIT`]). After a large
-//! step back of the clock the highest time starts again: see `clock_steps`.
+//! Times do not rise along the WAL: clocks step back, and a transaction reads the clock before it
+//! gets its position in the WAL. But the first commit later than T is also the first one at which
+//! the *highest time so far* is later than T. So one key for each commit that raises the highest
+//! time is enough. The first key after T has the answer as its value: the end of the commit before
+//! that one. If there is no such key, the last commit of all is the answer
+//! ([`crate::LAST_COMMIT`]). After a large step back of the clock the highest time starts again:
+//! see `clock_steps`.
 
 use bytes::Bytes;
 use types::{Key, KeyKind, Lsn};

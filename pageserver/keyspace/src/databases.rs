@@ -58,10 +58,12 @@ fn copy(changes: &mut Changes<'_>, from: Directory, to: Directory) -> Result<(),
     for (file, blocks) in changes.files(from.spc, from.db)? {
         changes.copy_file(file, FileTag { spc: to.spc, db: to.db, ..file }, blocks)?;
     }
+
     let map = keys::relation_map(from.spc, from.db);
     if let Some((_, map)) = changes.scan(map, Key { block: 1, ..map })?.pop() {
         changes.put_whole(keys::relation_map(to.spc, to.db), map);
     }
+
     changes.put_whole(keys::database(to.spc, to.db), keys::present(&[]));
     Ok(())
 }
@@ -83,12 +85,14 @@ pub fn relmap_redo(record: &Record, changes: &mut Changes<'_>) -> Result<(), Fau
     if record.kind() != relmap::UPDATE {
         return Err(Fault::Unsupported);
     }
+
     let mut fields = Cursor::new(&record.main);
     let db = fields.u32()?;
     let spc = fields.u32()?;
     let length = fields.u32()?;
     let file = fields.take(length as usize)?;
     map_file::decode(file).map_err(|_| Fault::Malformed("a damaged relation map"))?;
+
     changes.put_whole(keys::relation_map(spc, db), keys::present(file));
     Ok(())
 }

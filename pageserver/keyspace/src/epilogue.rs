@@ -14,7 +14,7 @@ use crate::changes::Changes;
 use crate::error::Fault;
 use crate::keys;
 
-/// A message with this prefix and a path behind it holds that file.
+/// A message with this prefix followed by a path holds that file.
 pub const FILE_PREFIX: &str = "varve-file:";
 /// A message with this prefix ends the files of an epilogue.
 pub const EPILOGUE_DONE: &str = "varve-epilogue:done";
@@ -34,7 +34,8 @@ fn is_from_sql(record: &Record) -> bool {
     record.main.first_chunk() != Some(&[0; 4])
 }
 
-/// Logical messages, most of which are none of ours. Returns whether this one ends a clean stop.
+/// Handles logical messages, most of which are not Varve's. Returns whether this one ends a clean
+/// stop.
 pub fn logicalmsg_redo(record: &Record, changes: &mut Changes<'_>) -> Result<bool, Fault> {
     if record.kind() != logical_message::MESSAGE {
         return Err(Fault::Unsupported);
@@ -42,10 +43,12 @@ pub fn logicalmsg_redo(record: &Record, changes: &mut Changes<'_>) -> Result<boo
     if is_from_sql(record) {
         return Ok(false);
     }
+
     let message = LogicalMessage::decode(&record.main)?;
     if message.transactional {
         return Ok(false);
     }
+
     if message.prefix == EPILOGUE_DONE {
         for (pending, value) in pending_files(changes)? {
             changes.put_whole(keys::kept_file(pending.db), value);
@@ -53,6 +56,7 @@ pub fn logicalmsg_redo(record: &Record, changes: &mut Changes<'_>) -> Result<boo
         }
         return Ok(true);
     }
+
     let path = message.prefix.strip_prefix(FILE_PREFIX);
     if let Some(index) = KEPT_FILES.iter().position(|kept| path == Some(*kept))
         && message.content.len() <= FILE_SIZE_MAX

@@ -9,8 +9,8 @@ use crate::view::ViewError;
 /// Why a record could not be ingested. Nothing after it may be ingested either.
 #[derive(Debug, thiserror::Error)]
 pub enum IngestError {
-    /// A kind of record that is not known of its major, of a resource manager whose work cannot be
-    /// left out.
+    /// The record's kind is unknown for its major version, and the work of its resource manager
+    /// cannot be skipped.
     #[error("unsupported WAL record {name} at {at}: it was written by a newer PostgreSQL")]
     Unsupported {
         /// Resource manager and kind.

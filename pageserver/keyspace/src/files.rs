@@ -43,8 +43,8 @@ pub enum ImportError {
 pub struct SnapshotError(#[from] ViewError);
 
 /// The versions that a small file of a cleanly stopped data directory of `major` makes. `path` is
-/// below PGDATA; files of relations and SLRUs are not for here. A tablespace is the symbolic link
-/// `pg_tblspc/OID` with its target as `content`. Most other files are not kept: they make no
+/// below PGDATA; files of relations and SLRUs are imported elsewhere. A tablespace is the symbolic
+/// link `pg_tblspc/OID` with its target as `content`. Most other files are not kept: they make no
 /// versions.
 pub fn import(major: Major, path: &str, content: &[u8]) -> Result<Vec<(Key, Value)>, ImportError> {
     let refused = |reason| ImportError::File { path: path.into(), reason };
@@ -56,6 +56,7 @@ pub fn import(major: Major, path: &str, content: &[u8]) -> Result<Vec<(Key, Valu
             if control.state != DbState::ShutDown {
                 return Err(ImportError::NotShutDown);
             }
+
             // The rest is zeros.
             let len = (Layout::of(control.major).control_crc_at + 4).next_multiple_of(8);
             let mut versions = one(keys::CONTROL_FILE, &control.encode()[..len])?;
@@ -126,7 +127,11 @@ fn directory(parts: &[&str], major: Major) -> Option<(Oid, Oid)> {
 /// Epoch and id of a prepared transaction, from the name of its state file.
 fn prepared_transaction(name: &str, major: Major) -> Option<(u32, Xid)> {
     let digits = if Layout::of(major).prepared_names_have_epoch { 16 } else { 8 };
-    let number = u64::from_str_radix(name, 16).ok().filter(|_| name.len() == digits)?;
+    if name.len() != digits {
+        return None;
+    }
+
+    let number = u64::from_str_radix(name, 16).ok()?;
     Some(((number >> 32) as u32, number as u32))
 }
 
@@ -137,6 +142,7 @@ fn decode_origins(content: &[u8]) -> Option<Vec<(u16, Lsn)>> {
     if fields.u32() != Ok(ORIGINS_MAGIC) || crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
         return None;
     }
+
     let mut origins = Vec::new();
     while !fields.rest().is_empty() {
         let id = fields.u16().ok()?;
@@ -152,6 +158,7 @@ fn encode_origins<'a>(origins: impl Iterator<Item = (&'a u16, &'a Lsn)>) -> Byte
         out.extend_from_slice(&u64::from(*id).to_le_bytes());
         out.extend_from_slice(&lsn.0.to_le_bytes());
     }
+
     let checksum = crc32c::crc32c(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
     out.into()
@@ -167,6 +174,7 @@ pub fn small_files(
     let control = state.control_file();
     let version = version_file(control.major);
     let mut files = vec![("PG_VERSION".into(), version.clone())];
+
     if !state.origins().is_empty() {
         files.push((ORIGINS_PATH.into(), encode_origins(state.origins().iter())));
     }
@@ -180,6 +188,7 @@ pub fn small_files(
     ) {
         files.push((UNCOMMITTED_PATH.into(), content));
     }
+
     let directory = |spc: Oid, db: Oid| match spc {
         FileTag::GLOBAL_TABLESPACE => "global".into(),
         FileTag::DEFAULT_TABLESPACE => format!("base/{db}"),
@@ -207,5 +216,6 @@ pub fn small_files(
         };
         files.push(file);
     }
+
     Ok((Bytes::copy_from_slice(&control.encode()[..]), files))
 }

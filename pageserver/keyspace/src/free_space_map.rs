@@ -4,10 +4,10 @@
 use pgformat::{Page, page};
 use types::{BLOCK_SIZE, BlockNumber};
 
-/// Where the nodes of a page's binary tree begin: behind the page header and a search hint of four
+/// Where the nodes of a page's binary tree begin: after the page header and a search hint of four
 /// bytes.
 const NODES_AT: usize = 28;
-/// Inner nodes of the tree (`NonLeafNodesPerPage`); the leaves behind them are the slots.
+/// Inner nodes of the tree (`NonLeafNodesPerPage`); the leaves after them are the slots.
 const INNER_NODES: usize = BLOCK_SIZE / 2 - 1;
 
 /// Slots for heap pages on one page of the map (`SlotsPerFSMPage`).
@@ -27,9 +27,11 @@ pub fn truncate(page: &mut Page, slots: usize) {
     if page::is_new(page) {
         return;
     }
+
     let nodes = &mut page[NODES_AT..];
     let first = (INNER_NODES + slots).min(nodes.len());
     nodes[first..].fill(0);
+
     for node in (0..INNER_NODES).rev() {
         let child = |child: usize| nodes.get(child).copied().unwrap_or(0);
         nodes[node] = child(2 * node + 1).max(child(2 * node + 2));
@@ -57,8 +59,10 @@ mod tests {
         page[14] = 0x20;
         let leaf = |slot: usize| NODES_AT + INNER_NODES + slot;
         (page[leaf(3)], page[leaf(900)]) = (7, 200);
+
         truncate(&mut page, 901);
         assert_eq!((page[NODES_AT], page[leaf(900)]), (200, 200));
+
         truncate(&mut page, 900);
         assert_eq!((page[NODES_AT], page[leaf(900)]), (7, 0));
     }

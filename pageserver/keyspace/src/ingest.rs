@@ -55,6 +55,7 @@ fn redo(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) ->
     state.advance_next_xid_past(record.xid);
     state.sequences.note_record(record, changes)?;
     state.uncommitted_files.note_record(record, state.last_commit(), changes)?;
+
     match record.rmid {
         rmgr::XLOG => checkpoints::xlog_redo(state, record, changes)?,
         rmgr::XACT => transactions::xact_redo(state, record, changes)?,
@@ -77,5 +78,6 @@ fn redo(state: &mut ClusterState, record: &Record, changes: &mut Changes<'_>) ->
         rmgr::BTREE..=rmgr::BRIN | rmgr::GENERIC | CUSTOM_RMGR_MIN.. => {}
         _ => return Err(Fault::Unsupported),
     }
+
     block_references::store_record(record, state.hints_are_logged(), changes)
 }

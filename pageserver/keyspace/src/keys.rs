@@ -1,9 +1,9 @@
-//! Keys of the small things that are no pages: `spc` says which kind of thing, `db` and `rel` which
-//! one.
+//! Keys of the small things that are not pages: `spc` says which kind of thing, `db` and `rel`
+//! which one.
 //!
-//! The value of something that exists begins with one byte, 1. The value of something that was
-//! deleted is empty. So an empty file differs from a deleted one. Kinds from `u32::MAX` down belong
-//! to the pageserver.
+//! The value of something that exists begins with one byte, 1. Something that was deleted has an
+//! empty value, a tombstone. So an empty file differs from a deleted one. Kinds from `u32::MAX`
+//! down belong to the pageserver.
 
 use bytes::Bytes;
 use types::{Key, KeyKind, Oid, Xid};
@@ -73,7 +73,8 @@ pub const fn kept_file(index: u32) -> Key {
     meta(KEPT_FILE, index, 0)
 }
 
-/// Numbers that a sequence has in hand. The caller adds its tablespace as the block number.
+/// Numbers that a sequence may give out without a WAL record. The caller adds its tablespace as the
+/// block number.
 pub const fn sequence(db: Oid, rel: Oid) -> Key {
     meta(SEQUENCE, db, rel)
 }
@@ -94,12 +95,12 @@ pub fn present(content: &[u8]) -> Bytes {
     [&[1], content].concat().into()
 }
 
-/// The value of something that was deleted.
+/// The tombstone: the value of something that was deleted.
 pub const fn absent() -> Bytes {
     Bytes::new()
 }
 
-/// What a value holds, unless it says that the thing was deleted.
+/// What a value holds, unless it is a tombstone.
 pub fn content(value: &Bytes) -> Option<Bytes> {
     (!value.is_empty()).then(|| value.slice(1..))
 }

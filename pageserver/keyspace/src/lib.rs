@@ -4,7 +4,7 @@
 //! [`Ingest::apply`] takes one record after the other and names the new versions of keys: pages,
 //! sizes of files, small files, counters. It does everything that Postgres's recovery does, except
 //! changing pages: a record is kept beside each page that it changes, and [`page()`] applies it
-//! when somebody asks. Whatever recovery changes without naming a page in the record becomes a
+//! when the page is read. Whatever recovery changes without naming a page in the record becomes a
 //! change of our own here. `docs/recovery.md` lists these effects.
 //!
 //! No IO, no clock. What was stored before is seen through a [`View`]. State between records is
@@ -13,26 +13,27 @@
 //!
 //! # The files, from the bottom up
 //!
-//! Each uses only files above it in this table. Functions called `.._redo` do the work of
-//! Postgres's functions with these names.
+//! Each uses only files above it in this list. Functions called `.._redo` do the work of Postgres's
+//! functions with these names.
 //!
-//! | file | what it knows |
-//! |---|---|
-//! | `keys` | the keys of things that are no pages |
-//! | `size` | how long a file is, and which stored pages of it still count |
-//! | `commit_times`, `clock_steps` | from a time to a place in WAL, also after a clock was wrong |
-//! | `view`, `error` | what may be read of the store; why a record cannot be ingested |
-//! | `free_space_map`, `slru_layout` | what is where on pages that recovery changes without naming them |
-//! | `page` | what is stored for a page, **and the page made from it** |
-//! | `changes` | what one record changes, collected |
-//! | `sequences`, `epilogue` | sequences that could give a number twice; files saved by a clean stop |
-//! | `relations`, `databases` | files made, truncated, copied, dropped |
-//! | `uncommitted_files` | files of transactions that have not ended |
-//! | `block_references` | the pages that a record names |
-//! | `state` | the cluster's counters and settings |
-//! | `slru`, `transactions`, `checkpoints` | records that change those, too |
-//! | `ingest` | **from a record to versions** |
-//! | `files` | small files of a data directory: into the store at an import, out of it for a compute |
+//! - `keys`: the keys of things that are not pages.
+//! - `size`: how long a file is, and which stored pages of it still count.
+//! - `commit_times`, `clock_steps`: from a time to an LSN, also after a clock was wrong.
+//! - `view`, `error`: what may be read of the store; why a record cannot be ingested.
+//! - `free_space_map`, `slru_layout`: the layout of pages that recovery changes without naming
+//!   them.
+//! - `page`: what is stored for a page, **and the page made from it**.
+//! - `changes`: what one record changes, collected.
+//! - `sequences`, `epilogue`: sequences that could give a number twice; files saved by a clean
+//!   stop.
+//! - `relations`, `databases`: files made, truncated, copied, dropped.
+//! - `uncommitted_files`: files of transactions that have not ended.
+//! - `block_references`: the pages that a record names.
+//! - `state`: the cluster's counters and settings.
+//! - `slru`, `transactions`, `checkpoints`: records that change those, too.
+//! - `ingest`: **from a record to versions**.
+//! - `files`: small files of a data directory, into the store at an import and out of it for a
+//!   compute.
 
 mod block_references;
 mod changes;

@@ -7,18 +7,20 @@
 //! 0 zeros        a new page of an SLRU
 //! 1 record       `Record::encode_for_block`; redo applies it
 //! 2 record       the same, after one byte of padding, when tag 1 would make 8192 bytes
-//! 3 map clear    per heap page: block u32, bits u8                            visibility map
-//! 4 map cut      heap blocks left u32                                         visibility map
-//! 5 space cut    slots left u16                                               free space map
-//! 6 status       transaction status u8 | per transaction: index on the page u16      pg_xact
-//! 7 offsets      per multixact: index on the page u16, offset u32                    pg_multixact/offsets
-//! 8 members      index of the first on the page u16 | per member: xid u32, status u8 pg_multixact/members
-//! 9 commit time  time i64 | origin u16 | per transaction: index on the page u16      pg_commit_ts
-//! 10 unreadable  start of the record u64 | its name                           redo does not know the record
-//! 11 several     per change: its length u32 | the change, one of the above; a length of zero is padding
+//! 3 map clear    visibility map. Per heap page: block u32, bits u8
+//! 4 map cut      visibility map. Heap blocks left u32
+//! 5 space cut    free space map. Slots left u16
+//! 6 status       pg_xact. Transaction status u8 | per transaction: index on the page u16
+//! 7 offsets      pg_multixact/offsets. Per multixact: index on the page u16, offset u32
+//! 8 members      pg_multixact/members. Index of the first on the page u16
+//!                | per member: xid u32, status u8
+//! 9 commit time  pg_commit_ts. Time i64 | origin u16 | per transaction: index on the page u16
+//! 10 unreadable  redo does not know the record. Start of the record u64 | its name
+//! 11 several     per change: its length u32 | the change, one of the above;
+//!                a length of zero is padding
 //! 12 record      major u8 | as 1, which is for PostgreSQL 17
 //! 13 record      major u8 | as 2
-//! 14 offsets     as 7, with offsets of u64                                           pg_multixact/offsets of 19
+//! 14 offsets     pg_multixact/offsets of PostgreSQL 19. As 7, with offsets of u64
 //! ```
 
 use bytes::{Bytes, BytesMut};
@@ -199,15 +201,18 @@ impl RecordEncoder {
             true => (&[tag::RECORD], &[tag::PADDED_RECORD, 0]),
             false => (&[tag::RECORD_OF_MAJOR, major], &[tag::PADDED_RECORD_OF_MAJOR, major, 0]),
         };
+
         self.value.extend_from_slice(plain);
         record.put_for_block(block, &mut self.value);
-        // It must not have the length of a page.
+        // A value with the length of a page would be taken for the page itself.
         if self.value.len() == BLOCK_SIZE {
             self.value.splice(..plain.len(), padded.iter().copied());
         }
+
         if self.value.len() > Self::BLOCK_BYTES {
             return std::mem::take(&mut self.value).into();
         }
+
         if self.free.capacity() < self.value.len() {
             self.free = BytesMut::with_capacity(Self::BLOCK_BYTES);
         }
@@ -224,16 +229,19 @@ pub fn join(first: &Value, second: Value) -> Value {
         old.len() != BLOCK_SIZE || !first.is_whole(),
         "a record brings a page's image inside of itself, so this is no page"
     );
+
     let mut out = match old.first() {
         Some(&tag::SEVERAL) => old.to_vec(),
         _ => [&[tag::SEVERAL][..], &(old.len() as u32).to_le_bytes(), old].concat(),
     };
     out.extend_from_slice(&(second.len() as u32).to_le_bytes());
     out.extend_from_slice(&second);
+
     if out.len() == BLOCK_SIZE {
         // A change without bytes, since the whole must not have the length of a page.
         out.extend_from_slice(&[0; 4]);
     }
+
     if first.is_whole() { Value::Whole(out.into()) } else { Value::Delta(out.into()) }
 }
 
@@ -293,7 +301,8 @@ fn apply(
         }
         tag::CLEAR_VISIBILITY => {
             while !fields.rest().is_empty() {
-                let (heap_block, bits) = (fields.u32()?, fields.u8()?);
+                let heap_block = fields.u32()?;
+                let bits = fields.u8()?;
                 vm::clear(page, heap_block, bits);
             }
         }
@@ -323,7 +332,8 @@ fn apply(
             }
         }
         tag::COMMIT_TIME => {
-            let (time, origin) = (fields.i64()?, fields.u16()?);
+            let time = fields.i64()?;
+            let origin = fields.u16()?;
             while !fields.rest().is_empty() {
                 slru::set_commit_time(page, fields.u16()?, time, origin)?;
             }
@@ -369,6 +379,7 @@ mod tests {
             (Lsn(3), PageChange::Status(1, &[0, 5]).encode()),
             (Lsn(4), PageChange::Status(2, &[6]).encode()),
         ];
+
         let built = page(FILE, 0, versions.clone()).unwrap();
         assert_eq!(built[..3], [0b01, 0b10_01_00, 0]);
         assert_eq!(page(FILE, 0, versions[..1].to_vec()).unwrap()[..], whole[..]);
@@ -399,7 +410,8 @@ mod tests {
                 data: vec![7; data_len].into(),
                 image: None,
             };
-            let (main, blocks) = (Bytes::new(), vec![block.clone()]);
+            let main = Bytes::new();
+            let blocks = vec![block.clone()];
             let record = Record {
                 major,
                 xid: 9,
@@ -413,6 +425,7 @@ mod tests {
             };
             RecordEncoder::default().encode(&record, &block)
         };
+
         for (major, start) in [
             (Major::V17, &[tag::PADDED_RECORD, 0, 10][..]),
             (Major::V18, &[tag::PADDED_RECORD_OF_MAJOR, 18, 0, 10]),
@@ -422,6 +435,7 @@ mod tests {
             assert_eq!(lengths, [BLOCK_SIZE - 1, BLOCK_SIZE + 1, BLOCK_SIZE + 1]);
             assert!(encode(major, fitting).starts_with(start));
         }
+
         let unknown = page(
             file,
             0,
@@ -441,9 +455,11 @@ mod tests {
             [7, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]
         );
         assert_eq!(join(&zero_then, old.clone()), old);
+
         let status = |count: u16| PageChange::Status(1, &(0..count).collect::<Vec<u16>>()).encode();
         let changes = join(&status(3), PageChange::Status(2, &[1]).encode());
         assert_eq!(page(FILE, 0, [(Lsn(1), changes)]).unwrap()[0], 0b01_10_01);
+
         // 1 + 4 + 2 + 2 * 4090 + 4 + 1 bytes would make a page.
         let long =
             join(&Value::Whole(status(4090).into_bytes()), Value::Delta(Bytes::from_static(&[0])));

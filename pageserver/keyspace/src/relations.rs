@@ -52,6 +52,7 @@ fn truncate(
     if forks & TRUNCATE_HEAP != 0 {
         changes.resize(relation, |size| size.truncate(blocks, start))?;
     }
+
     if forks & TRUNCATE_VM != 0 {
         let map = relation.with_fork(Fork::Vm);
         let page = vm::map_block(blocks);
@@ -61,6 +62,7 @@ fn truncate(
         }
         changes.resize(map, |size| size.truncate(page + u32::from(keeps_part), start))?;
     }
+
     if forks & TRUNCATE_FSM != 0 {
         let map = relation.with_fork(Fork::Fsm);
         let page = fsm::map_block(blocks);

@@ -32,8 +32,8 @@ pub const SEQUENCES_PATH: &str = "varve/sequences";
 const TUPLE_HEADER: usize = 24;
 /// In the special space of a sequence's page (`SEQ_MAGIC`, commands/sequence.c).
 const MAGIC: u32 = 0x1717;
-/// A longer page image is no sequence's: page header, line pointer, one tuple and the magic number
-/// are below 120 bytes.
+/// A longer page image cannot be that of a sequence: page header, line pointer, one tuple and the
+/// magic number take less than 120 bytes.
 const IMAGE_LEN_MAX: usize = 256;
 
 /// How many numbers each such sequence has in hand.
@@ -108,8 +108,9 @@ impl Sequences {
                         .image
                         .as_ref()
                         .filter(|image| image.apply && image.data.len() <= IMAGE_LEN_MAX);
-                    if let Some(image) =
-                        image.filter(|_| block.block == 0 && block.file.fork == Fork::Main)
+                    if block.block == 0
+                        && block.file.fork == Fork::Main
+                        && let Some(image) = image
                         && let Some(numbers) = in_hand_on_page(&*image.restore()?)?
                     {
                         self.set(block.file, if is_exact { 0 } else { numbers }, changes);
@@ -156,11 +157,12 @@ impl Sequences {
 fn in_hand(tuple: &[u8]) -> Result<u32, Fault> {
     let mut fields = Cursor::new(tuple);
     fields.take(TUPLE_HEADER + 8)?;
-    let (numbers, is_called) = (fields.i64()?, fields.u8()? != 0);
+    let numbers = fields.i64()?;
+    let is_called = fields.u8()? != 0;
     Ok(if is_called { u32::try_from(numbers).unwrap_or(0) } else { 0 })
 }
 
-/// The same of a page; `None` if the page is no sequence's.
+/// [`in_hand`] for the tuple on a page; `None` if the page does not belong to a sequence.
 fn in_hand_on_page(content: &pgformat::Page) -> Result<Option<u32>, Fault> {
     let is_sequence =
         page::special(content) == BLOCK_SIZE - 8 && page::u32_at(content, BLOCK_SIZE - 8) == MAGIC;

@@ -12,7 +12,9 @@ use types::{BlockNumber, Lsn};
 /// both numbers. A block below the size without a version that counts is all zeros.
 ///
 /// ```text
-/// 0 blocks u32, all ones if the file does not exist | per floor: 4 from block u32, 8 LSN u64      (little-endian)
+/// 0 blocks u32, all ones if the file does not exist
+/// per floor: 4 from block u32 | 8 LSN u64
+/// (little-endian)
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileSize {
@@ -80,10 +82,12 @@ impl FileSize {
     pub fn decode(bytes: &[u8]) -> Option<FileSize> {
         let mut fields = Cursor::new(bytes);
         let blocks = fields.u32().ok()?;
+
         let mut floors = Vec::with_capacity(fields.rest().len() / 12);
         while !fields.rest().is_empty() {
             floors.push((fields.u32().ok()?, Lsn(fields.u64().ok()?)));
         }
+
         let rising = floors.is_sorted_by(|a, b| a.0 < b.0 && a.1 <= b.1);
         rising.then_some(FileSize { blocks: (blocks != u32::MAX).then_some(blocks), floors })
     }
@@ -106,12 +110,20 @@ mod tests {
         /// H-P2, H-D9: after any history, a block's floor lies between the moment it was last lost
         /// and the moment it came (back).
         #[test]
-        fn nothing_from_before_a_shrink_counts(steps in prop::collection::vec(prop_oneof![
-            (1..20u32).prop_map(Step::Extend), (0..20u32).prop_map(Step::Truncate), Just(Step::Remove)
-        ], 1..40)) {
+        fn nothing_from_before_a_shrink_counts(
+            steps in prop::collection::vec(
+                prop_oneof![
+                    (1..20u32).prop_map(Step::Extend),
+                    (0..20u32).prop_map(Step::Truncate),
+                    Just(Step::Remove)
+                ],
+                1..40
+            )
+        ) {
             let mut size = FileSize::default();
             let mut lost = [Lsn::INVALID; 20];
             let mut born = [Lsn::INVALID; 20];
+
             for (index, step) in steps.into_iter().enumerate() {
                 let lsn = Lsn(index as u64 + 1);
                 let old = size.blocks.unwrap_or(0);
@@ -120,9 +132,11 @@ mod tests {
                     Step::Truncate(blocks) => { size.truncate(blocks, lsn); }
                     Step::Remove => { size.remove(lsn); }
                 }
+
                 let new = size.blocks.unwrap_or(0);
                 (new..old).for_each(|block| lost[block as usize] = lsn);
                 (old..new).for_each(|block| born[block as usize] = lsn);
+
                 for block in 0..20 {
                     prop_assert!(size.floor(block) >= lost[block as usize]);
                     prop_assert!(block >= new || size.floor(block) < born[block as usize]);
@@ -136,6 +150,7 @@ mod tests {
     fn damaged_sizes_are_refused() {
         assert_eq!(FileSize::decode(&[1, 0, 0]), None);
         assert_eq!(FileSize::decode(&[1, 0, 0, 0, 5]), None);
+
         let mut steps = FileSize { blocks: Some(9), floors: vec![(5, Lsn(7)), (3, Lsn(8))] };
         assert_eq!(FileSize::decode(&steps.encode()), None);
         steps.floors.reverse();

@@ -62,6 +62,7 @@ fn truncate(
         let other = other.wrapping_mul(size).wrapping_add(first + 1);
         precedes(entry, other) && precedes(entry, other.wrapping_add(size - 1))
     };
+
     remove_segments(changes, kind, |segment| {
         let page = segment.wrapping_mul(SLRU_PAGES_PER_SEGMENT);
         page_precedes(page, cutoff) && page_precedes(page + SLRU_PAGES_PER_SEGMENT - 1, cutoff)
@@ -158,6 +159,7 @@ fn create_multixact(
     let offset =
         if is_long { fields.u32().and_then(|_pad| fields.u64())? } else { fields.u32()?.into() };
     let count = fields.u32()?;
+
     let mut list = Cursor::new(fields.take((count as usize).checked_mul(8).ok_or(Short)?)?);
     let mut members = Vec::with_capacity(count as usize);
     for _ in 0..count {
@@ -167,6 +169,7 @@ fn create_multixact(
         state.advance_next_xid_past(xid);
         members.push((xid, status));
     }
+
     let next = id.wrapping_add(1).max(FIRST_MULTI);
     let next_offset = put_members(offset, &members, changes)?;
     put_offsets(state, (id, offset), (next, next_offset.max(1)), changes)?;
@@ -174,9 +177,9 @@ fn create_multixact(
     Ok(())
 }
 
-/// Writes where the members of a multixact begin, and where those of the next one do, which is
-/// where its own end. Both are pairs of id and offset. Offset 0 means "not set", so it is never
-/// given to anyone.
+/// Writes the offsets at which the members of this multixact and of the next one begin. The latter
+/// is also where this one's members end. `this` and `next` are pairs of id and offset. Offset 0
+/// means "not set", so it is never assigned.
 fn put_offsets(
     state: &mut ClusterState,
     this: (u32, u64),
@@ -192,17 +195,20 @@ fn put_offsets(
             entries.iter().map(|(index, offset)| (*index, *offset as u32)).collect();
         change_page(changes, KIND, page, &PageChange::Offsets(&entries))
     };
+
     let (page, index) = place(KIND, changes.major, this.0);
     let (next_page, next_index) = place(KIND, changes.major, next.0);
     if page == next_page {
         return put(changes, page, &[(index, this.1), (next_index, next.1)]);
     }
+
     // Older releases create the next page only with its first multixact; that record must not wipe
     // what is written here.
     if !page_exists(changes, KIND, next_page)? {
         change_page(changes, KIND, next_page, &PageChange::Zero)?;
         state.set_early_offsets_page(next_page);
     }
+
     put(changes, page, &[(index, this.1)])?;
     put(changes, next_page, &[(next_index, next.1)])
 }
@@ -213,7 +219,7 @@ fn members_page(offset: u64) -> Result<u32, Fault> {
         .map_err(|_| Fault::Malformed("more members of multixacts than Varve can number"))
 }
 
-/// Writes the members of a multixact, which may lie on several pages, and returns the offset behind
+/// Writes the members of a multixact, which may lie on several pages, and returns the offset after
 /// them.
 fn put_members(
     mut offset: u64,
@@ -255,11 +261,13 @@ fn truncate_multixacts(
         let _oldest_before = fields.u32()?;
         (fields.u32()?, segment(fields.u32()?.into())?, segment(fields.u32()?.into())?)
     };
+
     state.set_oldest_multixact(oldest, database);
     remove_segments(changes, SlruKind::MultiMembers, |segment| match from <= to {
         true => (from..to).contains(&segment),
         false => segment >= from || segment < to,
     })?;
+
     let before = if oldest == FIRST_MULTI { u32::MAX } else { oldest.wrapping_sub(1) };
     truncate(
         changes,

@@ -18,7 +18,7 @@ use crate::uncommitted_files::UncommittedFiles;
 use crate::view::{View, ViewError};
 use crate::{commit_times, keys};
 
-/// `next_xid` is stored in steps of so many transactions. It may be too high, which wastes a few
+/// `next_xid` is stored in steps of this many transactions. It may be too high, which wastes a few
 /// ids after a crash, and never too low, which would lose data. It never needs a page of `pg_xact`
 /// that does not exist: the step divides the number of transactions on a page, so at most the first
 /// transaction of the next page is next, and with that one Postgres makes the page. Pages of
@@ -33,7 +33,8 @@ const FIRST_XID: Xid = 3;
 /// their own, so that they can be loaded as of any LSN.
 ///
 /// ```text
-/// 0 counters (88, a checkpoint record's content) | 88 settings (28) | 116 page of multixact offsets made early u32 | 120 highest time i64
+/// 0 counters (88, a checkpoint record's content) | 88 settings (28)
+/// 116 page of multixact offsets made early u32 | 120 highest time i64
 /// 128 the last checkpoint record u64
 /// ```
 #[derive(Clone, Debug)]
@@ -104,11 +105,13 @@ impl ClusterState {
                 .find(|(other, _)| *other == key)
                 .and_then(|(_, value)| keys::content(value))
         };
+
         let control = find(keys::CONTROL_FILE)
             .and_then(|bytes| ControlFile::decode(&bytes).ok())
             .ok_or_else(|| error("control file"))?;
         let state = find(keys::STATE).ok_or_else(|| error("counters"))?;
         let mut state = ClusterState::decode(control, &state).map_err(|_| error("counters"))?;
+
         if let Some(multixact) = find(keys::MULTIXACT) {
             let mut fields = Cursor::new(&multixact);
             state.counters.next_multi = fields.u32().map_err(|_| error("multixact counters"))?;
@@ -119,14 +122,17 @@ impl ClusterState {
             };
             state.counters.next_multi_offset = offset.map_err(|_| error("multixact counters"))?;
         }
+
         if let Some(last) = find(keys::LAST_COMMIT) {
             state.last_commit =
                 Some(Lsn(Cursor::new(&last).u64().map_err(|_| error("last commit"))?));
         }
+
         if let Some((_, steps)) = entries.iter().find(|(key, _)| *key == keys::CLOCK_STEPS) {
             state.clock_steps =
                 ClockSteps::decode(steps).ok_or_else(|| error("list of clock steps"))?;
         }
+
         state.uncommitted_files = UncommittedFiles::read(entries);
         for (key, value) in entries.iter().filter(|(key, _)| key.spc == keys::ORIGIN) {
             if let Some(value) = keys::content(value) {
@@ -149,6 +155,7 @@ impl ClusterState {
         let early_offsets_page = Some(fields.u32()?).filter(|page| *page != u32::MAX);
         let latest_time = fields.i64()?;
         let check_point_lsn = Lsn(fields.u64()?);
+
         let state = ClusterState::imported(control);
         Ok(ClusterState {
             counters,
@@ -194,13 +201,14 @@ impl ClusterState {
             &check_point_lsn,
         ]
         .concat();
+
         let offset = &self.counters.next_multi_offset.to_le_bytes()
             [..if self.layout().has_long_multixact_offsets { 8 } else { 4 }];
         let multixact = [&self.counters.next_multi.to_le_bytes(), offset].concat();
         [(keys::STATE, keys::present(&state)), (keys::MULTIXACT, keys::present(&multixact))]
     }
 
-    /// The major of Postgres that the cluster is of.
+    /// The cluster's major version of Postgres.
     pub const fn major(&self) -> Major {
         self.control.major
     }
@@ -215,6 +223,7 @@ impl ClusterState {
         if !self.changed && !self.multixact_changed {
             return;
         }
+
         let [(state_key, state), (multixact_key, multixact)] = self.encode();
         if std::mem::take(&mut self.changed) {
             changes.put_whole(state_key, state);
@@ -225,15 +234,16 @@ impl ClusterState {
         }
     }
 
-    /// `pg_control` as a compute needs it to start here: stopped cleanly, with today's counters,
-    /// and settings as the WAL last reported them (hazard H-P12). It names the last checkpoint,
-    /// from which a standby starts; a primary writes one of its own.
+    /// `pg_control` as a compute needs it to start here: stopped cleanly, with the current
+    /// counters, and settings as the WAL last reported them (hazard H-P12). It names the last
+    /// checkpoint, from which a standby starts; a primary writes one of its own.
     pub fn control_file(&self) -> ControlFile {
         let mut control = self.control.clone();
         control.state = DbState::ShutDown;
         control.check_point_lsn = self.check_point_lsn;
         control.check_point = self.counters.clone();
         control.settings = self.settings;
+
         if self.tracks_commit_times() {
             // The counter is as of the last checkpoint. Too high is harmless: transactions without
             // a time have none.
@@ -242,6 +252,7 @@ impl ClusterState {
                 _ => Xid::MAX,
             };
         }
+
         control.min_recovery_point = Lsn::INVALID;
         control.min_recovery_timeline = PgTimelineId(0);
         control.backup_start = Lsn::INVALID;
@@ -300,6 +311,7 @@ impl ClusterState {
         if xid < FIRST_XID || precedes(xid, next as u32) {
             return;
         }
+
         let epoch = (next >> 32) + u64::from(xid < next as u32);
         let after = u64::from(xid) + 1;
         let mut rounded = after.next_multiple_of(XID_STEP);
@@ -333,6 +345,7 @@ impl ClusterState {
             self.counters.next_multi = next;
             self.multixact_changed = true;
         }
+
         let offset = self.counters.next_multi_offset;
         let is_later = if self.layout().has_long_multixact_offsets {
             offset < next_offset
@@ -402,9 +415,11 @@ impl ClusterState {
             counters.oldest_multi = check_point.oldest_multi;
             counters.oldest_multi_db = check_point.oldest_multi_db;
         }
+
         counters.wal_level = check_point.wal_level;
         counters.full_page_writes = check_point.full_page_writes;
         self.changed = true;
+
         self.advance_oldest_xid(check_point.oldest_xid, check_point.oldest_xid_db);
         self.advance_oldest_commit_ts(check_point.oldest_commit_ts_xid);
         self.advance_multixact(check_point.next_multi, check_point.next_multi_offset);
@@ -426,6 +441,7 @@ impl ClusterState {
             }
             _ => {}
         }
+
         self.settings = settings;
         self.changed = true;
     }

@@ -37,7 +37,7 @@ struct End<'a> {
     changes_catalogs: bool,
     /// The prepared transaction that ends; otherwise it is the record's own.
     prepared: Option<Xid>,
-    /// Position and time at the place that this transaction was replicated from.
+    /// Position and time on the server that this transaction was replicated from.
     origin: Option<(Lsn, i64)>,
 }
 
@@ -58,6 +58,7 @@ impl<'a> End<'a> {
             prepared: None,
             origin: None,
         };
+
         let flags = if record.info & XACT_HAS_INFO != 0 { fields.u32()? } else { 0 };
         if flags & HAS_DATABASE != 0 {
             fields.take(8)?;
@@ -87,8 +88,9 @@ impl<'a> End<'a> {
         if flags & HAS_ORIGIN != 0 {
             end.origin = Some((Lsn(fields.u64()?), fields.i64()?));
         }
-        // With a wrong idea of one part's length, all behind it would be taken from the wrong
-        // place.
+
+        // Leftover bytes mean that the length of some part was misjudged, and that everything after
+        // it was read from the wrong offset.
         if fields.rest().is_empty() { Ok(end) } else { Err(Short) }
     }
 }
@@ -127,7 +129,8 @@ pub fn xact_redo(
 /// What a `PREPARE` record says in its header (`xl_xact_prepare`), which is the same in all majors.
 ///
 /// ```text
-/// 8 transaction u32 | 16 time i64 | 28 subtransactions i32 | 54 length of the name u16 | 56 position at the origin u64
+/// 8 transaction u32 | 16 time i64 | 28 subtransactions i32 | 54 length of the name u16
+/// 56 position at the origin u64
 /// 72 the name, padded to 8 bytes | the ids of the subtransactions | ..
 /// ```
 struct Prepare<'a> {
@@ -204,17 +207,20 @@ fn end_transaction(
         state.note_commit(end.time, changes);
     }
     slru::set_status(changes, if is_commit { COMMITTED } else { ABORTED }, xids())?;
+
     let origin = record.origin.unwrap_or(0);
     if is_commit && state.tracks_commit_times() {
         let time = end.origin.map_or(end.time, |(_, time)| time);
         slru::set_commit_time(changes, time, origin, xids())?;
     }
+
     if let (Some((lsn, _)), 1..) = (end.origin, origin) {
         state.advance_origin(origin, lsn, false, changes);
     }
     if end.prepared.is_some() {
         changes.put_whole(state.prepared_key(xid), keys::absent());
     }
+
     for relation in end.relations {
         state.sequences.forget(relation, changes);
         state.uncommitted_files.forget(relation, changes);

@@ -7,7 +7,7 @@
 //! (`compute_ctl/src/data_directory/uncommitted.rs`). Nothing is deleted here: the page store,
 //! replicas and stock standbys all lose the files by replaying those records.
 //!
-//! A file that is not on the list is kept, so every doubt removes a file from the list.
+//! A file that is not on the list is kept, so in case of doubt a file is taken off the list.
 //!
 //! # Records without a transaction
 //! `CREATE INDEX` creates its file before it gets a transaction id. Other transactions cannot see
@@ -166,6 +166,7 @@ impl UncommittedFiles {
         if !is_main_fork {
             return Ok(());
         }
+
         let exists = changes.size(file)?.blocks.is_some()
             || changes.size(file.with_fork(Fork::Init))?.blocks.is_some();
         if exists || file == directory {

@@ -13,7 +13,7 @@ use pgformat::segment;
 use pgformat::wal::{RawRecord, StreamDecoder, WalError};
 use types::{FileTag, Fork, Lsn, PgTimelineId, SlruKind};
 
-/// Stops with its test.
+/// A stock Postgres cluster. Dropping it stops the server.
 pub struct Cluster {
     install: PathBuf,
     directory: tempfile::TempDir,
@@ -38,6 +38,7 @@ impl Cluster {
                 "Postgres refuses to run as root: a user `postgres` is needed"
             );
         }
+
         let data = cluster.data_text();
         let always = [
             "-U",
@@ -80,8 +81,10 @@ impl Cluster {
         } else {
             Command::new(&program)
         };
+
         let input_file = self.directory.path().join("input");
         std::fs::write(&input_file, input).unwrap();
+
         let output = self.directory.path().join("output");
         // Into files, not pipes: the server that pg_ctl starts keeps them open.
         let open = |path: &Path| {
@@ -92,6 +95,7 @@ impl Cluster {
         command.args(arguments).current_dir("/tmp").stdin(stdin).stdout(open(&output));
         let errors = self.directory.path().join("errors");
         std::fs::write(&errors, "").unwrap();
+
         let status = command.stderr(open(&errors)).status().unwrap();
         let read =
             |path: &Path| String::from_utf8_lossy(&std::fs::read(path).unwrap()).into_owned();
@@ -162,6 +166,7 @@ impl Cluster {
              select (extract(epoch from clock_timestamp()) * 1000000)::int8; select pg_sleep(0.02);
              insert into t values (-11, '', 0); select pg_current_wal_insert_lsn();",
         );
+
         let rows: Vec<_> =
             rows.iter().map(|row| row[0].as_str()).filter(|text| !text.is_empty()).collect();
         (rows[0].parse().unwrap(), rows[1].parse().unwrap(), rows[2].parse().unwrap())
@@ -183,6 +188,7 @@ impl Cluster {
                 }
             }
         }
+
         let mut files = Vec::new();
         walk(&self.data(), &self.data(), &mut files);
         files
@@ -198,6 +204,7 @@ impl Cluster {
                 ["pg_tblspc", spc, _, db] => (spc.parse().ok()?, db.parse().ok()?),
                 _ => return None,
             };
+
             let (rel, fork) = match name.split_once('_') {
                 None => (name, Fork::Main),
                 Some((rel, "vm")) => (rel, Fork::Vm),

@@ -53,6 +53,7 @@ fn commits_after_one_from_the_future_are_found() {
             assert_eq!(history.store.differences_after_reload(&history.wal, *at), []);
         }
     }
+
     let was_fast_before = History::of(&[10, 22, 9 * NOW, 20, 30, 40]);
     assert_eq!([21, 25, 35].map(|minute| was_fast_before.seen_at(minute)), [1, 4, 5]);
 }
@@ -61,6 +62,7 @@ fn commits_after_one_from_the_future_are_found() {
 fn a_time_that_the_clock_showed_twice_means_the_first() {
     let history = History::of(&[10, 20, 30, 40, 15, 25, 35, 45, 55]);
     assert_eq!([12, 17, 27, 39, 40, 50].map(|minute| history.seen_at(minute)), [1, 1, 2, 3, 7, 8]);
+
     let was_in_1970 = History::of(&[10, 20, 30, -15_000_000, -14_999_999, 60]);
     assert_eq!([5, 15, 25, 45, 60].map(|minute| was_in_1970.seen_at(minute)), [0, 1, 2, 5, 6]);
 }
@@ -86,6 +88,7 @@ fn the_oldest_moment_follows_the_clock_that_was_right() {
         ) - EPOCH)
             / MINUTE
     };
+
     assert_eq!(
         [
             reached(0, 10),
@@ -110,9 +113,19 @@ proptest! {
     /// With clocks that differ by a few minutes at most, the answer is that of
     /// `recovery_target_time`.
     #[test]
-    fn small_steps_change_nothing(steps in prop::collection::vec((0..20_i64, 0..=5_i64), 1..40), target in 0..400_i64) {
+    fn small_steps_change_nothing(
+        steps in prop::collection::vec((0..20_i64, 0..=5_i64), 1..40),
+        target in 0..400_i64
+    ) {
         let mut clock = 0;
-        let minutes: Vec<i64> = steps.iter().map(|(ahead, behind)| { clock += ahead; clock - behind }).collect();
+        let minutes: Vec<i64> = steps
+            .iter()
+            .map(|(ahead, behind)| {
+                clock += ahead;
+                clock - behind
+            })
+            .collect();
+
         let expected = minutes.iter().take_while(|minute| **minute <= target).count();
         prop_assert_eq!(History::of(&minutes).seen_at(target), expected);
     }
@@ -120,10 +133,21 @@ proptest! {
     /// A reader sees every correctly dated commit up to the time, and none after it, whichever
     /// others are dated in the future.
     #[test]
-    fn commits_from_the_future_hide_no_other(steps in prop::collection::vec((1..20_i64, any::<bool>()), 1..40), target in 0..400_i64) {
+    fn commits_from_the_future_hide_no_other(
+        steps in prop::collection::vec((1..20_i64, any::<bool>()), 1..40),
+        target in 0..400_i64
+    ) {
         let mut clock = 0;
-        let minutes: Vec<i64> = steps.iter().map(|(ahead, is_wrong)| { clock += ahead; clock + i64::from(*is_wrong) * 9 * NOW }).collect();
-        let expected = minutes.iter().rposition(|minute| *minute <= target).map_or(0, |index| index + 1);
+        let minutes: Vec<i64> = steps
+            .iter()
+            .map(|(ahead, is_wrong)| {
+                clock += ahead;
+                clock + i64::from(*is_wrong) * 9 * NOW
+            })
+            .collect();
+
+        let expected =
+            minutes.iter().rposition(|minute| *minute <= target).map_or(0, |index| index + 1);
         prop_assert_eq!(History::of(&minutes).seen_at(target), expected);
     }
 }

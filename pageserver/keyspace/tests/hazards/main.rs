@@ -36,6 +36,7 @@ fn control_file() -> Vec<u8> {
         (84, 730),
         (92, 1),
     ];
+
     sizes.into_iter().chain(counters).for_each(|(at, number)| put(at, number));
     let checksum = crc32c::crc32c(&file[..288]);
     file[288..292].copy_from_slice(&checksum.to_le_bytes());
@@ -106,10 +107,12 @@ fn growing_again_shows_zeros_and_never_walks_over_blocks() {
     let mut store = store(vec![(HEAP, vec![7; 100 * BLOCK_SIZE])]);
     apply(&mut store, &truncate(50));
     assert_eq!(store.blocks(HEAP), Some(50));
+
     let keys = apply(&mut store, &with_block(record(rmgr::GENERIC, 0, &[]), HEAP, 0xFFFF_FFFD));
     assert_eq!(keys.len(), 2, "one page and one size");
     assert_eq!(store.blocks(HEAP), Some(0xFFFF_FFFE));
     assert_eq!((store.read(HEAP, 49).unwrap()[0], store.read(HEAP, 60).unwrap()[0]), (7, 0));
+
     let invalid = with_block(record(rmgr::GENERIC, 0, &[]), HEAP, u32::MAX);
     assert!(store.apply(store.end, Lsn(store.end.0 + 64), &invalid).is_err());
 }
@@ -120,6 +123,7 @@ fn truncation_clears_the_tail_of_the_map() {
     let mut store = store(vec![(HEAP, vec![7; 10 * BLOCK_SIZE]), (VM, full_map())]);
     apply(&mut store, &truncate(6));
     assert_eq!((store.blocks(VM), visibility(&store, 5), visibility(&store, 6)), (Some(1), 3, 0));
+
     apply(&mut store, &truncate(0));
     assert_eq!((store.blocks(HEAP), store.blocks(VM)), (Some(0), Some(0)));
 }
@@ -133,12 +137,14 @@ fn old_heap_records_clear_the_map_by_a_flag() {
         main[flags_at] = flags;
         with_block(record(rmgr::HEAP, kind, &main), HEAP, block)
     };
+
     apply(&mut store, &change(heap::INSERT, 2, 1, 1));
     apply(&mut store, &change(heap::DELETE, 7, 1, 2));
     apply(&mut store, &with_block(change(heap::UPDATE, 7, 3, 3), HEAP, 4));
     apply(&mut store, &change(heap::LOCK, 7, 1, 5));
     apply(&mut store, &change(heap::INSERT, 2, 0, 6));
     assert_eq!([0, 1, 2, 3, 4, 5, 6].map(|block| visibility(&store, block)), [3, 0, 0, 0, 0, 1, 3]);
+
     // A new record names the page; redo does the rest.
     let keys = apply(&mut store, &with_block(change(heap::INSERT, 2, 1, 7), VM, 0));
     assert_eq!(keys.iter().filter(|key| key.file() == Some(VM)).count(), 1);
@@ -154,6 +160,7 @@ fn an_update_clears_the_bits_of_both_pages() {
         let record = record(rmgr::HEAP, heap::UPDATE, &[0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0]);
         with_block(with_block(record, HEAP, new), HEAP, old)
     };
+
     apply(&mut store, &update(3, 4));
     apply(&mut store, &update(6, far + 6));
     assert_eq!(
@@ -162,7 +169,7 @@ fn an_update_clears_the_bits_of_both_pages() {
     );
 }
 
-/// `REPLICA IDENTITY FULL` puts the old row behind a record's own data: up to a gigabyte that no
+/// `REPLICA IDENTITY FULL` puts the old row after a record's own data: up to a gigabyte that no
 /// page needs.
 #[test]
 fn old_rows_for_logical_decoding_are_not_stored() {
@@ -192,9 +199,11 @@ fn a_moment_is_right_after_the_last_commit() {
         take(&Record { xid: 802, ..record(rmgr::XACT, xact::ABORT, &999_i64.to_le_bytes()) });
         end
     });
+
     let at = |time: i64| store.boundary_before(946_684_800_000_000 + time);
     assert_eq!([at(100), at(299)], [Some(ends[1]); 2], "a commit with an earlier time came later");
     assert_eq!((at(300), store.last_commit()), (None, Some(ends[3])));
+
     let mut done = message("varve-epilogue:done", b"");
     done.xid = 0;
     apply(&mut store, &done);
@@ -213,9 +222,11 @@ fn visible_moves_the_heap_page_only_if_hints_are_logged() {
         HEAP,
         0,
     );
+
     apply(&mut store, &visible);
     let lsn = |store: &Store| page::lsn(&store.read(HEAP, 0).unwrap());
     assert_eq!((lsn(&store), visibility(&store, 0)), (Lsn::INVALID, 3));
+
     let settings = Settings { wal_log_hints: true, ..Settings::default() };
     apply(&mut store, &record(rmgr::XLOG, xlog::PARAMETER_CHANGE, &settings.encode()));
     apply(&mut store, &visible);
@@ -256,6 +267,7 @@ fn checkpoint() -> Record {
 fn only_a_complete_epilogue_replaces_files() {
     let mut store = store(Vec::new());
     let file = |store: &Store| store.small_files().remove("postgresql.auto.conf");
+
     apply(&mut store, &message("varve-file:postgresql.auto.conf", b"one"));
     assert_eq!(file(&store), None);
     apply(&mut store, &message("varve-epilogue:done", b""));
@@ -290,9 +302,11 @@ fn commit_timestamps_begin_and_end_with_their_setting() {
         )
     };
     let segment = FileTag::slru(SlruKind::CommitTs, 0);
+
     apply(&mut store, &set(true));
     let counters = store.control_file().check_point;
     assert_eq!((store.blocks(segment), counters.oldest_commit_ts_xid), (Some(1), 800));
+
     apply(&mut store, &set(false));
     assert_eq!(
         (store.blocks(segment), store.control_file().check_point.oldest_commit_ts_xid),
@@ -310,10 +324,13 @@ fn an_offsets_page_made_early_is_not_wiped() {
         &mut store,
         &record(rmgr::MULTIXACT, multixact::CREATE_ID, &numbers(&[2047, 10, 2, 801, 0, 802, 5])),
     );
+
     let next = |store: &Store| store.read(offsets, 1).unwrap()[..4].to_vec();
     assert_eq!(next(&store), 12_u32.to_le_bytes());
+
     apply(&mut store, &record(rmgr::MULTIXACT, multixact::ZERO_OFF_PAGE, &1_i64.to_le_bytes()));
     assert_eq!(next(&store), 12_u32.to_le_bytes(), "the first entry must survive");
+
     let counters = store.control_file().check_point;
     assert_eq!((counters.next_multi, counters.next_multi_offset), (2048, 12));
     assert!(counters.next_xid > 802, "members are transactions too");
@@ -332,6 +349,7 @@ fn a_time_means_the_first_later_commit_in_the_order_of_wal() {
         apply(&mut store, &commit);
         wal.push((start, store.end, commit));
     }
+
     let start = |index: usize| Some(wal[index].0);
     let late =
         [(3_000_199, start(2)), (3_000_200, start(4)), (9_000_000, start(6)), (9_000_001, None)];
@@ -339,6 +357,7 @@ fn a_time_means_the_first_later_commit_in_the_order_of_wal() {
     for (time, boundary) in expected.into_iter().chain(late) {
         assert_eq!(store.boundary_before(epoch + time), boundary, "as of {time}");
     }
+
     // Wherever ingest starts again, it knows the highest time so far.
     for (at, ..) in &wal {
         assert_eq!(store.differences_after_reload(&wal, *at), []);
@@ -359,6 +378,7 @@ fn replication_progress_is_kept() {
     .concat();
     let commit =
         Record { xid: 801, origin: Some(3), ..record(rmgr::XACT, xact::COMMIT | 0x80, &main) };
+
     apply(&mut store, &commit);
     let file = store.small_files().remove("pg_logical/replorigin_checkpoint").unwrap();
     assert_eq!(file[4..20], [3, 0, 0, 0, 0, 0, 0, 0, 77, 0, 0, 0, 0, 0, 0, 0]);
@@ -366,6 +386,7 @@ fn replication_progress_is_kept() {
         keyspace::import(Major::V17, "pg_logical/replorigin_checkpoint", &file).unwrap().len(),
         1
     );
+
     apply(&mut store, &record(rmgr::REPLORIGIN, replorigin::DROP, &[3, 0]));
     assert!(!store.small_files().contains_key("pg_logical/replorigin_checkpoint"));
 }
@@ -376,6 +397,7 @@ fn replication_progress_is_kept() {
 fn next_xid_survives_the_end_of_the_numbers() {
     let mut store = store(Vec::new());
     let next = |store: &Store| store.control_file().check_point.next_xid;
+
     for (seen, expected) in [
         (799, 800),
         (800, 896),
@@ -387,6 +409,7 @@ fn next_xid_survives_the_end_of_the_numbers() {
         apply(&mut store, &Record { xid: seen, ..record(rmgr::XLOG, xlog::NOOP, &[]) });
         assert_eq!(next(&store), expected, "after {seen}");
     }
+
     apply(&mut store, &Record { xid: 5, ..record(rmgr::XLOG, xlog::NOOP, &[]) });
     assert_eq!(next(&store), 0x1_0000_0080);
 }
@@ -398,6 +421,7 @@ fn next_xid_skips_no_page_of_commit_times() {
     let mut store = store(Vec::new());
     let settings = Settings { track_commit_timestamp: true, ..Settings::default() };
     apply(&mut store, &record(rmgr::XLOG, xlog::PARAMETER_CHANGE, &settings.encode()));
+
     for xid in 800..5000 {
         apply(&mut store, &Record { xid, ..record(rmgr::XLOG, xlog::NOOP, &[]) });
         let next = store.control_file().check_point.next_xid as u32;
@@ -442,8 +466,10 @@ proptest::proptest! {
             // Counts and sizes that look real.
             main.iter_mut().skip(1).step_by(2).for_each(|byte| *byte = 0);
         }
+
         let mut store = store(vec![(VM, full_map())]);
-        let _ = store.apply(store.end, Lsn(store.end.0 + 64), &with_block(record(rmid, info, &main), HEAP, 1));
+        let forged = with_block(record(rmid, info, &main), HEAP, 1);
+        let _ = store.apply(store.end, Lsn(store.end.0 + 64), &forged);
         let _: Result<Box<Page>, String> = store.read(HEAP, 1);
     }
 }
@@ -470,14 +496,18 @@ fn sequences_with_numbers_in_hand_are_listed() {
             .map(|content| String::from_utf8(content).unwrap())
     };
     let other = FileTag { rel: 16390, ..HEAP };
+
     apply(&mut store, &logged(HEAP, 0));
     assert_eq!(listed(&store), None);
+
     apply(&mut store, &logged(HEAP, 32));
     apply(&mut store, &logged(other, 5));
     apply(&mut store, &logged(other.with_fork(Fork::Init), 9));
     assert_eq!(listed(&store).unwrap(), "1663 5 16384 32\n1663 5 16390 5\n");
+
     apply(&mut store, &logged(HEAP, 0));
     assert_eq!(listed(&store).unwrap(), "1663 5 16390 5\n");
+
     apply(&mut store, &record(rmgr::DBASE, dbase::CREATE_FILE_COPY, &numbers(&[6, 1663, 5, 1663])));
     apply(&mut store, &record(rmgr::DBASE, dbase::DROP, &numbers(&[5, 1, 1663])));
     assert_eq!(listed(&store).unwrap(), "1663 6 16390 5\n");
@@ -500,6 +530,7 @@ fn sequences_with_numbers_in_hand_are_listed() {
         record.blocks[0].image = Some(BlockImage::of(&content));
         record
     };
+
     apply(&mut store, &image(xlog::FPI_FOR_HINT));
     assert_eq!(listed(&store).unwrap(), "1663 6 16390 9\n", "somebody is at work");
     apply(&mut store, &image(xlog::FPI));

@@ -51,6 +51,7 @@ fn listed_after(records: &[Record]) -> Vec<(Xid, FileTag)> {
         apply(&mut store, record);
         wal.push((start, store.end, record.clone()));
     }
+
     for (at, ..) in &wal {
         assert_eq!(store.differences_after_reload(&wal, *at), []);
     }
@@ -105,6 +106,7 @@ fn a_number_that_is_used_again_belongs_to_its_new_creator() {
             &numbers(&[0, 0, 1 << 2, 1, HEAP.spc, HEAP.db, HEAP.rel]),
         )
     };
+
     for removal in [drop_database, abort_of_subtransaction] {
         assert_eq!(listed_after(&[create(801, HEAP), removal.clone()]), []);
         assert_eq!(listed_after(&[create(801, HEAP), removal, create(803, HEAP), commit(803)]), []);
@@ -117,7 +119,9 @@ fn a_new_database_is_listed_as_a_whole() {
         xid,
         ..record(rmgr::DBASE, dbase::CREATE_FILE_COPY, &numbers(&[db, spc, HEAP.db, HEAP.spc]))
     };
-    let (directory, inside) = (FileTag { db: 6, rel: 0, ..HEAP }, FileTag { db: 6, ..HEAP });
+    let directory = FileTag { db: 6, rel: 0, ..HEAP };
+    let inside = FileTag { db: 6, ..HEAP };
+
     assert_eq!(listed_after(&[copy(801, 6, 1663), create(801, inside)]), [(801, directory)]);
     assert_eq!(
         listed_after(&[copy(801, 6, 1663), create(802, inside), commit(802)]),
