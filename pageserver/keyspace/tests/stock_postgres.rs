@@ -45,7 +45,8 @@ fn compare_relation(
     access_method: u8,
     on_disk: &[u8],
 ) -> Result<usize, String> {
-    // From 19 a reader makes a visibility map, without WAL as long as it sets no bit.
+    // From PostgreSQL 19 on, a reader creates a visibility map, and writes no WAL for it as long as
+    // it sets no bit.
     let stored = store
         .blocks(file)
         .or((file.fork == Fork::Vm).then_some(0))
@@ -55,6 +56,7 @@ fn compare_relation(
     if on_disk.len() < stored {
         return Err(format!("{} pages on disk, {stored} in the store", on_disk.len()));
     }
+
     for (block, expected) in on_disk.iter().enumerate() {
         if block >= stored {
             // Postgres extends files in bulk without WAL.
@@ -65,13 +67,16 @@ fn compare_relation(
             }
             continue;
         }
-        let (mut expected, mut found) = (**expected, store.read(file, block as u32)?);
+
+        let mut expected = **expected;
+        let mut found = store.read(file, block as u32)?;
         // The metapage of SP-GiST caches page numbers without WAL.
         if page::is_new(&found) && page::is_new(&expected)
             || (access_method == rmgr::SPGIST && block == 0)
         {
             continue;
         }
+
         if has_checksums {
             let mut again = expected;
             again[8..10].fill(0);
@@ -81,6 +86,7 @@ fn compare_relation(
                 "checksum of page {block} of {file}"
             );
         }
+
         if page::lsn(&expected) != page::lsn(&found) {
             return Err(format!(
                 "page {block} has LSN {} on disk and {} in the store",
@@ -88,6 +94,7 @@ fn compare_relation(
                 page::lsn(&found)
             ));
         }
+
         for page in [&mut expected, &mut *found] {
             match file.fork {
                 Fork::Vm => mask::lsn_and_checksum(page),
@@ -95,6 +102,7 @@ fn compare_relation(
                     .map_err(|error| format!("page {block}: {error}"))?,
             }
         }
+
         // CREATE DATABASE logs maps as if their content were unused space: a stock standby has them
         // empty too, which is safe.
         if file.fork == Fork::Vm && found[page::HEADER_SIZE..].iter().all(|byte| *byte == 0) {
@@ -109,7 +117,8 @@ fn compare_relation(
 }
 
 fn compare_relations(cluster: &Cluster, store: &Store, relations: &BTreeMap<(u32, u32), u8>) {
-    let (mut count, mut wrong) = (0, Vec::new());
+    let mut count = 0;
+    let mut wrong = Vec::new();
     for (file, content) in cluster.relation_files() {
         let Some(access_method) = relations.get(&(file.db, file.rel)) else { continue };
         if matches!(file.fork, Fork::Main | Fork::Vm) {
@@ -119,10 +128,12 @@ fn compare_relations(cluster: &Cluster, store: &Store, relations: &BTreeMap<(u32
             }
         }
     }
+
     let on_disk: Vec<_> = cluster.relation_files().into_iter().map(|(file, _)| file).collect();
     let left_over =
         store.files().into_iter().filter(|file| file.fork != Fork::Fsm && !on_disk.contains(file));
     wrong.extend(left_over.map(|file| format!("{file}: deleted, but not in the store")));
+
     assert!(wrong.is_empty(), "{} relations differ:\n{}", wrong.len(), wrong.join("\n"));
     assert!(count > 3000, "only {count} pages were compared");
 }
@@ -160,12 +171,14 @@ fn it_does_so_with_checksums_and_page_images() {
     );
 }
 
-/// Which files go is not in the records: recovery works it out, in 19 by other rules.
+/// The records do not say which files are deleted: recovery works it out, by different rules in
+/// PostgreSQL 19.
 #[test]
 fn the_same_files_of_multixacts_are_deleted() {
     let cluster = Cluster::new(&[]);
     let (mut store, start, major) = import(&cluster);
     cluster.start(OPTIONS);
+
     let make = |count: u32| {
         format!(
             "do $$ begin perform from m for key share;
@@ -176,15 +189,18 @@ fn the_same_files_of_multixacts_are_deleted() {
     };
     let table = "alter database template0 allow_connections true; create table m (id int primary \
                  key); insert into m select generate_series(1, 70000);";
+
     cluster.sql("postgres", &format!("{table} {}", make(70_000)));
     ["template0", "template1", "postgres"]
         .into_iter()
         .for_each(|database| _ = cluster.sql(database, "vacuum freeze"));
     cluster.sql("postgres", &make(10));
     cluster.stop();
+
     for raw in cluster.wal(start) {
         store.apply(raw.start, raw.end, &Record::decode(raw.bytes, major).unwrap()).unwrap();
     }
+
     compare_slrus(&cluster, &store);
     for kind in [SlruKind::MultiOffsets, SlruKind::MultiMembers] {
         let on_disk: Vec<FileTag> =
@@ -208,9 +224,11 @@ fn the_store_equals_what_crash_recovery_leaves() {
     cluster.start(OPTIONS);
     cluster.sql("postgres", include_str!("crash.sql"));
     cluster.crash();
+
     for raw in cluster.wal(start) {
         store.apply(raw.start, raw.end, &Record::decode(raw.bytes, major).unwrap()).unwrap();
     }
+
     cluster.start(OPTIONS);
     cluster.stop();
 
@@ -242,8 +260,8 @@ fn the_store_equals_what_crash_recovery_leaves() {
 
     // The next transaction and the newest with a commit time may be a little too high. Recovery
     // writes a checkpoint of its own.
-    let (found, control) =
-        (store.control_file(), ControlFile::decode(&cluster.read("global/pg_control")).unwrap());
+    let found = store.control_file();
+    let control = ControlFile::decode(&cluster.read("global/pg_control")).unwrap();
     let (found_counters, exact) = (found.check_point, control.check_point);
     assert!((exact.next_xid..exact.next_xid + 128).contains(&found_counters.next_xid));
     assert!(
@@ -276,7 +294,10 @@ fn the_files_listed_as_uncommitted_are_those_that_a_rollback_deletes() {
     let listed = |store: &Store| {
         store.uncommitted_files().into_iter().map(|(_, file)| file).collect::<BTreeSet<_>>()
     };
-    let (mut in_use, mut rolled_back, mut directories) = (main_forks(&store), 0, BTreeSet::new());
+    let mut in_use = main_forks(&store);
+    let mut rolled_back = 0;
+    let mut directories = BTreeSet::new();
+
     for raw in cluster.wal(start) {
         let record = Record::decode(raw.bytes, major).unwrap();
         let is_abort = record.rmid == rmgr::XACT && record.info & XACT_MASK == xact::ABORT;
@@ -309,6 +330,7 @@ fn the_files_listed_as_uncommitted_are_those_that_a_rollback_deletes() {
         assert!(listed(&store).is_disjoint(&in_use), "at {}", raw.start);
         directories.extend(listed(&store).into_iter().filter(|file| file.rel == 0));
     }
+
     assert!(rolled_back >= 30, "only {rolled_back} files were rolled back");
     assert_eq!(directories.len(), 2, "two databases were created");
 }
@@ -320,6 +342,7 @@ fn import(cluster: &Cluster) -> (Store, Lsn, Major) {
         + 26
         + pgformat::Layout::of(control.major).check_point_size as u64)
     .align_up();
+
     let small =
         cluster.files().into_iter().map(|path| (path.clone(), cluster.read(&path))).collect();
     let store = Store::import(
@@ -335,6 +358,7 @@ fn compare(cluster: &Cluster, options: &str) {
     cluster.start(&format!("{OPTIONS} {options}"));
     cluster.sql("postgres", include_str!("workload.sql"));
     let (before, target, after) = cluster.commits_around_a_time();
+
     let relations = cluster
         .databases()
         .iter()
@@ -373,6 +397,7 @@ fn compare(cluster: &Cluster, options: &str) {
     let newest_found = std::mem::replace(&mut found.check_point.newest_commit_ts_xid, newest);
     assert!(newest <= newest_found && u64::from(newest_found) < control.check_point.next_xid);
     assert_eq!((&found.check_point, &found.settings), (&control.check_point, &control.settings));
+
     // A compute that crashes just before must lose no transaction, nor many ids.
     let exact = &control.check_point;
     assert!(
@@ -400,6 +425,7 @@ fn compare(cluster: &Cluster, options: &str) {
             assert!(cluster.read(path) == *content, "{path} differs");
         }
     }
+
     let count = |part: &str| small_files.keys().filter(|path| path.contains(part)).count();
     assert_eq!(
         (count("pg_twophase/"), count("pg_filenode.map"), count("auto.conf")),
@@ -417,6 +443,7 @@ fn compare(cluster: &Cluster, options: &str) {
         boundary == last_commit && boundary < after,
         "{boundary} is not {last_commit}, the end of the last commit"
     );
+
     assert_eq!(store.boundary_before(i64::MAX), None);
     // The state that a restart or a branch loads goes on with the same times.
     assert_eq!(store.differences_after_reload(&wal, boundary), []);

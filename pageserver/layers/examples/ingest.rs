@@ -46,8 +46,10 @@ async fn run(
     let timeline = storage
         .create(TimelineId([1; 16]), Origin::Root { lsn: Lsn(1) }, serde_json::Value::Null)
         .await?;
+
     let file = FileTag::new(1663, 5, 16384, Fork::Main);
     let value = Bytes::from((0..size).map(|byte| (byte * 7) as u8).collect::<Vec<u8>>());
+
     let start = Instant::now();
     for first in (2..2 + count).step_by(16) {
         let batch = (first..first + 16)
@@ -55,6 +57,7 @@ async fn run(
             .collect();
         timeline.put(Lsn(first + 15), batch).await?;
     }
+
     if upload {
         timeline.flush().await?;
     }
@@ -67,10 +70,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mib: u64 = arguments.next().map_or(Ok(128), |text| text.parse())?;
     let size: usize = arguments.next().map_or(Ok(100), |text| text.parse())?;
     let random = arguments.next().is_some_and(|order| order == "random");
+
     let keys = |lsn: u64| {
         if random { (lsn.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 44) as u32 } else { lsn as u32 }
     };
     let count = (mib << 20) / size as u64 / 16 * 16;
+
     for (name, layer_bytes, upload) in
         [("memory only", 8 << 30, false), ("with layers, durable", 96 << 20, true)]
     {

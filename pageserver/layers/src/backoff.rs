@@ -1,4 +1,4 @@
-//! Pauses between attempts of work that fails.
+//! Retries failed work with backoff.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use crate::StorageError;
 
 /// Attempts of [`retry`]: they take some ten seconds.
 const ATTEMPTS: usize = 8;
-/// For work that has failed for a passing reason.
+/// The backoff for work that has failed for a transient reason.
 pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
-/// Repeats a read after passing trouble. A merge makes a thousand requests, and must not begin anew
-/// because one of them failed.
+/// Retries a read after a transient failure. A merge makes a thousand requests, and must not start
+/// over because one of them failed.
 pub async fn retry<T, F: Future<Output = Result<T, StorageError>>>(
     mut read: impl FnMut() -> F,
 ) -> Result<T, StorageError> {

@@ -1,18 +1,18 @@
 //! Slows ingest down while merges fall behind, so that reads do not meet more and more layers.
 //!
-//! Ingest pauses for a share of the time that merges have spent *computing*. A merge that waits for
-//! the object store does not compute, so a slow store slows no ingest (hazard H-S15).
+//! Ingest is delayed by a share of the time that merges have spent *computing*. A merge that waits
+//! for the object store does not compute, so a slow store does not slow ingest (hazard H-S15).
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// From so many layers for one read on, ingest pauses.
+/// Backpressure starts when one read meets this many layers.
 pub const SLOW_DEPTH: usize = 11;
-/// The longest pause before one batch: ingest becomes slow, but never stops.
+/// The longest delay before one batch: ingest becomes slow, but never stops.
 const DELAY_MAX: Duration = Duration::from_millis(250);
 
-/// The pause before a batch, if reads meet `depth` layers and merges have computed for `busy` since
+/// The delay before a batch, if reads meet `depth` layers and merges have computed for `busy` since
 /// the batch before. Each further layer halves the time that is left for ingest.
 pub fn pause(depth: usize, busy: Duration) -> Duration {
     let halvings = (depth + 1).saturating_sub(SLOW_DEPTH).min(16);
@@ -33,9 +33,9 @@ impl BusyClock {
 
     /// Does `work` and counts its time.
     pub fn count<T>(&self, work: impl FnOnce() -> T) -> T {
-        let begun = Instant::now();
+        let started = Instant::now();
         let result = work();
-        self.nanos.fetch_add(begun.elapsed().as_nanos() as u64, Relaxed);
+        self.nanos.fetch_add(started.elapsed().as_nanos() as u64, Relaxed);
         result
     }
 

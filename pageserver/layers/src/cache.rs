@@ -54,6 +54,7 @@ impl<T> Cache<T> {
         if let Some(found) = part.get() {
             return Ok(found.clone());
         }
+
         let loaded = part.get_or_try_init(|| async { load.await.map(Arc::new) }).await?.clone();
         self.charge(id, size(&loaded));
         Ok(loaded)
@@ -65,6 +66,7 @@ impl<T> Cache<T> {
         let Some(slot) = parts.slots.peek_mut(&id).filter(|slot| slot.bytes == 0) else { return };
         slot.bytes = bytes;
         parts.bytes += bytes;
+
         while parts.bytes > self.bytes_max
             && let Some((_, oldest)) = parts.slots.pop_lru()
         {

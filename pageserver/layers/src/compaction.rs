@@ -1,12 +1,12 @@
-//! Keeps the number of runs small, and frees the history that nobody may read any more, in steps of
-//! a bounded size.
+//! Keeps the number of runs small, and collects history that can no longer be read, in steps of a
+//! bounded size.
 //!
 //! `plan` decides from a snapshot of the state what to do, `rewrite` makes new layers, and these
-//! take the place of the old ones in one edit. One step runs at a time in a timeline, so what it
-//! reads is not pruned under its feet.
+//! replace the old ones in one edit. Only one step runs at a time in a timeline, so no other step
+//! prunes the layers that it reads.
 //!
-//! Only uploaded runs are merged here, and only an uploaded result takes their place. So a manifest
-//! never has to name fewer versions than the one before. Dying at any point loses one step, and
+//! Only uploaded runs are merged here, and only an uploaded result replaces them. So a manifest
+//! never has to name fewer versions than the one before. A crash at any point loses one step, and
 //! leaves objects that no manifest names; the next writer that attaches removes them.
 
 mod inherit;
@@ -43,8 +43,9 @@ impl Timeline {
     pub(crate) async fn compact_next(&self, progress: &mut Progress) -> Result<(), StorageError> {
         let Progress { survey, inheritance } = progress;
         let asked = self.state().compaction.asked;
-        // The step before counts before this one begins.
+        // Publish the result of the previous step before starting this one.
         self.publish().await?;
+
         let (unreadable, retry_at) = self.unreadable();
         let (tree, sent) = {
             let files = self.files();
@@ -52,13 +53,16 @@ impl Timeline {
         };
         let sizes = Sizes::new(self.context.config.merge_bytes, tree.bytes());
         let planner = Planner { tree: &tree, sent, sizes, unreadable: &unreadable };
+
         if let Some(reshape) = planner.reshape() {
             self.change(|state| state.edit_tree(Vec::new(), |tree, _| reshape.apply(tree)));
             return Ok(());
         }
+
         if let Some(merge) = planner.for_depth().first() {
             return self.merge(merge, sizes).await.map(drop);
         }
+
         let retention = self.state().retention();
         let survey = match survey {
             Some(survey) if survey.retention == retention => survey,
@@ -71,9 +75,11 @@ impl Timeline {
             }
             return Ok(());
         }
+
         if self.inherit_next(inheritance).await? {
             return Ok(());
         }
+
         let retry_at = retry_at
             .into_iter()
             .chain(inheritance.as_ref().and_then(Inheritance::paused_until))
@@ -85,28 +91,30 @@ impl Timeline {
         Ok(())
     }
 
-    /// The known damage, and when the first of its pauses ends.
+    /// The known damage, and the earliest time at which a backoff after damage ends.
     fn unreadable(&self) -> (Vec<Unreadable>, Option<Instant>) {
         let now = Instant::now();
         let mut unreadable = Vec::new();
-        let mut pauses = Vec::new();
+        let mut retry_times = Vec::new();
+
         for (name, layer) in &self.files().layers {
             for damage in layer.damage() {
                 let is_paused = damage.retry_at > now;
-                pauses.extend(is_paused.then_some(damage.retry_at));
+                retry_times.extend(is_paused.then_some(damage.retry_at));
                 unreadable.push(Unreadable { layer: *name, span: damage.span, is_paused });
             }
         }
-        (unreadable, pauses.into_iter().min())
+        (unreadable, retry_times.into_iter().min())
     }
 
-    /// Finds the samples of dropped and truncated files: nothing in their own cells says that they
-    /// have ended.
+    /// Finds the samples of dropped and truncated files: nothing in their own partitions says that
+    /// they have ended.
     async fn survey(&self, tree: &Tree, retention: Retention) -> Result<Survey, StorageError> {
         let mut whole_values = WholeValues::new(self, &retention, None);
         let mut ended = BTreeSet::new();
         let mut samples = plan::sorted_samples(tree, tree.runs_in(&KeyLsn::ALL));
         samples.retain(|(key_lsn, _)| key_lsn.lsn() <= retention.cutoff);
+
         for (key_lsn, _) in samples {
             let (Some(key), Some(reader)) = (key_lsn.key(), retention.first_reader(key_lsn.lsn()))
             else {
@@ -121,13 +129,14 @@ impl Timeline {
         Ok(Survey { retention, ended, rewritten: BTreeSet::new() })
     }
 
-    /// Carries out a merge, and returns the names of the new layers. Meanwhile others only change
-    /// shared runs that are newer than its inputs.
+    /// Carries out a merge, and returns the names of the new layers. Concurrent work changes only
+    /// shared runs that are newer than the merge's inputs.
     async fn merge(&self, merge: &Merge, sizes: Sizes) -> Result<Vec<LayerName>, StorageError> {
         let _permit = self.context.merges.acquire().await;
-        // The manifest that names the result says at least this cutoff, and a branch that is made
-        // meanwhile begins where this keeps all.
+        // The manifest that names the result will have at least this cutoff. A branch that is
+        // created meanwhile starts at an LSN at which this retention keeps everything.
         let retention = self.state().retention();
+
         let files = self.files();
         let rewrite = Rewrite {
             inputs: merge
@@ -146,6 +155,7 @@ impl Timeline {
             file_bytes: sizes.file(),
         };
         drop(files);
+
         let layers = self.rewrite(rewrite).await?;
         let names = layers.iter().map(|layer| layer.meta.name).collect();
         self.change(|state| {

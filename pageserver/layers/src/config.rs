@@ -23,7 +23,7 @@ pub struct StorageConfig {
     /// Local disk for layers that the object store does not have yet, over all timelines. Beyond it
     /// ingest waits.
     pub unsent_bytes: u64,
-    /// The most that one merge reads. The sizes of cells follow from it.
+    /// The most that one merge reads. The sizes of partitions follow from it.
     pub merge_bytes: u64,
     /// The most that one timeline gathers in memory before it writes a layer.
     pub layer_bytes: usize,

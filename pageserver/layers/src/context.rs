@@ -33,19 +33,19 @@ pub struct Context {
     /// Blocks of layers.
     pub blocks: Cache<Block>,
     /// Bytes that one timeline may gather in memory before it writes a layer: its share of the
-    /// memory for all. Set anew each second.
+    /// memory for all. Updated each second.
     pub layer_bytes: AtomicUsize,
-    /// Bytes of all layers that wait for the object store. Set anew each second.
+    /// Bytes of all layers that wait for the object store. Updated each second.
     pub unsent_bytes: AtomicU64,
     /// Permits for merges.
     pub merges: Semaphore,
-    /// The permit for merges of layers that wait for the object store. Apart, since the others may
-    /// be waiting for it, too.
+    /// The permit for merges of layers that wait for the object store. It is separate because the
+    /// holders of the other permits may be waiting for the object store, too.
     pub unsent_merges: Semaphore,
     /// How long merges have been computing.
     pub merge_clock: BusyClock,
-    /// How often a timeline has left its ancestor. A read that failed meanwhile may have looked
-    /// there too late.
+    /// How often a timeline has left its ancestor or lowered its pin. A read that failed meanwhile
+    /// may have reached the ancestor too late.
     pub ancestors_left: AtomicU64,
     /// Nonces of the manifests with which this process attached timelines, or tried to.
     attempts: Mutex<BTreeSet<u64>>,

@@ -36,7 +36,7 @@ pub enum StorageError {
     /// Stored bytes are not what was written. Only this read fails; nothing is guessed.
     #[error("stored data is damaged: {0}")]
     Corrupt(String),
-    /// Passing trouble: ask again.
+    /// A transient failure: retry.
     #[error("storage is not available: {0}")]
     Unavailable(String),
     /// The request contradicts what exists: another timeline has this id, or branches depend on
@@ -51,7 +51,7 @@ pub enum StorageError {
 impl From<BucketError> for StorageError {
     fn from(error: BucketError) -> StorageError {
         match error {
-            // Whoever reads an object has its name from a manifest, so it must be there.
+            // Every object that is read is named by a manifest, so it must exist.
             BucketError::NotFound(key) => {
                 StorageError::Corrupt(format!("the object store has lost '{key}'"))
             }

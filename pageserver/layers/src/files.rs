@@ -17,7 +17,7 @@ use crate::tree::{Run, SharedRun, Tree, bytes_of, slices_in};
 /// The slices of a run, ready to be read.
 pub type OpenRun = Vec<(Arc<Layer>, Span)>;
 
-/// Never changes. No layer is deleted while somebody holds a value that has it.
+/// An immutable snapshot of a timeline's layers. No layer is deleted while a snapshot includes it.
 pub struct Files {
     /// How the layers lie on each other.
     pub tree: Arc<Tree>,
@@ -37,7 +37,8 @@ impl Files {
         }
     }
 
-    /// How many of the shared runs a manifest can name. Cells hold nothing but uploaded layers.
+    /// How many of the shared runs a manifest can name. Partitions hold nothing but uploaded
+    /// layers.
     pub fn sent_runs(&self) -> usize {
         let is_uploaded = |shared: &SharedRun| {
             shared.run.iter().all(|slice| self.layers[&slice.layer].uploaded.load(Relaxed))

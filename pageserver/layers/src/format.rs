@@ -1,14 +1,19 @@
 //! The bytes of a layer file, in both directions. Pure: no IO.
 //!
 //! ```text
-//! blocks | index, trailer | index, trailer | ..                                     all numbers little-endian unless said
+//! blocks | index, trailer | index, trailer | ..
 //!
-//! block    LZ4 of entries in the order of their places; an entry never crosses blocks, which end at about 32 KiB
-//! entry    0 place (26 bytes, big-endian: see Place) | 26 length u32, highest bit set if the value is whole | 30 value
-//! index    0 last place | 26 number of blocks u32 | 30 number of filter words u32 | 34 blocks, 46 bytes each | filter words u64
-//!          block: 0 place of its first entry | 26 offset u64 | 34 stored length u32 | 38 length of the entries u32
-//!                 42 CRC-32C of the stored bytes u32
+//! block    LZ4 of entries, ordered by key and LSN. A block ends at about 32 KiB, and an entry
+//!          never crosses blocks.
+//! entry    0 key and LSN (26 bytes, big-endian: see KeyLsn)
+//!          26 length u32, highest bit set if the value is whole | 30 value
+//! index    0 last key and LSN | 26 number of blocks u32 | 30 number of filter words u32
+//!          34 blocks, 46 bytes each | filter words u64
+//!          block: 0 key and LSN of its first entry | 26 offset u64 | 34 stored length u32
+//!                 38 length of the entries u32 | 42 CRC-32C of the stored bytes u32
 //! trailer  0 offset of the index u64 | 8 CRC-32C of index and offset u32 | 12 "VRV1"
+//!
+//! All numbers are little-endian unless noted.
 //! ```
 //! Each index describes some neighbouring blocks, and the manifest says which: a cold read fetches
 //! one small index, not all of them (hazard H-S22). Each block and each index carries its own
@@ -85,9 +90,9 @@ pub struct Encoder {
     out: Vec<u8>,
     /// Number of bytes that were taken.
     taken: u64,
-    /// Entries of the block that fills.
+    /// Entries of the open block.
     block: Vec<u8>,
-    /// What the index that fills says about the closed blocks, as it will be stored.
+    /// What the open index says about the closed blocks, as it will be stored.
     blocks: Vec<u8>,
     /// One for each key of that index.
     hashes: Vec<u64>,
@@ -126,6 +131,7 @@ impl Encoder {
             "entries out of order: {key_lsn} after {}",
             self.last
         );
+
         let key_bytes = key_lsn.key_bytes();
         if self.hashes.is_empty() || self.last.key_bytes() != key_bytes {
             self.hashes.push(hash(&key_bytes));
@@ -134,6 +140,7 @@ impl Encoder {
         self.last = key_lsn;
         self.min_lsn = self.min_lsn.min(lsn);
         self.max_lsn = self.max_lsn.max(lsn);
+
         let bytes = value.bytes();
         self.block.extend_from_slice(&key_lsn.0);
         self.block.extend_from_slice(
@@ -141,6 +148,7 @@ impl Encoder {
         );
         self.block.extend_from_slice(bytes);
         self.sampler.add_entry(key_lsn, value.is_whole(), ENTRY_HEAD_BYTES + bytes.len());
+
         if self.block.len() >= BLOCK_BYTES {
             self.close_block();
             if self.blocks.len() + self.hashes.len() * FILTER_BITS / 8 >= INDEX_BYTES {
@@ -153,6 +161,7 @@ impl Encoder {
         if self.block.is_empty() {
             return;
         }
+
         let start = self.out.len();
         self.out.resize(start + lz4_flex::block::get_maximum_output_size(self.block.len()), 0);
         let stored = lz4_flex::block::compress_into(&self.block, &mut self.out[start..])
@@ -160,11 +169,13 @@ impl Encoder {
                 unreachable!("the output has the size that LZ4 asks for: {error}")
             });
         self.out.truncate(start + stored);
+
         self.blocks.extend_from_slice(&self.block[..KeyLsn::LEN]);
         self.blocks.extend_from_slice(&(self.taken + start as u64).to_le_bytes());
         self.blocks.extend_from_slice(&(stored as u32).to_le_bytes());
         self.blocks.extend_from_slice(&(self.block.len() as u32).to_le_bytes());
         self.blocks.extend_from_slice(&crc32c::crc32c(&self.out[start..]).to_le_bytes());
+
         self.block.clear();
         self.sampler.end_block(self.size());
     }
@@ -173,10 +184,12 @@ impl Encoder {
         if self.blocks.is_empty() {
             return;
         }
+
         let mut filter = vec![0_u64; (self.hashes.len() * FILTER_BITS).div_ceil(64)];
         for hash in self.hashes.drain(..) {
             probes(hash, filter.len()).for_each(|(word, bit)| filter[word] |= bit);
         }
+
         let mut index = self.last.0.to_vec();
         index.extend_from_slice(&((self.blocks.len() / BLOCK_REF_BYTES) as u32).to_le_bytes());
         index.extend_from_slice(&(filter.len() as u32).to_le_bytes());
@@ -202,6 +215,7 @@ impl Encoder {
         self.close_block();
         self.close_index();
         let first = self.first?;
+
         let index_offset = self.size();
         let mut indexes = Vec::new();
         for mut index in std::mem::take(&mut self.indexes) {
@@ -211,6 +225,7 @@ impl Encoder {
             self.out.extend_from_slice(&crc32c::crc32c(&index).to_le_bytes());
             self.out.extend_from_slice(MAGIC);
         }
+
         let meta = LayerMeta {
             name,
             size: self.size(),
@@ -229,7 +244,7 @@ impl Encoder {
 /// Where a block lies, and what it begins with.
 #[derive(Clone, Debug)]
 pub struct BlockRef {
-    /// Place of its first entry.
+    /// Key and LSN of its first entry.
     pub first: KeyLsn,
     /// Its bytes in the file.
     pub range: std::ops::Range<u64>,
@@ -242,9 +257,9 @@ pub struct BlockRef {
 /// An index in memory.
 #[derive(Debug)]
 pub struct Index {
-    /// In the order of their places.
+    /// Ordered by key and LSN.
     pub blocks: Vec<BlockRef>,
-    /// Place of the last entry of the last block.
+    /// Key and LSN of the last entry of the last block.
     last: KeyLsn,
     filter: Vec<u64>,
 }
@@ -265,12 +280,14 @@ impl Index {
         {
             return Err("the index does not match its checksum".into());
         }
+
         let blocks = u32_at(bytes, KeyLsn::LEN) as usize;
         let words = u32_at(bytes, KeyLsn::LEN + 4) as usize;
         let filter_at = INDEX_HEAD_BYTES + blocks * BLOCK_REF_BYTES;
         if blocks == 0 || words == 0 || filter_at + words * 8 != body {
             return Err("the index contradicts its own length".into());
         }
+
         let block = |number: usize| {
             let at = INDEX_HEAD_BYTES + number * BLOCK_REF_BYTES;
             let start = u64_at(bytes, at + 26);
@@ -282,6 +299,7 @@ impl Index {
             }
             Ok(BlockRef { first: key_lsn_at(bytes, at), range: start..end, length, crc })
         };
+
         let filter = (0..words).map(|word| u64_at(bytes, filter_at + word * 8)).collect();
         Ok(Index {
             blocks: (0..blocks).map(block).collect::<Result<_, String>>()?,
@@ -300,7 +318,7 @@ impl Index {
         first..self.blocks.partition_point(|block| block.first < span.end)
     }
 
-    /// The places for which the block with this number is read.
+    /// The range of keys and LSNs for which the block with this number is read.
     pub fn block_span(&self, number: usize) -> Span {
         self.blocks[number].first
             ..self.blocks.get(number + 1).map_or_else(|| self.last.next(), |next| next.first)
@@ -335,6 +353,7 @@ impl Block {
                 block.range.start
             ));
         }
+
         let damaged = || format!("the block at byte {} is malformed", block.range.start);
         let mut entries = vec![0; block.length as usize];
         if lz4_flex::block::decompress_into(stored, &mut entries).map_err(|_| damaged())?
@@ -342,6 +361,7 @@ impl Block {
         {
             return Err(damaged());
         }
+
         let mut offsets = Vec::new();
         let mut at = 0;
         while at < entries.len() {
@@ -354,10 +374,11 @@ impl Block {
         if at != entries.len() || offsets.is_empty() {
             return Err(damaged());
         }
+
         Ok(Block { entries: entries.into(), offsets })
     }
 
-    /// Place of an entry.
+    /// Key and LSN of an entry.
     pub fn key_lsn(&self, entry: usize) -> KeyLsn {
         key_lsn_at(&self.entries, self.offsets[entry] as usize)
     }

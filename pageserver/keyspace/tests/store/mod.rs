@@ -118,11 +118,13 @@ impl Store {
         let mut versions = Versions::default();
         let control = small.iter().find(|(path, _)| path == "global/pg_control").unwrap();
         let major = ControlFile::decode(&control.1).unwrap().major;
+
         for (path, content) in small {
             for (key, value) in keyspace::import(major, &path, &content).unwrap() {
                 versions.put(key, end, value);
             }
         }
+
         for (file, content) in files {
             versions.put(
                 Key::size(file),
@@ -137,6 +139,7 @@ impl Store {
                 );
             }
         }
+
         let ingest = Ingest::new(ClusterState::load(&versions).unwrap());
         Store { versions, ingest, end }
     }
@@ -207,6 +210,7 @@ impl Store {
             latest_time,
             now,
         };
+
         let steps = self.clock_steps();
         let search = pin!(steps.first_commit_after(unix_micros, &searched, &self.versions));
         let Poll::Ready(Ok(found)) = search.poll(&mut Context::from_waker(Waker::noop())) else {
@@ -228,6 +232,7 @@ impl Store {
             self.small_files().remove(keyspace::UNCOMMITTED_PATH).unwrap_or_default(),
         )
         .unwrap();
+
         let entry = |line: &str| {
             let numbers: Vec<u32> = line.split(' ').map(|number| number.parse().unwrap()).collect();
             (numbers[0], FileTag::new(numbers[1], numbers[2], numbers[3], Fork::Main))
@@ -245,6 +250,7 @@ impl Store {
             key.kind != KeyKind::Meta
                 || (key.spc < 9 && (key.spc != 0 || key.db <= keyspace::LAST_COMMIT.db))
         });
+
         self.versions.take(end, copies, out);
         self.end = end;
         self.ingest = Ingest::new(ClusterState::load(&self.versions).unwrap());
@@ -269,12 +275,14 @@ impl Store {
                 .filter(|(lsn, _)| *lsn <= at)
                 .for_each(|(lsn, value)| versions.put(*key, *lsn, value.clone()));
         }
+
         let mut ingest = Ingest::new(ClusterState::load(&versions).unwrap());
         for (start, end, record) in wal.iter().filter(|(start, ..)| *start >= at) {
             let mut out = Vec::new();
             let copies = ingest.apply(*start, *end, record, &versions, &mut out).unwrap();
             versions.take(*end, copies, out);
         }
+
         assert_eq!(versions.0.len(), self.versions.0.len());
         self.versions
             .0

@@ -2,14 +2,14 @@
 //! can go (hazard H-S20). `plan` decides when, from what `estimate` finds.
 //!
 //! 1. The ancestor *holds* the position that is copied, in memory. While it does, neither of the
-//!    two forgets that a file was dropped, the ancestor does not inherit itself, and nobody
+//!    two forgets that a file was dropped, the ancestor itself does not inherit, and no timeline
 //!    inherits from the child.
 //! 2. The values are copied into new layers, some keys at a time. No manifest names these yet.
 //! 3. One edit puts them below the child's own layers, and the pin moves: see [`Timeline::leave`]
 //!    and [`Timeline::lower`].
 //!
-//! Dying before step 3 leaves layers that the next writer removes; it decides anew, and the copy
-//! begins again.
+//! A crash before step 3 leaves layers that the next writer removes. That writer decides again, and
+//! the copy starts over.
 
 mod estimate;
 mod plan;
@@ -35,8 +35,8 @@ use crate::tree::Tree;
 use estimate::ANCESTORS_MAX;
 use plan::{Child, Limits, Move};
 
-/// How long a copy pauses after it has met damage: the first time, and at most. Each attempt may
-/// read a gigabyte before it gets there.
+/// The backoff of a copy that has met damage. Each attempt may read a gigabyte before it reaches
+/// the damage.
 const DAMAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3600));
 
 /// A copy that is under way. The ancestor holds its position for as long as this value lives.
@@ -49,7 +49,7 @@ pub struct Inheritance {
     /// The child's first reader at the beginning. The copy lacks what the child had replaced by
     /// then.
     reader: Lsn,
-    /// The keys before this place have been copied.
+    /// The keys before this position have been copied.
     next: KeyLsn,
     /// The copy, until it is in the child's tree.
     layers: Vec<Arc<Layer>>,
@@ -59,7 +59,7 @@ pub struct Inheritance {
 }
 
 impl Inheritance {
-    /// When the copy goes on, if it pauses.
+    /// When the copy goes on, if it is backing off after damage.
     pub fn paused_until(&self) -> Option<Instant> {
         self.retry_at.filter(|until| *until > Instant::now())
     }
@@ -83,9 +83,9 @@ impl Drop for Inheritance {
 }
 
 impl Timeline {
-    /// Whether it holds data in an ancestor that it does not need, and stays there only because
-    /// others hold that data too. Their letting go does not wake it, so it should be opened again
-    /// now and then.
+    /// Whether this timeline pins data in an ancestor that it does not need, and stays there only
+    /// because others hold that data too. The timeline is not woken when they release it, so it
+    /// should be opened again now and then.
     pub fn may_inherit_later(&self) -> bool {
         self.state().ancestry_check.as_ref().is_some_and(|check| check.may_move_later)
     }
@@ -100,8 +100,8 @@ impl Timeline {
         state.former_ancestor.is_some() || now.is_some_and(|now| !is_same(&now))
     }
 
-    /// The same, but only for the changes that must keep the timeline awake. The cutoff of a busy
-    /// ancestor moves all the time.
+    /// As [`Timeline::is_ancestry_check_due`], but only for the changes that must keep the timeline
+    /// awake. The cutoff of a busy ancestor moves all the time.
     pub(crate) fn is_ancestry_check_urgent(&self) -> bool {
         let now = self.ancestry_now();
         let state = self.state();
@@ -113,8 +113,8 @@ impl Timeline {
     /// What a decision would rest on now; `None` if there is nothing to decide.
     fn ancestry_now(&self) -> Option<AncestryCheck> {
         let state = self.state();
-        // Until then somebody may read this timeline's past in its ancestor. A hidden one without
-        // children is about to be deleted.
+        // There is nothing to decide while a reader may need this timeline's past in its ancestor.
+        // A hidden timeline without children is about to be deleted.
         let first_pin = state.pins.since(Lsn::INVALID).next().map(|(lsn, _)| lsn);
         let reads_ancestors_past = state.gc_cutoff < self.origin().lsn()
             || first_pin.is_some_and(|pin| pin < state.base.lsn());
@@ -180,11 +180,12 @@ impl Timeline {
         else {
             return Ok(None);
         };
+
         let is_held = self.state().pins.has_holds();
         if is_held || ancestor.is_inheriting() || ancestor.lsns().ingest_lsn < lsn {
             return Ok(None);
         }
-        // Both the estimate and the copy look only at files.
+        // Both the estimate and the copy read only files.
         if ancestor.lsns().remote_consistent_lsn < lsn
             || ancestor.origin() == (Origin::Root { lsn })
         {
@@ -204,8 +205,8 @@ impl Timeline {
             if self.is_partly_copied().await? {
                 return Ok(None);
             }
-            let Some(begun) = self.begin_inheriting(ancestor, lsn, goal) else { return Ok(None) };
-            inheritance = Some(begun);
+            let Some(started) = self.begin_inheriting(ancestor, lsn, goal) else { return Ok(None) };
+            inheritance = Some(started);
         }
         self.change(|state| state.ancestry_check = Some(check));
         Ok(inheritance)
@@ -280,6 +281,7 @@ impl Timeline {
             state.distrusted_until = state.distrusted_until.max(distrusted_until.min(lsn));
             Some(())
         })?;
+
         Some(Inheritance {
             child: self.id(),
             ancestor,
@@ -341,8 +343,8 @@ impl Timeline {
     /// Step 3, to where the ancestor stands. The new pin comes first; then one edit has the copy
     /// and the new base; the old pin goes last.
     ///
-    /// At each moment `former_ancestor` names the timeline whose pin is too much, so the next step
-    /// removes that one, also after a crash.
+    /// At each moment `former_ancestor` names the timeline that has the surplus pin, so the next
+    /// step removes that pin, also after a crash.
     async fn leave(&self, inheritance: &mut Inheritance) -> Result<(), StorageError> {
         if let Some(holder) = self.missing_pins(&inheritance.ancestor, inheritance.lsn).pop() {
             self.change(|state| state.former_ancestor = Some(holder));
@@ -371,7 +373,7 @@ impl Timeline {
     /// Step 3, to an earlier position of the same ancestor. A manifest has one pin for each child,
     /// so the copy comes first, then the pin moves, and the base follows it.
     ///
-    /// Dying in between leaves versions in both timelines, which readers count once. The manifest
+    /// A crash in between leaves versions in both timelines, which readers count once. The manifest
     /// names that overlap, so earlier releases refuse the timeline, and
     /// [`Timeline::resume_lowering`] does the rest.
     async fn lower(&self, inheritance: &mut Inheritance, lsn: Lsn) -> Result<(), StorageError> {
@@ -391,7 +393,7 @@ impl Timeline {
         Ok(())
     }
 
-    /// Completes [`Timeline::lower`] after a crash. To be called before anybody reads.
+    /// Completes [`Timeline::lower`] after a crash. Call this before serving any read.
     pub(crate) async fn resume_lowering(&self) -> Result<(), StorageError> {
         let Some((ancestor, base)) = self.ancestor() else { return Ok(()) };
         let pin = ancestor.state().pins.by_child().get(&self.id()).copied();
@@ -454,8 +456,8 @@ fn next_keys(tree: &Tree, from: KeyLsn, bytes: u64) -> Span {
     from..key_lsn_after(&samples, bytes).map_or(KeyLsn::END, |last| last.key_span().end)
 }
 
-/// Makes the copy the oldest run of each cell. Up to its first reader, the child's versions need no
-/// merge with it (hazard H-S62).
+/// Makes the copy the oldest run of each partition. Up to its first reader, the child's versions
+/// need no merge with it (hazard H-S62).
 fn put_below(state: &mut State, inheritance: &mut Inheritance) {
     let merged_until = if state.files.tree.has_versions_until(inheritance.lsn) {
         Lsn::INVALID

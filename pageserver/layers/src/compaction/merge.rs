@@ -1,4 +1,4 @@
-//! Reads several runs as one stream of entries, in the order of their places.
+//! Reads several runs as one stream of entries, ordered by key and LSN.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -26,7 +26,7 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Goes to the next entry and returns its place; `None` at the end.
+    /// Goes to the next entry and returns its key and LSN; `None` at the end.
     async fn advance(&mut self) -> Result<Option<KeyLsn>, StorageError> {
         loop {
             while let Some((block, entries)) = self.blocks.front_mut() {
@@ -36,6 +36,7 @@ impl Cursor {
                 }
                 self.blocks.pop_front();
             }
+
             let Some((layer, span)) = self.slices.pop_front() else { return Ok(None) };
             // Boxed, since this function is called for each entry and reads for few of them.
             let (blocks, next) = Box::pin(retry(|| layer.read_blocks(&span))).await?;
@@ -64,6 +65,7 @@ impl MergedRuns {
             .into_iter()
             .map(|run| Cursor { slices: run.into(), blocks: VecDeque::new(), value: None })
             .collect();
+
         let mut merged = MergedRuns { cursors, key_lsns: BinaryHeap::new() };
         for number in 0..merged.cursors.len() {
             merged.advance(number).await?;
@@ -92,6 +94,7 @@ impl MergedRuns {
             else {
                 return Err(StorageError::Corrupt(format!("entry {key_lsn} has no valid key")));
             };
+
             bytes += value.bytes().len() + KeyLsn::LEN;
             match piece.last_mut().filter(|_| last == Some(key_lsn)) {
                 Some((_, _, same)) if value.is_whole() => *same = value,

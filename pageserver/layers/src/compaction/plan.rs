@@ -1,9 +1,9 @@
 //! Decides what compaction does next, and what the tree looks like afterwards. Pure: values in,
 //! values out.
 //!
-//! Two things are bounded here. *Depth*: there are at most four shared runs and six in a cell, and
-//! one more of each until its merge has ended, so a read meets twelve at most. *Garbage*: a cell is
-//! written anew when a quarter of it may be of no use to anybody.
+//! Two things are bounded here. *Depth*: there are at most four shared runs and six in a partition,
+//! and one more of each until its merge has ended, so a read meets twelve at most. *Garbage*: a
+//! partition is rewritten when a quarter of it may be garbage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,15 +18,16 @@ use crate::tree::{Run, SharedRun, Slice, Tree, bytes_of};
 
 /// Most shared runs at rest.
 pub const SHARED_RUNS_MAX: usize = 4;
-/// Most runs of a cell at rest.
+/// Most runs of a partition at rest.
 const PARTITION_RUNS_MAX: usize = 6;
-/// A cell's merge for depth may read so many times its two newest runs at once. A larger merge
-/// waits for its turn.
+/// A partition's merge for depth may read this many times the size of its two newest runs at once.
+/// A larger merge waits for its turn.
 const MERGE_AT_ONCE: u64 = 4;
-/// A cell is written anew when one of so many bytes is garbage: at most three bytes are written for
-/// each that is freed.
+/// A partition is rewritten when one in this many bytes is garbage: at most three bytes are written
+/// for each that is freed.
 const PARTITION_GARBAGE_ONE_IN: u64 = 4;
-/// Shared runs are cut into cells when their garbage is one of so many bytes of the timeline.
+/// Shared runs are cut into partitions when their garbage exceeds one in this many bytes of the
+/// timeline.
 const SHARED_GARBAGE_ONE_IN: u64 = 16;
 
 /// How large things may grow, in bytes. Smaller for small timelines, so that no merge holds much of
@@ -37,7 +38,7 @@ pub struct Sizes {
     pub merge: u64,
     /// All shared runs together.
     shared: u64,
-    /// A cell.
+    /// A partition.
     pub partition: u64,
 }
 
@@ -49,8 +50,8 @@ impl Sizes {
         Sizes { merge, shared: unit / 8 * 7, partition: unit / 4 * 3 }
     }
 
-    /// Size of the files that a merge writes. A cell has several, so that little of it lies across
-    /// the border when it is split.
+    /// Size of the files that a merge writes. A partition has several, so that little of it lies
+    /// across the border when it is split.
     pub const fn file(&self) -> u64 {
         self.partition / 4
     }
@@ -61,11 +62,11 @@ impl Sizes {
 pub enum Merge {
     /// These shared runs become one.
     Shared(Range<usize>),
-    /// So many of the oldest shared runs become one new run in each cell.
+    /// This many of the oldest shared runs become one new run in each partition.
     Cut(usize),
-    /// The newest runs of a cell become one.
+    /// The newest runs of a partition become one.
     Partition {
-        /// The cell's places.
+        /// The partition's range of keys and LSNs.
         span: Span,
         /// How many of its oldest runs stay as they are.
         kept: usize,
@@ -86,7 +87,7 @@ impl Merge {
         }
     }
 
-    /// The places at which its output goes on in a new file.
+    /// The keys and LSNs at which its output starts a new file.
     pub fn borders(&self, tree: &Tree) -> Vec<KeyLsn> {
         if let Merge::Cut(_) = self {
             tree.partitions.keys().copied().collect()
@@ -114,6 +115,7 @@ impl Merge {
                 tree.partitions.entry(span.start).or_default().truncate(*kept)
             }
         }
+
         tree.spread(&output, |runs, mut part| {
             if runs.is_empty() {
                 part.iter_mut().for_each(|slice| slice.cutoff = cutoff);
@@ -126,11 +128,11 @@ impl Merge {
 /// A step that only changes the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reshape {
-    /// See [`Tree::split`].
+    /// Splits a partition in two at this point ([`Tree::split`]).
     Split(KeyLsn),
-    /// See [`Tree::join`].
+    /// Joins the partition that starts here with the one before it ([`Tree::join`]).
     Join(KeyLsn),
-    /// The oldest shared run goes into the cells as it is.
+    /// The oldest shared run goes into the partitions as it is.
     Lower,
 }
 
@@ -152,7 +154,7 @@ impl Reshape {
 pub struct Unreadable {
     /// Their layer.
     pub layer: LayerName,
-    /// Their places.
+    /// Their range of keys and LSNs.
     pub span: Span,
     /// Whether it is too early to try again.
     pub is_paused: bool,
@@ -162,7 +164,7 @@ pub struct Unreadable {
 pub struct Survey {
     /// That retention.
     pub retention: Retention,
-    /// Samples that a truncation or a drop has ended before anybody can read them.
+    /// Samples that a truncation or a drop has ended before their first reader.
     pub ended: BTreeSet<KeyLsn>,
     /// Layers that were written for the sake of garbage under it. Doing so again would free
     /// nothing, whatever their samples say.
@@ -174,8 +176,8 @@ impl Survey {
     fn is_garbage(&self, slice: &Slice, sample: &Sample) -> bool {
         let lsn = sample.key_lsn.lsn();
         let Some(reader) = self.retention.first_reader(lsn) else { return true };
-        let has_left_the_window = slice.cutoff < lsn && lsn <= self.retention.cutoff;
-        has_left_the_window
+        let has_left_retention = slice.cutoff < lsn && lsn <= self.retention.cutoff;
+        has_left_retention
             || sample.until.is_some_and(|until| until <= reader)
             || self.ended.contains(&sample.key_lsn)
     }
@@ -221,15 +223,15 @@ impl Planner<'_> {
         self.unreadable.iter().filter(move |damage| run.iter().any(|slice| hits(damage, slice)))
     }
 
-    /// How many of a cell's oldest runs cannot be merged now.
+    /// How many of a partition's oldest runs cannot be merged now.
     fn blocked(&self, runs: &[Run]) -> usize {
         runs.iter()
             .rposition(|run| self.damage_in(run).any(|damage| damage.is_paused))
             .map_or(0, |newest| newest + 1)
     }
 
-    /// Keeps cells at their size, and gives damage a cell of its own, so that it holds up no other
-    /// keys.
+    /// Keeps partitions at their size, and gives damage a partition of its own, so that it holds up
+    /// no other keys.
     pub fn reshape(&self) -> Option<Reshape> {
         if self
             .shared()
@@ -237,7 +239,8 @@ impl Planner<'_> {
         {
             return Some(Reshape::Lower);
         }
-        // The cell before this one, unless it is damaged: its bytes and its number of runs.
+
+        // The partition before this one, unless it is damaged: its bytes and its number of runs.
         let mut before: Option<(u64, usize)> = None;
         for (span, runs) in self.partitions() {
             let is_inside = |key_lsn: &KeyLsn| span.start < *key_lsn && *key_lsn < span.end;
@@ -250,12 +253,14 @@ impl Planner<'_> {
             {
                 return Some(Reshape::Split(edge));
             }
+
             let bytes: u64 = runs.iter().map(bytes_of).sum();
             if bytes > self.sizes.partition
                 && let Some(middle) = middle(self.tree, runs)
             {
                 return Some(Reshape::Split(middle));
             }
+
             let is_between_keys = span.start.lsn() == Lsn::INVALID;
             let is_small = |other: u64| other + bytes <= self.sizes.partition / 2;
             if damage.is_empty()
@@ -264,6 +269,7 @@ impl Planner<'_> {
             {
                 return Some(Reshape::Join(span.start));
             }
+
             before = damage.is_empty().then_some((bytes, runs.len()));
         }
         None
@@ -277,6 +283,7 @@ impl Planner<'_> {
         if !is_full && shared.len() > SHARED_RUNS_MAX {
             return vec![Merge::Shared(runs_to_keep(&shared, SHARED_RUNS_MAX)..shared.len())];
         }
+
         let too_deep = self
             .partitions()
             .filter(|(_, runs)| runs.len() > PARTITION_RUNS_MAX)
@@ -290,7 +297,7 @@ impl Planner<'_> {
                 (kept + 1 < runs.len()).then_some(Merge::Partition { span, kept })
             });
         let merges: Vec<Merge> = too_deep.collect();
-        // Cells first: a cut adds a run to each of them.
+        // Partitions first: a cut adds a run to each of them.
         if merges.is_empty() && is_full { vec![self.cut()] } else { merges }
     }
 
@@ -309,6 +316,7 @@ impl Planner<'_> {
         if in_shared * SHARED_GARBAGE_ONE_IN > tree.bytes() {
             return Some(self.cut());
         }
+
         // A file stays whole until its last slice is replaced. What is replaced already counts as
         // garbage of the others.
         let mut named: BTreeMap<LayerName, (u64, u64)> = BTreeMap::new();
@@ -321,6 +329,7 @@ impl Planner<'_> {
             let (bytes, slices) = named[&slice.layer];
             tree.layers[&slice.layer].size.saturating_sub(bytes) / slices
         };
+
         let shares = self.partitions().filter(|(_, runs)| self.blocked(runs) == 0).filter_map(
             |(span, runs)| {
                 let garbage: u64 = runs
@@ -355,14 +364,14 @@ pub fn runs_to_keep(sizes: &[u64], runs_max: usize) -> usize {
     (0..runs_max).min_by_key(merges_seen).unwrap_or(0)
 }
 
-/// How many of a cell's oldest runs take no part in its next merge, even if they are due. `draw` is
-/// evenly spread over all its values.
+/// How many of a partition's oldest runs take no part in its next merge, even if they are due.
+/// `draw` is evenly spread over all its values.
 ///
-/// Evenly written cells have runs of the same sizes, so all would be due for their largest merge
-/// after the same cut, and the next cut would wait until the whole timeline is written anew (hazard
-/// H-S64). So a merge that is `n` times as large as allowed gets its turn after one cut in `n`, and
-/// the cell makes a smaller one meanwhile. The work between two cuts then does not grow with the
-/// timeline.
+/// Evenly written partitions have runs of the same sizes, so all would be due for their largest
+/// merge after the same cut, and the next cut would wait until the whole timeline is rewritten
+/// (hazard H-S64). So a merge that is `n` times as large as allowed gets its turn after one cut in
+/// `n`, and the partition makes a smaller one meanwhile. The work between two cuts then does not
+/// grow with the timeline.
 fn runs_out_of_turn(sizes: &[u64], runs_max: usize, draw: u32) -> usize {
     let bytes_from = |run: usize| u128::from(sizes[run..].iter().sum::<u64>());
     let smallest = runs_max - 1;
@@ -372,7 +381,8 @@ fn runs_out_of_turn(sizes: &[u64], runs_max: usize, draw: u32) -> usize {
         .unwrap_or(smallest)
 }
 
-/// A number that differs from cell to cell and from cut to cut: the names of layers are random.
+/// A number that differs from partition to partition and from cut to cut: the names of layers are
+/// random.
 fn draw(partition: KeyLsn, runs: &[Run]) -> u32 {
     let newest = runs.last().and_then(|run| run.first()).map_or(0, |slice| slice.layer.number);
     let mut hasher = DefaultHasher::new();
@@ -380,8 +390,8 @@ fn draw(partition: KeyLsn, runs: &[Run]) -> u32 {
     hasher.finish() as u32
 }
 
-/// The place that divides the bytes of a cell in two, between keys if that leaves something on both
-/// sides.
+/// The key and LSN that divide the bytes of a partition in two, between keys if that leaves
+/// something on both sides.
 fn middle(tree: &Tree, runs: &[Run]) -> Option<KeyLsn> {
     let samples = sorted_samples(tree, runs.iter());
     let first = samples.first()?.0;
@@ -389,7 +399,7 @@ fn middle(tree: &Tree, runs: &[Run]) -> Option<KeyLsn> {
     [middle.key_span().start, middle].into_iter().find(|key_lsn| *key_lsn > first)
 }
 
-/// The places of the samples of `runs` in order, with the bytes that each stands for.
+/// The keys and LSNs of the samples of `runs` in order, with the bytes that each stands for.
 pub fn sorted_samples<'a>(tree: &Tree, runs: impl Iterator<Item = &'a Run>) -> Vec<(KeyLsn, u64)> {
     let mut samples: Vec<_> = runs
         .flatten()
@@ -400,7 +410,7 @@ pub fn sorted_samples<'a>(tree: &Tree, runs: impl Iterator<Item = &'a Run>) -> V
     samples
 }
 
-/// The first of the samples with which they stand for more than `bytes`.
+/// The first sample at which the running total of bytes exceeds `bytes`.
 pub fn key_lsn_after(samples: &[(KeyLsn, u64)], bytes: u64) -> Option<KeyLsn> {
     let mut sum = 0;
     let found = samples.iter().find(|(_, more)| {

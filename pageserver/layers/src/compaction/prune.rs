@@ -1,4 +1,4 @@
-//! Leaves out of a merge what nobody can read any more. This is the only place that drops versions.
+//! Leaves out of a merge what can no longer be read. This is the only place that drops versions.
 //!
 //! After the cutoff everything stays. Before it, the versions of a key fall into *stretches*, each
 //! of which ends at a reader: a branch, or the cutoff. Of a stretch only what this reader sees is
@@ -37,8 +37,8 @@ pub struct Pruner<'a> {
     timeline: &'a Timeline,
     retention: &'a Retention,
     whole_values: WholeValues<'a>,
-    /// From this place on the merge has the oldest versions that the timeline itself holds; `None`
-    /// if older runs take no part.
+    /// From this key and LSN on, the merge has the oldest versions that the timeline itself holds;
+    /// `None` if older runs take no part.
     oldest_from: Option<KeyLsn>,
     inherited: Option<Inherited>,
     stretch: Option<Stretch>,
@@ -57,8 +57,8 @@ struct Stretch {
 }
 
 impl<'a> Pruner<'a> {
-    /// For a merge of `timeline`. It has the timeline's oldest versions from the place
-    /// `oldest_from` on.
+    /// For a merge of `timeline`. From the key and LSN `oldest_from` on, the merge has the
+    /// timeline's oldest versions.
     pub const fn new(
         timeline: &'a Timeline,
         retention: &'a Retention,
@@ -84,11 +84,13 @@ impl<'a> Pruner<'a> {
         if piece.is_empty() {
             self.end_stretch(&mut kept).await?;
         }
+
         for (key, lsn, value) in piece {
             let Some(reader) = self.retention.first_reader(lsn) else { continue };
             if self.inherited.as_ref().is_some_and(|inherited| lsn <= inherited.after) {
                 continue;
             }
+
             if self
                 .stretch
                 .as_ref()
@@ -126,12 +128,14 @@ impl<'a> Pruner<'a> {
                 Stretch { key, reader, floor: self.floor(key, reader).await?, versions: Vec::new() }
             }
         };
+
         if version.value.is_whole() {
             stretch.versions.clear();
         }
         if version.lsn > stretch.floor {
             stretch.versions.push(version);
         }
+
         if stretch.versions.len() >= STRETCH_MAX && !self.make_whole(&mut stretch).await? {
             self.keep(&mut stretch, kept);
         }
@@ -152,6 +156,7 @@ impl<'a> Pruner<'a> {
         if floor >= inherited.until {
             return Ok(floor);
         }
+
         let own =
             unless_damaged(retry(|| self.timeline.search_one(key, inherited.until, reader)).await)?;
         let is_replaced = own.first().is_some_and(|oldest| oldest.value.is_whole());
@@ -160,6 +165,7 @@ impl<'a> Pruner<'a> {
 
     async fn end_stretch(&mut self, kept: &mut Vec<Entry>) -> Result<(), StorageError> {
         let Some(mut stretch) = self.stretch.take() else { return Ok(()) };
+
         let bytes: usize = stretch.versions.iter().map(|version| version.value.bytes().len()).sum();
         match &stretch.versions[..] {
             [] => return Ok(()),
@@ -171,6 +177,7 @@ impl<'a> Pruner<'a> {
             }
             _ => {}
         }
+
         self.keep(&mut stretch, kept);
         Ok(())
     }
@@ -189,13 +196,14 @@ impl<'a> Pruner<'a> {
         else {
             return Ok(false);
         };
+
         stretch.versions = vec![Version { lsn, value }];
         Ok(true)
     }
 
-    /// Whether a value says "absent", and nothing would come back without it: no older version here
-    /// or in an ancestor, and none of the keys that it guards, which other merges drop (hazard
-    /// H-S11).
+    /// Whether a value is a tombstone that can be dropped, because nothing would come back without
+    /// it: no older version here or in an ancestor, and none of the keys that it guards, which
+    /// other merges drop (hazard H-S11).
     async fn hides_nothing(&self, key: Key, value: &Value) -> Result<bool, StorageError> {
         let Meaning::Tombstone { hides } = self.meaning(&key, value) else { return Ok(false) };
         let is_oldest = self.last_kept != Some(key)
@@ -208,6 +216,7 @@ impl<'a> Pruner<'a> {
         if !is_oldest || is_in_use {
             return Ok(false);
         }
+
         if let Some(guarded) = hides {
             let span =
                 KeyLsn::new(guarded.start(), Lsn::INVALID)..KeyLsn::new(guarded.end(), Lsn::MAX);
@@ -216,6 +225,7 @@ impl<'a> Pruner<'a> {
                 return Ok(false);
             }
         }
+
         let base = self
             .inherited
             .as_ref()
@@ -228,7 +238,7 @@ impl<'a> Pruner<'a> {
     }
 }
 
-/// Takes damage for the answer "no" or "unknown": it must not hold up the merge of other keys.
+/// Turns damage into the answer "no" or "unknown": damage must not hold up the merge of other keys.
 pub fn unless_damaged<T: Default>(answer: Result<T, StorageError>) -> Result<T, StorageError> {
     if let Err(StorageError::Corrupt(_)) = answer { Ok(T::default()) } else { answer }
 }

@@ -19,17 +19,17 @@ use crate::write::RunWriter;
 /// The name of merging in a timeline's status.
 pub const MERGING: &str = "merging layers";
 
-/// What is written anew, and how.
+/// What is rewritten, and how.
 pub struct Rewrite<'a> {
     /// The runs that are read.
     pub inputs: Vec<OpenRun>,
     /// What must stay readable.
     pub retention: &'a Retention,
-    /// See [`Pruner::new`].
+    /// From where on the inputs have the timeline's oldest versions: see [`Pruner::new`].
     pub oldest_from: Option<KeyLsn>,
     /// Set if the inputs are the ancestor's.
     pub inherited: Option<Inherited>,
-    /// Places at which a new file begins, in order.
+    /// Keys and LSNs at which a new file begins, in order.
     pub borders: Vec<KeyLsn>,
     /// Size at which a new file begins.
     pub file_bytes: u64,
@@ -49,12 +49,14 @@ impl Timeline {
             let mut chains = ChainShortener::new(self, retention, None);
             let mut writer = RunWriter::new(self).for_merge(file_bytes, borders);
             let mut layers = Vec::new();
+
             loop {
                 let piece = entries.piece().await?;
                 let is_last = piece.is_empty();
                 let mut kept = pruner.prune(piece).await?;
                 chains.shorten(&mut kept).await;
                 writer = writer.write(kept, is_last).await?;
+
                 for layer in writer.take_finished() {
                     self.upload_output(&layer).await?;
                     layers.push(layer);
@@ -68,19 +70,21 @@ impl Timeline {
     }
 
     async fn upload_output(&self, layer: &Arc<Layer>) -> Result<(), StorageError> {
-        // Until it is in the tree. However the merge ends, nothing is left behind.
+        // The layer counts as replaced until it is in the tree. So however the merge ends, nothing
+        // is left behind.
         self.change(|state| state.replaced.push(Replaced::new(layer.clone())));
+
         let mut backoff = BACKOFF;
         while let Err(error) = self.upload(layer).await {
             self.state().check_running()?;
             if !layer.local.path().exists() {
                 return Err(error);
             }
-            // The work is done: an object store that is away for a while does not make us do it
-            // again.
+            // Retry only the upload: an outage of the object store must not cost us the merge.
             self.report(MERGING, Some(&error));
             tokio::time::sleep(backoff.next_delay()).await;
         }
+
         self.report(MERGING, None);
         Ok(())
     }

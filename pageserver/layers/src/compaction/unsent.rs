@@ -1,5 +1,5 @@
-//! Merges runs that wait for the object store, so that reads stay quick while it is slow or away
-//! (hazard H-S15).
+//! Merges runs that wait for the object store, so that reads stay quick while it is slow or
+//! unreachable (hazard H-S15).
 //!
 //! This needs nothing but the local disk, and drops no version. No manifest knows these runs, so a
 //! crash loses them as it loses all local files.
@@ -26,6 +26,7 @@ pub fn next_runs(files: &Files, merge_bytes: u64) -> Option<Range<usize>> {
     if sizes.len() <= SHARED_RUNS_MAX {
         return None;
     }
+
     let fits = |kept: &usize| sizes[*kept..].iter().sum::<u64>() <= merge_bytes / 2;
     let kept = (runs_to_keep(&sizes, SHARED_RUNS_MAX)..sizes.len() - 1).find(fits)?;
     let end = files.tree.shared.len();
@@ -38,11 +39,13 @@ impl Timeline {
         let _permit = self.context.unsent_merges.acquire().await;
         let files = self.files();
         let Some(range) = next_runs(&files, self.context.config.merge_bytes) else { return Ok(()) };
+
         let inputs = &files.tree.shared[range];
         let mut entries = MergedRuns::new(
             inputs.iter().map(|shared| files.open(&shared.run, &KeyLsn::ALL)).collect(),
         )
         .await?;
+
         let mut writer = RunWriter::new(self);
         let mut is_last = false;
         while !is_last {
@@ -50,6 +53,7 @@ impl Timeline {
             is_last = piece.is_empty();
             writer = writer.write(piece, is_last).await?;
         }
+
         let layers = writer.take_finished();
         self.change(|state| {
             // If the upload has reached them meanwhile, a manifest may name them, and this work was

@@ -5,7 +5,7 @@ use crate::layer_meta::Sample;
 
 /// Samples of one file. Each stands for 6 percent of it, and takes some 70 bytes of a manifest.
 const SAMPLES: u64 = 16;
-/// At so many candidates every second one is dropped. Enough to follow blocks that compress a
+/// At this many candidates, every second one is dropped. Enough to follow blocks that compress a
 /// hundred times better than others.
 const CANDIDATES_MAX: usize = 4096;
 
@@ -36,6 +36,7 @@ impl Sampler {
                 replaced.until = Some(key_lsn.lsn());
             }
         }
+
         self.plain_bytes += bytes as u64;
         while self.candidates.len() as u64 * self.stride < self.plain_bytes {
             self.candidates.push(Sample { key_lsn, until: None });

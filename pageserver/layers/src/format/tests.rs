@@ -18,6 +18,7 @@ fn file() -> (Vec<u8>, LayerMeta) {
             );
         }
     }
+
     let mut bytes = encoder.take();
     let (rest, meta) = encoder.finish(LayerName { epoch: 1, number: 7 }).unwrap();
     bytes.extend(rest);
@@ -30,6 +31,7 @@ fn versions(file: &[u8], meta: &LayerMeta, key: Key) -> Result<Vec<crate::Versio
     let index = Index::decode(&file[meta.index_offset as usize..], meta.index_offset)?;
     let mut search = Search::new(key, Lsn::INVALID);
     let span = search.span(Lsn::MAX);
+
     if index.may_contain(&key) {
         for block in index.blocks.iter().rev() {
             if Block::decode(&file[block.range.start as usize..block.range.end as usize], block)?
@@ -62,6 +64,7 @@ fn damage_is_noticed() {
     let good: Vec<_> =
         (0..20).map(|block| versions(&file, &meta, key(block * 2)).unwrap()).collect();
     let mut errors = 0;
+
     for at in 0..file.len() {
         let mut bad = file.clone();
         bad[at] ^= 0x10;
@@ -73,6 +76,7 @@ fn damage_is_noticed() {
         }
     }
     assert!(errors >= file.len(), "each byte matters to somebody");
+
     for end in meta.index_offset as usize..file.len() {
         assert!(Index::decode(&file[meta.index_offset as usize..end], meta.index_offset).is_err());
     }
@@ -87,12 +91,14 @@ fn samples_follow_the_stored_bytes() {
             .flat_map(|n| hash(&key(seed * 250 + n).encode()).to_le_bytes())
             .collect::<Vec<u8>>()
     };
+
     for block in 0..1000 {
         let old = if block < 500 { vec![0; 2000] } else { noise(block) };
         encoder.push(&key(block), Lsn(1), &Value::Whole(old.into()));
         encoder.push(&key(block), Lsn(2), &Value::Whole(Bytes::new()));
     }
     let (_, meta) = encoder.finish(LayerName { epoch: 1, number: 7 }).unwrap();
+
     let from = |block| meta.samples_in(&(KeyLsn::new(&key(block), Lsn(0))..KeyLsn::END)).len();
     assert_eq!([0, 500, 750].map(from), [16, 16, 8]);
     assert!(
@@ -106,7 +112,13 @@ proptest::proptest! {
     #[test]
     fn any_bytes_are_survived(bytes: Vec<u8>, length in 0..100_000_u32) {
         let _ = Index::decode(&bytes, 0);
-        let block = BlockRef { first: KeyLsn([0; KeyLsn::LEN]), range: 0..bytes.len() as u64, length, crc: crc32c::crc32c(&bytes) };
+
+        let block = BlockRef {
+            first: KeyLsn([0; KeyLsn::LEN]),
+            range: 0..bytes.len() as u64,
+            length,
+            crc: crc32c::crc32c(&bytes),
+        };
         let _ = Block::decode(&bytes, &block);
     }
 }

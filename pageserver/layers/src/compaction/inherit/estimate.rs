@@ -1,5 +1,5 @@
 //! Finds out, for some of the versions that a timeline's pin holds, whether the timeline needs them
-//! and who else holds them.
+//! and what else holds them.
 //!
 //! The answers decide only *whether* the timeline inherits, never what is copied or dropped.
 
@@ -16,10 +16,10 @@ use crate::manifest::Origin;
 use crate::retention::EVERYTHING;
 use crate::timeline::Timeline;
 
-/// Ancestors that are looked at. Those further down are reached when the nearer ones have been
+/// Ancestors that are examined. Those further down are reached when the nearer ones have been
 /// left.
 pub const ANCESTORS_MAX: usize = 8;
-/// Versions that are looked at in each ancestor.
+/// Versions that are probed in each ancestor.
 const PROBES: u64 = 64;
 
 /// An ancestor, and who reads it.
@@ -31,8 +31,8 @@ struct Readers {
     other_pins: Vec<Lsn>,
     /// Those of them to which the child's pin could move.
     earlier_pins: Vec<Lsn>,
-    /// The first and the last position of its window, if that is of use to others.
-    window: Option<(Lsn, Lsn)>,
+    /// The first and the last position of its retention period, if that is of use to others.
+    retained: Option<(Lsn, Lsn)>,
 }
 
 impl Timeline {
@@ -41,6 +41,7 @@ impl Timeline {
     pub(super) async fn estimate_held(&self, reader: Lsn) -> Result<Vec<Held>, StorageError> {
         let lineage = self.readers_of_ancestors();
         let mut found = Vec::new();
+
         for (level, ancestor) in lineage.iter().enumerate() {
             for (key_lsn, bytes) in ancestor.key_lsns() {
                 let is_needed = sees(self, key_lsn, reader).await?;
@@ -54,12 +55,14 @@ impl Timeline {
             }
         }
 
-        // If it needs everything, no move frees anything, whoever holds it.
+        // If the timeline needs every version, no move frees anything, so holders need not be
+        // counted.
         let has_unneeded = found.iter().any(|(_, _, probe)| !probe.is_needed);
         let mut held: Vec<Held> = lineage
             .iter()
             .map(|ancestor| Held { earlier_pins: ancestor.earlier_pins.clone(), probes: vec![] })
             .collect();
+
         for (level, key_lsn, mut probe) in found {
             if has_unneeded {
                 probe.holders = count_holders(&lineage[..=level], key_lsn).await?;
@@ -92,12 +95,12 @@ impl Timeline {
             } else {
                 Lsn::MAX
             };
-            let window = (state.gc_cutoff < end).then_some((state.gc_cutoff, end));
+            let retained = (state.gc_cutoff < end).then_some((state.gc_cutoff, end));
             next = state.ancestor.clone().map(|below| (below, point.min(state.base.lsn())));
             drop(state);
 
             on_the_way.push(timeline.id());
-            lineage.push(Readers { timeline, point, other_pins, earlier_pins, window });
+            lineage.push(Readers { timeline, point, other_pins, earlier_pins, retained });
         }
         lineage
     }
@@ -122,9 +125,9 @@ impl Readers {
         key_lsns
     }
 
-    /// Whether a version that is seen at the point can be seen inside the window, too.
-    async fn window_holds(&self, key_lsn: KeyLsn) -> Result<bool, StorageError> {
-        match self.window {
+    /// Whether a version that is seen at the point can be seen inside the retention period, too.
+    async fn retention_holds(&self, key_lsn: KeyLsn) -> Result<bool, StorageError> {
+        match self.retained {
             Some((start, end)) if key_lsn.lsn() <= end => {
                 Ok(start <= self.point || sees(&self.timeline, key_lsn, start).await?)
             }
@@ -150,11 +153,11 @@ impl Readers {
     }
 }
 
-/// See [`Probe::holders`]. The version lies in the last timeline of `lineage`.
+/// Computes [`Probe::holders`] for a version in the last timeline of `lineage`.
 async fn count_holders(lineage: &[Readers], key_lsn: KeyLsn) -> Result<Option<u64>, StorageError> {
     let mut holders = 1;
     for ancestor in lineage {
-        if ancestor.window_holds(key_lsn).await? {
+        if ancestor.retention_holds(key_lsn).await? {
             return Ok(None);
         }
         holders += ancestor.other_holders(key_lsn).await?;

@@ -6,9 +6,9 @@
 //! to where the ancestor itself stands. There are two reasons to do so.
 //!
 //! - *Space* (hazard H-S61). Each version is charged in equal shares to the pins that hold it, and
-//!   to none while a window holds it. A timeline moves when the share that it gives up exceeds what
-//!   it copies by a third. So no pin is charged for much more than its timeline reads, and branches
-//!   go on sharing wherever their copies together would be larger.
+//!   to none while a retention period covers it. A timeline moves when the share that it gives up
+//!   exceeds what it copies by a third. So no pin is charged for much more than its timeline reads,
+//!   and branches go on sharing wherever their copies together would be larger.
 //! - *Depth* (hazard H-S60). The only child of a hidden timeline leaves it unless it needs four
 //!   times its own size from there. So the hidden timelines in a row grow fourfold from each to the
 //!   next, and a large one is not copied for every small one above it.
@@ -18,7 +18,7 @@ use std::cmp::Reverse;
 use types::Lsn;
 
 /// Bytes that a timeline may copy for each byte that this frees in the end: the same as in the
-/// merge of a cell.
+/// merge of a partition.
 const COPIED_PER_FREED: u64 = 3;
 /// Bytes that a timeline may copy for each of its own, to have one ancestor less.
 const COPIED_PER_OWN: u64 = 4;
@@ -28,8 +28,8 @@ const COPIED_PER_OWN: u64 = 4;
 pub struct Limits {
     /// No pin moves to free less, and no hidden timeline stays to save a copy of less.
     negligible: u64,
-    /// A branch in use copies so much to be rid of a hidden ancestor. Hidden timelines do not: each
-    /// restore would repeat the copy.
+    /// A branch in use copies up to this much to be rid of a hidden ancestor. Hidden timelines do
+    /// not: each restore would repeat the copy.
     cheap: u64,
 }
 
@@ -62,7 +62,8 @@ pub struct Probe {
     pub bytes: u64,
     /// Whether a reader of the child can see it.
     pub is_needed: bool,
-    /// How many pins hold it, the child's included; `None` while it can be seen inside a window.
+    /// How many pins hold it, the child's included; `None` while it can be seen inside a retention
+    /// period.
     pub holders: Option<u64>,
 }
 
@@ -107,12 +108,14 @@ pub fn next_move(child: &Child, lineage: &[Held], limits: Limits) -> Option<Move
     if shortens_lineage(child, needed, limits) {
         return Some(Move::Leave);
     }
+
     best_move(lineage, limits, |probe| {
         probe.holders.map_or(0, |holders| probe.bytes / holders.max(1))
     })
 }
 
-/// Whether a move would be worth its cost once the other pins and the windows have let go.
+/// Whether a move would be worth its cost once the other pins and the retention periods no longer
+/// hold the data.
 pub fn may_move_later(lineage: &[Held], limits: Limits) -> bool {
     best_move(lineage, limits, |probe| probe.bytes).is_some()
 }

@@ -53,6 +53,7 @@ impl Simulation {
                 .map(|n| Sample { key_lsn: key_lsn(at(n).midpoint(at(n + 1))), until: None })
                 .collect(),
         };
+
         let layers: Vec<_> = (0..files).map(layer).map(Arc::new).collect();
         self.files += files;
         self.tree.add(layers)
@@ -73,6 +74,7 @@ impl Simulation {
     fn merge(&mut self, merge: &Merge) {
         let inputs: Vec<Run> = merge.inputs(&self.tree).into_iter().cloned().collect();
         self.largest_merge = self.largest_merge.max(self.content(&inputs, &KeyLsn::ALL).1);
+
         let borders = [vec![KeyLsn::MIN], merge.borders(&self.tree), vec![KeyLsn::END]].concat();
         let mut output = Run::new();
         for border in borders.windows(2) {
@@ -93,10 +95,12 @@ impl Simulation {
                 sizes: Sizes::new(2 * GIB, bytes),
                 unreadable: &[],
             };
+
             if let Some(reshape) = planner.reshape() {
                 reshape.apply(&mut self.tree);
                 continue;
             }
+
             let merges = planner.for_depth();
             if merges.is_empty() {
                 self.largest_backlog = self.largest_backlog.max(self.written - written_before);
@@ -120,10 +124,12 @@ fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
         simulation.tree.shared.push(SharedRun { start: Lsn(flush), end: Lsn(flush + 1), run });
         simulation.settle((flush + 1) * FLUSH);
     }
+
     simulation.tree.sweep();
     let Simulation { tree, written, largest_merge, deepest, largest_backlog, .. } = simulation;
     tree.check().unwrap();
     let per_byte = |bytes: u64| bytes as f64 / (flushes * FLUSH) as f64;
+
     println!(
         "{name}: {deepest} layers a read, {:.2} bytes written and {:.2} stored a byte, largest \
          merge {} MiB, {} cells, {} files",
@@ -134,6 +140,7 @@ fn grow(name: &str, keys: impl Fn(u64) -> Range<u64>) {
         tree.layers.len()
     );
     println!("{name}: at most {} GiB written between two cuts", largest_backlog / GIB);
+
     assert!(largest_backlog <= 24 * GIB, "H-S64: the cells fall due together");
     assert!(deepest <= 11 && per_byte(written) <= 8.0 && largest_merge <= 2 * GIB);
     assert!(
