@@ -1,7 +1,7 @@
 //! One member's side of the protocol: what it promises, what it keeps, what it throws away.
 //!
 //! An acceptor holds two states: `saved`, which a restart would find on the disk, and `next`, which
-//! will be there once every write issued so far has settled. Replies tell of `next` and wait for
+//! will be there once every write issued so far has settled. Replies describe `next` and wait for
 //! the newest write, so that a promise never leaves out WAL that is still on its way to the disk
 //! (hazard H-D3). What readers and other members get (`commit_lsn`, [`Acceptor::peer_state`]) comes
 //! from `saved`.
@@ -28,6 +28,7 @@ fn is_term_jump(ours: Term, asked: Term) -> bool {
     // Each start of an endpoint counts its elections from one on.
     let our_election = if asked_generation == our_generation { ours.0 as u32 } else { 0 };
     let asked_election = asked.0 as u32;
+
     asked_generation > our_generation.saturating_add(TERM_JUMP_MAX)
         || asked > ours && asked_election > our_election.saturating_add(TERM_JUMP_MAX)
 }
@@ -105,7 +106,7 @@ pub enum Event {
     Received(Request),
     /// All writes up to this one are on disk.
     Persisted(WriteId),
-    /// What other members said of themselves, while there is no proposer. Each state was durable at
+    /// The states that other members reported while there is no proposer. Each state was durable at
     /// some time.
     Peers(Vec<PeerState>),
     /// A change of the quorum's members was decided. The answer is a greeting in the new
@@ -118,11 +119,12 @@ pub enum Event {
     },
     /// The driver wants `commit_lsn` on disk, so that a restart knows it.
     Checkpoint,
-    /// The object store, which could not be asked when the process began, knows of no newer disk of
-    /// this member.
+    /// The object store, which was unreachable when the process started, has confirmed that it
+    /// knows of no newer disk of this member.
     RegistrationConfirmed,
-    /// A majority was lost for good, and people have decided to go on with this log. Nobody can
-    /// tell any more how much of it was committed, so all of it is.
+    /// A majority was lost for good, and an operator has decided to continue with this log. It is
+    /// no longer possible to tell how much of the log was committed, so all of it counts as
+    /// committed.
     WholeLogCommitted,
 }
 
@@ -139,7 +141,7 @@ pub enum Effect {
     },
     /// Answer the sender of the event, but not before the write `after` has settled.
     Reply {
-        /// The write that makes the reply true; `None` if everything that it tells of is on disk.
+        /// The write that makes the reply true; `None` if everything that it reports is on disk.
         after: Option<WriteId>,
         /// The answer.
         reply: Reply,
@@ -156,18 +158,18 @@ pub struct Acceptor {
     next: Saved,
     /// Writes that were issued and not yet reported as durable, oldest first.
     unsettled: VecDeque<(WriteId, Change)>,
-    /// How far our log is committed, as the present leader or members with the same log said. It
+    /// How far our log is committed, as the current leader or members with the same log said. It
     /// may be past what is on disk, never past what was written.
     heard_commit_lsn: Lsn,
     /// Whether the disk may have forgotten something.
     standing: Standing,
-    /// The last term that was promised since the process began. Kept only while the standing is
+    /// The last term that was promised since the process started. Kept only while the standing is
     /// unknown.
     promised_since_start: Option<Term>,
 }
 
 impl Acceptor {
-    /// Goes on from what the disk holds, after a start. `standing` is what the object store could
+    /// Resumes from what the disk holds, after a start. `standing` is what the object store could
     /// say about that disk.
     pub fn new(member: Member, saved: Saved, standing: Standing) -> Acceptor {
         assert!(
@@ -260,6 +262,7 @@ impl Acceptor {
         | Request::Elected { generation, term, .. }
         | Request::Append { generation, term, .. }) = request;
         let ours = &self.next;
+
         if generation != ours.configuration.generation {
             return Ok(vec![self.greeting()]);
         }
@@ -270,6 +273,7 @@ impl Acceptor {
         if term < ours.term || is_promised_already {
             return Err(Refusal::StaleTerm { term: ours.term });
         }
+
         match request {
             Request::Vote { .. } => Ok(self.vote(term)),
             Request::Elected { history, .. } => self.on_elected(term, history),
@@ -284,19 +288,21 @@ impl Acceptor {
         let write =
             self.write_control(self.next.configuration.clone(), term, self.next.history.clone());
         self.promised_since_start = (self.standing == Standing::Unknown).then_some(term);
+
         let generation = self.next.configuration.generation;
         vec![write, self.reply(Reply::Vote { generation, term, state: self.next_state() })]
     }
 
-    /// Makes our log a beginning of the leader's.
+    /// Makes our log a prefix of the leader's.
     ///
-    /// First the WAL that the leader does not have is cut off, then its history takes the place of
-    /// ours, then its WAL may come. A crash after the first step leaves a shorter log with the old
-    /// history, and that is a true account of it, too.
+    /// First the WAL that the leader does not have is cut off, then the leader's history replaces
+    /// ours, and only then may its WAL arrive. A crash after the first step leaves a shorter log
+    /// with the old history, which still describes that log correctly.
     fn on_elected(&mut self, term: Term, history: History) -> Result<Vec<Effect>, Refusal> {
         if history.newest().term != term {
             return Err(Refusal::Malformed("a leader's newest reign is its own"));
         }
+
         let mut effects = Vec::new();
         if self.next.history.newest().term != term {
             let commit_lsn =
@@ -306,13 +312,16 @@ impl Acceptor {
             if common_lsn < commit_lsn {
                 return Err(Refusal::WouldLoseCommitted { commit_lsn, common_lsn });
             }
+
             if common_lsn < self.next.flush_lsn {
                 effects.push(self.write(Change::Truncate { to: common_lsn }));
             }
-            // What the last leader called committed beyond that was its own log, not this one's.
+            // Anything beyond this that the previous leader called committed referred to its own
+            // log, not to the new leader's.
             self.heard_commit_lsn = commit_lsn;
             effects.push(self.write_control(self.next.configuration.clone(), term, history));
         }
+
         effects.push(self.flushed(term));
         Ok(effects)
     }
@@ -323,6 +332,7 @@ impl Acceptor {
         if configuration.generation <= self.next.configuration.generation {
             return vec![self.greeting()];
         }
+
         let write =
             self.write_control(configuration, term.max(self.next.term), self.next.history.clone());
         vec![write, self.greeting()]
@@ -341,14 +351,18 @@ impl Acceptor {
         if self.next.history.newest().term != term || from > self.next.flush_lsn {
             return Err(Refusal::NotJoined);
         }
+
         let mut effects = Vec::new();
         if to > self.next.flush_lsn {
             effects.push(self.write(Change::Append { from: self.next.flush_lsn, to }));
         }
-        // Believed only for WAL that came with this message or before. Readers are given whatever
-        // counts as committed, and the WAL behind `to` may still turn out to be another leader's.
+
+        // Trust `commit_lsn` only for WAL that came with this message or before. Readers are given
+        // whatever counts as committed, and the WAL after `to` may still turn out to be another
+        // leader's.
         self.heard_commit_lsn = self.heard_commit_lsn.max(commit_lsn.min(to));
         self.improve_standing(term, commit_lsn);
+
         effects.push(self.flushed(term));
         Ok(effects)
     }
@@ -359,7 +373,7 @@ impl Acceptor {
     /// That holds only for the newest leader: a deposed one does not know what its successor has
     /// committed. A disk that may have forgotten more than a minute may have forgotten the promise
     /// to that successor, so it trusts only a leader for which it has voted since its process
-    /// began.
+    /// started.
     fn improve_standing(&mut self, term: Term, commit_lsn: Lsn) {
         let own_wal_of_leader = self.next.history.newest().start_lsn..=self.next.flush_lsn;
         let is_newest_leader =
@@ -375,6 +389,7 @@ impl Acceptor {
             let Some((_, change)) = self.unsettled.pop_front() else { break };
             self.saved.apply(&change);
         }
+
         debug_assert!(
             !self.unsettled.is_empty() || self.saved == self.next,
             "all writes settled, yet {:?} is not {:?}",
@@ -383,21 +398,23 @@ impl Acceptor {
         );
     }
 
-    /// Finds out what is committed while nobody leads: what other members know to be committed, and
-    /// what [`commit_lsn_without_leader`] makes of all states.
+    /// Finds out what is committed while there is no leader: what other members know to be
+    /// committed, and what [`commit_lsn_without_leader`] makes of all states.
     ///
     /// What another member knows counts only if both logs end in the same term, for then one is a
-    /// beginning of the other (hazard H-D17).
+    /// prefix of the other (hazard H-D17).
     fn on_peers(&mut self, peers: &[PeerState]) {
         let ours = self.peer_state();
         let others = peers.iter().filter(|state| state.member != ours.member);
         let states: Vec<PeerState> = std::iter::once(&ours).chain(others).copied().collect();
         let configuration = &self.saved.configuration;
+
         let has_same_log = |state: &&PeerState| {
             let is_member = configuration.contains(state.member)
                 && state.generation == configuration.generation;
             is_member && state.last_log_term == ours.last_log_term
         };
+
         let known_to_members = states
             .iter()
             .filter(has_same_log)
@@ -406,6 +423,7 @@ impl Acceptor {
             .unwrap_or_default();
         let on_majority = commit_lsn_without_leader(configuration, ours.last_log_term, &states)
             .unwrap_or_default();
+
         self.heard_commit_lsn =
             self.heard_commit_lsn.max(known_to_members.max(on_majority).min(ours.flush_lsn));
     }
@@ -416,8 +434,8 @@ impl Acceptor {
     }
 
     fn write(&mut self, change: Change) -> Effect {
-        // Numbers start again when nothing is under way: nobody can hold an old one, and equal
-        // states stay equal for a model checker.
+        // Numbers restart at one when no write is in flight. No old number is in use then, and
+        // equal states stay equal for a model checker.
         let id = WriteId(self.unsettled.back().map_or(1, |(last, _)| last.0 + 1));
         self.next.apply(&change);
         self.unsettled.push_back((id, change.clone()));
@@ -444,6 +462,7 @@ impl Acceptor {
             "term {term} after {}, with {history:?}",
             self.next.term
         );
+
         let commit_lsn = self.commit_lsn();
         self.write(Change::Control { configuration, term, history, commit_lsn })
     }

@@ -1,9 +1,9 @@
 //! Which WAL is committed: what a majority of the quorum has on disk under one term.
 //!
-//! A leader finds out by the acknowledgements that it gets ([`commit_lsn_of_leader`]). If it died
-//! before it could say how far it had got, what its members have on disk still shows it
-//! ([`commit_lsn_without_leader`]); safekeepers and the control plane ask that. `specs/check`
-//! explores both.
+//! A leader learns this from the acknowledgements that it gets ([`commit_lsn_of_leader`]). If the
+//! leader died before it could announce its last commit, the members' disks still show it
+//! ([`commit_lsn_without_leader`]). Safekeepers and the control plane use that second rule.
+//! `specs/check` explores both.
 
 use types::{Lsn, Term};
 
@@ -23,10 +23,9 @@ pub fn commit_lsn_of_leader(
     configuration.reached_by_majority(flushed).filter(|reached| *reached >= term_start_lsn)
 }
 
-/// How far the log that ended in `term` is committed, although nobody leads who could say so
-/// (hazard H-D18); `None` if that cannot be told. `states` is what members said of themselves, at
-/// whatever time: each of them acknowledged to the leader of `term` what it has on disk, or would
-/// have.
+/// How far the log that ended in `term` is committed, when there is no leader to say so (hazard
+/// H-D18); `None` if that cannot be determined. `states` are the states that members reported, at
+/// any time. Each member acknowledged what it has on disk to the leader of `term`, or would have.
 ///
 /// Members do not count if they
 /// - accepted the history of a later leader: their WAL may come from that one, and the leader of
@@ -50,6 +49,7 @@ pub fn commit_lsn_without_leader(
             .find(|state| state.member == member && is_counted(state))
             .map(|state| state.flush_lsn)
     };
+
     configuration.reached_by_majority(flushed)
 }
 
@@ -108,6 +108,7 @@ mod tests {
             PeerState { standing: Standing::Unknown, ..state(2, 2, 50) },
             PeerState { generation: Generation(2), ..state(2, 2, 50) },
         ];
+
         for other in others {
             assert_eq!(
                 commit_lsn_without_leader(&three(), Term(2), &[good, other]),

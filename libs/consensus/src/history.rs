@@ -1,16 +1,16 @@
-//! Which term wrote which part of a log. Each term has one leader, so two logs with a reign in
-//! common are equal up to where one of them leaves it.
+//! Which term wrote which part of a log. Each term has one leader, so two logs with a term in
+//! common are equal up to where one of them leaves that term.
 
 use serde::{Deserialize, Serialize};
 use types::{Lsn, Term};
 
-/// Most reigns that a history names: 16 bytes each, written once per election. A leader drops the
-/// oldest beyond that. A member whose history has no reign in common with the leader's keeps only
+/// Most terms that a history names: 16 bytes each, written once per election. A leader drops the
+/// oldest beyond that. A member whose history has no term in common with the leader's keeps only
 /// the WAL that it knows to be committed.
 pub const HISTORY_LEN_MAX: usize = 1024;
 
-/// The part of a log that one term wrote: from `start_lsn` to the start of the next, or to the
-/// log's end.
+/// Where a term begins in a log. The term wrote from `start_lsn` to the start of the next term, or
+/// to the log's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TermStart {
     /// The term that wrote it.
@@ -28,14 +28,14 @@ pub struct Committed {
     pub term: Term,
 }
 
-/// The reigns of one log, oldest first: terms ascend, starts do not descend. There is always one.
+/// The terms of one log, oldest first: terms ascend, starts do not descend. There is at least one.
 ///
-/// A member's history may name reigns past the end of its WAL: it has accepted a leader's log whose
+/// A member's history may name terms past the end of its WAL: it has accepted a leader's log whose
 /// bytes are still to come.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct History(Vec<TermStart>);
 
-/// A list of reigns that no log has.
+/// A list of term starts that no log can have.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
     /// See [`HISTORY_LEN_MAX`].
@@ -47,7 +47,7 @@ pub enum HistoryError {
 }
 
 impl History {
-    /// The history of a timeline that nobody has written yet.
+    /// The history of a timeline that has not been written to yet.
     pub fn new(start_lsn: Lsn) -> History {
         History(vec![TermStart { term: Term(0), start_lsn }])
     }
@@ -57,6 +57,7 @@ impl History {
         if !(1..=HISTORY_LEN_MAX).contains(&term_starts.len()) {
             return Err(HistoryError::Length(term_starts.len()));
         }
+
         match term_starts
             .windows(2)
             .position(|pair| pair[0].term >= pair[1].term || pair[0].start_lsn > pair[1].start_lsn)
@@ -66,17 +67,17 @@ impl History {
         }
     }
 
-    /// All reigns, oldest first.
+    /// The starts of all terms, oldest first.
     pub fn term_starts(&self) -> &[TermStart] {
         &self.0
     }
 
-    /// The newest reign.
+    /// The start of the newest term.
     pub fn newest(&self) -> TermStart {
         self.0.last().copied().unwrap_or_else(|| unreachable!("a history has a reign"))
     }
 
-    /// The term of the newest WAL in a log that ends at `flush_lsn`. A reign that begins right
+    /// The term of the newest WAL in a log that ends at `flush_lsn`. A term that begins right
     /// there counts: its leader's log is complete up to its own beginning. Zero if the history
     /// begins later.
     pub fn last_log_term(&self, flush_lsn: Lsn) -> Term {
@@ -90,7 +91,8 @@ impl History {
     /// Whether the log that ends at `end` holds what is known to be committed. Its length alone
     /// says nothing: a deposed leader may have written a longer one (hazard H-N3).
     pub fn contains_committed(&self, end: Lsn, committed: Committed) -> bool {
-        // The oldest reigns may have been dropped; whoever has the newer ones has those, too.
+        // The oldest terms may have been dropped from the history. A log that has the newer terms
+        // has their WAL, too.
         let last_term_start =
             self.0.iter().rev().find(|term_start| term_start.start_lsn < committed.lsn);
         committed.lsn <= end
@@ -105,17 +107,19 @@ impl History {
             term_starts.last().is_none_or(|term_start| term_start.term < term),
             "term {term} after {term_starts:?}"
         );
+
         term_starts.push(TermStart { term, start_lsn: end });
         let surplus = term_starts.len().saturating_sub(HISTORY_LEN_MAX);
         History(term_starts.split_off(surplus))
     }
 
     /// How far our log, which ends at `flush_lsn`, is also `leader`'s; `None` if the histories
-    /// share no reign.
+    /// share no term.
     pub fn common_end(&self, flush_lsn: Lsn, leader: &History) -> Option<Lsn> {
         let end_of = |history: &History, index: usize| {
             history.0.get(index + 1).map_or(Lsn::MAX, |next| next.start_lsn)
         };
+
         let newest_common_term =
             self.0.iter().enumerate().rev().find_map(|(our_index, term_start)| {
                 let their_index =
@@ -147,6 +151,7 @@ mod tests {
         let end = |leader: &[(u64, u64)], flush: u64| {
             ours.common_end(Lsn(flush), &history(leader)).map(|lsn| lsn.0)
         };
+
         assert_eq!(
             end(&[(0, 10), (1, 10), (3, 50), (4, 90)], 80),
             Some(80),
@@ -183,6 +188,7 @@ mod tests {
         let stale = history(&[(0, 10), (1, 10), (2, 100)]);
         let newest = history(&[(0, 10), (1, 10), (2, 100), (3, 120)]);
         let committed = |lsn, term| Committed { lsn: Lsn(lsn), term: Term(term) };
+
         assert!(!stale.contains_committed(Lsn(400), committed(250, 3)));
         assert!(
             newest.contains_committed(Lsn(250), committed(250, 3))
@@ -200,6 +206,7 @@ mod tests {
         for term in 1..3000 {
             log = log.succeeded_by(Term(term), Lsn(8 * term));
         }
+
         assert_eq!(log.term_starts().len(), HISTORY_LEN_MAX);
         assert_eq!(log.newest(), TermStart { term: Term(2999), start_lsn: Lsn(8 * 2999) });
     }

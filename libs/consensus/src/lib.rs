@@ -8,7 +8,7 @@
 //!
 //! # When does a commit count?
 //! `commit.rs` decides that: [`commit_lsn_of_leader`] while a compute leads,
-//! [`commit_lsn_without_leader`] if it died before it could say how far it had got.
+//! [`commit_lsn_without_leader`] if it died before it could announce its last commit.
 //!
 //! # The protocol
 //! 1. An acceptor greets each connection with its [`Configuration`] and [`State`].
@@ -16,14 +16,14 @@
 //!    seen. A vote is a promise to take nothing from lower terms; it is given once per term and
 //!    leaves only when the term, *and every write before it*, is on disk.
 //! 3. With a majority of votes it leads (`proposer/election.rs`). It takes over the newest log
-//!    among the voters: that with the highest last term, and of those the longest. Its own reign
-//!    begins at that log's end. It sends everyone the log's [`History`]: which term wrote from
+//!    among the voters: that with the highest last term, and of those the longest. Its own term
+//!    begins at that log's end. It sends all members the log's [`History`]: which term wrote from
 //!    where on.
 //! 4. An acceptor compares histories, cuts off what the leader's log does not have, makes the new
 //!    history durable, and says how far its log reaches.
 //! 5. The leader sends what is missing there, at first from another member, then its own WAL
 //!    (`proposer/replication.rs`). `commit_lsn` is the highest position that a majority has on disk
-//!    under the leader's term, once it is at or past the reign's beginning. It travels with every
+//!    under the leader's term, once it is at or past the term's start. It travels with every
 //!    append; an empty one announces it.
 //!
 //! All positions are record boundaries.
@@ -31,16 +31,16 @@
 //! # Disks
 //! A change goes to disk as a numbered [`Write`](Effect::Write). Writes settle in the order of
 //! their numbers, and the driver reports them with `Persisted`. A message about a state names the
-//! write that makes it true, and the driver holds it back until then: to its reader that is a slow
-//! network. So a crash loses only the newest writes, the first of them perhaps in part, and no
-//! message has left that relied on any of them.
+//! write that makes it true, and the driver holds the message back until that write has settled. To
+//! the receiver this looks like a slow network. A crash therefore loses only the newest writes, the
+//! first of them perhaps in part, and no message that relied on any of them has been sent.
 //!
 //! # Disks that return to an earlier state
 //! A disk may return to an earlier state, with a snapshot of its machine or from a backup, and
 //! forget promises and commits. Usually the object store can tell
 //! (`docs/rfcs/0005-registration.md`), and such a disk counts as another member. What remains
 //! uncertain shows in a member's [`Standing`]:
-//! - [`InStep`](Standing::InStep): since its process began, it has had everything committed. A
+//! - [`InStep`](Standing::InStep): since its process started, it has had everything committed. A
 //!   majority of such members elects a leader by itself.
 //! - [`Listed`](Standing::Listed): it may lack the last minute. Then the elected log must hold what
 //!   pageserver and archive know to be [`Committed`].

@@ -48,6 +48,7 @@ fn checked_members(mut members: Vec<Member>) -> Result<Vec<Member>, Configuratio
     if !(1..=MEMBERS_MAX).contains(&members.len()) {
         return Err(ConfigurationError::Size(members.len()));
     }
+
     members.sort_unstable();
     match members.windows(2).find(|pair| pair[0].node_id == pair[1].node_id) {
         Some(pair) => Err(ConfigurationError::Twice(pair[0].node_id)),
@@ -72,11 +73,12 @@ impl Configuration {
         Ok(Configuration { successors, ..Configuration::new(self.generation, self.members)? })
     }
 
-    /// The next generation, in which `successors` decide together with the present members.
+    /// The next generation, in which `successors` decide together with the current members.
     pub fn joint(&self, successors: Vec<Member>) -> Result<Configuration, ConfigurationError> {
         if !self.successors.is_empty() {
             return Err(ConfigurationError::Changing);
         }
+
         let generation = Generation(self.generation.0 + 1);
         Ok(Configuration {
             generation,
@@ -102,20 +104,21 @@ impl Configuration {
         self.members.contains(&member) || self.successors.contains(&member)
     }
 
-    /// Everybody with a vote.
+    /// All members with a vote.
     pub fn voters(&self) -> Vec<Member> {
         let joining = self.successors.iter().filter(|member| !self.members.contains(member));
         self.members.iter().chain(joining).copied().collect()
     }
 
-    /// Whether the members for which `is_present` holds are a majority; while the members change,
-    /// one of both lists.
+    /// Whether the members for which `is_present` holds are a majority. While the members change,
+    /// they must be a majority of both lists.
     pub fn has_majority(&self, is_present: impl Fn(Member) -> bool) -> bool {
         self.reached_by_majority(|member| is_present(member).then_some(())).is_some()
     }
 
-    /// The highest value that a majority has reached; while the members change, a majority of both
-    /// lists. `value_of` gives each member's value, if that is known. `None` if too few are.
+    /// The highest value that a majority has reached. While the members change, that must be a
+    /// majority of both lists. `value_of` gives each member's value, if it is known. The result is
+    /// `None` if too few values are known.
     pub fn reached_by_majority<T: Ord>(&self, value_of: impl Fn(Member) -> Option<T>) -> Option<T> {
         let reached_by = |members: &[Member]| {
             let mut values: Vec<T> =
@@ -123,6 +126,7 @@ impl Configuration {
             values.sort_unstable_by(|a, b| b.cmp(a));
             values.into_iter().nth(members.len() / 2)
         };
+
         let by_members = reached_by(&self.members)?;
         if self.successors.is_empty() {
             Some(by_members)
@@ -170,10 +174,12 @@ pub fn check_handover(joint: &Configuration, reports: &[Report]) -> Result<Term,
             .find(|report| report.member == *member && report.generation == joint.generation)
     };
     let majority = |members: &[Member]| members.len() / 2 + 1;
+
     let old_reports: Vec<&Report> = joint.members.iter().filter_map(report_of).collect();
     if old_reports.len() < majority(&joint.members) {
         return Err(NotYet::OldMajority);
     }
+
     let newest_log = old_reports.iter().map(|report| report.log_position).max().unwrap_or_default();
     let ready = joint
         .successors
@@ -185,6 +191,7 @@ pub fn check_handover(joint: &Configuration, reports: &[Report]) -> Result<Term,
         let (_, lsn) = newest_log;
         return Err(NotYet::Successors { lsn });
     }
+
     Ok(old_reports.iter().map(|report| report.term).max().unwrap_or_default())
 }
 
@@ -216,6 +223,7 @@ mod tests {
         assert_eq!(reached(&[5, 9, 7]), Some(7));
         assert_eq!(reached(&[5, 9]), Some(5));
         assert_eq!(reached(&[9]), None);
+
         let two = Configuration::new(Generation(1), (1..=2).map(|node| member(node, 0)).collect())
             .unwrap();
         assert_eq!(two.reached_by_majority(|member| Some(member.node_id.0)), Some(1));
@@ -225,10 +233,12 @@ mod tests {
     fn both_majorities_decide_while_members_change() {
         let joint = three().joint(vec![member(4, 0), member(5, 0), member(3, 0)]).unwrap();
         assert_eq!((joint.generation, joint.voters().len()), (Generation(2), 5));
+
         let decides =
             |nodes: &[u32]| joint.has_majority(|member| nodes.contains(&member.node_id.0));
         assert!(decides(&[1, 3, 4]) && decides(&[1, 2, 4, 5]));
         assert!(!decides(&[1, 2, 3]) && !decides(&[3, 4, 5]));
+
         assert_eq!(joint.joint(vec![member(1, 0)]), Err(ConfigurationError::Changing));
         assert_eq!(
             joint.settled(),
@@ -250,6 +260,7 @@ mod tests {
         let one = member(1, 0);
         let two = member(2, 0);
         let new = member(3, 9);
+
         assert_eq!(
             check_handover(&joint, &[report(one, 2, 1, 50), report(new, 2, 1, 50)]),
             Err(NotYet::OldMajority)
@@ -261,6 +272,7 @@ mod tests {
             ),
             Err(NotYet::OldMajority)
         );
+
         let behind = [report(one, 2, 4, 50), report(two, 2, 1, 40), report(new, 2, 1, 40)];
         assert_eq!(check_handover(&joint, &behind), Err(NotYet::Successors { lsn: Lsn(50) }));
         assert_eq!(

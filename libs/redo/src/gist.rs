@@ -1,8 +1,11 @@
 //! GiST indexes (Postgres's `gistxlog.c`).
 //!
 //! A page's special space:
-//! `0 node sequence number (an LSN, high half first) | 8 right link u32 | 12 flags u16 | 14 page id
-//! u16`.
+//!
+//! ```text
+//! 0 node sequence number (an LSN, high half first) | 8 right link u32
+//! 12 flags u16 | 14 page id u16
+//! ```
 
 use pgformat::Page;
 use pgformat::records::gist::{DELETE, PAGE_DELETE, PAGE_SPLIT, PAGE_UPDATE};
@@ -82,7 +85,8 @@ fn add_items(page: &mut Page, mut data: &[u8]) -> Result<usize, Fault> {
     while !data.is_empty() {
         let (item, rest) = data.split_at_checked(tuple_size(data)?).ok_or(Fault::Short)?;
         page::add_item(page, page::item_count(page) + 1, item, Place::Insert)?;
-        (data, count) = (rest, count + 1);
+        data = rest;
+        count += 1;
     }
     Ok(count)
 }
@@ -95,10 +99,12 @@ fn update(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let inserted = main.u16()?;
     let mut data = target.data();
     let numbers = numbers(data.take(usize::from(deleted) * 2)?);
+
     if let (1, 1, Some(number)) = (deleted, inserted, numbers.clone().next()) {
         page::replace_item(page, number.into(), data.rest())?;
         return Ok(Change::Stamp);
     }
+
     if deleted > 0 {
         page::delete_items(page, numbers)?;
         let special = page::special(page, SPECIAL_SIZE)?;
@@ -106,6 +112,7 @@ fn update(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
             change_flags(page, 0, tuples_deleted(target))?;
         }
     }
+
     if add_items(page, data.rest())? == inserted.into() {
         Ok(Change::Stamp)
     } else {
@@ -113,12 +120,13 @@ fn update(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     }
 }
 
-/// The flag that a leaf gets when it loses tuples. Nothing reads it, and from 19 nothing sets it.
+/// The flag that a leaf gets when it loses tuples. Postgres never reads it, and stopped setting it
+/// in version 19.
 fn tuples_deleted(target: &Target<'_>) -> u16 {
     if target.major() < types::Major::V19 { TUPLES_DELETED } else { 0 }
 }
 
-/// `conflict horizon u32 | items u16 | from 16: of a catalog u8, pad | offset numbers`
+/// `conflict horizon u32 | items u16 | from Postgres 16: is a catalog u8, pad | offset numbers`
 fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let mut main = target.main();
     main.u32()?;
@@ -126,6 +134,7 @@ fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     if target.major() >= types::Major::V16 {
         main.u16()?;
     }
+
     page::delete_items(page, numbers(main.take(usize::from(items) * 2)?))?;
     change_flags(page, HAS_GARBAGE, tuples_deleted(target))?;
     Ok(Change::Stamp)
@@ -156,6 +165,7 @@ fn split(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> 
         (false, true) => right,
         (false, false) => target.block_number(id + 1)?,
     };
+
     page::init(page, SPECIAL_SIZE);
     let special = page::special(page, SPECIAL_SIZE)?;
     page.put_u32(special + RIGHT, link)?;

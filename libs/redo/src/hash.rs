@@ -30,7 +30,7 @@ const META_PAGE: u16 = 1 << 3;
 const NEEDS_SPLIT_CLEANUP: u16 = 1 << 6;
 const HAS_DEAD_TUPLES: u16 = 1 << 7;
 
-/// Places in the metapage.
+/// Offsets in the metapage.
 mod meta {
     use super::HEADER_SIZE;
 
@@ -142,6 +142,7 @@ fn init_meta(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let tuples = f64::from_bits(main.u64()?);
     let function = main.u32()?;
     let fill_factor = main.u16()?;
+
     let wanted = tuples / f64::from(fill_factor);
     let buckets = if wanted <= 2.0 {
         2
@@ -161,6 +162,7 @@ fn init_meta(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     page.put_u16(meta::FFACTOR + 2, (types::BLOCK_SIZE - HEADER_SIZE - SPECIAL_SIZE) as u16)?;
     page.put_u16(meta::FFACTOR + 4, 4096)?;
     page.put_u16(meta::FFACTOR + 6, 15)?;
+
     page.put_u32(meta::MAXBUCKET, buckets - 1)?;
     page.put_u32(meta::HIGHMASK, high_mask)?;
     page.put_u32(meta::LOWMASK, high_mask >> 1)?;
@@ -177,6 +179,7 @@ fn init_bitmap(page: &mut Page, size: usize) -> Result<Change, Fault> {
     if size > room {
         return Err(Fault::NoRoom(size));
     }
+
     page.part_mut(HEADER_SIZE, size)?.fill(0xFF);
     page::set_lower(page, HEADER_SIZE + size);
     Ok(Change::Stamp)
@@ -188,6 +191,7 @@ fn add_map(page: &mut Page, block: BlockNumber) -> Result<Change, Fault> {
     if maps >= meta::MAPP_COUNT {
         return Err(Fault::Other("the hash index has too many bitmap pages"));
     }
+
     page.put_u32(meta::MAPP + maps as usize * 4, block)?;
     page.put_u32(meta::NMAPS, maps + 1)?;
     Ok(Change::Stamp)
@@ -199,7 +203,7 @@ fn count_tuples(page: &mut Page, more: f64) -> Result<Change, Fault> {
     Ok(Change::Stamp)
 }
 
-/// Place of the overflow page count of a phase in the metapage.
+/// Offset of the overflow page count of a phase in the metapage.
 fn spares_at(phase: u32) -> Result<usize, Fault> {
     if phase < meta::SPARES_COUNT {
         Ok(meta::SPARES + phase as usize * 4)
@@ -229,6 +233,7 @@ fn add_overflow_page(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Cha
             let mut main = target.main();
             main.u16()?;
             let found = main.u8()? != 0;
+
             page.put_u32(meta::FIRSTFREE, target.data().u32()?)?;
             if !found {
                 let new_map = target.record.block(3).map(|block| block.block);
@@ -256,6 +261,7 @@ fn allocate_bucket(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Chang
     let old_flags = main.u16()?;
     let new_flags = main.u16()?;
     let flags = main.u8()?;
+
     match id {
         0 => {
             let special = page::special(page, SPECIAL_SIZE)?;
@@ -266,6 +272,7 @@ fn allocate_bucket(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Chang
         2 => {
             let mut data = target.data();
             crate::known_flags(flags, 0x03)?;
+
             page.put_u32(meta::MAXBUCKET, bucket)?;
             if flags & 0x01 != 0 {
                 page.put_u32(meta::LOWMASK, data.u32()?)?;
@@ -287,6 +294,7 @@ fn complete_split(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change
     let mut main = target.main();
     let old_flags = main.u16()?;
     let new_flags = main.u16()?;
+
     let special = page::special(page, SPECIAL_SIZE)?;
     match id {
         0 => page.put_u16(special + FLAGS, old_flags)?,
@@ -331,6 +339,7 @@ fn squeeze(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault
     let items = main.u16()?;
     main.u8()?;
     let written_is_prev = main.u8()? != 0;
+
     match id {
         1 => {
             if items > 0 {
@@ -339,6 +348,7 @@ fn squeeze(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault
             if written_is_prev {
                 relink(page, NEXT, next)?;
             }
+
             Ok(if items > 0 || written_is_prev || target.major() < types::Major::V17 {
                 Change::Stamp
             } else {
@@ -358,12 +368,13 @@ fn squeeze(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault
 }
 
 /// Blocks: 0 a bucket's page, 1 the metapage.
-/// `conflict horizon u32 | items u16 | of a catalog u8 | pad | offset numbers`
+/// `conflict horizon u32 | items u16 | is a catalog u8 | pad | offset numbers`
 fn vacuum_page(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault> {
     let mut main = target.main();
     main.u32()?;
     let items = main.u16()?;
     main.u16()?;
+
     match id {
         0 => {
             page::delete_items(page, numbers(main.take(usize::from(items) * 2)?))?;
@@ -395,6 +406,7 @@ mod tests {
         ] {
             assert_eq!(spare_index(buckets), phase, "{buckets}");
         }
+
         for (phase, buckets) in [(0, 1), (9, 512), (10, 640), (13, 1024), (14, 1280), (93, 1 << 30)]
         {
             assert_eq!(total_buckets(phase), buckets, "{phase}");

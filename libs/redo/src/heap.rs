@@ -1,8 +1,11 @@
 //! Heap tuples (Postgres's `heapam.c`): insert, delete, update, lock.
 //!
-//! A tuple's header: `0 xmin | 4 xmax | 8 command id or xvac | 12 ctid (6 bytes) | 18 infomask2
-//! u16 | 20 infomask u16 | 22 hoff
-//! u8`, then the null bitmap, padding up to `hoff`, and the attributes.
+//! A tuple's header is followed by the null bitmap, padding up to `hoff`, and the attributes:
+//!
+//! ```text
+//! 0 xmin | 4 xmax | 8 command id or xvac | 12 ctid (6 bytes)
+//! 18 infomask2 u16 | 20 infomask u16 | 22 hoff u8
+//! ```
 
 use std::ops::Range;
 
@@ -96,7 +99,7 @@ impl TupleHeader {
     }
 }
 
-/// Adds a tuple by its header; returns where the `size` bytes behind the header go.
+/// Adds a tuple by its header; returns where the `size` bytes after the header go.
 pub fn add_tuple(
     page: &mut Page,
     number: u16,
@@ -108,6 +111,7 @@ pub fn add_tuple(
     if usize::from(number) > page::HEAP_TUPLES_MAX {
         return Err(Fault::Item(number.into()));
     }
+
     let range = page::reserve_item(page, number.into(), TUPLE_HEADER_SIZE + size, Place::Free)?;
     let tuple = &mut page[range.clone()];
     tuple.put_u32(XMIN, xmin)?;
@@ -133,11 +137,13 @@ fn insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let mut main = target.main();
     let number = main.u16()?;
     let flags = known_flags(main.u8()?, 0x1F)?;
+
     if target.kind() & INIT_PAGE != 0 {
         page::init(page, 0);
     }
     let mut data = target.data();
     let header = TupleHeader::read(&mut data)?;
+
     let body = add_tuple(
         page,
         number,
@@ -147,6 +153,7 @@ fn insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
         data.rest().len(),
     )?;
     page[body].copy_from_slice(data.rest());
+
     if header.infomask & XMIN_FROZEN != XMIN_FROZEN {
         note_new_tuple(target, page);
     }
@@ -156,7 +163,8 @@ fn insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     Ok(Change::Stamp)
 }
 
-/// From 19 a new tuple makes its page worth pruning, so that a reader marks it all-visible.
+/// From Postgres 19 on, a new tuple makes its page worth pruning, so that a reader marks it
+/// all-visible.
 fn note_new_tuple(target: &Target<'_>, page: &mut Page) {
     // Ids below 3 are no transactions.
     if target.major() >= Major::V19 && target.record.xid >= 3 {
@@ -173,12 +181,13 @@ fn set_xmax(tuple: &mut [u8], xmax: Xid, infobits: u8) -> Result<(), Fault> {
         | bit(1, XMAX_LOCK_ONLY)
         | bit(2, XMAX_EXCL_LOCK)
         | bit(3, XMAX_KEYSHR_LOCK);
+
     tuple.change_u16(INFOMASK, XMAX_BITS, set)?;
     tuple.change_u16(INFOMASK2, KEYS_UPDATED, bit(4, KEYS_UPDATED))?;
     tuple.put_u32(XMAX, xmax)
 }
 
-/// The command that did it is over by the time of any redo.
+/// Clears the tuple's command id. The command that changed the tuple has ended before any redo.
 fn clear_command_id(tuple: &mut [u8]) -> Result<(), Fault> {
     tuple.put_u32(COMMAND_ID, 0)?;
     tuple.change_u16(INFOMASK, COMBOCID, 0)
@@ -190,10 +199,11 @@ fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let xmax = main.u32()?;
     let number = main.u16()?;
     let infobits = main.u8()?;
-    // 19 has one more, which is for logical decoding.
+    // Postgres 19 has one more flag, which is for logical decoding.
     let flags = known_flags(main.u8()?, if target.major() >= Major::V19 { 0x3F } else { 0x1F })?;
+
     let tuple = tuple_mut(page, number)?;
-    // A failed speculative insertion is undone by taking away its creator.
+    // A failed speculative insertion is undone by clearing the tuple's xmin.
     if flags & DELETE_IS_SUPER != 0 {
         let old_xmax = tuple.u32_at(XMAX)?;
         set_xmax(tuple, old_xmax, infobits)?;
@@ -201,11 +211,13 @@ fn delete(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     } else {
         set_xmax(tuple, xmax, infobits)?;
     }
+
     tuple.change_u16(INFOMASK2, HOT_UPDATED, 0)?;
     clear_command_id(tuple)?;
     let moved = flags & DELETE_IS_PARTITION_MOVE != 0;
     tuple
         .put(CTID, &if moved { tid(NO_BLOCK, 0xFFFD) } else { tid(target.block.block, number) })?;
+
     page::set_prunable(page, target.record.xid);
     if flags & VM_CLEARED != 0 {
         page::change_flags(page, page::ALL_VISIBLE, 0);
@@ -237,9 +249,11 @@ fn update(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault>
         new_xmax: main.u32()?,
         new_number: main.u16()?,
     };
+
     let same_page = !target.has_block(1);
     let new_block = target.block_number(0)?;
     let old_block = if same_page { new_block } else { target.block_number(1)? };
+
     match id {
         0 if same_page => {
             update_old(target, page, &record, new_block)?;
@@ -255,7 +269,7 @@ fn update(target: &Target<'_>, page: &mut Page, id: u8) -> Result<Change, Fault>
         1 => update_old(target, page, &record, new_block),
         2 => {
             let mut change = clear_bits(target, page, new_block, vm::ALL_BITS)?;
-            // This page of the map stands for the old tuple's heap page too, if it covers it.
+            // If this page of the map also covers the old tuple's heap page, clear those bits too.
             if record.flags & VM_CLEARED != 0
                 && vm::map_block(old_block) == target.block.block
                 && vm::clear(page, old_block, vm::ALL_BITS)
@@ -281,6 +295,7 @@ fn update_old(
     tuple.change_u16(INFOMASK2, HOT_UPDATED, hot)?;
     clear_command_id(tuple)?;
     tuple.put(CTID, &tid(new_block, record.new_number))?;
+
     page::set_prunable(page, target.record.xid);
     if record.flags & VM_CLEARED != 0 {
         page::change_flags(page, page::ALL_VISIBLE, 0);
@@ -306,6 +321,7 @@ fn update_new(
     } else {
         data.take(usize::from(header.hoff).saturating_sub(TUPLE_HEADER_SIZE))?
     };
+
     let size = bitmap.len() + prefix + data.rest().len() + suffix;
     let xids = (target.record.xid, record.new_xmax);
     let body = add_tuple(page, record.new_number, &header, xids, target.block.block, size)?;
@@ -314,6 +330,7 @@ fn update_new(
     let suffix_at = body.end - suffix;
     page.put(body.start, bitmap)?;
     page.put(prefix_at + prefix, data.rest())?;
+
     if prefix + suffix > 0 {
         let old =
             old.ok_or(Fault::Other("an update to another page shares bytes with the old tuple"))?;
@@ -324,6 +341,7 @@ fn update_new(
         page.copy_within(old.start + old_hoff..old.start + old_hoff + prefix, prefix_at);
         page.copy_within(old.end - suffix..old.end, suffix_at);
     }
+
     note_new_tuple(target, page);
     if record.flags & NEW_VM_CLEARED != 0 {
         page::change_flags(page, page::ALL_VISIBLE, 0);
@@ -347,8 +365,10 @@ pub fn lock(target: &Target<'_>, page: &mut Page, newest: bool) -> Result<Change
     let number = main.u16()?;
     let infobits = main.u8()?;
     known_flags(main.u8()?, VM_CLEARED)?;
+
     let tuple = tuple_mut(page, number)?;
     set_xmax(tuple, xmax, infobits)?;
+
     if newest {
         let infomask = tuple.u16_at(INFOMASK)?;
         let lock_bits = XMAX_IS_MULTI | XMAX_EXCL_LOCK | XMAX_KEYSHR_LOCK;
@@ -369,6 +389,7 @@ fn inplace(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     if hoff + new.len() != tuple.len() {
         return Err(Fault::Other("an in-place update of another length than the tuple"));
     }
+
     tuple.put(hoff, new)?;
     Ok(Change::Stamp)
 }

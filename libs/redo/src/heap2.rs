@@ -19,7 +19,7 @@ const INSERT_ALL_FROZEN: u8 = 0x20;
 /// Applies a record of the second heap resource manager.
 pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let prunes_apart = target.major() < Major::V17;
-    // From 19 there is no `VISIBLE`: whoever makes a page all-visible says so in its own record.
+    // Postgres 19 has no `VISIBLE`: the record that makes a page all-visible sets the bits itself.
     let sets_bits_itself = target.major() >= Major::V19;
     match (target.kind() & !INIT_PAGE, target.block.id) {
         (old_heap2::PRUNE, 0) if prunes_apart => prune::old_prune(target, page),
@@ -49,12 +49,12 @@ pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     }
 }
 
-/// The record as it must be applied in a cluster with data checksums or `wal_log_hints`, if that is
-/// otherwise than in others.
+/// The record as it must be applied in a cluster with data checksums or `wal_log_hints`, or `None`
+/// if those settings make no difference to it.
 ///
-/// There, marking a heap page all-visible moves its LSN. The record does not say which kind of
-/// cluster wrote it (hazards H-P1, H-P20e), so whoever knows the settings at its LSN notes that in
-/// an unused bit of its flags.
+/// In such a cluster, marking a heap page all-visible moves the page's LSN. The record does not say
+/// which kind of cluster wrote it (hazards H-P1, H-P20e). The caller, which knows the settings at
+/// the record's LSN, therefore uses this function to note them in an unused bit of the flags.
 pub fn with_logged_hints(record: &Record) -> Option<Record> {
     let flags_at = match (record.rmid, record.kind()) {
         (rmgr::HEAP2, VISIBLE) if record.major < Major::V19 => 4,
@@ -65,6 +65,7 @@ pub fn with_logged_hints(record: &Record) -> Option<Record> {
         }
         _ => return None,
     };
+
     let mut main = record.main.to_vec();
     *main.get_mut(flags_at)? |= vm::STAMPS_HEAP_PAGE;
     Some(Record { main: main.into(), ..record.clone() })
@@ -86,6 +87,7 @@ fn set_visibility(
     if vm::map_block(heap_block) != target.block.block {
         return Err(Fault::Other("the page of the visibility map does not cover the heap page"));
     }
+
     // The map grows without a record.
     if page::is_new(page) {
         page::init(page, 0);
@@ -108,10 +110,12 @@ fn multi_insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     let flags = known_flags(main.u8()?, 0x3F)?;
     main.u8()?;
     let count = main.u16()?;
+
     let init = target.kind() & INIT_PAGE != 0;
     if init {
         page::init(page, 0);
     }
+
     let mut data = target.data();
     let size = data.rest().len();
     for index in 1..=count {
@@ -134,6 +138,7 @@ fn multi_insert(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     if !data.rest().is_empty() {
         return Err(Fault::Other("the record has data left over"));
     }
+
     if flags & INSERT_VM_CLEARED != 0 {
         page::change_flags(page, page::ALL_VISIBLE, 0);
     }

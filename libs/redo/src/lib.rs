@@ -2,15 +2,15 @@
 //! it.
 //!
 //! [`apply`] brings one page of one record up to date. It never needs another page, nor another
-//! block's data, so pages can be rebuilt one by one, in any order, anywhere. It knows pages of
-//! relations only. SLRUs, relation sizes, the free space map, and the bits of the visibility map
-//! that records clear without naming the map's page are the business of `pageserver/keyspace` (for
-//! the last it uses [`visibility_map`]).
+//! block's data, so pages can be rebuilt one by one, in any order, anywhere. It handles only pages
+//! of relations. `pageserver/keyspace` handles SLRUs, relation sizes, the free space map, and the
+//! bits of the visibility map that records clear without naming the map's page (for the last it
+//! uses [`visibility_map`]).
 //!
 //! Each access method has a file of its own, named as Postgres's source names it. They share
-//! [`page`] (line pointers and items) and [`bytes`] (fields). Postgres asserts what it believes of
-//! a record; here every such belief is checked, since records and pages may be damaged or forged:
-//! the answer is then an error, never a panic and never a guess.
+//! [`page`] (line pointers and items) and [`bytes`] (fields). Where Postgres asserts something
+//! about a record, this crate checks it, since records and pages may be damaged or forged. A failed
+//! check gives an error, never a panic and never a guess.
 //!
 //! No state, no IO: after a crash the caller applies the same records to the same base again and
 //! gets the same page.
@@ -44,8 +44,8 @@ use types::{BlockNumber, Lsn, Major};
 /// Why a page could not be brought up to date. Its content is then undefined: throw it away.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RedoError {
-    /// Its major has no such record, or no such block in it: a newer release wrote it, or an
-    /// extension with a resource manager of its own.
+    /// The record's major has no such record, or no such block in it. A newer release wrote the
+    /// record, or an extension with a resource manager of its own.
     #[error("redo of block {block_id} of WAL record {record} is not supported")]
     Unsupported {
         /// Resource manager and kind, `Gin/INSERT`.
@@ -68,7 +68,7 @@ pub enum RedoError {
 /// What does not fit between a record and a page.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// A field lies behind the end of the data.
+    /// A field lies beyond the end of the data.
     #[error("the data ends too early")]
     Short,
     /// The record has no such block reference.
@@ -198,24 +198,28 @@ fn change(record: &Record, block_id: u8, lsn: Lsn, page: &mut Page) -> Result<()
         rmgr::GENERIC => generic::redo,
         _ => return Err(Fault::Unsupported),
     };
+
     let block = record.block(block_id).ok_or(Fault::NoBlock(block_id))?;
     let target = Target { record, block, lsn };
+
     if let Some(image) = block.image.as_ref().filter(|image| image.apply) {
         *page = *image.restore()?;
         if page::is_new(page) {
             return Ok(());
         }
         page::set_lsn(page, lsn);
-        // The image was taken before the last touches to the page.
+        // The image was taken before Postgres's last changes to the page.
         return match record.rmid {
             rmgr::HASH => hash::finish_image(&target, page),
             rmgr::GIST => gist::finish_image(&target, page),
             _ => Ok(()),
         };
     }
+
     if !block.will_init && lsn <= page::lsn(page) {
         return Ok(());
     }
+
     if redo(&target, page)? == Change::Stamp {
         page::set_lsn(page, lsn);
     }

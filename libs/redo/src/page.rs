@@ -2,13 +2,14 @@
 //! growing down from the special space.
 //!
 //! ```text
-//! 0 pd_lsn (high half first) | 8 checksum u16 | 10 flags u16 | 12 lower u16 | 14 upper u16 | 16 special u16 | 18 size and version u16
-//! 20 prune xid u32 | 24 line pointers, four bytes each: offset (15 bits) | state (2) | length (15)
+//! 0 pd_lsn (high half first) | 8 checksum u16 | 10 flags u16 | 12 lower u16 | 14 upper u16
+//! 16 special u16 | 18 size and version u16 | 20 prune xid u32
+//! 24 line pointers, four bytes each: offset (15 bits) | state (2) | length (15)
 //! ```
 //!
 //! Items end up at the same bytes as with Postgres, whose choices depend on the order of the line
-//! pointers and on how many items go at once. The unused part between `lower` and `upper` is not
-//! meaningful and may differ from Postgres's.
+//! pointers and on how many items are removed at once. The unused part between `lower` and `upper`
+//! is not meaningful and may differ from Postgres's.
 
 use std::ops::Range;
 
@@ -92,9 +93,9 @@ pub struct Bounds {
 /// What to do with the line pointer at which an item is to be added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// It and all behind it move up by one, as in indexes.
+    /// That line pointer and all later ones move up by one, as in indexes.
     Insert,
-    /// It must be free, or the next one at the end.
+    /// That line pointer must be free, or the next one at the end.
     Free,
 }
 
@@ -118,7 +119,7 @@ pub fn set_upper(page: &mut Page, upper: usize) {
     set_header(page, UPPER, upper);
 }
 
-/// Sets `pd_prune_xid` as it is.
+/// Sets `pd_prune_xid` unconditionally.
 pub fn set_prune_xid(page: &mut Page, xid: Xid) {
     page[PRUNE_XID..PRUNE_XID + 4].copy_from_slice(&xid.to_le_bytes());
 }
@@ -196,7 +197,7 @@ pub fn set_item_id(page: &mut Page, number: usize, id: ItemId) -> Result<(), Fau
     page.put_u32(item_id_at(number), id.encode())
 }
 
-/// Where an item lies that has storage.
+/// The byte range of an item, which must have storage.
 pub fn item_range(page: &Page, number: usize) -> Result<Range<usize>, Fault> {
     let id = item_id(page, number)?;
     let end = id.offset + id.length;
@@ -218,7 +219,7 @@ pub fn item_mut(page: &mut Page, number: usize) -> Result<&mut [u8], Fault> {
 }
 
 /// Makes room for an item of `size` bytes as number `number`, and says where its bytes go. They are
-/// zero, as is the padding behind them.
+/// zero, as is the padding after them.
 pub fn reserve_item(
     page: &mut Page,
     number: usize,
@@ -230,6 +231,7 @@ pub fn reserve_item(
     if number == 0 || number > next {
         return Err(Fault::Item(number));
     }
+
     let reused = number < next && place == Place::Free;
     if reused {
         let id = item_id(page, number)?;
@@ -237,17 +239,20 @@ pub fn reserve_item(
             return Err(Fault::Item(number));
         }
     }
+
     let lower = if reused { bounds.lower } else { bounds.lower + ITEM_ID_SIZE };
     let upper = bounds
         .upper
         .checked_sub(align(size))
         .filter(|upper| lower <= *upper)
         .ok_or(Fault::NoRoom(size))?;
+
     if !reused {
-        // The line pointers behind the new one move up; `lower` need not be a whole number of them
+        // The line pointers after the new one move up; `lower` need not be a whole number of them
         // on a damaged page.
         page.copy_within(item_id_at(number)..item_id_at(next), item_id_at(number + 1));
     }
+
     set_header(page, LOWER, lower);
     set_header(page, UPPER, upper);
     page[upper..bounds.upper].fill(0);
@@ -262,8 +267,8 @@ pub fn add_item(page: &mut Page, number: usize, item: &[u8], place: Place) -> Re
     Ok(())
 }
 
-/// Moves the items below `offset` up by `size` bytes (down if negative), over an item that goes,
-/// and corrects the line pointers.
+/// Moves the items below `offset` up by `size` bytes (down if negative), over an item that is being
+/// removed, and corrects the line pointers.
 fn shift_items(page: &mut Page, bounds: Bounds, offset: usize, size: isize) -> Result<(), Fault> {
     let upper = bounds
         .upper
@@ -272,6 +277,7 @@ fn shift_items(page: &mut Page, bounds: Bounds, offset: usize, size: isize) -> R
         .ok_or(Fault::Short)?;
     page.copy_within(bounds.upper..offset, upper);
     set_header(page, UPPER, upper);
+
     for number in 1..=item_count(page) {
         let id = item_id(page, number)?;
         if id.length != 0 && id.offset <= offset {
@@ -323,6 +329,7 @@ pub fn delete_items(
             .flatten()
             .try_for_each(|number| delete_item(page, number.into()));
     }
+
     let bounds = bounds(page)?;
     let mut doomed = numbers.map(usize::from).peekable();
     let mut kept = Vec::with_capacity(item_count(page));
@@ -335,6 +342,7 @@ pub fn delete_items(
     if let Some(number) = doomed.next() {
         return Err(Fault::Item(number));
     }
+
     set_header(page, LOWER, HEADER_SIZE + kept.len() * ITEM_ID_SIZE);
     pack(page, bounds, &kept)
 }
@@ -343,15 +351,18 @@ pub fn delete_items(
 pub fn replace_item(page: &mut Page, number: usize, item: &[u8]) -> Result<(), Fault> {
     let bounds = bounds(page)?;
     let id = index_item(page, number, bounds)?;
+
     let old = align(id.length);
     let new = align(item.len());
     if new > old + (bounds.upper - bounds.lower) {
         return Err(Fault::NoRoom(item.len()));
     }
+
     let growth = old as isize - new as isize;
     if growth != 0 {
         shift_items(page, bounds, id.offset, growth)?;
     }
+
     let offset = id.offset.checked_add_signed(growth).ok_or(Fault::Item(number))?;
     set_item_id(page, number, ItemId { offset, length: item.len(), ..id })?;
     page.part_mut(offset, new)?.fill(0);
@@ -374,6 +385,7 @@ fn pack(page: &mut Page, bounds: Bounds, items: &[(usize, ItemId)]) -> Result<()
         page[upper..upper + size].copy_from_slice(&old[id.offset..id.offset + size]);
         set_item_id(page, number, ItemId { offset: upper, ..id })?;
     }
+
     set_header(page, UPPER, upper);
     Ok(())
 }
@@ -397,6 +409,7 @@ pub fn repair_fragmentation(page: &mut Page) -> Result<(), Fault> {
             stored.push((number, id));
         }
     }
+
     pack(page, bounds, &stored)?;
     unused -= item_count(page) - last_used;
     set_header(page, LOWER, HEADER_SIZE + last_used * ITEM_ID_SIZE);
@@ -412,6 +425,7 @@ pub fn truncate_item_ids(page: &mut Page) -> Result<(), Fault> {
     while count > 1 && item_id(page, count)?.state == ItemState::Unused {
         count -= 1;
     }
+
     set_header(page, LOWER, HEADER_SIZE + count * ITEM_ID_SIZE);
     change_flags(page, HAS_FREE_LINES, 0);
     for number in 1..=count {

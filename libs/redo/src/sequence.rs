@@ -16,6 +16,7 @@ pub fn redo(target: &Target<'_>, page: &mut Page) -> Result<Change, Fault> {
     }
     let mut main = target.main();
     main.take(12)?;
+
     page::init(page, SPECIAL_SIZE);
     let special = page::special(page, SPECIAL_SIZE)?;
     page.put_u32(special, MAGIC)?;

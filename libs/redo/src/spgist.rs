@@ -1,11 +1,12 @@
 //! SP-GiST indexes (Postgres's `spgxlog.c`).
 //!
 //! A page's special space: `0 flags u16 | 2 redirections u16 | 4 placeholders u16 | 6 page id u16`.
-//! Items are never renumbered: one that goes leaves a dead tuple of 16 bytes. All tuples start with
+//! Items are never renumbered: a removed one leaves a dead tuple of 16 bytes. All tuples start with
 //! a word whose two lowest bits are their state:
 //!
 //! ```text
-//! inner  state 2 bits, all-the-same 1, nodes 13, prefix size 16 | 4 size u16 | 8 prefix, then nodes (index tuples)
+//! inner  state 2 bits, all-the-same 1, nodes 13, prefix size 16 | 4 size u16
+//!        | 8 prefix, then nodes (index tuples)
 //! leaf   state 2 bits, size 30 | 4 next in chain u16 (14 bits) | 6 tuple id | ..
 //! dead   state 2 bits, size 30 | 4 u16 | 6 where the tuple went | 12 xid u32
 //! ```
@@ -37,7 +38,7 @@ const NEXT_MASK: u16 = 0x3FFF;
 /// State of a tuple that a removed one has left in its place.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DeadState {
-    /// Leads scans that are on their way here to the tuple's new place.
+    /// Sends scans that are already heading here on to the tuple's new location.
     Redirect = 1,
     /// Holds the place of the head of an empty chain.
     Dead = 2,
@@ -120,7 +121,7 @@ fn replace(page: &mut Page, number: u16, tuple: &[u8]) -> Result<(), Fault> {
     page::add_item(page, number.into(), tuple, Place::Insert)
 }
 
-/// Lets node `node` of an inner tuple lead to another place (`spgUpdateNodeLink`).
+/// Points node `node` of an inner tuple at another location (`spgUpdateNodeLink`).
 fn set_node_link(
     page: &mut Page,
     number: u16,
@@ -132,6 +133,7 @@ fn set_node_link(
     if u32::from(node) >= header >> 3 & 0x1FFF {
         return Err(Fault::Other("the inner tuple has no such node"));
     }
+
     let mut at = 8 + (header >> 16) as usize;
     for _ in 0..node {
         at += tuple_size(tuple.get(at..).ok_or(Fault::Short)?)?;
@@ -163,15 +165,15 @@ impl Removal {
         Ok(removal)
     }
 
-    /// What a tuple that moved leaves behind. During a build no scan can be on its way to the old
-    /// place, so nothing has to lead it on.
+    /// What a tuple that moved leaves behind. During a build no scan can be heading for the old
+    /// location, so no redirection is needed.
     const fn state_of_moved(&self) -> DeadState {
         if self.is_build { DeadState::Placeholder } else { DeadState::Redirect }
     }
 }
 
-/// Replaces items by dead tuples: the first one listed by one in the state `first`, which may lead
-/// to `to`, the others by ones in the state `others` (`spgPageIndexMultiDelete`).
+/// Replaces items by dead tuples (`spgPageIndexMultiDelete`). The first item listed gets the state
+/// `first`, and may redirect to `to`. The rest get the state `others`.
 fn replace_by_dead(
     page: &mut Page,
     items: &[u8],
@@ -184,6 +186,7 @@ fn replace_by_dead(
     let mut sorted: Vec<u16> = numbers(items).collect();
     sorted.sort_unstable();
     page::delete_items(page, sorted.iter().copied())?;
+
     for number in sorted {
         let state = if number == first_item { first } else { others };
         page::add_item(page, number.into(), &dead_tuple(state, to, xid)?, Place::Insert)?;
@@ -208,6 +211,7 @@ fn add_leaf(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
     let head = main.u16()?;
     let parent = main.u16()?;
     let node = main.u16()?;
+
     match id {
         0 => {
             if new_page {
@@ -217,6 +221,7 @@ fn add_leaf(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
             if leaf == head {
                 return replace(page, leaf, tuple);
             }
+
             add(page, leaf, tuple)?;
             if head != 0 {
                 page::item_mut(page, head.into())?.change_u16(
@@ -248,9 +253,11 @@ fn move_leafs(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault>
     let node = main.u16()?;
     main.u16()?;
     let removal = Removal::read(&mut main)?;
+
     let deleted = main.take(moves * 2)?;
     let inserted = numbers(main.take(if replaces_dead { 1 } else { moves + 1 } * 2)?);
     let to = (target.block_number(1)?, inserted.clone().last().unwrap_or(0));
+
     match id {
         0 => replace_by_dead(
             page,
@@ -287,9 +294,11 @@ fn add_node(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
     main.u16()?;
     let removal = Removal::read(&mut main)?;
     let tuple = take_inner(&mut main)?;
+
     if !target.has_block(1) {
         return if id == 0 { replace(page, old, tuple) } else { Err(Fault::Unsupported) };
     }
+
     let to = (target.block_number(1)?, new);
     match id {
         0 => {
@@ -305,6 +314,7 @@ fn add_node(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
         2 => {}
         _ => return Err(Fault::Unsupported),
     }
+
     if parent_block == id { set_node_link(page, parent, node, to) } else { Ok(()) }
 }
 
@@ -321,6 +331,7 @@ fn split_tuple(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault
     let same_page = main.u8()? != 0;
     let upper_tuple = take_inner(&mut main)?;
     let lower_tuple = take_inner(&mut main)?;
+
     match id {
         0 => {
             replace(page, upper, upper_tuple)?;
@@ -339,11 +350,13 @@ fn split_tuple(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault
 /// A full leaf page's tuples are spread below a new inner tuple. Blocks: 0 the page that was full,
 /// 1 another leaf page, 2 the page of the new inner tuple, 3 the parent, if not there.
 ///
-/// `split of the root u8 | pad | deletes u16 | inserts u16 | new source page u8 | new destination
-/// page u8 | offset of the inner tuple u16 | new inner page u8 | nulls u8 | the parent is on the
-/// inner page u8 | pad | offset of the parent u16 | node u16 | pad |
-/// Removal`, then the offset numbers to delete and to insert, for each insert 1 if it goes to block
-/// 1, the inner tuple, and the leaf tuples
+/// ```text
+/// split of the root u8 | pad | deletes u16 | inserts u16 | new source page u8
+/// new destination page u8 | offset of the inner tuple u16 | new inner page u8 | nulls u8
+/// the parent is on the inner page u8 | pad | offset of the parent u16 | node u16 | pad | Removal
+/// ```
+/// Then follow the offset numbers to delete and to insert, one byte for each insert (1 if it goes
+/// to block 1), the inner tuple, and the leaf tuples.
 fn pick_split(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault> {
     let mut main = target.main();
     main.u16()?;
@@ -359,11 +372,13 @@ fn pick_split(target: &Target<'_>, page: &mut Page, id: u8) -> Result<(), Fault>
     let node = main.u16()?;
     main.u16()?;
     let removal = Removal::read(&mut main)?;
+
     let deleted = main.take(deletes * 2)?;
     let inserted = numbers(main.take(inserts * 2)?);
     let pages = main.take(inserts)?;
     let inner_tuple = take_inner(&mut main)?;
     let to = (target.block_number(2)?, inner);
+
     match id {
         0 | 1 => {
             if init_leaf[usize::from(id)] {
@@ -409,6 +424,7 @@ fn vacuum_leaf(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     }
     main.take(8)?;
     let [dead, placeholders, moves, chains] = lists;
+
     let nowhere = (NO_BLOCK, 0);
     replace_by_dead(page, main.take(dead)?, DeadState::Dead, DeadState::Dead, nowhere, 0)?;
     replace_by_dead(
@@ -419,6 +435,7 @@ fn vacuum_leaf(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
         nowhere,
         0,
     )?;
+
     let from = main.take(moves)?;
     let to = main.take(moves)?;
     for (from, to) in numbers(from).zip(numbers(to)) {
@@ -430,6 +447,7 @@ fn vacuum_leaf(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
         page::set_item_id(page, to, moved)?;
     }
     replace_by_dead(page, from, DeadState::Placeholder, DeadState::Placeholder, nowhere, 0)?;
+
     let tuples = main.take(chains)?;
     let next = main.take(chains)?;
     for (number, next) in numbers(tuples).zip(numbers(next)) {
@@ -438,14 +456,15 @@ fn vacuum_leaf(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     Ok(())
 }
 
-/// `redirections that end u16 | first placeholder at the page's end that goes u16 | conflict
-/// horizon u32 | of a catalog u8 | pad | offset numbers`
+/// `redirections that end u16 | first trailing placeholder to remove u16 | conflict horizon u32 |
+/// is a catalog u8 | pad | offset numbers`
 fn vacuum_redirect(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     let mut main = target.main();
     let redirections = main.u16()?;
     let first = main.u16()?;
-    // The conflict horizon, and from 16 whether it is a catalog.
+    // The conflict horizon, and from Postgres 16 on whether it is a catalog.
     main.take(if target.major() >= types::Major::V16 { 6 } else { 4 })?;
+
     for number in numbers(main.take(usize::from(redirections) * 2)?) {
         let tuple = page::item_mut(page, number.into())?;
         let header = tuple.u32_at(0)?;
@@ -454,6 +473,7 @@ fn vacuum_redirect(target: &Target<'_>, page: &mut Page) -> Result<(), Fault> {
     }
     change_count(page, REDIRECTIONS, -i32::from(redirections))?;
     change_count(page, PLACEHOLDERS, redirections.into())?;
+
     let last = page::item_count(page) as u16;
     if first != 0 && first <= last {
         change_count(page, PLACEHOLDERS, -i32::from(last - first + 1))?;

@@ -56,8 +56,10 @@ fn heap_page() -> Page {
 fn a_page_that_has_the_record_is_left_alone() {
     let mut page = heap_page();
     let mut again = heap_page();
+
     apply(&insert(1, 0), 0, Lsn(100), &mut page).unwrap();
     assert_eq!((page::lsn(&page), page::item_count(&page)), (Lsn(100), 1));
+
     let before = page;
     apply(&insert(1, 0), 0, Lsn(100), &mut page).unwrap();
     apply(&insert(1, 0), 0, Lsn(99), &mut page).unwrap();
@@ -66,7 +68,7 @@ fn a_page_that_has_the_record_is_left_alone() {
         "H-P20a: pages of a base backup are newer than the first WAL applied to them"
     );
 
-    // A page that the record starts from nothing needs no such care.
+    // A record that initialises its page is applied whatever the page's LSN is.
     let mut init = insert(1, 0);
     init.info |= pgformat::records::INIT_PAGE;
     init.blocks[0].will_init = true;
@@ -110,6 +112,7 @@ fn truncation_clears_the_tail_of_the_map() {
     (0..100).for_each(|heap_block| {
         assert!(visibility_map::set(&mut map, heap_block, visibility_map::ALL_BITS))
     });
+
     visibility_map::truncate(&mut map, 42);
     let marked: Vec<_> =
         (0..100).filter(|heap_block| visibility_map::get(&map, *heap_block) != 0).collect();
@@ -125,6 +128,7 @@ fn what_a_newer_release_may_write_is_refused() {
     let unsupported = |id: u8, name: &str| {
         Err(format!("redo of block {id} of WAL record {name} is not supported"))
     };
+
     let mut extra_block = insert(1, 0);
     extra_block.blocks.push(block(2, Fork::Main, &[]));
     assert_eq!(outcome(&extra_block, 2), unsupported(2, "Heap/INSERT"));
@@ -136,11 +140,12 @@ fn what_a_newer_release_may_write_is_refused() {
         outcome(&record(130, 0x10, &[], vec![block(0, Fork::Main, &[])]), 0),
         unsupported(0, "custom_rmgr_130/10")
     );
+
     let unknown_flag = outcome(&insert(1, 0x80), 0).unwrap_err();
     assert!(unknown_flag.contains("flags 0x80"), "{unknown_flag}");
 }
 
-/// Pages as they can stand on a disk that lies: noise behind a header that may make sense.
+/// Pages as a faulty disk may return them: noise after a header that may be valid.
 fn any_page() -> impl Strategy<Value = Box<Page>> {
     let special = prop_oneof![Just(8192_u16), Just(8184), Just(8176), any::<u16>()];
     let bounds =
@@ -156,6 +161,7 @@ fn any_page() -> impl Strategy<Value = Box<Page>> {
                     &if items && (6..100).contains(&index) { item } else { noise }.to_le_bytes(),
                 );
             }
+
             page[..8].fill(0);
             [lower, upper, special]
                 .iter()
@@ -183,7 +189,9 @@ proptest! {
         rmid in 0..21_u8, info in any::<u8>(), id in 0..7_u8, will_init in any::<bool>(),
         main in any_data(100), data in any_data(200), mut page in any_page(),
     ) {
-        let blocks = (0..7).map(|id| BlockRef { will_init, block: id.into(), ..block(id, Fork::Main, &data) }).collect();
+        let blocks = (0..7)
+            .map(|id| BlockRef { will_init, block: id.into(), ..block(id, Fork::Main, &data) })
+            .collect();
         let _ = apply(&record(rmid, info, &main, blocks), id, Lsn(100), &mut page);
     }
 }

@@ -1,23 +1,23 @@
 //! Compares redo with Postgres itself.
 //!
 //! With `wal_consistency_checking=all` Postgres logs, beside each change of a page, an image of the
-//! page after the change. The judge rebuilds every page from the records alone and compares.
-//! Postgres's own rules for such comparisons ([`pgformat::mask`]) hide too much in places (hazard
-//! H-P18). The judge compares more where the WAL shows it:
+//! page after the change. The verifier rebuilds every page from the records alone and compares.
+//! Some of Postgres's own rules for such comparisons ([`pgformat::mask`]) hide too much (hazard
+//! H-P18). The verifier compares more where the WAL shows it:
 //!
-//! * `pd_lsn`: an image shows it as the last record before left it.
+//! * `pd_lsn`: an image shows the value that the previous record left.
 //! * Heap tuples: all of `infomask` but true hint bits, so that a lock is not taken for a deletion.
 //! * The visibility map: every bit.
 //!
-//! For some pages it also checks that another way to the same version gives the same page: from the
-//! whole record instead of the compact form that the pageserver stores, and from an earlier image
-//! instead of from the start.
+//! For a sample of pages it also checks that other ways of rebuilding a version give the same page:
+//! from the whole record instead of the compact form that the pageserver stores, and from an
+//! earlier image instead of from the start.
 //!
 //! [`Verifier::compare_with`] compares the pages with those that Postgres's own recovery left, byte
 //! by byte.
 //!
-//! If the WAL does not show how a page began, Postgres's first image of it is taken as its
-//! beginning ("adopted"), and nothing is judged by that image.
+//! If the WAL does not show a page's initial content, Postgres's first image of the page is taken
+//! as the starting point ("adopted"). That image verifies nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -34,7 +34,7 @@ use crate::{apply, visibility_map, with_logged_hints};
 
 /// One page in this many is rebuilt in other ways too.
 const SAMPLE: u32 = 8;
-/// Differences that are described; all are counted.
+/// How many differences are described for each record type. All of them are counted.
 const DESCRIBED_MAX: u64 = 3;
 
 /// What became of the records of one type. All but `records` count pages.
@@ -44,7 +44,7 @@ pub struct Tally {
     pub records: u64,
     /// Pages compared with Postgres's.
     pub verified: u64,
-    /// Pages that the record brought as a whole.
+    /// Pages for which the record holds a full-page image.
     pub images: u64,
     /// Pages taken over from Postgres, since their beginning was not in the WAL.
     pub adopted: u64,
@@ -82,7 +82,7 @@ impl Entry {
     }
 }
 
-/// Rebuilds pages from WAL and compares them. See the module's text.
+/// Rebuilds every page from the WAL alone, and compares it with the images that Postgres logged.
 pub struct Verifier {
     decoder: StreamDecoder,
     pages: BTreeMap<(FileTag, BlockNumber), Entry>,
@@ -117,8 +117,8 @@ impl Verifier {
         self.tallies.values().map(|tally| tally.wrong).sum()
     }
 
-    /// Judges the records in the next bytes of the WAL. Says whether more may follow: false at the
-    /// zeros behind the last record.
+    /// Verifies the records in the next bytes of the WAL. Returns whether more may follow, which is
+    /// false at the zeros after the last record.
     pub fn read(&mut self, at: Lsn, bytes: &[u8]) -> Result<bool, WalError> {
         self.decoder.feed(at, bytes)?;
         loop {
@@ -137,11 +137,12 @@ impl Verifier {
         }
     }
 
-    /// Compares with files that Postgres's own recovery made of the WAL since `start`. Nothing is
-    /// hidden but gaps between items: not `pd_lsn`, not the bits that no after-image shows. Leaves
-    /// out pages with content from before `start`, since that may hold hints which are not in the
-    /// WAL, and the free space map, which recovery keeps up without records. `read` gives a page if
-    /// the file still has it.
+    /// Compares the rebuilt pages with the files that Postgres's own recovery made from the WAL
+    /// since `start`. Only the gaps between items are masked. `pd_lsn` is compared, and so are the
+    /// bits that no after-image shows. `read` gives a page if the file still has it.
+    ///
+    /// Pages with content from before `start` are skipped, since they may hold hints that are not
+    /// in the WAL. So is the free space map, which recovery maintains without records.
     pub fn compare_with(
         &mut self,
         start: Lsn,
@@ -150,18 +151,21 @@ impl Verifier {
         let tally = self.tallies.entry("(files after recovery)".into()).or_default();
         for ((file, block), entry) in &self.pages {
             let is_in_wal = start < entry.built_lsn && file.fork != Fork::Fsm;
-            let Some((name, end)) = entry.last_record.as_ref().filter(|_| is_in_wal) else {
+            if !is_in_wal {
                 continue;
-            };
+            }
+            let Some((name, end)) = &entry.last_record else { continue };
             let Some(truth) = read(*file, *block) else { continue };
             let hide =
                 |page: &Page| if file.fork == Fork::Main { without_gaps(page) } else { *page };
             let ours = hide(&entry.page);
             let truth = hide(&truth);
+
             if ours == truth {
                 tally.verified += 1;
                 continue;
             }
+
             tally.wrong += 1;
             if tally.wrong <= DESCRIBED_MAX {
                 let difference = describe(&ours, &truth);
@@ -174,17 +178,18 @@ impl Verifier {
 
     fn verify(&mut self, mut record: Record, end: Lsn) {
         match (record.rmid, record.kind()) {
-            // Such records that are too short say nothing.
+            // A storage record that is too short is ignored.
             (rmgr::SMGR, _) => drop(self.change_storage(&record)),
             (rmgr::XLOG, xlog::PARAMETER_CHANGE) => {
                 self.log_hints =
                     Settings::decode(&record.main).is_ok_and(|settings| settings.wal_log_hints)
             }
-            // No record tells of checksums, but this one is written only if hints are logged.
+            // No record reports checksums, but this one is written only if hints are logged.
             (rmgr::XLOG, xlog::FPI_FOR_HINT) => self.log_hints = true,
             _ if self.log_hints => record = with_logged_hints(&record).unwrap_or(record),
             _ => {}
         }
+
         for clear in visibility_map::implied_clears(&record).into_iter().flatten().flatten() {
             if let Some(entry) =
                 self.pages.get_mut(&(clear.map, visibility_map::map_block(clear.heap_block)))
@@ -194,9 +199,11 @@ impl Verifier {
                 }
             }
         }
+
         if record.blocks.is_empty() {
             return;
         }
+
         let name = record.name();
         self.tallies.entry(name.clone()).or_default().records += 1;
         for block in &record.blocks {
@@ -210,11 +217,11 @@ impl Verifier {
                 Err(difference) => {
                     tally.wrong += 1;
                     if tally.wrong <= DESCRIBED_MAX {
-                        let place = format!(
+                        let location = format!(
                             "ending at {end}, block {} = page {} of {}",
                             block.id, block.block, block.file
                         );
-                        tally.described.push(format!("{place}: {difference}"));
+                        tally.described.push(format!("{location}: {difference}"));
                     }
                 }
             }
@@ -226,10 +233,12 @@ impl Verifier {
         let mut main = Cursor::new(&record.main);
         let blocks = if record.kind() == smgr::TRUNCATE { main.u32()? } else { 0 };
         let file = FileTag::new(main.u32()?, main.u32()?, main.u32()?, Fork::Main);
+
         if record.kind() == smgr::CREATE {
             self.created.insert(file);
             return Ok(());
         }
+
         let flags = main.u32()?;
         let map_blocks = blocks.div_ceil(visibility_map::HEAP_BLOCKS_PER_PAGE);
         if flags & 1 != 0 {
@@ -268,6 +277,7 @@ impl Verifier {
             .map(|image| image.restore())
             .transpose();
         let truth = truth.map_err(|error| error.to_string())?;
+
         let has_image = block.image.as_ref().is_some_and(|image| image.apply);
         let is_created = self.created.contains(&block.file.with_fork(Fork::Main));
         let is_unknown = self.pages.get(&key).map_or(!is_created, |entry| entry.lacks_bits);
@@ -276,6 +286,7 @@ impl Verifier {
             self.pages.insert(key, Entry::new(page));
             return Ok(Verdict::Adopted);
         }
+
         let entry = self.pages.entry(key).or_insert_with(|| {
             let last_record = is_created.then(|| ("nothing".into(), Lsn::INVALID));
             Entry { last_record, built_lsn: end, ..Entry::new(Box::new([0; BLOCK_SIZE])) }
@@ -286,18 +297,21 @@ impl Verifier {
             entry.built_lsn = end;
             entry.lacks_bits = block.file.fork == Fork::Vm;
         }
+
         let Some(truth) = truth else {
             // Without an image Postgres counts hint bits as a change, its recovery does not.
             entry.last_record = has_image.then(|| (name.into(), end));
             return result.map(|()| if has_image { Verdict::Image } else { Verdict::NotShown });
         };
+
         let result = result.and_then(|()| {
             // Zero if Postgres emptied the page itself before it logged that. 1 is what it leaves
             // in a GiST index that it has just built.
             let true_lsn = page::lsn(&truth);
             let our_lsn = page::lsn(&before);
-            if let Some((name, end)) =
-                entry.last_record.as_ref().filter(|_| true_lsn != our_lsn && true_lsn > Lsn(1))
+            if true_lsn != our_lsn
+                && true_lsn > Lsn(1)
+                && let Some((name, end)) = &entry.last_record
             {
                 return Err(format!(
                     "before it pd_lsn was {true_lsn}, not {our_lsn} (last changed by {name} \
@@ -306,14 +320,16 @@ impl Verifier {
             }
             compare(record.rmid, block, &entry.page, &truth)
         });
+
         if entry.last_record.is_some() || block.will_init {
             entry.last_record = Some((name.into(), end));
         }
         if result.is_err() {
-            // The page goes on from Postgres's image, so that one mistake is counted once.
+            // Continue from Postgres's image, so that one mistake is counted only once.
             entry.page = truth.clone();
             entry.last_record = None;
         }
+
         if block.block.is_multiple_of(SAMPLE) && entry.from_image.is_none() {
             let mut other = truth;
             page::set_lsn(&mut other, page::lsn(&entry.page));
@@ -323,11 +339,12 @@ impl Verifier {
     }
 }
 
-/// Hides the unused bytes of a page: between line pointers and items, and up to seven behind each
+/// Hides the unused bytes of a page: between line pointers and items, and up to seven after each
 /// item.
 fn without_gaps(page: &Page) -> Page {
     let mut copy = *page;
     let Ok(bounds) = page::bounds(page) else { return copy };
+
     copy[bounds.lower..bounds.upper].fill(0);
     for range in
         (1..=page::item_count(page)).filter_map(|number| page::item_range(page, number).ok())
@@ -341,7 +358,7 @@ fn without_gaps(page: &Page) -> Page {
 enum Verdict {
     /// It equals Postgres's image.
     Equal,
-    /// The record brought it as a whole.
+    /// The record holds a full-page image of it.
     Image,
     /// It was taken over from Postgres's image, since its beginning is unknown.
     Adopted,
@@ -349,14 +366,15 @@ enum Verdict {
     NotShown,
 }
 
-/// Brings an entry's page up to date by the compact form of the record, and checks the other ways
-/// to the same page.
+/// Brings an entry's page up to date with the compact form of the record, and checks that the other
+/// ways of rebuilding it give the same page.
 fn rebuild(record: &Record, block: &BlockRef, end: Lsn, entry: &mut Entry) -> Result<(), String> {
     let stored = record.encode_for_block(block.id).ok_or("the record has lost its block")?;
     let (compact, id) = Record::decode_stored(&stored, record.major, block.file, block.block)
         .map_err(|error| error.to_string())?;
     let mut again = (block.block.is_multiple_of(SAMPLE)).then(|| entry.page.clone());
     apply(&compact, id, end, &mut entry.page).map_err(|error| error.to_string())?;
+
     if let Some(again) = &mut again {
         apply(record, block.id, end, again)
             .map_err(|error| format!("with the whole record: {error}"))?;
@@ -367,14 +385,16 @@ fn rebuild(record: &Record, block: &BlockRef, end: Lsn, entry: &mut Entry) -> Re
             ));
         }
     }
+
     if let Some(other) = &mut entry.from_image {
         let result = apply(&compact, id, end, other).map_err(|error| error.to_string());
-        // A hint without an image changes nothing, and does not say which kind of page has hints
-        // where.
+        // A hint record without an image changes nothing. Nor does it name the kind of page, so the
+        // hints cannot be masked for a comparison.
         let is_bare_hint = record.rmid == rmgr::XLOG && block.image.is_none();
         let result = result.and_then(|()| {
             if is_bare_hint { Ok(()) } else { compare(record.rmid, block, &entry.page, other) }
         });
+
         let lsn = page::lsn(other);
         let expected_lsn = page::lsn(&entry.page);
         let difference = result
@@ -388,12 +408,14 @@ fn rebuild(record: &Record, block: &BlockRef, end: Lsn, entry: &mut Entry) -> Re
     Ok(())
 }
 
-/// Compares what must be equal.
+/// Compares two pages after masking what may differ between them.
 fn compare(rmid: u8, block: &BlockRef, ours: &Page, truth: &Page) -> Result<(), String> {
-    let (mut ours, mut truth) = (*ours, *truth);
+    let mut ours = *ours;
+    let mut truth = *truth;
     if matches!(rmid, rmgr::HEAP | rmgr::HEAP2) && block.file.fork == Fork::Main {
         compare_infomasks(&ours, &truth)?;
     }
+
     for page in [&mut ours, &mut truth] {
         let result = match (rmid, block.file.fork) {
             // Images of other resource managers' pages.
@@ -405,10 +427,11 @@ fn compare(rmid: u8, block: &BlockRef, ours: &Page, truth: &Page) -> Result<(), 
         };
         result.map_err(|error| error.to_string())?;
     }
+
     if ours == truth { Ok(()) } else { Err(describe(&ours, &truth)) }
 }
 
-/// The bits that say what a tuple's xmax means, which Postgres's own comparison skips.
+/// Compares the bits that say what a tuple's xmax means, which Postgres's own comparison skips.
 fn compare_infomasks(ours: &Page, truth: &Page) -> Result<(), String> {
     // Hints about xmin and xmax, and whether a command id stands for two.
     const HINTS: u16 = 0x0F00 | 0x0020;
@@ -432,13 +455,14 @@ fn describe(ours: &Page, truth: &Page) -> String {
     let Some(at) = ours.iter().zip(truth).position(|(ours, truth)| ours != truth) else {
         return "nothing differs".into();
     };
+
     let items = page::item_count(truth);
     let item = (1..=items).find_map(|number| {
         let range = page::item_range(truth, number).ok()?;
         range.contains(&at).then(|| format!("item {number} of {items}, byte {}", at - range.start))
     });
     let special = pgformat::page::special(truth);
-    let place = match item {
+    let location = match item {
         _ if at < HEADER_SIZE => "header".into(),
         _ if at < pgformat::page::lower(truth) => {
             format!("line pointer {} of {items}", (at - HEADER_SIZE) / 4 + 1)
@@ -447,11 +471,12 @@ fn describe(ours: &Page, truth: &Page) -> String {
         None if at >= special => format!("special space, byte {}", at - special),
         None => "between the items".into(),
     };
+
     let hex = |page: &Page| {
         page[at..].iter().take(16).map(|byte| format!("{byte:02x}")).collect::<String>()
     };
     format!(
-        "{different} bytes differ, first {at} ({place}): ours {}, Postgres {}",
+        "{different} bytes differ, first {at} ({location}): ours {}, Postgres {}",
         hex(ours),
         hex(truth)
     )
@@ -465,6 +490,7 @@ impl fmt::Display for Verifier {
             "{:32}{:>10}{:>10}{:>10}{:>10}{:>10}",
             "record type", "records", "judged", "images", "adopted", "wrong"
         )?;
+
         for (name, tally) in &self.tallies {
             let Tally { records, verified, images, adopted, wrong, .. } = tally;
             writeln!(
@@ -472,6 +498,7 @@ impl fmt::Display for Verifier {
                 "{name:32}{records:>10}{verified:>10}{images:>10}{adopted:>10}{wrong:>10}"
             )?;
         }
+
         for (name, tally) in &self.tallies {
             tally.described.iter().try_for_each(|difference| writeln!(f, "{name} {difference}"))?;
         }
@@ -499,12 +526,14 @@ mod tests {
         let mut deleted = Box::new([0; BLOCK_SIZE]);
         page::init(&mut deleted, 0);
         page::add_item(&mut deleted, 1, &[0; 24], page::Place::Free).unwrap();
+
         let mut locked = deleted.clone();
         let infomask = page::item_range(&locked, 1).unwrap().start + 20;
         locked.put_u16(infomask, 0x0080).unwrap();
         let file = FileTag::new(1663, 5, 16384, Fork::Main);
         let block =
             BlockRef { id: 0, file, block: 0, will_init: false, data: Bytes::new(), image: None };
+
         assert!(
             compare(rmgr::HEAP, &block, &deleted, &locked)
                 .unwrap_err()
@@ -513,6 +542,7 @@ mod tests {
 
         locked.put_u16(infomask, 0x0900).unwrap();
         assert_eq!(compare(rmgr::HEAP, &block, &deleted, &locked), Ok(()), "hints may differ");
+
         locked.put(infomask + 3, &[7]).unwrap();
         assert!(
             compare(rmgr::HEAP, &block, &deleted, &locked)

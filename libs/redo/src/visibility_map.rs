@@ -19,7 +19,8 @@ pub const ALL_VISIBLE: u8 = 0x01;
 pub const ALL_FROZEN: u8 = 0x02;
 /// Both bits.
 pub const ALL_BITS: u8 = ALL_VISIBLE | ALL_FROZEN;
-/// Beside these bits in a record, one that Postgres never writes: see [`crate::with_logged_hints`].
+/// A flag that Varve adds beside these bits in a record, and Postgres never writes. See
+/// [`crate::with_logged_hints`].
 pub(crate) const STAMPS_HEAP_PAGE: u8 = 0x80;
 /// Heap pages that one page of the map covers.
 pub const HEAP_BLOCKS_PER_PAGE: u32 = (BLOCK_SIZE - HEADER_SIZE) as u32 * 4;
@@ -30,20 +31,20 @@ pub const fn map_block(heap_block: BlockNumber) -> BlockNumber {
 }
 
 /// Byte of the page, and shift within it.
-const fn place(heap_block: BlockNumber) -> (usize, u32) {
+const fn position(heap_block: BlockNumber) -> (usize, u32) {
     let index = heap_block % HEAP_BLOCKS_PER_PAGE;
     (HEADER_SIZE + index as usize / 4, index % 4 * 2)
 }
 
 /// Both bits of `heap_block` in its page of the map.
 pub fn get(page: &Page, heap_block: BlockNumber) -> u8 {
-    let (byte, shift) = place(heap_block);
+    let (byte, shift) = position(heap_block);
     page[byte] >> shift & ALL_BITS
 }
 
-/// Adds `bits` to those of `heap_block`; says whether they were others before.
+/// Adds `bits` to those of `heap_block`. Returns whether its bits differed from `bits` before.
 pub fn set(page: &mut Page, heap_block: BlockNumber, bits: u8) -> bool {
-    let (byte, shift) = place(heap_block);
+    let (byte, shift) = position(heap_block);
     let changed = get(page, heap_block) != bits;
     page[byte] |= bits << shift;
     changed
@@ -51,7 +52,7 @@ pub fn set(page: &mut Page, heap_block: BlockNumber, bits: u8) -> bool {
 
 /// Clears `bits` of `heap_block`; says whether any was set.
 pub fn clear(page: &mut Page, heap_block: BlockNumber, bits: u8) -> bool {
-    let (byte, shift) = place(heap_block);
+    let (byte, shift) = position(heap_block);
     let changed = get(page, heap_block) & bits != 0;
     page[byte] &= !(bits << shift);
     changed
@@ -60,7 +61,7 @@ pub fn clear(page: &mut Page, heap_block: BlockNumber, bits: u8) -> bool {
 /// Clears everything from `heap_blocks` on: what truncating the heap to that many blocks does to
 /// the last page that its map keeps, without any record that says so (hazard H-P3). Changes no LSN.
 pub fn truncate(page: &mut Page, heap_blocks: BlockNumber) {
-    let (byte, shift) = place(heap_blocks);
+    let (byte, shift) = position(heap_blocks);
     page[byte] &= (1u8 << shift) - 1;
     page[byte + 1..].fill(0);
 }
@@ -70,15 +71,15 @@ pub fn truncate(page: &mut Page, heap_blocks: BlockNumber) {
 pub struct ImpliedClear {
     /// The visibility map.
     pub map: FileTag,
-    /// Whose bits.
+    /// The heap page whose bits are cleared.
     pub heap_block: BlockNumber,
-    /// Which of them.
+    /// The bits that are cleared.
     pub bits: u8,
 }
 
-/// What a heap record clears by a flag alone (`heap_xlog_vm_clear`, `heap_xlog_update`): for an
-/// update the bits of the old tuple's page first. In 19 a record that names no page of the map
-/// clears nothing.
+/// The bits that a heap record clears by a flag alone (`heap_xlog_vm_clear`, `heap_xlog_update`).
+/// For an update, those of the old tuple's page come first. In Postgres 19 a record that names no
+/// page of the map clears nothing.
 pub fn implied_clears(record: &Record) -> Result<[Option<ImpliedClear>; 2], Short> {
     let flags = |at: usize| record.main.get(at).copied().ok_or(Short);
     let kind = record.kind() & !INIT_PAGE;
@@ -89,6 +90,7 @@ pub fn implied_clears(record: &Record) -> Result<[Option<ImpliedClear>; 2], Shor
         (rmgr::HEAP2, heap2::MULTI_INSERT) => (flags(0)?, ALL_BITS),
         _ => return Ok([None; 2]),
     };
+
     // An update names the new page first and then the old one, if that is another. It has one flag
     // for the old page and one for the new.
     let is_update = record.rmid == rmgr::HEAP && matches!(kind, heap::UPDATE | heap::HOT_UPDATE);
@@ -100,6 +102,7 @@ pub fn implied_clears(record: &Record) -> Result<[Option<ImpliedClear>; 2], Shor
     {
         return Ok([None; 2]);
     }
+
     let first = record.block(0).ok_or(Short)?;
     let of = |heap_block| ImpliedClear { map: first.file.with_fork(Fork::Vm), heap_block, bits };
     Ok([

@@ -5,8 +5,8 @@ use pgformat::records::xlog::FPI_FOR_HINT;
 
 use crate::{Change, Fault, Target};
 
-/// Comes here only for blocks without an image. Hint bits are logged so with
-/// `full_page_writes=off`, and there is nothing to do.
+/// Is called only for blocks without an image. With `full_page_writes=off` Postgres logs hint bits
+/// that way, and there is nothing to do.
 pub fn redo(target: &Target<'_>, _page: &mut Page) -> Result<Change, Fault> {
     if target.kind() == FPI_FOR_HINT {
         Ok(Change::Keep)

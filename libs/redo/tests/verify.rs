@@ -1,10 +1,10 @@
-//! Postgres judges redo: a server runs `workload.sql` with `wal_consistency_checking=all`, then
-//! every page is rebuilt and compared. A copy of the server from before the workload recovers from
-//! the same WAL and is compared too.
+//! Verifies redo against Postgres: a server runs `workload.sql` with
+//! `wal_consistency_checking=all`, then every page is rebuilt and compared. A copy of the server
+//! from before the workload recovers from the same WAL and is compared too.
 //!
 //! `VARVE_TEST_POSTGRES` names the installation directory of a stock PostgreSQL
-//! (`vendor/postgres/build --tests` prints it). For one that lacks Postgres's own tests,
-//! `VARVE_TEST_SUITES` names another whose tests it shall run.
+//! (`vendor/postgres/build --tests` prints it). If that installation lacks Postgres's own tests,
+//! `VARVE_TEST_SUITES` names another one to take them from.
 
 #![expect(
     clippy::disallowed_types,
@@ -43,7 +43,7 @@ const SETTINGS: &[&str] = &[
 
 const BLOCKS_PER_SEGMENT: u32 = 131_072;
 
-/// Every type of record that changes a page, but for those of [`heap2_types`].
+/// Every type of record that changes a page, except those of [`heap2_types`].
 const RECORD_TYPES: &[&str] = &[
     "BRIN/CREATE_INDEX",
     "BRIN/DESUMMARIZE",
@@ -153,6 +153,7 @@ fn recover(server: &Server, end: Lsn) -> Child {
     std::fs::remove_dir_all(server.path("replica/pg_wal")).unwrap();
     std::os::unix::fs::symlink("../data/pg_wal", server.path("replica/pg_wal")).unwrap();
     std::fs::write(server.path("replica/recovery.signal"), "").unwrap();
+
     let mut command = server.command("postgres");
     let target = format!("recovery_target_lsn={end}");
     let settings =
@@ -163,7 +164,7 @@ fn recover(server: &Server, end: Lsn) -> Child {
     command.stderr(std::fs::File::create(server.path("replica.log")).unwrap()).spawn().unwrap()
 }
 
-/// Judges the WAL between two positions; `verifier` knows what came before.
+/// Verifies the WAL between two positions; `verifier` knows what came before.
 fn verify(wal: &Path, mut verifier: Option<Verifier>, from: Lsn, to: Lsn) -> Verifier {
     for_each_segment(wal, |start, size, content| {
         let offset = |lsn: Lsn| lsn.bytes_since(start).min(size.into()) as usize;
@@ -185,12 +186,14 @@ fn read_page(data: &Path, file: FileTag, block: BlockNumber) -> Option<Box<Page>
         0 => String::new(),
         number => format!(".{number}"),
     };
+
     let content = std::fs::File::open(data.join(dir).join(format!(
         "{}{}{segment}",
         file.rel,
         file.fork.suffix()
     )))
     .ok()?;
+
     let mut page = Box::new([0; BLOCK_SIZE]);
     content
         .read_exact_at(&mut page[..], u64::from(block % BLOCKS_PER_SEGMENT) * BLOCK_SIZE as u64)
@@ -206,9 +209,11 @@ fn verify_workload(workload: impl FnOnce(&Server, &Path)) -> (Server, Verifier, 
         "VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build \
          --tests' prints",
     );
+
     let server = Server::new(&postgres, SETTINGS);
     let start = server.check_point_lsn();
-    // Not every build has the faster one.
+
+    // lz4 is faster than pglz, but not every build has it.
     let has_lz4 = server
         .command("postgres")
         .args(["-D", "data", "-C", "wal_compression", "-c", "wal_compression=lz4"])
@@ -219,8 +224,10 @@ fn verify_workload(workload: impl FnOnce(&Server, &Path)) -> (Server, Verifier, 
     } else {
         "-c wal_compression=pglz"
     });
+
     workload(&server, &std::env::var_os("VARVE_TEST_SUITES").map_or(postgres, PathBuf::from));
     server.stop("fast");
+
     let end = server.check_point_lsn();
     let mut replica = recover(&server, end);
     let mut verdict = verify(&server.path("data/pg_wal"), None, Lsn::INVALID, end);
@@ -229,6 +236,7 @@ fn verify_workload(workload: impl FnOnce(&Server, &Path)) -> (Server, Verifier, 
         "{}",
         std::fs::read_to_string(server.path("replica.log")).unwrap()
     );
+
     verdict.compare_with(start, |file, block| read_page(&server.path("replica"), file, block));
     (server, verdict, end)
 }
@@ -236,16 +244,20 @@ fn verify_workload(workload: impl FnOnce(&Server, &Path)) -> (Server, Verifier, 
 #[test]
 fn postgres_agrees_with_every_page() {
     let (server, verdict, end) = verify_workload(|server, _| psql(server, "workload.sql"));
+
     server.start("-c wal_log_hints=on");
     psql(&server, "hints.sql");
     server.stop("fast");
+
     let wal = server.path("data/pg_wal");
     let verdict = verify(&wal, Some(verdict), end, Lsn::MAX);
     println!("{verdict}");
     assert_eq!(verdict.wrong(), 0);
+
     let types = RECORD_TYPES.iter().chain(heap2_types(server.control_file().major));
     let missing: Vec<_> = types.filter(|name| !verdict.tallies().contains_key(**name)).collect();
     assert!(missing.is_empty(), "the workload no longer writes {missing:?}");
+
     hostile::mutate(&wal, 1);
 }
 
@@ -261,6 +273,7 @@ fn suite(
 ) {
     let driver = if program == "pg_regress" { "test/regress" } else { "test/isolation" };
     let argument = |name: &str, path: &Path| format!("--{name}={}", path.display());
+
     let mut command = server.command(postgres.join(driver).join(program).to_str().unwrap());
     command.args([
         argument("inputdir", inputs),
@@ -272,7 +285,8 @@ fn suite(
         argument("outputdir", server.dir.path()),
         argument("host", server.dir.path()),
     ]);
-    // Some load files from there.
+
+    // Some tests load files from the working directory.
     println!(
         "{}",
         command
@@ -284,7 +298,7 @@ fn suite(
     );
 }
 
-/// Judges the WAL of one of Postgres's own test suites.
+/// Verifies the WAL of one of Postgres's own test suites.
 fn verify_suite(name: &str, program: &str, schedule: &str) {
     let run = |server: &Server, postgres: &Path| {
         let inputs = postgres.join("test").join(name);
@@ -297,6 +311,7 @@ fn verify_suite(name: &str, program: &str, schedule: &str) {
             &[],
         );
     };
+
     let (_server, verdict, _) = verify_workload(run);
     println!("{verdict}");
     assert_eq!(verdict.wrong(), 0);
@@ -329,8 +344,9 @@ fn postgres_agrees_after_the_tests_of_its_modules() {
                     entry.unwrap().path().file_stem().unwrap().to_str().unwrap().to_owned()
                 })
                 .collect();
-            // Some make tables for the others.
+            // The test `init` creates tables for the others.
             tests.sort_by_key(|name| (name != "init", name.clone()));
+
             suite(
                 server,
                 postgres,
@@ -341,6 +357,7 @@ fn postgres_agrees_after_the_tests_of_its_modules() {
             );
         }
     };
+
     let (_server, verdict, _) = verify_workload(run);
     println!("{verdict}");
     assert_eq!(verdict.wrong(), 0);

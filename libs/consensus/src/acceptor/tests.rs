@@ -77,12 +77,14 @@ fn follower() -> Acceptor {
 fn a_vote_waits_for_all_earlier_writes_and_tells_of_them() {
     let mut acceptor = follower();
     acceptor.step(append(3, 100, 160, 40));
+
     let effects = acceptor.step(vote(4));
     let [Effect::Write { id, .. }, Effect::Reply { after, reply: Reply::Vote { state, .. } }] =
         &effects[..]
     else {
         panic!("{effects:?}")
     };
+
     assert_eq!((*after, *id), (Some(WriteId(2)), WriteId(2)));
     assert_eq!(state.flush_lsn, Lsn(160), "WAL on its way to the disk is part of the promise");
     assert_eq!(acceptor.saved().flush_lsn, Lsn(100));
@@ -99,10 +101,12 @@ fn a_term_is_promised_once() {
 #[test]
 fn a_divergent_tail_goes_before_the_new_history_comes() {
     let mut acceptor = follower();
+
     let effects = acceptor.step(elected(
         5,
         &[term_start(0, 8), term_start(3, 8), term_start(4, 60), term_start(5, 80)],
     ));
+
     let changes: Vec<&Change> = effects
         .iter()
         .filter_map(
@@ -124,6 +128,7 @@ fn a_divergent_tail_goes_before_the_new_history_comes() {
 fn committed_wal_is_never_cut_off() {
     let mut acceptor = follower();
     let before = acceptor.clone();
+
     let effects = acceptor.step(elected(9, &[term_start(0, 8), term_start(9, 30)]));
     assert_eq!(
         refusal(&effects),
@@ -135,6 +140,7 @@ fn committed_wal_is_never_cut_off() {
 #[test]
 fn terms_cannot_be_used_up() {
     let mut acceptor = acceptor();
+
     for event in [
         vote(u64::MAX),
         vote(1 << 60),
@@ -145,6 +151,7 @@ fn terms_cannot_be_used_up() {
         assert!(matches!(refusal(&acceptor.step(event)), Refusal::TermJump { .. }));
     }
     assert_eq!(acceptor.term(), Term(0));
+
     let next_start = Term::before(Generation(7)).0 + 1;
     settle(&mut acceptor, vote(next_start));
     assert_eq!(acceptor.term(), Term(next_start));
@@ -185,17 +192,19 @@ fn commits_reach_no_further_than_the_disk() {
     assert_eq!(acceptor.commit_lsn(), Lsn(160));
 }
 
-/// A leader that is behind our log speaks of its own part only; one that claims more than it sent
-/// is not believed, now or under its successor.
+/// A leader that is behind our log vouches only for its own part. A leader that claims more than it
+/// sent is not believed, neither now nor under its successor.
 #[test]
 fn a_leader_commits_what_it_sent_and_nothing_later() {
     let mut acceptor = follower();
     settle(&mut acceptor, append(3, 100, 120, u64::MAX));
     assert_eq!(acceptor.commit_lsn(), Lsn(120));
+
     settle(&mut acceptor, append(3, 120, 160, 130));
     settle(&mut acceptor, elected(5, &[term_start(0, 8), term_start(3, 8), term_start(5, 140)]));
     settle(&mut acceptor, append(5, 140, 180, 0));
     assert_eq!(acceptor.commit_lsn(), Lsn(130), "the next leader has committed nothing yet");
+
     let ahead = PeerState { flush_lsn: Lsn(900), commit_lsn: Lsn(900), ..peer(2, 5, 5, 0, 0) };
     acceptor.step(Event::Peers(vec![ahead]));
     settle(&mut acceptor, append(5, 180, 200, 0));
@@ -225,17 +234,18 @@ fn a_majority_without_a_leader_commits_what_it_flushed() {
 
 #[test]
 fn peers_of_other_terms_disks_or_generations_commit_nothing() {
-    let stranger = PeerState {
+    let other_disk = PeerState {
         member: Member { node_id: NodeId(2), incarnation: Incarnation([9; 16]) },
         ..peer(2, 3, 3, 100, 100)
     };
     let other_generation = PeerState { generation: Generation(2), ..peer(2, 3, 3, 100, 100) };
     let forgetful = PeerState { standing: Standing::Unknown, ..peer(2, 3, 3, 100, 40) };
+
     for peers in [
         vec![forgetful],
         vec![peer(2, 4, 4, 100, 100)],
         vec![peer(2, 3, 4, 100, 40)],
-        vec![stranger],
+        vec![other_disk],
         vec![other_generation],
         vec![peer(1, 3, 3, 100, 40)],
     ] {
@@ -245,8 +255,8 @@ fn peers_of_other_terms_disks_or_generations_commit_nothing() {
     }
 }
 
-/// A disk that may have gone back has everything again once it has all that a leader calls
-/// committed.
+/// A disk that may have returned to an earlier state is complete again once it has everything that
+/// a leader calls committed.
 #[test]
 fn a_member_is_in_step_with_a_leader_that_it_follows() {
     let begin = |standing| {
@@ -256,6 +266,7 @@ fn a_member_is_in_step_with_a_leader_that_it_follows() {
         settle(&mut acceptor, append(3, 120, 160, 140));
         acceptor
     };
+
     assert_eq!(begin(Standing::Listed).standing(), Standing::InStep);
     let mut acceptor = begin(Standing::Unknown);
     assert_eq!(
@@ -263,10 +274,12 @@ fn a_member_is_in_step_with_a_leader_that_it_follows() {
         Standing::Unknown,
         "that leader may be deposed, and the promise forgotten"
     );
+
     settle(&mut acceptor, vote(4));
     settle(&mut acceptor, elected(4, &[term_start(0, 8), term_start(3, 8), term_start(4, 160)]));
     settle(&mut acceptor, append(4, 160, 160, 0));
     assert_eq!(acceptor.standing(), Standing::Unknown, "nothing is committed yet in that reign");
+
     settle(&mut acceptor, append(4, 160, 160, 160));
     assert_eq!(acceptor.standing(), Standing::InStep);
 }
@@ -284,6 +297,7 @@ fn the_last_log_that_is_left_counts_as_committed() {
     let mut acceptor = follower();
     settle(&mut acceptor, Event::WholeLogCommitted);
     assert_eq!(acceptor.saved().commit_lsn, Lsn(100));
+
     let effects =
         settle(&mut acceptor, elected(4, &[term_start(0, 8), term_start(3, 8), term_start(4, 60)]));
     assert_eq!(
@@ -298,6 +312,7 @@ fn a_new_generation_waits_for_what_was_acknowledged_before() {
     acceptor.step(append(3, 100, 160, 40));
     let configuration =
         acceptor.saved().configuration.joint(vec![member(1), member(2), member(4)]).unwrap();
+
     let effects =
         acceptor.step(Event::Reconfigure { configuration: configuration.clone(), term: Term(7) });
     let [Effect::Write { id, .. }, Effect::Reply { after, reply: Reply::Greeting { state, .. } }] =
@@ -306,8 +321,10 @@ fn a_new_generation_waits_for_what_was_acknowledged_before() {
         panic!("{effects:?}")
     };
     assert_eq!((*after, state.term, state.flush_lsn), (Some(*id), Term(7), Lsn(160)));
+
     acceptor.step(Event::Persisted(*id));
     assert_eq!(acceptor.saved().configuration, configuration);
+
     let answer = acceptor.step(append(3, 160, 180, 160));
     assert!(
         matches!(&answer[..], [Effect::Reply { reply: Reply::Greeting { .. }, .. }]),

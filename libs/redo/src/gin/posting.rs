@@ -1,7 +1,7 @@
 //! Compressed posting lists of GIN (Postgres's `ginpostinglist.c`):
-//! `first tuple id 6 | bytes u16 | bytes`, padded to two bytes. The bytes are the distances between
-//! tuple ids, seven bits each, low ones first. A tuple id is the number `block << 11 | offset`
-//! there.
+//! `first tuple id 6 | bytes u16 | bytes`, padded to two bytes. The bytes encode the distances
+//! between tuple ids, seven bits per byte, low bits first. For this, a tuple id counts as the
+//! number `block << 11 | offset`.
 
 use pgformat::{Cursor, Page};
 
@@ -38,7 +38,8 @@ fn take_list<'a>(data: &mut Cursor<'a>) -> Result<&'a [u8], Fault> {
 fn decode(list: &[u8]) -> Result<Vec<u64>, Fault> {
     let mut last = number(list)?;
     let mut numbers = vec![last];
-    let (mut distance, mut shift) = (0, 0);
+    let mut distance = 0;
+    let mut shift = 0;
     for byte in list.part(HEADER_SIZE, list.u16_at(TID_SIZE)?.into())? {
         distance |= u64::from(byte & 0x7F) << shift;
         shift += 7;
@@ -50,6 +51,7 @@ fn decode(list: &[u8]) -> Result<Vec<u64>, Fault> {
             return Err(Fault::Other("an impossible distance in a posting list"));
         }
     }
+
     Ok(numbers)
 }
 
@@ -60,6 +62,7 @@ fn encode(numbers: &[u64]) -> Result<Vec<u8>, Fault> {
         .map_err(|_| Fault::Other("an impossible tuple id in a posting list"))?;
     let mut list = tid(block, (first & ((1 << OFFSET_BITS) - 1)) as u16).to_vec();
     list.extend_from_slice(&[0; 2]);
+
     let mut last = *first;
     for number in rest {
         let mut distance = number
@@ -73,14 +76,15 @@ fn encode(numbers: &[u64]) -> Result<Vec<u8>, Fault> {
         list.push(distance as u8);
         last = *number;
     }
+
     let length = u16::try_from(list.len() - HEADER_SIZE).map_err(|_| Fault::NoRoom(list.len()))?;
     list.put_u16(TID_SIZE, length)?;
     list.resize(list.len().next_multiple_of(2), 0);
     Ok(list)
 }
 
-/// Changes lists of a leaf page: `actions u16`, then for each `list u8 | action u8` and a list, or
-/// `tuple ids u16` and these.
+/// Changes the lists of a leaf page. The data: `actions u16`, then for each action
+/// `list u8 | action u8`, followed by a list or by `tuple ids u16` and that many ids.
 pub fn recompress(page: &mut Page, mut data: Cursor<'_>) -> Result<(), Fault> {
     let special = page::special(page, SPECIAL_SIZE)?;
     let old = if page.u16_at(special + super::FLAGS)? & COMPRESSED != 0 {
@@ -99,6 +103,7 @@ pub fn recompress(page: &mut Page, mut data: Cursor<'_>) -> Result<(), Fault> {
     for _ in 0..data.u16()? {
         let list = data.u8()?;
         let action = data.u8()?;
+
         while position < list {
             new.extend_from_slice(take_list(&mut old)?);
             position += 1;
@@ -127,6 +132,7 @@ pub fn recompress(page: &mut Page, mut data: Cursor<'_>) -> Result<(), Fault> {
         }
         position += 1;
     }
+
     new.extend_from_slice(old.rest());
     set_items(page, &new)
 }

@@ -31,8 +31,9 @@ impl Spoiler {
     }
 }
 
-/// Takes one in four of the records in `wal` that carry images of their pages: decodes it spoiled,
-/// applies it spoiled to a good page, and unspoiled to a spoiled page. Returns how many that were.
+/// Takes one in four of the records in `wal`, and decodes a corrupted copy of each. Where the
+/// record carries images of its pages, applies the corrupted record to a good page, and the good
+/// record to a corrupted page. Returns the number of records taken.
 pub fn mutate(wal: &Path, seed: u64) -> u64 {
     let mut spoiler = Spoiler(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
     let mut count = 0;
@@ -43,12 +44,14 @@ pub fn mutate(wal: &Path, seed: u64) -> u64 {
             if !(raw.start.0 / 8 + seed).is_multiple_of(4) {
                 continue;
             }
+
             count += 1;
             let mut bytes = BytesMut::from(&raw.bytes[..]);
             spoiler.spoil(&mut bytes[4..]);
             let major = decoder.major().unwrap();
             let spoiled = Record::decode(bytes.freeze(), major);
             let mut record = Record::decode(raw.bytes, major).unwrap();
+
             for index in 0..record.blocks.len() {
                 let Some(image) = record.blocks[index].image.take().filter(|image| !image.apply)
                 else {
@@ -59,12 +62,14 @@ pub fn mutate(wal: &Path, seed: u64) -> u64 {
                     let _ =
                         redo::apply(spoiled, record.blocks[index].id, Lsn::MAX, &mut page.clone());
                 }
+
                 let main = record.main.clone();
                 let data = record.blocks[index].data.clone();
                 let mut parts = [main.to_vec(), data.to_vec()];
                 parts.iter_mut().for_each(|bytes| spoiler.spoil(bytes));
                 [record.main, record.blocks[index].data] = parts.map(Bytes::from);
                 let _ = redo::apply(&record, record.blocks[index].id, Lsn::MAX, &mut page.clone());
+
                 spoiler.spoil(&mut page[12..24 + 100]);
                 [record.main, record.blocks[index].data] = [main, data];
                 let _ = redo::apply(&record, record.blocks[index].id, Lsn::MAX, &mut page);

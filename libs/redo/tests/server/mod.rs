@@ -9,13 +9,14 @@ use pgformat::control::ControlFile;
 use redo::verify::segment_start;
 use types::Lsn;
 
-/// A stock server in a directory of its own, which ends with it.
+/// A stock server in a directory of its own. Dropping it stops the server and removes the
+/// directory.
 pub struct Server {
-    /// Its programs.
+    /// The directory of Postgres's programs.
     pub bin: PathBuf,
-    /// Its files: `data`, and `replica`, a copy of that from before it was first started.
+    /// Holds `data`, and `replica`, a copy of `data` from before the first start.
     pub dir: tempfile::TempDir,
-    /// Postgres refuses to run as root.
+    /// The uid and gid to run as if the test runs as root, which Postgres refuses.
     user: Option<(u32, u32)>,
 }
 
@@ -33,6 +34,7 @@ impl Server {
         if let Some((uid, gid)) = user {
             chown(dir.path(), Some(uid), Some(gid)).unwrap();
         }
+
         let server = Server { bin: postgres.join("bin"), dir, user };
         server.run(
             "initdb",
@@ -50,25 +52,28 @@ impl Server {
                 "UTF8",
             ],
         );
+
         let file = server.path("data/postgresql.conf");
         let lines = settings.iter().map(|setting| format!("{}'\n", setting.replacen('=', "='", 1)));
         std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &lines.collect::<String>())
             .unwrap();
-        // With checksums hints move LSNs, which recovery leaves alone: far fewer pages could be
-        // compared.
+
+        // With checksums, setting a hint moves the page's LSN, but recovery does not repeat that.
+        // Far fewer pages could then be compared.
         if server.control_file().data_checksums() {
             server.run("pg_checksums", &["--disable", "--no-sync", "data"]);
         }
+
         server.run("/bin/cp", &["-a", "data", "replica"]);
         server
     }
 
-    /// A place in its directory.
+    /// The path of `name` in the server's directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// One of its programs, not started yet.
+    /// A command for one of Postgres's programs, not started yet.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.bin.join(program));
         command
@@ -92,7 +97,7 @@ impl Server {
         );
     }
 
-    /// Starts it.
+    /// Starts the server and waits until it is ready.
     pub fn start(&self, options: &str) {
         let options = format!("-k {} {options}", self.dir.path().display());
         self.run("pg_ctl", &["-D", "data", "-w", "-l", "log", "-o", &options, "start"]);
@@ -103,12 +108,12 @@ impl Server {
         self.control_file().check_point_lsn
     }
 
-    /// Its `pg_control`.
+    /// The server's `pg_control`.
     pub fn control_file(&self) -> ControlFile {
         ControlFile::decode(&std::fs::read(self.path("data/global/pg_control")).unwrap()).unwrap()
     }
 
-    /// Stops it: `fast`, or `immediate` as if it had crashed.
+    /// Stops the server: `fast`, or `immediate` as if it had crashed.
     pub fn stop(&self, mode: &str) {
         self.run("pg_ctl", &["-D", "data", "-w", "-m", mode, "stop"]);
     }
@@ -129,6 +134,7 @@ pub fn for_each_segment(wal: &Path, mut each: impl FnMut(Lsn, u32, &[u8]) -> boo
         .collect();
     names.retain(|name| name.len() == 24);
     names.sort();
+
     for name in names {
         let content = std::fs::read(wal.join(&name)).unwrap();
         let Some((start, size)) = segment_start(&name, &content) else { break };
