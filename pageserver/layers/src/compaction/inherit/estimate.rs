@@ -32,7 +32,7 @@ struct Readers {
     /// Those of them to which the child's pin could move.
     earlier_pins: Vec<Lsn>,
     /// The first and the last position of its retention period, if that is of use to others.
-    retained: Option<(Lsn, Lsn)>,
+    window: Option<(Lsn, Lsn)>,
 }
 
 impl Timeline {
@@ -95,12 +95,12 @@ impl Timeline {
             } else {
                 Lsn::MAX
             };
-            let retained = (state.gc_cutoff < end).then_some((state.gc_cutoff, end));
+            let window = (state.gc_cutoff < end).then_some((state.gc_cutoff, end));
             next = state.ancestor.clone().map(|below| (below, point.min(state.base.lsn())));
             drop(state);
 
             on_the_way.push(timeline.id());
-            lineage.push(Readers { timeline, point, other_pins, earlier_pins, retained });
+            lineage.push(Readers { timeline, point, other_pins, earlier_pins, window });
         }
         lineage
     }
@@ -127,7 +127,7 @@ impl Readers {
 
     /// Whether a version that is seen at the point can be seen inside the retention period, too.
     async fn retention_holds(&self, key_lsn: KeyLsn) -> Result<bool, StorageError> {
-        match self.retained {
+        match self.window {
             Some((start, end)) if key_lsn.lsn() <= end => {
                 Ok(start <= self.point || sees(&self.timeline, key_lsn, start).await?)
             }
