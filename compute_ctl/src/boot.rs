@@ -2,13 +2,13 @@
 //! snapshot knows it.
 //!
 //! A snapshot ends at a record boundary. The *boot record*, a genuine shutdown checkpoint, is
-//! written behind it and goes through the quorum like any WAL; `pg_control` points at it. Its
+//! written after it and goes through the quorum like any WAL; `pg_control` points at it. Its
 //! counters and settings are those *as of the snapshot*, so that Postgres itself logs what has
 //! changed since (hazard H-P12). Postgres reads nothing before that record, but for the page
 //! headers around it.
 //!
 //! If transactions have left [`Uncommitted`] files, their rollbacks follow that record, and
-//! Postgres starts from a second checkpoint behind them. They cannot come first: a branch must
+//! Postgres starts from a second checkpoint after them. They cannot come first: a branch must
 //! begin with a checkpoint.
 //!
 //! Pure: no IO.
@@ -70,9 +70,9 @@ pub enum Subscriptions {
     Inherited,
 }
 
-/// `time` of a boot record whose branch still has its parent's subscriptions. It tells the next
-/// start so until Postgres's first checkpoint is committed, which has a real time. From then on
-/// only the endpoint's note does.
+/// `time` of a boot record whose branch still has its parent's subscriptions. This value tells the
+/// next start that they are inherited, until Postgres's first checkpoint is committed, which has a
+/// real time. From then on only the endpoint's note says so.
 const STILL_INHERITED: i64 = 0;
 
 /// The boot record, and what follows from it.
@@ -80,7 +80,7 @@ const STILL_INHERITED: i64 = 0;
 pub struct Boot {
     /// The end of the WAL so far.
     pub base_lsn: Lsn,
-    /// The record and its place; its bytes go to the quorum.
+    /// The record and its position; its bytes go to the quorum.
     pub checkpoint: ShutdownCheckPoint,
     /// The control file that points at it.
     pub control: ControlFile,
@@ -110,6 +110,7 @@ impl Boot {
             timeline,
             segment_size: control.segment_size(),
         };
+
         let last = control.check_point.clone();
         let is_first = last.timeline != timeline;
         let subscriptions = match may_have_subscriptions(snapshot)? {
@@ -120,6 +121,7 @@ impl Boot {
             true => Subscriptions::Own,
         };
         let time = if subscriptions == Subscriptions::Inherited { STILL_INHERITED } else { now };
+
         // The first record of a branch says which timeline it leaves (hazard H-P8).
         let counters = CheckPoint { prev_timeline: last.timeline, time, ..last };
         let checkpoint =
@@ -158,6 +160,7 @@ impl Boot {
                 .pieces
                 .push(piece);
         }
+
         if !ancestors.is_empty() {
             let ancestors: Vec<_> =
                 ancestors.iter().map(|ancestor| (ancestor.pg_timeline_id, ancestor.lsn)).collect();
@@ -204,6 +207,7 @@ pub fn standby_control(
     if control.check_point.timeline != timeline {
         return Err(BootError::NeverStarted);
     }
+
     control.state = DbState::InArchiveRecovery;
     control.unlogged_lsn = control.unlogged_lsn.max(FIRST_UNLOGGED_LSN);
     control.min_recovery_point = snapshot.lsn;
@@ -226,6 +230,7 @@ fn may_have_subscriptions(snapshot: &Snapshot) -> Result<bool, DamagedSnapshot> 
     let map = snapshot.small_files.iter().find(|(path, _)| path == "global/pg_filenode.map");
     let map = map.ok_or_else(|| DamagedSnapshot("it has no global/pg_filenode.map".into()))?;
     let pairs = relmap::decode(&map.1).map_err(|error| DamagedSnapshot(error.to_string()))?;
+
     let Some((_, rel)) = pairs.into_iter().find(|(oid, _)| *oid == PG_SUBSCRIPTION) else {
         return Ok(true);
     };

@@ -13,7 +13,7 @@ use crate::parameters::{
 use crate::settings::parse_wal_level;
 
 /// Old WAL, in megabytes, that must be kept when Postgres is started again after it has written WAL
-/// that nobody has streamed yet.
+/// that has not been streamed yet.
 const WAL_KEEP_MEGABYTES: f64 = 64.0;
 
 /// Whether a user of this Postgres can have logical slots. From 19 they need no `wal_level` of
@@ -34,6 +34,7 @@ fn parse_megabytes(size: &str) -> Option<f64> {
     let size = size.trim();
     let (number, unit) =
         size.split_at(size.find(|letter: char| letter.is_ascii_alphabetic()).unwrap_or(size.len()));
+
     let megabytes = match unit {
         "" | "MB" => 1.0,
         "B" => 1.0 / 1_048_576.0,
@@ -177,6 +178,7 @@ mod tests {
         let with = |own: &str| {
             line(&[("max_connections", own)], Requirements { primary, ..Requirements::default() })
         };
+
         let less = with("200");
         assert!(
             less.contains(&"max_connections=300".to_owned())

@@ -28,9 +28,10 @@ pub struct Config {
     /// file. Empty if it is not a branch of another.
     #[serde(default)]
     pub ancestors: Vec<Ancestor>,
-    /// Checks the tokens of whoever uses the management API: 64 hexadecimal digits.
+    /// Checks the tokens of clients of the management API: 64 hexadecimal digits.
     pub auth_public_key: String,
-    /// File with the public keys that count in its place, one a line. Read anew for each token.
+    /// File with public keys, one a line, that replace `auth_public_key`. Read again for each
+    /// token.
     #[serde(default)]
     pub auth_keys_file: Option<PathBuf>,
     /// File with the token that opens this timeline, and nothing else, on safekeepers and
@@ -53,7 +54,7 @@ pub struct Config {
     /// Installation directory of the branch's major of Postgres, with `bin/postgres`.
     pub postgres_dir: PathBuf,
     /// The user that runs Postgres if root runs compute_ctl: Postgres refuses to run as root.
-    /// Otherwise it runs as whoever runs compute_ctl.
+    /// Otherwise it runs as the user that runs compute_ctl.
     #[serde(default = "default_postgres_user")]
     pub postgres_user: String,
     /// The cluster's first superuser, as which compute_ctl itself connects to Postgres, through a
@@ -64,8 +65,8 @@ pub struct Config {
     /// reading only, since Postgres gets it to connect to the safekeepers.
     #[serde(default)]
     pub replica: bool,
-    /// Whether the branch is made for a look at the past, and deleted afterwards. Scheduled jobs do
-    /// not run there.
+    /// Whether the branch is made to inspect a past state, and deleted afterwards. Scheduled jobs
+    /// do not run there.
     #[serde(default)]
     pub ephemeral: bool,
     /// How pages get from the pageserver to Postgres.
@@ -172,12 +173,12 @@ fn default_postgres_user() -> String {
 }
 
 impl Config {
-    /// How it listens, and reaches other roles.
+    /// How the compute listens, and reaches other roles.
     pub fn sockets(&self) -> Sockets {
         Sockets::new(self.socket_dir.clone())
     }
 
-    /// The one that `initdb` makes.
+    /// The superuser that `initdb` makes.
     pub fn default_superuser() -> String {
         "postgres".into()
     }
@@ -207,12 +208,14 @@ mod tests {
     fn a_typing_error_is_an_error() {
         let config: Config = toml::from_str(SMALLEST).unwrap();
         assert_eq!((config.hydrate, config.postgres_user.as_str()), (Hydrate::Auto, "postgres"));
+
         assert!(
             toml::from_str::<Config>(&format!("hydrat = \"lazy\"\n{SMALLEST}"))
                 .unwrap_err()
                 .to_string()
                 .contains("hydrat")
         );
+
         let whole = toml::to_string(&config).unwrap();
         assert_eq!(toml::from_str::<Config>(&whole).unwrap(), config);
     }
@@ -222,6 +225,7 @@ mod tests {
         let with = |settings: &str| {
             toml::from_str::<Config>(&format!("{SMALLEST}\n[settings]\n{settings}"))
         };
+
         let config = with(
             "max_connections = 200\nrandom_page_cost = 1.1\njit = false\nwork_mem = \
              '1GB'\nauto_explain.log_min_duration = 0",
@@ -232,6 +236,7 @@ mod tests {
             .into_iter()
             .map(|(name, value)| format!("{name}={value}"))
             .collect();
+
         assert_eq!(
             settings,
             [
@@ -242,6 +247,7 @@ mod tests {
                 "work_mem=1GB"
             ]
         );
+
         assert!(
             with("work_mem = [1]")
                 .unwrap_err()

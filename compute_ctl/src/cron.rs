@@ -2,7 +2,7 @@
 //!
 //! A job names the host and port on which it runs, and gets the server's own port when it is
 //! scheduled. On a branch, that is the port of the parent, where the same password fits. After an
-//! endpoint has moved, it is nobody's port, or another branch's.
+//! endpoint has moved, that port is unused, or another branch's.
 //!
 //! So each start with `pg_cron` writes down in the jobs' database which timeline and port it has:
 //! the *home*. The next start, on whichever branch, finds that beside the jobs, and knows what they
@@ -31,7 +31,8 @@ pub const HOLD: &str = "cron.database_name=varve_holds_all_jobs";
 /// Lists the home and the jobs. The last line fails where the extension has not been created yet.
 /// Until then any user may have made a `cron.job`, with code that a superuser must not run: the
 /// division by zero ends the line before that is read (hazard H-P85).
-pub const READ: &str = "\
+pub const READ: &str =
+    "\
 SELECT setting AS varve FROM pg_db_role_setting, pg_database, unnest(setconfig) AS setting WHERE \
      setrole = 0 AND setdatabase = pg_database.oid AND datname = current_database() AND setting \
      LIKE 'varve.cron_home=%';
@@ -69,7 +70,7 @@ pub struct Start {
 struct Home {
     timeline: TimelineId,
     port: u16,
-    /// Jobs that a start has switched off, and nobody has switched on since.
+    /// Jobs that a start has switched off, and that have not been switched on since.
     switched_off: BTreeSet<i64>,
 }
 
@@ -77,7 +78,8 @@ impl Home {
     /// `TIMELINE PORT JOB...`
     fn parse(text: &str) -> Option<Home> {
         let mut words = text.split_whitespace();
-        let (timeline, port) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let timeline = words.next()?.parse().ok()?;
+        let port = words.next()?.parse().ok()?;
         Some(Home {
             timeline,
             port,
@@ -148,8 +150,9 @@ impl Plan {
         let is_inherited =
             last.as_ref().map_or(start.has_ancestors, |home| home.timeline != start.timeline);
 
-        let (mut to_move, mut to_switch_off, mut switched_off) =
-            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut to_move = BTreeSet::new();
+        let mut to_switch_off = BTreeSet::new();
+        let mut switched_off = BTreeSet::new();
         for job in jobs {
             if is_for_this_server(job) {
                 if job.port != i64::from(start.port) {
@@ -185,6 +188,7 @@ impl Plan {
         if !self.is_home_new && self.to_move.is_empty() && self.to_switch_off.is_empty() {
             return None;
         }
+
         let list = |jobs: &BTreeSet<i64>, separator: &str| {
             jobs.iter().map(i64::to_string).collect::<Vec<_>>().join(separator)
         };
@@ -193,8 +197,8 @@ impl Plan {
         // The table's trigger would load the library, which refuses that outside of a server.
         let mut statements = vec!["SET session_replication_role = replica".to_owned()];
         if self.has_table {
-            // This fails if a prepared transaction has scheduled a job, which nobody sees yet and
-            // which has the old port.
+            // This fails if a prepared transaction has scheduled a job, which is not visible yet
+            // and which has the old port.
             statements.push("LOCK TABLE cron.job IN SHARE MODE".to_owned());
         }
         for (jobs, change) in [
@@ -275,6 +279,7 @@ mod tests {
     fn a_job_is_named_until_its_owner_decides() {
         let home = Home::parse(&format!("{CHILD} 5000 2 3 9"));
         let jobs = [JOBS[0], JOBS[1], Job { is_active: false, ..JOBS[2] }, JOBS[3]];
+
         let plan = plan(home, &jobs, CHILD, 5000);
         assert_eq!((changes(&plan), plan.switched_off()), ((vec![], vec![]), &BTreeSet::from([3])));
     }

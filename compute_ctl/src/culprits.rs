@@ -145,7 +145,7 @@ mod tests {
         }
     }
 
-    /// 1 needs 3, which needs 8: 5 alone is guilty.
+    /// 1 needs 3, which needs 8: 5 alone is the culprit.
     #[test]
     fn a_setting_that_needs_a_later_one_is_not_blamed() {
         let needs = |some: &[usize], one, other| !some.contains(&one) || some.contains(&other);

@@ -20,8 +20,7 @@ use wire::pages::Snapshot;
 
 pub use self::uncommitted::Uncommitted;
 
-/// Every directory that Postgres misses at some time if it is absent, even if only at the first
-/// checkpoint.
+/// Every directory that Postgres needs at some time, even if only at the first checkpoint.
 pub const DIRECTORIES: &[&str] = &[
     "base",
     "global",
@@ -73,7 +72,7 @@ pub struct DataDirectory {
 /// A file of which some bytes are on local disk already.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WarmFile {
-    /// Where they are. Whoever uses them moves that file.
+    /// The file that holds those bytes. The code that uses them moves this file.
     pub content: PathBuf,
     /// In bytes.
     pub size: u64,
@@ -123,6 +122,7 @@ impl DataDirectory {
 
         let mut paged_files = paged_files(&snapshot.files);
         paged_files.retain(|paged| !deleted.has_file(paged.file));
+
         let is_builtin =
             |spc| matches!(spc, 0 | FileTag::DEFAULT_TABLESPACE | FileTag::GLOBAL_TABLESPACE);
         tablespaces
@@ -154,6 +154,7 @@ impl DataDirectory {
                 .ok_or_else(|| DamagedSnapshot(format!("it has a file {}", paged.file)))?;
             directories.extend(parents(&path).map(str::to_owned));
         }
+
         Ok(DataDirectory {
             major: control.major,
             base_lsn: snapshot.lsn,
@@ -181,7 +182,7 @@ fn small_files(
             continue;
         };
         match in_tablespaces.split_once('/') {
-            // A tablespace itself comes as a file with its location, which counts for nothing here
+            // A tablespace itself comes as a file with its location, which is ignored here
             // (hazard H-P9).
             None => drop(tablespaces.insert(parse_oid(in_tablespaces)?)),
             Some((oid, below)) => {
@@ -218,6 +219,7 @@ fn paged_files(files: &[(FileTag, u32)]) -> Vec<PagedFile> {
         .filter(|(file, _)| file.fork == Fork::Init)
         .map(|(file, _)| file.with_fork(Fork::Main))
         .collect();
+
     let mut paged = Vec::with_capacity(files.len());
     for &(file, blocks) in files {
         if file.fork == Fork::Init {
@@ -227,6 +229,7 @@ fn paged_files(files: &[(FileTag, u32)]) -> Vec<PagedFile> {
         }
         paged.push(PagedFile { file, source: file, blocks });
     }
+
     paged.sort_unstable();
     paged
 }
@@ -249,6 +252,7 @@ mod tests {
         let other = FileTag { rel: 1, ..TABLE };
         let files = [&files[..], &[(other, 9), (other.with_fork(Fork::Fsm), 3)]].concat();
         let mine = |file, source, blocks| PagedFile { file, source, blocks };
+
         assert_eq!(
             paged_files(&files),
             [

@@ -36,8 +36,10 @@ pub async fn write(
     pages: &Arc<dyn PageSource>,
     owner: Owner,
 ) -> anyhow::Result<()> {
-    let (skeleton, path) = (directory.clone(), root.to_owned());
+    let skeleton = directory.clone();
+    let path = root.to_owned();
     tokio::task::spawn_blocking(move || write_skeleton(&path, &skeleton, owner)).await??;
+
     let pieces: Vec<Piece> = directory.paged_files.iter().copied().flat_map(pieces).collect();
     let fetches = pieces.into_iter().map(|piece| {
         fetch(root.to_owned(), directory.major, piece, pages.clone(), directory.base_lsn)
@@ -51,20 +53,24 @@ fn write_skeleton(root: &Path, directory: &DataDirectory, owner: Owner) -> anyho
     let own = |path: &Path| {
         if owner.is_other_user { lchown(path, Some(owner.uid), Some(owner.gid)) } else { Ok(()) }
     };
+
     for name in &directory.directories {
         let path = root.join(name);
         fs::create_dir(&path).with_context(|| format!("cannot make {}", path.display()))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700))?;
         own(&path)?;
     }
+
     for (name, target) in &directory.links {
         symlink(target, root.join(name)).with_context(|| format!("cannot link {name}"))?;
         own(&root.join(name))?;
     }
+
     for (name, content) in &directory.small_files {
         let file = create(&root.join(name), owner)?;
         file.write_all_at(content, 0).with_context(|| format!("cannot write {name}"))?;
     }
+
     for paged in &directory.paged_files {
         for segment in 0..=paged.blocks.saturating_sub(1) / BLOCKS_PER_SEGMENT {
             let blocks = (paged.blocks - segment * BLOCKS_PER_SEGMENT).min(BLOCKS_PER_SEGMENT);
@@ -140,6 +146,7 @@ async fn fetch(
 ) -> anyhow::Result<()> {
     let blocks: Vec<BlockNumber> = (piece.first..piece.first + piece.count).collect();
     let content: Bytes = pages.get_pages(piece.paged.source, &blocks, base_lsn).await?;
+
     let path = segment_path(&root, major, &piece.paged, piece.first / BLOCKS_PER_SEGMENT)?;
     let offset = u64::from(piece.first % BLOCKS_PER_SEGMENT) * BLOCK_SIZE as u64;
     tokio::task::spawn_blocking(move || -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-//! The epilogue: what a compute writes behind Postgres's own last record when it stops cleanly. It
+//! The epilogue: what a compute writes after Postgres's own last record when it stops cleanly. It
 //! has what stock Postgres keeps in files and not in WAL.
 //!
 //! 1. Statistics and `ALTER SYSTEM`'s settings, as messages that no consumer of logical decoding
@@ -15,7 +15,8 @@
 //! # After a crash
 //! Everything is appended as one piece. If it ends before the mark, the pageserver forgets the
 //! files and keeps those of the stop before. Pages count one by one, and each is right by itself.
-//! Losing all of it costs comfort, never data, so it is given up when it takes too long.
+//! Losing all of it is an inconvenience and loses no data, so the epilogue is abandoned when it
+//! takes too long.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -47,14 +48,14 @@ const KEPT_FILES: [&str; 4] =
     [AUTO_CONF, "pg_stat/pgstat.stat", "pg_stat/pg_stat_statements.stat", "autoprewarm.blocks"];
 /// Prefix of a message that holds a file; its path follows.
 const FILE_PREFIX: &str = "varve-file:";
-/// Prefix of the message that completes them.
+/// Prefix of the message that marks the files as complete.
 const DONE: &str = "varve-epilogue:done";
 /// Longer files are left out, as the pageserver would.
 const FILE_SIZE_MAX: u64 = 64 << 20;
 /// Pages in one epilogue: 64 MiB of WAL at most. Free space maps are hints; those that do not fit
 /// are rebuilt by VACUUM.
 const PAGES_MAX: usize = 8192;
-/// For asking the pageserver which pages it has already. It must ingest the last WAL first.
+/// Timeout for asking the pageserver which pages it has already. It must ingest the last WAL first.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pages in one record: as many as Postgres itself puts into one (`XLR_MAX_BLOCK_ID` + 1).
 const IMAGES_PER_RECORD: usize = 32;
@@ -86,8 +87,10 @@ pub async fn write(
              broke while it stopped"
         );
     }
+
     let changed = changed_pages(pages, candidates, end_lsn).await;
-    let (page_count, file_count) = (changed.len(), files.len());
+    let page_count = changed.len();
+    let file_count = files.len();
     let wal = encode(&control, end_lsn, files, changed)?;
     let size = wal.len();
     let end = leader.append(end_lsn, wal.into()).await?;
@@ -95,8 +98,9 @@ pub async fn write(
     Ok(())
 }
 
-/// Has the pageserver keep the slots and settings in `data_dir`, a plain directory, of whose
-/// changes nobody was told while Postgres ran. `has_kept`: the pageserver keeps some already.
+/// Has the pageserver keep the slots and settings in `data_dir`. That is a plain directory, so
+/// their changes went unnoticed while Postgres ran. `has_kept` says that the pageserver keeps some
+/// already.
 pub async fn keep_slots(
     pages: &Arc<dyn PageSource>,
     data_dir: PathBuf,
@@ -115,13 +119,14 @@ pub async fn keep_slots(
         std::io::Result::Ok(files)
     };
     let files = spawn_blocking(move || owner.impersonate(collect)).await??;
+
     if has_kept || !files.is_empty() {
         pages.keep_slots(slots::pack(&files)?).await?;
     }
     Ok(())
 }
 
-/// The epilogue's WAL from `at` on, behind the shutdown checkpoint to which `control` points.
+/// The epilogue's WAL from `at` on, after the shutdown checkpoint to which `control` points.
 fn encode(
     control: &ControlFile,
     at: Lsn,
@@ -135,10 +140,12 @@ fn encode(
         segment_size: control.segment_size(),
     };
     let mut writer = WalWriter::new(identity, at, control.check_point_lsn);
+
     for (path, content) in files {
         writer.append(&NewRecord::message(&format!("{FILE_PREFIX}{path}"), &content))?;
     }
     writer.append(&NewRecord::message(DONE, b""))?;
+
     // An init fork goes into one record, so that it is there as a whole or not at all: the next
     // start sees only whether it is empty.
     let (forks, others) =
@@ -147,6 +154,7 @@ fn encode(
         let images = part.iter().map(|(file, block, page)| (*file, *block, BlockImage::of(page)));
         writer.append(&NewRecord::pages(images.collect()))?;
     }
+
     let (end, prev) = (writer.end(), writer.prev());
     let counters = pgformat::control::CheckPoint {
         prev_timeline: identity.timeline,
@@ -165,10 +173,12 @@ fn read_data_directory(data_dir: &Path, written: &[FileTag]) -> anyhow::Result<F
     let control = read_small(data_dir, "global/pg_control")?.context("there is no pg_control")?;
     let control = ControlFile::decode(&control)?;
     let major = control.major;
+
     let mut files = Vec::new();
     for path in KEPT_FILES {
         files.extend(read_small(data_dir, path)?.map(|content| (path, content)));
     }
+
     let mut pages = Vec::new();
     for file in written.iter().filter(|file| file.fork == Fork::Init) {
         let len = pages.len();
@@ -178,6 +188,7 @@ fn read_data_directory(data_dir: &Path, written: &[FileTag]) -> anyhow::Result<F
             pages.truncate(len);
         }
     }
+
     for file in written {
         match file.fork {
             Fork::Fsm | Fork::Main
@@ -188,6 +199,7 @@ fn read_data_directory(data_dir: &Path, written: &[FileTag]) -> anyhow::Result<F
             _ => {}
         }
     }
+
     Ok((control, files, pages))
 }
 
@@ -212,13 +224,17 @@ fn read_pages(
     file: FileTag,
     pages: &mut Vec<LocalPage>,
 ) -> anyhow::Result<()> {
-    let Some(path) = pagefs::path(major, file, 0).filter(|_| file.spc != 0) else { return Ok(()) };
+    if file.spc == 0 {
+        return Ok(());
+    }
+    let Some(path) = pagefs::path(major, file, 0) else { return Ok(()) };
     // It may have been dropped since it was written.
     let Ok(opened) = File::open(data_dir.join(&path)) else { return Ok(()) };
     let blocks = opened.metadata()?.size() / BLOCK_SIZE as u64;
     if file.fork == Fork::Main && blocks != 1 {
         return Ok(());
     }
+
     // A free space map has more than one segment only for tables over 5 TiB.
     for block in 0..(blocks as BlockNumber).min(BLOCKS_PER_SEGMENT) {
         let mut content = Box::new([0; BLOCK_SIZE]);
@@ -238,8 +254,8 @@ fn is_sequence(content: &Page) -> bool {
         && page::u32_at(content, BLOCK_SIZE - 8) == SEQUENCE_MAGIC
 }
 
-/// Those of `candidates` that the pageserver does not have as they are. Where it does not answer in
-/// time they count as changed.
+/// Those of `candidates` that differ from the pageserver's version. Pages that the pageserver does
+/// not send in time count as changed.
 async fn changed_pages(
     source: &Arc<dyn PageSource>,
     mut candidates: Vec<LocalPage>,
@@ -252,6 +268,7 @@ async fn changed_pages(
         .chunk_by(|a, b| a.0 == b.0)
         .flat_map(|file| file.chunks(BLOCKS_PER_REQUEST_MAX))
         .collect();
+
     for part in parts {
         let blocks: Vec<BlockNumber> = part.iter().map(|(_, block, _)| *block).collect();
         let stored = timeout_at(deadline, source.get_pages(part[0].0, &blocks, at))
@@ -261,7 +278,7 @@ async fn changed_pages(
             .unwrap_or_default();
         for (index, (file, block, content)) in part.iter().enumerate() {
             let stored = stored.get(index * BLOCK_SIZE..(index + 1) * BLOCK_SIZE);
-            // LSN and checksum aside.
+            // The first 10 bytes, LSN and checksum, are not compared.
             if stored.is_none_or(|stored| stored[10..] != content[10..]) {
                 changed.push((*file, *block, content.clone()));
             }
@@ -288,6 +305,7 @@ pub fn written_since(data_dir: &Path, since: SystemTime) -> std::io::Result<Vec<
             }
         }
     }
+
     written.sort_unstable();
     written.dedup();
     Ok(written)
@@ -306,6 +324,7 @@ mod tests {
         let snapshot = crate::testing::snapshot_of_stock_initdb();
         let control = ControlFile::decode(&snapshot.control_file).unwrap();
         let sequence = (FileTag::new(1663, 5, 16384, Fork::Main), 0, Box::new([7; BLOCK_SIZE]));
+
         let wal = encode(
             &control,
             snapshot.lsn,
@@ -313,6 +332,7 @@ mod tests {
             vec![sequence],
         )
         .unwrap();
+
         let mut decoder = StreamDecoder::new(snapshot.lsn, control.segment_size());
         decoder.feed(snapshot.lsn, &wal).unwrap();
         let mut seen = Vec::new();
@@ -326,6 +346,7 @@ mod tests {
             }
             seen.push(message.map_or_else(|| record.name(), |message| message.prefix));
         }
+
         assert_eq!(
             seen,
             [

@@ -82,7 +82,7 @@ impl Entry {
 #[derive(Default)]
 struct Entries {
     all: BTreeMap<TimelineId, Entry>,
-    /// Those that are [`Entry::Open`], so that jobs need not look at the others.
+    /// The ids of those that are [`Entry::Open`], so that jobs need not visit the others.
     open: BTreeSet<TimelineId>,
 }
 

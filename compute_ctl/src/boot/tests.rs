@@ -13,12 +13,14 @@ fn the_plan_of_a_start() {
     snapshot.small_files.push(("pg_tblspc/16400".into(), Bytes::from_static(b"/mnt/fast")));
     let version = pgformat::layout::tablespace_directory(crate::testing::major());
     snapshot.small_files.push((format!("pg_tblspc/16401/{version}/5/PG_VERSION"), Bytes::new()));
+
     let boot = Boot::plan(&snapshot, PgTimelineId(7), 1_700_000_000, false).unwrap();
     assert_eq!(
         boot.checkpoint.check_point.prev_timeline,
         PgTimelineId(1),
         "the branch says what it leaves"
     );
+
     let links = vec![("pg_wal".into(), PathBuf::from("/w"))];
     let directory =
         DataDirectory::from_snapshot(&snapshot, &boot.control, Path::new("/d"), links, vec![])
@@ -37,6 +39,7 @@ fn the_plan_of_a_start() {
         assert!(directory.directories.iter().any(|other| other == path), "{path}");
     }
     assert_eq!(boot.subscriptions, Subscriptions::None);
+
     let ancestors = [Ancestor { pg_timeline_id: PgTimelineId(1), lsn: snapshot.lsn }];
     let files = boot.wal_files(&ancestors);
     assert_eq!(
@@ -54,6 +57,7 @@ fn a_branch_made_during_a_load_knows_its_first_start() {
     snapshot
         .small_files
         .push(("varve/uncommitted".into(), Bytes::from_static(b"700 1663 5 16384\n")));
+
     let plan =
         |snapshot: &Snapshot| Boot::plan(snapshot, PgTimelineId(7), 1_700_000_000, false).unwrap();
     let first = plan(&snapshot);
@@ -63,27 +67,31 @@ fn a_branch_made_during_a_load_knows_its_first_start() {
     assert!(!plan(&snapshot).is_first);
 }
 
-/// H-P6c: a start that dies between its boot record and disabling them must not leave the next one
-/// to think that they are its own.
+/// H-P6c: if a start dies after its boot record and before it has disabled the inherited
+/// subscriptions, the next start must not take them for the branch's own.
 #[test]
 fn inherited_subscriptions_are_disabled_until_that_is_committed() {
     let mut snapshot = crate::testing::snapshot_of_stock_initdb();
     let table = FileTag::new(1664, 0, PG_SUBSCRIPTION, Fork::Main);
     snapshot.files.retain(|(file, _)| *file != table);
     snapshot.files.push((table, 1));
+
     let plan = |snapshot: &Snapshot, timeline| {
         Boot::plan(snapshot, PgTimelineId(timeline), 1_700_000_000, false).unwrap()
     };
     assert_eq!(plan(&snapshot, 1).subscriptions, Subscriptions::Own);
+
     for _ in 0..2 {
         let boot = plan(&snapshot, 2);
         assert_eq!(boot.subscriptions, Subscriptions::Inherited);
         snapshot.control_file = Bytes::copy_from_slice(&boot.control.encode()[..]);
     }
+
     let mut control = ControlFile::decode(&snapshot.control_file).unwrap();
     control.check_point.time = 1_700_000_001;
     snapshot.control_file = Bytes::copy_from_slice(&control.encode()[..]);
     assert_eq!(plan(&snapshot, 2).subscriptions, Subscriptions::Own);
+
     let boot = Boot::plan(&snapshot, PgTimelineId(2), 1_700_000_000, true).unwrap();
     assert_eq!(
         (boot.subscriptions, boot.control.check_point.time),
@@ -101,6 +109,7 @@ async fn stock_postgres_starts_from_the_boot_record() {
         stock.launch("").start(&mut postmaster).await.unwrap().role.as_deref(),
         Some("postgres")
     );
+
     let mut client = stock.connect("postgres").await;
     let ask = async |client: &mut wire::client::Client, sql: &str| {
         client.query(sql).await.unwrap()[0][0].clone().unwrap()
@@ -115,8 +124,10 @@ async fn stock_postgres_starts_from_the_boot_record() {
         .await,
         "1"
     );
+
     client.query("CREATE TABLE t AS SELECT generate_series(1, 1000) AS a").await.unwrap();
     assert_eq!(ask(&mut client, "SELECT sum(a) FROM t").await, "500500");
+
     drop(client);
     let postmaster = postmaster.unwrap();
     postmaster.stop();

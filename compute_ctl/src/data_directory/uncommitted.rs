@@ -37,6 +37,7 @@ impl Uncommitted {
         else {
             return Ok(uncommitted);
         };
+
         for line in String::from_utf8_lossy(list).lines() {
             let numbers: Result<Vec<u32>, _> = line.split(' ').map(str::parse).collect();
             let Ok(&[xid @ 3..=Xid::MAX, spc @ 1..=Oid::MAX, db, rel]) = numbers.as_deref() else {
@@ -54,8 +55,8 @@ impl Uncommitted {
             || self.0.contains_key(&FileTag { rel: WHOLE_DIRECTORY, ..relation })
     }
 
-    /// Whether they delete the small file with this path in a snapshot of `major`. The list itself
-    /// counts as one.
+    /// Whether the rollbacks delete the small file with this path in a snapshot of `major`. The
+    /// list itself counts as one.
     pub fn has_small_file(&self, path: &str, major: Major) -> bool {
         let has_directory = |spc: Option<Oid>, db: &str| match (spc, db.parse()) {
             (Some(spc), Ok(db)) => {
@@ -124,10 +125,12 @@ mod tests {
             "1663/7/1259",
             "16400/7/1259",
         ];
+
         assert_eq!(
             files.map(|file| uncommitted.has_file(file.parse().unwrap())),
             [false, true, true, false, true, false]
         );
+
         let paths = ["base/5/PG_VERSION", "base/7/PG_VERSION", "base/70/PG_VERSION", "PG_VERSION"];
         assert_eq!(
             paths.map(|path| uncommitted.has_small_file(path, Major::V17)),

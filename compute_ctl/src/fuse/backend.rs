@@ -1,12 +1,12 @@
-//! Looks at a process of Postgres from outside, while it is blocked in a read and can tell nothing
-//! itself.
+//! Inspects a process of Postgres from outside, while it is blocked in a read and can report
+//! nothing itself.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// No table of an executable is so large.
+/// No table of an executable is larger than this.
 const TABLE_BYTES_MAX: u64 = 16 << 20;
 /// `SHT_DYNSYM`, elf.h: the section with the symbols that a program exports.
 const EXPORTED_SYMBOLS: u32 = 11;
@@ -28,14 +28,14 @@ pub fn pending_signals(pid: u32) -> u64 {
 /// same program.
 #[derive(Default)]
 pub struct Variables {
-    /// How far behind the program's entry point they lie: `StatementTimeout` and
+    /// The offsets from the program's entry point of `StatementTimeout` and
     /// `debug_query_string`.
     offsets: OnceLock<[u64; 2]>,
 }
 
 impl Variables {
     /// The `statement_timeout` of the statement that `pid` is running. `None` if there is none, or
-    /// the system does not let us look.
+    /// the system does not let us read the process's memory.
     pub fn statement_timeout(&self, pid: u32) -> Option<Duration> {
         if self.offsets.get().is_none() {
             let program = File::open(format!("/proc/{pid}/exe")).ok()?;
@@ -43,6 +43,7 @@ impl Variables {
                 .offsets
                 .set(find_symbols(&program, ["StatementTimeout", "debug_query_string"])?);
         }
+
         let entry = entry_point(pid)?;
         let [timeout_at, query_at] = self.offsets.get()?.map(|offset| entry.wrapping_add(offset));
 
@@ -72,8 +73,8 @@ fn find_symbols<const N: usize>(program: &File, names: [&str; N]) -> Option<[u64
     let content = |section: &[u8]| read(program, u64_at(section, 24)?, u64_at(section, 32)?);
     let table =
         sections.chunks_exact(64).find(|section| u32_at(section, 4) == Some(EXPORTED_SYMBOLS))?;
-    let (symbols, strings) =
-        (content(table)?, content(sections.chunks_exact(64).nth(u32_at(table, 40)? as usize)?)?);
+    let symbols = content(table)?;
+    let strings = content(sections.chunks_exact(64).nth(u32_at(table, 40)? as usize)?)?;
 
     // Symbol: 0 offset of its name | 8 address
     let name_of =

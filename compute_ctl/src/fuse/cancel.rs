@@ -3,7 +3,7 @@
 //!
 //! Postgres learns of all three by signals, and a process that waits for the kernel's page cache
 //! handles none before the read is over. The kernel does not tell the file system either: it sends
-//! no `FUSE_INTERRUPT` for pages that it reads ahead. So a read that takes long looks at the
+//! no `FUSE_INTERRUPT` for pages that it reads ahead. So a read that takes long polls the
 //! signals that are pending for its process, and fails if they would end the query anyway.
 //!
 //! The error is `ECANCELED`, and Postgres reports it as "could not read block". With `EINTR`
@@ -22,7 +22,7 @@ use super::backend::{self, Variables};
 /// A read that is answered within this time is left alone: the query then ends with Postgres's own
 /// message.
 const GRACE: Duration = Duration::from_millis(500);
-/// Between two checks of a waiting process.
+/// Time between two checks of a waiting process.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After reading ahead has failed, the kernel asks once more for the page that the process needs.
 /// It does so within this time.
@@ -57,7 +57,7 @@ struct Wait {
 impl Wait {
     fn is_cancelled(self) -> bool {
         if let Some(since_cancel) = self.since_cancel {
-            // It was made for the query that has ended. Left waiting, it would hold up other
+            // This read was made for the query that has ended. Left waiting, it would hold up other
             // sessions that need its pages.
             let is_left_over = since_cancel <= self.waited;
             let is_retry =
@@ -83,7 +83,7 @@ pub struct Cancellations {
 }
 
 impl Cancellations {
-    /// Returns when the read that `pid` has just begun should fail.
+    /// Returns when the read that `pid` has just started should fail.
     pub async fn cancelled(self: &Arc<Self>, pid: u32) {
         let began = Instant::now();
         loop {

@@ -24,20 +24,20 @@ const RESERVE_MIN: u64 = 64 << 20;
 /// Free bytes that fetched pages leave to writes and to WAL, but at most a quarter of the disk.
 /// Safekeepers on the same disk refuse WAL below half of it.
 const HEADROOM: u64 = 1 << 30;
-/// Bytes of fetched pages between two looks at the free space.
+/// Bytes of fetched pages between two checks of the free space.
 const KEPT_BETWEEN_CHECKS: u64 = 16 << 20;
 
-/// See the module's text.
+/// Tracks the free space of a mount's disk, and holds a reserve so that writes do not fail.
 pub struct DiskSpace {
-    /// On the disk in question.
+    /// A directory on that disk.
     directory: PathBuf,
     /// A file that only takes up space, until a write needs that.
     reserve: Mutex<Option<File>>,
     /// The reserve has been given away.
     is_low: watch::Sender<bool>,
-    /// Bytes of fetched pages that may be kept before the next look at the free space.
+    /// Bytes of fetched pages that may be kept before the next check of the free space.
     allowance: AtomicU64,
-    /// What that look found: fetched pages may not be kept.
+    /// Whether the last check found too little space to keep fetched pages.
     is_crowded: AtomicBool,
 }
 
@@ -66,6 +66,7 @@ impl DiskSpace {
             }
             Err(error) => return Err(error.into()),
         }
+
         Ok(DiskSpace {
             directory: directory.to_owned(),
             reserve: Mutex::new(Some(reserve)),
@@ -86,13 +87,18 @@ impl DiskSpace {
         if self.allowance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
             return !self.is_crowded.load(Ordering::Relaxed);
         }
+
         let is_crowded = self.status().is_ok_and(|disk| {
             let headroom = HEADROOM.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 4);
             disk.f_bavail.saturating_mul(disk.f_frsize) < headroom
         });
         if is_crowded && !self.is_crowded.load(Ordering::Relaxed) {
-            tracing::warn!(directory = %self.directory.display(), "disk nearly full: pages from the pageserver are no longer kept");
+            tracing::warn!(
+                directory = %self.directory.display(),
+                "disk nearly full: pages from the pageserver are no longer kept"
+            );
         }
+
         self.is_crowded.store(is_crowded, Ordering::Relaxed);
         self.allowance.store(KEPT_BETWEEN_CHECKS, Ordering::Relaxed);
         !is_crowded
@@ -105,7 +111,10 @@ impl DiskSpace {
             Err(error) if is_full(&error) => {
                 let reserve = self.reserve.lock().take();
                 if let Some(reserve) = reserve {
-                    tracing::error!(directory = %self.directory.display(), "disk full: writing goes on in the reserve, Postgres has to stop");
+                    tracing::error!(
+                        directory = %self.directory.display(),
+                        "disk full: writing goes on in the reserve, Postgres has to stop"
+                    );
                     reserve.set_len(0)?;
                     self.is_low.send_replace(true);
                 }

@@ -28,7 +28,7 @@ pub struct InvalidFile {
     reason: String,
 }
 
-/// See the module's text.
+/// The mount's tree of names, with the file behind each name. Threads share it under a lock.
 pub struct Files {
     /// The major of Postgres whose names they have.
     pub major: Major,
@@ -65,9 +65,11 @@ impl Files {
             };
             files.add(&path, Object::Link(target.into()), LINK_MODE)?;
         }
+
         for (path, content) in directory.small_files {
             files.add_small_file(&path, &content, store)?;
         }
+
         for paged in directory.paged_files {
             for segment in 0..paged.blocks.div_ceil(BLOCKS_PER_SEGMENT).max(1) {
                 let Some(path) = pagefs::path(files.major, paged.file, segment) else {
@@ -78,8 +80,9 @@ impl Files {
                 };
                 let blocks = (paged.blocks - segment * BLOCKS_PER_SEGMENT).min(BLOCKS_PER_SEGMENT);
                 let origin = Origin { file: paged.source, segment };
-                // WAL does not determine the other forks, nor unlogged relations, and a standby has
-                // its own ways with SLRUs.
+
+                // Only logged files may be taken from a replica. WAL does not determine the other
+                // forks, nor unlogged relations, and a standby maintains SLRUs differently.
                 let is_logged = paged.file == paged.source
                     && paged.file.fork == Fork::Main
                     && paged.file.as_slru().is_none();
@@ -93,6 +96,7 @@ impl Files {
                 files.add(&path, Object::File(file), FILE_MODE)?;
             }
         }
+
         Ok(files)
     }
 
@@ -121,7 +125,7 @@ impl Files {
         self.add(path, Object::File(file), FILE_MODE)
     }
 
-    /// The tree of names, to look at.
+    /// The tree of names, to read.
     pub fn read(&self) -> RwLockReadGuard<'_, Tree<Arc<MountedFile>>> {
         self.tree.read()
     }
@@ -145,8 +149,8 @@ impl Files {
         self.find(path).map(|file| file.read_whole()).transpose()
     }
 
-    /// Links all files of pages into `directory`, under their places in the answer. None of them
-    /// may be used afterwards.
+    /// Links all files of pages into `directory`, each named by its index in the returned list.
+    /// None of them may be used afterwards.
     pub fn hand_over(&self, directory: &Path) -> io::Result<Vec<HandedFile>> {
         let mut handed = Vec::new();
         for (path, file) in
@@ -167,11 +171,12 @@ impl Files {
 
     /// Files of pages in which anything was written since the mount.
     ///
-    /// The kernel tells of writes with a delay, but at the latest when the last one who has a file
-    /// open closes it.
+    /// The kernel tells of writes with a delay, but at the latest when the last process that has a
+    /// file open closes it.
     pub fn written(&self) -> Vec<FileTag> {
         let tree = self.read();
         let changed = tree.files().into_iter().filter(|(_, file)| file.contents().has_changed());
+
         let mut written: Vec<FileTag> =
             changed.filter_map(|(path, _)| pagefs::parse(&path).map(|(file, _)| file)).collect();
         written.sort_unstable();

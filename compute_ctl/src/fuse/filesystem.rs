@@ -1,8 +1,8 @@
 //! Answers what the kernel asks about the mount.
 //!
 //! Settings and the reasons for them were measured: writeback cache, requests of 1 MiB, 256 of them
-//! in the background, no OPEN and FLUSH messages. Names, absent ones too, may be remembered by the
-//! kernel for a day, since nobody changes them but through it.
+//! in the background, no OPEN and FLUSH messages. The kernel may cache names, and their absence,
+//! for a day, since every change of a name goes through the kernel.
 
 use std::ffi::OsStr;
 use std::io;
@@ -46,7 +46,7 @@ pub struct PageFs {
     pub reader: Reader,
     /// Files of which the next compute must know; `None` for a replica, whose slots end with it.
     pub kept: Option<Arc<KeptFiles>>,
-    /// For answers that take their time.
+    /// Runs the answers that have to wait.
     pub runtime: Handle,
     /// Owner of all files.
     pub uid: u32,
@@ -101,12 +101,13 @@ fn reply_empty<T>(result: Result<T, Errno>, reply: ReplyEmpty) {
 }
 
 impl PageFs {
-    /// The file with this number, unless everything has ended.
+    /// The file with this number, unless the mount has been stopped.
     fn file(&self, inode: INodeNo) -> Result<Arc<MountedFile>, Errno> {
         IS_FLUSHER.with(|()| ());
         if self.health.is_stopped() {
             return Err(Errno::EIO);
         }
+
         match self.files.read().node(inode.0).map(|node| &node.object) {
             Some(Object::File(file)) => Ok(file.clone()),
             Some(_) => Err(Errno::EISDIR),
@@ -179,6 +180,7 @@ impl PageFs {
         if !is_number || self.files.read().resolve("pg_tblspc") != Some(parent.0) {
             return Err(Errno::EPERM);
         }
+
         let own = format!("{TABLESPACES_DIRECTORY}/{oid}");
         let version = pgformat::layout::tablespace_directory(self.files.major);
         let path = format!("{own}/{version}");
@@ -186,10 +188,12 @@ impl PageFs {
             .write()
             .add_path(&path, Object::Directory, DIRECTORY_MODE, DIRECTORY_MODE, now())
             .map_err(errno)?;
+
         let target = self.health.mountpoint().join(own).to_str().ok_or(Errno::EILSEQ)?.to_owned();
         let attr = self.add(parent, name, Object::Link(target), 0o777)?;
-        // Postgres has made this directory in the user's. Left there, it would say that the place
-        // is taken, to later computes as well.
+
+        // Postgres has made this directory in the user's location. Left there, it would mark the
+        // location as in use, for later computes as well.
         let leftover = location.join(version);
         self.runtime.spawn_blocking(move || std::fs::remove_dir(leftover));
         Ok(attr)
@@ -228,6 +232,7 @@ impl PageFs {
     ) {
         let keeper = if result.is_ok() { self.keeper(parent, name) } else { None };
         let Some(keeper) = keeper else { return reply_empty(result, reply) };
+
         self.runtime.spawn(async move {
             keeper.keep(parent.0).await;
             reply.ok();
@@ -243,6 +248,7 @@ impl Filesystem for PageFs {
         config
             .add_capabilities(needed)
             .map_err(|_| io::Error::other("this kernel's FUSE has no writeback cache"))?;
+
         let wanted = InitFlags::FUSE_ASYNC_DIO
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_CACHE_SYMLINKS
@@ -263,6 +269,7 @@ impl Filesystem for PageFs {
             tree.remember(inode);
             return reply_entry(self.attributes(&tree, inode), reply);
         }
+
         // Inode 0: "no such name, and you may remember that". Postgres asks for absent forks again
         // and again.
         reply.entry(&TTL, &self.attr(0, FileType::RegularFile, 0, 0, 0), Generation(0));
@@ -270,7 +277,7 @@ impl Filesystem for PageFs {
 
     fn forget(&self, _: &Request, inode: INodeNo, lookups: u64) {
         let forgotten = self.files.write().forget(inode.0, lookups);
-        // After the lock: this may delete a large local file.
+        // Dropped after the lock is released: this may delete a large local file.
         drop(forgotten);
     }
 
@@ -300,6 +307,7 @@ impl Filesystem for PageFs {
         if uid.is_some_and(|uid| uid != self.uid) || gid.is_some_and(|gid| gid != self.gid) {
             return reply.error(Errno::EPERM);
         }
+
         let mut reply = reply;
         if let Some(size) = size {
             let required = RequiredReply::new(
@@ -312,6 +320,7 @@ impl Filesystem for PageFs {
                 Err(error) => return required.fail(&error),
             }
         }
+
         reply_attr(self.set_attributes(inode, mode, mtime), reply);
     }
 
@@ -381,8 +390,10 @@ impl Filesystem for PageFs {
             if !(flags - RenameFlags::RENAME_NOREPLACE).is_empty() {
                 return Err(Errno::EINVAL);
             }
+
             tree.rename(parent.0, name, new_parent.0, new_name).map_err(errno)
         };
+
         self.reply_change(new_parent, new_name, renamed(), reply);
     }
 
@@ -403,6 +414,7 @@ impl Filesystem for PageFs {
             Ok(attr) => attr,
             Err(errno) => return reply.error(errno),
         };
+
         let created = move || {
             reply.created(&TTL, &attr, Generation(0), FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE)
         };
@@ -414,7 +426,8 @@ impl Filesystem for PageFs {
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
-        // "Do not ask": 16 of the 19 messages that a new backend costs.
+        // This tells the kernel to send no more OPEN messages, which saves 16 of the 19 messages
+        // that a new backend costs.
         reply.error(Errno::ENOSYS);
     }
 
@@ -505,7 +518,8 @@ impl Filesystem for PageFs {
             Ok(entries) => entries,
             Err(error) => return reply.error(errno(error)),
         };
-        // The kernel resolves both itself; only their names and kinds matter.
+
+        // The kernel resolves `.` and `..` itself; only their names and kinds matter.
         let dots = [(1, "."), (2, "..")].into_iter().filter(|(place, _)| *place > offset);
         let mut is_full = dots
             .into_iter()
@@ -521,6 +535,7 @@ impl Filesystem for PageFs {
             };
             is_full = reply.add(INodeNo(entry.inode), entry.place, kind, entry.name);
         }
+
         reply.ok();
     }
 
@@ -540,8 +555,8 @@ impl Filesystem for PageFs {
         }
     }
 
-    // Without an answer here the library would log a warning each time. The kernel remembers this
-    // one.
+    // The following requests are not supported. Without an explicit answer the library would log a
+    // warning each time. The kernel remembers `ENOSYS`.
 
     fn statx(
         &self,

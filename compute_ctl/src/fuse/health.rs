@@ -29,17 +29,17 @@ impl Health {
         &self.mountpoint
     }
 
-    /// Whether everything has ended.
+    /// Whether the mount has been stopped.
     pub fn is_stopped(&self) -> bool {
         self.stopped.is_cancelled()
     }
 
-    /// Returns when everything has ended.
+    /// Returns when the mount has been stopped.
     pub async fn stopped(&self) {
         self.stopped.cancelled().await;
     }
 
-    /// Ends everything: whoever uses the mount gets an error from now on.
+    /// Stops the mount: every process that uses it gets an error from now on.
     pub fn stop(&self) {
         self.stopped.cancel();
         if !kernel::abort_connection(&self.mountpoint) {
@@ -50,10 +50,11 @@ impl Health {
         }
     }
 
-    /// Ends everything, because the mount would otherwise show something wrong.
+    /// Stops the mount, because it would otherwise show something wrong.
     pub fn fail(&self, reason: String) {
         // First of all: a second thread that fails must not go on before reading has stopped.
         self.stopped.cancel();
+
         // The first reason is the cause; others may follow from it.
         let is_first = self.failure.send_if_modified(|failure| {
             let is_first = failure.is_none();

@@ -1,9 +1,9 @@
 //! Files that the next compute must find as they are now: replication slots, and `ALTER SYSTEM`'s
-//! settings. What they are is said in `crate::slots`.
+//! settings. `crate::slots` describes these files.
 //!
 //! Postgres changes them by creating, renaming and removing files. [`KeptFiles::keep`] returns when
 //! the pageserver has the files as they are after such a change, and the kernel is answered only
-//! then. So nobody, Postgres included, acts on a change that a crash could undo.
+//! then. So no process, Postgres included, acts on a change that a crash could undo.
 
 use std::ffi::OsStr;
 use std::io;
@@ -26,8 +26,8 @@ use crate::settings::AUTO_CONF;
 use crate::slot_guard::{self, Request};
 use crate::slots::{self, Files, MAPPINGS_DIRECTORY, SLOTS_DIRECTORY};
 
-/// Pause before the pageserver is asked again to keep something. Whoever changed a slot waits
-/// meanwhile.
+/// Delay before the pageserver is asked again to keep something. The process that changed a slot
+/// waits meanwhile.
 const DELAY: Duration = Duration::from_secs(1);
 /// Problem: the pageserver keeps nothing at the moment.
 const WAITING: &str = "slots-wait";
@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Requests to the guard that may wait; each has a backend that waits for it.
 const REQUESTS_MAX: usize = 16;
 
-/// See the module's text.
+/// Stores slots and settings in the pageserver whenever Postgres changes their files.
 pub struct KeptFiles {
     files: Arc<MountedFiles>,
     health: Arc<Health>,
@@ -47,7 +47,7 @@ pub struct KeptFiles {
     problems: Problems,
     /// Requests to protect new slots.
     requests: mpsc::Sender<Request>,
-    /// Their other end. Whoever holds the lock answers them.
+    /// The receiving end of `requests`. The task that holds this lock answers them.
     guard: Mutex<mpsc::Receiver<Request>>,
 }
 
@@ -55,7 +55,7 @@ pub struct KeptFiles {
 struct Settings {
     /// As this compute found it.
     found: Bytes,
-    /// What is kept of it; `None` as long as nobody has changed it since the last clean stop, which
+    /// What is kept of it; `None` as long as it has not changed since the last clean stop, which
     /// stores it elsewhere.
     kept: Option<Bytes>,
     /// Users may connect. Before that, a start writes settings of its own into the file for a
@@ -97,6 +97,7 @@ impl KeptFiles {
         if parent == ROOT {
             return name == AUTO_CONF;
         }
+
         let is = |path| self.files.read().resolve(path) == Some(parent);
         is(SLOTS_DIRECTORY) || is(MAPPINGS_DIRECTORY) || self.slot_at(parent).is_some()
     }
@@ -120,7 +121,9 @@ impl KeptFiles {
         if let Some(slot) = self.slot_at(parent) {
             self.protect_slot(&slot).await;
         }
+
         self.keep_all(|files| files).await;
+
         // A slot that was dropped is no problem any more.
         for problem in self
             .problems
@@ -144,6 +147,7 @@ impl KeptFiles {
             Ok(content) => content.unwrap_or_default(),
             Err(error) => return self.health.fail(format!("{AUTO_CONF} cannot be read: {error}")),
         };
+
         {
             let mut settings = self.settings();
             let is_unchanged = settings.kept.is_none() && content == settings.found;
@@ -152,6 +156,7 @@ impl KeptFiles {
             }
             settings.kept = Some(content);
         }
+
         self.keep_all(|files| files).await;
     }
 
@@ -171,7 +176,7 @@ impl KeptFiles {
     }
 
     async fn keep_all(&self, finish: impl FnOnce(Files) -> Files) {
-        // Whoever changed another slot meanwhile waits here, and finds it kept.
+        // A task that changed another slot meanwhile waits here, and then finds its change kept.
         let mut kept = self.kept.lock().await;
         let packed = match self.collect().and_then(|files| slots::pack(&finish(files))) {
             Ok(packed) if packed == *kept => return,
@@ -180,6 +185,7 @@ impl KeptFiles {
                 return self.health.fail(format!("the replication slots cannot be read: {error}"));
             }
         };
+
         loop {
             let mut keeping = std::pin::pin!(self.pages.keep_slots(packed.clone()));
             let outcome = loop {
@@ -198,6 +204,7 @@ impl KeptFiles {
             }
             sleep(DELAY).await;
         }
+
         self.problems.clear(WAITING, "");
         *kept = packed;
     }
@@ -219,20 +226,22 @@ impl KeptFiles {
             let entries = tree.resolve(directory).and_then(|inode| tree.entries(inode, 0).ok());
             entries.into_iter().flatten().map(|entry| entry.name.to_owned()).collect()
         };
+
         let mut files = slots::collect(list, |path| self.files.read_small_file(path))?;
         files.extend(self.settings().kept.clone().map(|settings| (AUTO_CONF.to_owned(), settings)));
         Ok(files)
     }
 
     /// Sets `failover` for a logical slot that has none. That happens when Postgres is about to
-    /// write the slot's state for the second time: then the slot exists, and whoever makes it still
-    /// holds it.
+    /// write the slot's state for the second time: then the slot exists, and the backend that
+    /// creates it still holds it.
     async fn protect_slot(&self, slot: &str) {
         let Some(file) = self.files.find(&format!("{SLOTS_DIRECTORY}/{slot}/state")) else {
             return;
         };
         // A state that cannot be read is for the next compute to report.
         let Ok(state) = file.read_whole() else { return };
+
         if slot::decode(&state)
             .is_ok_and(|slot| slot.database != 0 && !slot.failover && !slot.is_invalidated)
             && self.ask_guard(slot).await
@@ -246,11 +255,12 @@ impl KeptFiles {
     /// Has the guard protect `slot` in Postgres's memory; `false` if that does not succeed in time.
     async fn ask_guard(&self, slot: &str) -> bool {
         // The guard's lock is held from before users come until Postgres is stopped. After that
-        // nobody answers, and each slot would cost the whole patience.
+        // no request is answered, and each slot would wait for the whole timeout.
         let is_guard_gone = self.settings().may_be_users && self.guard.try_lock().is_ok();
         if is_guard_gone {
             return false;
         }
+
         let (done, is_protected) = oneshot::channel();
         let asking = async {
             // The receiver is in `self`: it cannot be gone.
@@ -268,10 +278,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn nobody_waits_for_a_guard_that_has_gone() {
-        let (files, health) = (
-            Arc::new(MountedFiles::new(types::Major::V17)),
-            Arc::new(Health::new("/nonexistent".into())),
-        );
+        let files = Arc::new(MountedFiles::new(types::Major::V17));
+        let health = Arc::new(Health::new("/nonexistent".into()));
         let pages = Arc::new(StockFiles("/".into()));
         let kept =
             KeptFiles::new(files, health, pages, Bytes::new(), Bytes::new(), Problems::default());
@@ -280,7 +288,9 @@ mod tests {
             assert!(!kept.ask_guard("one").await);
             start.elapsed()
         };
+
         assert!(waited().await >= slot_guard::TIMEOUT, "it may still come");
+
         kept.settings().may_be_users = true;
         assert_eq!(waited().await, Duration::ZERO);
     }

@@ -24,9 +24,11 @@ pub fn available() -> Result<(), String> {
         .write(true)
         .open("/dev/fuse")
         .map_err(|error| format!("/dev/fuse cannot be opened: {error}"))?;
+
     if geteuid().is_root() {
         return Ok(());
     }
+
     let helper = Command::new("fusermount3")
         .arg("--version")
         .stdout(Stdio::null())
@@ -43,6 +45,7 @@ pub fn available() -> Result<(), String> {
 pub fn try_mount(directory: &Path) -> Result<(), String> {
     struct Nothing;
     impl fuser::Filesystem for Nothing {}
+
     let mountpoint = directory.join("fuse-test");
     let mounted = std::fs::create_dir_all(&mountpoint).and_then(|()| {
         let session =
@@ -50,6 +53,7 @@ pub fn try_mount(directory: &Path) -> Result<(), String> {
         session.umount_and_join()
     });
     let _ = std::fs::remove_dir(&mountpoint);
+
     mounted.map_err(|error| {
         format!(
             "the system refuses to mount below {}: {}",
@@ -62,11 +66,14 @@ pub fn try_mount(directory: &Path) -> Result<(), String> {
 /// Ends the FUSE connection behind `mountpoint`: everything under way and everything later gets an
 /// error. Only root may do that: else it returns `false`.
 ///
-/// The mount itself stays if anybody has files open in it, so that nobody finds the empty directory
-/// below.
+/// The mount itself stays if a process has files open in it, so that the process does not find the
+/// empty directory below.
 pub fn abort_connection(mountpoint: &Path) -> bool {
     // A forced unmount aborts the connection first, then fails with EBUSY if the mount is in use.
-    !matches!(unmount(mountpoint, UnmountFlags::FORCE | UnmountFlags::NOFOLLOW), Err(error) if error != rustix::io::Errno::BUSY)
+    !matches!(
+        unmount(mountpoint, UnmountFlags::FORCE | UnmountFlags::NOFOLLOW),
+        Err(error) if error != rustix::io::Errno::BUSY
+    )
 }
 
 /// Takes a mount away whose process is gone. A live one is left alone.
@@ -78,6 +85,7 @@ pub fn remove_dead_mount(mountpoint: &Path) -> io::Result<()> {
         if !is_dead {
             return Ok(());
         }
+
         if unmount(mountpoint, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).is_err() {
             let status = Command::new("fusermount3")
                 .args(["-u", "-z", "--"])
@@ -100,7 +108,10 @@ pub fn raise_read_ahead(mountpoint: &Path) {
         std::fs::write(format!("/sys/class/bdi/{device}/read_ahead_kb"), READ_AHEAD_KB)
     });
     if let Err(error) = raised {
-        tracing::warn!(%error, "the kernel's read-ahead stays at its default: cold scans are somewhat slower");
+        tracing::warn!(
+            %error,
+            "the kernel's read-ahead stays at its default: cold scans are somewhat slower"
+        );
     }
 }
 
@@ -115,8 +126,8 @@ pub fn raise_open_files() -> u64 {
     .unwrap_or(1 << 20)
 }
 
-/// Tells the kernel that this thread writes back dirty pages. Otherwise the thread could have to
-/// wait for memory until dirty pages are written back, by itself.
+/// Tells the kernel that this thread writes back dirty pages. Otherwise the thread could deadlock,
+/// waiting for memory that only its own writeback would free.
 pub fn mark_thread_as_flusher() {
     // It fails without the privilege, and there is no other way.
     let _ = configure_io_flusher_behavior(true);

@@ -19,7 +19,7 @@ pub struct LocalFiles {
     open_max: usize,
 }
 
-/// One of them. Its file, if it was ever made, is removed when this is dropped.
+/// One local file. Its file, if it was ever made, is removed when this is dropped.
 pub struct LocalFile {
     directory: Arc<Path>,
     /// The file's name.
@@ -41,6 +41,7 @@ impl LocalFiles {
                 directory.display()
             )));
         }
+
         Ok(LocalFiles {
             directory: directory.into(),
             next_number: AtomicU64::new(1),
@@ -60,13 +61,14 @@ impl LocalFiles {
         })
     }
 
-    /// Opens `file`, if it is not open. Where that makes too many, the one that has been open
+    /// Opens `file`, if it is not open. If too many files are open then, the one that has been open
     /// longest is closed; it opens again when needed.
     pub fn open(&self, file: &Arc<LocalFile>) -> io::Result<Arc<File>> {
         let mut handle = file.handle();
         if let Some(opened) = &*handle {
             return Ok(opened.clone());
         }
+
         let is_new = !file.is_made.load(Ordering::Relaxed);
         let opened = Arc::new(
             OpenOptions::new()
@@ -125,6 +127,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = LocalFiles::new(dir.path().join("cache"), 1).unwrap();
         let (closed, other, adopted) = (files.add(), files.add(), files.add());
+
         files.open(&closed).unwrap();
         files.open(&other).unwrap();
         std::fs::write(dir.path().join("warm"), "pages").unwrap();

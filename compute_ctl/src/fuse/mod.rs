@@ -14,7 +14,7 @@
 //! store         what all files share: local disk and pageserver
 //! mounted_file  one file: its local bytes, and how missing ones get there
 //! files         all files by name
-//! backend       looks at a process of Postgres that waits for a page
+//! backend       inspects a process of Postgres that waits for a page
 //! cancel        ends a waiting read whose query is cancelled
 //! reader        answers reads
 //! kept_files    replication slots and settings, which the pageserver keeps for the next compute
@@ -23,8 +23,8 @@
 //! ```
 //!
 //! # Rules
-//! - The kernel caches writes and decides sizes; this process learns of both later. So nobody may
-//!   change the files but through the mount.
+//! - The kernel caches writes and decides sizes; this process learns of both later. So the files
+//!   must be changed only through the mount.
 //! - A write never fails: on trouble the whole connection ends, and [`Mounted::failed`] says why
 //!   (hazard H-P4, see `disk_space`).
 //! - A local file that has vanished ends the connection too, and only Postgres may delete through

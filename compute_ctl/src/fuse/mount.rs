@@ -45,7 +45,7 @@ pub struct Options {
     /// What the pageserver keeps at the moment of the replication slots in the data directory.
     /// `None` if it is not to keep their changes.
     pub kept_slots: Option<Bytes>,
-    /// Gets to know when slots wait for the pageserver, or lack protection.
+    /// Receives a problem when slots wait for the pageserver, or lack protection.
     pub problems: Problems,
 }
 
@@ -76,8 +76,8 @@ pub struct Mounted {
 
 /// Shows `directory` at `options.mountpoint`.
 ///
-/// Whoever uses the mount from async code must do so in blocking tasks: its reads are answered by
-/// tasks of the runtime on which this is called.
+/// Async code must access the mount only in blocking tasks: its reads are answered by tasks of the
+/// runtime on which this is called.
 pub async fn mount(
     options: Options,
     directory: DataDirectory,
@@ -97,12 +97,14 @@ fn mount_blocking(
     let system = |error| MountError::System { mountpoint: options.mountpoint.clone(), error };
     kernel::remove_dead_mount(&options.mountpoint).map_err(system)?;
     let mountpoint = options.mountpoint.canonicalize().map_err(system)?;
+
     // Half for these files, half for everything else that this process opens.
     let open_max = usize::try_from(kernel::raise_open_files() / 2).unwrap_or(usize::MAX);
     let store = Arc::new(
         Store::new(options.cache_dir.clone(), pages.clone(), directory.base_lsn, open_max)
             .map_err(system)?,
     );
+
     let sizes: Vec<_> =
         directory.paged_files.iter().map(|paged| (paged.file, paged.blocks)).collect();
     let settings = directory
@@ -111,6 +113,7 @@ fn mount_blocking(
         .find(|(path, _)| path == AUTO_CONF)
         .map(|(_, content)| content.clone());
     let files = Arc::new(Files::build(directory, &store)?);
+
     let health = Arc::new(Health::new(mountpoint.clone()));
     let kept = options.kept_slots.map(|kept| {
         let settings = settings.unwrap_or_default();
@@ -123,12 +126,14 @@ fn mount_blocking(
             options.problems.clone(),
         ))
     });
+
     if kept.is_some() {
         // The guard of slots loads this into Postgres. It lies in the mount because other places
         // may be closed to programs (`noexec`).
         let added = files.add_small_file(slot_guard::MODULE_PATH, slot_guard::MODULE, &store);
         added.map_err(|error| system(io::Error::other(error)))?;
     }
+
     let reader = Reader::new(health.clone(), runtime.clone());
     reader.warm_up(&files, &sizes);
 
@@ -141,6 +146,7 @@ fn mount_blocking(
     // Started by root, Postgres runs as another user; else it runs as the same.
     config.acl = if geteuid().is_root() { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(READER_THREADS);
+
     let fs = PageFs {
         files: files.clone(),
         store: store.clone(),
@@ -151,6 +157,7 @@ fn mount_blocking(
         uid: options.uid,
         gid: options.gid,
     };
+
     let session =
         Session::new(fs, &mountpoint, &config).and_then(Session::spawn).map_err(system)?;
     kernel::raise_read_ahead(&mountpoint);
@@ -171,7 +178,7 @@ impl Mounted {
             // All of it belongs on this thread: dropping the files deletes those on local disk.
             let mounted = self;
             let mountpoint = mounted.health.mountpoint();
-            // Without this, the kernel would first write back everything, for nobody.
+            // Without this, the kernel would first write back pages that will never be read.
             kernel::abort_connection(mountpoint);
             mounted.session.umount_and_join()?;
             kernel::remove_dead_mount(mountpoint)
@@ -196,10 +203,11 @@ impl Mounted {
         self.files.written()
     }
 
-    /// Gives all pages to another mount, through `directory`, which is made anew. Postgres must
-    /// have ended, and this mount ends next.
+    /// Gives all pages to another mount, through `directory`, which is emptied or created first.
+    /// Postgres must have ended, and this mount ends next.
     pub async fn hand_over(&self, directory: PathBuf) -> io::Result<Vec<HandedFile>> {
-        let (files, mountpoint) = (self.files.clone(), self.health.mountpoint().to_owned());
+        let files = self.files.clone();
+        let mountpoint = self.health.mountpoint().to_owned();
         let handing = spawn_blocking(move || {
             // Nothing that Postgres wrote may still be with the kernel.
             rustix::fs::syncfs(std::fs::File::open(mountpoint)?)?;
@@ -209,6 +217,7 @@ impl Mounted {
             files.hand_over(&directory)
         });
         let handed = handing.await??;
+
         // A write that failed has ended the mount, and Postgres may not have noticed (hazard H-P4).
         self.health
             .failed()
@@ -217,7 +226,8 @@ impl Mounted {
     }
 
     /// Protects new replication slots for as long as Postgres runs, and has settings kept from now
-    /// on: see `slot_guard` and `kept_files`. Never returns.
+    /// on: see `slot_guard` and `kept_files`. The future never completes: drop it to end the
+    /// protection.
     pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
         if let Some(kept) = &self.kept {
             kept.guard_slots(socket, superuser).await;

@@ -354,7 +354,7 @@ impl Timeline {
     /// a higher term has been promised, so that this log may have changed.
     ///
     /// The term is looked up *after* reading, under the lock that a truncation holds: if it has not
-    /// changed by then, no truncation had begun before.
+    /// changed by then, no truncation had started before.
     pub fn read_for_leader(&self, term: Term, from: Lsn, len: usize) -> io::Result<Option<Bytes>> {
         let wal = self.reader().read(from, len)?;
         let promised = self.lock().map_err(io::Error::other)?.acceptor().term();
