@@ -23,6 +23,7 @@ pub fn disk_bytes(path: &Path) -> u64 {
         else {
             return 0;
         };
+
         let entries = metadata
             .is_dir()
             .then(|| path.read_dir().ok())
@@ -32,6 +33,7 @@ pub fn disk_bytes(path: &Path) -> u64 {
             .flatten();
         metadata.blocks() * 512 + entries.map(|entry| on_device(&entry.path(), device)).sum::<u64>()
     }
+
     on_device(path, path.metadata().expect("a file or directory").dev())
 }
 
@@ -70,11 +72,13 @@ impl Disk {
             .expect("a directory");
         let image = dir.path().join("image");
         let path = dir.path().join("disk");
+
         File::create(&image)
             .and_then(|file| file.set_len(bytes))
             .and_then(|()| std::fs::create_dir(&path))
             .expect("an image");
         run(&["mkfs.ext4", "-q", "-m", "0", text(&image)])?;
+
         let disk = Disk { image, path, _dir: dir };
         disk.mount()?;
         Ok(disk)
@@ -84,7 +88,7 @@ impl Disk {
         run(&["mount", "-o", "loop", text(&self.image), text(&self.path)])
     }
 
-    /// From here on nothing is written, and whoever tries gets an error.
+    /// From here on nothing is written, and every attempt to write fails.
     pub fn cut_power(&self) {
         let root = File::open(&self.path).expect("the disk");
         // SAFETY: this request reads one number.
@@ -99,7 +103,8 @@ impl Disk {
         self.mount().expect("the disk is back");
     }
 
-    /// Unmounts it with everything that is mounted below. Returns false if a process still uses it.
+    /// Unmounts the disk with everything that is mounted below. Returns false if a process still
+    /// uses it.
     fn unmount(&self) -> bool {
         let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let below = mounts
@@ -107,6 +112,7 @@ impl Disk {
             .filter_map(|line| line.split(' ').nth(1))
             .filter(|path| Path::new(path).starts_with(&self.path));
         let below: Vec<&str> = below.collect();
+
         // The newest first.
         below.iter().rev().all(|path| {
             Command::new("umount").arg(path).output().is_ok_and(|output| output.status.success())

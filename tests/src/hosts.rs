@@ -20,11 +20,12 @@ use crate::{Cluster, TIMEOUT, eventually, lock_machine, postgres_dir, varve_bina
 /// Where clients and the object store are.
 const OUTSIDE: &str = "10.74.0.254";
 
-/// See the module's text. Everything is killed when it is dropped.
+/// A running cluster of several hosts, which a test can kill, cut off and restore. All its
+/// processes are killed when it is dropped.
 pub struct Hosts {
     /// What `varve init` was given.
     pub object_store: String,
-    /// What it printed.
+    /// The password that `varve init` printed.
     pub password: String,
     /// Absent if all hosts are addresses on loopback, with a folder as their object store.
     weed: Option<Weed>,
@@ -52,6 +53,7 @@ impl Hosts {
         .expect("a bridge");
         run_network_tool(&["ip", "address", "add", &format!("{OUTSIDE}/24"), "dev", "lan"])
             .expect("an address");
+
         Hosts::install(count, Some(Weed::start_at(OUTSIDE).await), lock)
     }
 
@@ -67,6 +69,7 @@ impl Hosts {
         // Postgres's own user must be able to pass.
         std::fs::set_permissions(scratch.path(), std::fs::Permissions::from_mode(0o755))
             .expect("permissions");
+
         let object_store = if weed.is_some() {
             "s3://varve/hosts".into()
         } else {
@@ -75,10 +78,12 @@ impl Hosts {
         let (password, namespaces, running) = Default::default();
         let mut hosts =
             Hosts { object_store, password, weed, namespaces, running, scratch, _lock: lock };
+
         let made: Value =
             serde_json::from_str(&hosts.varve(0, &["init", &hosts.object_store, "--json"]))
                 .expect("JSON");
         hosts.password = made["password"].as_str().expect("a password").into();
+
         (1..=count).for_each(|host| hosts.add(host));
         hosts.await_ready();
         hosts
@@ -95,6 +100,7 @@ impl Hosts {
         if self.weed.is_some() {
             self.namespaces.insert(host, Namespace::plug_in(&format!("cable{host}"), &address));
         }
+
         let mut command = self.command(
             host,
             &["node", "add", "--object-store", &self.object_store, "--address", &address],
@@ -107,6 +113,7 @@ impl Hosts {
                 .expect("varve runs")
                 .success()
         );
+
         self.boot(host);
     }
 
@@ -129,7 +136,7 @@ impl Hosts {
         self.dir(host).with_extension("toml")
     }
 
-    /// What a host's node has printed in all its lives.
+    /// What a host's node has printed in all its runs.
     pub fn log(&self, host: usize) -> String {
         std::fs::read_to_string(self.dir(host).with_extension("log")).unwrap_or_default()
     }
@@ -161,7 +168,7 @@ impl Hosts {
         command
     }
 
-    /// Runs a `varve` command on a host to its end, whatever that is.
+    /// Runs a `varve` command on a host to its end, whether it succeeds or not.
     pub fn output(&self, host: usize, arguments: &[&str]) -> Output {
         self.command(host, arguments).output().expect("varve runs")
     }
@@ -211,7 +218,9 @@ impl Hosts {
 
     /// Waits until all running nodes are ready.
     pub fn await_ready(&self) {
-        let (deadline, running) = (Instant::now() + 2 * TIMEOUT, self.running());
+        let deadline = Instant::now() + 2 * TIMEOUT;
+        let running = self.running();
+
         loop {
             let status = self.status(running[0]);
             let is_ready = |host: &usize| {
@@ -224,6 +233,7 @@ impl Hosts {
             if running.iter().all(is_ready) {
                 return;
             }
+
             assert!(
                 Instant::now() < deadline,
                 "not all of {running:?} get ready: {:#}",
@@ -246,6 +256,7 @@ impl Hosts {
             .append(true)
             .open(self.dir(host).with_extension("log"))
             .expect("a log");
+
         let mut command = self.command_of(
             program,
             host,
@@ -284,6 +295,7 @@ impl Hosts {
             );
             next += 1;
         }
+
         for pid in pids {
             // SAFETY: a plain system call on a process of this test's cluster. It may have ended by
             // itself.
@@ -291,7 +303,7 @@ impl Hosts {
         }
     }
 
-    /// A host is gone without a word: not even its kernel answers.
+    /// Makes a host vanish without notice: not even its kernel answers.
     pub fn kill(&mut self, host: usize) {
         self.set_cable(host, "down");
         self.signal(host, libc::SIGKILL);
@@ -304,7 +316,7 @@ impl Hosts {
         unsafe { libc::kill(self.running[&host].id() as i32, signal) };
     }
 
-    /// The same, and waits for its end.
+    /// As [`Hosts::signal_node`], and waits until the node has exited.
     pub fn end(&mut self, host: usize, signal: i32) -> ExitStatus {
         self.signal_node(host, signal);
         self.await_end(host)
@@ -344,12 +356,14 @@ impl Hosts {
         let copy = self.dir(host).with_extension("copy");
         let _ = std::fs::remove_dir_all(&copy);
         std::fs::create_dir(&copy).expect("a directory");
+
         let entries = std::fs::read_dir(self.dir(host)).expect("a folder").flatten();
         let wanted = entries.filter(|entry| {
             !["endpoint-", "replica-"]
                 .iter()
                 .any(|kind| entry.file_name().to_string_lossy().starts_with(kind))
         });
+
         // Files come and go meanwhile, which is no failure.
         Command::new("cp")
             .arg("-a")
@@ -381,13 +395,14 @@ impl Hosts {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
+
         tokio::time::timeout(TIMEOUT, trying).await.unwrap_or_else(|_| {
             panic!("no commit through host {host}: {:#}", self.status(host)["problems"])
         });
     }
 }
 
-/// Takes away the mounts that killed computes have left.
+/// Removes the mounts that killed computes have left.
 fn unmount_below(dir: &std::path::Path) {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     for mount in mounts
@@ -406,6 +421,7 @@ impl Drop for Hosts {
             let _ = self.running.get_mut(&host).map(Child::wait);
         }
         unmount_below(self.scratch.path());
+
         if std::thread::panicking() {
             for (host, log) in
                 (1..10).map(|host| (host, self.log(host))).filter(|(_, log)| !log.is_empty())

@@ -2,7 +2,7 @@
 //!
 //! Each client inserts its own numbers 1, 2, 3... and moves money between two accounts in the same
 //! transaction. Afterwards every acknowledged number must be there once, at most the one that was
-//! under way when the connection broke may be there too, nothing else, and no money may have
+//! in flight when the connection broke may be there too, nothing else, and no money may have
 //! appeared or vanished.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use tokio_postgres::Client;
 use crate::Cluster;
 
 const ACCOUNTS: i32 = 100;
-/// A persistent client takes its host for lost after this time.
+/// A persistent client considers its host lost after this time without an answer.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// A running load.
@@ -44,14 +44,14 @@ impl Ledger {
         Ledger::start_with(&[url.to_owned()], clients, None).await
     }
 
-    /// As [`Ledger::start`], with clients that never give up: after an error or a silence they
-    /// repeat their transaction at the next of the `urls`. Each rests for `pause` between two
+    /// As [`Ledger::start`], with clients that never give up: after an error or a timeout they
+    /// repeat their transaction at the next of the `urls`. Each waits for `delay` between two
     /// transactions.
-    pub async fn start_persistent(urls: &[String], clients: i32, pause: Duration) -> Ledger {
-        Ledger::start_with(urls, clients, Some(pause)).await
+    pub async fn start_persistent(urls: &[String], clients: i32, delay: Duration) -> Ledger {
+        Ledger::start_with(urls, clients, Some(delay)).await
     }
 
-    async fn start_with(urls: &[String], clients: i32, pause: Option<Duration>) -> Ledger {
+    async fn start_with(urls: &[String], clients: i32, delay: Option<Duration>) -> Ledger {
         let setup = Cluster::connect(&urls[0]).await.expect("a connection");
         let tables = format!(
             "CREATE TABLE IF NOT EXISTS entry (client int, number bigint, note text, PRIMARY KEY \
@@ -61,9 +61,11 @@ impl Ledger {
              {ACCOUNTS}) g"
         );
         setup.batch_execute(&tables).await.expect("the ledger's tables");
+
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let errors = Arc::new(Mutex::new(Vec::new()));
+
         let clients = (0..clients).map(|client| {
             let urls = urls.to_vec();
             let stop = stop.clone();
@@ -71,8 +73,8 @@ impl Ledger {
             let errors = errors.clone();
             tokio::spawn(async move {
                 let mut outcome = Outcome { client, acknowledged: 0, in_doubt: false };
-                if let Some(pause) = pause {
-                    persist(&urls, pause, &stop, &acknowledged, &mut outcome).await;
+                if let Some(delay) = delay {
+                    persist(&urls, delay, &stop, &acknowledged, &mut outcome).await;
                 } else if let Err(error) =
                     write_entries(&urls[0], &stop, &acknowledged, &mut outcome).await
                 {
@@ -81,6 +83,7 @@ impl Ledger {
                 outcome
             })
         });
+
         Ledger { clients: clients.collect(), stop, acknowledged, errors }
     }
 
@@ -118,6 +121,7 @@ impl Ledger {
             let outcome = client.await.expect("a client's end");
             known.insert(outcome.client, outcome);
         }
+
         let database = Cluster::connect(url).await.expect("a connection");
         let rows = database
             .query(
@@ -129,6 +133,7 @@ impl Ledger {
             .expect("entries");
         let found: BTreeMap<i32, (i64, i64, i64)> =
             rows.iter().map(|row| (row.get(0), (row.get(1), row.get(2), row.get(3)))).collect();
+
         for (client, outcome) in &known {
             let (count, highest, distinct) = found.get(client).copied().unwrap_or_default();
             assert_eq!(
@@ -143,6 +148,7 @@ impl Ledger {
                 outcome.acknowledged
             );
         }
+
         let sum: i64 = database
             .query_one("SELECT sum(balance)::bigint FROM account", &[])
             .await
@@ -168,7 +174,7 @@ async fn write_entries(
 
 async fn persist(
     urls: &[String],
-    pause: Duration,
+    delay: Duration,
     stop: &AtomicBool,
     acknowledged: &AtomicU64,
     outcome: &mut Outcome,
@@ -187,7 +193,7 @@ async fn persist(
                 )
             {
                 acknowledged.fetch_add(1, Ordering::SeqCst);
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(delay).await;
             }
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -206,6 +212,7 @@ async fn write_entry(
     transaction
         .execute("UPDATE account SET balance = balance + 1 WHERE id = $1", &[&(from + 1)])
         .await?;
+
     let insert = "INSERT INTO entry VALUES ($1, $2, repeat('x', 100)) ON CONFLICT DO NOTHING";
     let is_new = transaction.execute(insert, &[&outcome.client, &number]).await? == 1;
     assert!(
@@ -213,6 +220,7 @@ async fn write_entry(
         "client {} finds its number {number}, which it has never committed",
         outcome.client
     );
+
     outcome.in_doubt = true;
     transaction.commit().await?;
     (outcome.acknowledged, outcome.in_doubt) = (number, false);

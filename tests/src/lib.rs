@@ -1,9 +1,9 @@
-//! Drives a real cluster through the `varve` command, as a user would, and breaks it as the world
-//! does.
+//! Drives a real cluster through the `varve` command, as a user would, and breaks it in the ways
+//! that real systems fail.
 //!
 //! A [`Cluster`] lives in a directory of its own and is stopped when it is dropped; a failing test
 //! prints the end of every log. Clusters exist one at a time on a machine ([`Cluster::start`] waits
-//! for a lock), since each wants all of it.
+//! for a lock), since each needs the whole machine.
 
 mod disk;
 mod hosts;
@@ -50,7 +50,7 @@ pub fn postgres_user() -> Option<u32> {
         .lines()
         .find(|line| line.starts_with("postgres:"))
         .and_then(|line| line.split(':').nth(2)?.parse().ok());
-    user.filter(|_| root)
+    if root { user } else { None }
 }
 
 /// The program under test.
@@ -88,12 +88,8 @@ fn lock_machine() -> File {
     let file =
         File::create(std::env::temp_dir().join("varve-scenarios.lock")).expect("a lock file");
     // SAFETY: flock on a descriptor that `file` owns.
-    assert_eq!(
-        unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX) },
-        0,
-        "{}",
-        std::io::Error::last_os_error()
-    );
+    let outcome = unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX) };
+    assert_eq!(outcome, 0, "{}", std::io::Error::last_os_error());
     file
 }
 
@@ -131,6 +127,7 @@ impl Cluster {
         let content = File::open(archive)
             .and_then(zstd::Decoder::new)
             .unwrap_or_else(|error| panic!("{}: {error}", archive.display()));
+
         tar::Archive::new(content)
             .unpack(cluster.dir.parent().expect("a directory"))
             .expect("room for its files");
@@ -148,6 +145,7 @@ impl Cluster {
                 .find_map(|line| line.strip_prefix(name)?.strip_prefix(" = \"")?.strip_suffix('"'))
                 .expect("a setting")
         };
+
         let store = value("object_store");
         let postgres = value("postgres_dir");
         let home = store
@@ -156,6 +154,7 @@ impl Cluster {
             .expect("a folder");
         let here = self.dir.display().to_string();
         let postgres_here = postgres_dir().display().to_string();
+
         let runs = std::fs::read_dir(self.dir.join("run"))
             .expect("processes")
             .map(|entry| entry.expect("a file").path());
@@ -174,6 +173,7 @@ impl Cluster {
         // Postgres's own user must be able to pass.
         std::fs::set_permissions(scratch.path(), std::fs::Permissions::from_mode(0o755))
             .expect("permissions");
+
         Cluster {
             dir: scratch.path().join("cluster"),
             environment,
@@ -183,19 +183,21 @@ impl Cluster {
         }
     }
 
-    /// Adds a line to the configuration of all roles of a kind, and starts the cluster anew.
+    /// Adds a line to the configuration of all roles of a kind, and restarts the cluster.
     pub fn configure(&self, roles: &str, line: &str) {
         self.varve(&["down"]);
+
         let file = self.dir.join("cluster.toml");
         let settings = std::fs::read_to_string(&file).expect("settings");
         let section = format!("[configuration.{roles}]\n");
         assert!(settings.contains(&section), "{settings}");
         std::fs::write(&file, settings.replace(&section, &format!("{section}{line}\n")))
             .expect("settings");
+
         self.varve(&["up"]);
     }
 
-    /// Runs a `varve` command to its end, whatever that is.
+    /// Runs a `varve` command to its end, whether it succeeds or not.
     pub fn output(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(varve_binary());
         command
@@ -293,6 +295,7 @@ impl Cluster {
         let address = wire::client::Address::Tcp(
             self.process("pageserver")["listen_pg"].as_str().expect("an address").to_owned(),
         );
+
         let options = format!("timeline_id={id}");
         let client = wire::client::Client::connect(
             &address,
@@ -300,6 +303,7 @@ impl Cluster {
             &self.varve(&["token"]),
         )
         .await;
+
         client
             .expect("a connection")
             .copy_both(&format!("pagestream {id}"))
@@ -320,7 +324,7 @@ impl Cluster {
         self.json(&["status"])["problems"].to_string()
     }
 
-    /// `kill -9` of one process that nobody starts again, as when its machine is gone. Only
+    /// `kill -9` of one process that is not restarted, as when its machine is gone. Only
     /// `varve up` brings it back, or for a compute the next use of its branch.
     pub fn kill(&self, id: &str) {
         std::fs::write(self.dir.join(format!("run/{id}.stopped")), "")
@@ -333,13 +337,11 @@ impl Cluster {
         let process = self.process(id);
         let pid = process["pid"].as_i64().expect("a process id") as i32;
         assert_eq!(process["running"], true, "{id} is not running");
+
         // SAFETY: a plain system call on a process that this test's cluster started.
-        assert_eq!(
-            unsafe { libc::kill(pid, libc::SIGKILL) },
-            0,
-            "{id}: {}",
-            std::io::Error::last_os_error()
-        );
+        let outcome = unsafe { libc::kill(pid, libc::SIGKILL) };
+        assert_eq!(outcome, 0, "{id}: {}", std::io::Error::last_os_error());
+
         eventually(&format!("{id} is gone"), || {
             std::fs::read_to_string(format!("/proc/{pid}/stat"))
                 .map_or(true, |stat| stat.contains(") Z"))
@@ -355,9 +357,9 @@ impl Cluster {
     /// Ids of all processes that work in a part of the cluster's directory (`""`: anywhere in it)
     /// or have a file of it open: those that `varve status` shows, and their children.
     pub fn processes_in(&self, part: &str) -> Vec<i32> {
-        let place = self.dir.join(part);
+        let dir = self.dir.join(part);
         let own_id = std::process::id() as i32;
-        let uses_place = |pid: &i32| {
+        let uses_dir = |pid: &i32| {
             let process = PathBuf::from(format!("/proc/{pid}"));
             let files = std::fs::read_dir(process.join("fd"))
                 .into_iter()
@@ -366,13 +368,14 @@ impl Cluster {
                 .map(|entry| entry.path());
             files
                 .chain([process.join("cwd")])
-                .any(|link| std::fs::read_link(link).is_ok_and(|path| path.starts_with(&place)))
+                .any(|link| std::fs::read_link(link).is_ok_and(|path| path.starts_with(&dir)))
         };
+
         let all = std::fs::read_dir("/proc")
             .expect("processes")
             .flatten()
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        all.filter(|pid| *pid != own_id && uses_place(pid)).collect()
+        all.filter(|pid| *pid != own_id && uses_dir(pid)).collect()
     }
 
     /// Sends a signal to all of [`Cluster::processes_in`] a part of the cluster's directory.
@@ -450,7 +453,7 @@ pub fn query(url: &str, sql: &str) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// A port that nobody uses.
+/// An unused port.
 pub fn free_port() -> u16 {
     wire::port::free_ports(1).expect("a free port")[0]
 }
@@ -477,6 +480,7 @@ fn run_tool(name: &str, arguments: &[&str], user: Option<u32>) -> String {
         .env("PGPASSWORD", password.map_or("", |(_, password)| password))
         .current_dir("/");
     user.map(|user| command.uid(user));
+
     // A server that the tool starts would keep a pipe open for ever, so the output goes to a file.
     let mut log = tempfile::tempfile().expect("a file");
     let status = command
@@ -484,6 +488,7 @@ fn run_tool(name: &str, arguments: &[&str], user: Option<u32>) -> String {
         .stderr(log.try_clone().expect("a file"))
         .status()
         .expect("the tool runs");
+
     let mut text = String::new();
     log.rewind().and_then(|()| log.read_to_string(&mut text)).expect("its output");
     assert!(status.success(), "{name} {arguments:?} failed with {status}:\n{text}");

@@ -7,22 +7,25 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 
-/// Returns an address to tell the roles of the cluster in `cluster_dir` in place of `address`.
-/// Their connections to it are relayed to the TCP port there.
+/// Returns an alias for `address`, to be given to the roles of the cluster in `cluster_dir`. Their
+/// connections to the alias are relayed to the TCP port at `address`.
 ///
-/// While `silent` is true it holds back all that arrives, as when a switch breaks: neither side
-/// gets an error.
+/// While `silent` is true the relay holds back all that arrives, as when a switch breaks: neither
+/// side gets an error.
 pub fn line(cluster_dir: &Path, address: &str, silent: watch::Receiver<bool>) -> String {
     let alias = address.replace("127.0.0.1:", "127.0.0.2:");
     let listener = UnixListener::bind(cluster_dir.join("sockets").join(&alias)).expect("a socket");
     let address = address.to_owned();
+
     tokio::spawn(async move {
         while let Ok((near, _)) = listener.accept().await {
-            let (address, silent) = (address.clone(), silent.clone());
+            let address = address.clone();
+            let silent = silent.clone();
             tokio::spawn(async move {
                 let Ok(far) = TcpStream::connect(&address).await else { return };
                 // This fails if the other side has closed already, and so does the first read.
                 let _ = wire::tcp::make_responsive(&far);
+
                 let (near_reader, near_writer) = near.into_split();
                 let (far_reader, far_writer) = far.into_split();
                 tokio::select! {

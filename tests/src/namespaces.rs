@@ -29,6 +29,7 @@ pub fn isolate() -> Result<(), String> {
         return Err(format!("run it as root ({})", std::io::Error::last_os_error()));
     }
     run_network_tool(&["ip", "link", "set", "lo", "up"])?;
+
     // If a tool or a kernel module is missing, this shows it before the first fault.
     run_network_tool(&[
         "nft",
@@ -47,20 +48,22 @@ pub fn in_own_network(work: impl Future<Output = ()>) {
 pub struct Namespace(File);
 
 impl Namespace {
-    /// A new one, with a cable to the bridge `lan` of this thread's network. At the bridge, the
-    /// cable is called `cable`.
+    /// Makes a namespace, connected by a veth pair to the bridge `lan` of this thread's network.
+    /// The end at the bridge is called `cable`.
     pub fn plug_in(cable: &str, address: &str) -> Namespace {
         let made = std::thread::spawn(|| {
             isolate()
                 .map(|()| File::open("/proc/thread-self/ns/net").expect("this thread's network"))
         });
         let namespace = Namespace(made.join().expect("a thread").expect("a network"));
+
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.0.as_raw_fd());
         run_network_tool(&[
             "ip", "link", "add", cable, "up", "master", "lan", "type", "veth", "peer", "eth0",
             "netns", &path,
         ])
         .expect("a cable");
+
         namespace.run(&["ip", "address", "add", &format!("{address}/24"), "dev", "eth0"]);
         namespace.run(&["ip", "link", "set", "eth0", "up"]);
         namespace

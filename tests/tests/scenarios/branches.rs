@@ -22,11 +22,13 @@ fn branches_diverge_and_remember() {
     cluster.varve(&["branch", "create", "early", "--at", &first]);
     cluster.varve(&["branch", "create", "timed", "--at", &moment.to_string()]);
     cluster.sql("child", "INSERT INTO t VALUES ('child')");
+
     let before_drops = jiff::Timestamp::now();
     std::thread::sleep(std::time::Duration::from_millis(5));
     for drop in ["DROP DATABASE copied", "DROP DATABASE other", "DROP TABLE t"] {
         cluster.sql("main", drop);
     }
+
     assert_eq!(
         cluster.sql("child", all),
         "child first second third",
@@ -39,6 +41,7 @@ fn branches_diverge_and_remember() {
     );
     assert_eq!(cluster.sql("early", all), "first");
     assert_eq!(cluster.sql("timed", all), "first second");
+
     // `DROP DATABASE` removes the files before it commits.
     cluster.varve(&["branch", "create", "undropped", "--at", &before_drops.to_string()]);
     for (branch, database) in [("child", "other"), ("child", "copied"), ("undropped", "copied")] {
@@ -61,6 +64,7 @@ fn branches_diverge_and_remember() {
     cluster.varve(&["branch", "create", "grandchild", "--from", "child"]);
     cluster.sql("grandchild", "INSERT INTO t VALUES ('grandchild')");
     assert_eq!(cluster.sql("grandchild", all), "child first grandchild second third");
+
     cluster.varve(&["branch", "create", "older", "--from", "grandchild", "--at", &first]);
     assert_eq!(cluster.sql("older", all), "first");
     assert_eq!(cluster.sql_at("child", &first, all), "first");
@@ -70,6 +74,7 @@ fn branches_diverge_and_remember() {
     assert!(code == 1 && message.contains("varve down --delete"), "{code}: {message}");
     cluster.varve(&["branch", "delete", "grandchild"]);
     cluster.varve(&["branch", "delete", "child"]);
+
     let names: Vec<String> = cluster
         .json(&["branch", "list"])
         .as_array()
@@ -89,6 +94,7 @@ fn each_branch_has_its_own_postgres_timeline() {
     let cluster = Cluster::start(&[]);
     cluster.varve(&["branch", "create", "a"]);
     cluster.varve(&["branch", "create", "b"]);
+
     let timeline = |branch: &str| {
         cluster.sql(branch, "SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)")
     };
@@ -105,6 +111,7 @@ fn each_branch_has_its_own_postgres_timeline() {
 fn a_hundred_branches() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS a");
+
     let mut milliseconds: Vec<u128> = (0..100)
         .map(|number| {
             let start = Instant::now();
@@ -113,10 +120,12 @@ fn a_hundred_branches() {
         })
         .collect();
     milliseconds.sort_unstable();
+
     println!(
         "branch create through the command line: median {} ms, slowest {} ms",
         milliseconds[50], milliseconds[99]
     );
+
     assert_eq!(cluster.sql("b99", "SELECT a FROM t"), "1");
 }
 
@@ -128,6 +137,7 @@ fn subscriptions_stay_with_their_parent() {
         "CREATE SUBSCRIPTION s CONNECTION 'host=127.0.0.1 port=1' PUBLICATION p WITH (connect = \
          false, slot_name = 'theirs')",
     );
+
     cluster.varve(&["branch", "create", "dev"]);
     assert_eq!(
         cluster.sql("dev", "SELECT subenabled, subslotname FROM pg_subscription"),

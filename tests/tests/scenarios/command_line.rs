@@ -11,22 +11,27 @@ use serde_json::Value;
 #[test]
 fn errors_name_the_cause_and_the_next_step() {
     let cluster = Cluster::start(&[]);
+
     let (code, message) = cluster.refused(&["branch", "create", "main"]);
     assert_eq!((code, message.contains("already")), (1, true), "{message}");
     let (code, message) = cluster.refused(&["branch", "delete", "nobody"]);
     assert_eq!((code, message.contains("varve branch list")), (3, true), "{message}");
+
     let (code, message) = cluster.refused(&["branch", "create", "x", "--at", "FFFF/0"]);
     assert_eq!((code, message.contains("not been written")), (1, true), "{message}");
     let (code, message) = cluster.refused(&["branch", "create", "x", "--at", "soon"]);
     assert_eq!((code, message.contains("neither an LSN")), (1, true), "{message}");
+
     let (code, message) =
         cluster.refused(&["page", "main", "1663/1/99999999", "0", "--out", "/dev/null"]);
     assert_eq!(code, 3, "{message}");
     assert_eq!(cluster.refused(&["branch", "nonsense"]).0, 2);
+
     cluster.varve(&["doctor"]);
     cluster.varve(&["down"]);
     let (code, message) = cluster.refused(&["status"]);
     assert_eq!((code, message.contains("varve up")), (4, true), "{message}");
+
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "SELECT 1"), "1");
 }
@@ -36,6 +41,7 @@ async fn strangers_and_garbage_are_refused_everywhere() {
     let cluster = Cluster::start(&[]);
     let status = cluster.json(&["status"]);
     let http = reqwest::Client::new();
+
     for process in status["processes"].as_array().expect("processes") {
         let address = process["listen_http"].as_str().expect("an address");
         for token in [None, Some("x"), Some("eyJhbGciOiJub25lIn0.e30.")] {
@@ -46,6 +52,7 @@ async fn strangers_and_garbage_are_refused_everywhere() {
             let answer = request.send().await.expect("an answer");
             assert_eq!(answer.status().as_u16(), 401, "{} with token {token:?}", process["id"]);
         }
+
         let pg = process["listen_pg"].as_str().expect("an address");
         for garbage in
             [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 64], &[0xff; 64], b"\0\0\0\x08\0\x03\0\0"]
@@ -57,6 +64,7 @@ async fn strangers_and_garbage_are_refused_everywhere() {
             }
         }
     }
+
     assert_eq!(cluster.sql("main", "SELECT 1"), "1", "nothing else suffered");
     assert_eq!(cluster.problems(), "[]");
 }
@@ -73,11 +81,14 @@ fn throw(address: &str, bytes: &[u8]) {
 fn unknown_configuration_keys_are_named() {
     let cluster = Cluster::start(&[]);
     cluster.varve(&["down"]);
+
     let file = cluster.dir.join("cluster.toml");
     let text = std::fs::read_to_string(&file).expect("settings");
     std::fs::write(&file, format!("colour = 'red'\n{text}")).expect("settings");
+
     let (_, message) = cluster.refused(&["up"]);
     assert!(message.contains("colour"), "{message}");
+
     std::fs::write(&file, text).expect("settings");
 }
 
@@ -88,13 +99,14 @@ fn first_steps() {
     assert!(cluster.varve(&["--version"]).starts_with("varve "));
     assert!(cluster.varve(&["completion", "bash"]).contains("connection-string"));
     assert_eq!(cluster.json(&["up"])["api"], cluster.json(&["status"])["api"]);
+
     cluster.sql("main", "CREATE DATABASE shop");
     assert_eq!(
         cluster.varve(&["psql", "--", "-d", "shop", "-XAtqc", "SELECT current_database()"]),
         "shop"
     );
 
-    // The output goes to a pipe that nobody reads, or to a full disk.
+    // The output goes to a pipe without a reader, or to a full disk.
     for (output, code) in [("| true", 141), (">/dev/full", 1)] {
         let script = format!("set -o pipefail; \"$0\" --dir \"$1\" status {output}");
         let command = std::process::Command::new("bash")
@@ -121,6 +133,7 @@ fn first_steps() {
         let (code, message) = cluster.refused(&["branch", "create", "x", "--at", time]);
         assert!(code == 1 && message.contains(reason), "{time}: {message}");
     }
+
     cluster.varve(&[
         "branch",
         "create",
@@ -158,12 +171,14 @@ fn first_steps() {
     let thief = std::net::TcpListener::bind(("127.0.0.1", port)).expect("its port");
     assert_ne!(cluster.url("main"), url);
     assert!(cluster.problems().contains(&format!("its port {port}")));
+
     drop(thief);
     cluster.varve(&["endpoint", "restart"]);
     assert_eq!(cluster.url("main"), url);
 
     let (code, message) = cluster.refused(&["up", "--postgres-dir", "/nowhere"]);
     assert!(code == 1 && message.contains("/nowhere"), "{message}");
+
     cluster.varve(&["down", "--delete"]);
     assert!(!cluster.dir.exists());
 }
@@ -176,6 +191,7 @@ async fn malformed_requests_get_documented_errors() {
     let token = cluster.varve(&["token"]);
     let client = reqwest::Client::new();
     let mut tried = 0;
+
     for id in ["control-plane", "safekeeper-1", "pageserver", "endpoint-main"] {
         let address =
             format!("http://{}", cluster.process(id)["listen_http"].as_str().expect("an address"));
@@ -187,6 +203,7 @@ async fn malformed_requests_get_documented_errors() {
             .json()
             .await
             .expect("JSON");
+
         for (path, operations) in description["paths"].as_object().expect("paths") {
             let operations = operations.as_object().expect("operations").iter();
             for (method, operation) in
@@ -202,26 +219,29 @@ async fn malformed_requests_get_documented_errors() {
                     } else {
                         request
                     };
+
                     let answer = request.send().await.expect("an answer");
                     let status = answer.status();
                     let text = answer.text().await.expect("text");
-                    let place =
+                    let context =
                         format!("{id}: {path}{query} with {body:?} answers {status}: {text}");
+
                     assert!(
                         operation["responses"].get(status.as_str()).is_some()
                             && !status.is_server_error(),
-                        "{place}"
+                        "{context}"
                     );
-                    let error: Value = serde_json::from_str(&text).expect(&place);
+                    let error: Value = serde_json::from_str(&text).expect(&context);
                     assert!(
                         status.is_success()
                             || (error["code"].is_string() && error["message"].is_string()),
-                        "{place}"
+                        "{context}"
                     );
                     tried += 1;
                 }
             }
         }
+
         for (method, path, status) in [("GET", "/v2/nothing", 404), ("PATCH", "/v1/status", 405)] {
             let answer = client
                 .request(method.parse().expect("a method"), format!("{address}{path}"))
@@ -233,11 +253,12 @@ async fn malformed_requests_get_documented_errors() {
             assert!(answer.json::<Value>().await.expect("JSON")["code"].is_string());
         }
     }
+
     assert!(tried > 50, "only {tried} requests");
     assert_eq!(cluster.sql("main", "SELECT 1"), "1");
 }
 
-/// Schemathesis makes requests from each API's description, and holds the answers against it.
+/// Schemathesis makes requests from each API's description, and checks the answers against it.
 #[test]
 fn generated_requests_get_described_answers() {
     const OPTIONS: &str = "--phases=coverage,fuzzing --max-examples=10 --generation-deterministic \
@@ -248,9 +269,11 @@ fn generated_requests_get_described_answers() {
         "VARVE_TEST_SCHEMATHESIS is not set: run ./test, or set it to what \
          'vendor/schemathesis/install' prints",
     );
+
     let cluster = Cluster::start(&[]);
     let scratch = tempfile::tempdir().expect("a directory");
     let authorization = format!("Authorization: Bearer {}", cluster.varve(&["token"]));
+
     // The control plane comes last, since it is asked to stop endpoints.
     for id in ["endpoint-main", "safekeeper-1", "pageserver", "control-plane"] {
         // No process is added to the quorum, and no role is given an invented address to connect
@@ -260,6 +283,7 @@ fn generated_requests_get_described_answers() {
         } else {
             "--include-method=GET"
         };
+
         let url =
             format!("http://{}", cluster.process(id)["listen_http"].as_str().expect("an address"));
         let mut command = std::process::Command::new(&program);
@@ -272,6 +296,7 @@ fn generated_requests_get_described_answers() {
             &authorization,
             operations,
         ]);
+
         let output = command
             .args(OPTIONS.split(' '))
             .current_dir(&scratch)
@@ -296,6 +321,7 @@ fn malformed(path: &str, operation: &Value) -> Vec<(String, &'static str, Option
             .collect::<Vec<_>>()
             .join("/")
     };
+
     let mut requests = Vec::new();
     if path.contains('{') {
         requests.extend(
@@ -303,6 +329,7 @@ fn malformed(path: &str, operation: &Value) -> Vec<(String, &'static str, Option
                 .map(|value| (filled(value), "", None)),
         );
     }
+
     let parameters = operation["parameters"].as_array().map_or(&[][..], Vec::as_slice);
     if parameters.iter().any(|parameter| parameter["in"] == "query") {
         requests.extend(
@@ -310,6 +337,7 @@ fn malformed(path: &str, operation: &Value) -> Vec<(String, &'static str, Option
                 .map(|query| (filled("00000000000000000000000000000001"), query, None)),
         );
     }
+
     if operation["requestBody"]["content"].get("application/json").is_some() {
         requests.extend(
             BODIES.map(|body| (filled("00000000000000000000000000000001"), "", Some(body))),

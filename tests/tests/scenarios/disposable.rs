@@ -1,4 +1,5 @@
-//! What may be lost is lost, and what must last or end does so: files, logs and processes.
+//! Disposable files can be lost without harm, logs that must last do, and processes that must end
+//! do.
 
 use std::fs;
 use std::path::PathBuf;
@@ -26,11 +27,13 @@ fn harmless(cluster: &Cluster) -> Vec<PathBuf> {
     let local = ["endpoint-main", "replica-main"]
         .into_iter()
         .flat_map(|id| local.map(|name| format!("{id}/local/{name}")));
+
     let processes =
         ["safekeeper-1", "safekeeper-2", "safekeeper-3", "endpoint-main", "replica-main"];
     let own = processes
         .into_iter()
         .flat_map(|id| ["config.toml", "token"].map(|name| format!("{id}/{name}")));
+
     let others = ["auth.keys", "catalog.version", "pageserver", "sockets"].map(str::to_owned);
     local.chain(own).chain(others).map(|name| cluster.dir.join(name)).collect()
 }
@@ -39,7 +42,8 @@ fn harmless(cluster: &Cluster) -> Vec<PathBuf> {
 fn lose_some(cluster: &Cluster, random: &mut StdRng) {
     for group in harmless(cluster) {
         let share = [0.0, 0.0, 0.0, 0.5, 1.0][random.random_range(0..5)];
-        let (mut within, mut paths) = (StdRng::seed_from_u64(random.random()), Vec::new());
+        let mut within = StdRng::seed_from_u64(random.random());
+        let mut paths = Vec::new();
         walk(group, &mut paths);
         for path in paths.iter().filter(|_| within.random_bool(share)) {
             let _ = fs::remove_file(path).or_else(|_| fs::remove_dir(path));
@@ -65,7 +69,8 @@ fn any_subset_of_the_harmless_files_may_be_lost() {
 
     for round in 1..=4 {
         match round {
-            // Within an `rm -r` of the mount lies the file of ALTER SYSTEM.
+            // An `rm -r` of the mount would reach the file of ALTER SYSTEM, which must not be
+            // deletable.
             1 => assert!(
                 fs::remove_file(cluster.dir.join("endpoint-main/local/data/postgresql.auto.conf"))
                     .is_err()
@@ -91,6 +96,7 @@ fn any_subset_of_the_harmless_files_may_be_lost() {
                 query(url, read) == format!("20000|200010000|{round}|{round}|64kB")
             });
         }
+
         eventually("commands work", || cluster.output(&["branch", "list"]).status.success());
         let is_back = |id: &str| {
             ["token", "config.toml"].iter().all(|name| cluster.dir.join(id).join(name).exists())
@@ -99,6 +105,7 @@ fn any_subset_of_the_harmless_files_may_be_lost() {
             ["safekeeper-1", "pageserver", "endpoint-main"].into_iter().all(is_back)
         });
     }
+
     cluster.varve(&["branch", "create", "copy"]);
     assert_eq!(cluster.sql("copy", "SELECT count(*) FROM t WHERE round = 4"), "20000");
 }
@@ -115,6 +122,7 @@ fn collected_logs_outlast_restarts_crashes_and_a_new_name() {
     ] {
         cluster.sql("dev", &format!("ALTER SYSTEM SET {setting}"));
     }
+
     let formats_with = |branch: &str, table: &str| {
         let has_it = format!("pg_read_file('log/' || name) LIKE '%TABLE ' || '{table}%'");
         cluster.sql(
@@ -131,6 +139,7 @@ fn collected_logs_outlast_restarts_crashes_and_a_new_name() {
         cluster.sql("dev", &format!("CREATE TABLE {table} ()"));
         eventually("it is logged", || formats_with("dev", table) == "csv json log");
     }
+
     cluster.kill("endpoint-dev");
     cluster.delete_local_dir("endpoint-dev");
     cluster.varve(&["branch", "rename", "dev", "audit"]);
@@ -155,6 +164,7 @@ fn freeze_postgres(cluster: &Cluster) -> Vec<i32> {
     let postmaster = "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)::int";
     let children =
         "SELECT pid FROM pg_stat_activity WHERE backend_type IN ('checkpointer', 'walwriter')";
+
     let pids = cluster.sql("main", &format!("{postmaster} UNION ALL {children}"));
     let pids: Vec<i32> = pids.lines().map(|pid| pid.parse().expect("a number")).collect();
     assert_eq!(pids.len(), 3);
@@ -182,7 +192,7 @@ fn a_stopped_postgres_does_not_outlive_its_compute() {
     signal(compute, libc::SIGKILL);
     eventually("the children are gone", || !pids.iter().copied().any(is_alive));
 
-    // Nobody is left, as when a node dies.
+    // Now no supervisor is left, as when a node dies.
     let pids = freeze_postgres(&cluster);
     let compute = cluster.process("endpoint-main")["pid"].as_i64().expect("a process id") as i32;
     cluster.kill("control-plane");
@@ -203,10 +213,8 @@ async fn a_query_that_waits_for_the_pageserver_can_be_ended() {
     );
     cluster.varve(&["endpoint", "restart"]);
     let url = cluster.url("main");
-    let (observer, reader) = (
-        Cluster::connect(&url).await.expect("a session"),
-        Cluster::connect(&url).await.expect("a session"),
-    );
+    let observer = Cluster::connect(&url).await.expect("a session");
+    let reader = Cluster::connect(&url).await.expect("a session");
 
     // Both sessions read the catalogs that they will need, and no page of the table.
     let pid: i32 = reader.query_one("SELECT pg_backend_pid()", &[]).await.expect("a number").get(0);
@@ -217,6 +225,7 @@ async fn a_query_that_waits_for_the_pageserver_can_be_ended() {
              wait_event_type = 'IO'"
         )
     };
+
     observer
         .batch_execute(&[end("cancel", 0), end("terminate", 0)].join(";"))
         .await
@@ -229,6 +238,7 @@ async fn a_query_that_waits_for_the_pageserver_can_be_ended() {
     )
     .await;
     assert!(timed_out.expect("statement_timeout ends the query").is_err());
+
     for function in ["cancel", "terminate"] {
         let ending = async {
             while observer.query(&end(function, pid), &[]).await.expect("an answer").is_empty() {
@@ -277,11 +287,13 @@ fn jobs_of_pg_cron_stay_on_their_branch() {
 
     let jobs = "SELECT string_agg(concat_ws(' ', jobid, nodeport = current_setting('port')::int, \
                 active), ', ' ORDER BY jobid) FROM cron.job";
+
     let count = |code: &str| {
         let problems =
             cluster.json(&["status"])["problem_details"].as_array().cloned().unwrap_or_default();
         problems.iter().filter(|problem| problem["code"] == code).count()
     };
+
     for foreign_servers in [1, 0] {
         assert_eq!(cluster.sql("dev", jobs), "1 t t, 2 f f");
         eventually("status names them", || {
@@ -289,6 +301,7 @@ fn jobs_of_pg_cron_stay_on_their_branch() {
         });
         cluster.kill("endpoint-dev");
     }
+
     cluster.varve(&["endpoint", "restart"]);
     assert_eq!(cluster.sql("main", jobs), "1 t t, 2 t t");
 }

@@ -18,6 +18,7 @@ fn check_pgbench(cluster: &Cluster, url: &str) {
                    AND (SELECT coalesce(sum(delta), 0) FROM pgbench_history) = (SELECT \
                 sum(bbalance) FROM pgbench_branches)";
     assert_eq!(cluster.sql("main", sums), "t", "pgbench's balances agree");
+
     cluster.sql("main", "CREATE EXTENSION IF NOT EXISTS amcheck");
     postgres_tool("pg_amcheck", &["--heapallindexed", "--parent-check", url]);
 }
@@ -37,13 +38,16 @@ async fn compute_killed_under_load(arguments: &[&str], environment: Vec<(String,
     let cluster = Cluster::start_with(arguments, environment);
     let mut url = cluster.url("main");
     postgres_tool("pgbench", &["-i", "-s", "3", "-q", &url]);
+
     for _ in 0..2 {
         let ledger = Ledger::start(&url, 4).await;
         let mut pgbench = pgbench_in_background(&url);
         ledger.progress(200).await;
+
         cluster.lose("endpoint-main");
         pgbench.wait().expect("pgbench ends with its connections");
         url = cluster.url("main");
+
         ledger.check(&url).await;
         check_pgbench(&cluster, &url);
     }
@@ -71,7 +75,7 @@ async fn safekeepers_come_and_go() {
     assert_eq!(ledger.errors(), Vec::<String>::new(), "no client notices one dead safekeeper");
 
     cluster.kill("safekeeper-2");
-    // What was under way may still be acknowledged; then nothing may be.
+    // What was in flight may still be acknowledged; then nothing may be.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let waiting = ledger.acknowledged();
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -80,6 +84,7 @@ async fn safekeepers_come_and_go() {
 
     cluster.varve(&["up"]);
     ledger.progress(100).await;
+
     ledger.check(&url).await;
     eventually("the returned safekeepers have caught up", || {
         let status = cluster.json(&["status"]);
@@ -98,20 +103,23 @@ async fn a_wiped_safekeeper_has_no_vote() {
     let url = cluster.url("main");
     let ledger = Ledger::start(&url, 2).await;
     ledger.progress(50).await;
+
     cluster.lose("safekeeper-1");
     cluster.varve(&["up"]);
     ledger.progress(100).await;
+
     let code = cluster.output(&["doctor"]).status.code();
     assert_eq!(code, Some(1), "doctor reports the lost disk");
     let problems = cluster.problems();
     assert!(problems.contains("lost its disk"), "{problems}");
 
-    // The two other members are a majority. One of them and the wiped one are none.
+    // The two other members are a majority. One of them and the wiped one are not.
     cluster.kill("safekeeper-2");
     tokio::time::sleep(Duration::from_secs(1)).await;
     let waiting = ledger.acknowledged();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(ledger.acknowledged(), waiting, "a wiped safekeeper acknowledges nothing");
+
     cluster.varve(&["up"]);
     ledger.progress(50).await;
     ledger.check(&url).await;
@@ -125,6 +133,7 @@ async fn a_replaced_safekeeper_votes_again() {
     let url = cluster.url("main");
     cluster.varve(&["branch", "create", "idle"]);
     let ledger = Ledger::start(&url, 4).await;
+
     for node in ["1", "2"] {
         ledger.progress(100).await;
         let id = format!("safekeeper-{node}");
@@ -139,14 +148,17 @@ async fn a_replaced_safekeeper_votes_again() {
                 .iter()
                 .all(|member| member["state"] == "member")
         );
+
         // Now the new disk is needed for a majority.
         cluster.kill("safekeeper-3");
         ledger.progress(100).await;
         cluster.varve(&["up"]);
     }
+
     assert_eq!(ledger.errors(), Vec::<String>::new(), "no client notices a change of the members");
     let (code, message) = cluster.refused(&["safekeeper", "replace", "1"]);
     assert!(code == 1 && message.contains("nothing to replace"), "{message}");
+
     cluster.lose("endpoint-main");
     ledger.check(&cluster.url("main")).await;
     assert_eq!(cluster.sql("idle", "SELECT count(*) > 0 FROM pg_class"), "t");
@@ -160,14 +172,17 @@ async fn safekeepers_come_and_go_under_load() {
     cluster.varve(&["branch", "create", "idle"]);
     let (code, message) = cluster.refused(&["safekeeper", "remove", "1"]);
     assert!(code == 1 && message.contains("safekeeper add"), "{message}");
+
     let ledger = Ledger::start(&url, 4).await;
     for _ in 0..2 {
         cluster.varve(&["safekeeper", "add"]);
         ledger.progress(100).await;
     }
+
     cluster.kill("safekeeper-1");
     cluster.kill("safekeeper-2");
     ledger.progress(100).await;
+
     cluster.varve(&["safekeeper", "remove", "1"]);
     let left = cluster.json(&["safekeeper", "remove", "2"]);
     assert!(
@@ -175,12 +190,15 @@ async fn safekeepers_come_and_go_under_load() {
         "{left}"
     );
     assert!(!cluster.dir.join("safekeeper-2").exists());
+
     // Each of the new ones is needed for a majority now.
     cluster.kill("safekeeper-3");
     ledger.progress(100).await;
     cluster.varve(&["up"]);
+
     assert_eq!(ledger.errors(), Vec::<String>::new(), "no client notices a change of the members");
     assert_eq!(cluster.problems(), "[]");
+
     cluster.lose("endpoint-main");
     ledger.check(&cluster.url("main")).await;
     assert_eq!(cluster.sql("idle", "SELECT count(*) > 0 FROM pg_class"), "t");
@@ -200,6 +218,7 @@ async fn archived_wal_leaves_the_safekeepers() {
         "INSERT INTO t SELECT g, repeat(md5(g::text), 20) FROM generate_series(2, 60000) g; \
          SELECT pg_switch_wal()",
     );
+
     let timeline = cluster.json(&["status"])["timelines"][0]["timeline_id"]
         .as_str()
         .expect("an id")
@@ -212,9 +231,11 @@ async fn archived_wal_leaves_the_safekeepers() {
             .filter(|entry| entry.as_ref().expect("a file").file_name().len() == 24)
             .count()
     };
+
     eventually("old segments are gone from every safekeeper", || {
         (1..=3).all(|node| segments(node) <= 2)
     });
+
     assert_eq!(cluster.sql_at("main", &early, "SELECT count(*) FROM t"), "1");
     let verified = cluster.json(&["archive", "verify"]);
     assert!(verified["segments"].as_u64().is_some_and(|count| count >= 3), "{verified}");
@@ -225,14 +246,17 @@ async fn pageserver_lost_under_load(arguments: &[&str], environment: Vec<(String
     let url = cluster.url("main");
     postgres_tool("pgbench", &["-i", "-s", "3", "-q", &url]);
     let ledger = Ledger::start(&url, 4).await;
+
     for _ in 0..2 {
         ledger.progress(100).await;
         cluster.lose("pageserver");
         ledger.progress(100).await;
         cluster.varve(&["up"]);
     }
+
     ledger.progress(100).await;
     assert_eq!(ledger.errors(), Vec::<String>::new());
+
     cluster.lose("endpoint-main");
     let url = cluster.url("main");
     ledger.check(&url).await;
@@ -254,6 +278,7 @@ async fn a_pageserver_killed_while_it_writes_and_merges_layers_loses_nothing() {
     postgres_tool("pgbench", &["-i", "-s", "2", "-q", &url]);
     let ledger = Ledger::start(&url, 4).await;
     let mut pgbench = pgbench_in_background(&url);
+
     for round in 0..6 {
         ledger.progress(300).await;
         tokio::time::sleep(Duration::from_millis(37 * round)).await;
@@ -263,6 +288,7 @@ async fn a_pageserver_killed_while_it_writes_and_merges_layers_loses_nothing() {
         }
         cluster.varve(&["up"]);
     }
+
     cluster.lose("endpoint-main");
     pgbench.wait().expect("pgbench ends with its connections");
     let url = cluster.url("main");
@@ -275,6 +301,7 @@ async fn everything_killed_at_once_comes_back() {
     let cluster = Cluster::start(&[]);
     let ledger = Ledger::start(&cluster.url("main"), 4).await;
     ledger.progress(200).await;
+
     for id in [
         "safekeeper-1",
         "safekeeper-2",
@@ -286,6 +313,7 @@ async fn everything_killed_at_once_comes_back() {
         // `varve status` needs the control plane, which goes last.
         cluster.kill(id);
     }
+
     cluster.varve(&["up"]);
     ledger.check(&cluster.url("main")).await;
 }
@@ -310,6 +338,7 @@ impl Twin {
             .expect("a directory");
         std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
             .expect("permissions");
+
         let pg = free_port();
         let http = free_port();
         let config: Vec<String> = config
@@ -328,8 +357,10 @@ impl Twin {
             .take_while(|line| !line.starts_with('['))
             .chain(config.lines().skip_while(|line| !line.starts_with('[')).map(str::to_owned))
             .collect();
+
         let config_file = dir.path().join("config.toml");
         std::fs::write(&config_file, edit(config.join("\n"))).expect("the twin's configuration");
+
         let first = &cluster.process("endpoint-main")["pid"];
         let binary = std::fs::read_link(format!("/proc/{first}/exe")).expect("the varve program");
         let log = std::fs::File::create(dir.path().join("log")).expect("a log");
@@ -339,9 +370,9 @@ impl Twin {
             .stderr(log)
             .spawn()
             .expect("the twin starts");
-        let place =
+        let address =
             url.split('@').nth(1).and_then(|rest| rest.split('/').next()).expect("host and port");
-        let twin = Twin { process, url: url.replace(place, &format!("127.0.0.1:{pg}")), dir };
+        let twin = Twin { process, url: url.replace(address, &format!("127.0.0.1:{pg}")), dir };
 
         let deadline = std::time::Instant::now() + harness::TIMEOUT;
         while Cluster::connect(&twin.url).await.is_err() {
@@ -371,11 +402,14 @@ async fn of_two_computes_one_can_commit() {
     let url = cluster.url("main");
     let ledger = Ledger::start(&url, 2).await;
     ledger.progress(50).await;
+
     let first = format!("/proc/{}/cwd", cluster.process("endpoint-main")["pid"]);
     let twin = Twin::start(&cluster, &url, |config| config).await;
     eventually("the first compute has ended", || !Path::new(&first).exists());
     ledger.check(&twin.url).await;
-    // Started again as it was, it would take the branch back, and so on for ever (hazard H-D26).
+
+    // If the first compute were restarted, it would take the branch back, and so on for ever
+    // (hazard H-D26).
     let named = || cluster.problems().contains("another compute has taken over");
     eventually("it is left alone, and that is said", named);
     assert_eq!(cluster.process("endpoint-main")["running"], false);
@@ -387,20 +421,24 @@ async fn of_two_computes_one_can_commit() {
 async fn a_compute_that_was_cut_off_promises_nothing_that_its_successor_lacks() {
     let cluster = Cluster::start(&[]);
     let (cut, silent) = tokio::sync::watch::channel(false);
-    let mut places = std::fs::read_to_string(cluster.dir.join("safekeepers.toml"))
+    let mut nodes_toml = std::fs::read_to_string(cluster.dir.join("safekeepers.toml"))
         .expect("where the safekeepers are");
+
     for node in 1..=3 {
         let address = cluster.process(&format!("safekeeper-{node}"))["listen_pg"]
             .as_str()
             .expect("an address")
             .to_owned();
-        places = places.replace(&address, &harness::line(&cluster.dir, &address, silent.clone()));
+        nodes_toml =
+            nodes_toml.replace(&address, &harness::line(&cluster.dir, &address, silent.clone()));
     }
-    std::fs::write(cluster.dir.join("lines.toml"), places).expect("a file");
+    std::fs::write(cluster.dir.join("lines.toml"), nodes_toml).expect("a file");
+
     cluster.configure(
         "compute",
         &format!("safekeepers_file = \"{}\"", cluster.dir.join("lines.toml").display()),
     );
+
     let url = cluster.url("main");
     let ledger = Ledger::start(&url, 4).await;
     ledger.progress(50).await;

@@ -14,6 +14,7 @@ async fn slots_and_settings_outlive_a_crash() {
     cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "CREATE TABLE t (a int)");
     let client = Cluster::connect(&cluster.url("main")).await.expect("a connection");
+
     // Varve protects a new slot from inside Postgres, and must not be seen to use it.
     for _ in 0..20 {
         let drop = "SELECT pg_drop_replication_slot('gone')";
@@ -23,6 +24,7 @@ async fn slots_and_settings_outlive_a_crash() {
             .expect("a slot");
         client.batch_execute(drop).await.expect("a slot can be dropped right after it was made");
     }
+
     let long = "a".repeat(63);
     for name in ["0", "1abc", "_x", &long] {
         cluster.sql(
@@ -60,6 +62,7 @@ async fn slots_and_settings_outlive_a_crash() {
     cluster.sql("main", "ALTER SYSTEM SET work_mem = '7MB'");
     cluster.sql("main", "INSERT INTO t VALUES (4711)");
     cluster.kill("endpoint-main");
+
     assert_eq!(cluster.sql("main", "SHOW work_mem"), "7MB");
     assert_eq!(cluster.sql("main", SLOTS), names);
     let sent = "SELECT bool_and((SELECT count(*) FROM pg_logical_slot_peek_changes(slot_name, \
@@ -84,35 +87,41 @@ async fn no_number_comes_twice_and_no_index_breaks() {
     ] {
         cluster.sql("main", sql);
     }
+
     cluster.sql("main", "CREATE DATABASE copy TEMPLATE postgres STRATEGY wal_log");
     let copy = format!("{}/copy", cluster.url("main").rsplit_once('/').expect("a database").0);
     let in_copy = |sql: &str| postgres_tool("psql", &["-XAtqc", sql, &copy]);
     let first = in_copy("SELECT nextval('down')");
+
     cluster.kill("endpoint-main");
 
     let twice = "INSERT INTO moved (v) VALUES (1); SELECT count(*) - count(DISTINCT id) FROM moved";
     cluster.varve(&["branch", "create", "child"]);
     let through_index = "INSERT INTO fast VALUES (17); SET enable_seqscan = off; SELECT count(*) \
                          FROM fast WHERE v = 17";
+
     for branch in ["main", "child"] {
         assert_eq!(cluster.sql(branch, twice), "0", "{branch}");
         assert_eq!(cluster.sql(branch, through_index), "1", "{branch}");
     }
+
     assert_ne!(in_copy("SELECT nextval('down')"), first);
     cluster.varve(&["endpoint", "restart"]);
     assert_eq!(cluster.sql("main", through_index), "1");
 }
 
-/// Without FUSE nobody sees Postgres's files change. Slots are kept at a clean stop, and a crash
-/// loses them, which is reported.
+/// Without FUSE Varve does not see Postgres's files change. Slots are kept at a clean stop, and a
+/// crash loses them, which is reported.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_fuse_slots_outlive_clean_stops() {
     let cluster = Cluster::start(&["--hydrate", "eager"]);
     cluster.sql("main", "ALTER SYSTEM SET wal_level = 'logical'");
     cluster.varve(&["endpoint", "restart"]);
+
     cluster.sql("main", "SELECT pg_create_logical_replication_slot('s', 'test_decoding')");
     cluster.varve(&["endpoint", "restart"]);
     assert_eq!(cluster.sql("main", SLOTS), "s");
+
     cluster.kill("endpoint-main");
     assert_eq!(cluster.sql("main", SLOTS), "");
     let problems = cluster.problems();

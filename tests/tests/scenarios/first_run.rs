@@ -14,7 +14,8 @@ fn run_shows_the_main_job_and_names_what_an_old_postgres_lacks() {
         cluster.sql("main", "SHOW server_version_num").parse::<u32>().expect("a number") / 10_000;
 
     let checkout = tempfile::tempdir().expect("a directory");
-    let (root, copy) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), checkout.path());
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let copy = checkout.path();
     std::fs::create_dir_all(copy.join("target/release")).expect("a directory");
     symlink(harness::varve_binary(), copy.join("target/release/varve")).expect("a link");
     symlink("/bin/true", copy.join("cargo")).expect("a link");
@@ -31,6 +32,7 @@ fn run_shows_the_main_job_and_names_what_an_old_postgres_lacks() {
     let output = run.output().expect("./run runs");
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{printed}{}", String::from_utf8_lossy(&output.stderr));
+
     for line in ["main: apple\n", "dev:  apple, pear, quince\n", "then: apple, pear\n"] {
         assert!(printed.contains(line), "{printed}");
     }

@@ -53,7 +53,9 @@ fn each_host_is_lost_in_turn_and_then_two_at_once() {
         let mut hosts = Hosts::start(3).await;
         let ledger = start_load(&hosts).await;
         hosts.varve(1, &["endpoint", "start", "--standby"]);
-        let (primary, standby) = (hosts.host_of("endpoint-main"), hosts.host_of("replica-main"));
+
+        let primary = hosts.host_of("endpoint-main");
+        let standby = hosts.host_of("replica-main");
         hosts.kill(primary);
         goes_on(&hosts, &ledger).await;
         let log = std::fs::read_to_string(hosts.dir(standby).join("endpoint-main/log"))
@@ -62,9 +64,11 @@ fn each_host_is_lost_in_turn_and_then_two_at_once() {
         eventually("a new standby runs on the third host", || {
             hosts.host_of("replica-main") == 6 - primary - standby
         });
+
         hosts.boot(primary);
         hosts.await_ready();
         hosts.varve(1, &["endpoint", "stop", "--standby"]);
+
         for host in 1..=3 {
             hosts.kill(host);
             goes_on(&hosts, &ledger).await;
@@ -76,6 +80,7 @@ fn each_host_is_lost_in_turn_and_then_two_at_once() {
             hosts.boot(host);
             hosts.await_ready();
         }
+
         // Hazard H-N19: the last host must not go on answering from what may be the past.
         let last = hosts.host_of("endpoint-main");
         let session = Cluster::connect(&hosts.url(last)).await.expect("a connection");
@@ -83,6 +88,7 @@ fn each_host_is_lost_in_turn_and_then_two_at_once() {
         lost.iter().for_each(|host| hosts.kill(*host));
         eventually("a host without a majority ends its sessions", || session.is_closed());
         assert!(hosts.status(last)["problems"].to_string().contains("no majority"));
+
         hosts.boot(lost[0]);
         goes_on(&hosts, &ledger).await;
         hosts.boot(lost[1]);
@@ -100,21 +106,26 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
         let generation = |hosts: &Hosts, host| {
             json(hosts, host, &["endpoint", "list"])[0]["generation"].as_u64().expect("a number")
         };
-        // Each still reaches the object store. The first is in control, and has nothing to lose.
+
+        // Each host that is cut off still reaches the object store. The first one is in control,
+        // and runs nothing that has to move.
         let serving = hosts.host_of("endpoint-main");
         for (host, moves) in [(1, 0), (serving, 1)] {
-            let (before, rest) = (generation(&hosts, 1), others(&hosts, host));
+            let before = generation(&hosts, 1);
+            let rest = others(&hosts, host);
             let sessions = [
                 Cluster::connect(&hosts.url(host)).await,
                 Cluster::connect(&hosts.url(rest[0])).await,
             ];
             let sessions = sessions.map(|session| session.expect("a connection"));
+
             hosts.cut(host, &rest);
             eventually("connections that lead nowhere end", || {
                 sessions.iter().filter(|session| session.is_closed()).count() == 1 + moves
             });
             hosts.commit_through(rest[0]).await;
             ledger.progress(200).await;
+
             hosts.heal();
             hosts.await_ready();
             assert_eq!(
@@ -124,8 +135,9 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
             );
         }
 
-        // Both have a majority, and yet no page gets from one to the other.
-        let (serving, pages) = (hosts.host_of("endpoint-main"), hosts.host_of("pageserver"));
+        // The endpoint's host and the pageserver's host both reach a majority, but not each other.
+        let serving = hosts.host_of("endpoint-main");
+        let pages = hosts.host_of("pageserver");
         assert_ne!(serving, pages, "the endpoint has moved to the host with the least load");
         hosts.cut(serving, &[pages]);
         let third = 6 - serving - pages;
@@ -146,11 +158,13 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
         }
 
         // Without the object store a node starts from what it remembers, and votes.
-        let (keeper, pages) = (hosts.host_of("endpoint-main"), hosts.host_of("pageserver"));
+        let keeper = hosts.host_of("endpoint-main");
+        let pages = hosts.host_of("pageserver");
         let idle = (1..=3).find(|host| *host != keeper && *host != pages).expect("a third host");
         hosts.kill(idle);
         hosts.cut(idle, &[0]);
         hosts.boot(idle);
+
         eventually("it says what it lacks", || {
             let status = hosts.status(keeper);
             let mut problems = status["problem_details"].as_array().into_iter().flatten();
@@ -158,6 +172,7 @@ fn a_host_that_is_cut_off_or_stands_still_takes_nothing_from_the_others() {
                 problem["code"] == "store-away" && problem["process"] == format!("n{idle}")
             })
         });
+
         ledger.progress(20).await;
         hosts.heal();
         await_no_problems(&hosts);
@@ -172,17 +187,22 @@ fn three_hosts_become_five_and_old_disks_and_removed_nodes_get_no_vote() {
         let mut hosts = Hosts::start(3).await;
         let ledger = start_load(&hosts).await;
         let members = |hosts: &Hosts| json(hosts, hosts.running()[0], &["safekeeper", "list"]);
-        let (copy, before) = (hosts.copy_disk(2), members(&hosts));
-        // Its next start makes the copy an old one.
+        let copy = hosts.copy_disk(2);
+        let before = members(&hosts);
+
+        // The node's next start makes the copy an old one.
         assert!(hosts.end(2, libc::SIGTERM).success());
         hosts.boot(2);
         hosts.await_ready();
+
         hosts.kill(2);
         hosts.replace_disk(2, Some(copy));
         hosts.boot(2);
+
         hosts.add(4);
         hosts.add(5);
         hosts.await_ready();
+
         let after = members(&hosts);
         let disk = |members: &Value| {
             members
@@ -203,6 +223,7 @@ fn three_hosts_become_five_and_old_disks_and_removed_nodes_get_no_vote() {
         hosts.kill(first);
         hosts.kill(second);
         goes_on(&hosts, &ledger).await;
+
         let old_token = hosts.varve(first, &["token"]);
         let host = hosts.running()[0];
         assert!(is_accepted(&hosts, host, &old_token));
@@ -210,15 +231,18 @@ fn three_hosts_become_five_and_old_disks_and_removed_nodes_get_no_vote() {
         eventually("the tokens of a removed node open nothing", || {
             !is_accepted(&hosts, host, &old_token)
         });
+
         hosts.boot(first);
         assert!(!hosts.await_end(first).success() && hosts.log(first).contains("was removed"));
 
         hosts.replace_disk(second, None);
         hosts.boot(second);
         hosts.await_ready();
+
         hosts.varve(second, &["node", "remove", &format!("n{host}")]);
         assert!(hosts.await_end(host).success());
         goes_on(&hosts, &ledger).await;
+
         assert!(
             hosts
                 .refused(second, &["node", "remove", &format!("n{second}")])
@@ -256,6 +280,7 @@ fn nodes_on_one_machine_are_drained_upgraded_and_given_new_keys_under_load() {
             );
             eventually("it says so", || hosts.log(host).lines().any(|line| line == "ready"));
         }
+
         assert!(
             hosts
                 .refused(
@@ -273,15 +298,18 @@ fn nodes_on_one_machine_are_drained_upgraded_and_given_new_keys_under_load() {
                 .contains("--force")
         );
         assert!(hosts.refused(1, &["up"]).contains("varve node --config"));
+
         let ledger = start_load(&hosts).await;
 
         let old_token = hosts.varve(2, &["token", "--for", "replica", "main"]);
         hosts.varve(1, &["key", "rotate", "--keep-old"]);
         let new_token = hosts.varve(2, &["token", "--for", "replica", "main"]);
         assert!(is_accepted(&hosts, 3, &old_token) && is_accepted(&hosts, 3, &new_token));
+
         hosts.varve(0, &["key", "retire", "--object-store", &hosts.object_store]);
         eventually("the old key is retired", || !is_accepted(&hosts, 3, &old_token));
         assert!(is_accepted(&hosts, 3, &new_token));
+
         let secrets = [
             hosts.password.clone(),
             std::fs::read_to_string(hosts.dir(1).join("auth.key")).expect("a key"),
@@ -304,7 +332,7 @@ fn nodes_on_one_machine_are_drained_upgraded_and_given_new_keys_under_load() {
             hosts.varve(host, &["node", "resume", &format!("n{host}")]);
         }
 
-        // Its roles end with it.
+        // A node's roles exit with the node.
         let host = hosts.host_of("endpoint-main");
         let status = hosts.status(host);
         let safekeeper = status["processes"]
@@ -315,6 +343,7 @@ fn nodes_on_one_machine_are_drained_upgraded_and_given_new_keys_under_load() {
         let safekeeper =
             safekeeper.and_then(|process| process["listen_pg"].as_str()).expect("an address");
         assert!(std::net::TcpStream::connect(safekeeper).is_ok());
+
         hosts.end(host, libc::SIGKILL);
         goes_on(&hosts, &ledger).await;
         assert!(std::net::TcpStream::connect(safekeeper).is_err());
@@ -331,6 +360,7 @@ fn nodes_on_one_machine_are_drained_upgraded_and_given_new_keys_under_load() {
                 .refused(0, &["node", "--config", &hosts.config_file(9).display().to_string()])
                 .contains("this is a copy")
         );
+
         await_no_problems(&hosts);
         ledger.check(&hosts.url(1)).await;
     });
@@ -345,6 +375,7 @@ fn branches_are_made_read_and_restored_from_any_host() {
         let then = hosts.varve(3, &["lsn"]);
         sql(&hosts, 1, &[], "INSERT INTO t VALUES (2)");
         assert_eq!(sql(&hosts, 2, &["--at", &then], "SELECT sum(a) FROM t"), "1");
+
         let with_password = |hosts: &Hosts, url: &str| {
             url.replace("postgres@", &format!("postgres:{}@", hosts.password))
         };
@@ -353,15 +384,17 @@ fn branches_are_made_read_and_restored_from_any_host() {
         let replica =
             with_password(&hosts, replica["connection_string"].as_str().expect("an address"));
 
-        // Made while a member is away, which gets it when it comes back.
+        // A branch is made while a member is down. The member gets the branch when it comes back.
         let lost = hosts.host_of("endpoint-main");
         hosts.kill(lost);
         let host = hosts.running()[1];
         hosts.commit_through(host).await;
         assert_eq!(query(&hosts.url(host), "SHOW temp_buffers"), "9MB");
+
         hosts.varve(host, &["branch", "create", "dev"]);
         let dev = with_password(&hosts, &hosts.varve(host, &["connection-string", "dev"]));
         assert_eq!(query(&dev, "INSERT INTO t VALUES (10); SELECT sum(a) FROM t"), "13");
+
         hosts.boot(lost);
         await_no_problems(&hosts);
         eventually("all have the branch", || {
@@ -372,19 +405,21 @@ fn branches_are_made_read_and_restored_from_any_host() {
 
         hosts.varve(3, &["branch", "rename", "dev", "test"]);
         assert_eq!(query(&dev, "SELECT sum(a) FROM t"), "13");
+
         hosts.varve(2, &["branch", "restore", "main", "--at", &then, "--keep-as", "before"]);
         assert_eq!(query(&hosts.url(3), "INSERT INTO t VALUES (100); SELECT sum(a) FROM t"), "101");
         eventually("the replica follows the restored branch", || {
             query(&replica, "SELECT sum(a) FROM t") == "101"
         });
         assert_eq!(sql(&hosts, 1, &["before"], "SELECT sum(a) FROM t"), "3");
+
         hosts.varve(1, &["endpoint", "restart"]);
         hosts.varve(2, &["branch", "delete", "test"]);
         assert_eq!(hosts.varve(3, &["history", "30d"]), "30d");
         assert_eq!(json(&hosts, 1, &["history"])["seconds"], 30 * 24 * 3600);
 
-        // All at once, as before a cut of power: the endpoints still stop cleanly, so no number of
-        // a sequence is skipped.
+        // All nodes stop at once, as before a power cut. The endpoints still stop cleanly, so no
+        // number of a sequence is skipped.
         assert_eq!(query(&hosts.url(1), "CREATE SEQUENCE s; SELECT nextval('s')"), "1");
         (1..=3).for_each(|host| hosts.signal_node(host, libc::SIGTERM));
         (1..=3).for_each(|host| assert!(hosts.await_end(host).success()));
@@ -409,6 +444,7 @@ fn new_hosts_go_on_from_the_bucket_alone() {
                 .and_then(|lsn| lsn.parse::<Lsn>().ok())
         };
         eventually("the WAL is in the bucket", || archived() >= Some(written));
+
         (1..=3).for_each(|host| hosts.kill(host));
         (1..=3).for_each(|lost| hosts.add_as(lost + 3, &[&format!("n{lost}"), "--replace"]));
         eventually("they say what is to be done", || {
@@ -416,12 +452,15 @@ fn new_hosts_go_on_from_the_bucket_alone() {
             status["problems"].to_string().contains("varve safekeeper recover")
                 && status["nodes"].to_string().matches("\"running\":true").count() == 3
         });
+
         eventually("all safekeepers answer", || {
             hosts.output(5, &["safekeeper", "recover"]).status.success()
         });
+
         hosts.commit_through(6).await;
         assert_eq!(query(&hosts.url(4), "SELECT sum(a) FROM t"), "500500");
         assert_eq!(sql(&hosts, 5, &["dev"], "SELECT sum(a) FROM t"), "500500");
+
         hosts.boot(1);
         assert!(!hosts.await_end(1).success() && hosts.log(1).contains("replaced"));
     });
@@ -441,7 +480,8 @@ fn the_manuals_command_locks_out_a_stolen_host_of_three() {
         hosts.kill(3);
         assert!(is_accepted(&hosts, 1, &token));
 
-        let (store, new_host) = (hosts.object_store.clone(), hosts.address(4));
+        let store = hosts.object_store.clone();
+        let new_host = hosts.address(4);
         let arguments =
             line.split(' ').take_while(|word| !word.starts_with('>')).map(|word| match word {
                 "db3" => "n3",

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use harness::{Cluster, postgres_dir, postgres_tool, varve_binary};
 
-/// Leaves everything behind whose records or files some major has changed.
+/// Statements that produce every kind of record or file that some major has changed.
 const WORK: &[&str] = &[
     "CREATE EXTENSION amcheck; CREATE EXTENSION pg_visibility; CREATE TABLE gone (a int); CREATE \
      TABLE notes (note text)",
@@ -51,6 +51,7 @@ fn outlives_everything(arguments: &[&str]) -> Cluster {
     let cluster = Cluster::start(arguments);
     cluster.sql("main", "ALTER SYSTEM SET max_prepared_transactions = 5");
     cluster.varve(&["endpoint", "restart"]);
+
     let tablespace = ["SET allow_in_place_tablespaces = on", "CREATE TABLESPACE other LOCATION ''"];
     let table = "CREATE TABLE elsewhere TABLESPACE other AS SELECT generate_series(1, 1000)";
     let url = cluster.url("main");
@@ -60,10 +61,13 @@ fn outlives_everything(arguments: &[&str]) -> Cluster {
         &["-Xq", "-v", "ON_ERROR_STOP=1", &url].into_iter().chain(commands).collect::<Vec<_>>(),
     );
     let then = cluster.varve(&["lsn", "main"]);
+
     cluster.lose("endpoint-main");
     check(&cluster, "main");
+
     cluster.varve(&["branch", "create", "child"]);
     check(&cluster, "child");
+
     cluster.sql("main", "COMMIT PREPARED 'second'");
     cluster.varve(&["down"]);
     cluster.varve(&["up"]);
@@ -77,8 +81,10 @@ fn outlives_everything(arguments: &[&str]) -> Cluster {
 fn what_majors_do_differently_outlives_crash_branch_and_restart() {
     let cluster = outlives_everything(&[]);
     assert_eq!(cluster.sql("main", "SHOW data_checksums"), "off");
+
     let major = cluster.sql("main", "SELECT current_setting('server_version_num')::int / 10000");
     assert_eq!(cluster.json(&["status"])["timelines"][0]["postgres_version"].to_string(), major);
+
     let other = if major == "17" { "18" } else { "17" };
     let (_, message) = cluster.refused(&["up", "--postgres-version", other]);
     assert!(
@@ -97,6 +103,7 @@ fn what_majors_do_differently_outlives_crash_branch_and_restart() {
 fn every_page_comes_with_its_checksum() {
     let cluster = outlives_everything(&["--data-checksums"]);
     assert_eq!(cluster.sql("main", "SHOW data_checksums"), "on");
+
     // A base backup checks each page that it reads: here all forks of all relations, straight from
     // the pageserver.
     cluster.lose("endpoint-main");
@@ -118,6 +125,7 @@ fn clusters_of_two_majors_run_side_by_side() {
     let other = std::env::var("VARVE_TEST_OTHER_POSTGRES")
         .expect("VARVE_TEST_OTHER_POSTGRES names another major: ./test sets it");
     let cluster = Cluster::start(&[]);
+
     let beside = |arguments: &[&str]| {
         let mut command = Command::new(varve_binary());
         command
@@ -134,10 +142,12 @@ fn clusters_of_two_majors_run_side_by_side() {
         .trim()
         .to_owned()
     };
+
     beside(&["up", "--postgres-dir", &other]);
     let major = "SELECT current_setting('server_version_num')::int / 10000";
     let majors = [cluster.sql("main", major), beside(&["psql", "--", "-XAtc", major])];
     let refusal = beside(&["up", "--postgres-dir", &postgres_dir().display().to_string()]);
+
     // As if the installation had been replaced where it is. A change of the first file alone would
     // be taken for a mistake.
     for file in ["cluster.toml", "cluster.toml.good"] {
@@ -150,6 +160,7 @@ fn clusters_of_two_majors_run_side_by_side() {
     beside(&["endpoint", "stop"]);
     let failure = beside(&["endpoint", "start"]);
     beside(&["down"]);
+
     assert!(
         failure.contains(&format!("the branch is of PostgreSQL {}, but", majors[1])),
         "{failure}"

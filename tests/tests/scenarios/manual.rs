@@ -1,5 +1,5 @@
-//! What people copy from the manual, or rely on, and no cluster of a test can try: units for
-//! systemd, rules for S3, promises in an outage.
+//! Checks the parts of the manual that people copy or rely on, and that no test cluster can try:
+//! systemd units, S3 rules, and promises about outages.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! What a cluster asks of its object store, and what it says when that is away.
+//! What a cluster asks of its object store, and what it says when the store is unreachable.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -25,6 +25,7 @@ async fn requests(status: &Value, role: &str, kinds: &[&str]) -> u64 {
             counts.push(count.parse::<u64>().expect("a number"));
         }
     }
+
     assert!(!counts.is_empty(), "no {role} runs: {status:#}");
     counts.iter().sum()
 }
@@ -53,6 +54,7 @@ async fn a_further_piece_of_wal_needs_no_listing() {
         .trim_matches('"');
     let pieces =
         cluster.dir.join(format!("objects/{tenant}/wal/{}/pieces", cluster.timeline_of("main")));
+
     let commit_a_piece = || {
         let before = files_in(&pieces);
         cluster.sql("main", "SELECT pg_logical_emit_message(true, 'piece', '')");
@@ -60,14 +62,16 @@ async fn a_further_piece_of_wal_needs_no_listing() {
     };
 
     commit_a_piece();
-    let (status, begun) = (cluster.json(&["status"]), Instant::now());
+    let status = cluster.json(&["status"]);
+    let started = Instant::now();
     let before = requests(&status, "safekeeper", &["list"]).await;
     commit_a_piece();
     commit_a_piece();
     let listings = requests(&status, "safekeeper", &["list"]).await - before;
-    // Each minute, three registrations and two members that see whether the first has done its
-    // work. Listing for each piece takes 14.
-    assert!(listings <= 7 * (1 + begun.elapsed().as_secs() / 60), "{listings} listings");
+
+    // Each minute there are three registrations, and two members check whether the first has done
+    // its work. A listing for each piece would make it 14.
+    assert!(listings <= 7 * (1 + started.elapsed().as_secs() / 60), "{listings} listings");
 }
 
 /// Hazards H-S70 and H-S71.
@@ -76,13 +80,15 @@ fn an_outage_is_one_problem_and_a_deletion_that_it_fails_does_not_happen() {
     let cluster = Cluster::start(&[]);
     cluster.varve(&["branch", "create", "dev"]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1");
-    let (store, away) = (cluster.dir.join("objects"), cluster.dir.join("away"));
+    let store = cluster.dir.join("objects");
+    let away = cluster.dir.join("away");
     std::fs::rename(&store, &away).expect("a folder");
 
     assert_eq!(cluster.refused(&["doctor"]).0, 1, "before any job has failed");
     let (_, message) = cluster.refused(&["branch", "delete", "dev"]);
     assert!(message.contains(store.to_str().expect("a path")), "{message}");
     cluster.sql("main", "INSERT INTO t VALUES (2)");
+
     let mut status = Value::Null;
     eventually("several jobs have failed", || {
         status = cluster.json(&["status"]);
@@ -105,8 +111,8 @@ fn idle_nodes_seldom_ask_the_store_and_still_hear_of_changes_at_once() {
         let hosts = Hosts::start_on_loopback(3);
         let status = hosts.status(1);
 
-        // A number of each node and a listing of the roster can fall into any such time. One poll a
-        // second would not fit.
+        // Any 8 seconds can hold a renewal of each node's registration and a listing of the roster.
+        // One poll a second would exceed the limit.
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let before = requests(&status, "control-plane", ALL).await;
@@ -120,11 +126,11 @@ fn idle_nodes_seldom_ask_the_store_and_still_hear_of_changes_at_once() {
 
         // With the poll alone, which comes every 25 seconds, these four changes would take more
         // than 75.
-        let begun = Instant::now();
+        let started = Instant::now();
         for (command, state) in [("drain", "drained"), ("resume", "active")].repeat(2) {
             hosts.varve(0, &["node", command, "n2", "--object-store", &hosts.object_store]);
             eventually("the nodes know", || hosts.status(1)["nodes"][1]["state"] == state);
         }
-        assert!(begun.elapsed() < Duration::from_secs(70), "three intervals have passed");
+        assert!(started.elapsed() < Duration::from_secs(70), "three intervals have passed");
     });
 }

@@ -1,5 +1,5 @@
 //! Safekeepers whose disks returned to an earlier state (`docs/rfcs/0005-registration.md`), also
-//! while the object store is away.
+//! while the object store is unreachable.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ fn copy(from: &Path, to: &Path) {
     assert!(status.success(), "cannot copy {}", from.display());
 }
 
-/// One old disk has no vote. Two old ones and a lost one stop the cluster until somebody runs
+/// One old disk has no vote. Two old ones and a lost one stop the cluster until an operator runs
 /// `varve safekeeper recover`.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_disks_lose_no_commit() {
@@ -21,6 +21,7 @@ async fn restored_disks_lose_no_commit() {
     let old = |node: u32| cluster.dir.join(format!("old-{node}"));
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS i");
     cluster.varve(&["down"]);
+
     // Clusters of the first release have no registration: their disks are adopted once.
     for node in 1..=3 {
         std::fs::remove_file(disk(node).join("data/registration.json")).expect("a registration");
@@ -31,6 +32,7 @@ async fn restored_disks_lose_no_commit() {
     assert_eq!(nodes.len(), 1);
     std::fs::remove_dir_all(&nodes[0]).expect("numbers");
     (1..=2).for_each(|node| copy(&disk(node), &old(node)));
+
     cluster.varve(&["up"]);
     assert_eq!(cluster.problems(), "[]");
 
@@ -40,6 +42,7 @@ async fn restored_disks_lose_no_commit() {
             == cluster.json(&["status"])["timelines"][0]["safekeepers"][0]["commit_lsn"]
     };
     eventually("all WAL is archived", archived);
+
     cluster.varve(&["down"]);
     copy(&old(1), &disk(1));
     cluster.varve(&["up"]);
@@ -53,15 +56,18 @@ async fn restored_disks_lose_no_commit() {
     cluster.varve(&["down"]);
     copy(&old(2), &disk(2));
     std::fs::remove_dir_all(disk(3)).expect("a disk to lose");
+
     let (code, message) = cluster.refused(&["up"]);
     assert!(code == 1 && message.contains("varve safekeeper recover"), "{code}: {message}");
     let reason = cluster.problems();
     assert!(reason.contains("varve safekeeper recover"), "{reason}");
+
     cluster.varve(&["safekeeper", "recover"]);
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM t"), "100", "the archive had all of it");
     cluster.sql("main", "INSERT INTO t VALUES (101)");
     assert_eq!(cluster.problems(), "[]");
+
     let (code, message) = cluster.refused(&["safekeeper", "recover"]);
     assert!(code == 1 && message.contains("have not lost anything"), "{code}: {message}");
 
@@ -70,10 +76,12 @@ async fn restored_disks_lose_no_commit() {
     (1..=3).for_each(|node| copy(&disk(node), &old(node)));
     cluster.varve(&["up"]);
     cluster.sql("main", "INSERT INTO t SELECT generate_series(102, 200)");
+
     cluster.varve(&["down"]);
     (1..=3).for_each(|node| copy(&old(node), &disk(node)));
     let (_, message) = cluster.refused(&["up"]);
     assert!(message.contains("varve safekeeper recover"), "{message}");
+
     cluster.varve(&["safekeeper", "recover"]);
     cluster.varve(&["up"]);
     cluster.sql("main", "INSERT INTO t VALUES (201)");
@@ -81,7 +89,7 @@ async fn restored_disks_lose_no_commit() {
     assert_eq!(cluster.sql("main", "SELECT count(*), max(i) FROM t"), "201|201");
 }
 
-/// Without the object store nobody can tell whether a safekeeper's disk is the newest. But the
+/// Without the object store a safekeeper cannot tell whether its disk is the newest. But the
 /// votes of all members together suffice.
 #[tokio::test(flavor = "multi_thread")]
 async fn commits_go_on_while_the_object_store_is_away() {
@@ -89,6 +97,7 @@ async fn commits_go_on_while_the_object_store_is_away() {
     let url = cluster.url("main");
     let ledger = Ledger::start(&url, 2).await;
     ledger.progress(50).await;
+
     let store = cluster.dir.join("objects");
     let aside = cluster.dir.join("aside");
     std::fs::rename(&store, &aside).expect("the object store goes");
@@ -96,15 +105,18 @@ async fn commits_go_on_while_the_object_store_is_away() {
     for node in 1..=3 {
         cluster.kill(&format!("safekeeper-{node}"));
     }
-    // It complains about the object store, but has started what was killed.
+
+    // `varve up` complains about the object store, but has started what was killed.
     let (code, message) = cluster.refused(&["up"]);
     assert!(code == 4 && message.contains("object store"), "{code}: {message}");
     let (code, message) = cluster.refused(&["endpoint", "restart"]);
     assert!(code == 4 && message.contains("was not stopped"), "{code}: {message}");
     let (code, message) = cluster.refused(&["branch", "create", "late"]);
     assert!(code == 4 && message.contains("was not made"), "{code}: {message}");
+
     ledger.progress(100).await;
     assert_eq!(ledger.errors(), Vec::<String>::new(), "commits only waited");
+
     std::fs::remove_file(&store)
         .and_then(|()| std::fs::rename(&aside, &store))
         .expect("the object store is back");

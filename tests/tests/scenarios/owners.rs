@@ -11,6 +11,7 @@ async fn an_owner_cannot_lock_a_branch() {
     let url = cluster.url("main");
     let password = url.split([':', '@']).nth(2).expect("a password");
     cluster.sql("main", &format!("CREATE ROLE boss SUPERUSER LOGIN PASSWORD '{password}'"));
+
     for sql in [
         "CREATE TABLE t AS SELECT 7 AS i",
         "CREATE SUBSCRIPTION z CONNECTION 'dbname=nowhere' PUBLICATION p WITH (connect = false)",
@@ -28,6 +29,7 @@ async fn an_owner_cannot_lock_a_branch() {
         cluster.sql("main", sql);
     }
     cluster.varve(&["endpoint", "restart"]);
+
     let url = cluster.url("main").replace("//postgres:", "//boss:");
     let boss = Cluster::connect(&format!("{url}?options=-c%20statement_timeout%3D0"))
         .await
@@ -44,8 +46,10 @@ async fn an_owner_cannot_lock_a_branch() {
         (row.get::<_, i32>(0), row.get::<_, &str>(1), row.get::<_, &str>(2)),
         (7, "7MB", "on")
     );
+
     cluster.varve(&["branch", "create", "child"]);
     cluster.varve(&["endpoint", "start", "--branch", "child"]);
+
     let address =
         cluster.process("endpoint-main")["listen_http"].as_str().expect("an address").to_owned();
     let metrics = reqwest::get(format!("http://{address}/metrics"))
@@ -60,8 +64,8 @@ async fn an_owner_cannot_lock_a_branch() {
     }
 }
 
-/// A superuser's programs run on the machine. They see their own branch's files and no other's, and
-/// come through no other's socket.
+/// A superuser's programs run on the machine. They can read only their own branch's files, and
+/// cannot connect through another branch's socket.
 #[test]
 fn a_superuser_of_one_branch_is_nobody_on_another() {
     let cluster = Cluster::start(&[]);
@@ -74,6 +78,7 @@ fn a_superuser_of_one_branch_is_nobody_on_another() {
     );
     let socket = cluster.sql("main", "SELECT current_setting('data_directory') || '/../run'");
     let port = cluster.sql("main", "SHOW port");
+
     let reads = |branch: &str, program: &str| {
         let script = format!(
             "CREATE TEMP TABLE o (l text); COPY o FROM PROGRAM $$({program}) 2>&1 | tr '\t\n' '  \
@@ -86,16 +91,19 @@ fn a_superuser_of_one_branch_is_nobody_on_another() {
         "{} -w -h {socket} -p {port} -U postgres -XAtqc 'SELECT w FROM secret' postgres",
         psql.display()
     );
+
     assert_eq!(
         reads("main", &format!("grep -c word-of-main {file}")),
         "1",
         "the test looks at the right file"
     );
+
     if harness::postgres_user().is_some() {
         let read = reads("dev", &format!("cat {file}"));
         let entered = reads("dev", &enter);
         assert!(!read.contains("word-of-main") && read.contains("denied"), "{read}");
         assert!(!entered.contains("word-of-main") && entered.contains("denied"), "{entered}");
+
         let objects = cluster.dir.join("objects");
         let catalogs = objects.join("*/catalog/*").display().to_string();
         assert!(
@@ -113,9 +121,11 @@ fn a_superuser_of_one_branch_is_nobody_on_another() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_signing_key_is_exchanged_while_clients_write() {
     let cluster = Cluster::start(&[]);
-    let (url, replica) = (cluster.url("main"), cluster.start_replica());
+    let url = cluster.url("main");
+    let replica = cluster.start_replica();
     let ledger = harness::Ledger::start(&url, 2).await;
     let api = cluster.json(&["status"])["api"].as_str().expect("an address").to_owned();
+
     let opens = async |token: &str| {
         let answer = reqwest::Client::new()
             .get(format!("{api}/v1/branches"))
@@ -124,19 +134,24 @@ async fn the_signing_key_is_exchanged_while_clients_write() {
             .await;
         answer.expect("an answer").status().is_success()
     };
+
     let old = cluster.varve(&["token"]);
     assert!(!opens(&cluster.varve(&["token", "--for", "replica"])).await);
+
     cluster.varve(&["key", "rotate", "--keep-old"]);
     assert!(opens(&old).await && opens(&cluster.varve(&["token"])).await);
+
     cluster.varve(&["key", "retire"]);
     assert!(!opens(&old).await);
-    // Every connection between the roles is made anew, with whatever token each has.
+
+    // Every connection between the roles is made again, with whatever token each has.
     for id in ["safekeeper-1", "safekeeper-2", "safekeeper-3", "pageserver"] {
         cluster.crash(id);
     }
     ledger.progress(200).await;
     cluster.sql("main", "CREATE TABLE later AS SELECT 7 a");
     harness::eventually("the replica follows", || harness::query(&replica, "TABLE later") == "7");
+
     assert_eq!(ledger.errors(), Vec::<String>::new());
     ledger.check(&url).await;
 }

@@ -51,6 +51,7 @@ async fn every_page_equals_the_pageservers() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", WORKLOAD);
     cluster.sql("main", "VACUUM t");
+
     let compared = compare_all(&cluster, &cluster.url("main")).await;
     assert!(compared > 1000, "only {compared} pages were compared");
 }
@@ -71,8 +72,10 @@ async fn a_primary_takes_over_the_pages_of_its_standby_under_load() {
         "CREATE TABLE warm AS SELECT generate_series(1, 500000) a; UPDATE half SET a = 0 WHERE a \
          % 1000 = 0 AND a < 50000",
     );
+
     let url = cluster.url("main");
     let ledger = Ledger::start_persistent(std::slice::from_ref(&url), 3, Duration::ZERO).await;
+
     let status_of = async |id: &str| {
         let address = cluster.process(id)["listen_http"].as_str().expect("an address").to_owned();
         let answer = reqwest::Client::new()
@@ -82,6 +85,7 @@ async fn a_primary_takes_over_the_pages_of_its_standby_under_load() {
             .await;
         answer.expect("an answer").json::<wire::compute::Status>().await.expect("a status")
     };
+
     for _ in 0..3 {
         ledger.progress(300).await;
         // A replica that lags is not waited for.
@@ -91,11 +95,13 @@ async fn a_primary_takes_over_the_pages_of_its_standby_under_load() {
         eventually("the standby has caught up", || {
             count(&replica) >= written && query(&replica, "SELECT count(*) FROM warm") == "500000"
         });
+
         cluster.crash("endpoint-main");
         eventually("the next primary answers", || {
             query(&url, "SELECT sum(a) FROM warm") == "125000250000"
         });
         tokio::time::sleep(Duration::from_millis(1100)).await;
+
         let status = status_of("endpoint-main").await;
         assert!(
             status.start.iter().any(|step| step.name == "pages of the standby"),
@@ -108,11 +114,13 @@ async fn a_primary_takes_over_the_pages_of_its_standby_under_load() {
             status.pages_fetched
         );
     }
+
     ledger.check(&url).await;
     assert_eq!(
         cluster.sql("main", "SELECT sum(a), (SELECT count(*) FROM brief) FROM half"),
         "4998825000|0"
     );
+
     cluster.sql("main", "DROP TABLE warm");
     compare_all(&cluster, &url).await;
 }
@@ -133,6 +141,7 @@ pub async fn compare_all(cluster: &Cluster, url: &str) -> u32 {
         .batch_execute("CREATE EXTENSION IF NOT EXISTS pageinspect")
         .await
         .expect("pageinspect");
+
     let mut compared = 0;
     for relation in pages.client.query(RELATIONS, &[]).await.expect("relations") {
         let (name, fork, method): (String, String, String) =
@@ -144,6 +153,7 @@ pub async fn compare_all(cluster: &Cluster, url: &str) -> u32 {
             number(3),
             if fork == "vm" { Fork::Vm } else { Fork::Main },
         );
+
         // The metapage of SP-GiST remembers pages with room, and that is not logged.
         let first_block = u32::from(method == "spgist");
         for block in first_block..number(5) {
@@ -180,12 +190,14 @@ impl Pages {
                 row => row.expect("Postgres's page"),
             };
             let own: &[u8] = row.get(0);
+
             // Postgres allocates pages without WAL: at the end of a file the pageserver does not
             // know of them, and they are empty.
             let stored = self.stored(file, block).await.unwrap_or_else(|| vec![0; 8192]);
             if is_new(&stored) && holds_nothing_logged(own) {
                 return;
             }
+
             difference = difference_of(
                 file.fork,
                 &masked(own, file.fork, block, rmgr),
@@ -207,6 +219,7 @@ impl Pages {
             .send()
             .await
             .expect("the API answers");
+
         if answer.status().as_u16() == 404 {
             return None;
         }

@@ -28,6 +28,7 @@ const DIGEST: &str = "
 fn prepare(cluster: &Cluster) -> String {
     cluster.sql("main", SETUP);
     cluster.sql("main", "ALTER SYSTEM SET work_mem = '5MB'");
+
     let tablespace = cluster.dir.parent().expect("a parent").join("tablespace");
     std::fs::create_dir_all(&tablespace).expect("a directory");
     std::os::unix::fs::chown(&tablespace, postgres_user(), None)
@@ -39,6 +40,7 @@ fn prepare(cluster: &Cluster) -> String {
         "CREATE TABLE spread TABLESPACE elsewhere AS SELECT g FROM generate_series(1, 5000) g; \
          CREATE INDEX ON spread (g) TABLESPACE elsewhere",
     );
+
     // Two transactions that lock the same rows make multixacts; one stays prepared.
     cluster.sql(
         "main",
@@ -49,6 +51,7 @@ fn prepare(cluster: &Cluster) -> String {
         "main",
         "BEGIN; SELECT * FROM parent FOR SHARE; INSERT INTO child VALUES (1), (2); COMMIT",
     );
+
     cluster.sql("main", "CREATE TEMP TABLE gone AS SELECT 1; SELECT * FROM gone");
     cluster.sql("main", DIGEST)
 }
@@ -76,14 +79,18 @@ fn data_survives_clean_and_unclean_stops() {
         "10",
         "ALTER SYSTEM survives a clean stop"
     );
+
     let digest = prepare(&cluster);
     cluster.varve(&["endpoint", "restart"]);
     assert_eq!(cluster.sql("main", "SHOW work_mem"), "5MB");
     check(&cluster, &digest);
+
     cluster.lose("endpoint-main");
     check(&cluster, &digest);
+
     cluster.sql("main", "COMMIT PREPARED 'half'");
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM child"), "52");
+
     cluster.varve(&["down"]);
     cluster.varve(&["up"]);
     assert_eq!(cluster.sql("main", "SELECT count(*) FROM child"), "52");
@@ -99,6 +106,7 @@ fn free_space_and_statistics_survive_a_clean_stop() {
     );
     cluster.sql("main", "VACUUM t");
     let size = cluster.sql("main", "SELECT pg_relation_size('t')");
+
     cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "INSERT INTO t SELECT g, repeat('y', 500) FROM generate_series(1, 2000) g");
     assert_eq!(

@@ -33,7 +33,7 @@ fn what_was_stored_opens_whole() {
     }
 }
 
-/// It has a deleted parent, a restored branch, a compressed archive, and a branch whose window has
+/// It has a deleted parent, a restored branch, a compressed archive, and a branch whose cutoff has
 /// moved.
 #[test]
 fn what_was_stored_in_format_2_opens_whole() {
@@ -65,7 +65,8 @@ async fn what_rare_events_have_stored_is_understood() {
     let facts: BTreeMap<&str, &str> =
         facts.lines().filter_map(|line| line.split_once('\t')).collect();
     let cluster = Cluster::unpack(&folder.join("cluster.tar.zst"));
-    let (main, middle) = (cluster.timeline_of("main"), cluster.timeline_of("middle"));
+    let main = cluster.timeline_of("main");
+    let middle = cluster.timeline_of("middle");
 
     // The second row was committed in the future.
     assert_eq!(
@@ -81,7 +82,10 @@ async fn what_rare_events_have_stored_is_understood() {
         call(&cluster, "safekeeper-2", Method::GET, &format!("timelines/{main}/slots")).await;
     assert_eq!(
         slots,
-        json!([{ "name": "reserved", "restart_lsn": facts["slot_lsn"] }, { "name": "unused", "restart_lsn": null }])
+        json!([
+            { "name": "reserved", "restart_lsn": facts["slot_lsn"] },
+            { "name": "unused", "restart_lsn": null }
+        ])
     );
 
     let tombstones = call(&cluster, "safekeeper-1", Method::GET, "tombstones").await;
@@ -96,15 +100,15 @@ async fn what_rare_events_have_stored_is_understood() {
     .await;
     assert_eq!(late["code"], "old_catalog");
 
-    // This pageserver has attached, and has carried the number on.
+    // This pageserver has attached with a new writer epoch, and has kept `checked_since`.
     let recorded_catalog = cluster.dir.join(facts["newest_catalog"]);
     let store = recorded_catalog.ancestors().nth(2).expect("the cluster's folder");
     let manifest = json_file(&files(&store.join(format!("timelines/{main}/manifests")))[0]);
     let stamp = &manifest["edit"]["stamp"];
     assert!(stamp["writer_epoch"] != 1 && stamp["checked_since"] == 1, "{stamp}");
 
-    // Setting a window brings all retentions in its lineage up to date. Those that the catalog has
-    // noted need no update.
+    // Setting a retention period brings all retentions in its lineage up to date. Those that the
+    // catalog has noted need no update.
     cluster.varve(&["branch", "set", "restored", "--history", "36500d"]);
     for version in
         files(&store.join("catalog")).iter().filter(|version| **version < recorded_catalog)
@@ -131,7 +135,8 @@ async fn call(cluster: &Cluster, process: &str, method: Method, path: &str) -> V
     request.send().await.expect("an answer").json().await.expect("JSON")
 }
 
-/// In the order of their names: of manifests and versions of the catalog, the newest comes first.
+/// The files in `folder`, sorted by name. For manifests and versions of the catalog, that puts the
+/// newest first.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = std::fs::read_dir(folder)
         .expect("a folder")
@@ -148,12 +153,14 @@ fn json_file(path: &Path) -> Value {
 /// Starts the cluster of a release, which must answer as it did then.
 fn open_and_ask(release: u32) -> Cluster {
     let cluster = Cluster::unpack(&recorded(release, "cluster.tar.zst"));
+
     for line in text(release, "answers.tsv").lines() {
         let Ok([branch, database, at, sql, answer]) =
             <[&str; 5]>::try_from(line.split('\t').collect::<Vec<_>>())
         else {
             panic!("{line}")
         };
+
         let past = if at.is_empty() { vec![] } else { vec!["--at", at] };
         let connect = format!("\\connect {database}");
         let psql = ["--", "-XqAt", "-v", "ON_ERROR_STOP=1", "-c", &connect, "-c", sql];
@@ -163,11 +170,13 @@ fn open_and_ask(release: u32) -> Cluster {
             "{line}"
         );
     }
+
     cluster.sql("main", "INSERT INTO t VALUES (2000, 'it goes on')");
 
     let answers: BTreeMap<String, Value> =
         serde_json::from_str(&text(release, "commands.json")).expect("JSON");
     let mut gone = Vec::new();
+
     for (command, before) in answers {
         let mut old = BTreeSet::new();
         let mut new = BTreeSet::new();
@@ -175,6 +184,7 @@ fn open_and_ask(release: u32) -> Cluster {
         members(&cluster.json(&command.split(' ').collect::<Vec<_>>()), "", &mut new);
         gone.extend(old.difference(&new).map(|member| format!("varve {command} --json: {member}")));
     }
+
     assert_eq!(gone, Vec::<String>::new(), "gone");
     cluster
 }
@@ -210,6 +220,7 @@ fn every_command_and_flag_is_still_there() {
             .arg("--help")
             .output()
             .expect("varve runs");
+
         let now = words(&String::from_utf8_lossy(&output.stdout));
         if output.status.success() {
             gone.extend(
@@ -219,6 +230,7 @@ fn every_command_and_flag_is_still_there() {
             gone.push(format!("varve {command}"));
         }
     }
+
     assert_eq!(gone, Vec::<String>::new(), "gone");
 }
 
@@ -248,20 +260,22 @@ fn every_route_and_field_is_still_there() {
         );
         let before = read(text(release, &format!("{role}.json")));
         let now = read(now.expect("docs/openapi"));
+
         for (path, methods) in before["paths"].as_object().expect("paths") {
             for (method, operation) in methods.as_object().expect("methods") {
-                let place = format!("{role}: {method} {path}");
+                let route = format!("{role}: {method} {path}");
                 match now["paths"].get(path).and_then(|methods| methods.get(method)) {
                     Some(today) => gone.extend(
                         missing((&before, operation), (&now, today))
                             .into_iter()
-                            .map(|what| format!("{place}: {what}")),
+                            .map(|what| format!("{route}: {what}")),
                     ),
-                    None => gone.push(place),
+                    None => gone.push(route),
                 }
             }
         }
     }
+
     assert_eq!(gone, Vec::<String>::new(), "gone, or needed now");
 }
 
@@ -273,6 +287,7 @@ fn missing(before: (&Value, &Value), now: (&Value, &Value)) -> Vec<String> {
         all.map(|parameter| (parameter["name"].to_string(), parameter["required"] == true))
             .collect()
     };
+
     let body = |(document, operation): (&Value, &Value)| {
         let mut found = BTreeMap::new();
         fields(
@@ -285,6 +300,7 @@ fn missing(before: (&Value, &Value), now: (&Value, &Value)) -> Vec<String> {
         );
         found
     };
+
     let answer = |(document, operation): (&Value, &Value)| {
         let mut found = BTreeMap::new();
         for (status, answer) in operation["responses"]
@@ -304,6 +320,7 @@ fn missing(before: (&Value, &Value), now: (&Value, &Value)) -> Vec<String> {
         }
         found
     };
+
     let mut found = Vec::new();
     for (old, new) in [(parameters(before), parameters(now)), (body(before), body(now))] {
         found.extend(old.keys().filter(|name| !new.contains_key(*name)).cloned());
@@ -313,6 +330,7 @@ fn missing(before: (&Value, &Value), now: (&Value, &Value)) -> Vec<String> {
                 .map(|(name, _)| format!("{name} is needed now")),
         );
     }
+
     let old = answer(before);
     let new = answer(now);
     found.extend(old.into_keys().filter(|name| !new.contains_key(name)));
@@ -339,16 +357,19 @@ fn fields(
             found,
         );
     }
+
     // A type may contain itself.
     if depth > 12 {
         return;
     }
+
     for part in
         ["allOf", "oneOf", "anyOf"].iter().filter_map(|kind| schema[*kind].as_array()).flatten()
     {
         fields(document, part, name, needed, depth + 1, found);
     }
     fields(document, &schema["items"], &format!("{name}[]"), needed, depth + 1, found);
+
     for (field, part) in schema["properties"].as_object().into_iter().flatten() {
         let needed = needed
             && schema["required"]

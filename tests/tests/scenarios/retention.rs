@@ -59,6 +59,7 @@ fn a_kept_branch_keeps_what_it_had_before_an_earlier_restore() {
             !cluster.output(&["lsn", "--at", &moment]).status.success()
         });
     }
+
     assert_eq!(cluster.sql_at("audit", &first, "SELECT count(*) FROM t"), "1");
 }
 
@@ -69,6 +70,7 @@ fn restores_to_one_moment_leave_nothing_behind() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS v");
     let moment = cluster.varve(&["lsn"]);
+
     for round in 0..RESTORES {
         if round < 3 {
             assert_eq!(
@@ -84,6 +86,7 @@ fn restores_to_one_moment_leave_nothing_behind() {
     for folder in [store(&cluster).join("timelines"), cluster.dir.join("safekeeper-1/data/known")] {
         eventually("the tombstones are gone", || entries(&folder) < 20);
     }
+
     cluster.varve(&["branch", "create", "later"]);
     assert_eq!(cluster.sql("later", "SELECT count(*) FROM t"), "1");
 }
@@ -96,6 +99,7 @@ fn the_wal_of_a_dropped_parent_goes_although_its_child_sleeps() {
     cluster.varve(&["branch", "create", "parent"]);
     cluster.sql("parent", "CREATE TABLE t AS SELECT generate_series(1, 1000) AS v");
     cluster.varve(&["endpoint", "stop", "--branch", "parent"]);
+
     let parent = cluster.timeline_of("parent");
     let wal = store(&cluster).join("wal").join(&parent);
     let at_safekeeper = cluster.dir.join("safekeeper-1/data/timelines").join(&parent);
@@ -106,8 +110,8 @@ fn the_wal_of_a_dropped_parent_goes_although_its_child_sleeps() {
     cluster.varve(&["branch", "create", "child", "--from", "parent", "--history", "1s"]);
     cluster.varve(&["branch", "delete", "parent"]);
 
-    // The child's short window alone empties the archive. Only files are watched here, since a
-    // command could wake the child.
+    // The child's short retention period alone empties the archive. Only files are watched here,
+    // since a command could wake the child.
     eventually("the parent's WAL is gone from the archive", || file_bytes(&wal) == 0);
     eventually("the parent's WAL is gone from the safekeeper", || !at_safekeeper.exists());
     assert_eq!(cluster.sql("child", "SELECT count(*) FROM t"), "1000");
@@ -131,6 +135,7 @@ fn branch_space_accounts_for_every_byte_or_fails() {
         let branches = space(&cluster);
         let rest =
             &branches.iter().find(|branch| branch["name"] == "main").expect("main")["cluster"];
+
         let sum = |of: &Value, parts: [&str; 4]| {
             parts
                 .iter()
@@ -142,6 +147,7 @@ fn branch_space_accounts_for_every_byte_or_fails() {
             .map(|branch| sum(&branch["stored"], ["layer", "wal", "manifest", "slot"]))
             .sum();
         let total = in_branches + sum(rest, ["catalog", "other", "deleting", "unowned"]);
+
         assert_eq!(rest["total_bytes"], total);
         assert!(
             (100_001..110_000).contains(&rest["unowned_bytes"].as_u64().expect("bytes")),
@@ -150,11 +156,13 @@ fn branch_space_accounts_for_every_byte_or_fails() {
         total == file_bytes(&store)
     });
 
-    let (objects, away) = (cluster.dir.join("objects"), cluster.dir.join("away"));
+    let objects = cluster.dir.join("objects");
+    let away = cluster.dir.join("away");
     std::fs::rename(&objects, &away).expect("an outage");
     let outcomes =
         [cluster.output(&["branch", "space"]), cluster.output(&["branch", "space", "main"])];
     std::fs::rename(&away, &objects).expect("its end");
+
     assert_eq!(
         outcomes.map(|outcome| (outcome.status.code(), outcome.stdout.len())),
         [(Some(4), 0); 2]

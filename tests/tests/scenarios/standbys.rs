@@ -41,11 +41,14 @@ impl StockStandby {
     /// `settings` are lines of `postgresql.conf`.
     fn start(cluster: &Cluster, settings: &str) -> StockStandby {
         let dir = scratch(cluster);
-        let (data, port, primary) = (dir.join("standby"), free_port(), cluster.url("main"));
+        let data = dir.join("standby");
+        let port = free_port();
+        let primary = cluster.url("main");
         as_postgres(
             "pg_basebackup",
             &["-c", "fast", "-X", "none", "-d", &primary, "-D", &text(&data)],
         );
+
         std::fs::write(data.join("standby.signal"), "").expect("a signal file");
         let settings = format!(
             "primary_conninfo = '{}'\nport = {port}\nlisten_addresses = \
@@ -77,6 +80,7 @@ impl Drop for StockStandby {
 async fn a_stock_standby_follows_a_safekeeper() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t (a int); INSERT INTO t SELECT generate_series(1, 1000)");
+
     // Earlier versions ignored the name, so it need not exist.
     let standby = StockStandby::start(&cluster, "primary_slot_name = 'never_created'");
     let count = || query(&standby.url, "SELECT count(*) FROM t");
@@ -84,6 +88,7 @@ async fn a_stock_standby_follows_a_safekeeper() {
         cluster.json(&["status"])["problem_details"][0]["code"] == "slot-missing"
     });
     eventually("the standby has everything", || count() == "1000");
+
     cluster.kill("safekeeper-1");
     cluster.sql("main", "INSERT INTO t SELECT generate_series(1, 500)");
     cluster.varve(&["up"]);
@@ -113,6 +118,7 @@ async fn a_killed_transaction_loses_its_files_on_branches_and_standbys_too() {
                  unnest(%L::text[]) path', array_agg(pg_relation_filepath(name))) FROM \
                  unnest('{t, i, lost}'::regclass[]) name";
     let count_files: String = session.query_one(paths, &[]).await.expect("their paths").get(0);
+
     // Rounded up, the next transaction id would skip the beginning of a page of commit times.
     cluster.sql(
         "main",
@@ -127,10 +133,12 @@ async fn a_killed_transaction_loses_its_files_on_branches_and_standbys_too() {
         assert_eq!(cluster.sql(branch, &count_files), "0", "{branch}");
         cluster.sql(branch, "COMMIT PREPARED 'p'");
     }
+
     let rows = "SELECT count(*), (SELECT a FROM prepared) FROM t";
     cluster.sql("main", "INSERT INTO t VALUES (0)");
     eventually("the standby goes on", || query(&standby.url, rows) == "1001|7");
     assert_eq!(query(&standby.url, &count_files), "0");
+
     cluster.kill("endpoint-middle");
     assert_eq!(cluster.sql("middle", rows), "1000|7");
     assert_eq!(
@@ -151,9 +159,11 @@ fn a_slot_is_the_same_at_all_safekeepers_and_keeps_wal() {
             &[&["-d", &follow(&cluster, safekeeper), "--slot", "backup"], arguments].concat(),
         )
     };
+
     let command = |safekeeper: &str, command: &str| {
         query(&format!("{} replication=true", follow(&cluster, safekeeper)), command)
     };
+
     assert_eq!(
         command("safekeeper-1", "CREATE_REPLICATION_SLOT backup PHYSICAL (RESERVE_WAL)"),
         "backup|0/0||"
@@ -176,10 +186,11 @@ fn a_slot_is_the_same_at_all_safekeepers_and_keeps_wal() {
             .contains("slot 'backup'")
     });
 
-    // Without files of its own it begins where the slot is, before the window. It reports its
-    // position only when it has caught up, and not when it ends, so its end lies in WAL that is not
-    // written yet.
-    let (source, received) = (follow(&cluster, "safekeeper-2"), dir.clone());
+    // Without files of its own, `pg_receivewal` starts at the slot's position, which is older than
+    // the retention period. It reports its position only when it has caught up, and not when it
+    // exits. So its `--endpos` lies in WAL that is not written yet.
+    let source = follow(&cluster, "safekeeper-2");
+    let received = dir.clone();
     let receiver = std::thread::spawn(move || {
         let until_end = ["--endpos", "0/5000000", "--no-loop", "--synchronous"];
         as_postgres(
@@ -187,6 +198,7 @@ fn a_slot_is_the_same_at_all_safekeepers_and_keeps_wal() {
             &[&["-d", &source, "--slot", "backup", "-D", &received], &until_end[..]].concat(),
         )
     });
+
     eventually("the slot moves", || {
         command("safekeeper-1", "READ_REPLICATION_SLOT backup") != reserved
     });
@@ -210,12 +222,14 @@ fn a_slot_is_the_same_at_all_safekeepers_and_keeps_wal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stock_tools_receive_and_read_the_wal() {
     let cluster = Cluster::start(&[]);
-    // It begins with the segment that is being written.
+
+    // `pg_receivewal` starts with the segment that is being written.
     cluster.sql("main", "SELECT pg_switch_wal()");
     cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 1000) a");
     let end = cluster.varve(&["lsn"]);
-    // It ends when something comes after that.
+    // `pg_receivewal` exits only when it sees WAL after `end`.
     cluster.sql("main", "INSERT INTO t VALUES (0)");
+
     let dir = scratch(&cluster);
     as_postgres(
         "pg_receivewal",
@@ -230,6 +244,7 @@ async fn stock_tools_receive_and_read_the_wal() {
             "--no-sync",
         ],
     );
+
     let file =
         std::fs::read_dir(&dir).expect("files").next().expect("a segment").expect("a file").path();
     let whole = file.with_extension("");
@@ -244,6 +259,7 @@ async fn vacuum_leaves_the_rows_that_a_replica_reads() {
     let cluster = Cluster::start(&[]);
     cluster.sql("main", "CREATE TABLE t AS SELECT generate_series(1, 1000) a");
     let replica = cluster.start_replica();
+
     let set = |setting: &str| {
         query(&replica, &format!("ALTER SYSTEM SET {setting}"));
         assert_eq!(query(&replica, "SELECT pg_reload_conf()"), "t");
@@ -255,6 +271,7 @@ async fn vacuum_leaves_the_rows_that_a_replica_reads() {
     ]
     .into_iter()
     .for_each(set);
+
     let reader = Cluster::connect(&replica).await.expect("a connection");
     reader
         .batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM t")
@@ -264,7 +281,7 @@ async fn vacuum_leaves_the_rows_that_a_replica_reads() {
         || cluster.sql("main", "SELECT xmin IS NOT NULL FROM pg_replication_slots") == "t";
     eventually("the primary hears of it", is_held);
 
-    // The replica streams from this one at first.
+    // The replica streams from this safekeeper at first.
     cluster.kill("safekeeper-1");
     cluster.sql("main", "DELETE FROM t");
     cluster.sql("main", "VACUUM (TRUNCATE off) t");
@@ -293,6 +310,7 @@ async fn a_read_replica_follows_its_branch() {
     let ledger = harness::Ledger::start(&url, 4).await;
     ledger.progress(300).await;
     let before = ledger.acknowledged() as i64;
+
     let replica = cluster.start_replica();
     let reader = Cluster::connect(&replica).await.expect("a connection");
     let count = async || {
@@ -305,6 +323,7 @@ async fn a_read_replica_follows_its_branch() {
             .await
             .is_err_and(|error| error.to_string().contains("db error"))
     );
+
     ledger.progress(300).await;
     let acknowledged = ledger.acknowledged() as i64;
     let mut tries = 0;
@@ -313,6 +332,7 @@ async fn a_read_replica_follows_its_branch() {
         assert!(tries < 1000, "the replica does not follow");
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
+
     // Money never appears or vanishes, whatever moment a query sees.
     for _ in 0..50 {
         let sum: i64 = reader
@@ -322,6 +342,7 @@ async fn a_read_replica_follows_its_branch() {
             .get(0);
         assert_eq!(sum, 100_000);
     }
+
     let accounts = reader
         .query_one("SELECT count(*) FROM pgbench_accounts WHERE abalance = 0", &[])
         .await
@@ -335,6 +356,7 @@ async fn a_read_replica_follows_its_branch() {
     cluster.sql("main", "CREATE TABLE after_restart (a int)");
     let has_table = |table: &str| query(&replica, &format!("SELECT count(*) FROM {table}")) == "0";
     eventually("it follows the next primary", || has_table("after_restart"));
+
     // A standby that allows fewer connections than its primary would stop replaying WAL, and its
     // clients would not notice.
     cluster.sql("main", "ALTER SYSTEM SET max_connections = 300");
@@ -344,8 +366,8 @@ async fn a_read_replica_follows_its_branch() {
     cluster.varve(&["endpoint", "stop", "--replica"]);
 }
 
-/// A logical slot outlives its compute, even after `kill -9`, with a transaction that was under way
-/// when its consumer read last. A slot that cannot be kept is reported as lost.
+/// A logical slot outlives its compute, even after `kill -9`, with a transaction that was in
+/// progress when its consumer read last. A slot that cannot be kept is reported as lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn logical_slots_outlive_their_compute() {
     let cluster = Cluster::start(&[]);
@@ -353,6 +375,7 @@ async fn logical_slots_outlive_their_compute() {
     cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "CREATE TABLE t (a int)");
     cluster.sql("main", "SELECT pg_create_logical_replication_slot('s', 'test_decoding')");
+
     let slots = |branch: &str| {
         cluster.sql(
             branch,
@@ -366,34 +389,39 @@ async fn logical_slots_outlive_their_compute() {
              pg_logical_slot_get_changes('s', NULL, NULL) WHERE data LIKE 'table%'",
         )
     };
+
     eventually("the slot sends only what the quorum has", || slots("main") == "s|t");
 
     // Two transactions overlap. Decoding begins again between their starts, and needs the snapshot
     // that Postgres wrote there (hazard H-P5).
     let first = Cluster::connect(&cluster.url("main")).await.expect("one");
     let second = Cluster::connect(&cluster.url("main")).await.expect("two");
-    let look = || {
+    let poll = || {
         cluster.sql("main", "SELECT pg_log_standby_snapshot()");
         changes()
     };
+
     first.batch_execute("BEGIN; INSERT INTO t VALUES (1)").await.expect("a row");
-    assert_eq!(look(), "");
+    assert_eq!(poll(), "");
     second.batch_execute("BEGIN; INSERT INTO t VALUES (2)").await.expect("a row");
     first.batch_execute("INSERT INTO t VALUES (3); COMMIT").await.expect("a commit");
-    assert_eq!([look(), look(), look()], ["1 3", "", ""]);
+    assert_eq!([poll(), poll(), poll()], ["1 3", "", ""]);
+
     // After a crash a slot knows what its consumer had confirmed at the last checkpoint, as in
     // stock Postgres.
     cluster.sql("main", "CHECKPOINT");
     second.batch_execute("INSERT INTO t VALUES (4); COMMIT").await.expect("a commit");
     cluster.lose("endpoint-main");
     assert_eq!(changes(), "2 4");
-    // It is behind by some WAL segments, which the next compute has to fetch.
+
+    // The slot falls behind by some WAL segments, which the next compute has to fetch.
     for number in [5, 6, 7] {
         cluster.sql("main", &format!("INSERT INTO t VALUES ({number})"));
         cluster.sql("main", "SELECT pg_switch_wal()");
     }
     cluster.varve(&["endpoint", "restart"]);
     assert_eq!(changes(), "5 6 7");
+
     cluster.varve(&["branch", "create", "b"]);
     assert_eq!(slots("b"), "", "a branch does not take its parent's changes away");
 
@@ -413,19 +441,23 @@ async fn a_subscriber_misses_nothing_of_a_killed_publisher() {
     cluster.varve(&["endpoint", "restart"]);
     let url = cluster.url("main");
     let ledger = harness::Ledger::start(&url, 4).await;
+
     cluster.sql("main", "CREATE PUBLICATION p FOR TABLE entry");
     cluster.sql(
         "subscriber",
         "CREATE TABLE entry (client int, number bigint, note text, PRIMARY KEY (client, number))",
     );
     cluster.sql("subscriber", &format!("CREATE SUBSCRIPTION s CONNECTION '{url}' PUBLICATION p"));
+
     let count = |branch: &str| cluster.sql(branch, "SELECT count(*) FROM entry");
     eventually("the subscriber has begun", || count("subscriber") != "0");
+
     ledger.progress(500).await;
     cluster.kill("endpoint-main");
     ledger.check(&cluster.url("main")).await;
     cluster.sql("main", "INSERT INTO entry VALUES (-1, 1, 'after the crash')");
-    // A row that came twice would stop it for ever: there is a primary key.
+
+    // A row that came twice would stop the subscriber for ever: there is a primary key.
     eventually("the subscriber has everything", || count("subscriber") == count("main"));
     assert_eq!(cluster.problems(), "[]");
 }
@@ -439,6 +471,7 @@ async fn remote_apply_does_not_wait_for_the_pageserver() {
         .batch_execute("CREATE TABLE t (a int); SET synchronous_commit = remote_apply")
         .await
         .expect("a table");
+
     let insert = async || {
         tokio::time::timeout(
             std::time::Duration::from_secs(5),
@@ -447,6 +480,7 @@ async fn remote_apply_does_not_wait_for_the_pageserver() {
         .await
     };
     insert().await.expect("an answer").expect("a commit");
+
     // Returns once the pageserver has that commit, and has said so.
     cluster.varve(&["branch", "create", "child"]);
     cluster.signal_all("pageserver", libc::SIGSTOP);
@@ -455,8 +489,8 @@ async fn remote_apply_does_not_wait_for_the_pageserver() {
     outcome.expect("an answer").expect("a commit");
 }
 
-/// What a session committed with `remote_apply`, it finds on the replica at once, also while that
-/// changes from one safekeeper to another.
+/// A session finds what it committed with `remote_apply` on the replica at once, also while the
+/// replica switches from one safekeeper to another.
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_read_their_writes_on_a_replica() {
     let cluster = Cluster::start(&[]);
@@ -467,9 +501,10 @@ async fn writers_read_their_writes_on_a_replica() {
         .expect("a table");
     let replica = cluster.start_replica();
     let reader = Cluster::connect(&replica).await.expect("a connection");
+
     for number in 1..=300 {
         if number == 100 {
-            // The replica streams from this one at first.
+            // The replica streams from this safekeeper at first.
             cluster.kill("safekeeper-1");
         }
         writer.execute("INSERT INTO t VALUES ($1)", &[&number]).await.expect("a commit");
@@ -477,6 +512,7 @@ async fn writers_read_their_writes_on_a_replica() {
             reader.query_one("SELECT max(a) FROM t", &[]).await.expect("a row").get(0);
         assert_eq!(newest, number);
     }
+
     cluster.varve(&["endpoint", "stop", "--replica"]);
     writer
         .execute("INSERT INTO t VALUES (0)", &[])

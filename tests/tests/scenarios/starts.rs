@@ -61,6 +61,7 @@ fn only_a_library_that_prevents_the_start_is_left_out_and_the_command_says_so() 
     let cluster = Cluster::start(&[]);
     cluster
         .sql("main", "ALTER SYSTEM SET shared_preload_libraries = auto_explain, no_such_library");
+
     let restart = cluster.output(&["endpoint", "restart", "--json"]);
     assert!(String::from_utf8_lossy(&restart.stderr).contains("no_such_library"), "{restart:?}");
     let problems =
@@ -69,6 +70,7 @@ fn only_a_library_that_prevents_the_start_is_left_out_and_the_command_says_so() 
         (problems[0]["code"].as_str(), problems[0]["subject"].as_str()),
         (Some("setting-left-out"), Some("shared_preload_libraries"))
     );
+
     assert!(
         String::from_utf8_lossy(&cluster.output(&["endpoint", "start"]).stderr)
             .contains("no_such_library")
@@ -88,11 +90,14 @@ fn only_a_library_that_prevents_the_start_is_left_out_and_the_command_says_so() 
     }
     assert_eq!(query(&url, "SHOW shared_preload_libraries"), "auto_explain");
 
-    // A replica keeps its settings, with the workers for reading of 18 and 19, also after its
+    // A replica keeps its settings, including the IO workers of Postgres 18 and 19, also after its
     // compute's periodic jobs have run.
     eventually("the replica has run for a while", || {
         query(&replica, "SELECT now() - pg_postmaster_start_time() > '7s'") == "t"
     });
-    let settings = r"SELECT name, setting FROM pg_settings WHERE name = 'shared_preload_libraries' OR name LIKE 'io\_%' ORDER BY 1";
+    let settings = concat!(
+        "SELECT name, setting FROM pg_settings ",
+        r"WHERE name = 'shared_preload_libraries' OR name LIKE 'io\_%' ORDER BY 1"
+    );
     assert_eq!(query(&replica, settings), query(&url, settings));
 }

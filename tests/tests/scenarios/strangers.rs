@@ -4,7 +4,7 @@ use std::process::Command;
 
 use harness::{Cluster, eventually, in_own_network, query, run_network_tool};
 
-/// H-V1: a stranger may have any port, so no process of Varve's connects to one.
+/// H-V1: another program may be listening on any port, so no process of Varve's connects to one.
 #[test]
 fn no_token_is_sent_to_a_port() {
     in_own_network(async {
@@ -19,6 +19,7 @@ fn no_token_is_sent_to_a_port() {
         let postgres_ports =
             ["endpoint-main", "replica-main"].map(|id| port(id).expect("a port")).join(", ");
         cluster.varve(&["down"]);
+
         let rule = format!(
             "tcp flags syn tcp dport != {{ {postgres_ports} }} tcp sport != {{ {postgres_ports} \
              }} counter drop"
@@ -56,6 +57,7 @@ fn top_shows_each_role_by_its_name() {
             .expect("a process")
     };
     let names = ["control-plane", "safekeeper-1", "pageserver", "endpoint-main"].map(name);
+
     assert_eq!(
         names,
         ["varve-control-p\n", "varve-safekeepe\n", "varve-pageserve\n", "varve-compute\n"]

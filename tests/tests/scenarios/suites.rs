@@ -37,6 +37,7 @@ impl Target<'_> {
         // Some tests let the server write files into the driver's directories.
         std::os::unix::fs::chown(&output_dir, postgres_user(), None)
             .expect("the directory is Postgres's");
+
         let mut command = Command::new(inputs.join(driver));
         command.args([
             "--host",
@@ -60,12 +61,14 @@ impl Target<'_> {
             .arg("--schedule")
             .arg(inputs.join(schedule));
         postgres_user().map(|user| command.uid(user));
+
         let output = command
             .current_dir(&inputs)
             .env("PGPASSWORD", password)
             .env("LC_ALL", "C")
             .output()
             .expect("the driver runs");
+
         let text = String::from_utf8_lossy(&output.stdout);
         let failed: Vec<&str> = text.lines().filter(|line| line.starts_with("not ok")).collect();
         let passed = text.lines().filter(|line| line.starts_with("ok ")).count();
@@ -116,6 +119,7 @@ async fn the_regression_suite_passes_and_all_of_it_comes_back() {
     let different = before.lines().zip(after.lines()).find(|(before, after)| before != after);
     assert_eq!(different, None, "the dump is the same after a crash");
     assert_eq!(before.len(), after.len());
+
     cluster.sql("main", "CREATE EXTENSION IF NOT EXISTS amcheck");
     postgres_tool(
         "pg_amcheck",

@@ -1,4 +1,4 @@
-//! Whatever dies comes back by itself, and what somebody stopped does not.
+//! A process that dies is restarted, and one that was stopped on purpose is not.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 use harness::{Cluster, eventually, query};
 use serde_json::Value;
 
-/// The process `id`, if it lives and the cluster answers.
+/// The pid of the process `id`, if it is running and the cluster answers.
 fn living(cluster: &Cluster, id: &str) -> Option<i64> {
     let output = cluster.output(&["status", "--json"]);
     let status: Value = serde_json::from_slice(&output.stdout).ok()?;
     let process =
         status["processes"].as_array()?.iter().find(|process| process["id"] == id)?.clone();
-    process["pid"].as_i64().filter(|_| process["running"] == true)
+    if process["running"] == true { process["pid"].as_i64() } else { None }
 }
 
 #[test]
@@ -23,6 +23,7 @@ fn whatever_dies_comes_back_and_what_was_stopped_stays_so() {
     let urls = [cluster.url("main"), cluster.url("dev")];
     cluster.url("idle");
     cluster.varve(&["endpoint", "stop", "--branch", "idle"]);
+
     for id in ["safekeeper-2", "pageserver", "control-plane", "endpoint-dev"] {
         let before = living(&cluster, id).expect("a running process");
         cluster.crash(id);
@@ -30,6 +31,7 @@ fn whatever_dies_comes_back_and_what_was_stopped_stays_so() {
             living(&cluster, id).is_some_and(|pid| pid != before)
         });
     }
+
     eventually("clients of dev are served under the same address", || {
         query(&urls[1], "SELECT 1") == "1"
     });
@@ -45,15 +47,17 @@ fn whatever_dies_comes_back_and_what_was_stopped_stays_so() {
             .as_str()
             .is_some_and(|text| text.contains("stopped on purpose"))
     );
+
     cluster.varve(&["down"]);
-    let runs = |id: &str| {
+    let has_exit_code = |id: &str| {
         std::fs::read_to_string(cluster.dir.join(format!("run/{id}.json")))
             .is_ok_and(|text| text.contains("\"exit_code\""))
     };
     assert!(
-        ["control-plane", "pageserver", "endpoint-main"].into_iter().all(runs),
+        ["control-plane", "pageserver", "endpoint-main"].into_iter().all(has_exit_code),
         "all of them could say that they end"
     );
+
     cluster.varve(&["up"]);
     assert!(
         urls.iter().all(|url| query(url, "SELECT 1") == "1"),
@@ -64,16 +68,18 @@ fn whatever_dies_comes_back_and_what_was_stopped_stays_so() {
     );
 }
 
-/// A compute that cannot run is tried again after growing pauses, and everybody can see why.
+/// A process that cannot start is retried, and `varve status` says why it fails.
 #[test]
 fn a_process_that_fails_again_and_again_is_named() {
     let cluster = Cluster::start(&[]);
+
     // Its configuration cannot be written while a directory is in the way.
     let obstacle = cluster.dir.join("pageserver/config.toml");
     std::fs::remove_file(&obstacle)
         .and_then(|()| std::fs::create_dir(&obstacle))
         .expect("a directory");
     cluster.crash("pageserver");
+
     eventually("status names the reason", || cluster.problems().contains("config.toml"));
     let details = cluster.json(&["status"])["problem_details"].clone();
     assert!(
@@ -82,6 +88,7 @@ fn a_process_that_fails_again_and_again_is_named() {
             .any(|found| found["code"] == "start-failed" && found["subject"] == "pageserver")),
         "{details}"
     );
+
     std::fs::remove_dir(&obstacle).expect("a directory");
     eventually("it runs again", || living(&cluster, "pageserver").is_some());
     eventually("nothing is wrong any more", || cluster.problems() == "[]");
@@ -96,6 +103,7 @@ fn a_process_that_fails_again_and_again_is_named() {
     );
     assert_eq!(cluster.json(&["branch", "list"]).as_array().map(Vec::len), Some(1));
     assert!(cluster.problems().contains("the deleted branch 'old'"));
+
     cluster.varve(&["up"]);
     cluster.varve(&["branch", "create", "old"]);
     eventually("all of it is deleted", || cluster.problems() == "[]");
@@ -122,6 +130,7 @@ fn a_start_that_waits_says_what_for() {
         .stderr(Stdio::piped())
         .spawn()
         .expect("varve runs");
+
     let mut lines = BufReader::new(up.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
     let is_named =
         lines.any(|line| line.contains("still waiting") && line.contains("disk_reserve_bytes"));

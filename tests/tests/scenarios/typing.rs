@@ -39,6 +39,7 @@ fn at_terminal(cluster: &Cluster, arguments: &str, answer: &str) -> (i32, String
         .stdin(slave.try_clone().expect("a terminal"))
         .stdout(slave.try_clone().expect("a terminal"))
         .stderr(slave);
+
     // SAFETY: two plain system calls, which make it the child's controlling terminal.
     unsafe {
         command.pre_exec(|| {
@@ -54,13 +55,15 @@ fn at_terminal(cluster: &Cluster, arguments: &str, answer: &str) -> (i32, String
     drop(command);
 
     // Reading fails once the command has closed its side.
-    let (mut shown, mut byte) = (Vec::new(), [0]);
+    let mut shown = Vec::new();
+    let mut byte = [0];
     while master.read_exact(&mut byte).is_ok() {
         shown.push(byte[0]);
         if shown.ends_with(QUESTION.as_bytes()) {
             master.write_all(answer.as_bytes()).expect("a terminal");
         }
     }
+
     (
         child.wait().expect("a child").code().expect("an exit code"),
         String::from_utf8_lossy(&shown).into_owned(),
@@ -81,7 +84,8 @@ fn at_a_terminal_what_deletes_data_asks_first() {
     for name in ["dev", "other"] {
         cluster.varve(&["branch", "create", name]);
     }
-    // Nobody is asked about what would be refused.
+
+    // A command that would be refused asks no question.
     cluster.varve(&["branch", "create", "parent"]);
     cluster.varve(&["branch", "create", "orphan", "--from", "parent"]);
     cluster.varve(&["branch", "delete", "parent"]);
@@ -99,6 +103,7 @@ fn at_a_terminal_what_deletes_data_asks_first() {
 
     // No, just Enter, Ctrl-D, and anything else.
     let refusals = ["n\n", "\n", "\x04", "yesterday\n"].into_iter().cycle();
+
     let commands = [
         ("branch delete dev", "'dev'"),
         ("branch reset dev", "'dev'"),
@@ -111,6 +116,7 @@ fn at_a_terminal_what_deletes_data_asks_first() {
         ("safekeeper recover", "commits"),
         ("down --delete", "all its branches"),
     ];
+
     for ((arguments, loss), answer) in commands.into_iter().zip(refusals) {
         let (code, shown) = at_terminal(&cluster, arguments, answer);
         assert!(
@@ -128,6 +134,7 @@ fn at_a_terminal_what_deletes_data_asks_first() {
         let (code, shown) = at_terminal(&cluster, arguments, "n\n");
         assert!(code == 0 && !shown.contains(QUESTION), "{arguments}: {code} {shown}");
     }
+
     assert_eq!(at_terminal(&cluster, "branch delete dev", "Y\n").0, 0);
     cluster.varve(&["branch", "delete", "other"]);
     assert_eq!(cluster.json(&["branch", "list"]).as_array().map(Vec::len), Some(1));
@@ -151,6 +158,7 @@ fn a_typo_stops_neither_commands_nor_restarts() {
         cluster.crash(id);
         eventually(&format!("{id} runs again"), || cluster.process(id)["pid"] != pid);
     }
+
     assert_eq!(cluster.sql("main", "SELECT 1"), "1");
     assert_eq!(cluster.json(&["history"])["seconds"], 30 * 86_400);
     assert!(has_mistake(&cluster.json(&["status"])));
@@ -192,6 +200,7 @@ fn a_wrong_file_as_configuration_is_neither_read_whole_nor_shown() {
                 .arg(&file)
                 .output()
                 .expect("varve runs");
+
             let said = String::from_utf8_lossy(&output.stderr);
             assert!(said.len() < 2000, "{command:?} prints {} bytes", said.len());
             assert!(!output.status.success() && said.contains(reason), "{command:?}: {said}");
@@ -230,6 +239,7 @@ fn a_branch_has_a_name_from_git_and_a_time_from_postgres() {
         ]),
         "t"
     );
+
     let id = "endpoint-feature%2Fx-123";
     let pid = cluster.process(id)["pid"].clone();
     cluster.crash(id);
@@ -252,6 +262,7 @@ fn a_node_survives_a_typo_and_serves_names_from_git() {
         hosts.kill(1);
         hosts.boot(1);
         eventually("it is ready again", || hosts.status(2)["nodes"][0]["ready"] == true);
+
         std::fs::write(&file, good).expect("settings");
         assert!(!has_mistake(&hosts.status(2)));
 

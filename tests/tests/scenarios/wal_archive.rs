@@ -13,6 +13,7 @@ async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
     let environment = weed.environment().map(|(name, value)| (name.to_owned(), value));
     let cluster =
         Cluster::start_with(&["--object-store", "s3://varve/archive"], environment.into());
+
     let dir = cluster.dir.with_file_name("stock");
     let path = |name: &str| dir.join(name).display().to_string();
     let hand_over = |name: &str| {
@@ -21,11 +22,13 @@ async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
     };
     std::fs::create_dir(&dir).expect("a directory");
     hand_over("");
+
     let url = cluster.url("main");
     as_postgres(
         "pg_basebackup",
         &["-c", "fast", "-X", "none", "--no-sync", "-d", &url, "-D", &path("data")],
     );
+
     cluster.sql("main", "CREATE TABLE t AS SELECT 'main' AS who");
     cluster.sql("main", "SELECT pg_switch_wal()");
     for (parent, child) in [("main", "dev"), ("dev", "test")] {
@@ -33,6 +36,7 @@ async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
         cluster.sql(parent, "INSERT INTO t VALUES ('too late')");
         cluster.sql(child, &format!("INSERT INTO t VALUES ('{child}')"));
     }
+
     for branch in ["main", "dev", "test"] {
         eventually("all WAL is archived", || {
             cluster.json(&["archive", "verify", branch])["end_lsn"]
@@ -51,6 +55,7 @@ async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
             output => assert_eq!(output.status.code(), Some(3), "{output:?}"),
         }
     }
+
     assert_eq!(
         cluster.refused(&["archive", "fetch", "tset", "00000003.history"]).0,
         200,
@@ -63,6 +68,7 @@ async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
         )
         .contains("COMMIT")
     );
+
     let port = free_port().to_string();
     let settings = format!(
         "restore_command = 'cp {} %p'\nrecovery_target_timeline = 3\nport = \
@@ -73,10 +79,12 @@ async fn stock_postgres_restores_a_branch_while_the_cluster_is_down() {
     std::fs::write(path("data/postgresql.conf"), settings).expect("settings");
     std::fs::write(path("data/recovery.signal"), "").expect("a signal file");
     as_postgres("pg_ctl", &["-D", &path("data"), "-w", "start"]);
+
     let url = url.replace(url.rsplit([':', '/']).nth(1).expect("a port"), &port);
     eventually("recovery ends", || query(&url, "SELECT 1") == "1");
     let rows = query(&url, "SELECT string_agg(who, ' ') FROM t");
     as_postgres("pg_ctl", &["-D", &path("data"), "-w", "-m", "immediate", "stop"]);
+
     assert_eq!(rows, "main dev test");
 }
 
@@ -126,11 +134,13 @@ fn safekeepers_and_branches_outlive_the_wal_that_they_began_with() {
     cluster.configure("safekeeper", "wal_keep_bytes = 0");
     cluster.sql("main", "CREATE TABLE t AS SELECT 1 AS a");
     cluster.varve(&["branch", "create", "old"]);
+
     cluster.kill("safekeeper-3");
     let missed = cluster.sql("main", "SELECT pg_walfile_name(pg_switch_wal())");
-    // The compute that wrote it would still have it in memory.
+    // The compute that wrote that segment would still have it in memory.
     cluster.varve(&["endpoint", "restart"]);
     cluster.sql("main", "INSERT INTO t VALUES (2); CHECKPOINT");
+
     let file = cluster.dir.with_file_name("segment").display().to_string();
     let fetch = || {
         String::from_utf8_lossy(
@@ -139,6 +149,7 @@ fn safekeepers_and_branches_outlive_the_wal_that_they_began_with() {
         .into_owned()
     };
     eventually("the segment expires", || fetch().contains("has already been removed"));
+
     let has_it = |node: u32| {
         let timelines = cluster
             .dir
@@ -154,6 +165,7 @@ fn safekeepers_and_branches_outlive_the_wal_that_they_began_with() {
     eventually("the member is back", || !has_it(3));
     cluster.kill("safekeeper-1");
     cluster.sql("main", "INSERT INTO t VALUES (3)");
+
     cluster.varve(&["archive", "verify"]);
     cluster.varve(&["branch", "create", "new", "--from", "old"]);
     assert_eq!(

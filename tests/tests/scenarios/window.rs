@@ -1,5 +1,5 @@
-//! History has an end: with a window of seconds, what is older goes, and nobody who still needs it
-//! notices.
+//! History has an end. With a retention period of seconds, older history is garbage collected, and
+//! readers that still need it are not affected.
 
 use harness::{Cluster, eventually, query};
 use serde_json::Value;
@@ -36,23 +36,27 @@ fn old_history_goes_and_the_present_stays() {
     let replica = cluster.start_replica();
     let early = now(&cluster);
     let small = bytes(&cluster, "layer_bytes");
+
     cluster.sql("main", BULK);
     eventually("the table is stored", || {
         bytes(&cluster, "layer_bytes") > small + 6_000_000
             && bytes(&cluster, "wal_bytes") > 6_000_000
     });
+
     cluster.sql("main", "DROP TABLE bulk");
     begin_segment(&cluster);
     eventually("its pages are gone", || bytes(&cluster, "layer_bytes") < small + 3_000_000);
     eventually("its WAL is gone", || bytes(&cluster, "wal_bytes") < 1_000_000);
+
     let (_, refusal) = cluster.refused(&["branch", "create", "late", "--at", &early]);
     assert!(refusal.contains("this history begins at 2"), "{refusal}");
     let count = "SELECT count(*) FROM cold";
     assert_eq!(query(&replica, count), "50000", "a replica that is older than the window");
 
-    // The last commit of both branches is older than the window of main.
+    // The last commit of both branches is older than the retention period of main.
     let moment = now(&cluster);
     assert_eq!(cluster.sql_at("idle", &early, count), "50000");
+
     cluster.varve(&["down"]);
     cluster.varve(&["up"]);
     eventually("the window passes", || !cluster.output(&["lsn", "--at", &moment]).status.success());
@@ -70,10 +74,12 @@ fn wal_stays_for_pages_and_slots_that_need_it() {
     cluster.configure("safekeeper", "wal_keep_bytes = 0");
     cluster.sql("main", "CREATE TABLE t (a int)");
     cluster.sql("main", "SELECT pg_create_logical_replication_slot('away', 'test_decoding')");
+
     let write = "INSERT INTO t VALUES (4711); SELECT pg_switch_wal()";
     let url = cluster.url("main");
     query(&url, write);
     begin_segment(&cluster);
+
     cluster.kill("pageserver");
     query(&url, write);
     query(&url, write);
@@ -81,8 +87,10 @@ fn wal_stays_for_pages_and_slots_that_need_it() {
     cluster.lose("endpoint-main");
     cluster.varve(&["up"]);
     begin_segment(&cluster);
-    // Also while everything is held for computes that may come back.
+
+    // `varve branch space` must work also while everything is held for computes that may come back.
     space(&cluster);
+
     let mut attempt = 0;
     eventually("the pages of that time are given up", || {
         attempt += 1;
@@ -101,6 +109,7 @@ fn wal_stays_for_pages_and_slots_that_need_it() {
     let changes = "SELECT count(*) FROM pg_logical_slot_peek_changes('away', NULL, NULL) WHERE \
                    data LIKE '%4711%'";
     eventually("the slot has all its changes", || query(&url, changes) == "3");
+
     let first = cluster.dir.with_file_name("segment").display().to_string();
     let is_archived = || {
         cluster
@@ -109,6 +118,7 @@ fn wal_stays_for_pages_and_slots_that_need_it() {
             .success()
     };
     eventually("the archive has the slot's first segment", is_archived);
+
     cluster.sql("main", "SELECT pg_drop_replication_slot('away')");
     eventually("its WAL goes with the slot", || !is_archived());
 }

@@ -26,7 +26,7 @@ pub struct Options {
     /// How long clients work.
     #[arg(long, default_value = "3600", default_value_if("tiny", "true", "24"))]
     pub seconds: u64,
-    /// The window of history, in seconds.
+    /// The retention period, in seconds.
     #[arg(long, default_value = "120", default_value_if("tiny", "true", "10"))]
     pub window: u64,
     /// Transactions of pgbench a second, on each branch.
@@ -55,8 +55,8 @@ pub struct Branch {
     /// Where its own WAL begins.
     pub start_lsn: Lsn,
     pub standby: Standby,
-    /// Shared by clients while they are connected; a planned restart of the endpoint takes it
-    /// alone.
+    /// Clients hold a read lock while they are connected. A planned restart of the endpoint takes
+    /// the write lock.
     pub in_use: RwLock<()>,
 }
 
@@ -66,6 +66,7 @@ impl Branch {
         if let Some(parent) = parent {
             cluster.varve(&["branch", "create", name, "--from", parent]);
         }
+
         let all = cluster.json(&["branch", "list"]);
         let listed = all
             .as_array()
@@ -75,6 +76,7 @@ impl Branch {
             .expect("the branch");
         let start_lsn =
             listed["start_lsn"].as_str().and_then(|lsn| lsn.parse().ok()).expect("an LSN");
+
         Branch {
             name,
             url: cluster.url(name),
@@ -85,7 +87,7 @@ impl Branch {
     }
 }
 
-/// A soak that has begun.
+/// A soak that has started.
 pub struct Run {
     pub options: Options,
     pub branches: [Branch; 3],
@@ -115,7 +117,7 @@ impl Run {
             && !self.has_failed.load(Ordering::Relaxed)
     }
 
-    /// Waits for so many seconds, or until the run is over.
+    /// Waits for `seconds`, or until the run is over.
     pub fn sleep(&self, seconds: f64) {
         let start = Instant::now();
         while self.goes_on() && start.elapsed().as_secs_f64() < seconds {

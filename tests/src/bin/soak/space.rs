@@ -1,12 +1,13 @@
-//! Holds what is stored against what is needed. No figure here comes from Varve.
+//! Compares the bytes that are stored with the bytes that are needed. No figure here comes from
+//! Varve.
 //!
 //! - *Stored* is the disk that the object store's folder takes: layers, WAL archive, manifests, and
 //!   all that waits to be deleted.
 //! - *Data* is the size of each branch's database on its stock standby, now or at the beginning of
-//!   the window, whichever is larger. The templates and shared catalogs count once for all
-//!   branches.
-//! - *WAL* is what the standbys have replayed within the window, uncompressed.
-//! - *Needed* is data + 2 × WAL. The window promises two things, and each takes about the WAL's
+//!   the retention period, whichever is larger. The templates and shared catalogs count once for
+//!   all branches.
+//! - *WAL* is what the standbys have replayed within the retention period, uncompressed.
+//! - *Needed* is data + 2 × WAL. Retention promises two things, and each takes about the WAL's
 //!   size: every version of every page, and an archive for stock tools. The ratio to data + WAL,
 //!   which a base backup with its archive would take, is printed as well.
 
@@ -27,7 +28,7 @@ const RATIO_MAX: f64 = 1.6;
 /// Seconds between two measurements.
 const INTERVAL: f64 = 3.0;
 
-/// One measurement, in bytes. The module's text defines its parts.
+/// One measurement, in bytes. The top of this file defines *stored*, *data* and *WAL*.
 #[derive(Clone, Copy, Default)]
 struct Sample {
     stored: u64,
@@ -111,21 +112,23 @@ impl fmt::Display for Worst {
 /// name at times.
 pub fn watch(run: &Run, store: &File) -> Worst {
     let store = PathBuf::from(format!("/proc/self/fd/{}/.", store.as_raw_fd()));
-    let window = Duration::from_secs(run.options.window);
+    let retention = Duration::from_secs(run.options.window);
     // The WAL that filled the tables counts as written at the beginning.
     let origins = run.branches.each_ref().map(|branch| Replayed {
         lsn: branch.start_lsn,
         data_bytes: 0,
         common_bytes: 0,
     });
-    let mut in_window = VecDeque::from([(run.begun, origins)]);
+    let mut in_retention = VecDeque::from([(run.begun, origins)]);
     let mut worst = Worst::default();
     let mut printed = run.begun;
+
     while run.goes_on() {
         let now = run.branches.each_ref().map(|branch| branch.standby.replayed());
-        in_window.retain(|(time, _)| time.elapsed() <= window);
-        in_window.push_back((Instant::now(), now));
-        let then = in_window[0].1;
+        in_retention.retain(|(time, _)| time.elapsed() <= retention);
+        in_retention.push_back((Instant::now(), now));
+        let then = in_retention[0].1;
+
         let wal_since = |start: &[Replayed]| {
             now.iter().zip(start).map(|(now, start)| now.lsn.0 - start.lsn.0).sum()
         };
@@ -149,6 +152,7 @@ pub fn watch(run: &Run, store: &File) -> Worst {
             wal: wal_since(&then),
             disk: disk_bytes(&run.cluster.dir),
         };
+
         let is_new_breach = sample.ratio() > worst.ratio.max(RATIO_MAX);
         worst = Worst {
             ratio: worst.ratio.max(sample.ratio()),
@@ -156,7 +160,8 @@ pub fn watch(run: &Run, store: &File) -> Worst {
             disk_bytes: worst.disk_bytes.max(sample.disk),
             written_bytes: wal_since(&origins),
         };
-        if is_new_breach || printed.elapsed() >= window / 4 {
+
+        if is_new_breach || printed.elapsed() >= retention / 4 {
             run.say(&format!("{sample}, at worst {:.2}", worst.ratio));
             printed = Instant::now();
         }

@@ -1,7 +1,8 @@
-//! A stock Postgres that replays all WAL of a branch, from a base backup before the run on. Its
-//! files are not on the cluster's disk.
+//! A stock Postgres that replays all WAL of a branch, starting from a base backup taken before the
+//! run. Its files are not on the cluster's disk.
 //!
-//! It follows all along, since the archive no longer has the WAL in the end.
+//! It follows the branch throughout the run, since by the end the archive no longer has all the
+//! WAL.
 
 use std::path::PathBuf;
 
@@ -30,10 +31,12 @@ impl Standby {
     pub fn start(cluster: &Cluster, branch: &str) -> Standby {
         let dir = tempfile::Builder::new().prefix("varve-standby-").tempdir().expect("a directory");
         std::os::unix::fs::chown(dir.path(), postgres_user(), None).expect("Postgres's directory");
+
         let primary = cluster.url(branch);
         let port = free_port();
         let url = format!("{}:{port}/postgres", primary.rsplit_once(':').expect("a port").0);
         let standby = Standby { dir, timeline_id: cluster.timeline_of(branch), port, url };
+
         let data = standby.data_dir();
         as_postgres(
             "pg_basebackup",
@@ -49,6 +52,7 @@ impl Standby {
                 &data.to_string_lossy(),
             ],
         );
+
         std::fs::write(data.join("standby.signal"), "").expect("a signal file");
         standby.write_settings(cluster);
         standby.pg_ctl(&["-l", &standby.dir.path().join("log").to_string_lossy(), "start"]);
@@ -74,6 +78,7 @@ impl Standby {
             .join(",");
         let token = cluster.varve(&["token"]);
         let Standby { timeline_id, port, .. } = self;
+
         let settings = format!(
             "primary_conninfo = \
              'postgresql://standby:{token}@{addresses}/?options=timeline_id%3D{timeline_id}'
@@ -100,6 +105,7 @@ impl Standby {
         let [lsn, data, common] = row.trim().split('|').collect::<Vec<_>>()[..] else {
             panic!("a standby answers {row}")
         };
+
         Replayed {
             lsn: lsn.parse().expect("an LSN"),
             data_bytes: data.parse().expect("a size"),
@@ -126,6 +132,7 @@ impl Drop for Standby {
                 lines[lines.len().saturating_sub(10)..].join("\n")
             );
         }
+
         if self.data_dir().join("postmaster.pid").exists() {
             self.pg_ctl(&["-m", "immediate", "stop"]);
         }
