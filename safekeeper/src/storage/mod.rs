@@ -2,7 +2,7 @@
 //! proposers, replies or connections.
 //!
 //! From the bottom up. Each file uses only those before it in this list:
-//! - [`disk`]: durable steps on single files, and the space on a disk
+//! - [`disk`]: system calls that erase parts of files, and the free space on a disk
 //! - [`control_file`]: what this member has promised for one timeline
 //! - [`data_dir`]: whose disk this is, and which timelines it has or had
 //! - [`registration`]: proves that this disk is in its newest state
