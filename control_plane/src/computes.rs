@@ -81,7 +81,7 @@ pub async fn start_again(
 }
 
 /// Starts the primary before a replica that [lacks a checkpoint](Branch::lacks_checkpoint), and
-/// stops it again unless it should run. Dying in between leaves it running.
+/// stops it again unless it should run. A crash in between leaves the primary running.
 async fn prepare_replica(
     state: &SharedState,
     name: &str,

@@ -1,7 +1,6 @@
-//! Positions in WAL that should follow others, and stand still. No IO.
+//! Detects positions in WAL that should follow others, and make no progress. No IO.
 //!
-//! The process that stands still may not notice it itself: then this is the only report of the
-//! trouble.
+//! The stalled process may not notice it itself: then this is the only report of the trouble.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -40,8 +39,8 @@ impl Follower {
         }
     }
 
-    /// How long it may stand still while it is behind. Ingest takes milliseconds; the archive may
-    /// have to wait until another safekeeper takes over from a dead one.
+    /// How long the position may make no progress while it is behind. Ingest takes milliseconds;
+    /// the archive may have to wait until another safekeeper takes over from a dead one.
     fn timeout(self) -> Duration {
         match self {
             Follower::Ingest => Duration::from_secs(20),
@@ -51,13 +50,13 @@ impl Follower {
     }
 }
 
-/// Where each position was at the last look, by branch, and since when.
+/// Where each position was at the last check, by branch, and since when.
 #[derive(Debug, Default)]
 pub struct Lags(BTreeMap<(Follower, String), (Lsn, Instant)>);
 
 impl Lags {
     /// Notes that `follower` is at `position` now, and should come close to `target`. Returns for
-    /// how long it has stood still, if that is too long.
+    /// how long it has made no progress, if that is too long.
     pub fn observe(
         &mut self,
         follower: Follower,
@@ -73,8 +72,9 @@ impl Lags {
             (*last, *since) = (position, now);
             return None;
         }
-        let pause = now.duration_since(*since);
-        (pause >= follower.timeout()).then_some(pause)
+
+        let stalled_for = now.duration_since(*since);
+        (stalled_for >= follower.timeout()).then_some(stalled_for)
     }
 
     /// Forgets branches that no longer exist.
@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn only_who_is_behind_and_stands_still_is_named() {
-        let (mut lags, begin) = (Lags::default(), Instant::now());
+        let mut lags = Lags::default();
+        let begin = Instant::now();
         let mut see = |who, at: u64, target: u64, seconds: u64| {
             lags.observe(
                 who,
@@ -101,6 +102,7 @@ mod tests {
             )
             .map(|still| still.as_secs())
         };
+
         assert_eq!(see(Follower::Ingest, 100, 200, 0), None);
         assert_eq!(see(Follower::Ingest, 150, 900, 19), None, "it moves");
         assert_eq!(see(Follower::Ingest, 150, 900, 38), None);
@@ -108,6 +110,7 @@ mod tests {
         assert_eq!(see(Follower::Ingest, 950, 950, 40), None);
         assert_eq!(see(Follower::Ingest, 950, 950, 9000), None, "there is nothing to do");
         assert_eq!(see(Follower::Ingest, 950, 951, 9001), None, "the pause was none of its fault");
+
         for seconds in [0, 1000] {
             assert_eq!(
                 see(Follower::Archive, 0, 1 << 24, seconds),

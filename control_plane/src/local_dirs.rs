@@ -1,11 +1,11 @@
-//! Where the files lie that Postgres works with: data directories of computes, and that of
-//! `initdb`. All of them are disposable, but for the logs that Postgres collects beside them.
+//! Where Postgres's working files are: data directories of computes, and that of `initdb`. All of
+//! them are disposable, except for the logs that Postgres collects beside them.
 //!
-//! They lie in the cluster's directory if Postgres's own user can get there, and otherwise below
+//! They are in the cluster's directory if Postgres's own user can get there, and otherwise below
 //! `/var/tmp`: for example if the cluster is in root's home.
 //!
 //! A copied cluster has the process records of the original, with the directories that computes of
-//! the original may be using. So each place below `/var/tmp` has a checksum of its cluster's
+//! the original may be using. So each directory below `/var/tmp` has a checksum of its cluster's
 //! directory in its name, and [`is_own`] tells them apart.
 
 use std::path::{Path, PathBuf};
@@ -139,6 +139,7 @@ mod tests {
                 && !dir.join("endpoint-a/local").exists()
                 && !dir.join("endpoint-b").exists()
         );
+
         std::fs::remove_file(log).unwrap();
         delete_all_but_logs(&dir).unwrap();
         assert!(!dir.exists());

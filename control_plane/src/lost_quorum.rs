@@ -1,15 +1,15 @@
-//! A majority of the safekeepers' disks is gone, or was restored from old copies: nobody is left
-//! who knows all that was committed.
+//! Recovery after a majority of the safekeepers' disks is gone, or was restored from old copies: no
+//! member is left that knows all that was committed.
 //!
 //! Then nothing starts by itself, because it would start without acknowledged commits. People bring
 //! the real disks back, or decide to go on with what is left (`varve safekeeper recover`). For each
 //! branch that is the newest log that can be found: on members that are left, in the archive, in
 //! old copies, or as far as the pageserver has applied it.
 //!
-//! Dying anywhere is harmless: safekeepers get the timelines first, in a quorum that no catalog
-//! names yet, and the catalog comes last. Repeated, it finds them. Disks may have changed by then,
-//! so each attempt's quorum has its own number, which the catalog notes before any safekeeper hears
-//! of it.
+//! A crash at any point is harmless: safekeepers get the timelines first, in a quorum that no
+//! catalog names yet, and the catalog comes last. A repeated recovery finds those timelines. Disks
+//! may have changed by then, so each attempt's quorum has its own generation, which the catalog
+//! records before any safekeeper sees it.
 
 use std::cmp::Reverse;
 
@@ -45,6 +45,7 @@ pub fn describe_loss(quorum: &Configuration, disks: &[Member]) -> Option<String>
     if quorum.has_majority(|member| !is_lost(member)) {
         return None;
     }
+
     let lost = quorum
         .voters()
         .into_iter()
@@ -77,20 +78,25 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
         );
         return Err(ApiError::conflict("quorum_not_lost", message));
     }
+
     let planned = plan_quorum(state).await?;
     let mut recovered = Vec::new();
     let mut terms = Vec::new();
     for branch in planned.needed_branches() {
         match recover_branch(state, &planned, branch).await {
             Ok((lsn, term)) => {
-                tracing::warn!(branch = branch.name, %lsn, "recovered from what was left of its quorum");
+                tracing::warn!(
+                    branch = branch.name,
+                    %lsn,
+                    "recovered from what was left of its quorum"
+                );
                 terms.push((branch.timeline_id, term));
                 recovered.extend(
                     (!branch.deleting).then(|| Recovered { branch: branch.name.clone(), lsn }),
                 );
             }
-            // Its children's pages are in the object store, and they must not stay down for its
-            // WAL.
+            // This deleted parent's children have their pages in the object store, and must not
+            // stay down because its WAL is lost.
             Err(error) if branch.stage == Stage::Reduced => {
                 tracing::error!(
                     branch = branch.name,
@@ -101,6 +107,7 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
             Err(error) => return Err(error),
         }
     }
+
     state
         .catalog
         .update(|catalog| {
@@ -152,12 +159,14 @@ async fn recover_branch(
         },
         applied => applied?,
     };
+
     let mut candidates = Vec::new();
     for member in quorum.voters() {
         let remains = state.storage.newest_remains(member.node_id, branch.timeline_id).await?;
         candidates.push((remains, member.node_id));
     }
     candidates.sort_by_key(|(remains, _)| Reverse(*remains));
+
     let mut made = Err(ApiError::internal("there is no safekeeper"));
     for (_, node_id) in candidates {
         made = state.storage.recover_timeline(node_id, planned, branch, applied).await;
@@ -168,16 +177,19 @@ async fn recover_branch(
         }
     }
     let made = made?;
+
     let reports = announce(state, quorum, branch, Some(applied)).await;
     let knows = |member| knows_quorum(&reports, member, quorum);
     let mut is_recovered = quorum.has_majority(knows);
     for member in quorum.voters().into_iter().filter(|member| !knows(*member)) {
-        // Whoever has an old log must not go on with it. One that cannot read its copy has none.
+        // No member may go on with an old log. A member that cannot read its copy counts as having
+        // none.
         is_recovered &= matches!(
             state.storage.newest_remains(member.node_id, branch.timeline_id).await,
             Ok(None)
         );
     }
+
     if !is_recovered {
         let message = format!(
             "not all safekeepers have got '{}': repeat the command once they answer",
@@ -201,6 +213,7 @@ mod tests {
         let quorum =
             Configuration::new(Generation(1), (1..=3).map(|node| member(node, 0)).collect())
                 .unwrap();
+
         assert_eq!(describe_loss(&quorum, &[]), None);
         assert_eq!(describe_loss(&quorum, &[member(1, 9), member(2, 0)]), None);
         let message = describe_loss(&quorum, &[member(1, 9), member(3, 9)]).unwrap();

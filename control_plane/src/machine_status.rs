@@ -29,7 +29,7 @@ pub struct MachineStatus {
     pub problems: Vec<ClusterProblem>,
 }
 
-/// That of this machine.
+/// The status of this machine.
 pub async fn collect(state: &SharedState) -> MachineStatus {
     let mut processes = state.processes.list();
     let mut findings = Findings::default();
@@ -37,6 +37,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     check_disk(state, &mut findings);
     findings.add_all(CONTROL_PLANE, mistakes::find(&state.cluster));
     check_computes(ask_computes(state, &processes).await, &mut findings);
+
     if let Some(reason) = state.catalog.trouble().await {
         let message = format!("{reason}. Until then no endpoint starts, and no branch is made");
         findings.add(CONTROL_PLANE, "catalog-unreadable", "", message);
@@ -49,6 +50,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
         findings.add(CONTROL_PLANE, "change-pending", "", message);
     }
     findings.add_all(CONTROL_PLANE, state.problems.list());
+
     if let Some(node) = &state.node {
         let name = &node.entry.name;
         for found in &mut findings.0 {
@@ -62,7 +64,7 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
         for process in &mut processes {
             process.node = Some(name.clone());
             if process.record.id == CONTROL_PLANE {
-                // It has registered before it knew its number.
+                // The node registered its process before it knew its number.
                 process.record.listen_http = node.loopback.api();
             }
         }
@@ -72,12 +74,14 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
     MachineStatus { processes, problems: findings.0 }
 }
 
-/// That of this machine and of all nodes that it hears, as one.
+/// The combined status of this machine and of all nodes that it can reach.
 pub async fn collect_all(state: &SharedState) -> MachineStatus {
     let Some(node) = &state.node else { return collect(state).await };
-    let (view, ways) = (node.view(), node.ways_to_apis().clone());
+    let view = node.view();
+    let routes = node.ways_to_apis().clone();
+
     let asked = view.reports.keys().map(async |id| {
-        let Some(address) = ways.get(id) else {
+        let Some(address) = routes.get(id) else {
             return if *id == node.id() { collect(state).await } else { MachineStatus::default() };
         };
         ApiClient::new(address, &state.cluster, NODE_TIMEOUT)
@@ -89,6 +93,7 @@ pub async fn collect_all(state: &SharedState) -> MachineStatus {
                 MachineStatus { processes: vec![], problems: findings.0 }
             })
     });
+
     let mut all = MachineStatus::default();
     for machine in join_all(asked).await {
         all.processes.extend(machine.processes);
@@ -178,11 +183,12 @@ fn check_computes(
                 continue;
             }
         };
+
         if let Some(reason) = status.reason {
             findings.add(&id, "waiting", "", reason);
         }
-        // Computes have lost slots among their problems. Earlier versions had them only in a list
-        // of their own.
+        // Computes list lost slots among their problems. Earlier versions had them only in a
+        // separate list.
         if !status.problems.iter().any(|problem| problem.code == "slot-lost") {
             for slot in status.lost_slots {
                 findings.add(
@@ -193,11 +199,13 @@ fn check_computes(
                 );
             }
         }
+
         findings.add_all(&id, status.problems);
     }
 }
 
-/// An endpoint whose port another program has listens on another one until its next start.
+/// Reports endpoints whose port is taken by another program. They listen on another port until
+/// their next start.
 fn check_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings) {
     for Process { record, .. } in processes.iter().filter(|process| process.running) {
         let Some((kind, name)) = EndpointKind::of_process(&record.id) else { continue };

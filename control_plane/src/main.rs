@@ -168,7 +168,8 @@ enum Command {
     Lsn(cli::branch::Lsn),
     /// Read one page from the pageserver.
     Page(cli::branch::Page),
-    /// Show or set how far back branches without a window of their own can be read and restored.
+    /// Show or set how far back branches without a retention period of their own can be read and
+    /// restored.
     History(cli::history::History),
     /// Make a cluster for several hosts in an object store, and print its password.
     Init(cli::init::Init),
@@ -208,7 +209,7 @@ const SAFEKEEPER_ROLE_HELP: &str = "A safekeeper itself is run with 'varve role 
                                     'role'.";
 
 /// Pages are allocated on some threads and freed on others. With an arena for each thread, which is
-/// glibc's default, a pageserver keeps hundreds of megabytes that nobody uses.
+/// glibc's default, a pageserver keeps hundreds of megabytes of unused memory.
 fn share_arenas() {
     #[cfg(target_env = "gnu")]
     // SAFETY: no other thread runs yet.
@@ -224,6 +225,7 @@ fn main() -> ExitCode {
         cli::role::with_current_spelling(std::env::args_os()),
     );
     let Arguments { options, command } = Arguments::parse_from(arguments);
+
     let outcome = match command {
         Command::Safekeeper(safekeeper) => safekeeper.run(&options),
         Command::Archive(archive) => return archive.run(&options),

@@ -1,8 +1,8 @@
 //! Changes of the WAL quorum's members (`docs/rfcs/0002-membership.md`).
 //!
 //! The catalog decides: first a joint quorum, then, once every branch can do without the old
-//! members, the settled one. Dying anywhere is harmless: the next `varve up` asks all safekeepers
-//! again and goes on from the catalog.
+//! members, the settled one. A crash at any point is harmless: the next `varve up` asks all
+//! safekeepers again and goes on from the catalog.
 //!
 //! A safekeeper that was removed, or not admitted yet, is noted as disposable on this machine, and
 //! is deleted. Any other that the catalog does not know stays, and is a problem: the catalog may be
@@ -33,7 +33,7 @@ use crate::storage_roles::{self, StorageRole};
 
 /// Longest that one branch may take until its new members have its WAL.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Between two looks at how far the new members are.
+/// The interval between checks of the new members' progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Only a leader can settle where some logs end. If there is none after this time, the branch's
 /// compute is started for that.
@@ -82,6 +82,7 @@ pub async fn list(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
 pub async fn replace(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
     let _changing = state.change_lock.lock().await;
     complete_change(state).await?;
+
     let new = state.storage.safekeeper(node_id)?.member().await?;
     change_members(state, |members| {
         if members.contains(&new) {
@@ -103,16 +104,19 @@ pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
     check_one_machine(state)?;
     let _changing = state.change_lock.lock().await;
     complete_change(state).await?;
+
     let mut nodes = state.cluster.safekeepers.all();
     let highest = nodes.iter().map(|node| node.node_id.0).max().unwrap_or_default();
     let node_id = NodeId(highest + 1);
     let new = new_nodes([node_id.0].into_iter()).map_err(internal)?;
     nodes.extend(new.clone());
+
     let id = safekeeper_id(node_id);
     state.processes.set_disposable(&id, true).map_err(internal)?;
     state.cluster.set_safekeepers(&nodes).map_err(internal)?;
     let new: Vec<StorageRole> = new.into_iter().map(StorageRole::Safekeeper).collect();
     storage_roles::start_all(state, &new).await?;
+
     let member = state.storage.safekeeper(node_id)?.member().await?;
     state.processes.set_disposable(&id, false).map_err(internal)?;
     change_members(state, |members| {
@@ -130,13 +134,15 @@ pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeep
     complete_change(state).await?;
     state.storage.safekeeper(node_id)?;
     let quorum = state.catalog.get().await?.quorum.clone();
+
     if !has_node(&quorum, node_id) {
-        // The catalog does not know it: whoever asks for this has decided that nothing there is
-        // needed.
+        // The catalog does not know this safekeeper: by removing it, the user has decided that
+        // nothing there is needed.
         state.processes.set_disposable(&safekeeper_id(node_id), true).map_err(internal)?;
         delete_disposable(state, &quorum).await?;
         return list(state).await;
     }
+
     change_members(state, |members| {
         members.retain(|member| member.node_id != node_id);
         if members.len() < MEMBERS_MIN {
@@ -162,7 +168,7 @@ fn check_one_machine(state: &SharedState) -> Result<(), ApiError> {
     }
 }
 
-/// Changes the quorum to these members, unless it is another one by now than was `seen`. Needs the
+/// Changes the quorum to these members, unless it has changed since it was `seen`. Needs the
 /// change lock.
 pub async fn change_to(
     state: &SharedState,
@@ -186,7 +192,7 @@ fn changed_elsewhere() -> ApiError {
     )
 }
 
-/// Whether a safekeeper is a member of the quorum, be it with another disk than it has now.
+/// Whether a safekeeper is a member of the quorum, even if with another disk than it has now.
 fn has_node(quorum: &Configuration, node_id: NodeId) -> bool {
     quorum.members.iter().any(|member| member.node_id == node_id)
 }
@@ -212,17 +218,19 @@ async fn change_members(
             Ok(())
         })
         .await?;
+
     complete_change(state).await?;
     list(state).await
 }
 
-/// Brings a decided change to its end if there is one, and tells members about the quorum that
-/// missed it. Needs the change lock.
+/// Finishes a decided change if there is one, and announces the quorum to members that have not
+/// learned of it. Needs the change lock.
 pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
     let catalog = state.catalog.get().await?;
     if !catalog.quorum.successors.is_empty() {
         settle(state, &catalog).await?;
     }
+
     let catalog = state.catalog.get().await?;
     let quorum = &catalog.quorum;
     // Every timeline was made with the first generation.
@@ -248,6 +256,7 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
             }
         }
     }
+
     // The safekeeper of a node comes and goes with that node.
     if state.node.is_none() { delete_disposable(state, quorum).await } else { Ok(()) }
 }
@@ -286,10 +295,12 @@ async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> 
             terms.insert(branch.timeline_id, term?);
         }
     }
+
     let stays = |old: &Member| joint.successors.iter().any(|new| new.node_id == old.node_id);
     for removed in joint.members.iter().filter(|old| !stays(old) && state.node.is_none()) {
         state.processes.set_disposable(&safekeeper_id(removed.node_id), true).map_err(internal)?;
     }
+
     state
         .catalog
         .update(|catalog| {
@@ -317,7 +328,7 @@ async fn await_handover(
     branch: &Branch,
 ) -> Result<Term, ApiError> {
     let joint = &catalog.quorum;
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut has_started_compute = false;
     let outcome = loop {
         let reports = announce(state, joint, branch, None).await;
@@ -325,15 +336,17 @@ async fn await_handover(
             Ok(term) => break Ok(term),
             Err(missing) => missing,
         };
+
         // A deleted parent never has a leader again. Once it is reduced, its children's pages are
         // safe without its WAL.
         if branch.deleting
             && (has_wal_for_children(catalog, branch, &reports)
-                || (branch.stage == Stage::Reduced && begun.elapsed() > LEADER_TIMEOUT))
+                || (branch.stage == Stage::Reduced && started.elapsed() > LEADER_TIMEOUT))
         {
             break Ok(reports.iter().map(|report| report.term).fold(branch.quorum_term, Term::max));
         }
-        if begun.elapsed() > HANDOVER_TIMEOUT {
+
+        if started.elapsed() > HANDOVER_TIMEOUT {
             let message = format!(
                 "the safekeepers of '{}' cannot change yet: {missing}; {}",
                 branch.name,
@@ -341,11 +354,12 @@ async fn await_handover(
             );
             break Err(ApiError::unavailable("safekeepers_changing", message));
         }
+
         let has_leader = endpoints::is_running(state, branch, EndpointKind::Primary);
         if matches!(missing, NotYet::Successors { .. })
             && !has_leader
             && !branch.deleting
-            && begun.elapsed() > LEADER_TIMEOUT
+            && started.elapsed() > LEADER_TIMEOUT
         {
             // Its compute died before a majority had the last WAL. Whether that counts is the next
             // leader's decision.
@@ -354,8 +368,10 @@ async fn await_handover(
             endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
             has_started_compute = !should_run;
         }
+
         sleep(POLL_INTERVAL).await;
     };
+
     if has_started_compute {
         endpoints::stop(state, &branch.name, EndpointKind::Primary).await?;
     }
@@ -380,8 +396,9 @@ fn has_wal_for_children(catalog: &Catalog, branch: &Branch, reports: &[Report]) 
     catalog.quorum.settled().has_majority(has_it)
 }
 
-/// Tells everybody in `quorum` about it, for one branch. Who lacks the branch's timeline copies it
-/// from the member with the newest commits. Returns the answers of those who could be reached.
+/// Announces `quorum` to all its members, for one branch. A member that lacks the branch's timeline
+/// copies it from the member with the newest commits. Returns the answers of the members that could
+/// be reached.
 ///
 /// `applied` is for the time after the loss of a quorum: then a member whose WAL ends before that
 /// copies the timeline, too.
@@ -393,19 +410,28 @@ pub async fn announce(
 ) -> Vec<Report> {
     let tell = |members: Vec<Member>, donor: Option<NodeId>| async move {
         let answers = members.into_iter().map(|member| async move {
-            let answer = state.storage.set_membership(member.node_id, branch, quorum, donor, applied).await;
+            let answer =
+                state.storage.set_membership(member.node_id, branch, quorum, donor, applied).await;
             if let Err(error) = &answer {
-                tracing::debug!(branch = branch.name, safekeeper = %member.node_id, "not told of generation {}: {}", quorum.generation, error.message);
+                tracing::debug!(
+                    branch = branch.name,
+                    safekeeper = %member.node_id,
+                    "not told of generation {}: {}",
+                    quorum.generation,
+                    error.message
+                );
             }
             (member, answer)
         });
         join_all(answers).await
     };
+
     let answers = tell(quorum.voters(), None).await;
     let donor = answers
         .iter()
         .filter_map(|(member, answer)| Some((answer.as_ref().ok()?.commit_lsn, member.node_id)))
         .max();
+
     let lacks_timeline = |answer: &Result<TimelineState, ApiError>| {
         answer.as_ref().is_err_and(|error| error.status.as_u16() == 404)
     };
@@ -418,6 +444,7 @@ pub async fn announce(
         Some((_, donor)) if !lacking.is_empty() => tell(lacking, Some(donor)).await,
         _ => vec![],
     };
+
     answers
         .into_iter()
         .chain(later_answers)
@@ -448,6 +475,7 @@ pub async fn create_missing_timelines(
             return Ok(());
         }
     }
+
     state.storage.create_on_safekeepers(catalog, branch, members).await
 }
 
@@ -469,11 +497,13 @@ pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
             })
     };
     let branches: Vec<&Branch> = catalog.live_branches().filter(has_gap).collect();
+
     for branch in branches {
         let _changing = state.change_lock.lock().await;
         // Hazard H-N17.
         state.catalog.refresh().await?;
         let now = state.catalog.get().await?;
+
         if now.quorum == *quorum && quorum.successors.is_empty() && now.same_branch(branch).is_ok()
         {
             create_missing_timelines(state, &now, branch).await?;
@@ -492,6 +522,7 @@ async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Resul
         let id = safekeeper_id(node.node_id);
         let is_member = has_node(quorum, node.node_id);
         let is_disposable = state.processes.is_disposable(&id);
+
         if is_member || is_disposable {
             state.problems.clear("safekeeper-unknown", &id);
         } else {
@@ -503,31 +534,35 @@ async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Resul
             );
             state.problems.set("safekeeper-unknown", &id, message);
         }
+
         if is_member && is_disposable {
             state.processes.set_disposable(&id, false).map_err(internal)?;
         }
         if is_disposable && !is_member { disposable.push(id) } else { kept.push(node) }
     }
+
     if disposable.is_empty() { Ok(()) } else { delete_safekeepers(state, disposable, kept).await }
 }
 
-/// Ends the safekeepers `ids` and deletes what they have. Dying in between leaves safekeepers that
-/// are found again: they are taken off the list last, when only `kept` stay there.
+/// Ends the safekeepers `ids` and deletes what they have. They are taken off the list last, leaving
+/// only `kept`, so after a crash they are found again.
 async fn delete_safekeepers(
     state: &SharedState,
     ids: Vec<String>,
     kept: Vec<Node>,
 ) -> Result<(), ApiError> {
-    // A start that has begun ends first: forgotten in the middle of it, the process would live on.
+    // Wait for starts that are under way: a process that is forgotten in the middle of its start
+    // would live on.
     let mut stopping = Vec::new();
     for id in &ids {
         stopping.push(state.process_lock(id).lock_owned().await);
     }
+
     let processes = state.processes.clone();
     let cluster = state.cluster.clone();
     let delete = move || {
         for id in &ids {
-            // Nobody may start it again while it is still on the list.
+            // Prevent a restart while it is still on the list.
             processes.keep_stopped(id)?;
             processes.stop(id, STOP_TIMEOUT)?;
             match std::fs::remove_dir_all(cluster.process_dir(id)) {
@@ -537,6 +572,7 @@ async fn delete_safekeepers(
                 _ => tracing::info!("{id} is gone"),
             }
         }
+
         cluster.set_safekeepers(&kept)?;
         ids.iter().for_each(|id| processes.forget(id));
         Ok(())

@@ -18,7 +18,7 @@ use anyhow::Context as _;
 use crate::cluster::Cluster;
 use crate::private_files::write_private;
 
-/// Between two checks.
+/// The interval between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One file, as it was seen last.

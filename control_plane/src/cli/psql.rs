@@ -155,7 +155,7 @@ fn keep_renewing(cluster: Cluster, branch: &str) -> mpsc::Sender<()> {
 /// Starts the branch's endpoint if needed, and puts into psql's environment how to connect.
 ///
 /// psql connects through the socket that only the user who runs the cluster can reach: so it works
-/// after the password was changed, and nobody sees a secret in a list of processes.
+/// after the password was changed, and no secret appears in a list of processes.
 fn prepare_connection(
     session: &Session,
     branch: &str,

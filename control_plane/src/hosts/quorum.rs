@@ -18,13 +18,14 @@ use crate::hosts::roster::{NodeState, Roster, SAFEKEEPERS_MIN};
 use crate::state::SharedState;
 use crate::{bootstrap, membership, up};
 
-/// Between two looks.
+/// The interval between checks of the quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// After an error.
+/// The delay after an error.
 const ERROR_DELAY: Duration = Duration::from_secs(2);
 const PROBLEM: &str = "quorum-unfinished";
 
-/// Never returns.
+/// Reconciles the quorum with the roster for as long as this node is in control, and lists failures
+/// as a problem.
 pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     let mut repaired_with = None;
     loop {
@@ -56,23 +57,32 @@ async fn step(
     let disks = state.storage.answering_members().await;
     let roster = node.roster.get();
     let Ok(catalog) = state.catalog.get().await else {
-        return begin(state, node, wanted_members(&roster, &[], &disks)).await;
+        return bootstrap_when_ready(state, node, wanted_members(&roster, &[], &disks)).await;
     };
-    // One that comes back may have missed branches, or a change of the quorum.
+
+    // A safekeeper that comes back may have missed branches, or a change of the quorum.
     let has_returned =
         repaired_with.as_ref().is_none_or(|before| disks.iter().any(|disk| !before.contains(disk)));
     let wanted = wanted_members(&roster, &catalog.quorum.members, &disks);
     let is_due = wanted.len() >= SAFEKEEPERS_MIN && !has_same(&wanted, &catalog.quorum.members);
+
     if has_returned || is_due || !catalog.quorum.successors.is_empty() {
         let _changing = state.change_lock.lock().await;
         // Hazard H-N17.
         state.catalog.refresh().await?;
         up::repair(state).await?;
         if is_due && state.catalog.get().await?.quorum == catalog.quorum {
-            tracing::info!(members = ?wanted.iter().map(|member| roster.name_of(member.node_id)).collect::<Vec<_>>(), "changing the quorum");
+            tracing::info!(
+                members = ?wanted
+                    .iter()
+                    .map(|member| roster.name_of(member.node_id))
+                    .collect::<Vec<_>>(),
+                "changing the quorum"
+            );
             membership::change_to(state, &catalog.quorum, &wanted).await?;
         }
     }
+
     *repaired_with = Some(disks);
     forget_leavers(state, node).await
 }
@@ -94,8 +104,12 @@ fn wanted_members(roster: &Roster, members: &[Member], disks: &[Member]) -> Vec<
         .collect()
 }
 
-/// Makes the first data, once there are enough safekeepers and a pageserver.
-async fn begin(state: &SharedState, node: &Node, members: Vec<Member>) -> Result<(), ApiError> {
+/// Bootstraps the cluster, once there are enough safekeepers and a pageserver.
+async fn bootstrap_when_ready(
+    state: &SharedState,
+    node: &Node,
+    members: Vec<Member>,
+) -> Result<(), ApiError> {
     let is_new = state.catalog.trouble().await.is_none()
         && node.view().reports.values().all(|report| report.catalog_version == 0);
     if !is_new
@@ -104,6 +118,7 @@ async fn begin(state: &SharedState, node: &Node, members: Vec<Member>) -> Result
     {
         return Ok(());
     }
+
     let _changing = state.change_lock.lock().await;
     state.catalog.refresh().await?;
     if !state.catalog.exists().await {
@@ -124,6 +139,7 @@ async fn forget_leavers(state: &SharedState, node: &Node) -> Result<(), ApiError
                 .wanted_endpoints()
                 .any(|(branch, kind)| branch.placement(kind).node_id == Some(id))
     };
+
     let forget = |roster: &mut Roster| {
         let pageserver = roster.pageserver;
         roster.nodes.retain(|node| {
@@ -133,6 +149,7 @@ async fn forget_leavers(state: &SharedState, node: &Node) -> Result<(), ApiError
         });
         Ok(())
     };
+
     if view.roster.nodes.iter().any(|node| node.state == NodeState::Leaving) {
         node.roster.update(forget).await.map_err(internal)
     } else {
@@ -157,6 +174,7 @@ mod tests {
         roster.set_state("n3", NodeState::Leaving).unwrap();
         let members = [member(1, 1), member(2, 1), member(3, 1), member(4, 1)];
         let disks = [member(2, 2), member(3, 1), member(4, 1), member(5, 1)];
+
         assert_eq!(
             wanted_members(&roster, &members, &disks),
             [member(1, 1), member(2, 2), member(4, 1), member(5, 1)]

@@ -14,13 +14,13 @@ use crate::hosts::roster::SAFEKEEPERS_MIN;
 use crate::roles::EndpointKind;
 use crate::state::SharedState;
 
-/// Between two looks, while the node is not ready and while it is.
+/// The intervals between checks, while the node is not ready and while it is.
 const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 const LONG_INTERVAL: Duration = Duration::from_secs(1);
 const PROBLEM: &str = "not-ready";
 
-/// Keeps the node's report up to date, and tells whoever started it when it is ready for the first
-/// time. Never returns.
+/// Keeps the readiness in the node's report up to date. When the node is ready for the first time,
+/// this tells the service manager and prints `ready`.
 pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     let (mut was_ready, mut said) = (false, None);
     loop {
@@ -30,16 +30,18 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
             Some(lack) => _ = node.problems.set(PROBLEM, "", format!("it is not ready: {lack}")),
             None => node.problems.clear(PROBLEM, ""),
         }
+
         if said.as_ref() != Some(&lack) {
-            // Not the word itself: scripts look for it.
+            // The log line avoids the word "ready", because scripts search for it.
             lack.iter().for_each(|lack| tracing::info!("waiting: {lack}"));
             notify(&format!("STATUS={}", lack.as_deref().unwrap_or("ready")));
         }
         if lack.is_none() && !std::mem::replace(&mut was_ready, true) {
             notify("READY=1");
-            // Nobody may be listening.
+            // Standard output may be closed.
             let _ = std::io::Write::write_all(&mut std::io::stdout(), b"ready\n");
         }
+
         sleep(if lack.is_some() { SHORT_INTERVAL } else { LONG_INTERVAL }).await;
         said = Some(lack);
     }
@@ -54,6 +56,7 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
         view.has_majority(),
         "it hears no majority of the safekeepers' nodes, so nothing can be committed here",
     )?;
+
     let Some(catalog) = &view.catalog else {
         require(!state.catalog.exists().await, "it is reading the catalog")?;
         let new = format!(
@@ -61,6 +64,7 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
         );
         return Err(state.catalog.trouble().await.unwrap_or(new));
     };
+
     let main = catalog.branch(MAIN).map_err(|error| error.to_string())?;
     let should_serve = main.placement(EndpointKind::Primary).should_run;
     require(
@@ -71,9 +75,11 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
         !node.problems.list().iter().any(|problem| problem.code == "port-taken"),
         "another program has one of its ports",
     )?;
+
     if !view.roster.node(node.id()).is_some_and(|entry| entry.should_vote()) {
         return Ok(());
     }
+
     let safekeeper = state.storage.safekeeper(node.id()).map_err(|error| error.message)?;
     let member = safekeeper.member().await.map_err(|_| "its safekeeper does not answer")?;
     require(

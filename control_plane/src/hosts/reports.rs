@@ -1,8 +1,9 @@
-//! How nodes hear of each other: each asks each other one for its [`Report`], again and again, over
-//! one connection.
+//! Heartbeats between nodes: each node keeps asking every other one for its [`Report`], over one
+//! connection.
 //!
-//! The question is one byte, and the answer a line of JSON. It comes as soon as there is news, and
-//! after [`ANSWER_DELAY`] without any. So an answer shows that packets pass in both directions.
+//! The question is one byte, and the answer a line of JSON. The answer comes as soon as there is
+//! news, and after [`ANSWER_DELAY`] without any. So an answer shows that packets pass in both
+//! directions.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,17 +20,17 @@ use crate::hosts::addresses::REPORTS;
 use crate::hosts::node::Node;
 use crate::hosts::view::Report;
 
-/// Longest pause before an answer.
+/// Longest delay before an answer.
 const ANSWER_DELAY: Duration = Duration::from_millis(250);
-/// A node that has not answered for so long is missed. It is most of the time that a failover
-/// takes; with less, a busy host would lose its endpoints.
+/// A node that has not answered for this long counts as unreachable. This is most of the time that
+/// a failover takes; with less, a busy host would lose its endpoints.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Between two attempts to connect.
+/// The delay between two attempts to connect.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Longest report: room for ten thousand endpoints with their errors.
 const REPORT_BYTES_MAX: u64 = 16 << 20;
 
-/// What answers the other nodes.
+/// The handler that answers the other nodes' requests for reports.
 pub fn handler(node: Arc<Node>) -> Handler {
     Arc::new(move |connection| {
         let node = node.clone();
@@ -44,6 +45,7 @@ async fn answer(node: &Node, mut connection: Connection) -> io::Result<()> {
         let news =
             node.until(|view| (Some(view.own()) != last.as_ref()).then(|| view.own().clone()));
         last = timeout(ANSWER_DELAY, news).await.ok().or(last);
+
         let mut line = serde_json::to_vec(&last)?;
         line.push(b'\n');
         connection.write_all(&line).await?;
@@ -51,7 +53,7 @@ async fn answer(node: &Node, mut connection: Connection) -> io::Result<()> {
     }
 }
 
-/// Keeps the other nodes' reports in the view. Never returns.
+/// Keeps the other nodes' reports in the view.
 pub async fn keep_asking(node: Arc<Node>) {
     let mut rosters = node.roster.subscribe();
     let mut tasks: BTreeMap<NodeId, (Peer, AbortOnDropHandle<()>)> = BTreeMap::new();
@@ -60,11 +62,13 @@ pub async fn keep_asking(node: Arc<Node>) {
         let others = roster.nodes.iter().filter(|other| other.node_id != node.id());
         let peers: BTreeMap<NodeId, Peer> =
             others.filter_map(|other| Some((other.node_id, other.peer()?))).collect();
+
         tasks.retain(|id, (peer, _)| peers.get(id) == Some(peer));
         node.change_view(|view| {
             view.reports.retain(|id, _| *id == node.id() || tasks.contains_key(id))
         });
         node.report(|report| report.unreachable.retain(|id| peers.contains_key(id)));
+
         for (id, peer) in peers {
             let follow =
                 || AbortOnDropHandle::new(tokio::spawn(follow(node.clone(), id, peer.clone())));
@@ -80,14 +84,15 @@ async fn follow(node: Arc<Node>, id: NodeId, peer: Peer) {
     let mut is_unreachable = false;
     loop {
         let Err(error) = ask(&node, id, &peer, &mut deadline, &mut is_unreachable).await;
-        // Its last words may be those of a process that is over.
+        // The node's last report may come from a process that has exited since.
         node.change_view(|view| {
             _ = view.reports.get_mut(&id).map(|report| report.is_ready = false)
         });
+
         let now = Instant::now();
         if now > deadline + ANSWER_DELAY && !is_unreachable {
-            // This process stood still itself: the other one gets a little time to show that it has
-            // not.
+            // This process was stalled itself, so the silence proves nothing: give the other node a
+            // little more time to answer.
             deadline = now + SILENCE_MAX / 2;
         } else if now >= deadline {
             if !std::mem::replace(&mut is_unreachable, true) {
@@ -124,11 +129,13 @@ async fn ask(
             (&mut connection).take(REPORT_BYTES_MAX).read_until(b'\n', &mut line).await
         };
         timeout_at(*deadline, asking).await??;
+
         let report: Report = serde_json::from_slice(&line)?;
         *deadline = Instant::now() + SILENCE_MAX;
         if std::mem::take(is_unreachable) {
             tracing::info!("{} answers", node.roster.get().name_of(id));
         }
+
         node.change_view(|view| {
             view.reports.insert(id, report);
             view.reports.entry(view.own_id).or_default().unreachable.remove(&id);

@@ -63,7 +63,7 @@ pub enum NodeState {
 /// One node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeEntry {
-    /// Its number, which is also its safekeeper's. None comes twice.
+    /// Its number, which is also its safekeeper's. None is used twice.
     pub node_id: NodeId,
     /// Its owner's name for it.
     pub name: String,
@@ -149,7 +149,7 @@ pub struct Roster {
     pub tenant_id: TenantId,
     /// What Postgres keeps of the first superuser's password (SCRAM-SHA-256).
     pub password_verifier: String,
-    /// The cluster's window of history.
+    /// The cluster's retention period.
     pub history_seconds: u64,
     /// By rising number.
     pub nodes: Vec<NodeEntry>,
@@ -160,7 +160,7 @@ pub struct Roster {
     pub pageserver: Option<NodeId>,
     /// The generation of keys with which all nodes are to sign tokens.
     pub key_generation: u32,
-    /// Keys of lower generations open nothing any more.
+    /// Keys of lower generations are no longer accepted.
     pub key_generation_min: u32,
     /// Fields that only a newer program knows (hazard H-N18).
     #[serde(flatten)]
@@ -168,7 +168,7 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// That of a cluster without nodes.
+    /// The roster of a cluster without nodes.
     pub fn new(tenant_id: TenantId, password_verifier: String, history_seconds: u64) -> Roster {
         Roster {
             version: 1,
@@ -190,7 +190,7 @@ impl Roster {
         self.nodes.iter().find(|node| node.node_id == id)
     }
 
-    /// The same, to be changed.
+    /// The node with this number, to be changed.
     pub fn node_mut(&mut self, id: NodeId) -> anyhow::Result<&mut NodeEntry> {
         self.nodes
             .iter_mut()
@@ -240,6 +240,7 @@ impl Roster {
             "'{name}' cannot be a node's name: use up to 63 letters, digits, '-', '_' and '.', \
              beginning with a letter or digit"
         );
+
         let former = if replace { Some(self.named(&name)?.clone()) } else { None };
         if let Some(former) = &former {
             let keeps_vote =
@@ -251,14 +252,17 @@ impl Roster {
             );
             self.nodes.retain(|node| node.name != name);
         }
+
         ensure!(
             self.named(&name).is_err(),
             "there is a node '{name}' already: to give it another file or host, say --replace"
         );
         ensure!(self.nodes.len() < NODES_MAX, "a cluster has at most {NODES_MAX} nodes");
+
         let address = addresses::check_host(&address)?;
         let neighbours: Vec<&NodeEntry> =
             self.nodes.iter().filter(|node| node.address == address).collect();
+
         let is_full =
             self.nodes.iter().filter(|node| node.should_vote()).count() >= consensus::MEMBERS_MAX;
         ensure!(
@@ -268,15 +272,18 @@ impl Roster {
         if roles.contains(&NodeRole::Safekeeper) && !force {
             self.check_apart(&address, zone.as_deref())?;
         }
+
         // One host has one port 5432.
         if neighbours.iter().any(|node| node.is(NodeRole::Proxy)) {
             roles.remove(&NodeRole::Proxy);
         }
+
         let mut ports =
             (NODE_PORT..FIRST_BRANCH_PORT - PORTS_PER_NODE).step_by(PORTS_PER_NODE.into());
         let port = ports
             .find(|port| neighbours.iter().all(|node| node.port != *port))
             .context("that host has too many nodes")?;
+
         self.node_id_last = NodeId(self.node_id_last.0 + u32::from(former.is_none()));
         let node = NodeEntry {
             node_id: former.as_ref().map_or(self.node_id_last, |former| former.node_id),
@@ -295,12 +302,13 @@ impl Roster {
             signs_with: 0,
             unknown: serde_json::Map::new(),
         };
+
         self.nodes.push(node.clone());
         self.nodes.sort_by_key(|node| node.node_id);
         Ok(node)
     }
 
-    /// Refuses a place where another member of the quorum is.
+    /// Refuses a host or zone that already has a member of the quorum.
     fn check_apart(&self, address: &str, zone: Option<&str>) -> anyhow::Result<()> {
         for other in self.nodes.iter().filter(|node| node.should_vote()) {
             let place = match zone {
@@ -319,12 +327,13 @@ impl Roster {
         Ok(())
     }
 
-    /// Says what is wanted of a node. Refused if the others could not do its work.
+    /// Sets the desired state of a node. Refused if the others could not do its work.
     pub fn set_state(&mut self, name: &str, state: NodeState) -> anyhow::Result<NodeId> {
         let node = self.named(name)?.clone();
         let others = || {
             self.nodes.iter().filter(|other| other.node_id != node.node_id && other.key.is_some())
         };
+
         let has_started = node.version.is_some();
         let needed: &[NodeRole] = match state {
             NodeState::Active => &[],
@@ -338,6 +347,7 @@ impl Roster {
                 format!("{role:?}").to_lowercase()
             );
         }
+
         if state == NodeState::Leaving && has_started && node.should_vote() {
             let left = others().filter(|other| other.should_vote()).count();
             ensure!(
@@ -347,8 +357,9 @@ impl Roster {
                  give its name to another one with 'varve node add {name} --replace'"
             );
         }
+
         self.node_mut(node.node_id)?.state = state;
-        // One that never started has nothing that could leave.
+        // A node that never started has nothing that could leave.
         self.nodes.retain(|node| node.version.is_some() || node.state != NodeState::Leaving);
         Ok(node.node_id)
     }
@@ -397,6 +408,7 @@ pub mod tests {
         );
         let forced = roster.add(&NewNode { force: true, ..new_node("b", "host1") }).unwrap();
         assert!(forced.port != NODE_PORT && !forced.is(NodeRole::Proxy));
+
         let in_zone = |name: &str| NewNode { zone: Some("rack".into()), ..new_node(name, name) };
         roster.add(&in_zone("c")).unwrap();
         assert!(roster.add(&in_zone("d")).unwrap_err().to_string().contains("in the zone 'rack'"));
@@ -410,6 +422,7 @@ pub mod tests {
         assert!(
             roster.add(&new_node("n2", "host2")).unwrap_err().to_string().contains("--replace")
         );
+
         let new = roster.add(&NewNode { replace: true, ..new_node("n2", "host2") }).unwrap();
         assert_eq!(
             (new.node_id, new.key, roster.token_keys().len(), roster.nodes.len()),
@@ -440,6 +453,7 @@ pub mod tests {
                 .to_string()
                 .contains("2 members")
         );
+
         roster.set_state("n2", NodeState::Drained).unwrap();
         roster.set_state("n3", NodeState::Drained).unwrap();
         assert!(

@@ -1,19 +1,21 @@
-//! Keeps the roster in the object store: one whole object for each change, created only if nobody
-//! else took its number.
+//! Keeps the roster in the object store: one whole object for each change, created only if no other
+//! writer has taken its version number.
 //!
 //! ```text
 //! cluster                  the tenant's id: one prefix has one cluster of nodes
-//! TENANT/roster/VERSION    counted down from the largest number, so the newest sorts first. A line with format and CRC-32C, then JSON
-//! DIR/roster               on each node, a copy of the newest one that it has seen: with it a node starts while the store is away
+//! TENANT/roster/VERSION    counted down from the largest number, so the newest sorts first.
+//!                          A line with format and CRC-32C, then JSON
+//! DIR/roster               on each node, a copy of the newest one that it has seen. With it,
+//!                          a node can start while the store is unreachable
 //! ```
 //! Changes are rare and small, so no version is ever deleted, and no number is ever free a second
 //! time.
 //!
 //! # Crash story
-//! A change is there whole or not at all. After a lost answer it may count or not: all who change
-//! the roster look at it again and again. A copy that is behind after a crash is made anew by the
-//! next look. A store that lacks the version of the copy went back in time, and gets no write
-//! (hazard H-N4).
+//! A change is stored whole or not at all. After a lost answer it may or may not count, so all
+//! writers keep polling the roster. A copy that is behind after a crash is rewritten by the next
+//! poll. A store that lacks the version of the copy went back in time, and gets no write (hazard
+//! H-N4).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,8 +35,8 @@ pub const COPY_FILE: &str = "roster";
 const TENANT_KEY: &str = "cluster";
 /// Raised when older programs would misunderstand a roster.
 const FORMAT: u64 = 1;
-/// How often a change is made again because others were faster. All nodes of a new cluster start at
-/// once.
+/// How often a change is retried because other writers were faster. All nodes of a new cluster
+/// start at once.
 const ATTEMPTS: usize = 200;
 
 fn key(tenant_id: TenantId, version: u64) -> String {
@@ -54,6 +56,7 @@ fn decode(bytes: &[u8]) -> anyhow::Result<Roster> {
         Some((format.parse::<u64>().ok()?, checksum, json))
     });
     let (format, checksum, json) = parts.context("it is damaged")?;
+
     ensure!(
         format <= FORMAT,
         "a newer Varve has written it: its format is {format}, and this program knows up to \
@@ -63,6 +66,7 @@ fn decode(bytes: &[u8]) -> anyhow::Result<Roster> {
         checksum == format!("{:08x}", crc32c::crc32c(json.as_bytes())),
         "it is damaged: its checksum does not match"
     );
+
     Ok(serde_json::from_str(json)?)
 }
 
@@ -102,8 +106,8 @@ pub struct RosterStore {
 }
 
 impl RosterStore {
-    /// Makes a cluster without nodes. Dying before the last put leaves one object that nobody
-    /// reads.
+    /// Makes a cluster without nodes. A crash before the last put leaves one object that is never
+    /// read.
     pub async fn create(bucket: &dyn Bucket, roster: &Roster) -> anyhow::Result<()> {
         const EXISTS: &str = "there is a cluster already: 'varve node add' gives it nodes. For \
                               another cluster, choose another prefix";
@@ -111,6 +115,7 @@ impl RosterStore {
             Err(BucketError::NotFound(_)) => {}
             found => return found.map_err(Into::into).and_then(|_| bail!(EXISTS)),
         }
+
         bucket.put_if_absent(&key(roster.tenant_id, roster.version), encode(roster).into()).await?;
         ensure!(
             bucket::put_once(bucket, TENANT_KEY, roster.tenant_id.to_string().into()).await?,
@@ -130,6 +135,7 @@ impl RosterStore {
                 .ok()
                 .with_context(|| format!("the object '{TENANT_KEY}' is damaged"))?,
         };
+
         let key = newest_key(&*bucket, tenant_id)
             .await?
             .context("the object store has lost the list of nodes")?;
@@ -167,7 +173,7 @@ impl RosterStore {
         self.current.borrow().clone()
     }
 
-    /// Tells of each newer one.
+    /// Signals each newer roster.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Roster>> {
         self.current.subscribe()
     }
@@ -204,6 +210,7 @@ impl RosterStore {
                 known.version
             );
         };
+
         if newest_key != known_key {
             self.remember(read(&*self.bucket, &newest_key).await?);
         }
@@ -219,7 +226,7 @@ impl RosterStore {
         self.current.send_replace(Arc::new(roster));
     }
 
-    /// Changes the newest roster. `change` is called again if somebody else was faster; if it
+    /// Changes the newest roster. `change` is called again if another writer was faster; if it
     /// changes nothing, nothing is stored.
     pub async fn update<T>(
         &self,
@@ -233,6 +240,7 @@ impl RosterStore {
             if next == *current {
                 return Ok(result);
             }
+
             (next.version, next.nonce) = (current.version + 1, rand::random());
             let put = bucket::put_once(
                 &*self.bucket,
@@ -274,10 +282,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let bucket = bucket_with_cluster(dir.path()).await;
         assert!(RosterStore::create(&*bucket, &roster_of(0)).await.is_err());
+
         let adding = (0..8).map(async |number| {
             add(&RosterStore::find(bucket.clone()).await?, &format!("n{number}")).await
         });
         futures::future::try_join_all(adding).await.unwrap();
+
         let ids: Vec<u32> = RosterStore::find(bucket)
             .await
             .unwrap()
@@ -297,6 +307,7 @@ mod tests {
         let store = RosterStore::find(bucket.clone()).await.unwrap();
         add(&store, "a").await.unwrap();
         bucket.delete(&key(store.get().tenant_id, 2)).await.unwrap();
+
         for name in ["b", "c", "d"] {
             assert!(add(&store, "z").await.unwrap_err().to_string().contains("restored from"));
             add(&RosterStore::find(bucket.clone()).await.unwrap(), name).await.unwrap();
@@ -326,6 +337,7 @@ mod tests {
         roster.nodes[0].unknown.insert("newer".into(), "x".into());
         roster.nodes[0].token_keys.insert(1, "key".into());
         let text = encode(&roster);
+
         assert_eq!(decode(text.as_bytes()).unwrap(), roster);
         assert!(
             decode(text.replace("host1", "host2").as_bytes())

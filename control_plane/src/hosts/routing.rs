@@ -28,13 +28,13 @@ use crate::state::SharedState;
 
 /// How long a client is held while its endpoint starts or moves.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a role is held while the pageserver starts or moves. A safekeeper that is away is
-/// waited for by nobody.
+/// How long a role is held while the pageserver starts or moves. Connections to an unreachable
+/// safekeeper are not held at all.
 const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node without a majority ends the sessions of its endpoints after this time: they may be
 /// reading the past (hazard H-N19).
 const ALONE_MAX: Duration = Duration::from_secs(10);
-/// Between two attempts to get a port that another program has.
+/// The delay between two attempts to get a port that another program has.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const PORT_TAKEN: &str = "port-taken";
 
@@ -49,6 +49,7 @@ fn routes(
         Address::Tcp(address) => Some(Target::Tcp(address)),
         Address::Unix(path) => Some(Target::Unix(path)),
     };
+
     let mut routes = Routes::default();
     let mut add = |service: String, node_id: NodeId, boot_id: u64, local: Option<Target>| {
         let remote = || {
@@ -61,6 +62,7 @@ fn routes(
         let target = if node_id == view.own_id { local } else { remote() };
         routes.services.extend(target.map(|target| (service, Route { target, boot_id })));
     };
+
     let mut add_role = |id: &str, node_id: NodeId, local: wire::nodes::Node| {
         add(pg_service(id), node_id, 0, listener(&local.listen_pg));
         add(http_service(id), node_id, 0, listener(&local.listen_http));
@@ -71,9 +73,11 @@ fn routes(
     if let Some(node_id) = view.roster.pageserver {
         add_role(PAGESERVER, node_id, loopback.pageserver());
     }
+
     for node in &view.roster.nodes {
         add(api_service(node.node_id), node.node_id, 0, listener(&loopback.api()));
     }
+
     for (branch, kind) in view.wanted_endpoints() {
         let boot_id = view.endpoint(branch, kind).and_then(|report| report.boot_id);
         let (Some(node_id), Some(boot_id)) = (branch.placement(kind).node_id, boot_id) else {
@@ -89,7 +93,8 @@ fn routes(
         );
         add(pg_service(&id), node_id, boot_id, record.map(|record| Target::Tcp(record.listen_pg)));
     }
-    // Without anybody in control this node answers itself, so that people can see why.
+
+    // With no node in control, this node answers itself, so that people can see why.
     routes.aliases.insert(API.into(), api_service(view.controller().unwrap_or(view.own_id)));
     routes.trusted = view.roster.nodes.iter().filter_map(|node| node.key.clone()).collect();
     routes.lost =
@@ -99,51 +104,53 @@ fn routes(
 
 /// A port that leads to a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Way {
+struct Port {
     /// `host:port`; with port 0 the kernel chooses one.
     address: String,
     service: String,
     time_limit: Duration,
-    /// Varve's own programs send tokens this way, so it has a Unix socket too.
+    /// Varve's own programs send tokens through this port, so it has a Unix socket too.
     is_for_roles: bool,
 }
 
-fn inner_way(node: &Node, service: String) -> Way {
-    Way { address: node.loopback.at(0), service, time_limit: Duration::ZERO, is_for_roles: true }
+fn inner_port(node: &Node, service: String) -> Port {
+    Port { address: node.loopback.at(0), service, time_limit: Duration::ZERO, is_for_roles: true }
 }
 
 /// The ports that should be open.
-fn ways(node: &Node, view: &View) -> BTreeSet<Way> {
+fn wanted_ports(node: &Node, view: &View) -> BTreeSet<Port> {
     let pageserver = node.loopback.way_to_pageserver();
-    let mut ways = BTreeSet::from([
-        Way {
+    let mut ports = BTreeSet::from([
+        Port {
             address: node.loopback.way_to_api(),
             service: API.into(),
             time_limit: CLIENT_TIMEOUT,
             is_for_roles: true,
         },
-        Way {
+        Port {
             address: pageserver.listen_pg,
             service: pg_service(PAGESERVER),
             time_limit: PAGESERVER_TIMEOUT,
             is_for_roles: true,
         },
-        Way {
+        Port {
             address: pageserver.listen_http,
             service: http_service(PAGESERVER),
             time_limit: PAGESERVER_TIMEOUT,
             is_for_roles: true,
         },
     ]);
+
     for other in
         view.roster.nodes.iter().filter(|other| other.node_id != node.id() && other.key.is_some())
     {
-        ways.insert(inner_way(node, api_service(other.node_id)));
+        ports.insert(inner_port(node, api_service(other.node_id)));
         let id = safekeeper_id(other.node_id);
-        ways.extend([pg_service(&id), http_service(&id)].map(|service| inner_way(node, service)));
+        ports.extend([pg_service(&id), http_service(&id)].map(|service| inner_port(node, service)));
     }
+
     let mut open = |port: u16, id: &str, time_limit| {
-        ways.insert(Way {
+        ports.insert(Port {
             address: with_port(&node.listen, port),
             service: pg_service(id),
             time_limit,
@@ -161,7 +168,8 @@ fn ways(node: &Node, view: &View) -> BTreeSet<Way> {
             open(branch.port_of(kind), &kind.process_id(&branch.name), CLIENT_TIMEOUT);
         }
     }
-    ways
+
+    ports
 }
 
 /// The node's open ports.
@@ -169,8 +177,8 @@ pub struct Routing {
     state: Arc<SharedState>,
     node: Arc<Node>,
     /// Each with the address that it has got.
-    open: BTreeMap<Way, (String, AbortOnDropHandle<()>)>,
-    /// The addresses that could not be had.
+    open: BTreeMap<Port, (String, AbortOnDropHandle<()>)>,
+    /// The addresses that could not be bound.
     taken: BTreeSet<String>,
     majority_seen_at: Instant,
 }
@@ -189,7 +197,7 @@ impl Routing {
         Ok(routing)
     }
 
-    /// Follows the view. Never returns.
+    /// Updates routes and ports whenever the view changes, and retries ports that were taken.
     pub async fn run(mut self) {
         let mut changes = self.node.subscribe();
         loop {
@@ -216,51 +224,54 @@ impl Routing {
         let computes = |id: &str| {
             self.state.processes.find(id).filter(|_| !is_alone).map(|process| process.record)
         };
+
         self.node.relay.set_routes(routes(
             view,
             self.node.loopback,
             &self.state.cluster.sockets(),
             computes,
         ));
-        self.open_ports(ways(&self.node, view)).await;
+        self.open_ports(wanted_ports(&self.node, view)).await;
         self.publish_ports(view)
     }
 
-    async fn open_ports(&mut self, wanted: BTreeSet<Way>) {
+    async fn open_ports(&mut self, wanted: BTreeSet<Port>) {
         for (_, (_, task)) in
-            self.open.extract_if(.., |way, _| !wanted.contains(way)).collect::<Vec<_>>()
+            self.open.extract_if(.., |port, _| !wanted.contains(port)).collect::<Vec<_>>()
         {
             // Awaited, since the port may be wanted for another service: the branch was renamed.
             task.abort();
             let _ = task.await;
         }
+
         let was_taken = std::mem::take(&mut self.taken);
-        for way in wanted {
-            if self.open.contains_key(&way) {
+        for port in wanted {
+            if self.open.contains_key(&port) {
                 continue;
             }
             let sockets =
-                if way.is_for_roles { self.state.cluster.sockets() } else { Sockets::default() };
-            match Listener::bind(&way.address, &sockets).await {
+                if port.is_for_roles { self.state.cluster.sockets() } else { Sockets::default() };
+            match Listener::bind(&port.address, &sockets).await {
                 Ok(listener) => {
                     let address = listener.address().to_owned();
                     let task = tokio::spawn(self.node.relay.clone().forward(
                         listener,
-                        way.service.clone(),
-                        way.time_limit,
+                        port.service.clone(),
+                        port.time_limit,
                     ));
-                    self.open.insert(way, (address, AbortOnDropHandle::new(task)));
+                    self.open.insert(port, (address, AbortOnDropHandle::new(task)));
                 }
                 Err(error) => {
                     let message = format!(
                         "it {error}. End the program that has the port, which is for {}",
-                        way.service
+                        port.service
                     );
-                    self.node.problems.set(PORT_TAKEN, &way.address, message);
-                    self.taken.insert(way.address);
+                    self.node.problems.set(PORT_TAKEN, &port.address, message);
+                    self.taken.insert(port.address);
                 }
             }
         }
+
         was_taken
             .difference(&self.taken)
             .for_each(|address| self.node.problems.clear(PORT_TAKEN, address));
@@ -269,13 +280,14 @@ impl Routing {
     /// Tells the node's roles which ports lead to the other safekeepers, and the node itself which
     /// lead to the other nodes.
     fn publish_ports(&self, view: &View) -> anyhow::Result<()> {
-        let address = |service| Some(self.open.get(&inner_way(&self.node, service))?.0.clone());
+        let address = |service| Some(self.open.get(&inner_port(&self.node, service))?.0.clone());
         let apis = view
             .roster
             .nodes
             .iter()
             .filter_map(|other| Some((other.node_id, address(api_service(other.node_id))?)));
         *self.node.ways_to_apis() = apis.collect();
+
         let safekeepers =
             view.roster.nodes.iter().filter(|node| node.is(NodeRole::Safekeeper)).filter_map(
                 |other| {
@@ -290,7 +302,8 @@ impl Routing {
                     })
                 },
             );
-        // Its own first: whoever asks one after the other then waits for no network.
+
+        // The local safekeeper goes first: a role that asks them in order then avoids the network.
         let mut safekeepers: Vec<wire::nodes::Node> = safekeepers.collect();
         safekeepers.sort_by_key(|safekeeper| safekeeper.node_id != view.own_id);
         let cluster = &self.state.cluster;

@@ -1,17 +1,16 @@
 //! Exchanges the key with which this node signs tokens, when the roster asks for a new generation.
 //!
 //! Each node has keys of its own, and the roster has their public halves. So no secret travels, and
-//! a node that is removed takes the worth of its keys with it (hazard H-N14).
+//! removing a node invalidates its keys (hazard H-N14).
 //!
 //! # Crash story
 //! 1. The new key is written to `auth.next`.
 //! 2. Its public half goes into the roster. Both keys are valid from here on.
-//! 3. Once all nodes that are heard accept it, it becomes `auth.key`, and all tokens are signed
-//!    anew.
-//! 4. The roster is told, so that whoever waits can retire the old generation.
+//! 3. Once all reachable nodes accept it, it becomes `auth.key`, and all tokens are signed again.
+//! 4. The roster is told, so that a waiting command can retire the old generation.
 //!
-//! Each look begins with what the files and the roster say. A disk that went back in time makes a
-//! new key, as does a new one.
+//! Each attempt starts from what the files and the roster say. A disk that went back in time makes
+//! a new key, as does a new disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +25,12 @@ use crate::state::SharedState;
 use crate::tokens;
 
 const NEXT_KEY_FILE: &str = "auth.next";
-/// Longest to wait for the other nodes to accept a new key. One that is later refuses this node's
-/// tokens until it has read the roster.
+/// Longest wait for the other nodes to accept a new key. A slower node refuses this node's tokens
+/// until it has read the roster.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(5);
 const ERROR_DELAY: Duration = Duration::from_secs(2);
 
-/// Never returns.
+/// Runs [`exchange`] after each change of the roster, and retries after errors.
 pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     let mut rosters = node.roster.subscribe();
     loop {
@@ -51,12 +50,12 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     }
 }
 
-/// Does nothing if this node signs with a key of the wanted generation.
+/// Exchanges this node's key. Does nothing if this node signs with a key of the wanted generation.
 pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     let roster = node.roster.get();
-    let (Some(entry), generation) = (roster.node(node.id()), roster.key_generation) else {
-        return Ok(());
-    };
+    let generation = roster.key_generation;
+    let Some(entry) = roster.node(node.id()) else { return Ok(()) };
+
     let public_key = |file: &str| {
         Some(
             Issuer::from_hex(&std::fs::read_to_string(cluster.dir.join(file)).ok()?)
@@ -66,6 +65,7 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
     };
     let is_published =
         |file| public_key(file).is_some_and(|key| entry.token_keys.get(&generation) == Some(&key));
+
     if !is_published(KEY_FILE) {
         if !is_published(NEXT_KEY_FILE) {
             let next = Issuer::generate();
@@ -79,6 +79,7 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
             });
             publish.await?;
         }
+
         let roster = node.roster.get();
         tokens::accept_keys(cluster, &roster.token_keys())?;
         let is_accepted = node.until(|view| {
@@ -88,9 +89,11 @@ pub async fn exchange(cluster: &Cluster, node: &Node) -> anyhow::Result<()> {
                 .then_some(())
         });
         let _ = timeout(SPREAD_TIMEOUT, is_accepted).await;
+
         std::fs::rename(cluster.dir.join(NEXT_KEY_FILE), cluster.dir.join(KEY_FILE))?;
         sync_dir(&cluster.dir)?;
     }
+
     if entry.signs_with != generation {
         tokens::renew(cluster)?;
         node.roster

@@ -38,13 +38,13 @@ impl NodeInfo {
     }
 }
 
-/// One node, and how it is.
+/// One node, and its health.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NodeStatus {
     /// What the roster has.
     #[serde(flatten)]
     pub node: NodeInfo,
-    /// Whether the node that answers this hears it.
+    /// Whether the node that answers this request can reach it.
     pub running: bool,
     /// Whether it does all that it should.
     pub ready: bool,
@@ -72,6 +72,7 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
             findings.add(name, "node-missing", "", message);
             continue;
         };
+
         for target in report.unreachable.iter().filter(|id| view.reports.contains_key(id)) {
             let other = view.roster.name_of(*target);
             findings.add(
@@ -92,6 +93,7 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
             );
         }
     }
+
     if view.controller().is_none() {
         let message = "no node with the role control has a majority and the object store: nothing \
                        is moved until one has";
@@ -101,12 +103,11 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
             .into_iter()
             .for_each(|(id, message)| findings.add(&id, "no-node", "", message));
     }
+
     let describe = |entry: &NodeEntry| {
         let report = view.reports.get(&entry.node_id);
-        let (ready, in_control) = (
-            report.is_some_and(|report| report.is_ready),
-            view.controller() == Some(entry.node_id),
-        );
+        let ready = report.is_some_and(|report| report.is_ready);
+        let in_control = view.controller() == Some(entry.node_id);
         NodeStatus { node: NodeInfo::of(entry), running: report.is_some(), ready, in_control }
     };
     view.roster.nodes.iter().map(describe).collect()

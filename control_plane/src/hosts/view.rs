@@ -34,13 +34,14 @@ pub struct Report {
     pub unreachable: BTreeSet<NodeId>,
     /// Whether it hears a majority of the quorum's nodes.
     pub has_majority: bool,
-    /// Whether its last look at the object store succeeded.
+    /// Whether its last read from the object store succeeded.
     pub reaches_store: bool,
     /// It was asked to end.
     pub is_stopping: bool,
     /// Whether it does all that it should.
     pub is_ready: bool,
-    /// The window of history with which its pageserver runs; absent if that does not answer.
+    /// The retention period with which its pageserver runs; absent if the pageserver does not
+    /// answer.
     pub history_seconds: Option<u64>,
     /// Its pageserver should run, and has not answered for long.
     pub is_pageserver_failing: bool,
@@ -66,7 +67,7 @@ pub struct EndpointReport {
 /// Why something has to leave its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// A majority misses the node.
+    /// A majority cannot reach the node.
     Lost,
     /// The node is drained or ends, or a standby has become the neighbour of its primary.
     Asked,
@@ -74,7 +75,8 @@ pub enum Reason {
     Failing,
 }
 
-/// See the module's text.
+/// One node's picture of the cluster: the roster, the catalog and the nodes' reports. Failover and
+/// placement are decided from it.
 #[derive(Clone, Debug)]
 pub struct View {
     /// The node that sees this.
@@ -83,9 +85,9 @@ pub struct View {
     pub roster: Arc<Roster>,
     /// The newest catalog that it has read, if any.
     pub catalog: Option<Arc<Catalog>>,
-    /// The last words of the nodes that it hears, and its own.
+    /// The latest reports of the nodes that it can reach, and its own.
     pub reports: BTreeMap<NodeId, Report>,
-    /// When it last came to hear a majority.
+    /// Since when it has heard a majority without interruption.
     pub majority_since: Option<Instant>,
 }
 
@@ -115,13 +117,13 @@ impl View {
         self.reports.get(&witness).is_some_and(|report| report.unreachable.contains(&target))
     }
 
-    /// Whether a node and a majority miss each other. One that is cut off itself misses everybody,
-    /// and is no majority (hazard H-N9).
+    /// Whether a node and a majority cannot reach each other. A node that is cut off itself reports
+    /// all others as unreachable, but is no majority (hazard H-N9).
     pub fn is_lost(&self, id: NodeId) -> bool {
         self.is_majority(|other| self.cannot_reach(other, id) || self.cannot_reach(id, other))
     }
 
-    /// Whether a node misses that of the pageserver.
+    /// Whether a node cannot reach the pageserver's node.
     pub fn cannot_reach_pageserver(&self, id: NodeId) -> bool {
         self.roster.pageserver.is_some_and(|owner| self.cannot_reach(id, owner))
     }
@@ -147,7 +149,7 @@ impl View {
         self.controller() == Some(self.own_id)
     }
 
-    /// Whether this node misses another one, or nobody is in control.
+    /// Whether this node cannot reach another one, or no node is in control.
     pub fn is_degraded(&self) -> bool {
         !self.own().unreachable.is_empty() || self.controller().is_none()
     }
@@ -184,6 +186,7 @@ impl View {
         else {
             return Some(Reason::Lost);
         };
+
         if node.state != NodeState::Active
             || self.reports.get(&id).is_some_and(|report| report.is_stopping)
         {
@@ -237,10 +240,12 @@ impl View {
         let candidates = self
             .candidates(NodeRole::Compute, branch.placement(kind).node_id)
             .filter(|node| node.has_fuse || !needs_fuse);
+
         let is_warm = branch.has_standby
             && kind == EndpointKind::Primary
             && self.is_serving(branch, EndpointKind::Replica);
         let standby = branch.replica_placement.node_id.filter(|_| is_warm);
+
         let rank = |id| {
             (
                 self.cannot_reach_pageserver(id),
@@ -272,6 +277,7 @@ pub mod tests {
                 Report { unreachable, has_majority, reaches_store: true, ..Report::default() },
             )
         };
+
         let reports = (1..=count).filter(|id| !is_cut(own, *id)).map(report).collect();
         View {
             own_id: NodeId(own),
@@ -295,6 +301,7 @@ pub mod tests {
                 .map(|(_, pair)| *pair)
                 .collect();
             let views: Vec<View> = (1..=5).map(|own| view(own, 5, &cuts)).collect();
+
             for seen in &views {
                 assert!(seen.has_majority() || !seen.is_in_control(), "{cuts:?}");
                 assert!(
