@@ -17,8 +17,8 @@ use crate::timeline::Timeline;
 
 /// Keys in one step of a scan: a bound for memory and for how long storage is busy with it.
 const SCAN_STEP: usize = 10_000;
-/// A read of more pages than this is taken for a part of a table scan, whose pages nobody will ask
-/// for again soon.
+/// A read of more pages than this counts as part of a table scan, whose pages are unlikely to be
+/// read again soon.
 const SCAN_PAGES: usize = 64;
 /// Of a table scan, the cache keeps only pages that took more records than this.
 const CHEAP_RECORDS: usize = 8;
@@ -40,10 +40,11 @@ impl Timeline {
         let cutoff = self.store.gc_cutoff().max(self.store.origin().lsn());
 
         let mut answers: Vec<Result<Bytes, ReadError>> = Vec::with_capacity(wanted.len());
-        // For each page that exists: its place among the answers with what the cache has, and from
+        // For each page that exists: its index among the answers with what the cache has, and from
         // which LSN on storage is to be searched.
         let mut existing: Vec<(usize, Option<CachedPage>)> = Vec::with_capacity(wanted.len());
         let mut searches: Vec<(Key, Lsn)> = Vec::with_capacity(wanted.len());
+
         for (index, (file, block)) in wanted.iter().enumerate() {
             let size = files.binary_search(file).ok().and_then(|found| sizes[found].as_ref());
             // A page is filled in below.
@@ -58,13 +59,16 @@ impl Timeline {
         }
 
         let found = self.store.versions(&searches, at).await?;
-        let (mut to_build, mut places) = (Vec::new(), Vec::new());
+        let mut to_build = Vec::new();
+        let mut answer_indexes = Vec::new();
         for ((index, cached), mut versions) in existing.into_iter().zip(found) {
             let (file, block) = wanted[index];
             match cached {
                 Some(cached) if versions.is_empty() => {
                     answers[index] = Ok(cached.page.clone());
-                    if let Some(cache) = cache.filter(|_| cached.read_at < at) {
+                    if cached.read_at < at
+                        && let Some(cache) = cache
+                    {
                         cache.put(
                             self.id,
                             Key::page(file, block),
@@ -79,12 +83,12 @@ impl Timeline {
                 _ => {}
             }
             to_build.push(PageVersions { file, block, versions });
-            places.push(index);
+            answer_indexes.push(index);
         }
 
         let cheap_records = if wanted.len() > SCAN_PAGES { CHEAP_RECORDS } else { 0 };
         for (index, BuiltPage { page, record_count }) in
-            places.into_iter().zip(build_pages(to_build).await)
+            answer_indexes.into_iter().zip(build_pages(to_build).await)
         {
             let (file, block) = wanted[index];
             let page = page.map(|(lsn, page)| {
@@ -97,8 +101,9 @@ impl Timeline {
                     },
                 )
             });
-            if let (Ok((lsn, page)), Some(cache)) =
-                (&page, cache.filter(|_| record_count > cheap_records))
+
+            if record_count > cheap_records
+                && let (Ok((lsn, page)), Some(cache)) = (&page, cache)
             {
                 cache.put(
                     self.id,
@@ -120,6 +125,7 @@ impl Timeline {
         let keys: Vec<(Key, Lsn)> =
             files.iter().map(|file| (Key::size(*file), Lsn::INVALID)).collect();
         let found = self.store.versions(&keys, at).await?;
+
         let decode = |(file, versions): (&FileTag, Vec<Version>)| match versions.last() {
             None => Ok(None),
             Some(Version { value: Value::Whole(bytes), .. })
@@ -139,6 +145,7 @@ impl Timeline {
     pub async fn files(&self, at: Lsn) -> Result<Vec<(FileTag, BlockNumber)>, ReadError> {
         let from = Key { kind: KeyKind::Size, ..Key::MIN };
         let to = Key { kind: KeyKind::Page, ..Key::MIN };
+
         let mut files = Vec::new();
         for (key, value) in self.scan(from, to, at).await? {
             let size = FileSize::decode(&value).ok_or_else(|| {
@@ -178,6 +185,7 @@ impl Timeline {
                 Value::Whole(bytes) => Some((key, bytes)),
                 Value::Delta(_) => None,
             }));
+
             match last_key {
                 Some(last) if has_more => from = Key { block: last.block + 1, ..last },
                 _ => return Ok(entries),
@@ -185,8 +193,7 @@ impl Timeline {
         }
     }
 
-    /// The stored versions from which a page would be built, oldest first: for people who look for
-    /// a fault.
+    /// The stored versions from which a page would be built, oldest first. For debugging.
     pub async fn page_versions(
         &self,
         file: FileTag,

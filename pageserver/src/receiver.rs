@@ -1,13 +1,13 @@
-//! Receives a timeline's committed WAL from a safekeeper, for as long as somebody wants it. The
-//! ingester makes it readable.
+//! Receives a timeline's committed WAL from a safekeeper, for as long as the timeline is following.
+//! The ingester makes it readable.
 //!
 //! One task per timeline. While no WAL comes it waits on its socket; a reader that waits for WAL
 //! makes it look for a safekeeper that has more. Safekeepers are interchangeable: after any trouble
-//! another one is taken, and the stream goes on from the end of what storage has.
+//! another one is taken, and the stream resumes from the end of what storage has.
 //!
 //! Histories are never mixed (hazard H-D15). WAL is ingested only if its first record names the
 //! last ingested one as its predecessor, and if the safekeeper names the same term for the WAL
-//! before it. Otherwise the timeline is put into quarantine, and people decide.
+//! before it. Otherwise the timeline is put into quarantine, and an operator decides.
 //!
 //! A crash at any moment is harmless: storage takes WAL up to some record or not at all, and the
 //! next start continues from there.
@@ -31,9 +31,9 @@ use crate::resume_point::ResumePoint;
 use crate::safekeepers::{ANSWER_TIMEOUT, AskError, Candidate};
 use crate::timeline::{ReceiverStatus, StopReason, Timeline};
 
-/// A safekeeper sends a keepalive at least every ten seconds; this is three of them missed.
+/// A safekeeper sends a keepalive at least every ten seconds; this allows for three of them.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Pauses between attempts that bring no WAL. A reader that waits for WAL cuts them short.
+/// Delays between attempts that bring no WAL. A reader that waits for WAL cuts them short.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
 /// A stream that has brought no WAL for this long may come from a safekeeper that has lost its
 /// leader: then a waiting reader ends it.
@@ -82,6 +82,7 @@ async fn run(context: Arc<Context>, timeline: Arc<Timeline>) {
             () = timeline.closing.cancelled() => return,
             () = following_becomes(&timeline, true) => {}
         }
+
         let _receiving = timeline.receiving.lock().await;
         // Boxed, so that a timeline which does not follow takes little memory.
         Box::pin(follow(&context, &timeline)).await;
@@ -90,12 +91,12 @@ async fn run(context: Arc<Context>, timeline: Arc<Timeline>) {
 }
 
 async fn following_becomes(timeline: &Timeline, wanted: bool) {
-    // It fails only if the sender is gone, and that lives in the timeline.
+    // This fails only if the sender is gone, and the timeline owns the sender.
     let _ = timeline.following.subscribe().wait_for(|is_following| *is_following == wanted).await;
 }
 
-/// Receives one stream after the other, until the timeline stops following, is closed, or cannot go
-/// on.
+/// Receives one stream after the other, until the timeline stops following, is closed, or its
+/// ingest stops for good.
 async fn follow(context: &Context, timeline: &Arc<Timeline>) {
     let mut backoff = RETRY_BACKOFF;
     let mut avoid = None;
@@ -105,8 +106,9 @@ async fn follow(context: &Context, timeline: &Arc<Timeline>) {
             () = timeline.closing.cancelled() => return,
             end = receive(context, timeline, avoid) => end,
         };
+
         match end {
-            // Storage has refused what came after that.
+            // Storage has refused the WAL that came after the timeline was hidden.
             _ if timeline.store.is_hidden() => return timeline.set_following(false),
             Err(StreamEnd::Stop(reason)) => return timeline.stop_ingest(reason),
             Err(StreamEnd::Retry { safekeeper, message }) => {
@@ -119,6 +121,7 @@ async fn follow(context: &Context, timeline: &Arc<Timeline>) {
             }
             Ok(()) => avoid = None,
         }
+
         if timeline.ingest_lsn() > ingest_lsn_before {
             backoff.reset();
         }
@@ -141,15 +144,18 @@ async fn receive(
     let storage_failed = |error: ReadError| StreamEnd::retry(format!("storage: {error}"));
     let from = timeline.ingest_lsn();
     let resume_point = ResumePoint::load(timeline, from).await.map_err(storage_failed)?;
+
     let Candidate { node, status, client } =
         choose_safekeeper(context, timeline, from, avoid).await?;
     timeline.learn_term(status.newest_term());
     resume_point
         .check_history(from, &status.history)
         .map_err(|message| StreamEnd::Stop(StopReason::Quarantined(message)))?;
+
     let ingester = Ingester::load(timeline.clone(), from, resume_point, status.history)
         .await
         .map_err(storage_failed)?;
+
     let command = format!(
         "START_REPLICATION PHYSICAL {from} TIMELINE {}",
         timeline.attributes.pg_timeline_id
@@ -162,6 +168,7 @@ async fn receive(
             }
         })??;
     timeline.set_receiver_status(ReceiverStatus { safekeeper: Some(node.node_id), trouble: None });
+
     let mut stream = WalStream {
         context,
         timeline,
@@ -183,10 +190,12 @@ async fn choose_safekeeper(
 ) -> Result<Candidate, StreamEnd> {
     let mut best: Option<Candidate> = None;
     let mut troubles: Vec<String> = Vec::new();
+
     // Different timelines prefer different safekeepers, so that the work is spread.
     let mut answers = context.safekeepers.ask_all(timeline.id).await;
     let preferred = usize::from(timeline.id.0[0]) % answers.len().max(1);
     answers.rotate_left(preferred);
+
     for answer in answers {
         match answer {
             Ok(Candidate { node, status, .. }) if status.commit_lsn < from => {
@@ -241,7 +250,12 @@ impl WalStream<'_> {
         loop {
             let message = tokio::select! {
                 message = timeout(SILENCE_MAX, self.reader.next()) => {
-                    message.map_err(|_| WireError::Protocol(format!("the safekeeper was silent for {} seconds", SILENCE_MAX.as_secs())))??
+                    message.map_err(|_| {
+                        WireError::Protocol(format!(
+                            "the safekeeper was silent for {} seconds",
+                            SILENCE_MAX.as_secs()
+                        ))
+                    })??
                 }
                 () = following_becomes(self.timeline, false) => return Ok(()),
                 Ok(()) = awaited_lsn.changed() => {
@@ -249,8 +263,11 @@ impl WalStream<'_> {
                     continue;
                 }
                 // While WAL is coming, no other safekeeper would serve the waiting reader faster.
-                () = self.timeline.wal_wanted.notified() => if last_wal_at.elapsed() < QUIET_AFTER { continue } else { return Ok(()) },
+                () = self.timeline.wal_wanted.notified() => {
+                    if last_wal_at.elapsed() < QUIET_AFTER { continue } else { return Ok(()) }
+                }
             };
+
             let Some(message) = message else { return Ok(()) };
             let batch = self.gather(message)?;
             if !batch.pieces.is_empty() {
@@ -258,6 +275,7 @@ impl WalStream<'_> {
                 self.ingest(batch.pieces).await?;
                 self.context.metrics.wal_bytes.inc_by(batch.wal_bytes as u64);
             }
+
             self.acknowledge(batch.wants_reply).await?;
         }
     }
@@ -278,6 +296,7 @@ impl WalStream<'_> {
                     batch.wants_reply |= reply;
                 }
             }
+
             if batch.wal_bytes < BATCH_BYTES_MAX
                 && let Some(arrived) = self.reader.next().now_or_never()
             {
@@ -293,6 +312,7 @@ impl WalStream<'_> {
         let is_behind = pieces.last().is_some_and(|(start, wal)| {
             start.0 + (wal.len() as u64) < self.timeline.commit_lsn().0
         });
+
         let mut ingester = self
             .ingester
             .take()
@@ -301,6 +321,7 @@ impl WalStream<'_> {
             let outcome = ingester.feed(pieces);
             (ingester, outcome)
         });
+
         // The next batch arrives meanwhile.
         let ended = tokio::select! {
             ended = &mut work => ended,
@@ -313,6 +334,7 @@ impl WalStream<'_> {
             )))
         })?;
         self.ingester = Some(ingester);
+
         match outcome {
             Ok(record_count) => {
                 self.context.metrics.wal_records.inc_by(record_count);
@@ -342,6 +364,7 @@ impl WalStream<'_> {
         if !is_due && self.acknowledged == (ingest_lsn, remote_consistent_lsn) {
             return Ok(());
         }
+
         self.acknowledged = (ingest_lsn, remote_consistent_lsn);
         // A safekeeper gathers WAL for a while before it sends it, unless it is asked for an
         // answer.
@@ -352,6 +375,7 @@ impl WalStream<'_> {
             applied_lsn: Lsn::INVALID,
             reply,
         };
+
         self.writer.put(b'd', |out| status.encode(out));
         Ok(self.writer.flush().await.map_err(WireError::from)?)
     }

@@ -1,12 +1,13 @@
 //! The files of replication slots, kept in the object store for the next compute of a timeline.
 //!
 //! Postgres has its slots in files, not in WAL. A compute sends all of these files as one piece
-//! whenever one of them changes, and Postgres goes on only once they are stored (hazards H-P5,
-//! H-D12). They are looked into only to learn which WAL they need.
+//! whenever one of them changes, and Postgres continues only once they are stored (hazards H-P5,
+//! H-D12). The pageserver reads them only to learn which WAL they need.
 //! `docs/rfcs/0004-replication-slots.md` has the reasons.
 //!
 //! ```text
-//! TENANT/slots/TIMELINE/TERM-NUMBER     16 hexadecimal digits each; the object with the highest name counts
+//! TENANT/slots/TIMELINE/TERM-NUMBER
+//!     16 hexadecimal digits each; the object with the highest name counts
 //! ```
 //! Terms put the writers in order: a compute begins by storing, in its own term, the files that it
 //! took over. From then on nothing that its predecessor still stores counts.
@@ -71,6 +72,7 @@ impl ReplicationSlots {
                     .ok()?;
                 pgformat::slot::decode(&state).ok()
             });
+
         Ok(slots
             .filter(|slot| !slot.is_invalidated && slot.restart_lsn.is_valid())
             .map(|slot| (slot.name, slot.restart_lsn))
@@ -91,6 +93,7 @@ impl ReplicationSlots {
                 |key: &String| u64::from_str_radix(key.strip_prefix(&keys_of_this_term)?, 16).ok();
             let next_number = existing.iter().rev().find_map(number).map_or(0, |last| last + 1);
             let key = format!("{keys_of_this_term}{next_number:016x}");
+
             if self.bucket.put_if_absent(&key, files.clone()).await? == Put::Created {
                 let older: Vec<String> =
                     existing.into_iter().filter(|other| *other < key).collect();
@@ -116,6 +119,7 @@ mod tests {
         let slots = ReplicationSlots::new(bucket.clone(), TenantId([1; 16]));
         let id = TimelineId([2; 16]);
         assert_eq!(slots.newest(id).await.unwrap(), Bytes::new());
+
         for (term, files) in
             [(1, "one"), (1, "two"), (300, "three"), (2, "a predecessor that does not know it yet")]
         {
@@ -123,6 +127,7 @@ mod tests {
         }
         assert_eq!(slots.newest(id).await.unwrap(), "three");
         assert_eq!(slots.newest(TimelineId([3; 16])).await.unwrap(), Bytes::new());
+
         slots.keep(id, Term(301), Bytes::new()).await.unwrap();
         assert_eq!(slots.list(id).await.unwrap().len(), 1);
         slots.delete(id).await.unwrap();

@@ -1,5 +1,5 @@
-//! Where ingest can go on: storage keeps a [`ResumePoint`] at the end of everything that was stored
-//! together.
+//! Where ingest can resume: storage keeps a [`ResumePoint`] at the end of everything that was
+//! stored together.
 //!
 //! After a crash it is all that the receiver needs in order to continue, and to notice safekeepers
 //! that have another history.
@@ -111,6 +111,7 @@ mod tests {
             Ok(()),
             "a new timeline has no WAL of its own yet"
         );
+
         let later = ResumePoint { prev_record_lsn: Lsn(290), term: Term(2) };
         assert_eq!(
             later.check_history(Lsn(300), &history(&[(1, 100), (2, 200), (5, 300)])),

@@ -1,17 +1,17 @@
-//! The window of history: the one place that decides what a timeline gives up. Pure rules, without
-//! clock or IO.
+//! The retention period: the one place that decides which history a timeline may drop. Pure rules,
+//! without clock or IO.
 //!
 //! Age is counted in seconds for which the cluster has run (`cluster_age.rs`), never by dates, so
 //! no step of a clock erases or freezes history (hazard H-S18). Now and then a timeline notes a
 //! [`Mark`]: at this age the object store had everything up to this LSN.
 //!
 //! ```text
-//!  --- given up ---|--- kept for leases ---|------- inside the window -------|--- not uploaded ---|
-//!                cutoff               oldest mark    later marks    remote_consistent_lsn     ingest_lsn
+//!  -- dropped --|-- kept for leases --|---- inside the period ----|-- not uploaded --|
+//!             cutoff             oldest mark   later marks   remote_consistent_lsn   ingest_lsn
 //! ```
-//! The newest mark that is older than the window is the *oldest* one: users are promised everything
-//! from there on. The cutoff follows it as far as leases allow. What branches stand on is kept by
-//! storage itself.
+//! The newest mark that is older than the retention period is the *oldest* one: users are promised
+//! everything from there on. The cutoff follows it as far as leases allow. What branches depend on
+//! is kept by storage itself.
 
 use std::time::Duration;
 
@@ -19,9 +19,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::Lsn;
 
-/// Marks in one window: half a percent of it is kept too long, for some 15 KB of attributes.
+/// Marks in one retention period: half a percent of the period is kept too long, for some 15 KB of
+/// attributes.
 const MARKS: u64 = 200;
-/// A sleeping timeline is woken at most so often in one window.
+/// A sleeping timeline is woken at most this often in one retention period.
 const WAKINGS: u64 = 10;
 
 /// At `age` the object store had everything up to `lsn`.
@@ -36,23 +37,23 @@ pub struct Mark {
 }
 
 /// What a timeline's manifest says about its history. A timeline of the first release begins with
-/// the default, so all that it has gets one full window.
+/// the default, so all that it has gets one full retention period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Retention {
-    /// Its length in seconds; `None` for the cluster's.
+    /// The length of the retention period in seconds; `None` for the cluster's.
     pub seconds: Option<u64>,
     /// The version of the catalog from which `seconds` comes; `None` if that is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub catalog_version: Option<u64>,
     /// When the branch was made; `None` for imports and branches of the first release.
     pub born_at: Option<Timestamp>,
-    /// The newest mark that has left the window; `None` while the window reaches back to the
-    /// timeline's beginning.
+    /// The newest mark that has left the retention period; `None` while the period reaches back to
+    /// the timeline's beginning.
     pub oldest: Option<Mark>,
-    /// The marks inside the window, oldest first.
+    /// The marks inside the retention period, oldest first.
     marks: Vec<Mark>,
-    /// Archived WAL before this LSN is given up.
+    /// Archived WAL before this LSN may be deleted.
     pub wal_cutoff: Lsn,
     /// WAL from the segment of this LSN on is needed by replication slots that only the primary has
     /// files of; zero if there are none.
@@ -60,14 +61,15 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// The window of a new branch.
+    /// The retention of a new branch.
     pub fn of_branch(seconds: Option<u64>, birth: Mark) -> Retention {
         Retention { seconds, born_at: Some(birth.time), marks: vec![birth], ..Retention::default() }
     }
 
-    /// Sets its length, unless the request was decided on an older catalog than the length that it
-    /// has (hazard H-S81). Then the error is that length's version. A request without a version
-    /// always counts: it comes from an earlier release, or the catalog has gone back.
+    /// Sets the length of the retention period, unless the request is based on an older catalog
+    /// than the current length is (hazard H-S81). In that case the error is the current length's
+    /// version. A request without a version always counts: it comes from an earlier release, or the
+    /// catalog has been rolled back.
     pub fn set_seconds(
         &mut self,
         seconds: Option<u64>,
@@ -84,17 +86,18 @@ impl Retention {
         Ok(())
     }
 
-    /// Whether it is time to [add](Retention::add) a mark, in a window of `seconds`.
+    /// Whether it is time to [add](Retention::add) a mark, in a retention period of `seconds`.
     pub fn wants_mark(&self, age: u64, seconds: u64) -> bool {
         self.marks.last().is_none_or(|last| age >= last.age.saturating_add(mark_spacing(seconds)))
     }
 
-    /// Adds a mark, unless nothing was uploaded since the last one. A mark that came early gives
-    /// way to it, so marks stay few.
+    /// Adds a mark, unless nothing was uploaded since the last one. The new mark replaces one that
+    /// came early, so marks stay few.
     pub fn add(&mut self, mark: Mark, seconds: u64) {
         if self.marks.last().or(self.oldest.as_ref()).is_some_and(|last| last.lsn >= mark.lsn) {
             return;
         }
+
         if let [.., before, last] = self.marks[..]
             && last.age < before.age.saturating_add(mark_spacing(seconds))
         {
@@ -103,7 +106,7 @@ impl Retention {
         self.marks.push(mark);
     }
 
-    /// Moves a window of `seconds` on to `age`.
+    /// Advances a retention period of `seconds` to `age`.
     pub fn move_to(&mut self, age: u64, seconds: u64) {
         // A crash takes the cluster's age back to what was saved last. Whatever a mark says, it was
         // made by now.
@@ -112,18 +115,18 @@ impl Retention {
         self.oldest = self.marks.drain(..outside).next_back().or(self.oldest);
     }
 
-    /// The age at which a timeline that falls asleep at `age` has history to give up; `None` if it
+    /// The age at which a timeline that falls asleep at `age` has history to drop; `None` if it
     /// never will.
     pub fn next_due(&self, age: u64, seconds: u64) -> Option<u64> {
-        let (first, last) =
-            (leaves_at(self.marks.first()?, seconds), leaves_at(self.marks.last()?, seconds));
+        let first = leaves_at(self.marks.first()?, seconds);
+        let last = leaves_at(self.marks.last()?, seconds);
         Some(first.max(age.saturating_add(seconds / WAKINGS)).min(last))
     }
 
-    /// The LSN before which pages are given up; `None` while everything stays.
+    /// The LSN before which pages may be dropped; `None` while everything stays.
     ///
-    /// Never beyond `remote_consistent_lsn`, where the timeline goes on after a crash. Never before
-    /// `origin`: a branch with a cutoff does not look into its ancestor's past any more.
+    /// Never beyond `remote_consistent_lsn`, where the timeline resumes after a crash. Never before
+    /// `origin`: a branch with a cutoff does not read its ancestor's past any more.
     pub fn cutoff(
         &self,
         origin: Lsn,
@@ -144,14 +147,14 @@ fn leaves_at(mark: &Mark, seconds: u64) -> u64 {
     mark.age.saturating_add(seconds).saturating_add(1)
 }
 
-/// How often work is done that a window of `seconds` waits for: uploads, deletions. Each keeps a
-/// sixteenth of a short window too long.
+/// The interval of the work that a retention period of `seconds` waits for: uploads and deletions.
+/// Each of them extends a short period by a sixteenth.
 pub fn work_interval(seconds: u64) -> Duration {
     Duration::from_secs((seconds / 16).clamp(1, 60))
 }
 
-/// How often an idle timeline asks again who needs the WAL before its window. Each time costs two
-/// requests to the object store.
+/// How often an idle timeline asks again who needs the WAL from before its retention period. Each
+/// time costs two requests to the object store.
 pub fn held_wal_interval(seconds: u64) -> Duration {
     Duration::from_secs((seconds / 16).clamp(1, 900))
 }
@@ -161,7 +164,7 @@ pub fn lease_grace(seconds: u64) -> Duration {
     Duration::from_secs((seconds / 16).clamp(10, 600))
 }
 
-/// Where a history begins of which a part was given up.
+/// Where a history begins after garbage collection has dropped its oldest part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Edge {
     /// The oldest position that is promised.
@@ -172,8 +175,8 @@ pub struct Edge {
 
 /// The edge of a timeline's history; `None` if all is there back to the import (hazard H-S14).
 ///
-/// `lineage` is the origin and window of the timeline, then of its ancestors. An ancestor whose
-/// window has passed a branch point keeps that point and nothing before it.
+/// `lineage` is the origin and retention of the timeline, then of its ancestors. An ancestor whose
+/// retention period has passed a branch point keeps that point and nothing before it.
 pub fn edge(lineage: &[(Lsn, Retention)]) -> Option<Edge> {
     let mut branch_point = Edge { lsn: Lsn::MAX, time: None };
     for (origin, retention) in lineage {
@@ -211,10 +214,13 @@ mod tests {
         let cutoff = |retention: &Retention, remote, leases: &[u64]| {
             retention.cutoff(Lsn(100), Lsn(remote), leases.iter().copied().map(Lsn))
         };
+
         retention.move_to(70, 60);
         assert_eq!((cutoff(&retention, 900, &[]), retention.next_due(20, 60)), (None, Some(71)));
+
         retention.move_to(71, 60);
         assert_eq!(cutoff(&retention, 900, &[]), Some(Lsn(100)));
+
         retention.move_to(81, 60);
         assert_eq!(
             (cutoff(&retention, 900, &[300]), retention.next_due(81, 60)),
@@ -223,6 +229,7 @@ mod tests {
         assert_eq!(cutoff(&retention, 900, &[300, 150]), Some(Lsn(150)));
         assert_eq!(cutoff(&retention, 120, &[]), Some(Lsn(120)));
         assert_eq!(cutoff(&retention, 900, &[99]), None, "somebody reads the ancestor's past");
+
         retention.move_to(82, u64::MAX);
         assert_eq!(retention.oldest, Some(mark(20, 200)), "a longer window brings nothing back");
     }
@@ -252,6 +259,7 @@ mod tests {
             let edge = edge(&[(Lsn(500), own.clone()), (Lsn(1), parent)])?;
             Some((edge.lsn.0, edge.time.map(Timestamp::as_second)))
         };
+
         assert_eq!(edge_of(&branch, Retention::default()), None);
         assert_eq!(edge_of(&branch, passed(mark(30, 300))), Some((300, Some(30))));
         assert_eq!(edge_of(&branch, passed(mark(90, 900))), Some((500, Some(50))));
@@ -269,12 +277,16 @@ mod tests {
             let mut retention = Retention::default();
             for (age, (falls_asleep, clock)) in (1u64..).zip(steps) {
                 if falls_asleep || retention.wants_mark(age, seconds) {
-                    retention.add(Mark { time: Timestamp::from_second(clock).unwrap(), ..mark(age, age) }, seconds);
+                    let time = Timestamp::from_second(clock).unwrap();
+                    retention.add(Mark { time, ..mark(age, age) }, seconds);
                 }
                 retention.move_to(age, seconds);
+
                 let cutoff = retention.cutoff(Lsn(1), Lsn(age), []);
                 prop_assert!(cutoff.is_none_or(|cutoff| age - cutoff.0 > seconds));
-                prop_assert!(age - cutoff.unwrap_or_default().0 <= seconds + 2 * mark_spacing(seconds) + 1);
+                prop_assert!(
+                    age - cutoff.unwrap_or_default().0 <= seconds + 2 * mark_spacing(seconds) + 1
+                );
                 prop_assert!(retention.marks.len() as u64 <= MARKS + 2);
             }
         }

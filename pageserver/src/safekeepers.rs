@@ -1,7 +1,7 @@
 //! Asks safekeepers about a timeline's WAL: how far it is committed, which terms wrote it, and
 //! where its records end.
 //!
-//! Each question opens a connection to each safekeeper. The receiver goes on to stream WAL over the
+//! Each question opens a connection to each safekeeper. The receiver then streams WAL over the
 //! one that it chooses.
 
 use std::path::PathBuf;
@@ -41,7 +41,7 @@ pub enum AskError {
 }
 
 /// The part of a timeline's WAL that one term wrote: from `start_lsn` to the start of the next
-/// reign.
+/// term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct TermStart {
     /// The term.
@@ -83,6 +83,7 @@ impl WalStatus {
         let column = |index: usize| {
             rows.first().and_then(|row| row.get(index)).and_then(|value| value.as_deref())
         };
+
         let commit_lsn =
             column(0).and_then(|text| text.parse().ok()).ok_or_else(|| malformed("commit_lsn"))?;
         let history = column(4)
@@ -110,7 +111,7 @@ pub struct Candidate {
 }
 
 impl Safekeepers {
-    /// Connects to nobody yet.
+    /// Opens no connection yet.
     pub fn new(nodes: Nodes, token_file: PathBuf, sockets: Sockets) -> Safekeepers {
         Safekeepers { nodes, token_file, sockets }
     }
@@ -127,7 +128,7 @@ impl Safekeepers {
     }
 
     /// The highest commit LSN that safekeepers know, zero if none has the timeline; `None` unless
-    /// most of them answer.
+    /// a majority of them answers.
     pub async fn commit_lsn_of_most(&self, id: TimelineId) -> Option<Lsn> {
         let answers = self.ask_all(id).await;
         let known = answers.iter().filter_map(|answer| match answer {
@@ -147,6 +148,7 @@ impl Safekeepers {
             ("replication", "true"),
             ("options", options.as_str()),
         ];
+
         let mut client =
             Client::connect(&self.sockets.address(&node.listen_pg), &parameters, &token).await?;
         match client.query("TIMELINE_STATUS").await {
@@ -187,6 +189,7 @@ impl Safekeepers {
         );
         let request =
             request.query(&[("lsn", lsn.to_string())]).bearer_auth(token).timeout(ANSWER_TIMEOUT);
+
         let response = self.sockets.send(&node.listen_http, request).await.map_err(http)?;
         if !response.status().is_success() {
             return Err(AskError::Http(response.text().await.map_err(http)?));
@@ -205,11 +208,13 @@ mod tests {
         let history = text(r#"[{"term":1,"lsn":"0/100"},{"term":4,"lsn":"0/200"}]"#);
         let row = vec![text("0/300"), text("0/308"), text("0/100"), text("1"), history];
         let status = WalStatus::decode(std::slice::from_ref(&row)).unwrap();
+
         assert_eq!((status.commit_lsn, status.newest_term()), (Lsn(0x300), Term(4)));
         assert_eq!(
             [0x100, 0x101, 0x200, 0x201].map(|lsn| term_before(&status.history, Lsn(lsn)).0),
             [0, 1, 1, 4]
         );
+
         assert!(WalStatus::decode(&[]).is_err());
         assert!(WalStatus::decode(&[row[..4].to_vec()]).is_err());
     }

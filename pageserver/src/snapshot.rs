@@ -22,6 +22,7 @@ impl Timeline {
         let entries = self.scan(Key::MIN, Key { kind: KeyKind::Time, ..Key::MIN }, at).await?;
         let (control_file, small_files) = keyspace::small_files(&entries)
             .map_err(|error| ReadError::unreadable(format!("the snapshot at {at}: {error}")))?;
+
         Ok(Snapshot {
             lsn: at,
             prev_record_lsn,
@@ -38,10 +39,12 @@ impl Timeline {
         if let Some(resume_point) = ResumePoint::find(self, at).await? {
             return Ok(resume_point.prev_record_lsn);
         }
+
         let boundary = safekeepers.record_boundary(self.id, at).await;
         let boundary = boundary.map_err(|error| {
             ReadError::busy(format!("no safekeeper can tell which record ends at {at}: {error}"))
         })?;
+
         if boundary.lsn != at {
             return Err(ReadError::invalid(format!(
                 "no WAL record ends at {at}: the last one before it ends at {}",

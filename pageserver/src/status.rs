@@ -29,6 +29,7 @@ pub fn status_of(timeline: &Timeline) -> TimelineStatus {
         Some(StopReason::Stuck(_)) => State::Stuck,
         Some(StopReason::Moved(_)) => State::Moved,
     };
+
     TimelineStatus {
         timeline_id: timeline.id,
         state,

@@ -23,7 +23,7 @@ use crate::leases::Leases;
 use crate::retention::Retention;
 use crate::safekeepers::Safekeepers;
 
-/// Longest that a reader waits for WAL. Clients ask again after "busy", and take a connection for
+/// Longest that a reader waits for WAL. Clients ask again after "busy", and consider a connection
 /// dead after 20 seconds.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// A reader that has waited this long makes the receiver look for a safekeeper that has more WAL.
@@ -49,7 +49,7 @@ pub struct Attributes {
     pub data_checksums: bool,
     /// Start of the record that ends where the timeline begins.
     pub prev_record_lsn: Lsn,
-    /// Its import has not ended. Nobody was told that the timeline exists, so the next start
+    /// Its import has not ended. No client was told that the timeline exists, so the next start
     /// deletes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
@@ -67,7 +67,7 @@ impl Attributes {
         })
     }
 
-    /// As the manifest keeps them, with the timeline's window beside them.
+    /// As the manifest keeps them, with the timeline's retention beside them.
     pub fn to_json(self, retention: &Retention) -> serde_json::Value {
         let mut json = serde_json::json!(self);
         json[RETENTION] = serde_json::json!(retention);
@@ -79,7 +79,7 @@ impl Attributes {
 /// `wire::pageserver::State`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// The safekeepers' WAL contradicts what was ingested (hazard H-D15). People have to decide
+    /// The safekeepers' WAL contradicts what was ingested (hazard H-D15). An operator has to decide
     /// which history is right; until then computes read nothing.
     Quarantined(String),
     /// A record cannot be applied with certainty. Everything before it can be read.
@@ -143,8 +143,8 @@ pub struct Timeline {
     /// Notified when a reader waits for WAL that does not come: the receiver then looks for a
     /// safekeeper that has more.
     pub wal_wanted: Notify,
-    /// The end of the WAL for which a reader has begun to wait last. While that is not ingested,
-    /// the receiver asks its safekeeper to hurry.
+    /// The end of the WAL that a reader most recently started to wait for. While that is not
+    /// ingested, the receiver asks its safekeeper to hurry.
     pub awaited_lsn: watch::Sender<Lsn>,
     /// Whether the receiver is to receive WAL. Otherwise it has no connection.
     pub following: watch::Sender<bool>,
@@ -152,11 +152,11 @@ pub struct Timeline {
     pub receiving: tokio::sync::Mutex<()>,
     /// Who still reads its past.
     pub leases: Leases,
-    /// Its window of history, as far as that is durable.
+    /// Its retention, as far as that is durable.
     pub retention: watch::Sender<Retention>,
     /// [`Retention::slots_lsn`] as the primary has named it last.
     pub slots_lsn: watch::Sender<Lsn>,
-    /// Held while a change of the window is made durable.
+    /// Held while a change of the retention is made durable.
     pub changing_retention: tokio::sync::Mutex<()>,
     progress: watch::Sender<IngestProgress>,
     receiver_status: Mutex<ReceiverStatus>,
@@ -183,6 +183,7 @@ impl Timeline {
             ReadError::unreadable(format!("the manifest of {id} has a damaged window: {error}"))
         })?;
         let retention = retention.unwrap_or_default();
+
         let ingest_lsn = store.lsns().ingest_lsn;
         Ok(Timeline {
             id,
@@ -227,7 +228,7 @@ impl Timeline {
         uploaded
     }
 
-    /// Refuses to look at the end of a hidden timeline, which has none.
+    /// Refuses a hidden timeline to callers that need the end of its history: it has none.
     pub fn check_visible(&self) -> Result<(), ReadError> {
         if self.store.is_hidden() {
             return Err(ReadError::new(
@@ -266,7 +267,7 @@ impl Timeline {
         self.receiver_status.lock().clone()
     }
 
-    /// For the receiver.
+    /// Records what the receiver is doing.
     pub fn set_receiver_status(&self, status: ReceiverStatus) {
         *self.receiver_status.lock() = status;
     }
@@ -276,7 +277,7 @@ impl Timeline {
         *self.copy_progress.lock()
     }
 
-    /// For ingest.
+    /// Records how far ingest has come with copying files.
     pub fn set_copy_progress(&self, progress: Option<CopyProgress>) {
         *self.copy_progress.lock() = progress;
     }
@@ -324,8 +325,8 @@ impl Timeline {
     /// Refuses a reader that writes in `term` if another compute has taken over since (hazard
     /// H-P11). Zero is a reader that is no compute.
     ///
-    /// Terms are believed only from safekeepers: else a compute could lock out its successors with
-    /// an invented one.
+    /// Terms are believed only from safekeepers: otherwise a compute could lock out its successors
+    /// with an invented one.
     pub async fn check_term(&self, term: Term, safekeepers: &Safekeepers) -> Result<(), ReadError> {
         if term > self.newest_term() {
             let _turn = self.asking_for_terms.lock().await;
@@ -335,6 +336,7 @@ impl Timeline {
                 }
             }
         }
+
         let newest = self.newest_term();
         if term == Term(0) || term == newest {
             return Ok(());
@@ -366,6 +368,7 @@ impl Timeline {
             self.set_following(true);
             self.awaited_lsn.send_replace(lsn);
         }
+
         let mut progress = self.progress.subscribe();
         let deadline = Instant::now() + WAIT_MAX;
         loop {
@@ -404,6 +407,7 @@ impl Timeline {
             .trouble
             .or(copying)
             .map_or(String::new(), |why| format!(" ({why})"));
+
         ReadError::busy(format!(
             "WAL up to {lsn} has not arrived yet: {} is the end{why}",
             self.ingest_lsn()

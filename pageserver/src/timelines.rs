@@ -1,7 +1,7 @@
 //! All timelines of this pageserver: how they are opened, created, imported, hidden and deleted.
 //!
 //! The object store knows which timelines exist; here is only which of them are awake. A timeline
-//! is opened when somebody wants it, and `upkeep.rs` puts it to sleep again. Nothing here has to
+//! is opened on demand, and `upkeep.rs` puts it to sleep again. Nothing here has to
 //! survive a crash: the agenda tells the next start which timelines have work left.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,7 +47,7 @@ impl Timelines {
         Arc::new(Timelines { context, entries: Mutex::default(), not_deleted: Mutex::default() })
     }
 
-    /// A timeline, which is woken if it sleeps. It receives WAL only once somebody waits for some.
+    /// A timeline, which is woken if it sleeps. It receives WAL only once a reader waits for some.
     pub async fn get(&self, id: TimelineId) -> Result<InUse, ReadError> {
         let opening = async {
             let (entry, _gate) = self.enter(id).await?;
@@ -59,12 +59,12 @@ impl Timelines {
         })
     }
 
-    /// As [`Timelines::get`], for those who want to see new WAL, too.
+    /// As [`Timelines::get`], for callers that want to see new WAL, too.
     pub async fn follow(&self, id: TimelineId) -> Result<InUse, ReadError> {
         self.get(id).await.inspect(|timeline| timeline.set_following(true))
     }
 
-    /// A timeline, then the ancestors on which it stands.
+    /// A timeline, then its ancestors.
     pub async fn lineage(&self, id: TimelineId) -> Result<Vec<InUse>, ReadError> {
         let mut lineage = vec![self.get(id).await?];
         while let Some((ancestor, _)) = lineage.last().and_then(|last| last.store.ancestor()) {
@@ -73,7 +73,7 @@ impl Timelines {
         Ok(lineage)
     }
 
-    /// Makes a branch, or finds it made.
+    /// Creates a branch, or returns it if it exists already.
     ///
     /// The ancestor must be open here, since only its owner may pin its history for the branch;
     /// storage does that first (hazard H-D8). The call waits until the ancestor has ingested the
@@ -97,6 +97,7 @@ impl Timelines {
             }
             return Ok(timeline);
         }
+
         let Some(at) = ancestor else {
             return Err(ApiError::conflict(
                 "timeline_empty",
@@ -106,10 +107,12 @@ impl Timelines {
                 ),
             ));
         };
+
         let parent = self.get(at.timeline_id).await?;
         let _lease = parent.leases.take(at.lsn);
         parent.check_readable()?;
         parent.wait_for(at.lsn).await?;
+
         let attributes =
             Attributes { pg_timeline_id, prev_record_lsn: at.prev_record_lsn, ..parent.attributes };
         let retention = Retention::of_branch(history_seconds, self.context.mark(at.lsn));
@@ -137,12 +140,14 @@ impl Timelines {
                 format!("timeline {id} exists already: import into a new one"),
             )
         };
-        // The gate keeps out whoever would open the timeline, and take the import for an
-        // interrupted one.
+
+        // The gate keeps other tasks from opening the timeline: they would mistake this import for
+        // an interrupted one.
         let (entry, gate) = timeout(OPEN_TIMEOUT, self.enter(id)).await.map_err(|_| exists())??;
         if if_found(self.open(&entry).await)?.is_some() {
             return Err(exists());
         }
+
         self.context.agenda.begin_work(id).await.map_err(ReadError::from)?;
         let imported = import::import(&self.context, id, tar).await?;
         drop(gate);
@@ -150,11 +155,12 @@ impl Timelines {
         Ok(imported)
     }
 
-    /// Takes a timeline away from its users: it keeps what its branches need, and goes with the
-    /// last of them (hazard H-S8).
+    /// Takes a timeline away from its users: it keeps what its branches need, and is deleted with
+    /// the last of them (hazard H-S8).
     pub async fn hide(&self, id: TimelineId) -> Result<(), ApiError> {
         let Some(timeline) = if_found(self.get(id).await)? else { return Ok(()) };
         let Some(highest_pin) = timeline.store.highest_pin() else { return self.delete(id).await };
+
         self.context.agenda.begin_work(id).await.map_err(ReadError::from)?;
         timeline.wait_for(highest_pin).await?;
         timeline.store.hide().await.map_err(change_failed)?;
@@ -162,13 +168,15 @@ impl Timelines {
         Ok(())
     }
 
-    /// Deletes a timeline. Storage refuses while others depend on it; then everything goes on.
+    /// Deletes a timeline. Storage refuses while others depend on it; the timeline then keeps
+    /// working.
     pub async fn delete(&self, id: TimelineId) -> Result<(), ApiError> {
         let lineage = match self.lineage(id).await {
             Err(error) if error.reason == Reason::Busy => return Err(error.into()),
-            // One that is damaged, or half deleted, must still be able to go.
+            // One that is damaged, or half deleted, must still be deletable.
             lineage => lineage.unwrap_or_default(),
         };
+
         // Ancestors that lose a pin have space to give back, also if this process dies now.
         let branch_point =
             lineage.first().map_or(Lsn::MAX, |timeline| timeline.store.origin().lsn());
@@ -178,6 +186,7 @@ impl Timelines {
                 break;
             }
         }
+
         self.delete_layers(id).await.map_err(change_failed)?;
         self.context.replication_slots.delete(id).await.map_err(ReadError::from)?;
         self.close(id);
@@ -203,6 +212,7 @@ impl Timelines {
         if !self.not_deleted().insert(id) {
             return Ok(false);
         }
+
         let found = match self.context.storage.is_deleted(id).await {
             // Its users hear of the damage. It must not keep the answer about other timelines from
             // the caller.
@@ -229,6 +239,7 @@ impl Timelines {
             .into_iter()
             .map(|id| (id, attaching_status(id, None)))
             .collect();
+
         for entry in self.awake() {
             let status =
                 entry.timeline.get().map(|timeline| status_of(timeline)).unwrap_or_else(|| {
@@ -240,6 +251,7 @@ impl Timelines {
                 });
             timelines.insert(entry.id, status);
         }
+
         Status {
             node_id: self.context.node_id,
             timelines: timelines.into_values().collect(),
@@ -256,12 +268,13 @@ impl Timelines {
         self.entries().values().cloned().collect()
     }
 
-    /// How many these are.
+    /// How many timelines are awake or being woken.
     pub fn awake_count(&self) -> usize {
         self.entries().len()
     }
 
-    /// The entry of a timeline. If nobody else opens the timeline, its upkeep does.
+    /// The entry of a timeline, created if need be. If no request opens the timeline, its upkeep
+    /// does.
     pub fn wake(&self, id: TimelineId) -> Arc<Entry> {
         self.entries()
             .entry(id)
@@ -274,7 +287,7 @@ impl Timelines {
         while !self.context.stopping.is_cancelled() {
             let entry = self.wake(id);
             let gate = entry.gate.clone().lock_owned().await;
-            // Else it fell asleep meanwhile.
+            // A closed entry means that the timeline fell asleep while we waited for the gate.
             if !entry.closing.is_cancelled() {
                 return Ok((entry, gate));
             }
@@ -289,7 +302,7 @@ impl Timelines {
         }
     }
 
-    /// As [`Timelines::close`], unless another entry has taken the place of this one.
+    /// As [`Timelines::close`], unless another entry has replaced this one.
     pub fn forget(&self, entry: &Arc<Entry>) {
         let mut entries = self.entries();
         if entries.get(&entry.id).is_some_and(|current| Arc::ptr_eq(current, entry)) {
@@ -315,6 +328,7 @@ impl Timelines {
         if let Some(timeline) = entry.timeline.get() {
             return Ok(timeline.clone());
         }
+
         let context = &self.context;
         let timeline =
             Arc::new(Timeline::new(self.open_store(entry).await?, entry.closing.clone())?);
@@ -323,17 +337,20 @@ impl Timelines {
                            deleted: look for objects that the bucket has lost";
             return Err(ReadError::unreadable(message));
         }
+
         if context.agenda.is_at_work(entry.id) {
             // It did not fall asleep, so computes may have had leases.
             timeline.leases.expect_reader(Lsn::INVALID);
         }
-        // WAL that was only in memory at a crash is read again (hazard H-S5). Branches may stand on
-        // it.
+
+        // WAL that was only in memory at a crash is read again (hazard H-S5). Branches may depend
+        // on it.
         let is_behind_pin =
             timeline.store.highest_pin().is_some_and(|pin| pin > timeline.ingest_lsn());
         timeline
             .set_following(is_behind_pin || context.agenda.is_due(entry.id, context.age.seconds()));
         receiver::start(context.clone(), timeline.clone());
+
         context.metrics.wakings.inc();
         entry.state().trouble = None;
         Ok(entry.timeline.get_or_init(|| timeline).clone())
@@ -360,8 +377,10 @@ impl Timelines {
             }
             opened => opened?,
         };
+
         if Attributes::of(&store)?.unfinished {
-            // Writes a manifest: from here on storage refuses whoever may still be importing it.
+            // Writes a manifest: from here on storage refuses any process that may still be
+            // importing it.
             store.flush().await?;
             self.delete_layers(id).await?;
             return Err(ReadError::not_found(format!(

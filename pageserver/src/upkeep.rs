@@ -1,11 +1,11 @@
 //! What is done for one timeline while it is awake, and how it falls asleep.
 //!
 //! One task per timeline opens it, however many attempts that takes, and then takes a step each
-//! second: the window moves on (`garbage_collection.rs`), and a hidden timeline sees to its own
-//! end. A step with nothing to do asks nobody. After an error the next step begins anew, and no
-//! other timeline is disturbed.
+//! second: the retention period advances (`garbage_collection.rs`), and a hidden timeline checks
+//! whether it can be deleted. A step with nothing to do sends no request. After an error the next
+//! step starts over, and no other timeline is disturbed.
 //!
-//! A timeline falls asleep when nobody uses it, all its committed WAL is in the object store as
+//! A timeline falls asleep when it is unused, all its committed WAL is in the object store as
 //! pages, and storage has no work left. Only then does the agenda learn when to wake it: after a
 //! crash at any earlier point the next start does.
 
@@ -22,16 +22,16 @@ use crate::retention::{held_wal_interval, lease_grace, work_interval};
 use crate::timeline::Timeline;
 use crate::timelines::{Timelines, if_found};
 
-/// Pause between two steps.
+/// Delay between two steps.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
-/// With more timelines awake than this, unused ones sleep at once: somebody makes or looks at
-/// thousands of branches.
-const CROWD: usize = 256;
-/// A sleeping timeline that may inherit later is woken once in its window, but with at least and at
-/// most so many seconds in between.
+/// With more timelines awake than this, unused ones sleep at once: a client is creating or
+/// inspecting thousands of branches.
+const AWAKE_SOFT_LIMIT: usize = 256;
+/// A sleeping timeline that may inherit later is woken once per retention period. These are the
+/// shortest and the longest interval, in seconds.
 const ANCESTRY_CHECK_SECONDS: (u64, u64) = (60, 7 * 24 * 3600);
 
-/// Looks after a timeline until it is closed.
+/// Opens a timeline and runs its upkeep until it is closed.
 pub async fn run(timelines: Arc<Timelines>, entry: Arc<Entry>) {
     let work = async {
         let timeline = open(&timelines, &entry).await;
@@ -42,6 +42,7 @@ pub async fn run(timelines: Arc<Timelines>, entry: Arc<Entry>) {
         } else {
             timeline.retention.borrow().wal_cutoff
         };
+
         let mut upkeep = Upkeep {
             timelines: &timelines,
             entry: &entry,
@@ -52,6 +53,7 @@ pub async fn run(timelines: Arc<Timelines>, entry: Arc<Entry>) {
             child: None,
             rested: None,
         };
+
         loop {
             let outcome = upkeep.step().await;
             entry.state().trouble = outcome.err().map(|error| format!("{error:#}"));
@@ -79,7 +81,7 @@ struct Upkeep<'a> {
     timeline: &'a Timeline,
     /// When the object store last had all that was ingested.
     uploaded_at: Instant,
-    /// When it was last asked who needs old WAL; `None` if there is a reason to ask now.
+    /// When we last asked who needs old WAL; `None` if there is a reason to ask now.
     wal_checked_at: Option<Instant>,
     /// The archive has been trimmed to here.
     trimmed_to: Lsn,
@@ -91,46 +93,54 @@ struct Upkeep<'a> {
 
 impl Upkeep<'_> {
     async fn step(&mut self) -> anyhow::Result<()> {
-        let (context, timeline) = (&*self.timelines.context, self.timeline);
+        let context = &*self.timelines.context;
+        let timeline = self.timeline;
         let seconds = timeline.history_seconds(context);
         timeline.leases.expire(Instant::now(), lease_grace(seconds));
+
         if timeline.store.is_hidden() {
             self.hand_over().await?;
         } else if timeline.stop_reason().is_some() {
-            // People have to look, and may need all that there is. It stays awake, so that they
-            // hear of it.
+            // An operator has to investigate, and may need all the history. The timeline stays
+            // awake, so that its problem stays visible.
             return Ok(());
         }
+
         if timeline.leases.holds().iter().any(|hold| hold.compute.is_some()) {
             context.agenda.begin_work(timeline.id).await?;
         }
+
         let usage = self.entry.state().usage;
         let is_resting = self.is_unused(usage) && self.stop_following(usage).await;
         self.upload(if is_resting { Duration::ZERO } else { work_interval(seconds) })
             .await
             .context("uploading")?;
+
         let has_moved =
             timeline.advance_retention(context, is_resting).await.context("moving the window")?;
         let comes_to_rest = is_resting && self.rested.replace(usage) != Some(usage);
         if has_moved || comes_to_rest || timeline.store.is_hidden() {
             self.wal_checked_at = None;
         }
+
         self.trim_archive(held_wal_interval(seconds)).await.context("trimming the WAL archive")?;
         if is_resting { self.fall_asleep(usage).await } else { Ok(()) }
     }
 
     /// Deletes a hidden timeline without branches. With one branch left, puts that branch on the
-    /// agenda, so that it is awake when its window passes its beginning: storage then decides
-    /// whether it inherits from here (hazard H-S20).
+    /// agenda, so that it is awake when its retention period passes its beginning: storage then
+    /// decides whether it inherits from here (hazard H-S20).
     async fn hand_over(&mut self) -> anyhow::Result<()> {
         let agenda = &self.timelines.context.agenda;
         let branches: Vec<TimelineId> = self.timeline.store.pins().into_keys().take(2).collect();
         // Any of its branches may leave it while it is awake, and after a crash none of them would
         // open it again.
         agenda.begin_work(self.timeline.id).await?;
+
         if branches.len() > 1 || (self.child.is_some() && self.child == branches.first().copied()) {
             return Ok(());
         }
+
         // A crash can leave a pin without a branch. Storage finds that out when it deletes.
         if let [id] = branches[..]
             && let Some(child) = if_found(self.timelines.get(id).await)?
@@ -139,6 +149,7 @@ impl Upkeep<'_> {
             self.child = Some(id);
             return Ok(());
         }
+
         self.timelines
             .delete(self.timeline.id)
             .await
@@ -147,10 +158,10 @@ impl Upkeep<'_> {
         std::future::pending().await
     }
 
-    /// Whether nobody has wanted the timeline for a while. One with damage counts as used, so that
+    /// Whether the timeline has been unused for a while. One with damage counts as used, so that
     /// its problem stays on the list.
     fn is_unused(&self, usage: Usage) -> bool {
-        let idle_time = if self.timelines.awake_count() > CROWD {
+        let idle_time = if self.timelines.awake_count() > AWAKE_SOFT_LIMIT {
             STEP_INTERVAL
         } else {
             self.timelines.context.idle_time
@@ -162,8 +173,8 @@ impl Upkeep<'_> {
             && self.timeline.store.stats().damage.is_empty()
     }
 
-    /// Stops the receiver once all committed WAL is ingested, unless somebody came since `usage`.
-    /// Returns whether it stands still.
+    /// Stops the receiver once all committed WAL is ingested, unless the timeline was used since
+    /// `usage`. Returns whether the receiver has stopped.
     async fn stop_following(&self, usage: Usage) -> bool {
         let timeline = self.timeline;
         if *timeline.following.borrow() {
@@ -178,7 +189,8 @@ impl Upkeep<'_> {
                 timeline.wal_wanted.notify_one();
                 return false;
             }
-            // Locked until the receiver is told: whoever comes after that starts it again.
+
+            // Locked until the receiver is told: a user that comes after that starts it again.
             let state = self.entry.state();
             if state.usage != usage {
                 return false;
@@ -203,15 +215,17 @@ impl Upkeep<'_> {
         Ok(())
     }
 
-    /// Deletes archived WAL that nobody needs. Slots and checkpoints are looked at every
+    /// Deletes archived WAL that is no longer needed. Slots and checkpoints are checked every
     /// `interval`.
     async fn trim_archive(&mut self, interval: Duration) -> anyhow::Result<()> {
-        let (context, timeline) = (&*self.timelines.context, self.timeline);
+        let context = &*self.timelines.context;
+        let timeline = self.timeline;
         if self.wal_checked_at.is_none_or(|checked_at| checked_at.elapsed() >= interval) {
             let lagging_slots = timeline.advance_wal_cutoff(context).await?;
             self.entry.state().lagging_slots = lagging_slots;
             self.wal_checked_at = Some(Instant::now());
         }
+
         let wal_cutoff = timeline.retention.borrow().wal_cutoff;
         if wal_cutoff > self.trimmed_to {
             context
@@ -223,17 +237,20 @@ impl Upkeep<'_> {
         Ok(())
     }
 
-    /// Closes the timeline, unless storage still needs it or somebody has used it since `usage`.
+    /// Closes the timeline, unless storage still needs it or it was used since `usage`.
     async fn fall_asleep(&self, usage: Usage) -> anyhow::Result<()> {
-        let (context, timeline) = (&*self.timelines.context, self.timeline);
+        let context = &*self.timelines.context;
+        let timeline = self.timeline;
         if !timeline.store.is_idle() {
             return Ok(context.agenda.begin_work(timeline.id).await?);
         }
+
         let _gate = self.entry.gate.lock().await;
         let was_used = self.entry.state().usage != usage;
         if was_used || !context.storage.sleep(timeline.id).await {
             return Ok(());
         }
+
         let age = context.age.seconds();
         let seconds = timeline.history_seconds(context);
         // Its last branch may have let go of it since this step began.
@@ -248,8 +265,8 @@ impl Upkeep<'_> {
         let next_due =
             timeline.retention.borrow().next_due(age, seconds).into_iter().chain(next_check).min();
 
-        // If it is not due, its window has not changed since it slept last. After an error it stays
-        // due, and is woken to try again.
+        // If it is not due, its retention has not changed since it slept last. After an error it
+        // stays due, and is woken to try again.
         let lacks_note = next_check.is_some_and(|due| !context.agenda.is_due(timeline.id, due));
         let is_changed = (context.agenda.is_due(timeline.id, age) || lacks_note) && !has_work;
         let noted =

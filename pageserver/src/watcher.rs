@@ -1,6 +1,6 @@
-//! Looks at all timelines once a second: wakes those that have work due, gives each that is awake
-//! its upkeep, and keeps the list of problems and the cluster's age up to date. The loop itself
-//! waits for nobody.
+//! Polls all timelines once a second: wakes those that have work due, starts the upkeep of each
+//! that is awake, and keeps the list of problems and the cluster's age up to date. The loop itself
+//! never waits for a timeline or for IO.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::timeline::StopReason;
 use crate::timelines::Timelines;
 use crate::upkeep;
 
-/// How often all timelines are looked at.
+/// How often all timelines are polled.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Timelines that are woken for their work at one look. One that a request waits for does not queue
-/// here.
+/// The most timelines that one poll wakes for their work. One that a request waits for does not
+/// queue here.
 const WAKINGS_MAX: usize = 16;
 
 /// Starts the tasks that run for as long as the process does.
@@ -39,7 +39,7 @@ async fn watch(timelines: Arc<Timelines>) {
     let context = &timelines.context;
     let mut monitor = Monitor::default();
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         let awake: BTreeSet<TimelineId> = timelines.awake().iter().map(|entry| entry.id).collect();
         let due =
             context.agenda.due(context.age.seconds()).into_iter().filter(|id| !awake.contains(id));
@@ -48,12 +48,14 @@ async fn watch(timelines: Arc<Timelines>) {
         for id in due.take(WAKINGS_MAX).chain(context.storage.open_ids()) {
             timelines.wake(id);
         }
+
         let entries = timelines.awake();
         entries.iter().for_each(|entry| start_tasks(&timelines, entry));
         let observations = entries.iter().map(|entry| (entry.id, Observation::of(entry))).collect();
-        monitor.update(began, &observations, &context.problems);
+        monitor.update(started, &observations, &context.problems);
+
         sleep(WATCH_INTERVAL).await;
-        context.age.advance(began.elapsed());
+        context.age.advance(started.elapsed());
     }
 }
 
@@ -70,6 +72,7 @@ fn start_tasks(timelines: &Arc<Timelines>, entry: &Arc<Entry>) {
             }
         });
     }
+
     // Storage is asked, not the timeline: this may also happen while the timeline is still being
     // opened.
     if context.storage.is_fenced(entry.id) && !entry.is_fenced.swap(true, Ordering::Relaxed) {
@@ -81,7 +84,7 @@ fn start_tasks(timelines: &Arc<Timelines>, entry: &Arc<Entry>) {
     }
 }
 
-/// Opens a timeline and its branches again if the manifest that somebody else has written comes
+/// Opens a timeline and its branches again if the manifest that another writer has written comes
 /// from the process before this one, whose last put landed late. Connections to these timelines
 /// end, and computes make new ones. If another pageserver has written it, the timeline stays as it
 /// is: moved.
@@ -91,13 +94,21 @@ async fn reopen_if_ours(timelines: Arc<Timelines>, id: TimelineId) {
         match timelines.context.storage.close_overtaken(id).await {
             Ok(closed) => break closed,
             Err(error) => {
-                tracing::warn!(timeline = %id, %error, "cannot find out who has taken the timeline over")
+                tracing::warn!(
+                    timeline = %id,
+                    %error,
+                    "cannot find out who has taken the timeline over"
+                )
             }
         }
         sleep(backoff.next_delay()).await;
     };
+
     for id in closed {
-        tracing::info!(timeline = %id, "the process before this one wrote later than it seemed: opening again");
+        tracing::info!(
+            timeline = %id,
+            "the process before this one wrote later than it seemed: opening again"
+        );
         timelines.close(id);
         timelines.wake(id);
     }
@@ -108,12 +119,15 @@ async fn save_age(context: Arc<Context>) {
     loop {
         sleep(save_interval(context.history_seconds, started.elapsed())).await;
         if let Err(error) = context.age.save().await {
-            tracing::warn!(%error, "the cluster's age was not saved: after a crash, history is kept that much longer");
+            tracing::warn!(
+                %error,
+                "the cluster's age was not saved: after a crash, history is kept that much longer"
+            );
         }
     }
 }
 
-/// Has every timeline of a bucket of the first release looked at once.
+/// Schedules one check of every timeline in a bucket of the first release, which had no agenda.
 async fn complete_agenda(context: Arc<Context>) {
     let mut backoff = OBJECT_STORE_BACKOFF;
     loop {
@@ -122,6 +136,7 @@ async fn complete_agenda(context: Arc<Context>) {
                 context.agenda.complete(context.storage.timelines().await?).await?,
             )
         };
+
         let Err(error) = attempt.await else { return };
         tracing::warn!(%error, "waiting for the object store");
         sleep(backoff.next_delay()).await;

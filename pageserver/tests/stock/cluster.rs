@@ -38,15 +38,18 @@ impl StockCluster {
             "VARVE_TEST_POSTGRES is not set: run ./test, or set it to what 'vendor/postgres/build \
              --tests' prints",
         );
+
         let user = (std::fs::metadata("/proc/self").unwrap().uid() == 0).then(postgres_user);
         if let Some((uid, gid)) = user {
             chown(dir, Some(uid), Some(gid)).unwrap();
         }
+
         let cluster = StockCluster {
             data: dir.join("pgdata"),
             bin: PathBuf::from(install).join("bin"),
             user,
         };
+
         let mut initdb = cluster.command("initdb");
         initdb
             .args([
@@ -98,6 +101,7 @@ impl StockCluster {
             ])
             .arg(&self.data)
             .arg("postgres");
+
         let mut child = postgres
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -105,6 +109,7 @@ impl StockCluster {
             .spawn()
             .unwrap();
         child.stdin.take().unwrap().write_all(sql.as_bytes()).unwrap();
+
         let output = child.wait_with_output().unwrap();
         let log = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success() && !log.contains("ERROR"), "{log}");
@@ -115,7 +120,9 @@ impl StockCluster {
         let control =
             ControlFile::decode(&std::fs::read(self.data.join("global/pg_control")).unwrap())
                 .unwrap();
-        let (at, size) = (control.check_point_lsn, control.segment_size());
+        let at = control.check_point_lsn;
+        let size = control.segment_size();
+
         let name = segment::file_name(control.check_point.timeline, at.segment_number(size), size);
         let file = std::fs::read(self.data.join("pg_wal").join(name)).unwrap();
         let mut decoder = StreamDecoder::new(at, size);
@@ -140,6 +147,7 @@ impl StockCluster {
             from.segment_number(size),
             size,
         ));
+
         let mut file = std::fs::read(&path).unwrap();
         let mut decoder = StreamDecoder::new(from, size);
         decoder.feed(from, &file[from.segment_offset(size) as usize..]).unwrap();
@@ -150,6 +158,7 @@ impl StockCluster {
             if record.rmid != rmgr::XACT || record.info & XACT_MASK != xact::COMMIT {
                 continue;
             }
+
             let time = i64::from_le_bytes(record.main[..8].try_into().unwrap()) + CENTURY;
             let main = [&time.to_le_bytes(), &record.main[8..]].concat();
             let bytes = NewRecord {
@@ -160,12 +169,14 @@ impl StockCluster {
                 images: Vec::new(),
             }
             .encode(record.prev);
-            // The record may go on behind the next page's header.
-            let places =
+
+            // The record may continue after the next page's header.
+            let offsets =
                 (raw.start.segment_offset(size) as usize..).filter(|at| at % BLOCK_SIZE >= 24);
-            places.zip(bytes.unwrap()).for_each(|(at, byte)| file[at] = byte);
+            offsets.zip(bytes.unwrap()).for_each(|(at, byte)| file[at] = byte);
             count += 1;
         }
+
         std::fs::write(path, file).unwrap();
         count
     }
@@ -178,6 +189,7 @@ impl StockCluster {
             .map(|entry| format!("base/{}", entry.unwrap().file_name().display()));
         let others = ["global", "pg_xact", "pg_multixact/offsets", "pg_multixact/members"]
             .map(str::to_owned);
+
         for directory in databases.chain(others) {
             for entry in std::fs::read_dir(self.data.join(&directory)).unwrap() {
                 let path = format!("{directory}/{}", entry.unwrap().file_name().to_str().unwrap());
@@ -214,6 +226,7 @@ pub fn assert_same(file: FileTag, block: u32, own: &[u8], stored: &[u8]) {
     let page =
         |bytes: &[u8]| -> Box<Page> { bytes.to_vec().into_boxed_slice().try_into().unwrap() };
     let (mut own, mut stored) = (page(own), page(stored));
+
     if file.spc != 0 && !page::is_new(&own) {
         let owner = owner(&own);
         // Written without WAL: what nextval took ahead, and SP-GiST's list of pages with free
@@ -229,6 +242,7 @@ pub fn assert_same(file: FileTag, block: u32, own: &[u8], stored: &[u8]) {
             }
         }
     }
+
     if let Some(at) = (0..BLOCK_SIZE).find(|at| own[*at] != stored[*at]) {
         let range = at.saturating_sub(8)..(at + 24).min(BLOCK_SIZE);
         panic!(

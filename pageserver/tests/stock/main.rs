@@ -79,6 +79,7 @@ impl Pageserver {
         let safekeeper =
             Node { node_id: NodeId(1), listen_pg: safekeeper.into(), listen_http: free_address() };
         std::fs::write(&safekeepers_file, Nodes::to_toml(&[safekeeper])).unwrap();
+
         Config {
             node_id: NodeId(9),
             tenant_id: TENANT,
@@ -121,7 +122,9 @@ impl Pageserver {
 
     async fn get(&self, path: &str) -> Option<Bytes> {
         let response = self.http(reqwest::Method::GET, path).send().await.ok()?;
-        response.status().is_success().then_some(())?;
+        if !response.status().is_success() {
+            return None;
+        }
         response.bytes().await.ok()
     }
 
@@ -138,6 +141,7 @@ impl Pageserver {
         let import = self
             .http(reqwest::Method::PUT, &format!("v1/timelines/{TIMELINE}/import"))
             .body(tar.into_inner().unwrap());
+
         let response = import.send().await.unwrap();
         assert!(response.status().is_success(), "{}", response.text().await.unwrap());
         let imported: Value = response.json().await.unwrap();
@@ -153,7 +157,11 @@ impl Pageserver {
         history_seconds: u64,
     ) -> u16 {
         let ancestor = json!({ "timeline_id": parent, "lsn": lsn, "prev_record_lsn": lsn });
-        let branch = json!({ "pg_timeline_id": 2, "ancestor": ancestor, "history_seconds": history_seconds });
+        let branch = json!({
+            "pg_timeline_id": 2,
+            "ancestor": ancestor,
+            "history_seconds": history_seconds,
+        });
         self.http(reqwest::Method::PUT, &format!("v1/timelines/{id}"))
             .json(&branch)
             .send()
@@ -221,17 +229,20 @@ impl PageStream {
                 .encode(&mut out);
             self.writer.copy_data(&out);
         }
+
         let mut answers = BTreeMap::new();
         let last = self.last_id;
         while answers.len() < (last + 1 - first) as usize {
             tokio::select! {
                 sent = self.writer.flush(), if self.writer.queued() > 0 => sent.unwrap(),
                 message = self.reader.next() => {
-                    let response = Response::decode(message.unwrap().expect("the stream goes on")).unwrap();
+                    let message = message.unwrap().expect("the stream goes on");
+                    let response = Response::decode(message).unwrap();
                     answers.insert(response.id, response.body);
                 }
             }
         }
+
         assert!(answers.keys().copied().eq(first..=last));
         answers.into_values().collect()
     }
@@ -245,8 +256,8 @@ impl PageStream {
     ) -> usize {
         let mut questions = Vec::new();
         for (file, own) in files {
-            let (blocks, own_blocks) =
-                (sizes.get(file).copied().unwrap_or(0), (own.len() / BLOCK_SIZE) as u32);
+            let blocks = sizes.get(file).copied().unwrap_or(0);
+            let own_blocks = (own.len() / BLOCK_SIZE) as u32;
             assert!(blocks <= own_blocks, "{file} has {own_blocks} blocks, not {blocks}");
             // Postgres extends files without WAL; such pages were never used.
             assert!(
@@ -258,13 +269,16 @@ impl PageStream {
                 numbers.chunks(BLOCKS_PER_REQUEST_MAX).map(|blocks| (*file, blocks.to_vec())),
             );
         }
+
         let bodies = questions
             .iter()
             .map(|(file, blocks)| RequestBody::GetPages { file: *file, blocks: blocks.clone() })
             .collect();
-        let (answers, mut compared) = (self.ask(Term(0), lsn, lsn, bodies).await, 0);
+        let answers = self.ask(Term(0), lsn, lsn, bodies).await;
+
         let own: BTreeMap<FileTag, &[u8]> =
             files.iter().map(|(file, own)| (*file, own.as_slice())).collect();
+        let mut compared = 0;
         for ((file, blocks), answer) in questions.iter().zip(answers) {
             let ResponseBody::Pages { lsn: at, pages } = answer else {
                 panic!("{file}: {answer:?}")
@@ -296,6 +310,7 @@ async fn compare(pageserver: &Pageserver, lsn: Lsn, files: &[(FileTag, Vec<u8>)]
     for file in sizes.keys().filter(|file| file.fork != Fork::Fsm) {
         assert!(files.iter().any(|(own, _)| own == file), "{file} should not exist at {lsn}");
     }
+
     let compared = pageserver.page_stream().await.compare(lsn, files, &sizes).await;
     assert!(compared > 2000, "only {compared} pages were compared");
 }
@@ -303,10 +318,12 @@ async fn compare(pageserver: &Pageserver, lsn: Lsn, files: &[(FileTag, Vec<u8>)]
 /// A new stock cluster in `dir`, a safekeeper that serves its WAL, and the configuration of a
 /// pageserver for them.
 async fn setting(dir: &Path, issuer: &Issuer) -> (StockCluster, Arc<FakeSafekeeper>, Config) {
-    let (postgres_dir, own_dir) = (dir.join("postgres"), dir.join("pageserver"));
+    let postgres_dir = dir.join("postgres");
+    let own_dir = dir.join("pageserver");
     std::fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     std::fs::create_dir(&postgres_dir).unwrap();
     std::fs::create_dir(&own_dir).unwrap();
+
     let stock = StockCluster::new(&postgres_dir);
     let safekeeper =
         FakeSafekeeper::start(&stock.data.join("pg_wal"), stock.end_lsn(), issuer.verifier(TENANT))
@@ -341,20 +358,24 @@ async fn every_page_is_the_one_that_postgres_has() {
     let (first_lsn, first) = (stock.end_lsn(), stock.files());
     safekeeper.state.send_modify(|state| state.commit_lsn = first_lsn);
     let between = jiff::Timestamp::now();
+
     stock.run(SECOND);
     let (second_lsn, second) = (stock.end_lsn(), stock.files());
     safekeeper.state.send_modify(|state| state.commit_lsn = second_lsn);
     pageserver.wait_for(second_lsn).await;
+
     compare(&pageserver, second_lsn, &second).await;
     compare(&pageserver, first_lsn, &first).await;
     the_interval_decides(&pageserver, second_lsn, &second).await;
     a_loser_of_an_election_is_refused(&pageserver, &safekeeper, second_lsn, start_lsn).await;
+
     let found = pageserver.json(&format!("v1/timelines/{TIMELINE}/lsn?at={between}")).await;
     let found: Lsn = found["lsn"].as_str().unwrap().parse().unwrap();
     assert!(
         start_lsn < found && found < first_lsn,
         "{start_lsn} {found} {first_lsn}: the last commit is before the clean stop"
     );
+
     for (time, code) in [
         ("2020-01-01T00:00:00Z", "time_before_history"),
         ("2200-01-01T00:00:00Z", "time_in_future"),
@@ -392,12 +413,15 @@ fn land_manifest(config: &Config, change: impl FnOnce(&mut Value)) {
     let newest =
         std::fs::read_dir(&manifests).unwrap().map(|entry| entry.unwrap().path()).min().unwrap();
     let newest: Value = serde_json::from_slice(&std::fs::read(&newest).unwrap()).unwrap();
+
     let mut edit = newest["edit"].clone();
     let sequence = edit["stamp"]["sequence"].as_u64().unwrap() + 1;
     (edit["stamp"]["sequence"], edit["stamp"]["nonce"]) = (sequence.into(), 7.into());
     (edit["previous"], edit["changes"]) = (newest["checksum"].clone(), json!([]));
     change(&mut edit);
-    let manifest = json!({ "format": 2, "checksum": crc32c::crc32c(edit.to_string().as_bytes()), "edit": edit });
+
+    let checksum = crc32c::crc32c(edit.to_string().as_bytes());
+    let manifest = json!({ "format": 2, "checksum": checksum, "edit": edit });
     std::fs::write(manifests.join(format!("{:016x}", u64::MAX - sequence)), manifest.to_string())
         .unwrap();
 }
@@ -407,6 +431,7 @@ async fn a_late_manifest_of_the_process_before_is_followed(pageserver: &Pageserv
     land_manifest(&pageserver.config, |edit| {
         edit["stamp"]["writer_epoch"] = (edit["stamp"]["writer_epoch"].as_u64().unwrap() - 1).into()
     });
+
     // A branch needs a manifest of its ancestor.
     assert_eq!(pageserver.branch(BRANCH, TIMELINE, end, 3600).await, 503);
     eventually("it is opened again", async || {
@@ -423,14 +448,23 @@ async fn only_an_unfinished_import_is_deleted(config: &Config, issuer: &Issuer) 
     let timeline = Path::new(config.object_store.strip_prefix("file://").unwrap())
         .join(format!("{TENANT}/timelines/{TIMELINE}"));
     let layers = || std::fs::read_dir(timeline.join("layers")).map_or(0, Iterator::count);
-    // A branch whose ancestor is lost is no deleted one: somebody must hear of it.
+
+    // A branch whose ancestor is lost is not a deleted branch: it must be reported.
     std::fs::remove_dir_all(timeline.with_file_name(BRANCH.to_string())).unwrap();
-    let attributes = json!({ "pg_timeline_id": 1, "system_id": 1, "wal_segment_size": 16 << 20, "prev_record_lsn": "0/1", "unfinished": true });
+    let attributes = json!({
+        "pg_timeline_id": 1,
+        "system_id": 1,
+        "wal_segment_size": 16 << 20,
+        "prev_record_lsn": "0/1",
+        "unfinished": true,
+    });
     land_manifest(config, |edit| edit["changes"] = json!([{ "attributes": attributes }]));
     assert!(layers() > 0);
-    // Without it every timeline is looked at once.
+
+    // Without this marker the start checks every timeline once.
     std::fs::remove_file(timeline.join("../../agenda/complete")).unwrap();
     let pageserver = Pageserver::start(config.clone(), issuer).await;
+
     let is_gone = async || {
         let status = pageserver.json("v1/status").await;
         let timelines = status["timelines"].as_array().unwrap();
@@ -450,11 +484,13 @@ async fn the_interval_decides(pageserver: &Pageserver, end: Lsn, files: &[(FileT
     let (file, own) = files.iter().find(|(file, own)| file.spc != 0 && !own.is_empty()).unwrap();
     let ask = |blocks: Vec<u32>| vec![RequestBody::GetPages { file: *file, blocks }];
     let future = Lsn(end.0 + (1 << 20));
+
     let answer = stream.ask(Term(1), end, future, ask(vec![0])).await;
     assert!(
         matches!(answer[0], ResponseBody::Pages { lsn, .. } if lsn == end),
         "no waiting for WAL that the page does not need: {answer:?}"
     );
+
     let refused = |answer: Vec<ResponseBody>, expected: Reason| {
         assert!(
             matches!(&answer[0], ResponseBody::Error { reason, .. } if *reason == expected),
@@ -467,6 +503,7 @@ async fn the_interval_decides(pageserver: &Pageserver, end: Lsn, files: &[(FileT
     );
     refused(stream.ask(Term(1), future, end, ask(vec![0])).await, Reason::Invalid);
     refused(stream.ask(Term(2), end, end, ask(vec![0])).await, Reason::Busy);
+
     let snapshot = stream.ask(Term(1), end, end, vec![RequestBody::GetSnapshot]).await;
     let ResponseBody::Snapshot(snapshot) = &snapshot[0] else { panic!("{snapshot:?}") };
     assert_eq!((snapshot.lsn, snapshot.control_file.len()), (end, BLOCK_SIZE));
@@ -489,16 +526,19 @@ async fn a_loser_of_an_election_is_refused(
             blocks: vec![0],
         }]
     };
+
     assert!(matches!(
         stream.ask(Term(1), end, end, question()).await[0],
         ResponseBody::Pages { .. }
     ));
+
     let history = format!(r#"[{{"term":1,"lsn":"{start}"}},{{"term":2,"lsn":"{end}"}}]"#);
     safekeeper.state.send_modify(|state| state.history = history);
     assert!(matches!(
         stream.ask(Term(2), end, end, question()).await[0],
         ResponseBody::Pages { .. }
     ));
+
     let answer = stream.ask(Term(1), end, end, question()).await;
     assert!(
         matches!(answer[0], ResponseBody::Error { reason: Reason::Fenced, .. }),
@@ -519,6 +559,7 @@ async fn another_history_is_not_mixed_in(
         pageserver.timeline().await["state"] == "quarantined"
     })
     .await;
+
     let question = vec![RequestBody::GetPages {
         file: FileTag::new(1664, 0, 1262, Fork::Main),
         blocks: vec![0],

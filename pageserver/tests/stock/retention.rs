@@ -1,4 +1,5 @@
-//! Windows of seconds: what is given up, who holds it, and what happens to timelines that sleep.
+//! Retention periods of a few seconds: what is dropped, who holds it, and what happens to timelines
+//! that sleep.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +26,8 @@ struct World {
 
 impl World {
     async fn new(history_seconds: u64) -> World {
-        let (dir, issuer) = (tempfile::tempdir().unwrap(), Issuer::generate());
+        let dir = tempfile::tempdir().unwrap();
+        let issuer = Issuer::generate();
         let (stock, safekeeper, mut config) = setting(dir.path(), &issuer).await;
         (config.history_seconds, config.limits.idle_seconds) = (history_seconds, 1);
         let pageserver = Pageserver::start(config, &issuer).await;
@@ -41,7 +43,8 @@ impl World {
     }
 
     async fn restart(self, meanwhile: impl FnOnce(&Path)) -> World {
-        let (config, objects) = (self.pageserver.config.clone(), self.objects());
+        let config = self.pageserver.config.clone();
+        let objects = self.objects();
         self.pageserver.stop().await;
         meanwhile(&objects);
         World { pageserver: Pageserver::start(config, &self.issuer).await, ..self }
@@ -107,19 +110,20 @@ async fn a_lease_holds_history_across_a_restart() {
     let world = World::new(1).await;
     let mut replica = world.pageserver.page_stream().await;
     let start = world.stock.end_lsn();
-    let (first, files) = (
-        world.commit("CREATE TABLE t AS SELECT generate_series(1, 9000) a;\n"),
-        world.stock.files(),
-    );
+
+    let first = world.commit("CREATE TABLE t AS SELECT generate_series(1, 9000) a;\n");
+    let files = world.stock.files();
     let between = jiff::Timestamp::now();
     move_lease(&mut replica, first).await;
     let second = world.commit("DROP TABLE t;\n");
     let files_at = |lsn: Lsn| format!("{TIMELINE}/files?lsn={lsn}");
+
     eventually("the window passes", async || {
         world.get(&format!("{TIMELINE}/history")).await.1["oldest_lsn"] == json!(second)
     })
     .await;
     eventually("the cutoff follows", async || world.get(&files_at(start)).await.0 == 410).await;
+
     assert_eq!(
         world.get(&format!("{TIMELINE}/lsn?at={between}")).await.1["code"],
         "time_before_history"
@@ -135,9 +139,11 @@ async fn a_lease_holds_history_across_a_restart() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let mut replica = world.pageserver.page_stream().await;
     compare(&world.pageserver, first, &files).await;
+
     move_lease(&mut replica, second).await;
     eventually("the cutoff follows the lease", async || world.get(&files_at(first)).await.0 == 410)
         .await;
+
     assert_eq!(world.pageserver.branch(TimelineId([3; 16]), TIMELINE, first, 1).await, 410);
     let now = world.get(&format!("{TIMELINE}/lsn?at={}", jiff::Timestamp::now())).await.1;
     assert_eq!(now["lsn"], json!(second), "the last commit is before the cutoff");
@@ -172,7 +178,9 @@ async fn times_are_found_after_a_commit_from_the_future() {
         let (_, answer) = world.get(&format!("{TIMELINE}/lsn?at={time}")).await;
         serde_json::from_value::<Lsn>(answer["lsn"].clone()).map_err(|_| answer["code"].clone())
     };
-    let (start, insert) = (world.stock.end_lsn(), "INSERT INTO t VALUES (1);\n");
+
+    let start = world.stock.end_lsn();
+    let insert = "INSERT INTO t VALUES (1);\n";
     let first = (world.commit("CREATE TABLE t (a int);\n"), jiff::Timestamp::now());
     world.stock.run(insert);
     assert_eq!(world.stock.postdate_commits(first.0), 1);
@@ -189,14 +197,17 @@ async fn times_are_found_after_a_commit_from_the_future() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_from_the_future_leaves_the_window_like_any_other() {
     let world = World::new(1).await;
-    let (start, early) = (world.stock.end_lsn(), jiff::Timestamp::now());
+    let start = world.stock.end_lsn();
+    let early = jiff::Timestamp::now();
     world.stock.run("CREATE TABLE t (a int);\n");
     assert_eq!(world.stock.postdate_commits(start), 1);
     let end = world.commit("INSERT INTO t VALUES (1);\n");
+
     eventually("the window passes", async || {
         world.get(&format!("{TIMELINE}/history")).await.1["oldest_lsn"] == json!(end)
     })
     .await;
+
     assert_eq!(
         world.get(&format!("{TIMELINE}/lsn?at={early}")).await.1["code"],
         "time_before_history"
@@ -212,11 +223,13 @@ async fn work_is_done_for_timelines_that_sleep() {
     let world = World::new(6).await;
     let start = world.stock.end_lsn();
     world.all_is_done().await;
+
     // As after an upgrade: there is WAL of which the pageserver never heard, and no agenda.
     let end = world.commit("CREATE TABLE t AS SELECT generate_series(1, 9000) a;\n");
     let world =
         world.restart(|objects| std::fs::remove_dir_all(objects.join("agenda")).unwrap()).await;
     world.all_is_done().await;
+
     let manifests = world.names(&format!("timelines/{TIMELINE}/manifests"));
     assert_eq!(world.get(&format!("{TIMELINE}/files?lsn={start}")).await.0, 410);
     compare(&world.pageserver, end, &world.stock.files()).await;
@@ -239,10 +252,10 @@ async fn work_is_done_for_timelines_that_sleep() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hidden_timeline_goes_when_nobody_stands_on_it() {
     let world = World::new(1).await;
-    let [middle, heir, other] = [3, 4, 5].map(|byte| TimelineId([byte; 16]));
+    let [middle, child, other] = [3, 4, 5].map(|byte| TimelineId([byte; 16]));
     let end = world.commit("CREATE TABLE t AS SELECT generate_series(1, 9000) a;\n");
     for (id, parent, seconds) in
-        [(middle, TIMELINE, 100), (other, middle, 100), (heir, TIMELINE, 1)]
+        [(middle, TIMELINE, 100), (other, middle, 100), (child, TIMELINE, 1)]
     {
         assert_eq!(world.pageserver.branch(id, parent, end, seconds).await, 200);
     }
@@ -250,20 +263,23 @@ async fn a_hidden_timeline_goes_when_nobody_stands_on_it() {
         !format!("{:?}", world.names("agenda")).contains(&other.to_string()),
         "a new branch has no work"
     );
+
     let page = |id: TimelineId| format!("v1/timelines/{id}/page?file=1663/5/1259&block=0");
     let expected = world.pageserver.get(&page(TIMELINE)).await.unwrap();
+
     for id in [middle, TIMELINE, TIMELINE, TimelineId([9; 16])] {
         assert_eq!(world.call(Method::PUT, &format!("{id}/hidden"), Value::Null).await.0, 200);
     }
     for route in ["history", "space"] {
         assert_eq!(world.get(&format!("{TIMELINE}/{route}")).await.0, 200, "{route}");
     }
+
     world.all_sleep().await;
     let world = world.restart(|_| ()).await;
     assert_eq!(world.pageserver.get(&page(other)).await.unwrap(), expected);
 
-    // The middle one goes with its last branch. That leaves one branch of the first, which sleeps
-    // and has to take its pages over.
+    // The middle one is deleted with its last branch. That leaves one branch of the first, which
+    // sleeps and has to take its pages over.
     assert_eq!(world.call(Method::DELETE, &other.to_string(), Value::Null).await.0, 200);
     let world = world.restart(|_| ()).await;
     world.all_is_done().await;
@@ -271,7 +287,7 @@ async fn a_hidden_timeline_goes_when_nobody_stands_on_it() {
     for id in [middle, TIMELINE] {
         assert_eq!(world.get(&id.to_string()).await.0, 404);
     }
-    assert_eq!(world.pageserver.get(&page(heir)).await.unwrap(), expected);
+    assert_eq!(world.pageserver.get(&page(child)).await.unwrap(), expected);
 }
 
 /// Hazard H-S10, and hazard H-S5 for slots of which the pageserver has only heard.
@@ -285,6 +301,7 @@ async fn a_former_owner_deletes_no_wal() {
         "SELECT count(pg_logical_emit_message(true, 'x', repeat('x', 1000000))) FROM \
          generate_series(1, 14);\n",
     );
+
     let nothing = || {
         vec![RequestBody::GetPages { file: FileTag::new(0, 0, 0, Fork::Main), blocks: Vec::new() }]
     };
@@ -294,6 +311,7 @@ async fn a_former_owner_deletes_no_wal() {
         world.get(&format!("{TIMELINE}/files?lsn={}", Lsn(end.0 - 8))).await.0 == 410
     })
     .await;
+
     let archive = format!("wal/{TIMELINE}");
     let world = world.restart(|_| ()).await;
     let mut primary = world.pageserver.page_stream().await;
@@ -301,6 +319,7 @@ async fn a_former_owner_deletes_no_wal() {
     // first.
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(world.names(&archive), Vec::<PathBuf>::new(), "the slots are remembered");
+
     crate::land_manifest(&world.pageserver.config, |edit| edit["stamp"]["writer_epoch"] = 9.into());
     primary.ask(Term(1), Lsn::INVALID, end, nothing()).await;
     eventually("it notices its successor", async || {
@@ -308,6 +327,7 @@ async fn a_former_owner_deletes_no_wal() {
     })
     .await;
     assert_eq!(world.names(&archive), Vec::<PathBuf>::new());
+
     let world = world.restart(|_| ()).await;
     world.pageserver.page_stream().await.ask(Term(1), Lsn::INVALID, end, nothing()).await;
     eventually("the owner marks the archive as trimmed", async || {
