@@ -12,12 +12,13 @@ use crate::{Configuration, History, Member};
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum Standing {
-    /// The object store has not answered since the member's process began, so nobody can tell.
+    /// The object store has not answered since the member's process started, so the state of the
+    /// disk cannot be checked.
     Unknown,
-    /// The member's process began with the newest disk that the object store knows of. What
-    /// happened in the last minute before may be missing.
+    /// The member's process started with the newest disk that the object store knows of. What
+    /// happened in the last minute before that may be missing.
     Listed,
-    /// Since its process began, the member has had everything that a leader called committed.
+    /// Since its process started, the member has had everything that a leader called committed.
     #[default]
     InStep,
 }
@@ -62,10 +63,10 @@ pub enum Request {
         generation: Generation,
         /// The leader's term.
         term: Term,
-        /// The leader's log; its newest reign is the leader's own.
+        /// The leader's log; its newest term is the leader's own.
         history: History,
     },
-    /// "This is the next WAL." Without WAL it announces `commit_lsn`, or is a sign of life.
+    /// "This is the next WAL." Without WAL it announces `commit_lsn`, or is a heartbeat.
     Append {
         /// Generation of the configuration that elected the leader.
         generation: Generation,
@@ -116,7 +117,7 @@ pub enum Reply {
 /// Why an acceptor does not do what it was asked.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
-    /// A higher term was promised to somebody; or, if a vote was asked for, this very term.
+    /// A higher term has already been promised. For a vote request, it may also be the same term.
     #[error("term {term} has been promised to another compute")]
     StaleTerm {
         /// The term that was promised.
@@ -155,8 +156,8 @@ pub enum Refusal {
          disk_reserve_bytes"
     )]
     DiskFull,
-    /// This timeline's WAL takes too much of the disk for what is left to all others (decided by
-    /// the driver as well).
+    /// This timeline's WAL takes too much of the disk, compared with the space that is left for all
+    /// timelines (also decided by the driver).
     #[error(
         "the WAL of this branch takes {local_bytes} bytes of the disk, too much for the \
          {spare_bytes} that are left for all branches. It can go on once WAL is archived or the \
@@ -170,7 +171,7 @@ pub enum Refusal {
     },
 }
 
-/// What members tell each other while nobody leads: only what is durable.
+/// What members tell each other while there is no leader: only what is durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PeerState {
     /// The member that this is about.
@@ -179,7 +180,7 @@ pub struct PeerState {
     pub generation: Generation,
     /// Term of its newest WAL.
     pub last_log_term: Term,
-    /// Term of the newest reign in its history, even if no WAL of it has arrived.
+    /// The newest term in its history, even if no WAL of it has arrived.
     pub history_term: Term,
     /// End of its log.
     pub flush_lsn: Lsn,

@@ -8,7 +8,7 @@
 //! It keeps no WAL. To a member that is up to date it sends every extension at once; for one that
 //! is behind it asks the driver to [`Fetch`](Effect::Fetch) what is missing there, from the
 //! driver's memory or from a [donor](Proposer::donors). One slow member never holds up another.
-//! Nothing here survives a crash: a proposer that restarts campaigns anew, in a higher term.
+//! Nothing here survives a crash: a proposer that restarts campaigns again, in a higher term.
 
 mod election;
 mod replication;
@@ -45,7 +45,7 @@ pub enum Event {
         /// Where it ends: a record boundary.
         to: Lsn,
     },
-    /// Time to tell members what is committed, and that the leader lives.
+    /// Time to tell members what is committed, and that the leader is alive.
     Announce,
     /// What pageserver and archive know to be committed, as [`Effect::FindCommitted`] asked; `None`
     /// if they cannot tell.
@@ -62,7 +62,7 @@ pub enum Effect {
         /// The message.
         request: Request,
     },
-    /// Get WAL for a member, as much as is handy, then report [`Event::Fetched`].
+    /// Get WAL for a member, as much as is convenient, then report [`Event::Fetched`].
     Fetch {
         /// The member's node.
         node_id: NodeId,
@@ -90,7 +90,7 @@ pub enum Effect {
         /// What is known to have been committed.
         commit_lsn: Lsn,
     },
-    /// A member refuses to take part, for a reason that people should know.
+    /// A member refuses to take part, for a reason that operators should see.
     MemberRefused {
         /// The member's node.
         node_id: NodeId,
@@ -109,8 +109,8 @@ pub enum Phase {
     Candidate,
     /// It takes WAL and spreads it to the members.
     Leader,
-    /// Superseded after it led or by a later start of the endpoint, or stopped by lost data: the
-    /// end.
+    /// The final phase. The proposer was superseded, either after it led or by a later start of the
+    /// endpoint, or it was stopped by lost data.
     Deposed,
 }
 
@@ -168,17 +168,17 @@ pub struct Proposer {
     /// The quorum in which votes and acknowledgements are counted.
     configuration: Option<Configuration>,
     followers: BTreeMap<Member, Follower>,
-    /// Who had the newest log in the last election that we won.
+    /// The node that had the newest log in the last election that we won.
     elected_donor: Option<NodeId>,
-    /// Which terms wrote our log; its newest reign is our own. `None` until we have led.
+    /// Which terms wrote our log; its newest term is our own. `None` until we have led.
     history: Option<History>,
     end_lsn: Lsn,
     commit_lsn: Lsn,
 }
 
 impl Proposer {
-    /// A proposer that knows nobody yet. `generation` is that of the endpoint's start, and no other
-    /// proposer's.
+    /// A proposer that knows no members yet. `generation` is that of the endpoint's start, and no
+    /// other proposer may have it.
     pub fn new(generation: Generation) -> Proposer {
         Proposer {
             phase: Phase::Waiting,
@@ -193,7 +193,7 @@ impl Proposer {
         }
     }
 
-    /// How far it has come.
+    /// The proposer's current phase.
     pub fn phase(&self) -> Phase {
         self.phase
     }
@@ -203,7 +203,7 @@ impl Proposer {
         self.term
     }
 
-    /// Which terms wrote the leader's log; the newest reign is our own. `None` until we have led.
+    /// Which terms wrote the leader's log; the newest term is our own. `None` until we have led.
     pub fn history(&self) -> Option<&History> {
         self.history.as_ref()
     }
@@ -237,6 +237,7 @@ impl Proposer {
         if self.phase == Phase::Deposed {
             return vec![];
         }
+
         match event {
             Event::Campaign => self.campaign(),
             Event::Received { from, reply } => self.on_reply(from, reply),

@@ -1,9 +1,9 @@
 //! Tokens: compact JSON Web Signatures (RFC 7515) with Ed25519 (RFC 8037), which is the only
 //! algorithm accepted.
 //!
-//! Whoever holds the signing key is the control plane. Roles hold the public keys and their own
-//! token; a compute's token opens one timeline and nothing else, since whoever is superuser in its
-//! Postgres can read it (hazard H-D14).
+//! Only the control plane holds the signing key. Roles hold the public keys and their own token. A
+//! compute's token opens one timeline and nothing else, since any superuser of its Postgres can
+//! read the token (hazard H-D14).
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -27,12 +27,12 @@ pub enum Scope {
     Storage,
     /// Writing and reading one timeline: a compute.
     Compute,
-    /// Reading one timeline: a read replica. Whoever is a superuser there can see the token.
+    /// Reading one timeline: a read replica. Any superuser of the replica can see the token.
     Replica,
 }
 
-/// What a token says. A newer control plane may say more, which roles that do not know it pass over
-/// (hazard H-N18).
+/// What a token says. A newer control plane may add claims, which older roles ignore (hazard
+/// H-N18).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
     /// The holder's name, for logs: an endpoint or a role.
@@ -112,7 +112,7 @@ impl Issuer {
         Issuer { key: SigningKey::from_bytes(&rand::random()) }
     }
 
-    /// The key whose 32 bytes stand in `text` as hexadecimal digits.
+    /// The key whose 32 bytes are given in `text` as hexadecimal digits.
     pub fn from_hex(text: &str) -> Result<Issuer, AuthError> {
         Ok(Issuer { key: SigningKey::from_bytes(&parse_hex32(text)?) })
     }
@@ -127,19 +127,20 @@ impl Issuer {
         hex::encode(self.key.verifying_key().as_bytes())
     }
 
-    /// A token that says the same as `token` and is valid for `ttl_secs`, if that one is signed
-    /// with another key or has less than half of that time left. The caller vouches for `token`:
-    /// its signature decides nothing else.
+    /// A new token with the claims of `token`, valid for `ttl_secs`. `None` if no renewal is
+    /// needed: `token` is signed with this key and has more than half of that time left. The caller
+    /// must trust `token`, because its claims are copied whatever its signature is.
     pub fn renew(&self, token: &str, ttl_secs: impl Fn(Scope) -> u64) -> Option<String> {
         let claims = Signed::parse(token)?.claims()?;
         let ttl_secs = ttl_secs(claims.scope);
         let is_ours = self.verifier(claims.tenant_id).verify(token).is_ok();
         let is_fresh = is_ours && claims.exp.saturating_sub(unix_now()) > ttl_secs / 2;
+
         (!is_fresh)
             .then(|| self.sign(&Claims { exp: unix_now().saturating_add(ttl_secs), ..claims }))
     }
 
-    /// What checks this issuer's tokens for `tenant_id`.
+    /// A verifier of this issuer's tokens for `tenant_id`.
     pub fn verifier(&self, tenant_id: TenantId) -> Verifier {
         Verifier { key: self.key.verifying_key(), keys_file: None, tenant_id }
     }
@@ -150,6 +151,7 @@ impl Issuer {
             .unwrap_or_else(|error| unreachable!("claims are plain data: {error}"));
         let text =
             format!("{}.{}", BASE64.encode(br#"{"alg":"EdDSA","typ":"JWT"}"#), BASE64.encode(body));
+
         let signature = self.key.sign(text.as_bytes());
         format!("{text}.{}", BASE64.encode(signature.to_bytes()))
     }
@@ -199,6 +201,7 @@ impl Signed<'_> {
         if token.len() > TOKEN_LEN_MAX {
             return None;
         }
+
         let (text, signature) = token.rsplit_once('.')?;
         let (header, body) = text.split_once('.')?;
         let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
@@ -216,13 +219,13 @@ fn parse_public_key(text: &str) -> Result<VerifyingKey, AuthError> {
 }
 
 impl Verifier {
-    /// The public key whose 32 bytes stand in `text` as hexadecimal digits.
+    /// The public key whose 32 bytes are given in `text` as hexadecimal digits.
     pub fn from_hex(text: &str, tenant_id: TenantId) -> Result<Verifier, AuthError> {
         Ok(Verifier { key: parse_public_key(text)?, keys_file: None, tenant_id })
     }
 
-    /// With a file, the keys in it count instead, one a line. It is read for each token, so keys
-    /// come and go without a restart.
+    /// Accepts the keys in `keys_file` instead, one per line, if a file is given. The file is read
+    /// for each token, so keys can be added and removed without a restart.
     pub fn with_keys_file(self, keys_file: Option<PathBuf>) -> Verifier {
         Verifier { keys_file, ..self }
     }
@@ -232,12 +235,13 @@ impl Verifier {
         hex::encode(self.key.as_bytes())
     }
 
-    /// What `token` says, if this cluster signed it, its time is not over, and it is for this
+    /// What `token` says, if this cluster signed it, it has not expired, and it is for this
     /// tenant.
     pub fn verify(&self, token: &str) -> Result<Claims, AuthError> {
         if token.is_empty() {
             return Err(AuthError::Missing);
         }
+
         let claims = self.signed_claims(token).ok_or(AuthError::Invalid)?;
         if claims.exp <= unix_now() {
             return Err(AuthError::Expired);
@@ -245,6 +249,7 @@ impl Verifier {
         if claims.tenant_id != self.tenant_id {
             return Err(claims.not_covered(&format!("tenant {}", self.tenant_id)));
         }
+
         Ok(claims)
     }
 
@@ -260,6 +265,7 @@ impl Verifier {
                 keys.ok()?.lines().flat_map(parse_public_key).any(has_signed)
             }
         };
+
         is_genuine.then(|| token.claims())?
     }
 }
@@ -286,6 +292,7 @@ mod tests {
         let issuer = Issuer::generate();
         let token = issuer.issue("ep-1", Scope::Compute, TENANT, Some(TimelineId([1; 16])), 60);
         let claims = issuer.verifier(TENANT).verify(&token).unwrap();
+
         assert_eq!(claims.require_timeline(TimelineId([1; 16])), Ok(()));
         assert!(matches!(
             claims.require_timeline(TimelineId([2; 16])),
@@ -296,11 +303,13 @@ mod tests {
 
     #[test]
     fn a_token_is_renewed_at_half_its_life_and_with_a_new_key() {
-        let (old, new) = (Issuer::generate(), Issuer::generate());
+        let old = Issuer::generate();
+        let new = Issuer::generate();
         let token = |ttl_secs| {
             old.issue("ep-1", Scope::Replica, TENANT, Some(TimelineId([1; 16])), ttl_secs)
         };
         assert_eq!(old.renew(&token(600), |_| 1000), None);
+
         for (issuer, token) in [(&old, token(400)), (&old, token(0)), (&new, token(1000))] {
             let claims =
                 issuer.verifier(TENANT).verify(&issuer.renew(&token, |_| 1000).unwrap()).unwrap();
@@ -314,9 +323,11 @@ mod tests {
 
     #[test]
     fn only_the_keys_in_the_file_count() {
-        let (old, new, file) =
-            (Issuer::generate(), Issuer::generate(), tempfile::NamedTempFile::new().unwrap());
+        let old = Issuer::generate();
+        let new = Issuer::generate();
+        let file = tempfile::NamedTempFile::new().unwrap();
         let verifier = old.verifier(TENANT).with_keys_file(Some(file.path().into()));
+
         let accepted = |keys: &[&Issuer]| {
             std::fs::write(
                 &file,
@@ -327,6 +338,7 @@ mod tests {
                 verifier.verify(&issuer.issue("x", Scope::Admin, TENANT, None, 60)).is_ok()
             })
         };
+
         assert_eq!(
             [accepted(&[&old]), accepted(&[&old, &new]), accepted(&[&new])],
             [[true, false], [true, true], [false, true]]
@@ -338,6 +350,7 @@ mod tests {
         let issuer = Issuer::generate();
         let verifier = Verifier::from_hex(&issuer.verifier(TENANT).to_hex(), TENANT).unwrap();
         let good = issuer.issue("x", Scope::Admin, TENANT, None, 60);
+
         assert!(verifier.verify(&good).is_ok());
         assert_eq!(verifier.verify(""), Err(AuthError::Missing));
         assert_eq!(
@@ -348,11 +361,14 @@ mod tests {
             verifier.verify(&issuer.issue("x", Scope::Admin, TENANT, None, 0)),
             Err(AuthError::Expired)
         );
+
         let other_tenant = issuer.issue("x", Scope::Admin, TenantId([8; 16]), None, 60);
         assert!(matches!(verifier.verify(&other_tenant), Err(AuthError::NotCovered { .. })));
+
         let unsigned =
             format!("{}.{}.", BASE64.encode(br#"{"alg":"none"}"#), good.split('.').nth(1).unwrap());
         assert_eq!(verifier.verify(&unsigned), Err(AuthError::Invalid));
+
         for at in 0..good.len() {
             let mut damaged = good.clone().into_bytes();
             damaged[at] = if damaged[at] == b'A' { b'B' } else { b'A' };

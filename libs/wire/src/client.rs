@@ -25,7 +25,7 @@ pub enum Address {
 }
 
 impl Address {
-    /// A new connection, on which nothing has been said yet.
+    /// A new connection, on which nothing has been sent yet.
     pub async fn connect(&self) -> io::Result<Box<dyn Stream>> {
         match self {
             Address::Tcp(address) => {
@@ -33,7 +33,8 @@ impl Address {
                 make_responsive(&stream)?;
                 Ok(Box::new(stream))
             }
-            // A server that has ended takes its file with it. That is the same as a closed port.
+            // A server removes its socket file when it exits, so treat a missing file as a closed
+            // port.
             Address::Unix(path) => match connect_unix(path).await {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     Err(io::Error::from_raw_os_error(libc::ECONNREFUSED))
@@ -94,6 +95,8 @@ impl Client {
         let (reader, writer) = tokio::io::split(stream);
         let mut client =
             Client { reader: MessageReader::new(reader), writer: MessageWriter::new(writer) };
+
+        // The start-up packet: its length, protocol version 3.0, and the parameters.
         let mut packet = BytesMut::new();
         packet.put_u32(0);
         packet.put_u32(3 << 16);
@@ -106,8 +109,10 @@ impl Client {
         packet.put_u8(0);
         let len = packet.len() as u32;
         packet[..4].copy_from_slice(&len.to_be_bytes());
+
         client.writer.put_raw(&packet);
         client.writer.flush().await?;
+
         loop {
             let mut message = client.expect().await?;
             match message.tag {
@@ -154,6 +159,7 @@ impl Client {
     pub async fn query(&mut self, query: &str) -> Result<Vec<Row>, WireError> {
         self.send_query(query);
         self.writer.flush().await?;
+
         let mut rows = Vec::new();
         let mut failure = None;
         loop {
@@ -174,6 +180,7 @@ impl Client {
     pub async fn copy_both(mut self, command: &str) -> Result<(CopyReader, CopyWriter), WireError> {
         self.send_query(command);
         self.writer.flush().await?;
+
         loop {
             match self.expect().await? {
                 Message { tag: b'W', .. } => return Ok((CopyReader(self.reader), self.writer)),
@@ -218,8 +225,8 @@ impl CopyReader {
     }
 }
 
-/// Connects to the socket at `path`, and refuses a symbolic link there. Whoever runs the server
-/// could put one in the socket's place, to somebody else's server that trusts us as well.
+/// Connects to the socket at `path`, and refuses a symbolic link there. The user who runs the
+/// server could replace the socket with a link to another user's server that trusts us as well.
 pub async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
     let socket =
         OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path)?;
@@ -238,6 +245,7 @@ async fn expect<R: AsyncRead + Unpin>(reader: &mut MessageReader<R>) -> Result<M
 fn server_error(mut body: Bytes) -> WireError {
     let mut code = String::new();
     let mut message = String::from("an error without a message");
+
     while body.first().is_some_and(|field| *field != 0) {
         let field = body.get_u8();
         match take_string(&mut body) {
@@ -247,6 +255,7 @@ fn server_error(mut body: Bytes) -> WireError {
             Err(error) => return error,
         }
     }
+
     WireError::Server { code, message }
 }
 
@@ -255,6 +264,7 @@ fn decode_row(mut body: Bytes) -> Result<Row, WireError> {
     if body.len() < 2 {
         return Err(short());
     }
+
     let columns = body.get_u16();
     let mut row = Vec::new();
     for _ in 0..columns {
@@ -273,6 +283,7 @@ fn decode_row(mut body: Bytes) -> Result<Row, WireError> {
             _ => return Err(short()),
         });
     }
+
     Ok(row)
 }
 
@@ -295,9 +306,11 @@ mod tests {
         let serving = tokio::spawn(async move {
             let (mut server, startup) = Server::accept(far, &verifier).await.unwrap().unwrap();
             assert_eq!(startup.timeline_id().unwrap(), TimelineId([2; 16]));
+
             assert_eq!(server.next().await.unwrap(), Some(ClientMessage::Query("bad".into())));
             server.error("42601", "no such command").await.unwrap();
             assert_eq!(server.next().await.unwrap(), Some(ClientMessage::Query("good".into())));
+
             server
                 .rows(
                     &[("a", ColumnType::Text), ("b", ColumnType::Int8)],
@@ -306,6 +319,7 @@ mod tests {
                 )
                 .await
                 .unwrap();
+
             assert_eq!(server.next().await.unwrap(), Some(ClientMessage::Query("COPY".into())));
             let (mut reader, mut writer) = server.copy_both().await.unwrap();
             assert_eq!(
@@ -315,15 +329,20 @@ mod tests {
             writer.copy_data(b"pong");
             writer.flush().await.unwrap();
         });
+
         let mut client = Client::start_up(Box::new(near), &[("user", "x")], &token).await.unwrap();
-        assert!(
-            matches!(client.query("bad").await, Err(WireError::Server { code, .. }) if code == "42601")
-        );
+        assert!(matches!(
+            client.query("bad").await,
+            Err(WireError::Server { code, .. }) if code == "42601"
+        ));
+
         assert_eq!(client.query("good").await.unwrap(), vec![vec![Some("x".to_owned()), None]]);
+
         let (mut reader, mut writer) = client.copy_both("COPY").await.unwrap();
         writer.copy_data(b"ping");
         writer.flush().await.unwrap();
         assert_eq!(reader.next().await.unwrap(), Some(Bytes::from_static(b"pong")));
+
         serving.await.unwrap();
         assert!(
             matches!(reader.next().await, Err(WireError::Io(_))),
@@ -338,6 +357,7 @@ mod tests {
         let link = dir.path().join("link");
         let _listener = tokio::net::UnixListener::bind(&socket).unwrap();
         std::os::unix::fs::symlink(&socket, &link).unwrap();
+
         connect_unix(&socket).await.unwrap();
         assert!(connect_unix(&link).await.is_err());
     }
@@ -347,6 +367,7 @@ mod tests {
         let verifier = Issuer::generate().verifier(TENANT);
         let (near, far) = tokio::io::duplex(1 << 16);
         tokio::spawn(async move { Server::accept(far, &verifier).await.map(|_| ()) });
+
         let answer = Client::start_up(Box::new(near), &[("user", "x")], "wrong").await;
         assert!(matches!(answer, Err(WireError::Server { code, .. }) if code == "28P01"));
     }

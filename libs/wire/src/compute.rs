@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use crate::problems::Problem;
 
-/// Where a compute is in its life.
+/// The stage of a compute's lifecycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
@@ -16,7 +16,7 @@ pub enum State {
     Running,
     /// Asked to end.
     Stopping,
-    /// Over; the process ends.
+    /// Finished; the process is exiting.
     Ended,
 }
 
@@ -40,14 +40,14 @@ pub struct Status {
     /// The branch's WAL history.
     #[schema(value_type = String)]
     pub timeline_id: TimelineId,
-    /// Where it is in its life.
+    /// The stage of its lifecycle.
     pub state: State,
     /// Why it is not running, or why commits wait.
     pub reason: Option<String>,
     /// The term in which it writes WAL; zero before it was elected.
     #[schema(value_type = u64)]
     pub term: Term,
-    /// Where it began: everything before is another compute's work.
+    /// The LSN at which it started: all WAL before that was written by other computes.
     #[schema(value_type = String)]
     pub base_lsn: Lsn,
     /// Durable on a majority of safekeepers.
@@ -62,12 +62,12 @@ pub struct Status {
     pub start: Vec<Step>,
     /// Replication slots that the last compute had and this one has not.
     pub lost_slots: Vec<LostSlot>,
-    /// What needs somebody's attention, with the next step.
+    /// Problems that need an operator's attention, each with the next step.
     #[serde(default)]
     pub problems: Vec<Problem>,
 }
 
-/// A slot that its consumer will miss.
+/// A replication slot that could not be kept, and that its consumer will not find.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LostSlot {
     /// Its name.
@@ -88,14 +88,15 @@ pub struct HandoverRequest {
     pub end_lsn: Lsn,
 }
 
-/// The files that a replica has given up, with their content as of that record.
+/// The files that a replica has handed over, with their content as of the checkpoint in the
+/// request.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Handover {
-    /// All files of pages of which it had something.
+    /// All files of pages of which the replica had some part.
     pub files: Vec<HandedFile>,
 }
 
-/// One of them.
+/// One file that a replica has handed over.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HandedFile {
     /// Below the data directory.

@@ -7,13 +7,13 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Longest message body that is accepted. A WAL chunk has 128 KiB, a batch of pages at most 16 MiB,
-/// a base snapshot the rest.
+/// Longest message body that is accepted. A WAL chunk has 128 KiB and a batch of pages at most 16
+/// MiB. Only a base snapshot needs more.
 pub const MESSAGE_LEN_MAX: usize = 256 << 20;
 /// Bytes that are read at once, unless a message needs more.
 const READ_SIZE: usize = 64 << 10;
-/// Room beyond what is missing. A read that fills the buffer is followed by another one, which
-/// mostly finds nothing.
+/// Room to reserve beyond the missing bytes. A read that fills the buffer is followed by another
+/// one, which mostly finds nothing.
 const READ_SPARE: usize = 16 << 10;
 /// Longest start-up packet, as in Postgres (`MAX_STARTUP_PACKET_LENGTH`).
 pub const STARTUP_LEN_MAX: usize = 10_000;
@@ -46,12 +46,12 @@ impl WireError {
     }
 }
 
-/// One message as it stands on the wire, without its length.
+/// One message as it appears on the wire, without its length.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     /// The type byte.
     pub tag: u8,
-    /// Everything behind the length.
+    /// Everything after the length.
     pub body: Bytes,
 }
 
@@ -117,8 +117,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         Ok(true)
     }
 
-    /// Lets about `len` bytes arrive for later calls of [`MessageReader::next`], which will also
-    /// find the end of the connection. Cancel-safe.
+    /// Buffers about `len` bytes for later calls of [`MessageReader::next`]. If the connection ends
+    /// meanwhile, those calls report it. Cancel-safe.
     pub async fn read_ahead(&mut self, len: usize) {
         let _ = self.fill(len).await;
     }
@@ -129,6 +129,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         if !self.fill(5).await? {
             return Ok(None);
         }
+
         let len =
             u32::from_be_bytes([self.buffer[1], self.buffer[2], self.buffer[3], self.buffer[4]])
                 as usize;
@@ -138,6 +139,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                 self.buffer[0].escape_ascii()
             )));
         }
+
         self.fill(1 + len).await?;
         let mut frame = self.buffer.split_to(1 + len);
         let tag = frame[0];
@@ -150,12 +152,14 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         if !self.fill(4).await? {
             return Ok(None);
         }
+
         let len =
             u32::from_be_bytes([self.buffer[0], self.buffer[1], self.buffer[2], self.buffer[3]])
                 as usize;
         if !(8..=STARTUP_LEN_MAX).contains(&len) {
             return Err(WireError::protocol(format!("start-up packet of {len} bytes")));
         }
+
         self.fill(len).await?;
         let mut packet = self.buffer.split_to(len);
         packet.advance(4);
@@ -224,6 +228,7 @@ pub fn put_message(buffer: &mut BytesMut, tag: u8, fill: impl FnOnce(&mut BytesM
     let start = buffer.len();
     buffer.put_u32(0);
     fill(buffer);
+
     let len = buffer.len() - start;
     assert!(
         len <= MESSAGE_LEN_MAX,
@@ -254,6 +259,7 @@ mod tests {
         let mut bytes = BytesMut::new();
         put_message(&mut bytes, b'Q', |out| out.put_slice(b"SELECT 1\0"));
         put_message(&mut bytes, b'X', |_| ());
+
         for cut in 0..bytes.len() {
             let (mut near, far) = tokio::io::duplex(64);
             let bytes = bytes.clone();
@@ -262,6 +268,7 @@ mod tests {
                 tokio::task::yield_now().await;
                 near.write_all(&bytes[cut..]).await.unwrap();
             });
+
             let mut reader = MessageReader::new(far);
             assert_eq!(
                 reader.next().await.unwrap().unwrap(),
@@ -277,6 +284,7 @@ mod tests {
         for frame in [&b"Q\xff\xff\xff\xff"[..], b"Q\0\0\0\x03", b"Q\x7f\0\0\0rest"] {
             assert!(matches!(MessageReader::new(frame).next().await, Err(WireError::Protocol(_))));
         }
+
         assert!(matches!(
             MessageReader::new(&b"Q\0\0\0\x09abc"[..]).next().await,
             Err(WireError::Io(_))

@@ -59,7 +59,7 @@ impl ApiError {
         ApiError::new(StatusCode::NOT_FOUND, code, message)
     }
 
-    /// 409: it is there, but in no state for this.
+    /// 409: the resource exists, but its state does not allow the request.
     pub fn conflict(code: &'static str, message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::CONFLICT, code, message)
     }
@@ -114,7 +114,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
         };
         let axum::Json(fields) = read?;
 
-        // Read by axum again, whose errors name the field.
+        // Let axum parse the object a second time, because its errors name the field.
         Ok(Json(
             axum::Json::from_bytes(serde_json::Value::Object(fields).to_string().as_bytes())?.0,
         ))
@@ -173,11 +173,12 @@ pub fn with_errors<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Route
             format!("{} takes no {method}: see /v1/openapi.json", uri.path()),
         )
     };
+
     router.fallback(no_path).method_not_allowed_fallback(no_method)
 }
 
-/// What every management API has without being asked: `/healthz`, `/metrics` for a [`Monitor`], and
-/// its own description.
+/// The routes that every management API has: `/healthz`, `/metrics` for a [`Monitor`], and its own
+/// description.
 pub fn common_routes<S, M, F>(description: fn() -> String, metrics: M) -> Router<S>
 where
     S: Clone + Send + Sync + 'static,
@@ -188,7 +189,12 @@ where
     Router::new()
         .route("/healthz", get(|| async { "ok" }))
         .route("/metrics", get(move |_: Monitor, State(state): State<S>| metrics(state)))
-        .route("/v1/openapi.json", get(move || async move { ([(header::CONTENT_TYPE, "application/json")], description()) }))
+        .route(
+            "/v1/openapi.json",
+            get(move || async move {
+                ([(header::CONTENT_TYPE, "application/json")], description())
+            }),
+        )
 }
 
 /// Adds to an API's description what holds for each of its calls: the token, and the errors that
@@ -205,6 +211,7 @@ impl utoipa::Modify for Conventions {
             ("500", "Something is wrong here: the message and the log say what"),
             ("503", "Something that is needed does not answer now: try again later"),
         ];
+
         let components = api.components.get_or_insert_default();
         components.schemas.entry("ErrorBody".into()).or_insert_with(ErrorBody::schema);
         let scheme = HttpBuilder::new()
@@ -213,6 +220,7 @@ impl utoipa::Modify for Conventions {
             .build();
         components.add_security_scheme("token", SecurityScheme::Http(scheme));
         api.security = Some(vec![SecurityRequirement::new("token", [] as [&str; 0])]);
+
         for (route, path) in &mut api.paths.paths {
             describe_variables(route, path);
             let operations = [&mut path.get, &mut path.put, &mut path.post, &mut path.delete];
@@ -248,6 +256,7 @@ where
         let header = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let token =
             header.and_then(|value| value.strip_prefix("Bearer ")).ok_or(AuthError::Missing)?;
+
         let claims = verifier.verify(token)?;
         if let Some(caller) = parts.extensions.get::<Caller>() {
             caller.login.succeed();
@@ -274,8 +283,8 @@ where
     }
 }
 
-/// Describes the variable parts of a path that its operations say nothing of. One that is called
-/// `id` is a timeline's.
+/// Describes the variable parts of a path that none of its operations describe. A variable called
+/// `id` is a timeline id.
 fn describe_variables(route: &str, path: &mut PathItem) {
     let operations = [&path.get, &path.put, &path.post, &path.delete];
     let known = operations
@@ -288,6 +297,7 @@ fn describe_variables(route: &str, path: &mut PathItem) {
                 if let RefOr::T(parameter) = parameter { Some(&parameter.name) } else { None }
             })
             .collect();
+
     let variables = route.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let missing =
         variables.filter(|name| !known.iter().any(|known| known.as_str() == *name)).map(|name| {
@@ -302,6 +312,7 @@ fn describe_variables(route: &str, path: &mut PathItem) {
                 .into()
         });
     let missing: Vec<RefOr<Parameter>> = missing.collect();
+
     if !missing.is_empty() {
         path.parameters.get_or_insert_default().extend(missing);
     }

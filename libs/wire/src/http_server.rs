@@ -1,5 +1,5 @@
-//! Serves a management API on a [`Listener`], and closes the connections of clients that say
-//! nothing. It knows no route.
+//! Serves a management API on a [`Listener`], and closes the connections of clients that stay
+//! silent. The caller supplies the routes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use tokio_util::task::TaskTracker;
 
 use crate::listener::{Accepted, Listener, Login, Peer};
 
-/// Longest that a client may take to begin a request and send its header, and again for a JSON
-/// body. Prometheus and curl connect anew.
+/// Longest that a client may take to start a request and send its header. The same limit applies
+/// again to a JSON body. Prometheus and curl reconnect when an idle connection is closed.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest header of a request, and so the memory that a client without a token can take. A token
 /// has less than 1 KiB.
@@ -30,7 +30,7 @@ pub(crate) struct Caller {
     pub login: Arc<Login>,
 }
 
-/// Serves `router` until `shutdown`, and then until the requests under way are answered.
+/// Serves `router` until `shutdown`, and then until the requests in flight are answered.
 pub async fn serve(mut listener: Listener, router: Router, shutdown: CancellationToken) {
     let connections = TaskTracker::new();
     while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
@@ -68,6 +68,7 @@ async fn serve_connection(
         connection.as_mut().graceful_shutdown();
         connection.await
     };
+
     if let Some(Err(error)) = login.unless_evicted(serving).await {
         tracing::debug!(%peer, "a connection to the management API ended: {error}");
     }

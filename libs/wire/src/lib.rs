@@ -1,5 +1,5 @@
-//! What processes say to each other, as types and as bytes. Everybody who needs that finds it here,
-//! so that the roles never depend on each other.
+//! What processes say to each other, as types and as bytes. All roles take these definitions from
+//! here, so that they never depend on each other.
 //!
 //! - [`frame`]: messages of the Postgres frontend/backend protocol, version 3, as bytes
 //! - [`server`] and [`client`]: the two sides of a connection: start-up, password, simple queries,
@@ -11,7 +11,7 @@
 //! - [`http`]: what all management APIs have in common: errors, authentication, `/metrics`
 //! - [`compute`], [`safekeeper`] and [`pageserver`]: what each of these management APIs takes and
 //!   answers
-//! - [`problems`]: what needs somebody's attention, in the same form from every role
+//! - [`problems`]: what needs an operator's attention, in the same form from every role
 //! - [`text_file`]: small files that people write, read with a limit
 //! - [`durable_file`]: small files that Varve writes, replaced as a whole
 //! - [`nodes`]: where the safekeepers listen

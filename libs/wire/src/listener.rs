@@ -31,9 +31,9 @@ use crate::tcp::{make_relayed, make_responsive};
 const UNAUTHENTICATED_MAX: usize = 128;
 /// A client has at least this long to show its token, however many others are waiting.
 const EVICTION_AGE_MIN: Duration = Duration::from_secs(1);
-/// Between two checks for room, and after a connection could not be accepted.
+/// Delay between two checks for room. A multiple of it follows a failure to accept a connection.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Between two checks that the socket file is still there.
+/// Delay between two checks that the socket file is still there.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An accepted connection.
@@ -94,7 +94,7 @@ pub struct Accepted {
     pub socket: Socket,
     /// Its other end.
     pub peer: Peer,
-    /// Its place among the connections that have shown no token yet.
+    /// Its slot among the connections that have shown no token yet.
     pub login: Login,
 }
 
@@ -107,8 +107,8 @@ impl Logins {
         self.0.lock()
     }
 
-    /// Returns once another connection may be added: there is a free place, or the oldest one has
-    /// had its time.
+    /// Returns once another connection may be added: there is a free slot, or the oldest connection
+    /// is old enough to be evicted.
     async fn room(&self) {
         let has_room = || {
             let logins = self.lock();
@@ -137,7 +137,7 @@ impl Logins {
     }
 }
 
-/// A connection that has shown no token yet. Dropping this gives up its place, as
+/// A connection that has shown no token yet. Dropping this frees its slot, as
 /// [`Login::succeed`] does.
 pub struct Login {
     logins: Logins,
@@ -164,7 +164,7 @@ impl Drop for Login {
     }
 }
 
-/// A Unix socket with its file, which goes when this is dropped.
+/// A Unix socket with its file, which is deleted when this is dropped.
 struct SocketFile {
     listener: UnixListener,
     path: PathBuf,
@@ -230,9 +230,10 @@ impl Listener {
     /// Listens at `address`, which is `host:port`, and in `sockets`. With port 0 the kernel chooses
     /// one.
     pub async fn bind(address: &str, sockets: &Sockets) -> io::Result<Listener> {
-        let named = |place: &dyn std::fmt::Display, error: io::Error| {
-            io::Error::new(error.kind(), format!("cannot listen on {place}: {error}"))
+        let named = |location: &dyn std::fmt::Display, error: io::Error| {
+            io::Error::new(error.kind(), format!("cannot listen on {location}: {error}"))
         };
+
         let tcp = TcpListener::bind(address).await.map_err(|error| named(&address, error))?;
         let address = if address.ends_with(":0") {
             tcp.local_addr()?.to_string()
@@ -242,6 +243,7 @@ impl Listener {
         let unix = sockets.file(&address).map(|path| {
             SocketFile::bind(path.clone()).map_err(|error| named(&path.display(), error))
         });
+
         Ok(Listener {
             unix: unix.transpose()?,
             tcp,
@@ -260,13 +262,13 @@ impl Listener {
         Listener { configure: make_relayed, ..self }
     }
 
-    /// `host:port`, with the port that it has got.
+    /// `host:port`, with the port that was actually bound.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// The next connection. A failure is logged and waited out: mostly the process is out of file
-    /// descriptors for a moment. Cancel-safe.
+    /// The next connection. After a failure it logs the error, waits and tries again, since the
+    /// usual cause is a brief shortage of file descriptors. Cancel-safe.
     pub async fn accept(&mut self) -> Accepted {
         loop {
             let accepted = tokio::select! {
@@ -278,6 +280,7 @@ impl Listener {
                     continue;
                 }
             };
+
             match accepted {
                 Ok((socket, peer)) => {
                     self.accepted += 1;
@@ -333,13 +336,15 @@ mod tests {
         let (_scratch, dir, sockets) = deep_sockets();
         let mut listener = Listener::bind("127.0.0.1:0", &sockets).await.unwrap();
         let address = listener.address().to_owned();
+
         let _client = sockets.address(&address).connect().await.unwrap();
         assert!(matches!(listener.accept().await.peer, Peer::Unix));
         assert_eq!(std::fs::metadata(&dir).unwrap().mode() & 0o777, 0o700);
 
         drop(listener);
-        let _stranger = TcpListener::bind(&address).await.unwrap();
+        let _other_server = TcpListener::bind(&address).await.unwrap();
         assert!(sockets.address(&address).connect().await.is_err());
+
         std::fs::remove_dir(&dir).unwrap();
         let request = crate::sockets::request(reqwest::Method::GET, &address, "/")
             .timeout(Duration::from_secs(60));
@@ -359,6 +364,7 @@ mod tests {
         let (_scratch, dir, sockets) = deep_sockets();
         let mut listener = Listener::bind("127.0.0.1:0", &sockets).await.unwrap();
         let address = listener.address().to_owned();
+
         std::fs::remove_dir_all(&dir).unwrap();
         let connecting = async {
             while sockets.address(&address).connect().await.is_err() {
@@ -386,13 +392,14 @@ mod tests {
         waiting[0].succeed();
         waiting.push(logins.add(1000));
 
-        let begun = Instant::now();
+        let started = Instant::now();
         logins.room().await;
         assert!(
-            begun.elapsed() >= EVICTION_AGE_MIN,
+            started.elapsed() >= EVICTION_AGE_MIN,
             "a burst of honest clients evicts none of them"
         );
         waiting.push(logins.add(1001));
+
         let evicted: Vec<u64> = waiting
             .iter()
             .filter(|login| login.evicted.is_cancelled())

@@ -1,5 +1,5 @@
-//! Where the safekeepers are: a small file that every role reads anew when it needs one of them, so
-//! that members come and go without a restart.
+//! Where the safekeepers are: a small file that every role reads again whenever it needs one of
+//! them, so that members come and go without a restart.
 //!
 //! ```toml
 //! [[safekeepers]]
@@ -60,8 +60,8 @@ impl Nodes {
         read(file).map(drop)
     }
 
-    /// The content of a file for [`Nodes::open`]. Put it in place by renaming, so that nobody reads
-    /// a part of it.
+    /// The content of a file for [`Nodes::open`]. Put it in place by renaming, so that no reader
+    /// sees a partly written file.
     pub fn to_toml(nodes: &[Node]) -> String {
         let content = Content { safekeepers: nodes.to_vec() };
         toml::to_string(&content)
@@ -80,7 +80,7 @@ impl Nodes {
         last.clone()
     }
 
-    /// What [`Nodes::all`] returned last, without a look at the file: for callers that must not
+    /// What [`Nodes::all`] returned last, without reading the file: for callers that must not
     /// wait for a disk.
     pub fn last_read(&self) -> Vec<Node> {
         self.last.lock().clone()
@@ -101,6 +101,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("safekeepers.toml");
         assert!(Nodes::open(&file).unwrap_err().to_string().contains("safekeepers.toml"));
+
         let node = |id: u32| Node {
             node_id: NodeId(id),
             listen_pg: format!("a:{id}"),
@@ -109,9 +110,11 @@ mod tests {
         std::fs::write(&file, Nodes::to_toml(&[node(1)])).unwrap();
         let nodes = Nodes::open(&file).unwrap();
         assert_eq!(nodes.all(), [node(1)]);
+
         std::fs::write(&file, Nodes::to_toml(&[node(1), node(2)])).unwrap();
         assert_eq!(nodes.last_read(), [node(1)]);
         assert_eq!(nodes.find(NodeId(2)), Some(node(2)));
+
         std::fs::write(&file, "safekeepers = 3").unwrap();
         assert_eq!(nodes.all(), [node(1), node(2)]);
     }

@@ -13,7 +13,7 @@ pub enum Action {
     Extend { compute: usize },
     /// A leader tells its followers what is committed.
     Announce { compute: usize },
-    /// A message arrives. If `again`, it stays under way and will arrive once more.
+    /// A message arrives. If `again`, it stays in flight and will arrive once more.
     Deliver { message: usize, again: bool },
     /// A message gets lost.
     Lose { message: usize },
@@ -29,13 +29,13 @@ pub enum Action {
     RestoreSnapshot { node: usize },
     /// The pageserver applies what is committed.
     Ingest,
-    /// What all members would say of themselves is written down, to arrive late.
+    /// The current states of all members are recorded, to be delivered late.
     RecordPeerStates,
-    /// A node hears where the others stand, or if `late`, where they stood when that was written
-    /// down.
+    /// A node hears the states of the others: their current states, or if `late`, the recorded
+    /// ones.
     Gossip { node: usize, late: bool },
-    /// Somebody decides that the node `joining` shall take the place of the member with the number
-    /// `leaving`. A node with an emptied disk may take its own.
+    /// An operator decides that the node `joining` shall replace the member with the number
+    /// `leaving`. A node with an emptied disk may replace itself.
     Replace { leaving: usize, joining: usize },
     /// A new member copies the timeline.
     Join { node: usize, donor: usize },

@@ -37,8 +37,8 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// A quorum whose members stay, with room for most kinds of trouble: what simulations begin
-    /// with.
+    /// A quorum with fixed members and room for most kinds of failure. Simulations start from these
+    /// bounds.
     pub const SIMULATED: Bounds = Bounds {
         nodes: 3,
         spares: 0,
@@ -67,11 +67,11 @@ pub enum Mutation {
     /// H-D3: a vote leaves out WAL that is still on its way to the disk, and will be acknowledged
     /// to the old leader.
     VoteForgetsWritesUnderWay,
-    /// H-D4: truncation only moves the log's end, and leaves the bytes behind it.
+    /// H-D4: truncation only moves the log's end, and leaves the bytes after it.
     StaleTailStays,
     /// H-D17: commit positions are believed from members whose logs end in other terms.
     CommitByHearsay,
-    /// H-D18: WAL got from a later leader counts as acknowledged to the earlier one.
+    /// H-D18: WAL received from a later leader counts as acknowledged to the earlier one.
     AnyCopyCommits,
     /// H-D16: new members decide alone at once, without a time in which old and new decide
     /// together.

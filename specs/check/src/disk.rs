@@ -1,4 +1,4 @@
-//! What a safekeeper's disk holds, and what a start makes of it.
+//! What a safekeeper's disk holds, and how a start recovers it.
 
 use std::ops::Range;
 
@@ -25,7 +25,7 @@ pub fn records(from: Lsn, to: Lsn) -> Range<usize> {
 }
 
 impl Disk {
-    /// A timeline that nobody has written.
+    /// A timeline that has not been written to yet.
     pub fn empty(configuration: Configuration) -> Disk {
         let start = Lsn(START);
         let saved = Saved {
@@ -53,8 +53,8 @@ impl Disk {
         self.saved.apply(change);
     }
 
-    /// What a start does: it looks for the end of the log behind what is known to be committed, and
-    /// wipes out the rest.
+    /// Recovers as a start does: scans for the end of the log from the last position known to be
+    /// committed, and erases the rest.
     pub fn recover(&mut self, mutation: Option<Mutation>) {
         let committed = records(Lsn(START), self.saved.commit_lsn).end;
         let first_gap = self.wal.iter().skip(committed).position(|record| *record == 0);

@@ -25,7 +25,7 @@ impl Random {
 /// How a world went.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What went wrong, the invariant that broke, or what did not get better after all trouble had
+    /// What went wrong, the invariant that broke, or what did not recover after all failures had
     /// ended.
     pub failure: Option<&'static str>,
     /// Everything that happened.
@@ -34,7 +34,7 @@ pub struct Outcome {
     pub world: World,
 }
 
-/// Performs `steps` steps of the world `seed`, then ends all trouble and demands progress.
+/// Performs `steps` steps of the world `seed`, then ends all failures and demands progress.
 pub fn simulate(seed: u64, steps: usize, bounds: &Bounds) -> Outcome {
     let mut random = Random(seed);
     let mut world = World::new(bounds);
@@ -43,18 +43,21 @@ pub fn simulate(seed: u64, steps: usize, bounds: &Bounds) -> Outcome {
     // mixture would always miss the same things.
     let trouble_percent = random.below(30);
     let disk_speed = 1 + random.below(8);
+
     for _ in 0..steps {
         let Some(action) = choose(&mut random, &world, bounds, trouble_percent, disk_speed) else {
             continue;
         };
+
         world.perform(&action, bounds);
         actions.push(action);
         if let Some(failure) = world.failure() {
             return Outcome { failure: Some(failure), actions, world };
         }
     }
+
     let stuck = world.heal(bounds);
-    // What broke is the reason why it got stuck.
+    // If an invariant broke, that is why the world got stuck, so report the invariant first.
     let failure = world.failure().or(stuck);
     Outcome { failure, actions, world }
 }
@@ -82,6 +85,7 @@ fn choose(
             _ => None,
         };
     }
+
     let actions = world.actions(bounds);
     // Elections, crashes and changes are rare in comparison, or nothing would ever be written.
     let weight = |action: &Action| match action {
@@ -98,6 +102,7 @@ fn choose(
         Action::Settle { .. } => disk_speed,
         _ => 8,
     };
+
     let total = actions.iter().map(weight).sum();
     let mut left = random.below(total);
     actions.into_iter().find(|action| {

@@ -1,9 +1,10 @@
-//! Writes a simulated run down in the terms of the specification, `specs/tla/Quorum.tla`, so that
-//! TLC can decide whether it allows that run (`specs/tla/Trace.tla`).
+//! Records a simulated run in the terms of the specification, `specs/tla/Quorum.tla`, so that TLC
+//! can decide whether the specification allows that run (`specs/tla/Trace.tla`).
 //!
-//! Of a node only what is on its disk counts. Where a leader's reign begins, the specification has
-//! a record that the code does not need; histories say where to put it. Each campaign counts as a
-//! compute of its own, since the specification knows no messages of earlier ones that still arrive.
+//! A node's state is only what is on its disk. Where a leader's term begins, the specification has
+//! a record that the code does not need, and the histories say where to insert it. Each campaign
+//! counts as a compute of its own, since the specification does not model late messages from
+//! earlier campaigns.
 
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write as _};
@@ -16,8 +17,8 @@ use crate::bounds::{Bounds, START};
 use crate::disk::records;
 use crate::world::World;
 
-/// A log as the specification has it: who wrote each record, and a record for each reign's
-/// beginning.
+/// A log as the specification has it: the term that wrote each record, plus one record for the
+/// start of each term.
 pub type Log = Vec<u64>;
 
 /// What a node has on disk.
@@ -68,7 +69,7 @@ pub struct Recording {
     pub states: Vec<State>,
 }
 
-/// Adds a record at each place where a reign begins.
+/// Converts a log for the specification, by adding a record at each position where a term begins.
 fn log(content: &[u64], history: &History, end: Lsn) -> Log {
     let content = &content[records(Lsn(START), end)];
     let term_starts_from = |lsn: Lsn| {
@@ -77,6 +78,7 @@ fn log(content: &[u64], history: &History, end: Lsn) -> Log {
             .iter()
             .filter(move |term_start| term_start.start_lsn == lsn && term_start.term != Term(0))
     };
+
     let mut log = Log::new();
     for (lsn, writer) in (START..).zip(content.iter().map(Some).chain([None])) {
         log.extend(
@@ -88,9 +90,9 @@ fn log(content: &[u64], history: &History, end: Lsn) -> Log {
 
 impl State {
     fn new(world: &World) -> State {
-        let nobody = NodeState { has: false, generation: 1, promised: 0, log: vec![] };
+        let empty = NodeState { has: false, generation: 1, promised: 0, log: vec![] };
         let mut state = State {
-            nodes: vec![nobody; world.nodes.len()],
+            nodes: vec![empty; world.nodes.len()],
             campaigns: vec![],
             decided: (1, 0),
             committed: vec![],
@@ -109,6 +111,7 @@ impl State {
                 seen.log = log(&copy.disk.wal, &saved.history, saved.flush_lsn);
             }
         }
+
         for (compute, (proposer, wal)) in world.proposers_with_logs().enumerate() {
             let term = proposer.term();
             let Some(configuration) = proposer.configuration() else { continue };
@@ -129,6 +132,7 @@ impl State {
                 }),
             }
         }
+
         let (configuration, floor) = &world.control_plane.decided;
         self.decided = (configuration.generation.0, floor.0);
         self.committed = log(&world.committed, &world.committed_history, world.committed_lsn());
@@ -141,6 +145,7 @@ impl Recording {
         let mut world = World::new(bounds);
         let mut state = State::new(&world);
         let mut states = vec![state.clone()];
+
         for action in actions {
             world.perform(action, bounds);
             state.observe(&world);
@@ -148,6 +153,7 @@ impl Recording {
                 states.push(state.clone());
             }
         }
+
         let newest = world.control_plane.decided.0.settled();
         let members = [
             (0..bounds.nodes).collect(),
@@ -163,6 +169,7 @@ impl Recording {
         let (terms, lengths) = last
             .map(|campaign| (campaign.term, campaign.wal.as_ref().map_or(0, Vec::len)))
             .unzip::<_, _, Vec<_>, Vec<_>>();
+
         let mut text = String::from("---- MODULE Recorded ----\nEXTENDS Naturals\n");
         for (name, members) in ["OldSeen", "NewSeen"].iter().zip(&self.members) {
             let _ = writeln!(text, "{name} == {{{}}}", list(members.iter().map(|node| node + 1)));
@@ -171,6 +178,7 @@ impl Recording {
         let _ = writeln!(text, "MaxTermSeen == {}", terms.iter().max().unwrap_or(&0));
         let _ = writeln!(text, "MaxLenSeen == {}", lengths.iter().max().unwrap_or(&0));
         let nodes = self.members.iter().flatten().max().map_or(0, |last| last + 1);
+
         let _ = writeln!(
             text,
             "States == <<\n{}>>",
@@ -202,6 +210,7 @@ impl State {
         let wal = |campaign: &Option<&Campaign>| {
             tuple(campaign.and_then(|campaign| campaign.wal.as_ref()).into_iter().flatten())
         };
+
         format!(
             "[has |-> {}, gen |-> {}, promised |-> {}, log |-> {}, term |-> {}, cgen |-> {}, \
              phase |-> {}, wal |-> {}, decided |-> {}, floor |-> {}]",

@@ -11,10 +11,10 @@
 //!   part of the first one.
 //! - Any message is late, repeated or lost.
 //! - A disk loses everything. Then it is another member, which a change of the quorum may admit.
-//! - A disk returns to an earlier state. It is another member as well, but for two cases that
-//!   nobody can notice (hazard H-N1). The object store may not answer: then only a minority may
-//!   return. Or less than a minute is missing: then no election was in that time, and the
-//!   pageserver has applied all that was committed in it.
+//! - A disk returns to an earlier state. It then counts as another member as well, except in two
+//!   cases that cannot be detected (hazard H-N1). In the first, the object store does not answer,
+//!   and only a minority of disks may return. In the second, less than a minute is missing: no
+//!   election took place in that time, and the pageserver has applied all that was committed in it.
 //!
 //! What may not fail: an fsync that was reported.
 //!
@@ -55,7 +55,7 @@ pub struct TimelineCopy {
 }
 
 impl TimelineCopy {
-    /// What a start makes of `disk`.
+    /// Starts an acceptor on what `disk` holds.
     pub fn open(member: Member, disk: Disk, standing: Standing) -> TimelineCopy {
         let acceptor = Acceptor::new(member, disk.saved.clone(), standing);
         TimelineCopy { acceptor, disk, writes: VecDeque::new(), held_replies: vec![] }
@@ -65,7 +65,7 @@ impl TimelineCopy {
 /// A machine that can run a safekeeper.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Node {
-    /// Its number, and the present formatting of its disk.
+    /// Its number, and the current formatting of its disk.
     pub member: Member,
     /// `None` while it has no part in the quorum.
     pub copy: Option<TimelineCopy>,
@@ -73,12 +73,12 @@ pub struct Node {
     snapshot: Option<Disk>,
 }
 
-/// Who asks a node for something.
+/// The sender of a request to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Party {
     /// A proposer, by its number.
     Compute(usize),
-    /// Whoever changes the members.
+    /// The control plane, which changes the members.
     ControlPlane,
 }
 
@@ -140,10 +140,10 @@ impl Message {
 pub struct World {
     /// All machines for safekeepers.
     pub nodes: Vec<Node>,
-    /// Whoever changes the members.
+    /// The control plane, which changes the members.
     pub control_plane: ControlPlane,
     computes: Vec<Compute>,
-    /// Messages under way, oldest first.
+    /// Messages in flight, oldest first.
     network: Vec<Message>,
     crashes: u32,
     wipes: u32,
@@ -167,7 +167,7 @@ fn member(node: usize) -> Member {
 }
 
 impl World {
-    /// A new timeline that nobody has written.
+    /// A new timeline that has not been written to yet.
     pub fn new(bounds: &Bounds) -> World {
         let members = (0..bounds.nodes).map(member).collect();
         let configuration = Configuration::new(Generation(1), members)
@@ -182,6 +182,7 @@ impl World {
             };
             Node { member: member(index), copy: (index < bounds.nodes).then(open), snapshot: None }
         };
+
         World {
             nodes: (0..bounds.nodes + bounds.spares).map(node).collect(),
             control_plane: ControlPlane::new(configuration.clone()),
@@ -199,7 +200,7 @@ impl World {
         }
     }
 
-    /// Number of messages under way.
+    /// Number of messages in flight.
     pub fn messages(&self) -> usize {
         self.network.len()
     }
@@ -236,6 +237,7 @@ impl World {
         let deliverable = (0..self.network.len())
             .filter(|message| !bounds.orderly || self.is_first_of_connection(*message));
         actions.extend(deliverable.map(|message| Action::Deliver { message, again: false }));
+
         for (node, copy) in self.copies() {
             actions.extend(self.node_actions(node, copy, bounds));
         }
@@ -248,6 +250,7 @@ impl World {
 
     fn compute_actions(&self, bounds: &Bounds) -> Vec<Action> {
         let highest_term = self.proposers().map(|core| core.term().0).max().unwrap_or_default();
+
         let mut actions = Vec::new();
         for (index, Compute { core, wal, .. }) in self.computes.iter().enumerate() {
             if matches!(core.phase(), Phase::Waiting | Phase::Candidate)
@@ -283,14 +286,15 @@ impl World {
                 actions.extend((0..=size).map(|kept| Action::Crash { node, kept }));
             }
         }
+
         if self.wipes < bounds.wipes {
             actions.push(Action::Wipe { node });
         }
         if self.rollbacks < bounds.rollbacks {
             actions.push(Action::TakeSnapshot { node });
-            actions.extend(
-                self.nodes[node].snapshot.is_some().then_some(Action::RestoreSnapshot { node }),
-            );
+            if self.nodes[node].snapshot.is_some() {
+                actions.push(Action::RestoreSnapshot { node });
+            }
         }
         if bounds.gossip && copy.acceptor.commit_lsn() < copy.acceptor.saved().flush_lsn {
             actions.push(Action::Gossip { node, late: false });
@@ -333,6 +337,7 @@ impl World {
             Action::RestartControlPlane => self.control_plane.restart(),
             Action::Retire { node } => self.become_new_member(node, bounds),
         }
+
         self.note_commits();
     }
 

@@ -7,7 +7,7 @@ use types::Generation;
 
 const SIMULATED: Bounds = Bounds::SIMULATED;
 
-/// What went wrong in a world. That it got stuck does not count.
+/// What went wrong in a world, ignoring failures in which it merely got stuck.
 fn loss(seed: u64, bounds: &Bounds) -> Option<&'static str> {
     simulate(seed, 400, bounds)
         .failure
@@ -27,8 +27,9 @@ fn bounds_of(seed: u64) -> Bounds {
         bounds.spares = 1 + seed as usize % 3;
         bounds.member_changes = 3;
     }
-    // Disks return to an earlier state only where members stay: which of them may come back after a
-    // change is for the object store to say.
+
+    // Disks return to an earlier state only in worlds with fixed members. After a change, the
+    // object store decides which of them may come back.
     if seed % 4 == 1 {
         bounds.object_store_answers = !seed.is_multiple_of(5);
         bounds.rollbacks = if bounds.object_store_answers { 3 } else { 1 };
@@ -56,6 +57,7 @@ fn simulate_safely(seed: u64) -> u64 {
             outcome.actions.len()
         );
     }
+
     u64::from(outcome.world.control_plane.decided.0.generation > Generation(2))
 }
 
@@ -66,6 +68,7 @@ fn simulated_worlds_keep_what_was_committed() {
     let count =
         std::env::var("VARVE_SEEDS").ok().and_then(|count| count.parse().ok()).unwrap_or(2_000);
     let (first, count) = named.map_or((0, count), |seed| (seed, 1));
+
     let threads = std::thread::available_parallelism().map_or(1, usize::from) as u64;
     let changed: u64 = std::thread::scope(|scope| {
         let share = move |thread| (first + thread..first + count).step_by(threads as usize);
@@ -76,6 +79,7 @@ fn simulated_worlds_keep_what_was_committed() {
             .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
             .sum()
     });
+
     println!("the members changed in {changed} of {count} worlds");
     assert!(named.is_some() || changed > count / 10, "hardly any world changes its members");
 }
@@ -128,6 +132,7 @@ fn without_any_rule_something_is_lost() {
             rollbacks,
             ..SIMULATED
         };
+
         let found =
             (0..200_000).find_map(|seed| loss(seed, &bounds).map(|failure| (seed, failure)));
         println!("{mutation:?}: {found:?}");
@@ -159,6 +164,7 @@ fn small_worlds_are_safe_in_every_order() {
         orderly: true,
         mutation: None,
     };
+
     let checker = Quorum(bounds).checker().threads(2).target_max_depth(depth).spawn_bfs().join();
     println!(
         "{} states, {} unique, depth {}",

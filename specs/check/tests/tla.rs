@@ -15,10 +15,12 @@ fn check(configuration: &str, invariants: Option<&str>, recorded: Option<&str>) 
     let archive = std::env::var("VARVE_TEST_TLA")
         .expect("set VARVE_TEST_TLA to what `vendor/tla2tools/install` prints");
     let specs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tla");
+
     let run = RUNS.fetch_add(1, Ordering::Relaxed);
     let scratch: PathBuf =
         std::env::temp_dir().join(format!("varve-tlc-{}-{run}", std::process::id()));
     std::fs::create_dir_all(&scratch).expect("a directory");
+
     let text = std::fs::read_to_string(specs.join(format!("{configuration}.cfg")))
         .expect("a configuration");
     let line = |line: &str| match invariants {
@@ -29,8 +31,9 @@ fn check(configuration: &str, invariants: Option<&str>, recorded: Option<&str>) 
     std::fs::write(&file, text.lines().map(line).collect::<String>()).expect("a configuration");
     let module = if recorded.is_some() { "Trace.tla" } else { "Quorum.tla" };
     std::fs::write(scratch.join("Recorded.tla"), recorded.unwrap_or_default()).expect("a module");
+
     let mut command = Command::new("java");
-    // A recorded run is short: most of the time goes into the start.
+    // A recorded run is short, so most of the time goes into starting the JVM.
     command.args(if recorded.is_some() {
         &["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"][..]
     } else {
@@ -40,6 +43,7 @@ fn check(configuration: &str, invariants: Option<&str>, recorded: Option<&str>) 
     command
         .args(["-cp", &archive, "tlc2.TLC", "-deadlock", "-workers", "2", "-metadir"])
         .arg(scratch.join("states"));
+
     let output = command
         .arg("-config")
         .arg(file)
@@ -47,6 +51,7 @@ fn check(configuration: &str, invariants: Option<&str>, recorded: Option<&str>) 
         .current_dir(specs)
         .output()
         .expect("java runs");
+
     let _ = std::fs::remove_dir_all(scratch);
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
@@ -85,12 +90,13 @@ fn follow(recording: &Recording) -> Result<(), usize> {
     if text.contains("Invariant Unfinished is violated") {
         return Ok(());
     }
+
     assert!(text.contains("Model checking completed. No error has been found."), "{text}");
     Err(text.lines().filter_map(|line| line.parse().ok()).max().unwrap_or_default())
 }
 
-/// Two computes lead, both commit, and a node loses records that the later leader does not have. If
-/// members change, one of the leaders is theirs.
+/// Whether two computes lead and both commit, and a node loses records that the later leader does
+/// not have. If the members change, one of those leaders must be elected by the new members.
 fn is_eventful(recording: &Recording) -> bool {
     let last = recording.states.last().expect("a state");
     let has_committed =
@@ -100,6 +106,7 @@ fn is_eventful(recording: &Recording) -> bool {
         .iter()
         .filter(|campaign| campaign.wal.is_some() && has_committed(campaign.term))
         .collect();
+
     let is_cut = |(before, after): (&Log, &Log)| {
         !after.starts_with(before) && before.windows(2).last().is_some_and(|end| end[0] == end[1])
     };
@@ -107,13 +114,14 @@ fn is_eventful(recording: &Recording) -> bool {
         let logs = |index: usize| pair[index].nodes.iter().map(|node| &node.log);
         logs(0).zip(logs(1)).any(is_cut)
     });
+
     let newest = if recording.members[0] == recording.members[1] { 1 } else { 3 };
     cuts && committing.iter().any(|campaign| campaign.compute != committing[0].compute)
         && committing.iter().any(|campaign| campaign.generation == newest)
 }
 
-/// What the specification leaves out: members that are asked one after the other before the new
-/// ones go on alone, so that some have promised more by then.
+/// Whether the specification covers this run. It leaves out runs in which members are asked one
+/// after the other before the new ones take over, so that some have promised more by then.
 fn is_covered(recording: &Recording) -> bool {
     recording.states.windows(2).all(|pair| {
         let (generation, floor) = pair[1].decided;
@@ -123,6 +131,7 @@ fn is_covered(recording: &Recording) -> bool {
             .filter(|node| node.generation == 2)
             .map(|node| node.promised)
             .collect();
+
         let is_fresh = promises.contains(&floor)
             && promises.iter().filter(|promised| **promised <= floor).count()
                 > recording.members[0].len() / 2;
@@ -140,6 +149,7 @@ fn eventful_runs(bounds: Bounds) -> impl Iterator<Item = (u64, Recording)> {
 fn recorded_runs_follow_the_specification() {
     let count =
         std::env::var("VARVE_TRACES").ok().and_then(|count| count.parse().ok()).unwrap_or(5);
+
     for (seed, recording) in
         eventful_runs(RECORDED).take(count).chain(eventful_runs(CHANGING).take(count))
     {
@@ -171,6 +181,7 @@ fn other_runs_do_not_follow_the_specification() {
             Some((failure, Recording::new(&outcome.actions, &bounds)))
                 .filter(|(_, recording)| is_covered(recording))
         };
+
         let (failure, recording) = (0..).find_map(lost).expect("a seed");
         let end = follow(&recording).expect_err("the specification allows a loss");
         println!(
@@ -178,6 +189,7 @@ fn other_runs_do_not_follow_the_specification() {
             recording.states.len()
         );
     }
+
     let (_, mut recording) = eventful_runs(RECORDED).next().expect("a seed");
     let middle = recording.states.len() / 2;
     recording.states[middle].nodes[0].promised += 1;

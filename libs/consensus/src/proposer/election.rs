@@ -1,11 +1,12 @@
 //! How a proposer comes to lead: it campaigns among the members that have greeted it, and takes
 //! over the newest log of those that vote for it.
 //!
-//! Whatever was committed is in that log, since a majority has it, as long as no voter has
-//! forgotten anything. Where one may have, the votes must suffice in another way (hazard H-N13).
+//! That log has everything that was committed, since a majority has it, provided that no voter has
+//! forgotten anything. If a voter may have, stricter rules decide when the votes suffice (hazard
+//! H-N13).
 //!
 //! When the quorum's members change, a leader campaigns again among the new ones. It goes on
-//! leading only if the newest log there is a beginning of its own.
+//! leading only if the newest log there is a prefix of its own.
 
 use types::{Lsn, Term};
 
@@ -21,13 +22,14 @@ impl Proposer {
     ) -> Vec<Effect> {
         let known = self.followers.get(&from).filter(|known| known.configuration == configuration);
         if self.phase == Phase::Candidate && known.is_some() && self.has_voted(from) {
-            // Its promise holds; asked again it would refuse.
+            // The member's vote still holds, and it would refuse a second request.
             return vec![];
         }
+
         let generation = configuration.generation;
         let is_counted = state.standing > Standing::Unknown;
-        // What it acknowledged on an earlier connection may be gone: an older disk may have taken
-        // the place of its own.
+        // What the member acknowledged on an earlier connection may be gone: its disk may have been
+        // replaced by an older copy.
         let follower = Follower {
             stage: Stage::Greeted,
             configuration,
@@ -37,6 +39,7 @@ impl Proposer {
             is_counted,
         };
         self.followers.insert(from, follower);
+
         let is_in_our_quorum = generation == self.generation();
         let needs_votes = self.has_newer_quorum()
             || is_in_our_quorum && !is_counted && self.needs_vote_of_uncounted_member();
@@ -44,6 +47,7 @@ impl Proposer {
             self.phase = Phase::Waiting;
             return self.campaign();
         }
+
         match self.phase {
             Phase::Candidate if is_in_our_quorum => vec![self.ask_for_vote(from)],
             Phase::Leader if is_in_our_quorum => vec![self.send_history(from)],
@@ -57,11 +61,11 @@ impl Proposer {
             .is_some_and(|newest| newest.generation > self.generation())
     }
 
-    /// Whether a leader should campaign again, so that a member whose acknowledgements do not count
-    /// can vote for it, and they do.
+    /// Whether a leader should campaign again so that a member whose acknowledgements do not count
+    /// can vote for it. After that vote they count.
     ///
-    /// Commits wait meanwhile. So it does that only if all members are there to vote, or if commits
-    /// wait anyway, for a majority that counts.
+    /// Commits wait during the campaign. The leader therefore campaigns only if all members are
+    /// present to vote, or if commits are waiting anyway because too few members count.
     fn needs_vote_of_uncounted_member(&self) -> bool {
         let Some(configuration) = &self.configuration else { return false };
         let is_counted =
@@ -98,11 +102,12 @@ impl Proposer {
         if self.phase == Phase::Leader {
             return vec![];
         }
+
         let Some(configuration) = self.newest_configuration_with_quorum().cloned() else {
-            // A term belongs to one generation: votes that were given in the last one must not meet
-            // those of another.
+            // A term belongs to one generation: votes from the last generation must not be counted
+            // together with those of another.
             self.phase = Phase::Waiting;
-            // For people who ask which members are missing.
+            // Keep the newest configuration, so that status can report which members are missing.
             let newest = self
                 .configurations_of_present_members()
                 .max_by_key(|configuration| configuration.generation)
@@ -110,6 +115,7 @@ impl Proposer {
             self.configuration = newest.or(self.configuration.take());
             return vec![];
         };
+
         self.configuration = Some(configuration);
         let highest_term = self.highest_promised_term();
         let has_successor = self.history.is_some() && highest_term > self.term;
@@ -120,6 +126,7 @@ impl Proposer {
             self.phase = Phase::Deposed;
             return vec![Effect::Superseded(highest_term)];
         }
+
         self.ask_for_votes(Term(highest_term.max(self.term).0 + 1))
     }
 
@@ -131,9 +138,11 @@ impl Proposer {
                 follower.stage = Stage::Greeted;
             }
         }
+
         self.term = term;
         self.phase = Phase::Candidate;
         self.committed_elsewhere = CommittedElsewhere::NoAnswer;
+
         let voters = self.present_voters();
         let is_in_step = |member: Member| {
             voters.contains(&member) && self.followers[&member].state.standing == Standing::InStep
@@ -142,6 +151,7 @@ impl Proposer {
             .configuration
             .as_ref()
             .is_some_and(|configuration| configuration.has_majority(is_in_step));
+
         let mut effects: Vec<Effect> =
             voters.iter().map(|member| self.ask_for_vote(*member)).collect();
         if !can_win_alone {
@@ -164,9 +174,11 @@ impl Proposer {
             follower.is_counted = true;
             return self.advance_commit();
         }
+
         if self.phase != Phase::Candidate || follower.stage != Stage::Greeted {
             return vec![];
         }
+
         follower.state = state;
         follower.stage = Stage::Voted;
         self.lead_if_elected()
@@ -198,6 +210,7 @@ impl Proposer {
                 self.has_voted(member) && self.followers[&member].state.standing >= worst_standing
             })
         };
+
         let all_voted = || configuration.voters().into_iter().all(|member| self.has_voted(member));
         majority_voted(Standing::InStep)
             || match self.committed_elsewhere {
@@ -211,11 +224,12 @@ impl Proposer {
     fn lead(&mut self) -> Vec<Effect> {
         let highest_term = self.highest_promised_term();
         if highest_term > self.term {
-            // The votes were under way for so long that somebody else has won since, and may have
+            // The votes took so long to arrive that another proposer has won since, and may have
             // committed more than we know.
             self.phase = Phase::Waiting;
             return vec![Effect::Superseded(highest_term)];
         }
+
         let voters = self.followers.iter().filter(|(_, follower)| follower.stage == Stage::Voted);
         let Some((donor, newest)) =
             voters.max_by_key(|(_, follower)| follower.state.log_position())
@@ -224,20 +238,23 @@ impl Proposer {
         };
         let donor = *donor;
         let newest = newest.state.clone();
+
         if self.was_succeeded(&newest) {
             // Our own WAL beyond what both logs have was never acknowledged to anyone.
             let (last_log_term, _) = newest.log_position();
             self.phase = Phase::Deposed;
             return vec![Effect::Superseded(last_log_term)];
         }
+
         if let Some((end_lsn, commit_lsn)) = self.find_lost_commit(&newest) {
             if self.present_voters().into_iter().any(|member| !self.has_voted(member)) {
-                // A member that is there and has not voted yet may have it.
+                // A member that is present and has not voted yet may have the missing WAL.
                 return vec![];
             }
             self.phase = Phase::Deposed;
             return vec![Effect::LostData { end_lsn, commit_lsn }];
         }
+
         self.begin_term(donor, &newest)
     }
 
@@ -246,16 +263,17 @@ impl Proposer {
     fn was_succeeded(&self, newest: &State) -> bool {
         let Some(ours) = &self.history else { return false };
         let (last_log_term, end_lsn) = newest.log_position();
-        let is_beginning_of_ours = ours
+        let is_prefix_of_ours = ours
             .common_end(self.end_lsn, &newest.history)
             .is_some_and(|common_end| common_end >= end_lsn);
-        last_log_term > ours.newest().term || !is_beginning_of_ours
+        last_log_term > ours.newest().term || !is_prefix_of_ours
     }
 
     /// Something that was committed and is not in the newest log among the voters: where that log
     /// ends or leaves the committed one, and how far the committed one went.
     fn find_lost_commit(&self, newest: &State) -> Option<(Lsn, Lsn)> {
         let end_lsn = newest.flush_lsn;
+
         let known_to_members = self
             .followers
             .values()
@@ -265,6 +283,7 @@ impl Proposer {
         if known_to_members > end_lsn {
             return Some((end_lsn, known_to_members));
         }
+
         let CommittedElsewhere::Known(commits) = &self.committed_elsewhere else { return None };
         let lost = commits
             .iter()
@@ -273,7 +292,8 @@ impl Proposer {
         if lost.lsn > end_lsn {
             return Some((end_lsn, lost.lsn));
         }
-        // Another term wrote there, so the logs had parted when its reign began.
+
+        // Another term wrote there, so the logs had parted when that term began.
         let other_term = newest
             .history
             .term_starts()
@@ -291,28 +311,31 @@ impl Proposer {
         {
             follower.is_counted = true;
         }
+
         let mut effects = Vec::new();
         if self.history.is_none() {
             self.end_lsn = newest.flush_lsn;
             effects.push(Effect::Won { end_lsn: newest.flush_lsn });
         }
+
         self.history = Some(newest.history.succeeded_by(self.term, newest.flush_lsn));
         self.elected_donor = Some(donor.node_id);
         effects.extend(self.present_voters().into_iter().map(|member| self.send_history(member)));
         effects
     }
 
-    /// A member has promised `term` to somebody.
+    /// Handles a member's refusal because it has already promised `term`.
     pub(super) fn on_stale_term(&mut self, from: Member, term: Term) -> Vec<Effect> {
         if let Some(follower) = self.followers.get_mut(&from) {
             follower.state.term = follower.state.term.max(term);
         }
+
         match self.phase {
             Phase::Leader if term > self.term => {
                 self.phase = Phase::Deposed;
                 vec![Effect::Superseded(term)]
             }
-            // It answers a repeated request for a vote that it has given us.
+            // The member is answering a repeated request for a vote that it has given us.
             Phase::Candidate if term == self.term && self.has_voted(from) => vec![],
             Phase::Candidate if term >= self.term => {
                 self.phase = Phase::Waiting;

@@ -1,5 +1,5 @@
 //! What a leader does: it brings each member to the end of its log, sends its own WAL as it comes,
-//! and tells everybody what is committed.
+//! and tells all members what is committed.
 //!
 //! Whether an acknowledgement commits something is decided in [`commit_lsn_of_leader`].
 
@@ -15,17 +15,18 @@ use crate::{Member, Request, commit_lsn_of_leader};
 const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
 
 impl Proposer {
-    /// Members other than `not` that have our log past `lsn`, with how far they have it, the
-    /// fullest first: each can give the WAL behind `lsn`.
+    /// Members other than `not` that have our log past `lsn`, and so can supply the WAL after it.
+    /// Each comes with how far it has our log, the longest first.
     pub fn donors(&self, lsn: Lsn, not: NodeId) -> Vec<(NodeId, Lsn)> {
         let term_start_lsn =
             self.history.as_ref().map_or(Lsn::INVALID, |history| history.newest().start_lsn);
         let end_of_common_log = |member: &Member, follower: &Follower| {
-            // The log that we took over is ours up to our reign, even before its owner has
-            // acknowledged anything.
+            // The log that we took over is ours up to the start of our term, even before its owner
+            // has acknowledged anything.
             let elected = (self.elected_donor == Some(member.node_id)).then_some(term_start_lsn);
             follower.flush_lsn.max(elected)
         };
+
         let mut donors: Vec<(NodeId, Lsn)> = self
             .followers
             .iter()
@@ -51,6 +52,7 @@ impl Proposer {
         if let Some(follower) = self.followers.get_mut(&member) {
             follower.stage = Stage::Joining;
         }
+
         let Some(history) = self.history.clone() else { unreachable!("a leader has a log") };
         Effect::Send {
             to: member.node_id,
@@ -63,8 +65,9 @@ impl Proposer {
         if self.phase != Phase::Leader {
             return vec![];
         }
-        // It may have less than it once acknowledged: a successor of ours cut its log, and it
-        // crashed before it promised anything.
+
+        // The member may have less than it once acknowledged: a successor of ours cut its log, and
+        // the member crashed before its promise to that successor was on disk.
         if let Some(follower) = self.followers.get_mut(&from) {
             follower.flush_lsn = None;
         }
@@ -77,8 +80,10 @@ impl Proposer {
         if self.phase != Phase::Leader || flush_lsn > end_lsn {
             return vec![];
         }
+
         let flush_lsn = follower.flush_lsn.map_or(flush_lsn, |known| known.max(flush_lsn));
         follower.flush_lsn = Some(flush_lsn);
+
         let mut effects = Vec::new();
         let has_all_that_was_sent = match follower.stage {
             Stage::Joining => true,
@@ -91,6 +96,7 @@ impl Proposer {
         } else if has_all_that_was_sent {
             follower.stage = Stage::Following { sent_lsn: flush_lsn };
         }
+
         effects.extend(self.advance_commit());
         effects
     }
@@ -100,6 +106,7 @@ impl Proposer {
         let (Some(configuration), Some(history)) = (&self.configuration, &self.history) else {
             return vec![];
         };
+
         let flushed = |member| {
             self.followers
                 .get(&member)
@@ -110,6 +117,7 @@ impl Proposer {
         let Some(commit_lsn) = commit_lsn.filter(|commit_lsn| *commit_lsn > self.commit_lsn) else {
             return vec![];
         };
+
         let is_first = !self.commit_lsn.is_valid();
         self.commit_lsn = commit_lsn;
         let mut effects = vec![Effect::Committed(commit_lsn)];
@@ -128,6 +136,7 @@ impl Proposer {
             self.phase,
             self.end_lsn
         );
+
         let old_end = std::mem::replace(&mut self.end_lsn, end_lsn);
         let can_take_more = |follower: &Follower| {
             let in_flight = old_end.bytes_since(follower.flush_lsn.unwrap_or_default());
@@ -136,6 +145,7 @@ impl Proposer {
         };
         let receivers = self.followers.iter().filter(|(_, follower)| can_take_more(follower));
         let receivers: Vec<Member> = receivers.map(|(member, _)| *member).collect();
+
         receivers
             .into_iter()
             .filter_map(|member| self.send_append(member, old_end, end_lsn))
@@ -149,6 +159,7 @@ impl Proposer {
         let Some(member) = self.followers.iter().find(waiting).map(|(member, _)| *member) else {
             return vec![];
         };
+
         assert!(
             from <= to && to <= self.end_lsn,
             "fetched {from}..{to} of a log that ends at {}",
@@ -165,6 +176,7 @@ impl Proposer {
                 _ => None,
             });
         let following: Vec<(Member, Lsn)> = following.collect();
+
         following
             .into_iter()
             .filter_map(|(member, sent_lsn)| self.send_append(member, sent_lsn, sent_lsn))
@@ -179,6 +191,7 @@ impl Proposer {
             to,
             commit_lsn: self.commit_lsn,
         };
+
         let follower = self.followers.get_mut(&member)?;
         follower.stage = Stage::Following { sent_lsn: to };
         follower.announced_lsn = self.commit_lsn;

@@ -59,11 +59,13 @@ fn winner() -> (Proposer, Vec<Effect>) {
     let mut proposer = Proposer::new(Generation(0));
     let long = state(4, &[(0, 8), (2, 8)], 60, 8);
     let new = state(4, &[(0, 8), (2, 8), (3, 30)], 50, 8);
+
     greet(&mut proposer, 1, long.clone());
     assert_eq!(proposer.step(Event::Campaign), vec![], "one of three is no majority");
     greet(&mut proposer, 2, new.clone());
     assert_eq!(sent_to(&proposer.step(Event::Campaign)), vec![1, 2]);
     assert_eq!(proposer.term(), Term(5));
+
     vote(&mut proposer, 1, long);
     let effects = vote(&mut proposer, 2, new);
     (proposer, effects)
@@ -89,10 +91,12 @@ fn the_old_tail_is_committed_before_anything_new() {
         vec![Effect::Fetch { node_id: NodeId(1), from: Lsn(30) }]
     );
     assert_eq!(proposer.commit_lsn(), Lsn::INVALID);
+
     assert_eq!(
         sent_to(&proposer.step(Event::Fetched { node_id: NodeId(1), from: Lsn(30), to: Lsn(50) })),
         vec![1]
     );
+
     let effects = flushed(&mut proposer, 1, 50);
     assert_eq!(effects[0], Effect::Committed(Lsn(50)));
     assert_eq!(sent_to(&effects), vec![1, 2], "an empty append announces it at once");
@@ -104,9 +108,11 @@ fn a_silent_member_delays_nobody() {
     greet(&mut proposer, 3, state(0, &[(0, 8)], 8, 8));
     flushed(&mut proposer, 1, 50);
     flushed(&mut proposer, 2, 50);
+
     assert_eq!(sent_to(&proposer.step(Event::Extended(Lsn(70)))), vec![1, 2]);
     flushed(&mut proposer, 1, 70);
     assert_eq!(flushed(&mut proposer, 2, 70), vec![Effect::Committed(Lsn(70))]);
+
     assert_eq!(
         flushed(&mut proposer, 3, 8),
         vec![Effect::Fetch { node_id: NodeId(3), from: Lsn(8) }]
@@ -117,13 +123,15 @@ fn a_silent_member_delays_nobody() {
 fn acknowledgements_of_other_terms_count_for_nothing() {
     let (mut proposer, _) = winner();
     let before = proposer.clone();
+
     for (generation, term) in [(GENERATION, Term(4)), (Generation(2), Term(5))] {
         let reply = Reply::Flushed { generation, term, flush_lsn: Lsn(50) };
         assert_eq!(proposer.step(Event::Received { from: member(1), reply }), vec![]);
     }
+
     let reply = Reply::Flushed { generation: GENERATION, term: Term(5), flush_lsn: Lsn(50) };
-    let stranger = Member { node_id: NodeId(1), incarnation: Incarnation([9; 16]) };
-    assert_eq!(proposer.step(Event::Received { from: stranger, reply }), vec![]);
+    let other_disk = Member { node_id: NodeId(1), incarnation: Incarnation([9; 16]) };
+    assert_eq!(proposer.step(Event::Received { from: other_disk, reply }), vec![]);
     assert_eq!(proposer, before);
 }
 
@@ -132,9 +140,11 @@ fn a_log_that_lost_committed_wal_is_not_built_upon() {
     let mut proposer = Proposer::new(Generation(0));
     greet(&mut proposer, 3, state(1, &[(0, 8), (1, 8)], 90, 90));
     proposer.step(Event::Disconnected(NodeId(3)));
+
     let short = state(1, &[(0, 8), (1, 8)], 60, 8);
     greet(&mut proposer, 1, short.clone());
     greet(&mut proposer, 2, short.clone());
+
     proposer.step(Event::Campaign);
     vote(&mut proposer, 1, short.clone());
     assert_eq!(
@@ -151,6 +161,7 @@ fn a_higher_term_deposes_a_leader_for_good() {
         from: member(1),
         reply: Reply::Refused(Refusal::StaleTerm { term: Term(term) }),
     };
+
     assert_eq!(proposer.step(refuse(5)), vec![], "a late refusal of the vote");
     assert_eq!(proposer.step(refuse(6)), vec![Effect::Superseded(Term(6))]);
     assert_eq!(proposer.step(Event::Campaign), vec![]);
@@ -164,6 +175,7 @@ fn a_candidate_that_lost_a_term_tries_a_higher_one() {
     greet(&mut proposer, 2, log.clone());
     proposer.step(Event::Campaign);
     vote(&mut proposer, 1, log.clone());
+
     let refused = Event::Received {
         from: member(2),
         reply: Reply::Refused(Refusal::StaleTerm { term: Term(7) }),
@@ -171,6 +183,7 @@ fn a_candidate_that_lost_a_term_tries_a_higher_one() {
     assert_eq!(proposer.step(refused), vec![Effect::Superseded(Term(7))]);
     assert_eq!(sent_to(&proposer.step(Event::Campaign)), vec![1, 2]);
     assert_eq!(proposer.term(), Term(8));
+
     vote(&mut proposer, 1, log.clone());
     assert_eq!(vote(&mut proposer, 2, log)[0], Effect::Won { end_lsn: Lsn(8) });
 }
@@ -200,6 +213,7 @@ fn a_leader_goes_on_among_new_members() {
     flushed(&mut proposer, 1, 50);
     flushed(&mut proposer, 2, 50);
     let ours = state(5, &[(0, 8), (2, 8), (3, 30), (5, 50)], 50, 50);
+
     assert_eq!(
         regreet(&mut proposer, 1, ours.clone()),
         vec![],
@@ -207,6 +221,7 @@ fn a_leader_goes_on_among_new_members() {
     );
     assert_eq!(sent_to(&regreet(&mut proposer, 2, ours.clone())), vec![1, 2]);
     assert_eq!((proposer.phase(), proposer.term()), (Phase::Candidate, Term(6)));
+
     assert_eq!(proposer.step(Event::Extended(Lsn(80))), vec![], "Postgres goes on meanwhile");
     vote_again(&mut proposer, 1, ours.clone());
     assert_eq!(sent_to(&vote_again(&mut proposer, 2, ours)), vec![1, 2]);
@@ -215,6 +230,7 @@ fn a_leader_goes_on_among_new_members() {
         proposer.history().unwrap().newest(),
         TermStart { term: Term(6), start_lsn: Lsn(50) }
     );
+
     let late = Reply::Flushed { generation: GENERATION, term: Term(5), flush_lsn: Lsn(50) };
     assert_eq!(
         proposer.step(Event::Received { from: member(1), reply: late }),
@@ -230,6 +246,7 @@ fn a_leader_that_finds_a_successor_among_new_members_is_deposed() {
     regreet(&mut proposer, 1, theirs.clone());
     regreet(&mut proposer, 2, theirs.clone());
     vote_again(&mut proposer, 1, theirs);
+
     let successor = state(6, &[(0, 8), (2, 8), (3, 30), (6, 50)], 70, 8);
     assert_eq!(vote_again(&mut proposer, 2, successor), vec![Effect::Superseded(Term(6))]);
     assert_eq!(proposer.phase(), Phase::Deposed);
@@ -243,6 +260,7 @@ fn a_term_is_asked_for_in_one_generation_only() {
     proposer.step(Event::Campaign);
     vote(&mut proposer, 1, state(1, &[(0, 8)], 8, 8));
     proposer.step(Event::Disconnected(NodeId(2)));
+
     let mut greet_next = |node| {
         let configuration =
             Configuration::new(Generation(2), [1, 3, 4].map(member).into()).unwrap();
@@ -252,11 +270,12 @@ fn a_term_is_asked_for_in_one_generation_only() {
         assert_eq!(asked, vec![], "term 1 was another generation's");
         (sent_to(&proposer.step(Event::Campaign)), proposer.term())
     };
+
     assert_eq!(greet_next(3), (vec![], Term(1)), "one of three is no majority");
     assert_eq!(greet_next(4), (vec![3, 4], Term(2)));
 }
 
-/// Found by the simulation: the leader offered it the WAL behind what it once had, for ever.
+/// A leader that kept to the old acknowledgement would offer the member the WAL after it forever.
 #[test]
 fn a_member_that_has_less_than_it_acknowledged_gets_it_again() {
     let (mut proposer, _) = winner();
@@ -264,6 +283,7 @@ fn a_member_that_has_less_than_it_acknowledged_gets_it_again() {
     flushed(&mut proposer, 2, 50);
     proposer.step(Event::Extended(Lsn(70)));
     flushed(&mut proposer, 1, 70);
+
     let effects = proposer
         .step(Event::Received { from: member(1), reply: Reply::Refused(Refusal::NotJoined) });
     assert_eq!(sent_to(&effects), vec![1]);
@@ -332,8 +352,8 @@ fn members_that_may_have_forgotten_commits_elect_nobody_alone() {
     }
 }
 
-/// Hazard H-N3: term 3 committed up to 250 on two members, of which one went back and the other is
-/// away.
+/// Hazard H-N3: term 3 committed up to 250 on two members. One of them returned to an earlier
+/// state, and the other is unreachable.
 #[test]
 fn a_longer_log_without_the_committed_term_is_not_built_upon() {
     let (mut proposer, _) = candidate(Standing::Listed, Standing::InStep);
@@ -343,18 +363,20 @@ fn a_longer_log_without_the_committed_term_is_not_built_upon() {
     assert_eq!(effects, vec![Effect::LostData { end_lsn: Lsn(100), commit_lsn: Lsn(250) }]);
 }
 
-/// Without the object store every safekeeper was restarted under a running compute.
+/// Every safekeeper was restarted under a running compute while the object store was unreachable.
 #[test]
 fn a_leader_is_elected_anew_by_members_that_forgot_whom_they_follow() {
     let (mut proposer, _) = winner();
     for node in [1, 2] {
         flushed(&mut proposer, node, 50);
     }
+
     let log = standing(Standing::Unknown, state(5, &[(0, 8), (2, 8), (3, 30), (5, 50)], 50, 50));
     for node in [1, 2] {
         proposer.step(Event::Disconnected(NodeId(node)));
         greet(&mut proposer, node, log.clone());
     }
+
     assert_eq!(sent_to(&greet(&mut proposer, 3, log.clone())), vec![3]);
     proposer.step(Event::FoundCommitted(None));
     for node in [1, 2, 3] {
@@ -362,6 +384,7 @@ fn a_leader_is_elected_anew_by_members_that_forgot_whom_they_follow() {
         vote(&mut proposer, node, log.clone());
     }
     assert_eq!(proposer.phase(), Phase::Leader);
+
     proposer.step(Event::Extended(Lsn(60)));
     flushed(&mut proposer, 1, 60);
     assert_eq!(flushed(&mut proposer, 2, 60)[0], Effect::Committed(Lsn(60)));

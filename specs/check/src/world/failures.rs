@@ -9,12 +9,13 @@ use crate::bounds::{Bounds, Mutation};
 use crate::disk::Disk;
 
 impl World {
-    /// A node's oldest write reaches the disk, and the replies leave that waited for it.
+    /// A node's oldest write reaches the disk, and the replies that waited for it are sent.
     pub(super) fn settle(&mut self, node: usize, bounds: &Bounds) {
         let Some(copy) = &mut self.nodes[node].copy else { return };
         let Some((id, change, content)) = copy.writes.pop_front() else { return };
         copy.disk.apply(&change, &content, bounds.mutation);
         copy.acceptor.step(Event::Persisted(id));
+
         let replies = std::mem::take(&mut copy.held_replies);
         let (free, held): (Vec<_>, Vec<_>) =
             replies.into_iter().partition(|(after, ..)| *after <= id);
@@ -22,11 +23,12 @@ impl World {
         free.into_iter().for_each(|(_, party, reply)| self.answer(node, party, reply, bounds));
     }
 
-    /// A node loses all writes that have not settled, but for `kept` records of the oldest, and
+    /// A node loses all writes that have not settled, except `kept` records of the oldest, and
     /// starts again.
     pub(super) fn crash(&mut self, node: usize, kept: u64, bounds: &Bounds) {
         self.crashes += 1;
         let Some(mut copy) = self.nodes[node].copy.take() else { return };
+
         match copy.writes.pop_front() {
             Some((_, Change::Append { from, to }, content)) if kept > 0 => {
                 let kept = kept.min(to.bytes_since(from));
@@ -38,6 +40,7 @@ impl World {
             }
             _ => {}
         }
+
         copy.disk.recover(bounds.mutation);
         self.restart(node, Some(copy.disk), bounds);
     }
@@ -49,8 +52,10 @@ impl World {
             _ if bounds.object_store_answers => Standing::Listed,
             _ => Standing::Unknown,
         };
+
         let Node { member, copy, .. } = &mut self.nodes[node];
         *copy = disk.map(|disk| TimelineCopy::open(*member, disk, standing));
+
         for compute in 0..self.computes.len() {
             self.tell_compute(compute, ProposerEvent::Disconnected(NodeId(node as u32)), bounds);
         }
@@ -84,23 +89,27 @@ impl World {
         let Node { member, copy: Some(copy), snapshot: Some(snapshot) } = &self.nodes[node] else {
             return;
         };
+
         let member = *member;
         let mut snapshot = snapshot.clone();
-        // So little is missing that the object store may not have noticed: its newest number can be
-        // from before the snapshot.
+        // So little is missing that the object store may not notice: the disk's last renewal of its
+        // registration can be older than the snapshot.
         let is_recent = snapshot.saved.term == copy.disk.saved.term
             && snapshot.saved.configuration == copy.disk.saved.configuration
             && self.applied.lsn == self.committed_lsn();
+
         self.rollbacks += 1;
-        // What it said before reaches nobody any more.
+        // What the node sent before the restore is no longer delivered.
         self.network.retain(|message| message.member != member);
         self.recorded_peer_states.retain(|state| state.member != member);
+
         if bounds.object_store_answers
             && !is_recent
             && bounds.mutation != Some(Mutation::OldDiskVotes)
         {
             return self.become_new_member(node, bounds);
         }
+
         snapshot.recover(bounds.mutation);
         self.restart(node, Some(snapshot), bounds);
     }

@@ -1,4 +1,4 @@
-//! Ends all trouble, and finds out whether the quorum works again.
+//! Ends all failures, and checks that the quorum makes progress again.
 
 use consensus::Phase;
 
@@ -6,12 +6,12 @@ use super::{Compute, World};
 use crate::action::Action;
 use crate::bounds::Bounds;
 
-/// So many rounds are enough for any world that makes progress at all.
+/// Enough rounds for any world that makes progress at all.
 const ROUNDS_MAX: usize = 200;
 
 impl World {
-    /// A timeline that the first compute leads, and nothing is under way: where the interesting
-    /// part of most stories begins.
+    /// A timeline that the first compute leads, with nothing in flight. Most scenarios become
+    /// interesting from here on.
     pub fn with_leader(bounds: &Bounds) -> World {
         let mut world = World::new(bounds);
         world.perform(&Action::Campaign { compute: 0 }, bounds);
@@ -19,8 +19,8 @@ impl World {
         world
     }
 
-    /// All writes settle, and all messages arrive. With nobody asking for anything that comes to an
-    /// end.
+    /// Settles all writes and delivers all messages. This must terminate, since no new requests are
+    /// made meanwhile.
     fn calm_down(&mut self, bounds: &Bounds) {
         for _ in 0..10_000 {
             let writing =
@@ -33,25 +33,29 @@ impl World {
                 return;
             }
         }
+
         self.note_fault("messages without end");
     }
 
-    /// Ends all trouble and demands that a change of members comes to its end, that a new compute
-    /// can write, and that every member gets all of it. Returns what is missing, if anything.
+    /// Ends all failures and demands that a change of members completes, that a new compute can
+    /// write, and that every member gets all of its WAL. Returns what is missing, if anything.
     pub fn heal(&mut self, bounds: &Bounds) -> Option<&'static str> {
-        // Nobody can bring back what no disk holds any more.
+        // Recovery is impossible without a quorum, or if no disk holds the committed WAL any more.
         let is_somewhere =
             self.copies().any(|(_, copy)| copy.disk.wal.starts_with(&self.committed));
         if !self.has_quorum() || !is_somewhere {
             return None;
         }
+
         self.computes.push(Compute::new());
         let compute = self.computes.len() - 1;
         let mut written = 0;
+
         for round in 0..ROUNDS_MAX {
             self.calm_down(bounds);
             self.advance_change(bounds);
             self.calm_down(bounds);
+
             let core = &self.computes[compute].core;
             let end = core.end_lsn();
             let all_is_committed = core.commit_lsn() == end;
@@ -72,6 +76,7 @@ impl World {
                 self.perform(&Action::Announce { compute }, bounds);
             }
         }
+
         Some("no progress after all trouble had ended")
     }
 }

@@ -9,15 +9,15 @@ use crate::action::Action;
 use crate::bounds::{Bounds, Mutation, START};
 use crate::disk::{Disk, records};
 
-/// Whoever changes the members: what the object store holds for it, and what it has heard since it
-/// started.
+/// The control plane, which changes the members: what the object store holds for it, and what it
+/// has heard since it started.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ControlPlane {
     /// The newest configuration that was decided, and the term that comes with it.
     pub decided: (Configuration, Term),
     /// What each member answered last.
     reports: Vec<Report>,
-    /// Changes that were begun so far.
+    /// The number of changes started so far.
     changes: u32,
 }
 
@@ -27,7 +27,7 @@ impl ControlPlane {
         ControlPlane { decided: (configuration, Term(0)), reports: vec![], changes: 0 }
     }
 
-    /// A member answers.
+    /// Records a member's answer.
     pub(super) fn hear(&mut self, member: Member, reply: &Reply) {
         let Reply::Greeting { configuration, state } = reply else { return };
         self.reports.retain(|report| report.member != member);
@@ -39,7 +39,7 @@ impl ControlPlane {
         });
     }
 
-    /// It comes back without what members told it.
+    /// Restarts the control plane, which forgets what members told it.
     pub(super) fn restart(&mut self) {
         self.reports.clear();
     }
@@ -58,6 +58,7 @@ impl World {
         if bounds.member_changes == 0 {
             return actions;
         }
+
         let absent = || self.nodes.iter().enumerate().filter(|(_, node)| node.copy.is_none());
         if !self.control_plane.is_changing() && self.control_plane.changes < bounds.member_changes {
             for (joining, _) in absent() {
@@ -66,12 +67,14 @@ impl World {
                 actions.extend(possible.map(|leaving| Action::Replace { leaving, joining }));
             }
         }
+
         for (node, _) in absent().filter(|(_, node)| configuration.contains(node.member)) {
             actions.extend(self.copies().map(|(donor, _)| Action::Join { node, donor }));
         }
         if self.control_plane.is_changing() {
             actions.extend([Action::HandOver, Action::RestartControlPlane]);
         }
+
         for (node, copy) in self.copies() {
             if copy.acceptor.saved().configuration.generation < configuration.generation
                 || self.control_plane.is_changing()
@@ -85,7 +88,7 @@ impl World {
         actions
     }
 
-    /// The configuration in which the node `joining` is to take the place of the member with the
+    /// The configuration in which the node `joining` is to replace the member with the
     /// number `leaving`, if that makes a quorum.
     fn joint_configuration(&self, leaving: usize, joining: usize) -> Option<Configuration> {
         let (configuration, _) = &self.control_plane.decided;
@@ -94,7 +97,8 @@ impl World {
         configuration.joint(successors).ok()
     }
 
-    /// Old members go once a majority of the new ones can do without them.
+    /// Whether an old member may be removed. That is so once a majority of the new members can do
+    /// without it.
     fn may_retire(&self, node: usize) -> bool {
         let (configuration, _) = &self.control_plane.decided;
         let has_newest_configuration = |member: Member| {
@@ -119,17 +123,19 @@ impl World {
             },
             _ => joint,
         };
+
         if bounds.mutation != Some(Mutation::EarlyReportsCount) {
             self.control_plane.reports.clear();
         }
     }
 
     /// A new member copies what is committed. An uncommitted tail would look like an
-    /// acknowledgement that nobody gave.
+    /// acknowledgement that was never given.
     pub(super) fn join(&mut self, node: usize, donor: usize, bounds: &Bounds) {
         let (configuration, term) = self.control_plane.decided.clone();
         let Some(from) = &self.nodes[donor].copy else { return };
         let commit_lsn = from.acceptor.commit_lsn();
+
         let mut saved = from.disk.saved.clone();
         saved.flush_lsn = commit_lsn;
         saved.commit_lsn = commit_lsn;
@@ -138,6 +144,7 @@ impl World {
             Some(Mutation::JoinersForgetTerms) => saved.history.newest().term,
             _ => saved.term.max(term),
         };
+
         let disk = Disk { wal: from.disk.wal[records(Lsn(START), commit_lsn)].to_vec(), saved };
         self.nodes[node].copy =
             Some(TimelineCopy::open(self.nodes[node].member, disk, Standing::InStep));
@@ -149,13 +156,15 @@ impl World {
         if !configuration.contains(self.nodes[node].member) {
             return;
         }
+
         self.tell_node(
             node,
             Party::ControlPlane,
             Event::Reconfigure { configuration, term },
             bounds,
         );
-        // The member greets all computes that are connected to it anew.
+
+        // The member greets all connected computes again.
         for compute in 0..self.computes.len() {
             self.tell_node(node, Party::Compute(compute), Event::Connected, bounds);
         }
@@ -174,6 +183,7 @@ impl World {
                 _ => {}
             }
         }
+
         if let Ok(term) = check_handover(joint, &reports) {
             let term =
                 if bounds.mutation == Some(Mutation::JoinersForgetTerms) { Term(0) } else { term };
@@ -191,7 +201,7 @@ impl World {
             > configuration.members.len() / 2
     }
 
-    /// Whether every member has the newest configuration, and nobody else has the timeline.
+    /// Whether every member has the newest configuration, and no other node has the timeline.
     pub(super) fn is_settled(&self) -> bool {
         let (newest, _) = &self.control_plane.decided;
         !self.control_plane.is_changing()
@@ -206,6 +216,7 @@ impl World {
         if self.control_plane.is_changing() {
             self.perform(&Action::HandOver, bounds);
         }
+
         // No further change begins.
         let actions =
             self.member_actions(&Bounds { member_changes: self.control_plane.changes, ..*bounds });

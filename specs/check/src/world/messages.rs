@@ -31,6 +31,7 @@ impl World {
                 self.connect(compute, node, bounds);
             }
         }
+
         self.tell_compute(compute, ProposerEvent::Campaign, bounds);
     }
 
@@ -83,7 +84,7 @@ impl World {
         let newest_term_start = self.computes[compute].core.history().map(History::newest);
         if let Some(term_start) = newest_term_start.filter(|term_start| term_start.term != term) {
             // The compute has won another term since it asked. The same bytes belong to its new
-            // reign by now: see `note_term_start`.
+            // term by now: see `note_term_start`.
             let records_with_positions = wal.iter_mut().zip(from.0..);
             for (record, _) in
                 records_with_positions.filter(|(_, position)| *position >= term_start.start_lsn.0)
@@ -91,6 +92,7 @@ impl World {
                 *record = term_start.term.0;
             }
         }
+
         let to = Lsn(from.0 + wal.len() as u64);
         self.computes[compute].fetched = Some((node, from, wal));
         self.tell_compute(
@@ -146,6 +148,7 @@ impl World {
         let member = self.nodes[node].member;
         let Some(copy) = &self.nodes[node].copy else { return };
         let Party::Compute(compute) = party else { return self.control_plane.hear(member, &reply) };
+
         let wal = match &reply {
             Reply::Greeting { .. } => {
                 return self.tell_compute(
@@ -177,6 +180,7 @@ impl World {
         if self.computes[compute].core.term() != term {
             self.computes[compute].votes.clear();
         }
+
         self.note_term_start(compute);
         while let Some(effect) = effects.pop_front() {
             if let Some(answer) = self.carry_out(compute, effect, bounds) {
@@ -242,6 +246,7 @@ impl World {
             let end = start.0 + given.len() as u64;
             (*receiver, *start, end) == (node, *from, to.0)
         };
+
         match fetched.take_if(is_for_this) {
             Some((.., given)) => given,
             None => wal[records(*from, *to)].to_vec(),
@@ -263,6 +268,7 @@ impl World {
         if is_own || bounds.orderly {
             return Some(ProposerEvent::Fetched { node_id, from, to: core.end_lsn() });
         }
+
         let term = core.term();
         let Some(wal) = self.donation(compute, node_id, from) else {
             return Some(ProposerEvent::Disconnected(node_id));
@@ -271,7 +277,7 @@ impl World {
         None
     }
 
-    /// WAL for a member that lags, from a node that has promised nobody a higher term than the
+    /// WAL for a member that lags, from a node that has not promised a higher term than the
     /// compute's.
     fn donation(&self, compute: usize, receiver: NodeId, from: Lsn) -> Option<Wal> {
         let core = &self.computes[compute].core;
@@ -288,13 +294,15 @@ impl World {
         })
     }
 
-    /// A node hears where the other members stand, or if `late`, where they stood some time ago.
+    /// A node hears the states of the other members: their current states, or if `late`, those of
+    /// some time ago.
     pub(super) fn gossip(&mut self, node: usize, late: bool, bounds: &Bounds) {
         let mut peers: Vec<PeerState> = if late {
             self.recorded_peer_states.clone()
         } else {
             self.acceptors().map(Acceptor::peer_state).collect()
         };
+
         let Some(copy) = &mut self.nodes[node].copy else { return };
         let ours = copy.acceptor.peer_state();
         peers.retain(|peer| peer.member != ours.member);
@@ -305,11 +313,12 @@ impl World {
                 _ => {}
             }
         }
+
         copy.acceptor.step(Event::Peers(peers));
     }
 }
 
-/// A vote as it would be without the rules that it waits for earlier writes and speaks of them.
+/// A vote as it would be without the rules that it waits for earlier writes and includes them.
 fn mutate_vote(copy: &TimelineCopy, mut reply: Reply, bounds: &Bounds) -> Reply {
     if let Reply::Vote { state, .. } = &mut reply
         && matches!(

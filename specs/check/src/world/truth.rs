@@ -21,11 +21,12 @@ impl World {
         if core.phase() != Phase::Leader || core.term() <= *last_won_term {
             return;
         }
+
         let start_lsn = history.newest().start_lsn;
         let taken_over = records(Lsn(START), start_lsn).end;
         if *last_won_term == Term(0) {
-            // Its history shows which vote it chose: the reign before its own, and where that ends.
-            // There may be late votes that it did not count.
+            // The history shows which vote the compute chose: by the term before its own, and where
+            // that term ends. There may be late votes that it did not count.
             let previous_term = history
                 .term_starts()
                 .iter()
@@ -36,20 +37,23 @@ impl World {
                 votes.iter().find(|(log_position, _)| *log_position == (previous_term, start_lsn));
             *wal = chosen.map(|(_, wal)| wal.clone()).unwrap_or_default();
         }
+
         let is_complete = wal.len() >= taken_over;
-        // What it had written beyond that belongs to its new reign.
+        // What it had written beyond that belongs to its new term.
         wal.iter_mut().skip(taken_over).for_each(|record| *record = core.term().0);
+
         *last_won_term = core.term();
         *fetched = None;
         votes.clear();
         self.won_terms.push(core.term());
+
         if !is_complete {
             self.note_fault("a leader's log is in no vote");
         }
     }
 
-    /// Checks that whoever is named as a donor has the leader's own records, unless it has promised
-    /// somebody a higher term.
+    /// Checks that every node named as a donor has the leader's own records, unless that node has
+    /// promised a higher term.
     pub(super) fn check_donors(&mut self, compute: usize, receiver: NodeId, from: Lsn) {
         let Compute { core, wal, .. } = &self.computes[compute];
         let all_agree = core.donors(from, receiver).into_iter().all(|(donor, end)| {
@@ -60,12 +64,14 @@ impl World {
             let given = asked.start.min(copy.disk.wal.len())..asked.end.min(copy.disk.wal.len());
             copy.acceptor.term() != core.term() || copy.disk.wal[given.clone()] == wal[given]
         });
+
         if !all_agree {
             self.note_fault("a donor has another log");
         }
     }
 
-    /// Somebody calls this log committed.
+    /// Records that a compute or a node calls this log committed, and checks it against earlier
+    /// commits.
     pub(super) fn note_commit(&mut self, content: &[u64], history: &History) {
         let common_len = content.len().min(self.committed.len());
         if content[..common_len] != self.committed[..common_len] {
@@ -83,12 +89,14 @@ impl World {
             let Some(TimelineCopy { acceptor, disk, .. }) = &self.nodes[index].copy else {
                 continue;
             };
+
             let committed = disk.wal[records(Lsn(START), acceptor.commit_lsn())].to_vec();
             let history = disk.saved.history.clone();
             let mut flushed =
                 disk.wal[..records(Lsn(START), disk.saved.flush_lsn).end].iter().zip(START..);
             let has_unknown_wal =
                 flushed.any(|(writer, lsn)| Term(*writer) != history.last_log_term(Lsn(lsn)));
+
             self.note_commit(&committed, &history);
             if has_unknown_wal {
                 self.note_fault("a log holds WAL that its history does not know");
