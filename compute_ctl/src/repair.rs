@@ -1,17 +1,18 @@
-//! Puts right what only the last compute's files had, before anyone can connect.
+//! Repairs state that existed only in the last compute's files, before any client can connect.
 //!
 //! - The last compute may have given out numbers of a sequence that the sequence's log does not
-//!   contain (`pageserver/keyspace/src/sequences.rs` says when). As many numbers as that may be are
-//!   skipped, so that none comes twice.
+//!   contain (`pageserver/keyspace/src/sequences.rs` says when). All numbers that may have been
+//!   given out are skipped, so that none comes twice.
 //! - An index on an unlogged table starts as a copy of its init fork. Some extensions write that
 //!   fork without logging it (`bloom`, some versions of `vector`), so after a crash it is empty and
-//!   the index unusable. Its table is empty too, so building the index anew costs nothing. A clean
+//!   the index unusable. Its table is empty too, so rebuilding the index costs nothing. A clean
 //!   stop stores the fork for good (`epilogue`).
 //!
-//! Both are rare. They are found without Postgres, and mended in single-user mode, in the one
-//! database. A crash in between leaves the work to the next start, which finds the same.
+//! Both cases are rare. They are found without Postgres, and repaired in single-user mode, in the
+//! affected database only. A crash in between leaves the work to the next start, which finds it
+//! again.
 //!
-//! Apart from reading pages this is pure: it makes SQL, and reads what Postgres printed.
+//! Apart from reading pages, this module is pure: it generates SQL and parses Postgres's output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +31,8 @@ use crate::single_user;
 const SEQUENCES_PATH: &str = "varve/sequences";
 /// Lists the indexes whose init fork is empty. Names are as SQL wants them, in hexadecimal digits,
 /// since they may contain anything.
-const UNUSABLE_INDEXES: &str = "SELECT encode(convert_to(format('%I.%I', nspname, relname), 'UTF8'), 'hex') AS unusable FROM \
+const UNUSABLE_INDEXES: &str =
+    "SELECT encode(convert_to(format('%I.%I', nspname, relname), 'UTF8'), 'hex') AS unusable FROM \
      pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relkind = 'i' AND \
      relpersistence = 'u' AND pg_relation_size(pg_class.oid, 'init') = 0;\n";
 
@@ -46,7 +48,7 @@ pub struct Repairs {
 }
 
 impl Repairs {
-    /// The first statements, one a line.
+    /// The first statements, one per line.
     pub fn sql(&self) -> String {
         // A sequence that is at its end answers with an error. Then it has given out all its
         // numbers, and none can come twice.
@@ -57,6 +59,7 @@ impl Repairs {
                  pg_filenode_relation({spc}, {rel}) AS sequence;\n"
             )
         };
+
         let list_indexes = if self.has_indexes { UNUSABLE_INDEXES } else { "" };
         self.sequences.iter().map(skip).chain([list_indexes.to_owned()]).collect()
     }
@@ -68,7 +71,7 @@ pub fn unusable_indexes(output: &str) -> Vec<String> {
     single_user::hex_values(output, "unusable")
 }
 
-/// Statements that build these indexes anew, and then list those that are still unusable.
+/// Statements that rebuild these indexes, and then list those that are still unusable.
 pub fn reindex(indexes: &[String]) -> String {
     // In a name, a line break would end the statement.
     let names = indexes.iter().filter(|name| !name.contains('\n'));
@@ -80,7 +83,7 @@ pub fn reindex(indexes: &[String]) -> String {
 }
 
 /// Whether an error of [`plan`] means that nothing else of a start can work either: the pageserver
-/// is away, or another compute has taken over.
+/// is unreachable, or another compute has taken over.
 pub fn prevents_start(error: &anyhow::Error) -> bool {
     matches!(
         error.downcast_ref(),
@@ -88,13 +91,15 @@ pub fn prevents_start(error: &anyhow::Error) -> bool {
     )
 }
 
-/// Finds out what has to be mended. Takes out of `snapshot` what is not for Postgres.
+/// Finds out what has to be repaired. Removes the list of sequences from `snapshot`, since it is
+/// not a file for Postgres.
 pub async fn plan(
     snapshot: &mut Snapshot,
     pages: &Arc<dyn PageSource>,
 ) -> anyhow::Result<Vec<Repairs>> {
     let list = snapshot.small_files.iter().position(|(path, _)| path == SEQUENCES_PATH);
     let list = list.map(|index| snapshot.small_files.swap_remove(index).1).unwrap_or_default();
+
     let sizes: BTreeMap<FileTag, BlockNumber> = snapshot.files.iter().copied().collect();
     let mut databases: BTreeMap<Oid, Repairs> = BTreeMap::new();
     for (file, numbers) in parse_sequences(&list) {
@@ -104,15 +109,18 @@ pub async fn plan(
             databases.entry(file.db).or_default().sequences.push((file, numbers));
         }
     }
+
     let catalogs = Catalogs { snapshot, sizes: &sizes, pages };
     for db in databases_with_unusable_indexes(&catalogs).await? {
         databases.entry(db).or_default().has_indexes = true;
     }
+
     if !databases.is_empty() {
         for Database { oid, name, .. } in catalogs.databases().await? {
             databases.entry(oid).and_modify(|repairs| repairs.names.push(name));
         }
     }
+
     // A database without a name is what an unfinished CREATE DATABASE left.
     Ok(databases.into_values().filter(|repairs| !repairs.names.is_empty()).collect())
 }
@@ -137,6 +145,7 @@ pub async fn databases_that_use(
     {
         databases.remove(&file.db);
     }
+
     if !databases.is_empty() {
         for Database { oid, name, .. } in
             (Catalogs { snapshot, sizes: &sizes, pages }).databases().await?
@@ -144,6 +153,7 @@ pub async fn databases_that_use(
             databases.entry(oid).and_modify(|names| names.push(name));
         }
     }
+
     Ok(databases.into_values().filter(|names| !names.is_empty()).collect())
 }
 
@@ -155,6 +165,7 @@ async fn databases_with_unusable_indexes(catalogs: &Catalogs<'_>) -> anyhow::Res
     {
         empty_forks.entry(file.db).or_default().insert(file.rel);
     }
+
     let major = pgformat::control::ControlFile::decode(&catalogs.snapshot.control_file)?.major;
     let mut found = Vec::new();
     for (db, files) in empty_forks {
@@ -172,8 +183,11 @@ async fn databases_with_unusable_indexes(catalogs: &Catalogs<'_>) -> anyhow::Res
                 true
             }
         };
-        found.extend(has_index.then_some(db));
+        if has_index {
+            found.push(db);
+        }
     }
+
     Ok(found)
 }
 
@@ -216,10 +230,12 @@ impl Catalogs<'_> {
         let map = self.snapshot.small_files.iter().find(|(path, _)| path.ends_with(&map_name));
         let (path, map) =
             map.with_context(|| format!("the snapshot has no relation map of database {db}"))?;
+
         let relations = relmap::decode(map).with_context(|| path.clone())?;
         let relation = relations.into_iter().find(|(oid, _)| *oid == catalog);
         let (_, rel) =
             relation.with_context(|| format!("{path} does not name catalog {catalog}"))?;
+
         // A database's catalogs are in one tablespace: that of its map.
         let spc = match path.split('/').collect::<Vec<_>>()[..] {
             ["global", _] => FileTag::GLOBAL_TABLESPACE,
@@ -227,6 +243,7 @@ impl Catalogs<'_> {
             [_, spc, ..] => spc.parse()?,
             _ => bail!("the snapshot has a file {path}"),
         };
+
         let file = FileTag::new(spc, db, rel, Fork::Main);
         let blocks: Vec<BlockNumber> = (0..self.sizes.get(&file).copied().unwrap_or(0)).collect();
         let mut all = Vec::with_capacity(blocks.len());
@@ -237,6 +254,7 @@ impl Catalogs<'_> {
                 .filter_map(|page| Some(Box::new(*page.first_chunk::<BLOCK_SIZE>()?)));
             all.extend(part.iter().copied().zip(pages));
         }
+
         Ok(all)
     }
 }
@@ -248,7 +266,7 @@ mod tests {
     use super::*;
     use crate::testing::{StockFiles, stock_initdb};
 
-    /// Mending what has no name would open any other database, and skip that one's numbers.
+    /// Repairing a database without a name would open any other one, and skip that one's numbers.
     #[tokio::test]
     async fn only_databases_that_exist_are_mended() {
         let mut snapshot = stock_initdb().snapshot();
@@ -259,6 +277,7 @@ mod tests {
             Bytes::from_static(b"1663 5 16390 32\n1663 99999 16390 32\n"),
         ));
         let pages: Arc<dyn PageSource> = Arc::new(StockFiles(stock_initdb().0.clone()));
+
         let planned = plan(&mut snapshot, &pages).await.unwrap();
         assert!(planned.len() == 1 && planned[0].names[0] == "postgres", "{planned:?}");
         assert!(!snapshot.small_files.iter().any(|(path, _)| path == SEQUENCES_PATH));
@@ -277,22 +296,25 @@ mod tests {
         assert!(found.len() == 1 && found[0][0] == "postgres", "{found:?}");
     }
 
-    /// Damage that Postgres can live with is no reason to have no Postgres.
+    /// Damage that Postgres can live with is no reason to refuse the start.
     #[tokio::test]
     async fn only_a_pageserver_that_is_no_help_at_all_prevents_a_start() {
         let mut snapshot = stock_initdb().snapshot();
         snapshot.files.push((FileTag::new(FileTag::DEFAULT_TABLESPACE, 5, 16_390, Fork::Init), 0));
         snapshot.small_files.retain(|(path, _)| path != "base/5/pg_filenode.map");
         let pages: Arc<dyn PageSource> = Arc::new(StockFiles(stock_initdb().0.clone()));
+
         let planned = plan(&mut snapshot, &pages).await.unwrap();
         assert!(planned.len() == 1 && planned[0].has_indexes, "{planned:?}");
+
         snapshot.small_files.retain(|(path, _)| path != "global/pg_filenode.map");
         assert!(!prevents_start(&plan(&mut snapshot, &pages).await.unwrap_err()));
-        let away = PageClientError::Unreachable {
+
+        let unreachable = PageClientError::Unreachable {
             question: "a page".into(),
             last_error: "refused".into(),
         };
-        assert!(prevents_start(&anyhow::Error::from(away).context("looking")));
+        assert!(prevents_start(&anyhow::Error::from(unreachable).context("looking")));
     }
 
     #[test]
@@ -301,6 +323,7 @@ mod tests {
                       f)\n\t----\n\t 1: unusable = \
                       \"7075626c69632e22c3a420626c6f6f6d22\"\t(typeid = 25, len = -1, typmod = \
                       -1, byval = f)\n\t----\nbackend> ";
+
         assert_eq!(unusable_indexes(output), ["public.\"ä bloom\""]);
         assert!(
             reindex(&unusable_indexes(output))

@@ -44,8 +44,8 @@ pub struct LeftOut {
     pub reason: String,
 }
 
-/// What `initdb` would write, and what a lazily hydrated data directory gains from. All of it can
-/// be changed.
+/// What `initdb` would write, plus settings that help a lazily hydrated data directory. The user
+/// can change all of them.
 const DEFAULTS: &[(&str, &str)] = &[
     ("datestyle", "iso, mdy"),
     ("default_text_search_config", "pg_catalog.english"),
@@ -57,23 +57,22 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("max_connections", "100"),
     ("shared_buffers", "128MB"),
     ("timezone", "UTC"),
-    // Until the proposer has its slot, nothing else keeps what the quorum does not have yet from
-    // the checkpoint that ends a recovery.
+    // Until the proposer has its slot, only this keeps the checkpoint at the end of a recovery from
+    // removing WAL that the quorum does not have yet.
     ("wal_keep_size", "64MB"),
 ];
 
 /// The libraries that the postmaster loads.
 pub const SHARED_LIBRARIES: &str = "shared_preload_libraries";
 
-/// Libraries that every new session loads. One that is missing locks out everybody, though Postgres
-/// starts.
+/// Libraries that every new session loads. If one is missing, Postgres starts but no session does.
 pub const SESSION_LIBRARIES: [&str; 2] = ["session_preload_libraries", "local_preload_libraries"];
 
-/// All that the user has set, with what counts more later. What cannot work on any machine is
-/// apart.
+/// Returns the user's usable settings, in ascending order of precedence, and separately those that
+/// cannot work on any machine.
 ///
 /// `configuration` are the configuration's settings, `auto_conf` those that `ALTER SYSTEM` made. A
-/// replica finds those of its primary there, and takes over only what suits it.
+/// replica gets its primary's `auto_conf`, and skips the settings that are for primaries only.
 pub fn user_settings(
     configuration: &Settings,
     auto_conf: &Settings,
@@ -94,7 +93,8 @@ pub fn user_settings(
         })
     });
 
-    let (mut usable, mut left_out) = (Vec::new(), Vec::new());
+    let mut usable = Vec::new();
+    let mut left_out = Vec::new();
     for setting in all {
         let is_for_primary =
             matches!(parameters::handling(&setting.name, major), Some(Handling::PrimaryOnly));
@@ -106,6 +106,7 @@ pub fn user_settings(
             Some(reason) => left_out.push(LeftOut { setting, reason }),
         }
     }
+
     (usable, left_out)
 }
 
@@ -189,7 +190,7 @@ pub fn parse_wal_level(value: &str) -> Option<&'static str> {
     }
 }
 
-/// The value of each setting that counts among `settings`, which are in the order that
+/// The effective value of each setting among `settings`, which are in the order that
 /// [`user_settings`] gave them.
 pub fn effective<'a>(settings: impl IntoIterator<Item = &'a UserSetting>) -> Settings {
     let mut values = Settings::new();
@@ -204,13 +205,14 @@ pub fn effective<'a>(settings: impl IntoIterator<Item = &'a UserSetting>) -> Set
             _ if is_library_list(&setting.name) => setting.value.trim_start().to_owned(),
             _ => setting.value.clone(),
         };
+
         values.insert(setting.name.clone(), value);
         previous = Some(setting);
     }
     values
 }
 
-/// Those among `settings` that were made in one place.
+/// Those among `settings` that come from `source`.
 pub fn made_in(settings: &[UserSetting], source: Source) -> Settings {
     effective(settings.iter().filter(|setting| setting.source == source))
 }
@@ -218,13 +220,14 @@ pub fn made_in(settings: &[UserSetting], source: Source) -> Settings {
 /// What goes into `postgresql.conf`: those among `settings` that the configuration has, and
 /// defaults that only `major` knows.
 pub fn configured(settings: &[UserSetting], major: Major) -> Settings {
-    // From 18 other processes read for the backends, each one range at a time: as many as the mount
-    // shall fetch at once.
+    // From 18 on, IO workers read for the backends, each one range at a time. Their number is
+    // therefore the number of concurrent fetches of the mount.
     let workers = match major {
         Major::V15 | Major::V16 | Major::V17 => None,
         Major::V18 => Some("io_workers"),
         Major::V19 => Some("io_max_workers"),
     };
+
     workers
         .map(|name| (name.to_owned(), "16".to_owned()))
         .into_iter()
@@ -259,8 +262,8 @@ fn lines(settings: &Settings) -> String {
     settings.iter().map(|(name, value)| format!("{name} = '{}'\n", escape(value))).collect()
 }
 
-/// What the file that `ALTER SYSTEM` writes says. It has lines `name = 'value'`, with quotes
-/// doubled; other lines are not Postgres's and count for nothing.
+/// Parses the file that `ALTER SYSTEM` writes. It has lines `name = 'value'`, with quotes doubled.
+/// Other lines are ignored.
 pub fn parse_auto_conf(text: &str) -> Settings {
     let setting = |line: &str| {
         let (name, value) = line.split_once('=')?;
@@ -294,6 +297,7 @@ mod tests {
             ("max_wal_senders", "20.0"),
         ]);
         assert_eq!(objections(&fine, Source::Configuration), Vec::<String>::new());
+
         let odd = settings(&[
             ("Fsync", "on"),
             ("a b", "on"),
@@ -302,6 +306,7 @@ mod tests {
             ("max_replication_slots", "x"),
         ]);
         assert_eq!(objections(&odd, Source::Configuration).len(), 5);
+
         let altered = settings(&[
             ("archive_mode", "on"),
             ("fsync", "False"),
@@ -327,10 +332,9 @@ mod tests {
 
     #[test]
     fn alter_system_outranks_the_configuration() {
-        let (configured, altered) = (
-            settings(&[("WORK_MEM", "1MB"), ("jit", "off")]),
-            settings(&[("work_mem", "2MB"), ("primary_conninfo", "x")]),
-        );
+        let configured = settings(&[("WORK_MEM", "1MB"), ("jit", "off")]);
+        let altered = settings(&[("work_mem", "2MB"), ("primary_conninfo", "x")]);
+
         let (all, _) = user_settings(&configured, &altered, Major::V17, false);
         assert_eq!(
             effective(&all),
@@ -340,6 +344,7 @@ mod tests {
             made_in(&all, Source::Configuration),
             settings(&[("work_mem", "1MB"), ("jit", "off")])
         );
+
         let (all, _) = user_settings(&configured, &altered, Major::V17, true);
         assert_eq!(
             made_in(&all, Source::AlterSystem),

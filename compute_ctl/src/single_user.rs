@@ -1,10 +1,10 @@
-//! SQL that must succeed before anybody can connect, in Postgres's single-user mode.
+//! Runs SQL that must succeed before any client can connect, in Postgres's single-user mode.
 //!
-//! There one is the cluster's first superuser whatever its name and rights, no worker runs, and
-//! settings of roles and databases do not count. Those of `postgresql.conf` and `ALTER SYSTEM`
-//! would: `launch` leaves only those there on which stored state depends. What remains is that a
-//! database must exist. Anybody may have dropped or renamed the usual ones, so the names are looked
-//! up in the files of `pg_database`.
+//! In that mode the session belongs to the cluster's first superuser, whatever that role's name and
+//! rights. No worker runs, and settings of roles and databases do not apply. Those of
+//! `postgresql.conf` and `ALTER SYSTEM` do, so `launch` leaves only the ones on which stored state
+//! depends. The remaining requirement is that the database must exist. A user may have dropped or
+//! renamed the usual ones, so the names are looked up in the files of `pg_database`.
 
 use std::fs;
 use std::io::Write as _;
@@ -20,14 +20,14 @@ use crate::pg_catalog::{self, PG_DATABASE};
 /// What Postgres says of a statement that `lock_timeout` ended.
 const LOCKED: &str = "due to lock timeout";
 
-/// A prepared transaction is in the way: it holds a lock, which nobody else can in single-user
-/// mode, or it has written what is to be changed.
+/// A prepared transaction is in the way. Either it holds a lock (nothing else can in single-user
+/// mode), or it has written what is to be changed.
 #[derive(Debug, thiserror::Error)]
 #[error("a prepared transaction has locked or written what is to be changed")]
 pub struct Locked;
 
-/// Runs `sql`, one statement a line, in the first of `databases` that exists, or in any if none is
-/// given, and returns what Postgres printed.
+/// Runs `sql`, one statement per line, in the first of `databases` that exists, or in any if none
+/// is given, and returns what Postgres printed.
 ///
 /// `command` makes a `postgres --single` to which only the name of a database is to be added.
 pub fn run(
@@ -42,12 +42,14 @@ pub fn run(
     } else {
         databases.iter().rev().cloned().collect()
     };
+
     let mut tried: Vec<String> = Vec::new();
     let mut errors = String::new();
     loop {
         let Some(name) = names.pop() else {
             bail!("postgres does not run in single-user mode: {errors}")
         };
+
         let output = run_in(command()?, &name, sql)?;
         errors = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         if output.status.success() {
@@ -57,8 +59,9 @@ pub fn run(
             }
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        // `template1` may have been dropped. Some database there always is: the last one cannot be
-        // dropped, since somebody must be connected to it to do that.
+
+        // `template1` may have been dropped. There is always some database: dropping one requires a
+        // connection to another.
         if is_any && tried.is_empty() {
             names = find_databases(data_dir)?;
         }
@@ -76,8 +79,9 @@ fn run_in(mut command: Command, database: &str, sql: &str) -> anyhow::Result<Out
         .stderr(Stdio::piped());
     let mut child = command.spawn().context("cannot run postgres --single")?;
     let stdin = child.stdin.take();
-    // Postgres reads no more statements while nobody takes its answers: writing and reading must go
-    // on at once.
+
+    // Postgres stops reading statements while its output is not read, so writing and reading must
+    // be concurrent.
     let output = std::thread::scope(|scope| {
         // Writing fails if Postgres cannot start. Then its output says why.
         scope.spawn(|| stdin.map(|mut stdin| stdin.write_all(sql.as_bytes())));
@@ -121,6 +125,7 @@ pub fn read_shared_catalog(data_dir: &Path, catalog: Oid) -> anyhow::Result<Vec<
 fn find_databases(data_dir: &Path) -> anyhow::Result<Vec<String>> {
     let pages = read_shared_catalog(data_dir, PG_DATABASE)?;
     let databases = (0..).zip(&pages).flat_map(|(block, page)| pg_catalog::databases(page, block));
+
     let mut names: Vec<String> =
         databases.map(|database| database.name).filter(|name| !name.is_empty()).collect();
     names.sort_unstable();

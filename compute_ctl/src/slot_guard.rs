@@ -1,9 +1,9 @@
 //! Sets `failover` for every logical replication slot. Without it a slot sends what the quorum does
 //! not have yet, and after a crash its consumer would be ahead of the next compute (hazard H-P17).
 //!
-//! Postgres takes the flag from whoever makes the slot, and alters it only while nobody uses the
-//! slot. That would race with consumers that begin, or drop the slot, at once. So the flag is set
-//! without Postgres's own command:
+//! Postgres takes the flag from the client that creates the slot, and alters it only while the slot
+//! is unused. Altering it would race with consumers that start using the slot, or drop it, right
+//! away. So the flag is set without Postgres's own command:
 //! 1. Postgres writes a new slot's state before anyone can read from the slot. pagefs holds that
 //!    write (`fuse::kept_files`), and asks here.
 //! 2. A module of a few instructions (`module/slot_failover.rs`) is loaded into a connection of
@@ -26,10 +26,10 @@ pub const MODULE_PATH: &str = "pg_dynshmem/varve_slot_failover.so";
 /// The module: a shared library.
 pub const MODULE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/slot_failover.so"));
 
-/// For one slot. Whoever makes it waits meanwhile.
+/// Time allowed for protecting one slot. The session that creates the slot waits meanwhile.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
-/// After a failure, slots go without protection for so long, so that not everybody waits for
-/// another failure.
+/// For this long after a failure, new slots go unprotected, so that their creators do not each wait
+/// for another failure.
 const DELAY: Duration = Duration::from_secs(30);
 /// Problem: a slot that could not be protected.
 pub const UNPROTECTED: &str = "slot-unprotected";
@@ -65,6 +65,7 @@ pub async fn run(
                 false
             })
         };
+
         if is_protected {
             problems.clear(UNPROTECTED, &slot);
         } else {
@@ -74,7 +75,8 @@ pub async fn run(
             );
             problems.set(UNPROTECTED, slot, message);
         }
-        // Whoever asked may have given up.
+
+        // The requester may have given up.
         let _ = done.send(is_protected);
     }
 }
@@ -83,6 +85,7 @@ async fn protect(slot: &str, socket: &Socket, superuser: &str) -> Result<bool, W
     let mut client =
         access::connect_for_sql(socket, superuser, &format!("-c varve.slot={slot}")).await?;
     client.query(&format!("LOAD '{MODULE_PATH}'")).await?;
+
     let query = "SELECT failover FROM pg_catalog.pg_replication_slots WHERE slot_name = \
                  pg_catalog.current_setting('varve.slot')";
     Ok(client.query(query).await? == [[Some("t".to_owned())]])

@@ -3,10 +3,10 @@
 //! A slot is more than its own file: decoding goes on from the snapshot that Postgres wrote for its
 //! `restart_lsn`, and needs the WAL since then (hazard H-P5).
 //!
-//! While Postgres runs, every change of a slot waits until the pageserver keeps the files of all
-//! slots (`fuse::kept_files`). So a slot never promises its consumer, or VACUUM, what the next
-//! compute does not know (hazard H-D12). The next compute restores the slots that are surely right,
-//! and reports the others as lost.
+//! While Postgres runs, every change of a slot waits until the pageserver has stored the files of
+//! all slots (`fuse::kept_files`). So a slot never promises its consumer, or VACUUM, what the next
+//! compute does not know (hazard H-D12). The next compute restores the slots that are known to be
+//! correct, and reports the others as lost.
 //!
 //! Two things make a slot uncertain:
 //! - It has no `failover`, because `slot_guard` could not set that. Then its consumer may have got
@@ -15,7 +15,7 @@
 //! - A compute ran without FUSE, and saw no changes. What was kept before is outdated
 //!   ([`UNWATCHED`]) until that compute stops cleanly.
 //!
-//! Pure: the files are read and written by others.
+//! This module is pure: its callers read and write the files.
 
 use std::io::{self, Read as _};
 
@@ -35,7 +35,7 @@ pub const MAPPINGS_DIRECTORY: &str = "pg_logical/mappings";
 
 /// A mark among the files: the compute stopped cleanly, and none has run since.
 const STOPPED: &str = "varve/stopped";
-/// A mark among the files: they are from before a compute that cannot tell of changes.
+/// A mark among the files: they are from before a compute that cannot report changes.
 const UNWATCHED: &str = "varve/unwatched";
 
 /// Files with their paths below PGDATA.
@@ -46,7 +46,7 @@ pub type Files = Vec<(String, Bytes)>;
 pub struct Restored {
     /// Files for its data directory.
     pub files: Files,
-    /// How many slots these files are.
+    /// How many slots these files make up.
     pub count: usize,
     /// The oldest WAL that these slots need.
     pub wal_from: Option<Lsn>,
@@ -58,13 +58,14 @@ pub struct Restored {
 
 impl Restored {
     /// What the pageserver is to keep from the start of this compute on. `is_watched`: the data
-    /// directory will tell of changes.
+    /// directory will report changes.
     pub fn to_keep(&self, is_watched: bool) -> io::Result<Bytes> {
         let mut files = self.files.clone();
         if !is_watched && !files.is_empty() {
             files.push((UNWATCHED.into(), Bytes::new()));
         }
         files.extend(self.settings.clone().map(|settings| (AUTO_CONF.to_owned(), settings)));
+
         pack(&files)
     }
 
@@ -73,11 +74,13 @@ impl Restored {
         // Postgres will read `failover` from here: from now on the slot has it in any case.
         let state = slot::with_failover(state).map_or_else(|_| state.clone(), Bytes::from);
         self.files.push((path.to_owned(), state));
+
         // Several slots may share a snapshot.
         let snapshot = snapshot_path(slot);
         if !self.files.iter().any(|(path, _)| *path == snapshot) {
             self.files.extend(files.iter().find(|(path, _)| *path == snapshot).cloned());
         }
+
         self.count += 1;
         self.wal_from =
             Some(self.wal_from.map_or(slot.restart_lsn, |lsn| lsn.min(slot.restart_lsn)));
@@ -115,6 +118,7 @@ pub fn collect(
             Ok(slot) => Some(snapshot_path(&slot)),
             Err(_) => None,
         };
+
         files.push((path, state));
         if let Some(snapshot) = snapshot
             && let Some(content) = read(&snapshot)?
@@ -123,6 +127,7 @@ pub fn collect(
             files.push((snapshot, content));
         }
     }
+
     if !files.is_empty() {
         files.extend(
             list(MAPPINGS_DIRECTORY)
@@ -172,12 +177,13 @@ pub fn restore_settings(snapshot: &mut Snapshot) {
     }
 }
 
-/// One piece for the pageserver to keep: a tar archive, the same for the same files; nothing if
-/// there are none.
+/// Packs `files` into one blob for the pageserver to store. The blob is a deterministic tar
+/// archive, or empty if there are no files.
 pub fn pack(files: &Files) -> io::Result<Bytes> {
     if files.is_empty() {
         return Ok(Bytes::new());
     }
+
     let mut archive = tar::Builder::new(Vec::new());
     for (path, content) in files {
         let mut header = tar::Header::new_gnu();
@@ -193,6 +199,7 @@ fn unpack(kept: &Bytes) -> io::Result<Files> {
     if kept.is_empty() {
         return Ok(files);
     }
+
     for entry in tar::Archive::new(&kept[..]).entries()? {
         let mut entry = entry?;
         let path = entry.path()?.to_str().map(str::to_owned).ok_or(io::ErrorKind::InvalidData)?;
@@ -255,6 +262,7 @@ pub fn restore(kept: &Bytes, end_lsn: Lsn, is_logical: bool) -> Restored {
             return Restored { lost: vec![lost], ..Restored::default() };
         }
     };
+
     let has = |mark| files.iter().any(|(path, _)| path == mark);
     let conditions = Conditions {
         end_lsn,
@@ -263,6 +271,7 @@ pub fn restore(kept: &Bytes, end_lsn: Lsn, is_logical: bool) -> Restored {
         was_unwatched: has(UNWATCHED),
         has_stopped: has(STOPPED),
     };
+
     let settings =
         files.iter().find(|(path, _)| path == AUTO_CONF).map(|(_, content)| content.clone());
     let mut restored = Restored { settings, ..Restored::default() };
@@ -280,6 +289,7 @@ pub fn restore(kept: &Bytes, end_lsn: Lsn, is_logical: bool) -> Restored {
             Err(reason) => restored.lost.push(LostSlot { name: name.into(), reason }),
         }
     }
+
     restored
 }
 
@@ -311,14 +321,17 @@ mod tests {
         let slots = pack(&vec![file("work_mem = '2MB'")]).unwrap();
         let mut snapshot =
             Snapshot { small_files: vec![file("work_mem = '1MB'")], slots, ..Snapshot::default() };
+
         restore_settings(&mut snapshot);
         assert_eq!(snapshot.small_files, [file("work_mem = '2MB'")]);
+
         let restored = restore(&snapshot.slots, Lsn::MAX, true);
         assert!(
             !restored.had_slots()
                 && restored.files.is_empty()
                 && settings(&restored.to_keep(true).unwrap()).is_some()
         );
+
         snapshot.slots = Bytes::new();
         restore_settings(&mut snapshot);
         assert_eq!(snapshot.small_files.len(), 1);
@@ -346,15 +359,18 @@ mod tests {
             ("pg_logical/snapshots/1-28.snap", snapshot.clone()),
             ("pg_logical/snapshots/0-28.snap", snapshot),
         ]);
+
         let files = collect_from(&directory);
         let kept = pack(&files).unwrap();
         assert_eq!(kept, pack(&collect_from(&directory)).unwrap());
+
         let mut restored = restore(&kept, Lsn(0x1_0000_0028), true);
         assert_eq!(
             (restored.count, restored.wal_from, &restored.lost),
             (2, Some(Lsn(0x1_0000_0028)), &vec![])
         );
         assert_eq!(restored.files.len(), 3, "{:?}", restored.files);
+
         restored.lose_all("its WAL is gone");
         assert_eq!((restored.count, restored.wal_from, restored.lost.len()), (0, None, 2));
         assert!(restored.had_slots() && restored.to_keep(true).unwrap().is_empty());
@@ -385,14 +401,17 @@ mod tests {
         assert!(
             restored.files.is_empty() && restored.lost[0].reason.contains("lost with the compute")
         );
+
         let restored = restore(&pack(&stopped(files.clone())).unwrap(), Lsn::MAX, true);
         assert_eq!(
             restored.files,
             [("pg_replslot/one/state".to_owned(), state("one", 0x28, true))],
             "nothing is lost by a clean stop"
         );
+
         let restored = restore(&restored.to_keep(false).unwrap(), Lsn::MAX, true);
         assert!(restored.files.is_empty() && restored.lost[0].reason.contains("FUSE"));
+
         assert_eq!(restore(&Bytes::from_static(b"damage"), Lsn::MAX, true).lost[0].name, "*");
         assert_eq!(restore(&pack(&vec![]).unwrap(), Lsn::MAX, true), Restored::default());
     }

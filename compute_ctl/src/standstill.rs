@@ -1,16 +1,16 @@
-//! Waiting, on machines that sleep: a laptop is closed, a VM is paused.
+//! Measuring waits on machines that can be suspended, as when a laptop is closed or a VM is paused.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// Most that one standstill counts for.
+/// The most that one suspension adds to a wait.
 const STEP: Duration = Duration::from_secs(1);
 
 /// Returns once this process has been awake for `time`.
 ///
-/// Nobody waits while the machine sleeps, whatever its clocks say afterwards: of each such time at
-/// most a second counts.
+/// Time during which the machine is suspended is not waiting time, whatever its clocks say
+/// afterwards. Each suspension counts for a second at most.
 pub async fn sleep_awake(time: Duration) {
     let mut left = time;
     while !left.is_zero() {
@@ -20,21 +20,21 @@ pub async fn sleep_awake(time: Duration) {
     }
 }
 
-/// Notices that this process, or the whole machine, stood still.
+/// Notices that this process, or the whole machine, was suspended.
 pub struct StandstillDetector {
     pause_max: Duration,
-    /// When it was asked last, on a clock that goes on while the machine sleeps.
+    /// Time of the last check, on a clock that keeps running while the machine sleeps.
     asked_at: Duration,
 }
 
 impl StandstillDetector {
-    /// For whoever asks at regular times: with more than `pause_max` in between, the process must
-    /// have stood still.
+    /// Creates a detector for a caller that checks regularly. A gap of more than `pause_max`
+    /// between two checks means that the process was suspended.
     pub fn new(pause_max: Duration) -> StandstillDetector {
         StandstillDetector { pause_max, asked_at: boot_time() }
     }
 
-    /// Whether this process stood still since the last call.
+    /// Whether this process was suspended since the last call.
     pub fn has_stood_still(&mut self) -> bool {
         let now = boot_time();
         let pause = now.saturating_sub(self.asked_at);
@@ -43,7 +43,7 @@ impl StandstillDetector {
     }
 }
 
-/// Time since the machine was started, with the time that it slept.
+/// Time since the machine was started, including the time that it slept.
 fn boot_time() -> Duration {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call fills `now`, which outlives it.

@@ -11,7 +11,7 @@ use wire::problems::Problems;
 
 use crate::Config;
 
-/// The supervisor writes it, the management API reads it.
+/// The compute's current status. The supervisor writes it, and the management API reads it.
 pub struct Board {
     status: watch::Sender<Status>,
     /// The proposer's term and commit LSN, once there is one.
@@ -20,7 +20,7 @@ pub struct Board {
     pub waiting: watch::Sender<Option<String>>,
     /// When the last part of the start ended.
     last_step: Mutex<Instant>,
-    /// What needs somebody's attention.
+    /// What needs an operator's attention.
     pub problems: Problems,
 }
 
@@ -42,6 +42,7 @@ impl Board {
             lost_slots: Vec::new(),
             problems: Vec::new(),
         };
+
         Board {
             status: watch::Sender::new(status),
             proposer: Mutex::new(None),
@@ -51,9 +52,10 @@ impl Board {
         }
     }
 
-    /// Everything, as it is now.
+    /// The current status.
     pub fn status(&self) -> Status {
         let mut status = self.status.borrow().clone();
+
         if let Some((term, commit_lsn)) = &*self.proposer.lock() {
             (status.term, status.commit_lsn) = (*term.borrow(), *commit_lsn.borrow());
         }
@@ -75,7 +77,7 @@ impl Board {
         let _ = self.status.subscribe().wait_for(|status| status.state != State::Starting).await;
     }
 
-    /// Another start begins, in the same process.
+    /// Resets the status for another start in the same process.
     pub fn start_anew(&self) {
         *self.last_step.lock() = Instant::now();
         self.update(|status| (status.state, status.start) = (State::Starting, Vec::new()));
@@ -103,10 +105,12 @@ impl Board {
         format!("{total} ms: {}", parts.join(", "))
     }
 
-    /// Everything for Prometheus.
+    /// Renders all metrics for Prometheus.
     pub fn metrics(&self) -> prometheus::Result<String> {
-        let (status, registry) = (self.status(), Registry::new());
+        let status = self.status();
+        let registry = Registry::new();
         let start_millis: u64 = status.start.iter().map(|step| step.millis).sum();
+
         for (name, help, value) in [
             (
                 "varve_compute_running",
@@ -139,6 +143,7 @@ impl Board {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
             registry.register(Box::new(gauge))?;
         }
+
         let mut text = Vec::new();
         TextEncoder::new().encode(&registry.gather(), &mut text)?;
         Ok(String::from_utf8_lossy(&text).into_owned() + &self.problems.metrics())

@@ -94,11 +94,13 @@ pub fn stock_initdb() -> &'static StockFiles {
             .permissions(fs::Permissions::from_mode(0o755))
             .tempdir()
             .unwrap();
+
         let mut command = Command::new(postgres_dir.join("bin/initdb"));
         if owner.is_other_user {
             chown(dir.path(), Some(owner.uid), Some(owner.gid)).unwrap();
             command.uid(owner.uid).gid(owner.gid);
         }
+
         let data = dir.path().join("data");
         command.args([
             "--username=postgres",
@@ -126,6 +128,7 @@ impl StockFiles {
         let control = ControlFile::decode(&control_file).unwrap();
         // A shutdown checkpoint fills 120 bytes, and initdb's does not reach the end of its page.
         let prev_record_lsn = control.check_point_lsn;
+
         let mut snapshot =
             Snapshot { lsn: Lsn(prev_record_lsn.0 + 120), prev_record_lsn, ..Snapshot::default() };
         snapshot.control_file = control_file.into();
@@ -197,11 +200,14 @@ impl Stock {
             .tempdir()
             .unwrap();
         let owner = Owner::find("postgres").unwrap();
-        let (config, local) =
-            (config(dir.path()), LocalDir::prepare(&dir.path().join("local"), owner).unwrap());
+        let config = config(dir.path());
+        let local = LocalDir::prepare(&dir.path().join("local"), owner).unwrap();
+
         let stock = Stock { config, local, _dir: dir };
         let boot = Boot::plan(&snapshot, timeline, 1_700_000_000, false).unwrap();
-        let (data, configuration) = (stock.local.data(), stock.launch("").configuration());
+
+        let data = stock.local.data();
+        let configuration = stock.launch("").configuration();
         let directory = DataDirectory::from_snapshot(
             &snapshot,
             &boot.control,
@@ -210,6 +216,7 @@ impl Stock {
             configuration,
         )
         .unwrap();
+
         let source: Arc<dyn PageSource> = Arc::new(StockFiles(files.0.clone()));
         eager::write(&data, &directory, &source, owner).await.unwrap();
         eager::write_wal(&stock.local.join("wal"), &boot.wal_files(&[]), owner).unwrap();

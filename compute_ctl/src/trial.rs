@@ -21,10 +21,10 @@ use crate::{Config, access, command_line, data_directory, postmaster, program};
 
 /// A library may take its time, but one that waits for ever is no better than one that fails.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Between two looks at a trial start.
+/// How often a trial start is polled.
 const POLL: Duration = Duration::from_millis(1);
 
-/// A place for trial starts.
+/// A scratch data directory for trial starts. It is deleted when this is dropped.
 pub struct Trials {
     config: Config,
     owner: Owner,
@@ -51,6 +51,7 @@ impl Trials {
         if owner.is_other_user {
             chown(&directory, Some(owner.uid), Some(owner.gid))?;
         }
+
         owner.impersonate(|| -> anyhow::Result<()> {
             for name in data_directory::DIRECTORIES.iter().copied().chain(["pg_wal"]) {
                 fs::DirBuilder::new().mode(0o700).create(directory.join(name))?;
@@ -62,6 +63,7 @@ impl Trials {
             }
             Ok(())
         })?;
+
         let instance = Instance {
             major,
             data_directory: directory.clone(),
@@ -73,8 +75,8 @@ impl Trials {
         Ok(Trials { config: config.clone(), owner, directory, log, instance, requirements })
     }
 
-    /// The places of those among `settings` with which Postgres does not start, each with what
-    /// Postgres said.
+    /// Finds the `settings` with which Postgres does not start. Returns the index of each, with
+    /// Postgres's message.
     pub fn culprits(&self, settings: &[UserSetting]) -> anyhow::Result<Vec<(usize, String)>> {
         let mut outcomes = Vec::new();
         loop {
@@ -106,10 +108,12 @@ impl Trials {
             ]
             .map(str::to_owned),
         );
+
         let ended = self.wait_for_start(&line)?;
         if self.has_started() {
             return Ok(Ok(()));
         }
+
         let log = String::from_utf8_lossy(&fs::read(&self.log)?).into_owned();
         Ok(Err(match ended {
             Some(status) => {
@@ -141,6 +145,7 @@ impl Trials {
             .stderr(Stdio::from(File::create(&self.log)?))
             .spawn()
             .context("cannot run postgres")?;
+
         let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = child.try_wait()? {
@@ -154,8 +159,8 @@ impl Trials {
         }
     }
 
-    /// Also true of a start that has ended since: without data to recover, a good one ends soon as
-    /// well.
+    /// Whether the start got as far as writing `postmaster.opts`. This stays true after Postgres
+    /// has exited, which even a good start soon does, since it has no data to recover.
     fn has_started(&self) -> bool {
         self.directory.join("postmaster.opts").exists()
     }
@@ -163,7 +168,7 @@ impl Trials {
 
 impl Drop for Trials {
     fn drop(&mut self) {
-        // What stays is taken away by the next start.
+        // The next start removes any leftovers.
         let _ = fs::remove_dir_all(&self.directory);
         let _ = fs::remove_file(&self.log);
     }
@@ -178,10 +183,11 @@ impl Drop for Trials {
 fn summary(log: &str) -> Option<String> {
     let levels = ["FATAL: ", "PANIC: ", "ERROR: ", "LOG: ", "WARNING: ", "HINT: ", "DETAIL: "];
     let text = |line: &str| {
-        without_place(
+        without_location(
             levels.iter().find_map(|level| line.strip_prefix(level)).unwrap_or(line).trim(),
         )
     };
+
     let lines: Vec<&str> = log
         .lines()
         .filter(|line| !line.trim().is_empty() && !line.starts_with(char::is_whitespace))
@@ -190,11 +196,13 @@ fn summary(log: &str) -> Option<String> {
         .iter()
         .rfind(|line| line.starts_with("FATAL: ") || line.starts_with("PANIC: "))
         .or(lines.last())?;
+
     let is_remark = |line: &str| line.starts_with("HINT: ") || line.starts_with("DETAIL: ");
     let names_parameter = lines.iter().find(|line| line.contains("parameter \""));
     let blames_file = last.contains("contains errors");
     let first =
         names_parameter.or_else(|| lines.iter().find(|line| blames_file && !is_remark(line)));
+
     Some(match first {
         Some(first) if blames_file => text(first),
         Some(first) if first != last => format!("{}; {}", text(first), text(last)),
@@ -203,7 +211,7 @@ fn summary(log: &str) -> Option<String> {
 }
 
 /// A message of Postgres without its `in file "PATH" line N`.
-fn without_place(message: &str) -> String {
+fn without_location(message: &str) -> String {
     let parts = message
         .split_once(" in file \"")
         .and_then(|(before, rest)| Some((before, rest.split_once("\" line ")?.1)));
@@ -225,12 +233,14 @@ mod tests {
                    values: off, on, try.\nFATAL:  configuration file \"/x/postgresql.conf\" \
                    contains errors\n";
         assert_eq!(summary(log).unwrap(), "invalid value for parameter \"huge_pages\": \"maybe\"");
+
         let log = "FATAL:  could not access file \"no_such_library\": No such file or \
                    directory\nLOG:  database system is shut down\n";
         assert_eq!(
             summary(log).unwrap(),
             "could not access file \"no_such_library\": No such file or directory"
         );
+
         assert_eq!(summary("postgres: too much\n").unwrap(), "postgres: too much");
         let log = "LOG:  SSL is not supported by this build\nFATAL:  configuration file \
                    \"/x/postgresql.conf\" contains errors\n";
@@ -257,6 +267,7 @@ mod tests {
             Requirements::default(),
         )
         .unwrap();
+
         let setting = |source, name: &str, value: &str| UserSetting {
             source,
             name: name.into(),
@@ -273,11 +284,13 @@ mod tests {
             setting(Source::AlterSystem, "superuser_reserved_connections", "30"),
             setting(Source::AlterSystem, "log_min_messages", "panic"),
         ];
+
         let culprits = trials.culprits(&settings).unwrap();
         let reasons: Vec<(&str, &str)> = culprits
             .iter()
             .map(|(index, reason)| (settings[*index].name.as_str(), reason.as_str()))
             .collect();
+
         assert_eq!(reasons.len(), 6, "{reasons:?}");
         assert!(
             reasons.iter().all(|(_, words)| !words.contains(".conf")),

@@ -5,9 +5,9 @@ use std::process::Command;
 
 use types::Major;
 
-/// The first minor that cannot let a commit return before the checkpointer has told backends that
-/// there is a synchronous standby (release notes of 17.5). With `fsync=off` that standby is all
-/// that makes a commit durable.
+/// The first safe minor of `major`. Earlier ones can let a commit return before the checkpointer
+/// has told backends that there is a synchronous standby (release notes of 17.5). With `fsync=off`
+/// that standby is all that makes a commit durable.
 const fn minor_min(major: Major) -> u32 {
     match major {
         Major::V15 => 13,
@@ -46,7 +46,7 @@ pub enum UnfitPostgres {
          or later"
     )]
     LosesCommits(String, String),
-    /// It is from before its major's formats were fixed.
+    /// It is from before its major's formats were frozen.
     #[error(
         "{0} is a beta or a version in development, whose files no release can read: install a \
          release"
@@ -63,6 +63,7 @@ pub fn check_postgres(dir: &Path) -> Result<PostgresVersion, UnfitPostgres> {
         .arg("--version")
         .output()
         .map_err(|error| missing(error.to_string()))?;
+
     if !output.status.success() {
         return Err(missing(format!(
             "{}: {}",
@@ -70,17 +71,19 @@ pub fn check_postgres(dir: &Path) -> Result<PostgresVersion, UnfitPostgres> {
             String::from_utf8_lossy(&output.stderr).trim()
         )));
     }
-    judge(&String::from_utf8_lossy(&output.stdout))
+
+    check_version(&String::from_utf8_lossy(&output.stdout))
 }
 
-/// Decides by what `postgres --version` prints: `postgres (PostgreSQL) 17.5 (Debian 17.5-1)`,
-/// `17beta1`, `17.4.1-vendor`.
-fn judge(printed: &str) -> Result<PostgresVersion, UnfitPostgres> {
+/// Checks the version that `postgres --version` prints:
+/// `postgres (PostgreSQL) 17.5 (Debian 17.5-1)`, `17beta1`, `17.4.1-vendor`.
+fn check_version(printed: &str) -> Result<PostgresVersion, UnfitPostgres> {
     let printed = printed.trim();
     let version = printed
         .split_whitespace()
         .find(|word| word.starts_with(|first: char| first.is_ascii_digit()))
         .unwrap_or_default();
+
     let number = |text: &str| {
         text.split(|letter: char| !letter.is_ascii_digit())
             .next()
@@ -94,6 +97,7 @@ fn judge(printed: &str) -> Result<PostgresVersion, UnfitPostgres> {
         .unwrap_or(0);
     let name =
         if version.is_empty() { format!("'{printed}'") } else { format!("PostgreSQL {version}") };
+
     match number(version).and_then(|major| Major::try_from(major).ok()) {
         None => Err(UnfitPostgres::OtherMajor(name)),
         Some(major) if minor < minor_min(major) => {
@@ -121,10 +125,11 @@ mod tests {
         ] {
             let printed = format!("postgres (PostgreSQL) {good}\n");
             assert_eq!(
-                judge(&printed),
+                check_version(&printed),
                 Ok(PostgresVersion { major: Major::V17, printed: printed.trim().to_owned() })
             );
         }
+
         for bad in [
             "17.0",
             "17.4 (Debian 17.4-1.pgdg120+2)",
@@ -136,21 +141,23 @@ mod tests {
             "15.12",
             "16.8",
         ] {
-            let error = judge(&format!("postgres (PostgreSQL) {bad}")).unwrap_err();
+            let error = check_version(&format!("postgres (PostgreSQL) {bad}")).unwrap_err();
             assert!(matches!(error, UnfitPostgres::LosesCommits(..)), "{bad}: {error}");
             assert!(error.to_string().contains(bad.split(' ').next().unwrap()), "{error}");
         }
+
         let majors = ["15.13", "16.9", "17.5", "18.0", "19rc1"]
-            .map(|first| judge(&format!("postgres (PostgreSQL) {first}")).unwrap().major);
+            .map(|first| check_version(&format!("postgres (PostgreSQL) {first}")).unwrap().major);
         assert_eq!(majors, Major::ALL);
         assert!(matches!(
-            judge("postgres (PostgreSQL) 19beta1"),
+            check_version("postgres (PostgreSQL) 19beta1"),
             Err(UnfitPostgres::Unfinished(_))
         ));
+
         for other in ["14.20", "20.0", "170.5", "", "devel"] {
             assert!(
                 matches!(
-                    judge(&format!("postgres (PostgreSQL) {other}")),
+                    check_version(&format!("postgres (PostgreSQL) {other}")),
                     Err(UnfitPostgres::OtherMajor(_))
                 ),
                 "{other}"

@@ -27,10 +27,10 @@ const PORT: u16 = 1;
 /// For the WAL receiver to send its start-up packet, and for one safekeeper to ask for the
 /// password.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// If a connection ends sooner than this, the next one begins with another safekeeper: this one may
-/// lack the branch.
+/// If a connection ends sooner than this, the next one tries another safekeeper first, since this
+/// one may lack the branch.
 const CONNECTION_AGE_MIN: Duration = Duration::from_secs(10);
-/// Between two checks that the socket is still there.
+/// How often to check that the socket is still there.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Postgres has one WAL receiver, and starts the next when that has ended. Further connections are
 /// a superuser's.
@@ -84,20 +84,26 @@ impl WalRelay {
         Ok(WalRelay { listener, path, safekeepers })
     }
 
-    /// Relays connections until this is dropped, or until no further one could come. Then it
-    /// returns the reason.
+    /// Relays connections until the future is dropped, or until no further connection is possible.
+    /// In that case it returns the reason.
     pub async fn run(self) -> anyhow::Error {
         let mut connections = JoinSet::new();
         let mut first = 0;
         loop {
             tokio::select! {
-                accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((postgres, _)) => _ = connections.spawn(self.safekeepers.clone().relay(postgres, first)),
-                    Err(error) => return anyhow!("the WAL receiver cannot connect: {error}"),
-                },
+                accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                    match accepted {
+                        Ok((postgres, _)) => {
+                            _ = connections.spawn(self.safekeepers.clone().relay(postgres, first));
+                        }
+                        Err(error) => return anyhow!("the WAL receiver cannot connect: {error}"),
+                    }
+                }
                 Some(Ok(outcome)) = connections.join_next() => match outcome {
                     Ok(next) => first = next,
-                    Err(error) => tracing::info!("the WAL receiver reaches no safekeeper: {error:#}"),
+                    Err(error) => {
+                        tracing::info!("the WAL receiver reaches no safekeeper: {error:#}");
+                    }
                 },
                 () = sleep(SOCKET_CHECK_INTERVAL) => {
                     if !self.path.try_exists().unwrap_or(true) {
@@ -116,10 +122,11 @@ impl Safekeepers {
         let startup = timeout(LOGIN_TIMEOUT, read_startup(&mut postgres)).await??;
         let nodes = self.nodes.all();
         let mut errors = Vec::new();
+
         for (number, node) in nodes.iter().enumerate().cycle().skip(first).take(nodes.len()) {
             match timeout(LOGIN_TIMEOUT, self.log_in(&node.listen_pg, &startup)).await {
                 Ok(Ok(mut safekeeper)) => {
-                    let begun = Instant::now();
+                    let started = Instant::now();
                     // Postgres logs why its stream has ended.
                     let _ = copy_bidirectional_with_sizes(
                         &mut postgres,
@@ -128,7 +135,7 @@ impl Safekeepers {
                         BUFFER_BYTES,
                     )
                     .await;
-                    return Ok(if begun.elapsed() < CONNECTION_AGE_MIN { number + 1 } else { 0 });
+                    return Ok(if started.elapsed() < CONNECTION_AGE_MIN { number + 1 } else { 0 });
                 }
                 Ok(Err(error)) => errors.push(format!("safekeeper {}: {error:#}", node.node_id)),
                 Err(_) => errors.push(format!("safekeeper {} is silent", node.node_id)),
@@ -158,6 +165,7 @@ impl Safekeepers {
 async fn read_startup(postgres: &mut UnixStream) -> anyhow::Result<Vec<u8>> {
     let len = postgres.read_u32().await?;
     ensure!((8..=STARTUP_BYTES_MAX).contains(&(len as usize)), "a start-up packet of {len} bytes");
+
     let mut packet = len.to_be_bytes().to_vec();
     packet.resize(len as usize, 0);
     postgres.read_exact(&mut packet[4..]).await?;

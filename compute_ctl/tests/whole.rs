@@ -73,8 +73,10 @@ impl Storage {
             imported: Value::Null,
             running: Vec::new(),
         };
+
         storage.running = (0..3).map(|index| storage.start_safekeeper(index)).collect();
         storage.start_pageserver();
+
         let path = format!("timelines/{MAIN}/import");
         storage.imported = storage
             .call(reqwest::Method::PUT, &storage.pageserver.1, &path, Some(storage.initdb().into()))
@@ -91,9 +93,14 @@ impl Storage {
             let status = self.call(reqwest::Method::GET, &node.listen_http, "status", None).await;
             members.push(json!({ "node_id": node.node_id, "incarnation": status["incarnation"] }));
         }
+
         let body = json!({
-            "start_lsn": at["lsn"], "prev_record_lsn": at["prev_record_lsn"], "system_id": self.imported["system_id"],
-            "wal_segment_size": self.imported["wal_segment_size"], "pg_timeline_id": pg_timeline, "configuration": { "generation": 1, "members": members },
+            "start_lsn": at["lsn"],
+            "prev_record_lsn": at["prev_record_lsn"],
+            "system_id": self.imported["system_id"],
+            "wal_segment_size": self.imported["wal_segment_size"],
+            "pg_timeline_id": pg_timeline,
+            "configuration": { "generation": 1, "members": members },
         });
         for node in &self.safekeepers {
             self.call(
@@ -122,8 +129,15 @@ impl Storage {
 
     fn role_config(&self, name: &str, node: u32, pg: &str, http: &str) -> Value {
         let token_file = self.token_file(name, Scope::Storage, None);
-        json!({ "node_id": node, "tenant_id": TENANT, "auth_public_key": self.issuer.verifier(TENANT).to_hex(), "token_file": token_file,
-            "data_dir": self.path(name), "listen_pg": pg, "listen_http": http })
+        json!({
+            "node_id": node,
+            "tenant_id": TENANT,
+            "auth_public_key": self.issuer.verifier(TENANT).to_hex(),
+            "token_file": token_file,
+            "data_dir": self.path(name),
+            "listen_pg": pg,
+            "listen_http": http,
+        })
     }
 
     fn start_safekeeper(&self, index: usize) -> Safekeeper {
@@ -132,6 +146,7 @@ impl Storage {
             self.role_config(&format!("safekeeper-{node_id}"), node_id.0, listen_pg, listen_http);
         config["safekeepers_file"] = json!(self.safekeepers_file());
         config["disk_reserve_bytes"] = json!(0);
+
         let stop = CancellationToken::new();
         Safekeeper {
             run: tokio::spawn(safekeeper::run(
@@ -152,7 +167,7 @@ impl Storage {
         ));
     }
 
-    /// Tries until the role listens.
+    /// Calls a management API, after waiting until the role listens.
     async fn call(
         &self,
         method: reqwest::Method,
@@ -161,16 +176,19 @@ impl Storage {
         body: Option<reqwest::Body>,
     ) -> Value {
         let token = self.issuer.issue("test", Scope::Admin, TENANT, None, 60);
+
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         while tokio::net::TcpStream::connect(address).await.is_err() {
             assert!(tokio::time::Instant::now() < deadline, "{address} does not listen");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+
         let mut request =
             self.http.request(method, format!("http://{address}/v1/{path}")).bearer_auth(token);
         if let Some(body) = body {
             request = request.header("content-type", "application/json").body(body);
         }
+
         let answer = request.send().await.unwrap();
         let (status, text) = (answer.status(), answer.text().await.unwrap());
         assert!(status.is_success(), "{path}: {status}: {text}");
@@ -178,9 +196,11 @@ impl Storage {
     }
 
     fn initdb(&self) -> Vec<u8> {
-        let (scratch, password) = (self.path("initdb"), self.path("password"));
+        let scratch = self.path("initdb");
+        let password = self.path("password");
         fs::create_dir(&scratch).unwrap();
         fs::write(&password, PASSWORD).unwrap();
+
         let mut command = Command::new(self.postgres_dir.join("bin/initdb"));
         command.args([
             "--username=postgres",
@@ -194,6 +214,7 @@ impl Storage {
             .arg("--pgdata")
             .arg(scratch.join("data"))
             .current_dir("/");
+
         if fs::metadata("/proc/self").unwrap().uid() == 0 {
             let ids = |flag| {
                 String::from_utf8(
@@ -208,38 +229,55 @@ impl Storage {
             chown(&scratch, Some(uid), Some(gid)).unwrap();
             command.uid(uid).gid(gid);
         }
+
         let output = command.output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
         let mut tar = tar::Builder::new(Vec::new());
         tar.append_dir_all(".", scratch.join("data")).unwrap();
         tar.into_inner().unwrap()
     }
 
-    /// Starts a compute in a process of its own. `place` names its local directory.
-    fn compute(&self, place: &str, generation: u32, hydrate: Hydrate) -> Compute {
-        self.compute_on(MAIN, 1, place, generation, hydrate)
+    /// Starts a compute in a process of its own. `name` is its endpoint and its local directory.
+    fn compute(&self, name: &str, generation: u32, hydrate: Hydrate) -> Compute {
+        self.compute_on(MAIN, 1, name, generation, hydrate)
     }
 
     fn compute_on(
         &self,
         timeline: TimelineId,
         pg_timeline: u32,
-        place: &str,
+        name: &str,
         generation: u32,
         hydrate: Hydrate,
     ) -> Compute {
-        let endpoint_dir = self.path(&format!("{place}-notes"));
+        let endpoint_dir = self.path(&format!("{name}-notes"));
         fs::create_dir_all(&endpoint_dir).unwrap();
         let config = json!({
-            "endpoint_id": place, "generation": generation, "tenant_id": TENANT, "timeline_id": timeline, "pg_timeline_id": pg_timeline,
-            "auth_public_key": self.issuer.verifier(TENANT).to_hex(), "token_file": self.token_file(place, Scope::Compute, Some(timeline)),
-            "listen_pg": free_address(), "listen_http": free_address(), "local_dir": self.path(place), "postgres_dir": self.postgres_dir,
-            "hydrate": hydrate, "safekeepers_file": self.safekeepers_file(), "endpoint_dir": endpoint_dir,
-            // Only once: a cluster that has prepared transactions must start without, too.
-            "settings": if generation == 1 { json!({ "max_prepared_transactions": "5" }) } else { json!({}) },
+            "endpoint_id": name,
+            "generation": generation,
+            "tenant_id": TENANT,
+            "timeline_id": timeline,
+            "pg_timeline_id": pg_timeline,
+            "auth_public_key": self.issuer.verifier(TENANT).to_hex(),
+            "token_file": self.token_file(name, Scope::Compute, Some(timeline)),
+            "listen_pg": free_address(),
+            "listen_http": free_address(),
+            "local_dir": self.path(name),
+            "postgres_dir": self.postgres_dir,
+            "hydrate": hydrate,
+            "safekeepers_file": self.safekeepers_file(),
+            "endpoint_dir": endpoint_dir,
+            // Set only once: a cluster with prepared transactions must also start without it.
+            "settings": if generation == 1 {
+                json!({ "max_prepared_transactions": "5" })
+            } else {
+                json!({})
+            },
             "pageserver": { "listen_pg": self.pageserver.0, "listen_http": self.pageserver.1 },
         });
-        let file = self.path(&format!("{place}.json"));
+
+        let file = self.path(&format!("{name}.json"));
         fs::write(&file, config.to_string()).unwrap();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "compute_process", "--nocapture"]).env(CHILD, &file);
@@ -257,6 +295,7 @@ impl Storage {
                 None,
                 "the compute ended while it was to start"
             );
+
             let status =
                 self.call(reqwest::Method::GET, &compute.config.listen_http, "status", None).await;
             let status: Status = serde_json::from_value(status).unwrap();
@@ -270,7 +309,8 @@ impl Storage {
     }
 }
 
-/// Safekeepers end before their disks do: a failed write ends the process, which is ours.
+/// Stops the safekeepers before their directories are deleted, because a failed write would end the
+/// whole test process.
 impl Drop for Storage {
     fn drop(&mut self) {
         self.running.iter().for_each(|safekeeper| safekeeper.stop.cancel());
@@ -333,12 +373,14 @@ impl Drop for Compute {
     }
 }
 
-/// Not a test: the compute processes that the tests start are this program, told to run only this.
+/// Not a test, but the entry point of the compute processes. The tests start this same program and
+/// tell it to run only this function.
 #[test]
 fn compute_process() {
     let Some(file) = std::env::var_os(CHILD) else { return };
     let config: Config = serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap();
     postgres_dir();
+
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let outcome = runtime.block_on(compute_ctl::run(config, CancellationToken::new()));
     std::process::exit(outcome.map_or_else(|error| compute_ctl::exit_code(&error).into(), |()| 0));
@@ -362,7 +404,7 @@ fn postgres_dir() -> PathBuf {
     .into()
 }
 
-async fn life_of_a_cluster(hydrate: Hydrate) {
+async fn cluster_lifecycle(hydrate: Hydrate) {
     let postgres_dir = postgres_dir();
     let storage = Storage::start(postgres_dir).await;
 
@@ -378,30 +420,37 @@ async fn life_of_a_cluster(hydrate: Hydrate) {
         .await
         .unwrap();
     assert_eq!(number(&client, "SELECT nextval('s')").await, 1);
+
     first.crash().await;
 
     let mut second = storage.compute("a", 2, hydrate);
     let client = storage.running(&mut second).await;
     assert_eq!(number(&client, "SELECT count(*) FROM t").await, 5000);
+
     // H-P15: emptied, and usable, index and all.
     assert_eq!(number(&client, "SELECT count(*) FROM u").await, 0);
     client.batch_execute("INSERT INTO u VALUES (1)").await.unwrap();
+
     // As after any crash of Postgres, numbers are skipped and none comes twice.
     let next = number(&client, "SELECT nextval('s')").await;
     assert!(next > 1, "{next}");
+
     for sql in ["ALTER SYSTEM SET work_mem = '77MB'", "DELETE FROM t WHERE a > 4000", "VACUUM t"] {
         client.batch_execute(sql).await.unwrap();
     }
     let next = number(&client, "SELECT nextval('s')").await;
+
     second.stop(&storage).await;
 
     let mut third = storage.compute("a", 3, hydrate);
     let client = storage.running(&mut third).await;
     assert_eq!(number(&client, "SELECT count(*) FROM t").await, 4000);
+
     // H-D35: a clean stop skips no number, and what comes after it survives a crash.
     let after_stop = number(&client, "SELECT nextval('s')").await;
     assert_eq!(after_stop, next + 1);
     assert_eq!(client.query_one("SHOW work_mem", &[]).await.unwrap().get::<_, String>(0), "77MB");
+
     third.crash().await;
 
     let mut fourth = storage.compute("a", 4, hydrate);
@@ -415,6 +464,7 @@ async fn life_of_a_cluster(hydrate: Hydrate) {
     assert_eq!(fourth.exit_code().await, Some(compute_ctl::EXIT_FENCED.into()));
     assert!(client.batch_execute("SELECT 1").await.is_err());
     assert!(TcpListener::bind(address).is_ok(), "nobody listens there any more");
+
     new_client.batch_execute("INSERT INTO t VALUES (9999, '')").await.unwrap();
     fifth.stop(&storage).await;
     assert!(!is_mounted(&storage.path("b")) && !is_mounted(&storage.path("a")));
@@ -428,22 +478,25 @@ fn is_mounted(below: &Path) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plain_directory() {
-    life_of_a_cluster(Hydrate::Eager).await;
+    cluster_lifecycle(Hydrate::Eager).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fuse_mount() {
     if Path::new("/dev/fuse").exists() {
-        life_of_a_cluster(Hydrate::Lazy).await;
+        cluster_lifecycle(Hydrate::Lazy).await;
     }
 }
 
-/// What lies in odd places: tablespaces, prepared transactions, databases made either way.
+/// State that is stored in unusual ways survives a crash: tablespaces, prepared transactions, and
+/// databases created with either strategy.
 async fn odd_places(hydrate: Hydrate) {
     let postgres_dir = postgres_dir();
     let storage = Storage::start(postgres_dir).await;
+
     let mut first = storage.compute("a", 1, hydrate);
     let client = storage.running(&mut first).await;
+
     // Postgres's own directory is the only place that its user can surely write to.
     let location = storage.path("a").join("tmp/space");
     for sql in [
@@ -460,15 +513,18 @@ async fn odd_places(hydrate: Hydrate) {
     ] {
         client.batch_execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
     }
+
     first.crash().await;
 
     let mut second = storage.compute("a", 2, hydrate);
     let client = storage.running(&mut second).await;
+
     // H-P9: a tablespace survives, although its location is gone, also if there is nothing in it.
     assert!(!location.exists());
     assert_eq!(number(&client, "SELECT count(*) FROM s").await, 1000);
     // H-P5: without room for it Postgres would refuse to start.
     assert_eq!(number(&client, "SELECT count(*) FROM t").await, 0);
+
     for sql in [
         "COMMIT PREPARED 'p'",
         "CREATE TABLE e (a int) TABLESPACE empty",
@@ -482,6 +538,7 @@ async fn odd_places(hydrate: Hydrate) {
         let other = second.connect_to(database).await;
         assert!(number(&other, "SELECT count(*) FROM pg_class").await > 400);
     }
+
     for sql in [
         "DROP DATABASE logged",
         "DROP DATABASE copied",
@@ -490,6 +547,7 @@ async fn odd_places(hydrate: Hydrate) {
     ] {
         client.batch_execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
     }
+
     second.stop(&storage).await;
 }
 
@@ -514,10 +572,12 @@ async fn a_quorum_goes_and_comes_back() {
     let mut first = storage.compute("a", 1, Hydrate::Auto);
     let client = storage.running(&mut first).await;
     client.batch_execute("CREATE TABLE t AS SELECT 1 AS a").await.unwrap();
+
     for safekeeper in storage.running.drain(1..) {
         safekeeper.stop.cancel();
         safekeeper.run.await.unwrap().unwrap();
     }
+
     let waiting =
         tokio::spawn(async move { client.batch_execute("INSERT INTO t VALUES (2)").await });
     let deadline = tokio::time::Instant::now() + TIMEOUT;
@@ -531,6 +591,7 @@ async fn a_quorum_goes_and_comes_back() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert!(!waiting.is_finished());
+
     storage.call(reqwest::Method::POST, &first.config.listen_http, "stop", None).await;
     assert_eq!(first.exit_code().await, Some(1), "a stop that could not save everything says so");
     assert!(waiting.await.unwrap().is_err());
@@ -552,6 +613,7 @@ async fn a_postgres_that_crashes_takes_its_compute_along() {
     let mut first = storage.compute("a", 1, Hydrate::Auto);
     let client = storage.running(&mut first).await;
     client.batch_execute("CREATE TABLE t (a int)").await.unwrap();
+
     let (victim, writer) = (first.connect().await, first.connect().await);
     let writing = tokio::spawn(async move {
         let mut acknowledged = 0;
@@ -560,12 +622,14 @@ async fn a_postgres_that_crashes_takes_its_compute_along() {
         }
         acknowledged
     });
+
     let pid = number(&victim, "SELECT pg_backend_pid()::bigint").await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    let begun = std::time::Instant::now();
+
+    let killed_at = std::time::Instant::now();
     assert!(Command::new("kill").args(["-9", &pid.to_string()]).status().unwrap().success());
     assert_eq!(first.exit_code().await, Some(1), "anything but a takeover");
-    assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+    assert!(killed_at.elapsed() < Duration::from_secs(20), "{:?}", killed_at.elapsed());
 
     let mut second = storage.compute("a", 2, Hydrate::Auto);
     let client = storage.running(&mut second).await;
@@ -581,6 +645,7 @@ async fn a_branch_is_another_cluster() {
     let storage = Storage::start(postgres_dir).await;
     let mut parent = storage.compute("parent", 1, Hydrate::Auto);
     let client = storage.running(&mut parent).await;
+
     for sql in [
         "CREATE TABLE t AS SELECT 1 AS a",
         "CREATE SUBSCRIPTION s CONNECTION 'host=127.0.0.1 port=1' PUBLICATION p WITH (connect = \
@@ -590,6 +655,7 @@ async fn a_branch_is_another_cluster() {
     ] {
         client.batch_execute(sql).await.unwrap();
     }
+
     let lsn: String =
         client.query_one("SELECT pg_current_wal_flush_lsn()::text", &[]).await.unwrap().get(0);
     client.batch_execute("INSERT INTO t VALUES (2)").await.unwrap();
@@ -603,9 +669,11 @@ async fn a_branch_is_another_cluster() {
             None,
         )
         .await;
+
     let ancestor =
         json!({ "timeline_id": MAIN, "lsn": at["lsn"], "prev_record_lsn": at["prev_record_lsn"] });
     let body = json!({ "pg_timeline_id": 2, "ancestor": ancestor }).to_string();
+
     storage
         .call(
             reqwest::Method::PUT,
@@ -631,6 +699,7 @@ async fn a_branch_is_another_cluster() {
         .await,
         0
     );
+
     on_branch.batch_execute("INSERT INTO t VALUES (3), (4)").await.unwrap();
     on_branch.batch_execute("ALTER SUBSCRIPTION s SET (slot_name = 'own')").await.unwrap();
     child.crash().await;
@@ -643,6 +712,7 @@ async fn a_branch_is_another_cluster() {
         1,
         "it is detached only once"
     );
+
     assert_eq!(number(&client, "SELECT count(*) FROM t").await, 2);
     assert_eq!(
         number(
@@ -652,6 +722,7 @@ async fn a_branch_is_another_cluster() {
         .await,
         1
     );
+
     child.stop(&storage).await;
     parent.stop(&storage).await;
 }

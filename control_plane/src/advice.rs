@@ -1,5 +1,5 @@
-//! Next steps in messages that differ between a cluster on one machine and a node, where `varve up`
-//! and `varve down` do not work. No IO.
+//! The advice in error messages, where it differs between a cluster on one machine and a node. On a
+//! node, `varve up` and `varve down` do not work. No IO.
 
 use std::path::Path;
 
@@ -24,7 +24,7 @@ impl Deployment {
         }
     }
 
-    /// The file that people edit.
+    /// The settings file that operators edit.
     pub fn settings_file(self) -> &'static str {
         self.choose("cluster.toml", "node.toml")
     }

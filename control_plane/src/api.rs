@@ -85,14 +85,13 @@ struct At {
 /// How a branch is deleted.
 #[derive(Deserialize, IntoParams)]
 struct DeleteQuery {
-    /// Also if other branches stand on it: they stay, with what they need of its data. Without
-    /// this, such a branch is refused.
+    /// Delete the branch even if it has children. They stay, and keep what they need of its data.
+    /// Without this, deleting such a branch is refused.
     #[serde(default)]
     keep_children: bool,
 }
 
-/// How the status is collected. Other parameters are ignored, as they were before there was this
-/// one.
+/// How the status is collected. Unknown parameters are ignored, for compatibility.
 #[derive(Deserialize, IntoParams)]
 struct StatusQuery {
     /// Make a request to the object store first, and wait up to 10 seconds for it.
@@ -107,8 +106,8 @@ struct EndpointQuery {
     /// The read replica instead of the one that writes.
     #[serde(default)]
     replica: bool,
-    /// The same, as a standby: from its start until it is stopped so, a new primary starts where it
-    /// runs, with its pages.
+    /// The read replica, as a standby. From a start with this flag until a stop with it, a new
+    /// primary starts where the replica runs, and takes over its pages.
     #[serde(default)]
     standby: bool,
 }
@@ -135,7 +134,8 @@ struct PageQuery {
 #[openapi(
     info(
         title = "Varve control plane",
-        description = "Branches, endpoints and the state of a cluster. Every call needs a token: `Authorization: Bearer ...`."
+        description = "Branches, endpoints and the state of a cluster. Every call needs a token: \
+                       `Authorization: Bearer ...`."
     ),
     paths(
         status,
@@ -218,7 +218,12 @@ async fn metrics(app: AppState) -> Result<String, ApiError> {
 }
 
 /// Everything that runs, and how far each timeline has come.
-#[utoipa::path(get, path = "/v1/status", params(StatusQuery), responses((status = 200, body = ClusterStatus), (status = 401, body = ErrorBody)))]
+#[utoipa::path(
+    get,
+    path = "/v1/status",
+    params(StatusQuery),
+    responses((status = 200, body = ClusterStatus), (status = 401, body = ErrorBody))
+)]
 async fn status(
     _: Admin,
     State(state): Shared,
@@ -237,7 +242,11 @@ async fn machine(_: Admin, State(state): Shared) -> Json<MachineStatus> {
 }
 
 /// Starts what is not running and finishes what was interrupted.
-#[utoipa::path(post, path = "/v1/up", responses((status = 200, body = ClusterStatus), (status = 503, body = ErrorBody)))]
+#[utoipa::path(
+    post,
+    path = "/v1/up",
+    responses((status = 200, body = ClusterStatus), (status = 503, body = ErrorBody))
+)]
 async fn up(_: Admin, State(state): Shared) -> Answer<ClusterStatus> {
     let shared = state.clone();
     to_the_end(async move { up::up(&shared).await }).await?;
@@ -251,8 +260,17 @@ async fn list_branches(_: Admin, State(state): Shared) -> Answer<Vec<Branch>> {
 }
 
 /// Makes a branch; no data is copied.
-#[utoipa::path(post, path = "/v1/branches", request_body = NewBranch,
-    responses((status = 200, body = Branch), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
+#[utoipa::path(
+    post,
+    path = "/v1/branches",
+    request_body = NewBranch,
+    responses(
+        (status = 200, body = Branch),
+        (status = 400, body = ErrorBody),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
 async fn create_branch(
     _: Admin,
     State(state): Shared,
@@ -262,8 +280,16 @@ async fn create_branch(
 }
 
 /// Deletes a branch and its data.
-#[utoipa::path(delete, path = "/v1/branches/{name}", params(("name" = String, Path), DeleteQuery),
-    responses((status = 200, body = Deleted), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
+#[utoipa::path(
+    delete,
+    path = "/v1/branches/{name}",
+    params(("name" = String, Path), DeleteQuery),
+    responses(
+        (status = 200, body = Deleted),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
 async fn delete_branch(
     _: Admin,
     State(state): Shared,
@@ -276,16 +302,29 @@ async fn delete_branch(
 }
 
 /// One branch.
-#[utoipa::path(get, path = "/v1/branches/{name}", params(("name" = String, Path)),
-    responses((status = 200, body = Branch)))]
+#[utoipa::path(
+    get,
+    path = "/v1/branches/{name}",
+    params(("name" = String, Path)),
+    responses((status = 200, body = Branch))
+)]
 async fn get_branch(_: Admin, State(state): Shared, Path(name): Path<String>) -> Answer<Branch> {
     Ok(Json(state.catalog.get().await?.live_branch(&name)?.clone()))
 }
 
 /// Puts a branch back to a moment. It keeps its name and ports; endpoints that ran are running
 /// again when this answers.
-#[utoipa::path(post, path = "/v1/branches/{name}/restore", params(("name" = String, Path)), request_body = Restore,
-    responses((status = 200, body = Switched), (status = 409, body = ErrorBody), (status = 410, body = ErrorBody)))]
+#[utoipa::path(
+    post,
+    path = "/v1/branches/{name}/restore",
+    params(("name" = String, Path)),
+    request_body = Restore,
+    responses(
+        (status = 200, body = Switched),
+        (status = 409, body = ErrorBody),
+        (status = 410, body = ErrorBody)
+    )
+)]
 async fn restore_branch(
     _: Admin,
     State(state): Shared,
@@ -295,9 +334,14 @@ async fn restore_branch(
     to_the_end(async move { restore::restore(&state, &name, &body).await }).await.map(Json)
 }
 
-/// Makes a branch what its parent is now, in the same way.
-#[utoipa::path(post, path = "/v1/branches/{name}/reset", params(("name" = String, Path)), request_body = Reset,
-    responses((status = 200, body = Switched), (status = 409, body = ErrorBody)))]
+/// Resets a branch to its parent's current state, in the same way as a restore.
+#[utoipa::path(
+    post,
+    path = "/v1/branches/{name}/reset",
+    params(("name" = String, Path)),
+    request_body = Reset,
+    responses((status = 200, body = Switched), (status = 409, body = ErrorBody))
+)]
 async fn reset_branch(
     _: Admin,
     State(state): Shared,
@@ -308,8 +352,13 @@ async fn reset_branch(
 }
 
 /// Gives a branch another name. Endpoints that run are restarted on the same ports.
-#[utoipa::path(post, path = "/v1/branches/{name}/rename", params(("name" = String, Path)), request_body = Rename,
-    responses((status = 200, body = Switched), (status = 409, body = ErrorBody)))]
+#[utoipa::path(
+    post,
+    path = "/v1/branches/{name}/rename",
+    params(("name" = String, Path)),
+    request_body = Rename,
+    responses((status = 200, body = Switched), (status = 409, body = ErrorBody))
+)]
 async fn rename_branch(
     _: Admin,
     State(state): Shared,
@@ -319,9 +368,14 @@ async fn rename_branch(
     to_the_end(async move { restore::rename(&state, &name, &new.name).await }).await.map(Json)
 }
 
-/// Says when a branch is deleted by itself.
-#[utoipa::path(put, path = "/v1/branches/{name}/expiry", params(("name" = String, Path)), request_body = Expiry,
-    responses((status = 200, body = Branch), (status = 409, body = ErrorBody)))]
+/// Sets when a branch is deleted automatically.
+#[utoipa::path(
+    put,
+    path = "/v1/branches/{name}/expiry",
+    params(("name" = String, Path)),
+    request_body = Expiry,
+    responses((status = 200, body = Branch), (status = 409, body = ErrorBody))
+)]
 async fn set_expiry(
     _: Admin,
     State(state): Shared,
@@ -331,10 +385,15 @@ async fn set_expiry(
     to_the_end(async move { branches::set_expiry(&state, &name, expiry).await }).await.map(Json)
 }
 
-/// Keeps an ephemeral branch for a while. From the first call on, it is deleted unless the next one
-/// comes in time.
-#[utoipa::path(post, path = "/v1/branches/{name}/renew", params(("name" = String, Path)), request_body = Period,
-    responses((status = 200, body = Branch), (status = 409, body = ErrorBody)))]
+/// Renews the lease of an ephemeral branch. From the first call on, the branch is deleted unless
+/// the next call comes in time.
+#[utoipa::path(
+    post,
+    path = "/v1/branches/{name}/renew",
+    params(("name" = String, Path)),
+    request_body = Period,
+    responses((status = 200, body = Branch), (status = 409, body = ErrorBody))
+)]
 async fn renew_branch(
     _: Admin,
     State(state): Shared,
@@ -344,9 +403,13 @@ async fn renew_branch(
     to_the_end(async move { branches::renew(&state, &name, lease.seconds).await }).await.map(Json)
 }
 
-/// A branch's window of history, and its oldest moment.
-#[utoipa::path(get, path = "/v1/branches/{name}/history", params(("name" = String, Path)),
-    responses((status = 200, body = History)))]
+/// A branch's retention period, and its oldest moment.
+#[utoipa::path(
+    get,
+    path = "/v1/branches/{name}/history",
+    params(("name" = String, Path)),
+    responses((status = 200, body = History))
+)]
 async fn branch_history(
     _: Admin,
     State(state): Shared,
@@ -355,9 +418,15 @@ async fn branch_history(
     retention_settings::of_branch(&state, &name).await.map(Json)
 }
 
-/// Sets a branch's window of history; answers once it counts. A longer one brings nothing back.
-#[utoipa::path(put, path = "/v1/branches/{name}/history", params(("name" = String, Path)), request_body = SetHistory,
-    responses((status = 200, body = History)))]
+/// Sets a branch's retention period, and answers once it is in effect. A longer period does not
+/// bring back history that is already gone.
+#[utoipa::path(
+    put,
+    path = "/v1/branches/{name}/history",
+    params(("name" = String, Path)),
+    request_body = SetHistory,
+    responses((status = 200, body = History))
+)]
 async fn set_branch_history(
     _: Admin,
     State(state): Shared,
@@ -370,8 +439,12 @@ async fn set_branch_history(
 }
 
 /// What a branch holds in the object store, followed by its deleted ancestors.
-#[utoipa::path(get, path = "/v1/branches/{name}/space", params(("name" = String, Path)),
-    responses((status = 200, body = Vec<BranchSpace>)))]
+#[utoipa::path(
+    get,
+    path = "/v1/branches/{name}/space",
+    params(("name" = String, Path)),
+    responses((status = 200, body = Vec<BranchSpace>))
+)]
 async fn branch_space(
     _: Admin,
     State(state): Shared,
@@ -381,22 +454,25 @@ async fn branch_space(
 }
 
 /// What each branch holds in the object store, deleted parents included. Wakes all of them.
-#[utoipa::path(get, path = "/v1/space",
-    responses((status = 200, body = Vec<BranchSpace>)))]
+#[utoipa::path(get, path = "/v1/space", responses((status = 200, body = Vec<BranchSpace>)))]
 async fn cluster_space(_: Admin, State(state): Shared) -> Answer<Vec<BranchSpace>> {
     space::collect(&state, None).await.map(Json)
 }
 
-/// The window of history of branches that have none of their own.
-#[utoipa::path(get, path = "/v1/history",
-    responses((status = 200, body = Period)))]
+/// The retention period of branches that have none of their own.
+#[utoipa::path(get, path = "/v1/history", responses((status = 200, body = Period)))]
 async fn cluster_history(_: Admin, State(state): Shared) -> Answer<Period> {
     retention_settings::of_cluster(&state).map(Json)
 }
 
-/// Sets the cluster's window of history, which restarts the pageserver; answers once it counts.
-#[utoipa::path(put, path = "/v1/history", request_body = Period,
-    responses((status = 200, body = Period)))]
+/// Sets the cluster's retention period, which restarts the pageserver. Answers once it is in
+/// effect.
+#[utoipa::path(
+    put,
+    path = "/v1/history",
+    request_body = Period,
+    responses((status = 200, body = Period))
+)]
 async fn set_cluster_history(
     _: Admin,
     State(state): Shared,
@@ -408,7 +484,12 @@ async fn set_cluster_history(
 }
 
 /// The end of a branch's WAL, or where it was at a moment.
-#[utoipa::path(get, path = "/v1/branches/{name}/lsn", params(("name" = String, Path), At), responses((status = 200, body = BranchLsn), (status = 404, body = ErrorBody)))]
+#[utoipa::path(
+    get,
+    path = "/v1/branches/{name}/lsn",
+    params(("name" = String, Path), At),
+    responses((status = 200, body = BranchLsn), (status = 404, body = ErrorBody))
+)]
 async fn branch_lsn(
     _: Admin,
     State(state): Shared,
@@ -430,8 +511,15 @@ async fn find_position(
 }
 
 /// One page as the pageserver has it: 8192 bytes.
-#[utoipa::path(get, path = "/v1/branches/{name}/page", params(("name" = String, Path), PageQuery),
-    responses((status = 200, content_type = "application/octet-stream"), (status = 404, body = ErrorBody)))]
+#[utoipa::path(
+    get,
+    path = "/v1/branches/{name}/page",
+    params(("name" = String, Path), PageQuery),
+    responses(
+        (status = 200, content_type = "application/octet-stream"),
+        (status = 404, body = ErrorBody)
+    )
+)]
 async fn branch_page(
     _: Admin,
     State(state): Shared,
@@ -440,11 +528,13 @@ async fn branch_page(
 ) -> Result<(HeaderMap, Vec<u8>), ApiError> {
     let file: Result<FileTag, FileTagError> = query.file.parse();
     let file = file.map_err(|error| ApiError::bad_request("file_invalid", error.to_string()))?;
+
     let position = find_position(&state, &name, query.at.as_deref()).await?;
     let page = state
         .storage
         .page(position.timeline_id, &file.to_string(), query.block, Some(position.lsn))
         .await?;
+
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     if let Ok(lsn) = HeaderValue::from_str(&position.lsn.to_string()) {
@@ -467,8 +557,16 @@ async fn list_endpoints(_: Admin, State(state): Shared) -> Answer<Vec<Endpoint>>
 }
 
 /// Starts a branch's compute if needed; answers once it accepts connections.
-#[utoipa::path(post, path = "/v1/endpoints/{branch}/start", params(("branch" = String, Path), EndpointQuery),
-    responses((status = 200, body = Endpoint), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
+#[utoipa::path(
+    post,
+    path = "/v1/endpoints/{branch}/start",
+    params(("branch" = String, Path), EndpointQuery),
+    responses(
+        (status = 200, body = Endpoint),
+        (status = 404, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
 async fn start_endpoint(
     _: Admin,
     State(state): Shared,
@@ -485,8 +583,12 @@ async fn start_endpoint(
 }
 
 /// Stops a branch's compute cleanly.
-#[utoipa::path(post, path = "/v1/endpoints/{branch}/stop", params(("branch" = String, Path), EndpointQuery),
-    responses((status = 200, body = Endpoint), (status = 404, body = ErrorBody)))]
+#[utoipa::path(
+    post,
+    path = "/v1/endpoints/{branch}/stop",
+    params(("branch" = String, Path), EndpointQuery),
+    responses((status = 200, body = Endpoint), (status = 404, body = ErrorBody))
+)]
 async fn stop_endpoint(
     _: Admin,
     State(state): Shared,
@@ -502,10 +604,18 @@ async fn stop_endpoint(
     to_the_end(stop).await.map(Json)
 }
 
-/// Stops a branch's compute cleanly and starts it again. If something is missing that a start
-/// needs, it goes on running.
-#[utoipa::path(post, path = "/v1/endpoints/{branch}/restart", params(("branch" = String, Path), EndpointQuery),
-    responses((status = 200, body = Endpoint), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
+/// Stops a branch's compute cleanly and starts it again. If something that a start needs is
+/// missing, the compute keeps running.
+#[utoipa::path(
+    post,
+    path = "/v1/endpoints/{branch}/restart",
+    params(("branch" = String, Path), EndpointQuery),
+    responses(
+        (status = 200, body = Endpoint),
+        (status = 404, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
 async fn restart_endpoint(
     _: Admin,
     State(state): Shared,
@@ -518,8 +628,12 @@ async fn restart_endpoint(
 }
 
 /// What is wrong with a branch's compute, for example a setting that its start left out.
-#[utoipa::path(get, path = "/v1/endpoints/{branch}/problems", params(("branch" = String, Path), EndpointQuery),
-    responses((status = 200, body = Vec<Problem>), (status = 404, body = ErrorBody)))]
+#[utoipa::path(
+    get,
+    path = "/v1/endpoints/{branch}/problems",
+    params(("branch" = String, Path), EndpointQuery),
+    responses((status = 200, body = Vec<Problem>), (status = 404, body = ErrorBody))
+)]
 async fn endpoint_problems(
     _: Admin,
     State(state): Shared,
@@ -542,7 +656,11 @@ async fn list_safekeepers(_: Admin, State(state): Shared) -> Answer<Vec<Safekeep
 }
 
 /// Starts one more safekeeper and admits it to the quorum.
-#[utoipa::path(post, path = "/v1/safekeepers", responses((status = 200, body = Vec<Safekeeper>), (status = 503, body = ErrorBody)))]
+#[utoipa::path(
+    post,
+    path = "/v1/safekeepers",
+    responses((status = 200, body = Vec<Safekeeper>), (status = 503, body = ErrorBody))
+)]
 async fn add_safekeeper(_: Admin, State(state): Shared) -> Answer<Vec<Safekeeper>> {
     to_the_end(async move {
         lost_quorum::check(&state, &state.catalog.get().await?.quorum).await?;
@@ -552,9 +670,18 @@ async fn add_safekeeper(_: Admin, State(state): Shared) -> Answer<Vec<Safekeeper
     .map(Json)
 }
 
-/// Goes on without a safekeeper, and deletes what it has.
-#[utoipa::path(delete, path = "/v1/safekeepers/{node_id}", params(("node_id" = u32, Path)),
-    responses((status = 200, body = Vec<Safekeeper>), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody), (status = 503, body = ErrorBody)))]
+/// Removes a safekeeper from the quorum, and deletes its data.
+#[utoipa::path(
+    delete,
+    path = "/v1/safekeepers/{node_id}",
+    params(("node_id" = u32, Path)),
+    responses(
+        (status = 200, body = Vec<Safekeeper>),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
 async fn remove_safekeeper(
     _: Admin,
     State(state): Shared,
@@ -563,17 +690,33 @@ async fn remove_safekeeper(
     to_the_end(async move { membership::remove(&state, node_id).await }).await.map(Json)
 }
 
-/// Goes on after a majority of the safekeepers' disks was lost, with what is left. Commits that
-/// only they had are gone.
-#[utoipa::path(post, path = "/v1/safekeepers/recover",
-    responses((status = 200, body = Vec<Recovered>), (status = 409, body = ErrorBody), (status = 503, body = ErrorBody)))]
+/// Recovers from the loss of a majority of the safekeepers' disks, with what is left. Commits that
+/// only the lost disks had are gone.
+#[utoipa::path(
+    post,
+    path = "/v1/safekeepers/recover",
+    responses(
+        (status = 200, body = Vec<Recovered>),
+        (status = 409, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
 async fn recover_safekeepers(_: Admin, State(state): Shared) -> Answer<Vec<Recovered>> {
     to_the_end(async move { lost_quorum::recover(&state).await }).await.map(Json)
 }
 
 /// Admits the disk that a safekeeper has now in place of the one that it lost.
-#[utoipa::path(post, path = "/v1/safekeepers/{node_id}/replace", params(("node_id" = u32, Path)),
-    responses((status = 200, body = Vec<Safekeeper>), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody), (status = 503, body = ErrorBody)))]
+#[utoipa::path(
+    post,
+    path = "/v1/safekeepers/{node_id}/replace",
+    params(("node_id" = u32, Path)),
+    responses(
+        (status = 200, body = Vec<Safekeeper>),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
 async fn replace_safekeeper(
     _: Admin,
     State(state): Shared,

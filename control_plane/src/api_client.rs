@@ -20,10 +20,10 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// Nobody answered, or not in time.
+    /// The server did not answer, or not in time.
     #[error("{address} does not answer: {}", root_cause(source))]
     Unreachable {
-        /// The server's, `host:port`.
+        /// The server's address, `host:port`.
         address: String,
         /// What the network said.
         source: reqwest::Error,
@@ -51,6 +51,7 @@ fn root_cause(error: &reqwest::Error) -> String {
     while let Some(source) = cause.source() {
         cause = source;
     }
+
     match cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
         Some(std::io::ErrorKind::NotFound | std::io::ErrorKind::ConnectionRefused) => {
             "it is not running".into()
@@ -75,15 +76,15 @@ impl ApiClient {
     pub fn new(address: &str, cluster: &Cluster, timeout: Duration) -> ApiClient {
         let sockets = cluster.sockets();
         let cluster = cluster.clone();
-        // A new one each time, since the key may have been exchanged. Without one the server
-        // refuses the call.
+        // Issue a new token for each call, since the key may have been replaced. If that fails, the
+        // token is empty and the server refuses the call.
         let token = std::sync::Arc::new(move || {
             cluster
                 .admin_token()
                 .inspect_err(|error| tracing::error!("{error:#}"))
                 .unwrap_or_default()
         });
-        ApiClient { sockets, address: address.into(), timeout: timeout, token }
+        ApiClient { sockets, address: address.into(), timeout, token }
     }
 
     /// The API of the control plane of `cluster`.
@@ -119,6 +120,7 @@ impl ApiClient {
         if status.is_success() {
             return Ok(response);
         }
+
         let text = response.text().await.map_err(unreachable)?;
         let body = serde_json::from_str(&text).unwrap_or_else(|_| ErrorBody {
             code: "http".into(),
@@ -196,8 +198,8 @@ impl ApiClient {
         self.json(self.request(Method::DELETE, path)).await
     }
 
-    /// `DELETE` of data, which takes the longer the more there is of it. The server goes on even
-    /// after this has given up.
+    /// `DELETE` of data, whose duration grows with the amount. The server continues even after this
+    /// call has timed out.
     pub async fn delete_data(&self, path: &str) -> Result<(), CallError> {
         self.send(self.request(Method::DELETE, path).timeout(DELETION_TIMEOUT)).await.map(drop)
     }

@@ -25,15 +25,17 @@ pub fn role_command(role: Role, arguments: &[&str], log: &Path) -> anyhow::Resul
     let log_file = open_log(log)?;
     command.arg0("varve").args(["role", role.name()]).args(arguments).current_dir("/");
     command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file);
+
     if role == Role::Compute {
-        // SQL can start programs that look for the object store's keys there, and a compute needs
-        // none of them.
+        // SQL can start programs that could read the object store's keys from the environment, and
+        // a compute needs none of those keys.
         for (name, _) in
             std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_"))
         {
             command.env_remove(name);
         }
     }
+
     // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
     unsafe {
         command.pre_exec(|| {
@@ -59,12 +61,14 @@ fn open_log(log: &Path) -> anyhow::Result<File> {
         std::fs::rename(log, log.with_extension("old"))
             .with_context(|| format!("cannot move {} away", log.display()))?;
     }
+
     let file = OpenOptions::new()
         .create(true)
         .append(true)
         .open(log)
         .with_context(|| format!("cannot write {}", log.display()))?;
-    // It may quote statements with passwords, and other users can pass through an endpoint's
+
+    // The log may quote statements with passwords, and other users can pass through an endpoint's
     // directory. A link to /dev/null is left as it is.
     if file.metadata()?.is_file() {
         file.set_permissions(std::fs::Permissions::from_mode(0o600))?;
@@ -75,10 +79,12 @@ fn open_log(log: &Path) -> anyhow::Result<File> {
 /// Why a role did not start: the last lines of its log, and what to do about the commonest reasons.
 pub fn start_failure(log: &Path) -> String {
     let tail = log_tail(log);
-    // A role that waits for the object store says the same again and again.
+
+    // A role that waits for the object store logs the same sentence repeatedly.
     if let Some((_, sentence)) = tail.lines().next_back().and_then(bucket::outage::find) {
         return sentence.to_owned();
     }
+
     if tail.lines().next_back().is_some_and(|line| line.contains("Address already in use")) {
         return format!(
             "{tail}\nAnother program has that port: end it, or change the port in cluster.toml \
@@ -88,8 +94,8 @@ pub fn start_failure(log: &Path) -> String {
     tail
 }
 
-/// The last lines of a log, for an error message. What cannot be read is left out: the message has
-/// more to say.
+/// The last lines of a log, for an error message. Read errors are ignored, since the message is
+/// useful without these lines.
 pub fn log_tail(log: &Path) -> String {
     let mut end = Vec::new();
     if let Ok(mut file) = File::open(log) {
@@ -97,6 +103,7 @@ pub fn log_tail(log: &Path) -> String {
         let start = SeekFrom::Start(len.saturating_sub(TAIL_BYTES));
         let _ = file.seek(start).and_then(|_| file.take(TAIL_BYTES).read_to_end(&mut end));
     }
+
     let text = String::from_utf8_lossy(&end);
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
@@ -124,6 +131,7 @@ mod tests {
         let log = dir.path().join("log");
         std::fs::write(&log, "an older version's").unwrap();
         std::fs::set_permissions(&log, std::fs::Permissions::from_mode(0o644)).unwrap();
+
         role_command(Role::Compute, &[], &log).unwrap();
         assert_eq!(std::fs::metadata(&log).unwrap().permissions().mode() & 0o777, 0o600);
     }

@@ -3,7 +3,7 @@
 
 use wire::http::ApiError;
 
-/// The answer of the API when something failed here, and the request was right.
+/// The API's answer when the request was valid but the server failed.
 pub fn internal(error: anyhow::Error) -> ApiError {
     ApiError::internal(format!("{error:#}"))
 }

@@ -1,8 +1,8 @@
-//! The first data of a cluster: a stock `initdb`, given to the pageserver as it is, and the first
-//! catalog.
+//! Bootstraps a cluster: imports a stock `initdb` into the pageserver unchanged, and creates the
+//! first catalog.
 //!
-//! The catalog comes last: dying before that leaves a timeline that nobody uses, and the next
-//! attempt makes another one.
+//! The catalog is written last. A crash before that leaves an unused timeline, and the next attempt
+//! creates another one.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -24,20 +24,23 @@ use crate::local_dirs;
 use crate::private_files::{make_private_dir, write_private};
 use crate::state::SharedState;
 
-/// Letters and digits that cannot be taken for each other; every one may stand in a connection
-/// string as it is.
+/// Letters and digits that cannot be confused with each other. None needs escaping in a connection
+/// string.
 const PASSWORD_LETTERS: &[u8] = b"abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
 const PASSWORD_LEN: usize = 24;
 
 /// Makes the branch `main` with a quorum of `members`, and the catalog with it.
 pub async fn create(state: &SharedState, members: Vec<Member>) -> Result<(), ApiError> {
-    // `varve init` has made the password of a cluster of nodes. Postgres takes its verifier for it.
+    // For a cluster of nodes, `varve init` has already made the password. Postgres accepts the
+    // password's verifier in its place.
     let verifier = state.node.as_ref().map(|node| node.roster.get().password_verifier.clone());
     let password = if verifier.is_some() { String::new() } else { new_password() };
     let tar = initdb(&state.cluster, verifier.as_ref().unwrap_or(&password)).await?;
+
     let timeline_id = TimelineId(rand::random());
     let imported = state.storage.import(timeline_id, tar.into()).await?;
     let start = Boundary { lsn: imported.lsn, prev_record_lsn: imported.prev_record_lsn };
+
     let mut main =
         Branch::new("main".into(), timeline_id, PgTimelineId(1), start, Timestamp::now());
     main.placement.should_run = state.node.is_some();
@@ -59,6 +62,7 @@ pub async fn create(state: &SharedState, members: Vec<Member>) -> Result<(), Api
         pg_timeline_id_last: main.pg_timeline_id,
         branches,
     };
+
     state.storage.create_on_safekeepers(&catalog, &main, &catalog.quorum.members).await?;
     state.catalog.create(catalog).await
 }
@@ -77,10 +81,11 @@ async fn initdb(cluster: &Cluster, password: &str) -> Result<Vec<u8>, ApiError> 
     let make = move || {
         let scratch = local_dirs::reachable_by_postgres(&cluster, "initdb")?;
         let tar = run_initdb(&cluster, &scratch, &password);
-        // A scratch directory that stays is made anew by the next attempt.
+        // If the scratch directory stays, the next attempt clears it.
         let _ = std::fs::remove_dir_all(&scratch);
         tar
     };
+
     blocking::run(make).await
 }
 
@@ -89,10 +94,12 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
         std::fs::remove_dir_all(scratch)
             .with_context(|| format!("cannot clear {}", scratch.display()))?;
     }
+
     let ids = cluster.postgres_ids()?;
     make_private_dir(scratch, ids)?;
     let password_file = scratch.join("password");
     write_private(&password_file, password)?;
+
     let data = scratch.join("data");
     let mut command = Command::new(cluster.settings.postgres_dir.join("bin/initdb"));
     let major = cluster.settings.postgres_version;
@@ -104,6 +111,7 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
     } else if major >= Major::V18 {
         command.arg("--no-data-checksums");
     }
+
     command.args([
         "--auth-local=trust",
         "--auth-host=scram-sha-256",
@@ -112,12 +120,14 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
     ]);
     command.arg(format!("--pwfile={}", password_file.display())).arg("--pgdata").arg(&data);
     command.env_clear().env("PATH", "/usr/bin:/bin").env("LC_ALL", "C").current_dir("/");
+
     if let Some((uid, gid)) = ids {
         std::os::unix::fs::chown(&password_file, Some(uid), Some(gid))?;
         command.uid(uid).gid(gid);
     } else {
         compute_ctl::name_user(&mut command);
     }
+
     let output =
         command.output().with_context(|| format!("cannot run {:?}", command.get_program()))?;
     if !output.status.success() {
@@ -131,6 +141,7 @@ fn run_initdb(cluster: &Cluster, scratch: &Path, password: &str) -> anyhow::Resu
         };
         bail!("initdb failed: {}{advice}", reason.trim());
     }
+
     let mut tar = tar::Builder::new(Vec::new());
     tar.mode(tar::HeaderMode::Deterministic);
     tar.append_dir_all(".", &data)?;

@@ -1,12 +1,12 @@
 //! The synchronous standby that Postgres sees: takes its WAL, and acknowledges what a majority of
 //! the safekeepers has on disk.
 //!
-//! Before and after Postgres, compute_ctl itself writes WAL here: the boot record, and the
-//! epilogue. Whoever writes waits here until the driver says that it is committed. Nothing in this
-//! file knows safekeepers.
+//! Before Postgres starts and after it has stopped, compute_ctl itself writes WAL here: the boot
+//! record and the epilogue. Each writer waits here until the driver reports its WAL as committed.
+//! This file knows nothing of the safekeepers.
 //!
-//! Connections to Postgres may break at any time. Then WAL is read again from the last whole record
-//! that came.
+//! Connections to Postgres may break at any time. WAL is then read again from the end of the last
+//! whole record that was received.
 
 use std::future::pending;
 use std::ops::Range;
@@ -38,7 +38,7 @@ use super::{Config, ProposerError};
 const REPEATS: u32 = 10;
 /// How long a stopping Postgres waits for a quorum that makes no progress.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause before a broken connection to Postgres is made again.
+/// Delay before reconnecting to Postgres after the connection broke.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// The same after an attempt that failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -52,7 +52,7 @@ const UNDEFINED_FILE: &str = "58P01";
 pub enum FromPostgres {
     /// A message, the end of the stream, or the loss of the connection.
     Message(Result<Option<Bytes>, WireError>),
-    /// Whoever asked for the stream has lost interest in it.
+    /// The caller that asked for the stream has dropped its future.
     Abandoned,
 }
 
@@ -73,7 +73,7 @@ struct Stream {
     feedback: Option<HotStandbyFeedback>,
 }
 
-/// See the module's text.
+/// The writing side of the proposer: receives WAL, keeps it in the window, and reports commits.
 pub struct Standby {
     background: Background,
     problems: Problems,
@@ -83,11 +83,11 @@ pub struct Standby {
     commit_lsn: Lsn,
     replicas: Replicas,
     horizons: Horizons,
-    /// How far Postgres was told last that replicas have applied the WAL.
+    /// The apply LSN of the replicas, as last reported to Postgres.
     apply_lsn: Lsn,
     wal_segment_size: u32,
     stream: Option<Stream>,
-    /// WAL of compute_ctl's own: where it ends, and who waits until it is committed.
+    /// Pending appends of compute_ctl's own WAL: the end of each, and the channel for its outcome.
     appends: Vec<(Lsn, oneshot::Sender<Result<Lsn, ProposerError>>)>,
     log_end: watch::Sender<(Lsn, Lsn)>,
 }
@@ -116,12 +116,12 @@ impl Standby {
         }
     }
 
-    /// Bytes in a WAL segment of the timeline. Must be known before anybody writes.
+    /// Bytes in a WAL segment of the timeline. Must be known before the first write.
     pub fn set_wal_segment_size(&mut self, wal_segment_size: u32) {
         self.wal_segment_size = wal_segment_size;
     }
 
-    /// The log was taken over. It ends at `end_lsn`, and whoever writes goes on there.
+    /// Starts on a log that was just taken over. Writing continues at its end, `end_lsn`.
     pub fn begin(&mut self, end_lsn: Lsn) {
         self.window = Window::new(end_lsn, Spill::new(self.spill_dir.clone()));
         self.log_end.send_replace((end_lsn, Lsn::INVALID));
@@ -137,6 +137,7 @@ impl Standby {
     pub async fn next(&mut self) -> FromPostgres {
         let may_read = self.window.end().bytes_since(self.commit_lsn) < UNCOMMITTED_BYTES_MAX;
         let Some(Stream { source, request, .. }) = &mut self.stream else { return pending().await };
+
         let message = async {
             match source {
                 Some(source) => source.next(may_read).await,
@@ -166,6 +167,7 @@ impl Standby {
                 .send(Err(ProposerError::Postgres("another Postgres is streaming".into())));
             return;
         }
+
         let decoder = StreamDecoder::checked(self.window.end(), self.wal_segment_size);
         self.stream = Some(Stream {
             request,
@@ -199,10 +201,10 @@ impl Standby {
                 // connection.
                 self.acknowledge();
             }
-            // A Postgres that was asked to stop takes no more connections. It stops only once
+            // A Postgres that was asked to stop accepts no more connections. It stops only once
             // everything that it sent is acknowledged, so nothing is missing. The last connection
-            // may all the same have ended with a reset instead of a farewell: when Postgres had not
-            // read the last acknowledgement yet.
+            // may still have ended with a reset instead of a clean close, if Postgres had not read
+            // the last acknowledgement yet.
             Err(error) if stream.request.stopping.is_cancelled() => {
                 tracing::info!("Postgres is gone: {error}");
                 stream.is_complete = true;
@@ -300,8 +302,8 @@ impl Standby {
         }
     }
 
-    /// compute_ctl made this WAL itself, but a wrong byte in it would stay for ever. Returns the
-    /// place of the last record.
+    /// Validates WAL that compute_ctl made itself, because a wrong byte would stay in the log for
+    /// ever. Returns the LSN range of the last record.
     fn check_append(&self, at: Lsn, wal: &Bytes) -> Result<Range<Lsn>, ProposerError> {
         let end_lsn = self.window.end();
         if self.stream.is_some() || at != end_lsn {
@@ -309,10 +311,12 @@ impl Standby {
                 "the log ends at {end_lsn}, not at {at}, or Postgres is writing"
             )));
         }
+
         let mut decoder = StreamDecoder::new(at, self.wal_segment_size);
         let last = last_record(&mut decoder, at, wal.clone())
             .map_err(|error| ProposerError::InvalidWal(error.to_string()))?;
         let last = last.unwrap_or(at..at);
+
         if last.end == at || last.end != decoder.position() {
             let message = format!(
                 "the last whole record ends at {}, the WAL at {}",
@@ -328,12 +332,14 @@ impl Standby {
     pub fn on_committed(&mut self, commit_lsn: Lsn) {
         self.commit_lsn = commit_lsn;
         self.window.trim(commit_lsn);
+
         for (_, done) in self.appends.extract_if(.., |(end, _)| *end <= commit_lsn) {
             let _ = done.send(Ok(commit_lsn));
         }
         if let Some(stream) = &mut self.stream {
             stream.give_up_at = None;
         }
+
         self.acknowledge();
         self.end_if_committed();
     }
@@ -369,7 +375,7 @@ impl Standby {
         }
     }
 
-    /// Lets commits return that waited for replicas, if there is news for them.
+    /// Releases the commits that waited for replicas, if those have advanced.
     fn acknowledge_applied(&mut self) {
         if self.replicas.apply_lsn(Instant::now(), self.commit_lsn) > self.apply_lsn {
             self.acknowledge();
@@ -385,6 +391,7 @@ impl Standby {
             stream.repeats -= 1;
             self.acknowledge();
         }
+
         self.send_feedback();
         self.replicas.report_stuck(now, self.commit_lsn, &self.problems);
     }
@@ -397,6 +404,7 @@ impl Standby {
         else {
             return;
         };
+
         let give_up_at = *stream.give_up_at.get_or_insert(now + STOP_TIMEOUT);
         if now > give_up_at && self.commit_lsn < self.window.received() {
             let reason =
@@ -421,13 +429,13 @@ impl Standby {
         }
     }
 
-    /// Nobody waits for the stream any more.
+    /// Ends a stream whose caller no longer waits for it.
     pub fn abandon_stream(&mut self) {
         self.stream = None;
         self.window.drop_partial_record();
     }
 
-    /// Nothing will be committed any more.
+    /// Fails all writers with `error`, because nothing will be committed any more.
     pub fn fail(&mut self, error: &ProposerError) {
         for (_, done) in self.appends.drain(..) {
             let _ = done.send(Err(error.clone()));

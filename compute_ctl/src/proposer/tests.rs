@@ -56,7 +56,7 @@ struct Memory {
     acceptor: Acceptor,
     /// From `START` on.
     wal: Vec<u8>,
-    /// What the next connection asks gets lost on its way.
+    /// All requests on the next connection get lost.
     deaf: bool,
     /// Messages that were lost.
     lost: usize,
@@ -86,6 +86,7 @@ impl Memory {
                 Effect::Write { change: Change::Control { .. }, .. } => {}
             }
         }
+
         self.acceptor.step(Event::Persisted(WriteId(u64::MAX)));
         replies
     }
@@ -100,6 +101,7 @@ impl Memory {
         } else {
             (START, 0)
         };
+
         if (wal.len() as u64) < len {
             self.partial = Some((request, wal));
             return vec![];
@@ -112,7 +114,7 @@ impl Memory {
 }
 
 struct FakeSafekeeper {
-    place: Node,
+    node: Node,
     memory: Arc<Mutex<Memory>>,
     task: tokio::task::JoinHandle<()>,
 }
@@ -134,6 +136,7 @@ impl FakeSafekeeper {
             flush_lsn: Lsn(START.0 + wal.len() as u64),
             commit_lsn: START,
         };
+
         let memory = Arc::new(Mutex::new(Memory {
             acceptor: Acceptor::new(member(node), saved, Standing::InStep),
             wal: wal.into(),
@@ -143,18 +146,21 @@ impl FakeSafekeeper {
             is_frozen: false,
             partial: None,
         }));
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let place = Node {
+        let listed = Node {
             node_id: NodeId(node),
             listen_pg: listener.local_addr().unwrap().to_string(),
             listen_http: String::new(),
         };
+
         let shared = memory.clone();
         let task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let (memory, verifier) = (shared.clone(), verifier.clone());
+                let memory = shared.clone();
+                let verifier = verifier.clone();
                 connections.spawn(async move {
                     let (mut server, _) = Server::accept(stream, &verifier).await.unwrap().unwrap();
                     assert_eq!(
@@ -162,6 +168,7 @@ impl FakeSafekeeper {
                         Some(ClientMessage::Query("START_PROPOSER".into()))
                     );
                     let (mut reader, mut writer) = server.copy_both().await.unwrap();
+
                     let mut answers = vec![FromSafekeeper::Hello {
                         member: member(node),
                         wal_segment_size: SEGMENT_SIZE,
@@ -174,6 +181,7 @@ impl FakeSafekeeper {
                             .map(FromSafekeeper::Reply),
                     );
                     let deaf = std::mem::take(&mut memory.lock().deaf);
+
                     loop {
                         for answer in answers.drain(..) {
                             writer.put(b'd', |out| answer.encode(out));
@@ -191,7 +199,8 @@ impl FakeSafekeeper {
                 });
             }
         });
-        FakeSafekeeper { place, memory, task }
+
+        FakeSafekeeper { node: listed, memory, task }
     }
 }
 
@@ -226,10 +235,12 @@ async fn quorum(logs: &[(u64, &[u8])]) -> (Vec<FakeSafekeeper>, Config) {
     for (node, (term, wal)) in (1..).zip(logs) {
         safekeepers.push(FakeSafekeeper::start(node, *term, wal, issuer.verifier(TENANT)).await);
     }
-    let places: Vec<Node> = safekeepers.iter().map(|safekeeper| safekeeper.place.clone()).collect();
-    // It is read once here, and what it said stays known after it is gone.
+
+    let nodes: Vec<Node> = safekeepers.iter().map(|safekeeper| safekeeper.node.clone()).collect();
+    // The file is read once here, and its content stays cached after it is deleted.
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), Nodes::to_toml(&places)).unwrap();
+    std::fs::write(file.path(), Nodes::to_toml(&nodes)).unwrap();
+
     // A file in memory, which lasts as long as the test's process.
     let token = rustix::fs::memfd_create("token", rustix::fs::MemfdFlags::CLOEXEC).unwrap();
     let token_file = std::path::PathBuf::from(format!(
@@ -238,6 +249,7 @@ async fn quorum(logs: &[(u64, &[u8])]) -> (Vec<FakeSafekeeper>, Config) {
     ));
     std::fs::write(&token_file, issuer.issue("test", Scope::Compute, TENANT, Some(TIMELINE), 60))
         .unwrap();
+
     let config = Config {
         timeline_id: TIMELINE,
         token_file,
@@ -256,9 +268,9 @@ async fn quorum(logs: &[(u64, &[u8])]) -> (Vec<FakeSafekeeper>, Config) {
 
 /// How a connection to [`fake_postgres`] ends.
 enum End {
-    /// As when the walsender is killed, or counts us as dead: without a word, after so many bytes.
+    /// Closes abruptly after this many bytes, as when the walsender is killed or times out.
     Torn(usize),
-    /// As when Postgres is stopped: once everything is acknowledged, with a farewell.
+    /// Closes cleanly once everything is acknowledged, as when Postgres is stopped.
     Stopped,
 }
 
@@ -267,6 +279,7 @@ enum End {
 async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Address::Tcp(listener.local_addr().unwrap().to_string());
+
     tokio::spawn(async move {
         for end in ends {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -280,21 +293,25 @@ async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
                 String::from_utf8_lossy(&startup).contains(&format!("options\0{OPTIONS}\0")),
                 "H-P42: a stop might not wait for us"
             );
+
             let (reader, writer) = tokio::io::split(stream);
             let (mut reader, mut writer) = (MessageReader::new(reader), MessageWriter::new(writer));
             writer.put(b'R', |out| out.put_u32(0));
             writer.put(b'Z', |out| out.put_u8(b'I'));
             writer.flush().await.unwrap();
+
             assert!(
                 reader.next().await.unwrap().unwrap().body.starts_with(b"CREATE_REPLICATION_SLOT")
             );
             writer.put(b'Z', |out| out.put_u8(b'I'));
             writer.flush().await.unwrap();
+
             let command = reader.next().await.unwrap().unwrap().body;
             let command = std::str::from_utf8(&command).unwrap().trim_end_matches('\0');
             let mut at: Lsn = command.rsplit(' ').next().unwrap().parse().unwrap();
             writer.put(b'W', |out| out.put_slice(&[0; 3]));
             writer.flush().await.unwrap();
+
             let last = if let End::Torn(len) = end { len } else { wal.len() };
             for part in wal[at.bytes_since(start) as usize..last].chunks(128 << 10) {
                 let len = part.len() as u64;
@@ -304,6 +321,7 @@ async fn fake_postgres(start: Lsn, wal: Vec<u8>, ends: Vec<End>) -> Address {
                 writer.flush().await.unwrap();
                 at.0 += len;
             }
+
             if let End::Stopped = end {
                 // The first answer may come too early to count.
                 reader.next().await.unwrap().unwrap();
@@ -336,7 +354,9 @@ async fn an_election_spreads_and_announces_the_newest_log() {
         records(START, Lsn(8), 50_000, "longer, but of an older term, so it was never committed");
     let (safekeepers, config) = quorum(&[(3, &newest), (2, &stale), (3, &newest[..0])]).await;
     safekeepers[2].task.abort();
+
     let leader = elect(config).await.unwrap();
+
     let end = Lsn(START.0 + newest.len() as u64);
     assert_eq!((*leader.term().borrow(), leader.start_lsn()), (Term(4), end));
     assert!(safekeepers[1].memory.lock().wal == newest);
@@ -367,7 +387,9 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
     for frozen in 0..3 {
         let (safekeepers, config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
         let leader = elect(config).await.unwrap();
-        let (mut all, mut prev) = (Vec::new(), Lsn(8));
+        let mut all = Vec::new();
+        let mut prev = Lsn(8);
+
         let mut commit = async || {
             let (wal, start) = records(leader.end_lsn(), prev, 1, "one commit");
             prev = start;
@@ -381,19 +403,22 @@ async fn the_slower_member_gets_batches_and_stands_in_for_one_that_freezes() {
             .unwrap()
             .unwrap();
         };
-        let begun = std::time::Instant::now();
+
+        let started = std::time::Instant::now();
         for _ in 0..COMMITS {
             commit().await;
         }
+
         // A batch waits for 4 ms. On a machine so busy that each commit takes about as long, there
         // is nothing to gather.
-        let commits_are_slow = begun.elapsed() > Duration::from_millis(3) * COMMITS as u32;
+        let commits_are_slow = started.elapsed() > Duration::from_millis(3) * COMMITS as u32;
         let requests: usize =
             safekeepers.iter().map(|safekeeper| safekeeper.memory.lock().requests).sum();
         assert!(
             requests < 3 * COMMITS || commits_are_slow,
             "{requests} requests: everybody got each commit on its own"
         );
+
         safekeepers[frozen].memory.lock().is_frozen = true;
         commit().await;
         commit().await;
@@ -408,7 +433,8 @@ async fn a_donor_that_falls_silent_is_given_up() {
     let (wal, _) = records(START, Lsn(8), 1, "nobody gets this");
     let (safekeepers, config) = quorum(&[(1, &wal)]).await;
     safekeepers[0].memory.lock().deaf = true;
-    let (address, end) = (safekeepers[0].place.listen_pg.clone(), Lsn(START.0 + wal.len() as u64));
+    let address = safekeepers[0].node.listen_pg.clone();
+    let end = Lsn(START.0 + wal.len() as u64);
     let credentials = link::Credentials {
         sockets: config.sockets,
         timeline_id: TIMELINE,
@@ -416,10 +442,12 @@ async fn a_donor_that_falls_silent_is_given_up() {
         name: config.name,
         spill_dir: config.spill_dir,
     };
+
     let fetching =
         tokio::spawn(async move { link::fetch(&address, &credentials, Term(1), START, end).await });
     until(|| safekeepers[0].memory.lock().lost > 0).await;
-    // From here on the clock jumps whenever everybody waits.
+
+    // From here on the clock jumps ahead whenever all tasks wait.
     tokio::time::pause();
     let fetched = tokio::time::timeout(Duration::from_secs(60), fetching)
         .await
@@ -434,14 +462,17 @@ async fn a_donor_that_falls_silent_is_given_up() {
 async fn a_candidate_gives_silent_connections_up() {
     let (safekeepers, config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
     safekeepers[1..].iter().for_each(|safekeeper| safekeeper.memory.lock().deaf = true);
+
     let (_commands, receiver) = mpsc::channel(1);
     let (outlets, won) = driver::Outlets::new();
     // In this thread, whose clock can be moved.
     tokio::spawn(driver::Driver::new(config, receiver, outlets).run());
     until(|| safekeepers[1..].iter().all(|safekeeper| safekeeper.memory.lock().lost > 0)).await;
+
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(16)).await;
     tokio::time::resume();
+
     assert_eq!(
         tokio::time::timeout(Duration::from_secs(10), won).await.expect("an election"),
         Ok(START)
@@ -453,8 +484,10 @@ async fn the_next_compute_fences_the_one_before() {
     let (_safekeepers, config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
     let first = elect(config.clone()).await.unwrap();
     let second = elect(config).await.unwrap();
+
     assert!(*second.term().borrow() > *first.term().borrow());
     assert!(matches!(first.fenced().await, ProposerError::Fenced(_)));
+
     let (wal, _) = records(START, Lsn(8), 1, "too late");
     assert!(matches!(first.append(START, wal.clone().into()).await, Err(ProposerError::Fenced(_))));
     assert!(second.append(START, wal.into()).await.is_ok());
@@ -466,6 +499,7 @@ async fn without_a_quorum_the_reason_is_named() {
     safekeepers[1..].iter().for_each(|safekeeper| safekeeper.task.abort());
     until(|| safekeepers[1..].iter().all(|safekeeper| safekeeper.task.is_finished())).await;
     config.time_limit = Some(Duration::from_millis(300));
+
     let Err(ProposerError::NoQuorum(reason)) = elect(config).await else {
         panic!("elected by one of three")
     };
@@ -475,18 +509,20 @@ async fn without_a_quorum_the_reason_is_named() {
     );
 }
 
-/// Two safekeepers went back by half a minute, and the third is away: the pageserver knows better.
+/// Two safekeepers went back by half a minute, and the third is unreachable. The pageserver has
+/// applied WAL that they have forgotten.
 #[tokio::test]
 async fn a_log_without_what_the_pageserver_applied_is_refused() {
     let (safekeepers, mut config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
     for safekeeper in &safekeepers {
         let mut memory = safekeeper.memory.lock();
         memory.acceptor = Acceptor::new(
-            member(safekeeper.place.node_id.0),
+            member(safekeeper.node.node_id.0),
             memory.acceptor.saved().clone(),
             Standing::Listed,
         );
     }
+
     let committed = Lsn(START.0 + 8);
     let applied = move || async move {
         axum::Json(serde_json::json!({ "lsn": committed, "prev_record_lsn": START, "term": 1 }))
@@ -496,6 +532,7 @@ async fn a_log_without_what_the_pageserver_applied_is_refused() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     config.pageserver = Some(listener.local_addr().unwrap().to_string());
     tokio::spawn(axum::serve(listener, router).into_future());
+
     assert_eq!(
         elect(config).await.unwrap_err(),
         ProposerError::LostData { end_lsn: START, commit_lsn: committed }
@@ -508,27 +545,34 @@ async fn a_stopped_postgres_whose_farewell_got_lost_has_ended_its_stream() {
     let leader = elect(config).await.unwrap();
     let stopping = CancellationToken::new();
     stopping.cancel();
-    let nobody = Address::Unix("/nonexistent".into());
-    assert_eq!(leader.stream(nobody, "postgres", OPTIONS, "varve_test", stopping).await, Ok(START));
+
+    let nowhere = Address::Unix("/nonexistent".into());
+    assert_eq!(
+        leader.stream(nowhere, "postgres", OPTIONS, "varve_test", stopping).await,
+        Ok(START)
+    );
+
     // The epilogue follows.
     assert!(
         leader.append(START, records(START, Lsn(8), 1, "after the stop").0.into()).await.is_ok()
     );
 }
 
-/// Everything that may happen to a connection but a farewell is passing trouble: only whoever
-/// watches the process knows better.
+/// Any end of a connection other than a clean close counts as transient. Only the supervisor of the
+/// process can know that Postgres is gone.
 #[tokio::test]
 async fn a_torn_stream_from_postgres_goes_on() {
     let (safekeepers, config) = quorum(&[(1, &[]), (1, &[]), (1, &[])]).await;
     let leader = elect(config).await.unwrap();
     let (wal, last) = records(START, Lsn(8), 3, "a record");
+
     let postgres = fake_postgres(
         START,
         wal.clone(),
         vec![End::Torn(0), End::Torn(wal.len() / 2), End::Torn(wal.len()), End::Stopped],
     )
     .await;
+
     let end = Lsn(START.0 + wal.len() as u64);
     assert_eq!(
         leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new()).await,
@@ -538,14 +582,15 @@ async fn a_torn_stream_from_postgres_goes_on() {
     until(|| safekeepers.iter().all(|safekeeper| safekeeper.memory.lock().wal == wal)).await;
 }
 
-/// A record commits only whole, so it must pass whatever else may be under way: from Postgres, and
-/// from one member to another.
+/// A record commits only as a whole, so it must get through whatever the limit on uncommitted WAL,
+/// both from Postgres and from one member to another.
 #[tokio::test]
 async fn records_larger_than_all_that_may_be_uncommitted_pass() {
     let large = |at, prev| {
         records(at, prev, 1, &"x".repeat(window::UNCOMMITTED_BYTES_MAX as usize + (9 << 20)))
     };
     let (old, prev) = large(START, Lsn(8));
+
     // Two have it, so that no majority can elect without it.
     let (safekeepers, config) = quorum(&[(3, &old), (3, &old), (2, &[])]).await;
     let leader = elect(config).await.unwrap();
@@ -560,6 +605,7 @@ async fn records_larger_than_all_that_may_be_uncommitted_pass() {
         leader.stream(postgres, "postgres", OPTIONS, "varve_test", CancellationToken::new()).await,
         Ok(end)
     );
+
     until(|| {
         safekeepers
             .iter()

@@ -1,5 +1,5 @@
-//! The newest WAL, at hand: what is on its way to the safekeepers, and some more for those that are
-//! a little behind.
+//! A buffer of the newest WAL: what is on its way to the safekeepers, and some older WAL for those
+//! that are a little behind.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -58,6 +58,7 @@ impl Window {
         let is_long = at.bytes_since(self.end) >= RECORD_MEMORY_BYTES_MAX;
         let piece = if is_long { self.spill.store(piece) } else { piece.into() };
         self.pieces.push_back((at, piece));
+
         if let Some(boundary) = boundary {
             assert!(
                 boundary > self.end && boundary <= self.received(),
@@ -90,6 +91,7 @@ impl Window {
         while self.pieces.front().is_some_and(|(start, piece)| start.0 + piece.len() <= oldest.0) {
             self.pieces.pop_front();
         }
+
         self.start =
             self.pieces.front().map_or(self.received(), |(start, _)| *start).max(self.start);
         while self.boundaries.front().is_some_and(|boundary| *boundary <= self.start) {
@@ -103,6 +105,7 @@ impl Window {
         if from < self.start {
             return None;
         }
+
         let next = self.boundaries.partition_point(|boundary| *boundary <= from);
         let last = self.boundaries.partition_point(|boundary| boundary.0 <= from.0 + PORTION_BYTES);
         self.boundaries.get(next.max(last.saturating_sub(1))).copied()
@@ -116,6 +119,7 @@ impl Window {
             self.start,
             self.end
         );
+
         let first = self.pieces.partition_point(|(start, piece)| start.0 + piece.len() <= from.0);
         self.pieces.iter().skip(first).take_while(move |(start, _)| *start < to).map(
             move |(start, piece)| {
@@ -128,7 +132,7 @@ impl Window {
     }
 }
 
-/// The place of the last record that ends in a piece of WAL, if any does. `decoder` has seen
+/// The LSN range of the last record that ends in a piece of WAL, if any does. `decoder` has seen
 /// everything before the piece.
 pub fn last_record(
     decoder: &mut StreamDecoder,
@@ -164,9 +168,11 @@ mod tests {
         window.push(Bytes::from_static(b"abcde"), Some(Lsn(103)));
         window.push(Bytes::from_static(b"fgh"), None);
         window.push(Bytes::from_static(b"ijkl"), Some(Lsn(110)));
+
         assert_eq!((window.end(), window.received()), (Lsn(110), Lsn(112)));
         assert_eq!(text(&window, 100, 103), "abc");
         assert_eq!(text(&window, 103, 110), "defghij");
+
         window.drop_partial_record();
         assert_eq!(window.received(), Lsn(110));
         window.push(Bytes::from_static(b"XY"), Some(Lsn(112)));
@@ -178,12 +184,15 @@ mod tests {
         let mut window = window(0);
         let piece = Bytes::from(vec![0; 3 << 20]);
         (1..=40).for_each(|count| window.push(piece.clone(), Some(Lsn(count * (3 << 20)))));
+
         assert_eq!(window.portion_end(Lsn(0)), Some(Lsn(6 << 20)));
         assert_eq!(window.portion_end(Lsn(117 << 20)), Some(Lsn(120 << 20)));
         assert_eq!(window.portion_end(Lsn(120 << 20)), None);
+
         window.trim(Lsn(120 << 20));
         assert_eq!(window.portion_end(Lsn(3 << 20)), None, "gone");
         assert_eq!(window.portion_end(Lsn(57 << 20)), Some(Lsn(63 << 20)));
+
         window.push(Bytes::from(vec![0; 20 << 20]), Some(Lsn(140 << 20)));
         assert_eq!(
             window.portion_end(Lsn(120 << 20)),
@@ -194,15 +203,18 @@ mod tests {
 
     #[test]
     fn a_record_that_is_too_large_for_memory_stays_at_hand() {
-        let (mut window, piece) = (window(0), |byte: u8| Bytes::from(vec![byte; 4 << 20]));
+        let mut window = window(0);
+        let piece = |byte: u8| Bytes::from(vec![byte; 4 << 20]);
         (0..20).for_each(|byte| window.push(piece(byte), None));
         let in_memory = |window: &Window| {
             window.pieces.iter().filter(|(_, piece)| matches!(piece, Piece::Memory(_))).count()
         };
         assert_eq!(in_memory(&window), 8);
+
         window.push(piece(20), Some(Lsn(82 << 20)));
         window.push(piece(21), None);
         assert_eq!(in_memory(&window), 9, "the next record begins in memory again");
+
         assert_eq!(window.portion_end(Lsn(0)), Some(Lsn(82 << 20)));
         let all = window
             .slices(Lsn(0), Lsn(82 << 20))

@@ -18,7 +18,7 @@ use wire::sockets::{Sockets, request};
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest to wait for the archive's part of them.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause before a pageserver that may just be starting is asked again.
+/// Delay before retrying the pageserver, which may just be starting.
 const DELAY: Duration = Duration::from_millis(50);
 
 /// Whom to ask about which timeline.
@@ -37,7 +37,7 @@ pub struct Witnesses {
 }
 
 impl Witnesses {
-    /// Every position that somebody knows to be committed; `None` if the pageserver does not
+    /// Every position that a witness knows to be committed; `None` if the pageserver does not
     /// answer.
     pub async fn ask(self) -> Option<Vec<Committed>> {
         let pageserver = self.pageserver.as_deref()?;
@@ -52,6 +52,7 @@ impl Witnesses {
                 tokio::time::sleep(DELAY).await;
             }
         };
+
         let safekeepers = self.safekeepers.all();
         let archived =
             join_all(safekeepers.iter().map(|node| self.get(&node.listen_http, "archived")));
@@ -59,6 +60,7 @@ impl Witnesses {
         // wait.
         let archived =
             async { tokio::time::timeout(ARCHIVE_TIMEOUT, archived).await.unwrap_or_default() };
+
         let (applied, archived) =
             tokio::time::timeout(TIMEOUT, async { tokio::join!(applied, archived) }).await.ok()?;
         Some(std::iter::once(applied).chain(archived.into_iter().flatten()).collect())

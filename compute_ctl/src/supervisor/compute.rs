@@ -1,4 +1,4 @@
-//! One compute: what it was told, and what of it runs at the moment.
+//! One compute: its configuration, and the parts of it that are running.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use crate::fuse::Mounted;
 use crate::postmaster::Postmaster;
 use crate::status::Board;
 
-/// Between two looks at the number of pages.
+/// How often the number of fetched pages is published.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module's text. Dropping it ends everything that runs.
+/// Owns the mount and the Postgres of one compute. Dropping it ends everything that runs.
 pub struct Compute {
-    /// What it was told.
+    /// Its configuration.
     pub config: Config,
-    /// What it says about itself.
+    /// Its published status.
     pub board: Arc<Board>,
     /// Cancelled when it is to end.
     pub stop: CancellationToken,
-    /// The major of the Postgres that it was told to run, once that was asked.
+    /// The major of the configured Postgres installation, once that has been checked.
     pub installed_major: Option<Major>,
     /// PGDATA, if it is a mount.
     pub mount: Option<Mounted>,
@@ -42,8 +42,8 @@ impl Compute {
         Compute { config, board, stop, installed_major: None, mount: None, postmaster: None }
     }
 
-    /// The major of the branch's data, unless the installed Postgres is of another: then nothing
-    /// must be tried with it.
+    /// The major of the branch's data. Fails if the installed Postgres has another major, since it
+    /// must not be run on that data.
     pub fn major_of(&self, snapshot: &Snapshot) -> anyhow::Result<Major> {
         let major =
             ControlFile::decode(&snapshot.control_file).context("the snapshot's pg_control")?.major;
@@ -54,6 +54,7 @@ impl Compute {
                  in cluster.toml, or on a node in node.toml"
             );
         }
+
         Ok(major)
     }
 
@@ -80,7 +81,7 @@ impl Compute {
         }
     }
 
-    /// Protects new replication slots for as long as Postgres runs. Never returns.
+    /// Protects new replication slots. Runs until the caller drops it, when Postgres ends.
     pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
         match &self.mount {
             Some(mount) => mount.guard_slots(socket, superuser).await,
@@ -88,7 +89,7 @@ impl Compute {
         }
     }
 
-    /// Keeps the number of fetched pages on the board. Never returns.
+    /// Publishes the number of fetched pages on the board, until the caller drops the future.
     pub async fn count_pages(&self) {
         loop {
             let fetched = self.mount.as_ref().map(Mounted::pages_fetched);
@@ -115,6 +116,7 @@ impl Compute {
         {
             tracing::error!(%error, "cannot kill postgres");
         }
+
         if let Some(mount) = self.mount.take()
             && let Err(error) = mount.unmount().await
         {

@@ -17,7 +17,7 @@ const PG_FOREIGN_SERVER: Oid = 1417;
 /// Keeps the jobs of `pg_cron` on this branch. If that fails, none of them runs.
 pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>) {
     let Some(database) = launch.jobs_database() else { return };
-    // A look at the past must neither change nor act.
+    // An ephemeral compute only shows the past, so it must run no jobs.
     launch.hold_jobs = config.ephemeral;
 
     match point_jobs_here(config, launch, &database).await {
@@ -46,6 +46,7 @@ pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>
             board.problems.set("cron-jobs-held", "", message);
         }
     }
+
     board.step("jobs");
 }
 

@@ -1,7 +1,8 @@
 //! Finds out how much history a compute still needs. The page client tells the pageserver, which
-//! gives up the rest.
+//! may garbage-collect the rest.
 //!
-//! A look that fails changes nothing: the pageserver keeps more, and says so if that lasts.
+//! A failed check changes nothing: the pageserver retains more history, and reports a problem if
+//! that lasts.
 
 use std::fs;
 use std::io;
@@ -20,15 +21,15 @@ use crate::local_dir::LocalDir;
 use crate::page_client::PageClient;
 use crate::slots::SLOTS_DIRECTORY;
 
-/// Between two looks.
+/// How often to poll.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// For one answer of Postgres, and the pause after none: each attempt that it refuses is a line in
-/// its log.
+/// Timeout for one answer of Postgres, and also the delay before the next attempt. Each attempt
+/// that Postgres refuses is a line in its log.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Keeps `read_lsn` at what a replica has replayed (hazard H-S17). Never returns.
+/// Keeps `read_lsn` at what a replica has replayed (hazard H-S17), until the future is dropped.
 ///
-/// Where compute_ctl may not log in, the last restartpoint stands for that: it is some minutes
+/// If compute_ctl cannot log in, the last restartpoint is used instead, which is some minutes
 /// older.
 pub async fn follow_replay(
     read_lsn: &watch::Sender<Lsn>,
@@ -48,12 +49,15 @@ pub async fn follow_replay(
                 sleep(INTERVAL).await;
             }
         }
-        let (path, owner) = (local.data().join("global/pg_control"), local.owner());
+
+        let path = local.data().join("global/pg_control");
+        let owner = local.owner();
         if let Ok(Ok(file)) = spawn_blocking(move || owner.impersonate(|| fs::read(path))).await
             && let Ok(control) = ControlFile::decode(&file)
         {
             advance(control.check_point.redo);
         }
+
         sleep(TIMEOUT).await;
     }
 }
@@ -67,11 +71,13 @@ pub async fn replay_lsn(client: &mut Client) -> Option<Lsn> {
     rows.first()?.first()?.as_deref()?.parse().ok()
 }
 
-/// Has the WAL kept that the slots of a primary without FUSE need, whose files the pageserver gets
-/// only at a clean stop (hazard H-S5). Never returns.
+/// Makes the pageserver retain the WAL that the slots of a primary without FUSE need, until the
+/// future is dropped. The pageserver gets the files of such slots only at a clean stop (hazard
+/// H-S5).
 pub async fn follow_slots(page_client: &PageClient, local: &LocalDir) {
     loop {
-        let (directory, owner) = (local.data().join(SLOTS_DIRECTORY), local.owner());
+        let directory = local.data().join(SLOTS_DIRECTORY);
+        let owner = local.owner();
         if let Ok(Ok(lsn)) =
             spawn_blocking(move || owner.impersonate(|| oldest_restart_lsn(&directory))).await
         {
@@ -86,11 +92,12 @@ fn oldest_restart_lsn(directory: &Path) -> io::Result<Option<Lsn>> {
     let mut slots = Vec::new();
     for entry in fs::read_dir(directory)? {
         match fs::read(entry?.path().join("state")) {
-            // It is being made or dropped.
+            // The slot is being created or dropped.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             state => slots.extend(pgformat::slot::decode(&state?).ok()),
         }
     }
+
     let logical = slots.iter().filter(|slot| slot.database != 0 && !slot.is_invalidated);
     Ok(logical.map(|slot| slot.restart_lsn).filter(|lsn| lsn.is_valid()).min())
 }

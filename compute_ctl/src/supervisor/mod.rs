@@ -1,25 +1,25 @@
-//! The life of one compute, from its configuration to its end.
+//! The lifecycle of one compute, from its configuration to its end.
 //!
-//! Whatever fails, the answer is the same: the mount is cut off, Postgres is killed with everything
-//! below it, and the process ends with the reason. It never tries again by itself: a compute that
-//! lost its term would fight its successor for ever (hazard H-D26). Whoever wants a new one starts
-//! it with a new generation.
+//! Every failure is handled in the same way: the mount is cut off, Postgres is killed with
+//! everything below it, and the process exits with the reason. A compute never retries by itself,
+//! because one that lost its term would fight its successor for ever (hazard H-D26). A new compute
+//! must be started with a new generation.
 //!
 //! # Files, from the bottom up
 //! Each uses only those above it in this list.
 //! ```text
 //! outcome    how a compute ended: exit codes
-//! compute    one compute: what it was told, and what of it runs
-//! report     what people are told about a start that could not do everything
+//! compute    one compute: its configuration, and its running parts
+//! report     what users are told about a start that could not do everything
 //! lease      how much history the compute still needs
 //! inherited  jobs and foreign servers that would act on another branch
 //! start      the start of a primary, step by step
-//! primary    the life of a primary: election, start, stop, epilogue
-//! replica    the life of a read replica
+//! primary    the lifecycle of a primary: election, start, stop, epilogue
+//! replica    the lifecycle of a read replica
 //! ```
 //!
 //! # After a crash
-//! Of everything local only `notes` are looked at again, so a crash at any point needs no care.
+//! The `notes` are the only local state that is read again, so a crash is harmless at any point.
 
 mod compute;
 mod inherited;
@@ -47,28 +47,34 @@ use crate::{Config, handover, http, program};
 
 pub use outcome::{EXIT_FENCED, Fenced, exit_code};
 
-/// Runs one Postgres until `shutdown` is cancelled, or somebody asks for it over the management
-/// API, or something fails.
+/// Runs one Postgres until `shutdown` is cancelled, the management API gets a request to stop, or
+/// something fails.
 pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<()> {
     let verifier =
         Verifier::from_hex(&config.auth_public_key, config.tenant_id).context("auth_public_key")?;
     let verifier = verifier.with_keys_file(config.auth_keys_file.clone());
     let listener = Listener::bind(&config.listen_http, &config.sockets()).await?;
+
     let board = Arc::new(Board::new(&config));
     let stop = shutdown.child_token();
     let (handovers, requests) = tokio::sync::mpsc::channel(1);
     let handovers = config.replica.then_some(handovers);
     let mut compute = Compute::new(config, board.clone(), stop.clone());
+
     let outcome = tokio::select! {
         outcome = live(&mut compute, requests) => outcome,
-        () = http::serve(listener, board.clone(), verifier, stop, handovers) => Err(anyhow!("the management API ended")),
+        () = http::serve(listener, board.clone(), verifier, stop, handovers) => {
+            Err(anyhow!("the management API ended"))
+        }
     };
+
     board.update(|status| status.state = State::Ended);
     let outcome = outcome.map_err(outcome::name_fencing);
     if !compute.config.replica {
         primary::note_early_crash(&compute, &outcome).await;
     }
     compute.end().await;
+
     match &outcome {
         Ok(()) => tracing::info!("stopped"),
         Err(error) => tracing::error!("compute ends: {error:#}"),
@@ -76,18 +82,20 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> anyhow::Result<
     outcome
 }
 
-/// The whole life, as a primary or as a replica.
+/// Runs the whole lifecycle, as a primary or as a replica.
 async fn live(compute: &mut Compute, requests: handover::Requests) -> anyhow::Result<()> {
     let config = &compute.config;
     let postgres_dir = config.postgres_dir.clone();
     compute.installed_major =
         Some(spawn_blocking(move || check_postgres(&postgres_dir)).await??.major);
+
     let identity = format!("{} {} {}", config.tenant_id, config.timeline_id, config.endpoint_id);
     let owner = Owner::of_compute(&config.postgres_user, &identity)?;
     if !owner.is_other_user && !config.hidden.is_empty() {
         let config = config.clone();
         compute.config.hidden = spawn_blocking(move || program::can_hide(&config)).await?;
     }
+
     if compute.config.replica {
         replica::live(compute, owner, requests).await
     } else {

@@ -1,4 +1,4 @@
-//! How a compute ended, for whoever started its process: a fenced one must not be started again.
+//! Tells the parent process how a compute ended. A fenced one must not be started again.
 
 use crate::page_client::PageClientError;
 use crate::proposer::ProposerError;
@@ -17,8 +17,8 @@ pub fn exit_code(error: &anyhow::Error) -> u8 {
     if error.is::<Fenced>() { EXIT_FENCED } else { 1 }
 }
 
-/// Makes [`Fenced`] of every error that means it, whatever part noticed that another compute has
-/// taken over.
+/// Converts every error that means a takeover by another compute into [`Fenced`], whichever
+/// component noticed it.
 pub fn name_fencing(error: anyhow::Error) -> anyhow::Error {
     let reason = error.chain().find_map(|cause| {
         if let Some(ProposerError::Fenced(reason)) = cause.downcast_ref() {

@@ -1,5 +1,5 @@
-//! The life of a primary: it wins its timeline, starts Postgres, and watches over both until one of
-//! them ends.
+//! The lifecycle of a primary: it wins the election for its timeline, starts Postgres, and
+//! supervises the proposer and Postgres until one of them ends.
 
 use std::future::pending;
 use std::path::Path;
@@ -29,20 +29,20 @@ use crate::proposer::{self, Leader, ProposerError};
 use crate::status::Board;
 use crate::{Config, epilogue, locale};
 
-/// For a fast shutdown: its checkpoint writes all of shared buffers. After that Postgres is killed,
-/// which loses nothing that was committed.
+/// Time allowed for a fast shutdown, whose checkpoint writes all of shared buffers. After that
+/// Postgres is killed, which loses nothing that was committed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
-/// For each part of the epilogue, which is worth no more.
+/// Time allowed for each part of the epilogue, which is not worth a longer wait.
 const EPILOGUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between the loss of a connection to a Postgres that crashes, and its end.
+/// Time allowed for a crashing Postgres to exit after its connection was lost.
 const CRASH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Between two looks at the disk that holds `pg_wal`.
+/// How often the disk that holds `pg_wal` is checked.
 const DISK_POLL: Duration = Duration::from_secs(1);
-/// Postgres is stopped when `pg_wal`'s disk has less room: a full one would make it panic (hazard
-/// H-P19). Eight segments, and the last checkpoint.
+/// Postgres is stopped when `pg_wal`'s disk has less room than this, because a full disk would make
+/// it panic (hazard H-P19). It is enough for eight segments and the last checkpoint.
 const WAL_SPACE_MIN: u64 = 160 << 20;
 
-/// Returns without an error when the compute was asked to stop, and did.
+/// Runs a primary. Returns `Ok` when the compute was asked to stop, and did.
 pub async fn live(compute: &mut Compute, owner: Owner) -> anyhow::Result<()> {
     let stop = compute.stop.clone();
     let root = compute.config.local_dir.clone();
@@ -52,9 +52,11 @@ pub async fn live(compute: &mut Compute, owner: Owner) -> anyhow::Result<()> {
         both = async { tokio::try_join!(preparing, electing) } => both?,
         () = stop.cancelled() => return Ok(()),
     };
+
     compute.board.follow(leader.term(), leader.commit_lsn());
     compute.board.update(|status| status.base_lsn = leader.start_lsn());
     compute.board.step("election");
+
     tokio::select! {
         outcome = serve(compute, &leader, local) => outcome,
         reason = leader.fenced() => Err(reason.into()),
@@ -64,6 +66,7 @@ pub async fn live(compute: &mut Compute, owner: Owner) -> anyhow::Result<()> {
 async fn elect(config: &Config, board: &Board) -> anyhow::Result<Leader> {
     read_token(&config.token_file)
         .with_context(|| format!("cannot read {}", config.token_file.display()))?;
+
     let config = proposer::Config {
         timeline_id: config.timeline_id,
         token_file: config.token_file.clone(),
@@ -85,9 +88,10 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     let stop = compute.stop.clone();
     let started = tokio::select! {
         started = start(compute, leader, local) => started?,
-        // Nobody has used Postgres yet: there is nothing to stop cleanly.
+        // No client has used Postgres yet: there is nothing to stop cleanly.
         () = stop.cancelled() => return Ok(()),
     };
+
     let (compute, postmaster) = (&*compute, compute.postmaster());
     let stopping = CancellationToken::new();
     let options = started.socket.options();
@@ -98,35 +102,52 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
         &started.standby_name,
         stopping.clone()
     ));
+
     let wal_dir = started.local.join("wal");
     let reason = tokio::select! {
         () = stop.cancelled() => None,
         outcome = &mut streaming => {
             outcome.context("the WAL stream from postgres ended")?;
-            // Somebody is stopping Postgres by hand.
-            let status = timeout(STOP_TIMEOUT, postmaster.exited()).await.context("postgres ended its WAL stream, but not itself")?;
+            // Postgres is being stopped by hand.
+            let status = timeout(STOP_TIMEOUT, postmaster.exited())
+                .await
+                .context("postgres ended its WAL stream, but not itself")?;
             return finish(compute, leader, &started, status).await;
         }
         status = postmaster.exited() => {
-            // After a crash there is nothing to stream from any more, and nobody to whom a commit
-            // that still waits could be acknowledged.
+            // After a crash there is nothing left to stream, and no client to which a waiting
+            // commit could be acknowledged.
             if status.success() {
                 stopping.cancel();
-                timeout(STOP_TIMEOUT, streaming).await.context("the last WAL was not committed")??;
+                timeout(STOP_TIMEOUT, streaming)
+                    .await
+                    .context("the last WAL was not committed")??;
             }
             return finish(compute, leader, &started, status).await;
         }
-        () = announce_ready(compute, leader, &started) => unreachable!("it announces once and stays"),
+        () = announce_ready(compute, leader, &started) => {
+            unreachable!("it announces once and stays")
+        }
         () = compute.count_pages() => unreachable!("counting never ends"),
         () = forget_early_crashes(&compute.config) => unreachable!("it forgets once and stays"),
         () = check_locale(compute, &started) => unreachable!("it checks once and stays"),
-        () = compute.guard_slots(&started.socket, &started.role) => unreachable!("slots may always come"),
-        () = lease::follow_slots(&started.page_client, &started.local), if compute.mount.is_none() => unreachable!("slots may always come"),
-        error = started.local.watch(postmaster, started.socket.port, &compute.board.problems) => return Err(error),
+        () = compute.guard_slots(&started.socket, &started.role) => {
+            unreachable!("slots may always come")
+        }
+        () = lease::follow_slots(&started.page_client, &started.local),
+            if compute.mount.is_none() => unreachable!("slots may always come"),
+        error = started.local.watch(postmaster, started.socket.port, &compute.board.problems) => {
+            return Err(error);
+        }
         reason = compute.mount_failed() => bail!("the page file system failed: {reason}"),
-        () = compute.mount_full() => Some("the local disk is full: postgres was stopped; make room, or delete what is not needed"),
-        () = disk_full(&wal_dir) => Some("the disk that holds pg_wal is full: postgres was stopped"),
+        () = compute.mount_full() => Some(
+            "the local disk is full: postgres was stopped; make room, or delete what is not needed"
+        ),
+        () = disk_full(&wal_dir) => {
+            Some("the disk that holds pg_wal is full: postgres was stopped")
+        }
     };
+
     tracing::info!(reason, "stopping postgres");
     compute.board.update(|status| {
         status.state = State::Stopping;
@@ -134,6 +155,7 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
     });
     stopping.cancel();
     postmaster.stop();
+
     match timeout(STOP_TIMEOUT, stopped(postmaster, streaming)).await {
         Ok(status) => finish(compute, leader, &started, status?).await?,
         Err(_) => {
@@ -143,15 +165,16 @@ async fn serve(compute: &mut Compute, leader: &Leader, local: LocalDir) -> anyho
             );
         }
     }
+
     reason.map_or(Ok(()), |reason| Err(anyhow!(reason)))
 }
 
 /// Reports that the compute is running, and then waits for ever.
 ///
-/// If the start has detached inherited subscriptions, their note goes first, once that work is
-/// committed: the control plane reads the note when it sees the report. A client's commit lies
-/// later in the WAL, so a subscription of the branch's own is taken for an inherited one only if
-/// this process dies in the same instant.
+/// If the start has detached inherited subscriptions, their note is removed first, once that work
+/// is committed. The order matters because the control plane reads the note when it sees the
+/// report. A client's commit lies later in the WAL, so a subscription of the branch's own is
+/// mistaken for an inherited one only if this process dies in the same instant.
 async fn announce_ready(compute: &Compute, leader: &Leader, started: &Started) {
     if let Some(detached_at) = started.detached_at {
         if leader.commit_lsn().wait_for(|lsn| *lsn >= detached_at).await.is_err() {
@@ -180,8 +203,8 @@ async fn stopped(
     Ok(status)
 }
 
-/// Keeps what Postgres does not log, after it has ended and all its WAL is committed. Without that
-/// the next start is like one after a crash.
+/// Stores the state that Postgres does not log, after it has exited and all its WAL is committed.
+/// If that fails, the next start is like one after a crash.
 async fn finish(
     compute: &Compute,
     leader: &Leader,
@@ -191,16 +214,20 @@ async fn finish(
     if !status.success() {
         bail!("postgres ended by itself ({status}): see its log");
     }
+
     compute.board.update(|status| status.state = State::Stopping);
-    let (data_dir, owner) = (started.local.data(), started.local.owner());
+    let data_dir = started.local.data();
+    let owner = started.local.owner();
     let written = match &compute.mount {
         Some(mount) => mount.written_files(),
         None => {
-            let (data_dir, since) = (data_dir.clone(), started.since);
+            let data_dir = data_dir.clone();
+            let since = started.since;
             spawn_blocking(move || owner.impersonate(|| epilogue::written_since(&data_dir, since)))
                 .await??
         }
     };
+
     let keeping_slots = async {
         match &compute.mount {
             Some(mount) => mount.keep_stopped_slots().await,
@@ -223,6 +250,7 @@ async fn finish(
             tracing::warn!("replication slots were not kept in time, and are as after a crash")
         }
     }
+
     match timeout(
         EPILOGUE_TIMEOUT,
         epilogue::write(leader, &started.pages, data_dir, owner, written),
@@ -279,7 +307,8 @@ pub async fn note_early_crash(compute: &Compute, outcome: &anyhow::Result<()>) {
     }
 }
 
-/// Reports it if this machine lacks the cluster's locale. Never returns.
+/// Reports a problem if this machine lacks the cluster's locale. Then stays pending, so that it can
+/// be a branch of the supervisor's `select!`.
 async fn check_locale(compute: &Compute, started: &Started) {
     if let Some(refusal) =
         locale::missing_locale(&compute.config.postgres_dir, &started.socket, &started.role).await
@@ -289,7 +318,8 @@ async fn check_locale(compute: &Compute, started: &Started) {
     pending().await
 }
 
-/// Forgets early crashes once Postgres has lasted. Never returns.
+/// Forgets early crashes once Postgres has run for long enough. Then stays pending, so that it can
+/// be a branch of the supervisor's `select!`.
 async fn forget_early_crashes(config: &Config) {
     sleep(EARLY_CRASH).await;
     Notes::of(config).forget_early_crashes();

@@ -1,14 +1,14 @@
 //! A read replica: stock Postgres as a hot standby that streams committed WAL from the safekeepers.
 //!
-//! Its pages are fetched as of an LSN between the one at which it began and one that it has
-//! replayed, never a later one (hazard H-P16). All of these are right: if WAL has changed a page in
-//! between, recovery has applied the change, and the page is local from then on. So the pageserver
-//! keeps only the history that the replica has not replayed (`lease`).
+//! Its pages are fetched as of an LSN between the one at which it started and one that it has
+//! replayed, never a later one (hazard H-P16). Any LSN in that range is correct: if WAL has changed
+//! a page in between, recovery has applied the change, and the page is local from then on. So the
+//! pageserver needs to retain only the history that the replica has not replayed (`lease`).
 //!
 //! # Settings
-//! A standby must have room for whatever its primary may do: with a smaller `max_connections`, say,
-//! its recovery stands still, and its clients see the past. So it starts with no less than its
-//! primary has, and starts anew when the primary gets more.
+//! A standby must have room for whatever its primary may do. With a smaller `max_connections`, say,
+//! its recovery pauses and its clients see stale data. So it starts with no less than its primary
+//! has, and restarts when the primary gets more.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -41,35 +41,36 @@ use crate::parameters::{Requirements, Settings};
 use crate::wal_relay::{self, WalRelay};
 use crate::{Config, boot, settings};
 
-/// Between two looks at the primary's settings.
+/// How often the primary's settings are checked.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(1);
 /// For one safekeeper to say where its WAL ends.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two looks at how far Postgres has replayed, while a new primary waits for that.
+/// How often the replay position is polled while a new primary waits for it.
 const REPLAY_INTERVAL: Duration = Duration::from_millis(5);
 /// For a fast shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Returns without an error when the compute was asked to stop.
+/// Runs a replica, and restarts it when needed. Returns `Ok` when the compute was asked to stop.
 pub async fn live(
     compute: &mut Compute,
     owner: Owner,
     mut requests: Requests,
 ) -> anyhow::Result<()> {
-    // Left by a primary that died while it took them.
+    // Remove files left by a primary that died during a handover.
     let _ = std::fs::remove_dir_all(handover::directory(&compute.config.local_dir));
     loop {
         let root = compute.config.local_dir.clone();
         let local = spawn_blocking(move || LocalDir::prepare(&root, owner)).await??;
         let Some(reason) = follow(compute, &local, &mut requests).await? else { return Ok(()) };
+
         tracing::warn!("this replica starts anew: {reason}");
         compute.end().await;
         compute.board.start_anew();
     }
 }
 
-/// Follows the primary until the compute is asked to stop, or has to start anew. The reason for the
-/// latter is returned.
+/// Follows the primary until the compute is asked to stop or has to restart. Returns the reason for
+/// a restart.
 async fn follow(
     compute: &mut Compute,
     local: &LocalDir,
@@ -77,14 +78,17 @@ async fn follow(
 ) -> anyhow::Result<Option<String>> {
     let stop = compute.stop.clone();
     let nodes = Nodes::open(&compute.config.safekeepers_file)?;
-    let (data, owner) = (local.data(), local.owner());
+    let data = local.data();
+    let owner = local.owner();
     // Postgres may need WAL before it accepts connections.
     let mut relaying = std::pin::pin!(WalRelay::bind(&compute.config, &nodes, local)?.run());
+
     let started = tokio::select! {
         started = start(compute, &nodes, local) => started?,
         reason = &mut relaying => return Err(reason),
         () = stop.cancelled() => return Ok(None),
     };
+
     let (compute, postmaster) = (&*compute, compute.postmaster());
     compute.board.update(|status| status.state = State::Running);
     tracing::info!(
@@ -92,31 +96,44 @@ async fn follow(
         start = compute.board.start_summary(),
         "following"
     );
+
     tokio::select! {
         () = stop.cancelled() => {}
-        status = postmaster.exited() => bail!("the replica's postgres ended by itself ({status}): see its log"),
+        status = postmaster.exited() => {
+            bail!("the replica's postgres ended by itself ({status}): see its log")
+        }
         () = compute.count_pages() => unreachable!("counting never ends"),
         reason = relaying => return Ok(Some(format!("{reason:#}"))),
-        setting = outgrown(&data, owner, &started.primary) => return Ok(Some(format!("the primary has {setting} now"))),
+        setting = outgrown(&data, owner, &started.primary) => {
+            return Ok(Some(format!("the primary has {setting} now")));
+        }
         (request, answer) = next_handover(requests, &started) => {
             if answer.send(hand_over(compute, local, request).await).is_err() {
                 let _ = std::fs::remove_dir_all(handover::directory(&compute.config.local_dir));
             }
             return Ok(Some("a new primary has asked for its pages".into()));
         }
-        () = lease::follow_replay(&started.read_lsn, &started.socket, started.role.as_deref(), local) => unreachable!("replay never ends"),
-        error = local.watch(postmaster, started.socket.port, &compute.board.problems) => return Err(error),
+        () = lease::follow_replay(
+            &started.read_lsn,
+            &started.socket,
+            started.role.as_deref(),
+            local,
+        ) => unreachable!("replay never ends"),
+        error = local.watch(postmaster, started.socket.port, &compute.board.problems) => {
+            return Err(error);
+        }
         reason = compute.mount_failed() => bail!("the page file system failed: {reason}"),
     }
+
     compute.board.update(|status| status.state = State::Stopping);
-    // Everything that it has is elsewhere as well: how it ends does not matter.
+    // A replica holds no data of its own, so it does not matter how the stop ends.
     postmaster.stop();
     let _ = timeout(STOP_TIMEOUT, postmaster.exited()).await;
     Ok(None)
 }
 
-/// Returns a request for the replica's pages once the log is replayed as far as that says. One for
-/// which it is too late is refused.
+/// Returns the next request for the replica's pages, once the log is replayed as far as the request
+/// demands. A request that cannot be met in time is refused.
 async fn next_handover(requests: &mut Requests, started: &Started) -> Asked {
     while let Some((request, mut answer)) = requests.recv().await {
         let replayed = async {
@@ -132,6 +149,7 @@ async fn next_handover(requests: &mut Requests, started: &Started) -> Asked {
             }
             Some(())
         };
+
         let is_replayed = tokio::select! {
             biased;
             () = answer.closed() => false,
@@ -145,7 +163,7 @@ async fn next_handover(requests: &mut Requests, started: &Started) -> Asked {
     std::future::pending().await
 }
 
-/// Stops Postgres, and gives its files up if they are the database as of the requested checkpoint
+/// Stops Postgres, and hands its files over if they are the database as of the requested checkpoint
 /// (hazard H-N6).
 async fn hand_over(
     compute: &Compute,
@@ -157,7 +175,9 @@ async fn hand_over(
     let status = timeout(handover::TIMEOUT, compute.postmaster().exited())
         .await
         .context("its Postgres does not stop in time")?;
-    let (path, owner) = (local.data().join("global/pg_control"), local.owner());
+
+    let path = local.data().join("global/pg_control");
+    let owner = local.owner();
     let control = ControlFile::decode(
         &spawn_blocking(move || owner.impersonate(|| std::fs::read(path))).await??,
     )?;
@@ -168,11 +188,12 @@ async fn hand_over(
         "its files are not as of the checkpoint at {} ({status})",
         request.checkpoint_lsn
     );
+
     let mount = compute.mount.as_ref().context("it has no FUSE")?;
     Ok(Handover { files: mount.hand_over(handover::directory(&compute.config.local_dir)).await? })
 }
 
-/// What a start leaves for the time after it.
+/// The results of a start that the running replica needs.
 struct Started {
     /// The settings that the primary had where the replica begins.
     primary: control::Settings,
@@ -180,7 +201,7 @@ struct Started {
     read_lsn: watch::Sender<Lsn>,
     /// Where compute_ctl connects to Postgres.
     socket: Socket,
-    /// The role as which it does, if it may.
+    /// The role as which compute_ctl connects, if it may log in.
     role: Option<String>,
     /// Its connections are the lease. A replica that has all its pages still needs one, for the WAL
     /// that it has not replayed.
@@ -195,6 +216,7 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
         .with_context(|| format!("cannot read {}", config.token_file.display()))?;
     let base_lsn = find_base(config, nodes, &token).await?;
     board.update(|status| status.base_lsn = base_lsn);
+
     let read_lsn = watch::Sender::new(base_lsn);
     // A replica writes in no term.
     let page_client = PageClient::new(
@@ -214,6 +236,7 @@ async fn start(compute: &mut Compute, nodes: &Nodes, local: &LocalDir) -> anyhow
         Launch::new(config, local, &control, "none", auto_conf(&snapshot), &postgresql_conf)?;
     launch.requirements =
         Requirements { primary: control.settings, ..boot::requirements(&snapshot, 0) };
+
     let mut configuration = launch.configuration();
     configuration.push(("standby.signal".into(), Bytes::new()));
     let directory = DataDirectory::from_snapshot(
@@ -238,6 +261,7 @@ async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Resul
     let options = format!("timeline_id={}", config.timeline_id);
     let mut lsn = Lsn::INVALID;
     let mut errors = Vec::new();
+
     for safekeeper in nodes.all() {
         let status = async {
             let parameters = [
@@ -262,6 +286,7 @@ async fn find_base(config: &Config, nodes: &Nodes, token: &str) -> anyhow::Resul
             Err(_) => errors.push(format!("safekeeper {} is silent", safekeeper.node_id)),
         }
     }
+
     if !lsn.is_valid() {
         bail!("no safekeeper has this branch's WAL: {}", errors.join("; "));
     }
@@ -290,8 +315,8 @@ fn required(primary: &control::Settings) -> [(&'static str, i32); 5] {
     ]
 }
 
-/// Returns once the primary has more of something than it had at the `start`: recovery writes that
-/// into `pg_control` before it stands still.
+/// Returns once one of the primary's required settings is larger than it was at the `start`.
+/// Recovery writes the new value into `pg_control` before it pauses.
 async fn outgrown(data: &Path, owner: Owner, start: &control::Settings) -> String {
     loop {
         sleep(SETTINGS_INTERVAL).await;
@@ -304,8 +329,9 @@ async fn outgrown(data: &Path, owner: Owner, start: &control::Settings) -> Strin
             )
         })
         .await;
-        // Postgres may be writing the file: the next look finds it whole.
+        // Postgres may be writing the file: the next poll will find it complete.
         let Ok(Some(now)) = read else { continue };
+
         let grown = required(&now)
             .into_iter()
             .zip(required(start))

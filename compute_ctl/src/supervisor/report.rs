@@ -1,5 +1,4 @@
-//! What people are told about a start that could not do everything: what is missing, and what to do
-//! about it.
+//! Reports what a start could not do: what is missing, and what the user can do about it.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +11,8 @@ use crate::status::Board;
 const LEFT_OUT: &str = "setting-left-out";
 const UNSAFE_SUBSCRIPTIONS: &str = "subscriptions-unsafe";
 
-/// Settings that Postgres runs without, in place of those of an earlier start. Each name is one
-/// problem.
+/// Reports the settings that Postgres runs without, replacing the reports of an earlier start. Each
+/// name is one problem.
 pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
     for earlier in board.problems.list() {
         board.problems.clear(LEFT_OUT, &earlier.subject);
@@ -79,6 +78,7 @@ pub fn lost_slots(board: &Board, lost: &[LostSlot]) {
         tracing::warn!("{message}");
         board.problems.set("slot-lost", name, message);
     }
+
     board.update(|status| status.lost_slots = lost.to_vec());
 }
 
@@ -119,7 +119,7 @@ pub fn missing_locale(board: &Board, refusal: &str) {
     board.problems.set("locale-missing", "", message);
 }
 
-/// Nobody knows what the last compute left half done.
+/// The search for what the last compute left half done has failed.
 pub fn repairs_unknown(board: &Board, error: &anyhow::Error) {
     let message = format!(
         "sequences may give numbers again, and indexes on unlogged tables be unusable: looking \
@@ -129,7 +129,7 @@ pub fn repairs_unknown(board: &Board, error: &anyhow::Error) {
     board.problems.set("not-mended", "", message);
 }
 
-/// What the last compute left half done in `database` stays so.
+/// What the last compute left half done in `database` could not be repaired.
 pub fn not_repaired(board: &Board, database: &str, error: &anyhow::Error) {
     let message = format!(
         "in database '{database}', sequences may give numbers again, and indexes on unlogged \

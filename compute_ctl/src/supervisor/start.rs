@@ -9,9 +9,9 @@
 //!    start as after a clean shutdown (`boot`). `pg_wal` gets the segment in which the record lies,
 //!    and older WAL if slots need it (`old_wal`).
 //! 4. *Data directory.* It is mounted, or written (`hydrate`), while the boot record goes through
-//!    the quorum. If there is a standby, that gives its pages in between (`handover`).
-//! 5. *Work before anybody connects.* In single-user mode, subscriptions and scheduled jobs are
-//!    made safe (`inherited`), and what was half done is mended.
+//!    the quorum. If there is a standby, it hands over its pages in between (`handover`).
+//! 5. *Work before any client connects.* In single-user mode, subscriptions and scheduled jobs are
+//!    made safe (`inherited`), and what was half done is repaired.
 //! 6. *Postgres.* It starts, without those of the user's settings that would prevent it (`launch`).
 //!
 //! The election comes before this (`primary`). The management API shows how long each part took.
@@ -45,13 +45,13 @@ use crate::slots::{self, Restored};
 use crate::status::Board;
 use crate::{Config, Hydrate, eager, handover, old_wal};
 
-/// After so many early crashes in a row a start finds out whether one of the user's libraries is
+/// After this many early crashes in a row, a start finds out whether one of the user's libraries is
 /// the cause.
 const EARLY_CRASHES_MAX: u32 = 2;
 
-/// What a start leaves for the time after it.
+/// The results of a start that the running primary needs.
 pub struct Started {
-    /// The compute's place on local disk.
+    /// The compute's directory on local disk.
     pub local: LocalDir,
     /// Where pages come from.
     pub pages: Arc<dyn PageSource>,
@@ -59,7 +59,7 @@ pub struct Started {
     pub page_client: Arc<PageClient>,
     /// Where compute_ctl connects to Postgres.
     pub socket: Socket,
-    /// The role as which it does.
+    /// The role as which compute_ctl connects.
     pub role: String,
     /// The name in Postgres's `synchronous_standby_names`.
     pub standby_name: String,
@@ -71,7 +71,7 @@ pub struct Started {
     pub detached_at: Option<Lsn>,
 }
 
-/// Does all of it. `leader` has won the election, and `local` is empty.
+/// Runs all steps of the start. `leader` has won the election, and `local` is empty.
 pub async fn start(
     compute: &mut Compute,
     leader: &Leader,
@@ -98,6 +98,7 @@ pub async fn start(
         auto_conf(&snapshot),
         &settings::postgresql_conf,
     )?;
+
     let mut slots = slots::restore(
         &snapshot.slots,
         snapshot.lsn,
@@ -128,13 +129,13 @@ pub async fn start(
         append_and_hydrate(compute, leader, &boot, &local, directory, &pages, slots.to_keep(true)?)
             .await?;
     if slots.had_slots() {
-        // In this compute's term: from now on nothing counts that an earlier compute says, should
-        // it still run.
+        // Store them in this compute's term, so that an earlier compute that may still run can no
+        // longer change them.
         pages.keep_slots(slots.to_keep(compute.mount.is_some())?).await?;
     }
     board.step("data directory");
 
-    // 5. Work before anybody connects
+    // 5. Work before any client connects
     let since = SystemTime::now();
     launch.requirements = boot::requirements(&snapshot, slots.count);
     launch.suspect_libraries = notes.early_crashes() >= EARLY_CRASHES_MAX;
@@ -147,6 +148,7 @@ pub async fn start(
     }
     let has_detached = boot.subscriptions == Subscriptions::Inherited && !launch.hold_subscriptions;
     let detached_at = if has_detached { Some(launch.last_checkpoint_lsn().await?) } else { None };
+
     if !all_repairs.is_empty() {
         repair(board, &mut launch, &all_repairs).await;
         board.step("mending");
@@ -159,11 +161,13 @@ pub async fn start(
     // 6. Postgres
     let launched = launch.start(&mut compute.postmaster).await?;
     board.step("postgres");
+
     if launch.suspect_libraries {
         notes.forget_early_crashes();
     }
     report::left_out_settings(board, launched.left_out);
-    let (socket, role) = (launch.socket(), launched.role.unwrap_or_default());
+    let socket = launch.socket();
+    let role = launched.role.unwrap_or_default();
     Ok(Started {
         local,
         pages,
@@ -177,8 +181,8 @@ pub async fn start(
     })
 }
 
-/// Has the boot record committed, and makes the data directory real: at the same time, unless a
-/// replica is to give its pages first.
+/// Commits the boot record and creates the data directory. Both run concurrently, unless a replica
+/// is to hand over its pages first.
 async fn append_and_hydrate(
     Compute { config, board, .. }: &Compute,
     leader: &Leader,
@@ -197,13 +201,17 @@ async fn append_and_hydrate(
         );
         Ok(())
     };
-    let Some(standby) = config.standby.as_ref().filter(|_| config.hydrate != Hydrate::Eager) else {
+
+    // Only a mount can take over the pages of a standby.
+    let standby = if config.hydrate == Hydrate::Eager { None } else { config.standby.as_ref() };
+    let Some(standby) = standby else {
         return Ok(tokio::try_join!(
             appending,
             hydrate(config, board, local, directory, pages, Some(kept_slots))
         )?
         .1);
     };
+
     appending.await?;
     let mut taken = handover::ask(config, standby, boot.checkpoint.lsn, boot.checkpoint.end).await;
     match &mut taken {
@@ -224,7 +232,8 @@ pub fn auto_conf(snapshot: &Snapshot) -> Bytes {
         .unwrap_or_default()
 }
 
-/// Finds out what the last compute left half done. Not to know it is no reason to have no Postgres.
+/// Finds out what the last compute left half done. If that fails, Postgres starts all the same,
+/// unless the error would prevent any start.
 async fn plan_repairs(
     board: &Board,
     snapshot: &mut Snapshot,
@@ -242,8 +251,8 @@ async fn plan_repairs(
     }
 }
 
-/// Gives `pg_wal` the old WAL that slots need. If nobody has it the slots are lost, and taken out
-/// of the snapshot again.
+/// Gives `pg_wal` the old WAL that slots need. If no safekeeper has it, the slots are lost, and
+/// taken out of the snapshot again.
 async fn give_old_wal(
     config: &Config,
     board: &Board,
@@ -268,7 +277,7 @@ async fn give_old_wal(
 
 /// Makes subscriptions safe, or reports why they are not. Returns whether any may run.
 ///
-/// Subscriptions that came with the branch must lose the other branch's slots before anybody
+/// Subscriptions that came with the branch must lose the other branch's slots before any client
 /// connects, or there is no start (hazard H-P41). The one exception is a prepared transaction that
 /// has locked or created one, since only a running Postgres can end it. Then they are held.
 ///
@@ -305,8 +314,8 @@ async fn secure_subscriptions(
     Ok(true)
 }
 
-/// Puts right what the log alone has wrong. A database that cannot be opened for that is still
-/// better than none.
+/// Repairs what would be wrong if only the log were replayed. A database that cannot be opened for
+/// that is reported, and the start goes on.
 async fn repair(board: &Board, launch: &mut Launch<'_>, all_repairs: &[Repairs]) {
     for repairs in all_repairs {
         let database = repairs.names.first().map_or("", String::as_str);
@@ -331,7 +340,8 @@ mod tests {
     async fn a_branch_whose_subscriptions_cannot_be_detached_does_not_start() {
         let mut stock = Stock::prepare(PgTimelineId(1)).await;
         stock.config.endpoint_dir = Some(stock.config.local_dir.clone());
-        let (board, notes) = (Board::new(&stock.config), Notes::of(&stock.config));
+        let board = Board::new(&stock.config);
+        let notes = Notes::of(&stock.config);
         std::fs::write(stock.local.data().join("pg_logical/replorigin_checkpoint"), "damaged")
             .unwrap();
 
@@ -354,13 +364,14 @@ mod tests {
         );
     }
 
-    /// H-P6c: the run that misses `template1` ends with a checkpoint, and the quorum may get that
-    /// without the WAL that follows.
+    /// H-P6c: the run that does not find `template1` ends with a checkpoint, and the quorum may get
+    /// that without the WAL that follows.
     #[tokio::test(flavor = "multi_thread")]
     async fn subscriptions_count_as_inherited_while_their_detachment_is_not_committed() {
         let mut stock = Stock::prepare(PgTimelineId(1)).await;
         stock.config.endpoint_dir = Some(stock.config.local_dir.clone());
-        let (board, notes) = (Board::new(&stock.config), Notes::of(&stock.config));
+        let board = Board::new(&stock.config);
+        let notes = Notes::of(&stock.config);
         let mut launch = stock.launch("");
         let sql = "ALTER DATABASE template1 IS_TEMPLATE false\nDROP DATABASE template1\n";
         launch.single_user(&["postgres".to_owned()], sql).await.unwrap();
