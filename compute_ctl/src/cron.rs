@@ -31,8 +31,7 @@ pub const HOLD: &str = "cron.database_name=varve_holds_all_jobs";
 /// Lists the home and the jobs. The last line fails where the extension has not been created yet.
 /// Until then any user may have made a `cron.job`, with code that a superuser must not run: the
 /// division by zero ends the line before that is read (hazard H-P85).
-pub const READ: &str =
-    "\
+pub const READ: &str = "\
 SELECT setting AS varve FROM pg_db_role_setting, pg_database, unnest(setconfig) AS setting WHERE \
      setrole = 0 AND setdatabase = pg_database.oid AND datname = current_database() AND setting \
      LIKE 'varve.cron_home=%';

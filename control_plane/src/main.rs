@@ -180,7 +180,7 @@ enum Command {
     /// Exchange the keys that sign tokens.
     #[command(subcommand)]
     Key(cli::key::Key),
-    /// List the members of the WAL quorum, and replace one that lost its disk.
+    /// List and change the members of the WAL quorum, or recover after most of them were lost.
     #[command(subcommand, after_long_help = SAFEKEEPER_ROLE_HELP)]
     Safekeeper(cli::safekeeper::Safekeeper),
     /// Check and read the WAL archive in the object store, and list its replication slots.

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -75,7 +75,7 @@ pub async fn supervise(state: Arc<SharedState>, shutdown: CancellationToken) {
 
         for missing in missing.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
         {
-            if lock(&supervisor.starting).insert(missing.id()) {
+            if supervisor.starting.lock().insert(missing.id()) {
                 tokio::spawn(supervisor.clone().start(missing));
             }
         }
@@ -85,10 +85,6 @@ pub async fn supervise(state: Arc<SharedState>, shutdown: CancellationToken) {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 impl Supervisor {
@@ -181,13 +177,13 @@ impl Supervisor {
             }
         }
 
-        lock(&self.starting).remove(&id);
+        self.starting.lock().remove(&id);
     }
 
     /// A killed compute leaves a dead mount behind, on which every file call fails, and may leave
     /// processes (hazard H-D47).
     fn clean_up_after_computes<'a>(&self, processes: impl Iterator<Item = &'a Process>) {
-        let mut cleaned_up = lock(&self.cleaned_up);
+        let mut cleaned_up = self.cleaned_up.lock();
         for process in
             processes.filter(|process| process.record.role == Role::Compute && !process.running)
         {

@@ -1,4 +1,4 @@
-//! The commands: each calls the management API and prints, for people or as JSON.
+//! The commands. Most call the management API, and all print for people or as JSON.
 
 pub mod archive;
 pub mod branch;

@@ -429,8 +429,7 @@ fn without_a_pageserver_each_attempt_waits_once_and_only_the_first_writes_the_ca
 }
 
 #[test]
-fn a_damaged_branch_allows_a_shorter_window_of_the_cluster_and_is_named_when_it_prevents_a_longer_one()
- {
+fn a_damaged_branch_prevents_only_a_longer_retention_and_is_named() {
     let mut world = World::new();
     let now = world.now();
     world.create("dev", MAIN, now, None);

@@ -173,7 +173,7 @@ impl<'a> Pruner<'a> {
                 return Ok(());
             }
             [first, _, ..] if first.value.is_whole() || bytes > DELTA_BYTES_MAX => {
-                drop(self.make_whole(&mut stretch).await?)
+                self.make_whole(&mut stretch).await?;
             }
             _ => {}
         }
