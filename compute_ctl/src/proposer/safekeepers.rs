@@ -210,8 +210,8 @@ impl Safekeepers {
             Err(error) => Err(error.to_string()),
         };
 
-        // Lists of replicas are unsolicited, so they do not count as an answer.
-        if !matches!(message, Ok(FromSafekeeper::Replicas(_)))
+        // What a safekeeper passes on from replicas is unsolicited, and counts as no answer.
+        if !matches!(message, Ok(FromSafekeeper::Replicas(_) | FromSafekeeper::Feedback(_)))
             && let Some(link) = self.links.get_mut(&member.node_id)
         {
             link.unanswered_since = None;
