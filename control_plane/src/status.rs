@@ -285,7 +285,9 @@ pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
     text += "# HELP varve_process_failures Ends within the last hour that nobody had asked for\n# \
              TYPE varve_process_failures gauge\n";
     for process in &processes {
-        let failures = state.processes.failures(&process.record.id).len();
+        let mut failures = state.processes.failures(&process.record.id);
+        crate::restarts::forget_old(&mut failures, jiff::Timestamp::now());
+        let failures = failures.len();
         let _ = writeln!(text, "varve_process_failures{{id=\"{}\"}} {failures}", process.record.id);
     }
 
