@@ -483,9 +483,7 @@ async fn plain_directory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fuse_mount() {
-    if Path::new("/dev/fuse").exists() {
-        cluster_lifecycle(Hydrate::Lazy).await;
-    }
+    cluster_lifecycle(Hydrate::Lazy).await;
 }
 
 /// State that is stored in unusual ways survives a crash: tablespaces, prepared transactions, and
@@ -558,9 +556,7 @@ async fn odd_places_in_a_plain_directory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn odd_places_in_a_fuse_mount() {
-    if Path::new("/dev/fuse").exists() {
-        odd_places(Hydrate::Lazy).await;
-    }
+    odd_places(Hydrate::Lazy).await;
 }
 
 /// Without a quorum nothing is acknowledged, the reason is shown, and a stop does not wait for

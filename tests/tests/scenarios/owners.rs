@@ -98,24 +98,22 @@ fn a_superuser_of_one_branch_is_nobody_on_another() {
         "the test looks at the right file"
     );
 
-    if harness::postgres_user().is_some() {
-        let read = reads("dev", &format!("cat {file}"));
-        let entered = reads("dev", &enter);
-        assert!(!read.contains("word-of-main") && read.contains("denied"), "{read}");
-        assert!(!entered.contains("word-of-main") && entered.contains("denied"), "{entered}");
+    assert!(harness::postgres_user().is_some(), "this test needs root");
+    let read = reads("dev", &format!("cat {file}"));
+    let entered = reads("dev", &enter);
+    assert!(!read.contains("word-of-main") && read.contains("denied"), "{read}");
+    assert!(!entered.contains("word-of-main") && entered.contains("denied"), "{entered}");
 
-        let objects = cluster.dir.join("objects");
-        let catalogs = objects.join("*/catalog/*").display().to_string();
-        assert!(
-            !reads("main", "id").contains("uid=0")
-                && std::fs::read_dir(&objects).unwrap().count() > 0
-        );
-        let stolen = reads("dev", &format!("cat {catalogs}; ls {}/*/", objects.display()));
-        assert!(
-            stolen.contains("denied") && !stolen.contains("password"),
-            "the object store is open to all: {stolen}"
-        );
-    }
+    let objects = cluster.dir.join("objects");
+    let catalogs = objects.join("*/catalog/*").display().to_string();
+    assert!(
+        !reads("main", "id").contains("uid=0") && std::fs::read_dir(&objects).unwrap().count() > 0
+    );
+    let stolen = reads("dev", &format!("cat {catalogs}; ls {}/*/", objects.display()));
+    assert!(
+        stolen.contains("denied") && !stolen.contains("password"),
+        "the object store is open to all: {stolen}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -262,11 +262,11 @@ fn exercise(postgres: &Installation, data: &Path) {
         ["ERROR", "FATAL", "PANIC", "WARNING"].iter().any(|level| line.contains(level))
     };
 
-    // Stopping ends whatever autovacuum is doing.
-    let trouble: Vec<&str> = log
-        .lines()
-        .filter(|line| bad(line) && !line.contains("due to administrator command"))
-        .collect();
+    // Autovacuum is ended by a stop, and by a statement that has waited a second for its lock.
+    let is_expected = |line: &str| {
+        line.contains("due to administrator command") || line.contains("canceling autovacuum task")
+    };
+    let trouble: Vec<&str> = log.lines().filter(|line| bad(line) && !is_expected(line)).collect();
     assert!(trouble.is_empty(), "{trouble:?}");
 }
 
