@@ -62,10 +62,11 @@ fn is_inside(module: &str, other: &str) -> bool {
 /// What a file re-exports from its own modules, as paths below it: `pub use config::Config` is
 /// `["config", "Config"]`.
 fn re_exports(text: &str) -> Vec<Vec<String>> {
-    let uses = text.lines().filter_map(|line| {
-        line.strip_prefix("pub use ").or_else(|| line.strip_prefix("pub(crate) use "))
-    });
-    uses.flat_map(|line| paths(line).0).collect()
+    // A list may take several lines, and the first one may be the first of the file.
+    let text = format!("\n{text}");
+    let uses =
+        ["\npub use ", "\npub(crate) use "].into_iter().flat_map(|start| text.split(start).skip(1));
+    uses.flat_map(|rest| paths(rest).0).collect()
 }
 
 /// All paths in `text` that stay in the crate, from its root on.
