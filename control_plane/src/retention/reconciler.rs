@@ -84,7 +84,7 @@ impl Backend for SharedState {
         catalog_version: u64,
     ) -> Result<(), ApiError> {
         let outcome = self.storage.set_history(id, retention.seconds, Some(catalog_version)).await;
-        if !outcome.as_ref().is_err_and(|error| error.code == "old_catalog") {
+        if !outcome.as_ref().is_err_and(|error| error.status == StatusCode::CONFLICT) {
             return outcome;
         }
 

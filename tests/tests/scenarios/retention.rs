@@ -168,3 +168,20 @@ fn branch_space_accounts_for_every_byte_or_fails() {
         [(Some(4), 0); 2]
     );
 }
+
+/// Hazard H-S81. The pageserver has heard of a catalog that the object store has lost since.
+#[tokio::test]
+async fn retention_can_be_set_after_the_catalog_went_back() {
+    let cluster = Cluster::start(&[]);
+    let pageserver = cluster.process("pageserver");
+    let address = pageserver["listen_http"].as_str().expect("an address");
+    let id = cluster.timeline_of("main");
+
+    let url = format!("http://{address}/v1/timelines/{id}/history?catalog_version=1000000");
+    let request = reqwest::Client::new().put(url).bearer_auth(cluster.varve(&["token"]));
+    let answer = request.json(&serde_json::json!({ "seconds": 60 })).send().await;
+    assert_eq!(answer.expect("an answer").status(), 200);
+
+    let set = cluster.json(&["branch", "set", "main", "--history", "30d"]);
+    assert_eq!(set["history"]["seconds"], 30 * 86_400);
+}
