@@ -13,7 +13,8 @@ use utoipa::{IntoParams, OpenApi};
 use wire::auth::Verifier;
 use wire::compute::{self, Handover, HandoverRequest, Status};
 use wire::http::{
-    Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Query, common_routes, with_errors,
+    Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Query, common_routes,
+    with_errors,
 };
 use wire::listener::Listener;
 
@@ -132,7 +133,7 @@ async fn hand_over(
         claims.require_admin()?;
     }
 
-    let refused = |reason: String| ApiError::conflict("no_handover", reason);
+    let refused = |reason: String| ApiError::conflict(ErrorCode::NoHandover, reason);
     let (sender, answer) = oneshot::channel();
     let replica = state.handovers.filter(|_| status.state == compute::State::Running);
     replica

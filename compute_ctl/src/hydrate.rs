@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use bytes::Bytes;
+use wire::problems::ProblemCode;
 
 use crate::data_directory::DataDirectory;
 use crate::fuse::{self, MountError, Mounted};
@@ -84,7 +85,7 @@ async fn mount(
                 "{}: every start copies the whole database first; {advice}",
                 error.to_string().trim()
             );
-            board.problems.set("mount-refused", "", message);
+            board.problems.set(ProblemCode::MountRefused, "", message);
             do_without(error.to_string())
         }
         Err(error) => Err(error.into()),

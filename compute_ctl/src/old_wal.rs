@@ -19,7 +19,7 @@ use types::{Lsn, PgTimelineId, TimelineId};
 use wire::auth::read_token;
 use wire::client::Client;
 use wire::nodes::Nodes;
-use wire::problems::Problems;
+use wire::problems::{ProblemCode, Problems};
 use wire::replication::FromSender;
 use wire::sockets::Sockets;
 
@@ -84,7 +84,7 @@ pub async fn give(
                  to try again"
             );
             tracing::error!("{message}");
-            problems.set("old-wal-missing", "", message);
+            problems.set(ProblemCode::OldWalMissing, "", message);
         }
     });
     // After the timeout the task continues in the background.

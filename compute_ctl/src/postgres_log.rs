@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use wire::problems::Problems;
+use wire::problems::{ProblemCode, Problems};
 
 use crate::owner::Owner;
 use crate::postmaster::Postmaster;
@@ -32,12 +32,6 @@ const LIST_BYTES_MAX: u64 = 16 << 10;
 /// The file in the data directory that asks Postgres to open new log files, as `pg_ctl logrotate`
 /// does.
 const ROTATION_REQUEST: &str = "logrotate";
-
-/// Problem: Postgres logs to a directory that the next start deletes, or to a file that is deleted
-/// already.
-const NOT_KEPT: &str = "logs-not-kept";
-/// Problem: the files in use are above the limit by themselves.
-const TOO_LARGE: &str = "logs-too-large";
 
 /// The log directory of the compute with this local directory.
 pub fn directory(local_dir: &Path) -> PathBuf {
@@ -184,7 +178,7 @@ impl Logs {
                 let remedy =
                     "reset log_directory and restart the endpoint, or set it to an absolute path";
                 problems.set(
-                    NOT_KEPT,
+                    ProblemCode::LogsNotKept,
                     "",
                     format!(
                         "Postgres logs to {}, which the next start deletes: {remedy}",
@@ -202,7 +196,7 @@ impl Logs {
                 let remedy =
                     "make sure that it can write to that directory, and that the disk has room";
                 problems.set(
-                    NOT_KEPT,
+                    ProblemCode::LogsNotKept,
                     "",
                     format!(
                         "Postgres logs to {}, which was deleted, and opens no new file: {remedy}",
@@ -210,7 +204,7 @@ impl Logs {
                     ),
                 );
             }
-            (None, _) => problems.clear(NOT_KEPT, ""),
+            (None, _) => problems.clear(ProblemCode::LogsNotKept, ""),
         }
 
         let Some(deleted) = deleted else { return Ok(Action::None) };
@@ -244,9 +238,9 @@ impl Logs {
                 "the files that Postgres is writing in {directory} take {taken} MiB: set \
                  log_rotation_size, and reload"
             );
-            problems.set(TOO_LARGE, "", message);
+            problems.set(ProblemCode::LogsTooLarge, "", message);
         } else {
-            problems.clear(TOO_LARGE, "");
+            problems.clear(ProblemCode::LogsTooLarge, "");
         }
         Ok(())
     }
@@ -360,9 +354,9 @@ mod tests {
 
         assert_eq!(after_check("log/current", 400), ["current", "oldest", "older", "newest"]);
         assert_eq!(after_check("log/current", 250), ["current", "newest"]);
-        assert_eq!(after_check("log/current", 50), ["current", TOO_LARGE]);
+        assert_eq!(after_check("log/current", 50), ["current", "logs-too-large"]);
 
         fs::write(data.join("elsewhere"), "").unwrap();
-        assert_eq!(after_check("elsewhere", 400), ["current", NOT_KEPT]);
+        assert_eq!(after_check("elsewhere", 400), ["current", "logs-not-kept"]);
     }
 }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
 use wire::frame::WireError;
-use wire::problems::Problems;
+use wire::problems::{ProblemCode, Problems};
 
 use crate::access::{self, Socket};
 
@@ -31,8 +31,6 @@ pub const TIMEOUT: Duration = Duration::from_secs(5);
 /// For this long after a failure, new slots go unprotected, so that their creators do not each wait
 /// for another failure.
 const DELAY: Duration = Duration::from_secs(30);
-/// Problem: a slot that could not be protected.
-pub const UNPROTECTED: &str = "slot-unprotected";
 
 /// Asks for the protection of a slot.
 #[derive(Debug)]
@@ -67,13 +65,13 @@ pub async fn run(
         };
 
         if is_protected {
-            problems.clear(UNPROTECTED, &slot);
+            problems.clear(ProblemCode::SlotUnprotected, &slot);
         } else {
             let message = format!(
                 "the replication slot '{slot}' may send what the quorum does not have yet, so it \
                  would be lost in a crash: drop it and make it again with failover = true"
             );
-            problems.set(UNPROTECTED, slot, message);
+            problems.set(ProblemCode::SlotUnprotected, slot, message);
         }
 
         // The requester may have given up.

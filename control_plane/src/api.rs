@@ -11,7 +11,8 @@ use types::{FileTag, FileTagError, Lsn, NodeId, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
 use wire::http::{
-    Admin, ApiError, Conventions, ErrorBody, Json, Path, Query, common_routes, with_errors,
+    Admin, ApiError, Conventions, ErrorBody, ErrorCode, Json, Path, Query, common_routes,
+    with_errors,
 };
 use wire::pageserver::{History, SetHistory};
 use wire::problems::Problem;
@@ -527,7 +528,8 @@ async fn branch_page(
     Query(query): Query<PageQuery>,
 ) -> Result<(HeaderMap, Vec<u8>), ApiError> {
     let file: Result<FileTag, FileTagError> = query.file.parse();
-    let file = file.map_err(|error| ApiError::bad_request("file_invalid", error.to_string()))?;
+    let file =
+        file.map_err(|error| ApiError::bad_request(ErrorCode::FileInvalid, error.to_string()))?;
 
     let position = find_position(&state, &name, query.at.as_deref()).await?;
     let page = state

@@ -16,6 +16,7 @@ use futures::StreamExt as _;
 use tokio::time::{Instant, sleep};
 use types::TimelineId;
 use wire::http::ApiError;
+use wire::problems::ProblemCode;
 
 use crate::branch::{Branch, Stage};
 use crate::catalog::Catalog;
@@ -69,16 +70,16 @@ impl Step {
 
     /// The code of the problem while this step fails, and what the failure means for the branch
     /// `name`.
-    fn problem(self, name: &str) -> (&'static str, String) {
+    fn problem(self, name: &str) -> (ProblemCode, String) {
         match self {
             Step::Complete => (
-                "branch-incomplete",
+                ProblemCode::BranchIncomplete,
                 format!(
                     "the storage of '{name}' is not complete ('varve branch delete' gives it up)"
                 ),
             ),
             Step::GiveUp | Step::FreeName | Step::Delete | Step::Reduce | Step::MergeGone => (
-                "deletion",
+                ProblemCode::Deletion,
                 format!(
                     "data of the deleted branch '{name}', or from before it was restored, is \
                      still there"

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 
 use crate::branch::{Branch, Stage};
 use crate::catalog::{Catalog, CatalogError, MAIN};
@@ -221,7 +221,7 @@ pub async fn renew(state: &SharedState, name: &str, seconds: u64) -> Result<Bran
             "'{name}' is not ephemeral, and needs no renewing: 'varve branch set {name} \
              --expires' says when it ends"
         );
-        return Err(ApiError::conflict("branch_not_ephemeral", message));
+        return Err(ApiError::conflict(ErrorCode::BranchNotEphemeral, message));
     }
 
     state.deadlines().renew(&branch);

@@ -6,7 +6,7 @@ use consensus::Configuration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::{Generation, Major, PgTimelineId, TenantId, TimelineId};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::safekeeper::Boundary;
 
 use crate::branch::{Branch, Placement, Position, Stage};
@@ -97,14 +97,14 @@ pub enum CatalogError {
 
 impl CatalogError {
     /// The code of the answer, see [`ApiError::code`].
-    pub fn code(&self) -> &'static str {
+    pub fn code(&self) -> ErrorCode {
         match self {
-            CatalogError::NoBranch(_) => "branch_not_found",
-            CatalogError::BranchExists(_) => "branch_exists",
-            CatalogError::BadName(_) => "branch_name_invalid",
-            CatalogError::Changed(_) => "branch_changed",
-            CatalogError::MainStays => "branch_is_main",
-            CatalogError::HasChildren { .. } => "branch_has_children",
+            CatalogError::NoBranch(_) => ErrorCode::BranchNotFound,
+            CatalogError::BranchExists(_) => ErrorCode::BranchExists,
+            CatalogError::BadName(_) => ErrorCode::BranchNameInvalid,
+            CatalogError::Changed(_) => ErrorCode::BranchChanged,
+            CatalogError::MainStays => ErrorCode::BranchIsMain,
+            CatalogError::HasChildren { .. } => ErrorCode::BranchHasChildren,
         }
     }
 }

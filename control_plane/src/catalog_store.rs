@@ -55,7 +55,7 @@ use futures::StreamExt as _;
 use parking_lot::MutexGuard;
 use tokio::sync::{Mutex, RwLock, watch};
 use types::{TenantId, TimelineId};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 
 use crate::branch::Branch;
 use crate::catalog::Catalog;
@@ -111,7 +111,7 @@ fn key(tenant_id: TenantId, version: u64) -> String {
 }
 
 fn not_written(error: &BucketError) -> ApiError {
-    ApiError::unavailable("object_store", error.to_string())
+    ApiError::unavailable(ErrorCode::ObjectStore, error.to_string())
 }
 
 impl CatalogStore {
@@ -207,8 +207,8 @@ impl CatalogStore {
     /// The timelines that have a folder beside the catalog, from one listing.
     pub async fn stored_timelines(&self) -> Result<BTreeSet<TimelineId>, ApiError> {
         let folders = self.bucket.folders(&format!("{}/timelines/", self.tenant_id)).await;
-        let folders =
-            folders.map_err(|error| ApiError::unavailable("object_store", error.to_string()))?;
+        let folders = folders
+            .map_err(|error| ApiError::unavailable(ErrorCode::ObjectStore, error.to_string()))?;
         Ok(folders.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
@@ -286,7 +286,10 @@ impl CatalogStore {
     async fn reload(&self) -> Result<(), ApiError> {
         let newest = self.read_newest().await;
         let newest = newest.map_err(|error| {
-            ApiError::unavailable("object_store", format!("the catalog cannot be read: {error:#}"))
+            ApiError::unavailable(
+                ErrorCode::ObjectStore,
+                format!("the catalog cannot be read: {error:#}"),
+            )
         })?;
 
         let found = newest.as_ref().map_or(0, |file| file.catalog.version);
@@ -298,7 +301,7 @@ impl CatalogStore {
                  one back; to go on with this one and without what is missing, delete {}",
                 self.version_file.display()
             );
-            return Err(ApiError::unavailable("object_store_older", message));
+            return Err(ApiError::unavailable(ErrorCode::ObjectStoreOlder, message));
         }
 
         if found > seen {
@@ -328,10 +331,10 @@ impl CatalogStore {
             .read()
             .await
             .clone()
-            .map_err(|reason| ApiError::unavailable("object_store", reason))?;
+            .map_err(|reason| ApiError::unavailable(ErrorCode::ObjectStore, reason))?;
         current.ok_or_else(|| {
             ApiError::unavailable(
-                "not_initialised",
+                ErrorCode::NotInitialised,
                 "the cluster has no data yet, since its first start has not finished: 'varve \
                  status' shows what it waits for",
             )
@@ -362,7 +365,7 @@ impl CatalogStore {
         }
 
         Err(ApiError::conflict(
-            "catalog_exists",
+            ErrorCode::CatalogExists,
             "another control plane has just made this cluster's first data: try again",
         ))
     }
@@ -415,7 +418,7 @@ impl CatalogStore {
             }
         }
         Err(ApiError::unavailable(
-            "catalog_contended",
+            ErrorCode::CatalogContended,
             "other control planes change this cluster's catalog all the time: try again, or stop \
              them",
         ))
@@ -694,7 +697,7 @@ mod tests {
         store.create(catalog()).await.unwrap();
 
         std::fs::rename(&path, &away).unwrap();
-        assert_eq!(delete_dev(&store).await.unwrap_err().code, "object_store");
+        assert_eq!(delete_dev(&store).await.unwrap_err().code, ErrorCode::ObjectStore);
         assert_eq!(store.unsettled_change(), None);
 
         std::fs::rename(&away, &path).unwrap();
@@ -740,7 +743,7 @@ mod tests {
         change(&store).await.unwrap();
         bucket.delete(&key(TENANT, 2)).await.unwrap();
 
-        assert_eq!(change(&store).await.unwrap_err().code, "object_store_older");
+        assert_eq!(change(&store).await.unwrap_err().code, ErrorCode::ObjectStoreOlder);
         assert_eq!(store.newest_key().await.unwrap(), Some(key(TENANT, 1)));
     }
 
@@ -821,7 +824,7 @@ mod tests {
         );
         assert_eq!(
             (store.refresh().await.unwrap_err().code, store.get().await.unwrap_err().code),
-            ("object_store_older", "object_store")
+            (ErrorCode::ObjectStoreOlder, ErrorCode::ObjectStore)
         );
 
         std::fs::remove_file(memory).unwrap();

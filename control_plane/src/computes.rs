@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use types::{Generation, Major};
 use wire::auth::Scope;
 use wire::compute;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::port::free_ports;
 use wire::safekeeper::Ancestor;
 
@@ -210,7 +210,7 @@ async fn launch(
     .await
     .map_err(|error| {
         ApiError::unavailable(
-            "endpoint_start_failed",
+            ErrorCode::EndpointStartFailed,
             format!("the endpoint of '{name}' does not start: {error:#}"),
         )
     })?;
@@ -218,7 +218,7 @@ async fn launch(
     if !await_ready(state, branch, kind).await? {
         let log = log_tail(&state.cluster.process_log(&id));
         return Err(ApiError::unavailable(
-            "endpoint_start_failed",
+            ErrorCode::EndpointStartFailed,
             format!("the endpoint of '{name}' ended while it started:\n{log}"),
         ));
     }
@@ -325,7 +325,7 @@ async fn await_ready(
             let log = log_tail(&state.cluster.process_log(&id));
             let message =
                 format!("the endpoint of '{}' does not start: {reason}\n{log}", branch.name);
-            return Err(ApiError::unavailable("endpoint_start_failed", message));
+            return Err(ApiError::unavailable(ErrorCode::EndpointStartFailed, message));
         }
         sleep(POLL_INTERVAL).await;
     }

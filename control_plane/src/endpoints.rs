@@ -16,6 +16,16 @@ use crate::roles::EndpointKind;
 use crate::state::SharedState;
 use crate::{computes, endpoint_files};
 
+/// Whether an endpoint accepts connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EndpointState {
+    /// It does.
+    Running,
+    /// It was stopped, or has not started yet.
+    Stopped,
+}
+
 /// A branch's compute.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Endpoint {
@@ -27,7 +37,8 @@ pub struct Endpoint {
     #[serde(default)]
     pub standby: bool,
     /// `running` or `stopped`.
-    pub state: String,
+    #[schema(value_type = String)]
+    pub state: EndpointState,
     /// How to connect, with the generated password if the cluster keeps it; only while it is
     /// running.
     pub connection_string: Option<String>,
@@ -77,7 +88,11 @@ pub async fn describe(
         branch: branch.name.clone(),
         replica: kind == EndpointKind::Replica,
         standby: kind == EndpointKind::Replica && branch.has_standby,
-        state: if connection_string.is_some() { "running" } else { "stopped" }.into(),
+        state: if connection_string.is_some() {
+            EndpointState::Running
+        } else {
+            EndpointState::Stopped
+        },
         connection_string,
         generation: branch.generation,
         should_run,

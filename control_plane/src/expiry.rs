@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use wire::http::ApiError;
+use wire::problems::ProblemCode;
 
 use crate::branch::Branch;
 use crate::catalog::Catalog;
@@ -14,7 +15,6 @@ use crate::roles::EndpointKind;
 use crate::state::SharedState;
 use crate::{branch_reconciler, endpoints};
 
-const PROBLEM: &str = "branch-expired";
 /// A branch that has no more than this left is no problem worth naming.
 const SOON: Duration = Duration::from_secs(5);
 
@@ -33,7 +33,9 @@ pub async fn keep_polling(state: Arc<SharedState>) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(catalog) = state.catalog.get().await else { continue };
         let overdue = poll(&state, &catalog).await;
-        named.difference(&overdue).for_each(|name| state.problems.clear(PROBLEM, name));
+        named
+            .difference(&overdue)
+            .for_each(|name| state.problems.clear(ProblemCode::BranchExpired, name));
         named = overdue;
     }
 }
@@ -73,7 +75,7 @@ async fn poll(state: &SharedState, catalog: &Catalog) -> BTreeSet<String> {
             },
         };
 
-        state.problems.set(PROBLEM, name, message);
+        state.problems.set(ProblemCode::BranchExpired, name, message);
         overdue.insert(name.clone());
     }
     overdue

@@ -14,7 +14,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use types::{Generation, Term, TimelineId};
 use wire::client::{Address, Client};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::proposer::{FromSafekeeper, STANDING_PARAMETER, ToSafekeeper};
 
 use crate::blocking::internal;
@@ -66,7 +66,7 @@ pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Bra
     let advice = state.cluster.deployment().start_storage();
     let message =
         format!("too few safekeepers stop taking commits of '{}': {reason}. {advice}", branch.name);
-    Err(ApiError::unavailable("no_quorum", message))
+    Err(ApiError::unavailable(ErrorCode::NoQuorum, message))
 }
 
 /// Returns the member that has voted.

@@ -6,7 +6,7 @@ pub mod store_outage;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use wire::problems::Problem;
+use wire::problems::{Problem, ProblemCode};
 
 use crate::api_client::CallError;
 
@@ -26,7 +26,13 @@ pub struct Findings(pub Vec<ClusterProblem>);
 
 impl Findings {
     /// Adds one problem. `subject` is empty if the whole process is concerned.
-    pub fn add(&mut self, process: &str, code: &str, subject: &str, message: impl Into<String>) {
+    pub fn add(
+        &mut self,
+        process: &str,
+        code: ProblemCode,
+        subject: &str,
+        message: impl Into<String>,
+    ) {
         let problem =
             Problem { code: code.into(), subject: subject.into(), message: message.into() };
         self.0.push(ClusterProblem { process: process.into(), problem });
@@ -43,7 +49,7 @@ impl Findings {
     pub fn add_no_answer(&mut self, process: &str, error: &CallError) {
         self.add(
             process,
-            "no-answer",
+            ProblemCode::NoAnswer,
             "",
             format!("it runs and does not answer: {error}. Its log may tell why"),
         );
@@ -95,11 +101,11 @@ mod tests {
     fn people_read_names_and_each_thing_once() {
         let mut findings = Findings::default();
         for node in ["safekeeper-1", "safekeeper-2"] {
-            findings.add(node, "x", "abc", "no room");
+            findings.add(node, ProblemCode::Waiting, "abc", "no room");
         }
-        findings.add("pageserver", "x", "", "it lags");
-        findings.add("safekeeper-1", "x", "", "it lags");
-        findings.add("pageserver", "x", "abc", "'main' is stuck");
+        findings.add("pageserver", ProblemCode::Waiting, "", "it lags");
+        findings.add("safekeeper-1", ProblemCode::Waiting, "", "it lags");
+        findings.add("pageserver", ProblemCode::Waiting, "abc", "'main' is stuck");
         let words = findings.in_words(&[("abc".to_owned(), "main")].into());
         assert_eq!(
             words,

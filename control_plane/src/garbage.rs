@@ -23,6 +23,7 @@ use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::sleep;
 use types::{Lsn, TenantId, TimelineId};
+use wire::problems::ProblemCode;
 use wire::safekeeper::{ForgetTombstones, Tombstones};
 
 use crate::branch::Stage;
@@ -40,7 +41,6 @@ const TOMBSTONES_MAX: usize = 100;
 const FORGET_STEP: usize = 10_000;
 /// Timelines whose objects are removed at the same time.
 const PARALLEL: usize = 16;
-const PROBLEM: &str = "garbage-collection";
 
 /// Collects garbage until the control plane ends.
 pub async fn keep_collecting(state: Arc<SharedState>) {
@@ -49,7 +49,7 @@ pub async fn keep_collecting(state: Arc<SharedState>) {
         let tombstones = remove_tombstones(&state).await;
         match wal.and(tombstones) {
             Ok(()) => {
-                state.problems.clear(PROBLEM, "");
+                state.problems.clear(ProblemCode::GarbageCollection, "");
                 sleep(INTERVAL).await;
             }
             Err(error) => {
@@ -57,7 +57,7 @@ pub async fn keep_collecting(state: Arc<SharedState>) {
                     "remains of deleted branches cannot be removed, which is tried again: \
                      {error:#}"
                 );
-                if state.problems.set(PROBLEM, "", &message) {
+                if state.problems.set(ProblemCode::GarbageCollection, "", &message) {
                     tracing::warn!("{message}");
                 }
                 sleep(RETRY_INTERVAL).await;

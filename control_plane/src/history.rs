@@ -5,7 +5,7 @@ use std::str::FromStr;
 use axum::http::StatusCode;
 use jiff::Timestamp;
 use types::{Lsn, TimelineId};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::History;
 use wire::safekeeper::Boundary;
 
@@ -28,7 +28,7 @@ impl FromStr for Moment {
         let lsn = text.parse().map(Moment::Lsn).ok();
         lsn.or_else(|| text.parse().map(Moment::Time).ok()).ok_or_else(|| {
             ApiError::bad_request(
-                "moment_invalid",
+                ErrorCode::MomentInvalid,
                 format!(
                     "'{text}' is neither an LSN like 0/16B3748 nor a time like \
                      2026-11-22T10:00:00Z"
@@ -55,14 +55,14 @@ pub async fn position_at(
         Some(Moment::Lsn(lsn)) if lsn > end => {
             let message =
                 format!("{lsn} has not been written yet: '{}' ends at {end}", branch.name);
-            return Err(ApiError::bad_request("lsn_in_future", message));
+            return Err(ApiError::bad_request(ErrorCode::LsnInFuture, message));
         }
         Some(Moment::Lsn(lsn)) => {
             let history = state.storage.history(branch.timeline_id).await?;
             if lsn < history.oldest_lsn {
                 return Err(ApiError::new(
                     StatusCode::GONE,
-                    "lsn_expired",
+                    ErrorCode::LsnExpired,
                     too_old(lsn, branch, &history),
                 ));
             }
@@ -124,14 +124,14 @@ fn oldest_moment(branch: &Branch, history: &History) -> String {
 fn check_time(time: Timestamp, beginning: Timestamp, now: Timestamp) -> Result<(), ApiError> {
     if time > now {
         return Err(ApiError::bad_request(
-            "moment_in_future",
+            ErrorCode::MomentInFuture,
             format!("{time} is still to come: it is {now:.0} now"),
         ));
     }
     // People type whole seconds.
     if time.as_second() < beginning.as_second() {
         return Err(ApiError::bad_request(
-            "moment_too_early",
+            ErrorCode::MomentTooEarly,
             format!("there was nothing at {time}: the cluster was made at {beginning:.3}"),
         ));
     }
@@ -163,11 +163,11 @@ mod tests {
         assert!(check_time(beginning, time("2026-11-22T10:00:00.7Z"), now).is_ok());
         assert_eq!(
             check_time(time("2026-11-22T09:59:59Z"), beginning, now).unwrap_err().code,
-            "moment_too_early"
+            ErrorCode::MomentTooEarly
         );
         assert_eq!(
             check_time(time("2090-01-01T00:00:00Z"), beginning, now).unwrap_err().code,
-            "moment_in_future"
+            ErrorCode::MomentInFuture
         );
     }
 }

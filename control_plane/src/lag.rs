@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use types::Lsn;
+use wire::problems::ProblemCode;
 
 /// A position that should come close to another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,11 +21,11 @@ pub enum Follower {
 
 impl Follower {
     /// The problem's code.
-    pub fn code(self) -> &'static str {
+    pub fn code(self) -> ProblemCode {
         match self {
-            Follower::Ingest => "ingest-behind",
-            Follower::Archive => "archive-behind",
-            Follower::Upload => "upload-behind",
+            Follower::Ingest => ProblemCode::IngestBehind,
+            Follower::Archive => ProblemCode::ArchiveBehind,
+            Follower::Upload => ProblemCode::UploadBehind,
         }
     }
 

@@ -17,7 +17,7 @@ use axum::http::StatusCode;
 use consensus::{Configuration, Member};
 use serde::{Deserialize, Serialize};
 use types::{Lsn, Term};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::Applied;
 
 use crate::branch::{Branch, Stage};
@@ -63,7 +63,7 @@ pub fn describe_loss(quorum: &Configuration, disks: &[Member]) -> Option<String>
 /// committed.
 pub async fn check(state: &SharedState, quorum: &Configuration) -> Result<(), ApiError> {
     describe_loss(quorum, &state.storage.answering_members().await)
-        .map_or(Ok(()), |message| Err(ApiError::conflict("quorum_lost", message)))
+        .map_or(Ok(()), |message| Err(ApiError::conflict(ErrorCode::QuorumLost, message)))
 }
 
 /// Makes a quorum of the disks that are there, with what is left of every branch.
@@ -76,7 +76,7 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
             "the safekeepers have not lost anything for good. 'varve safekeeper replace' admits a \
              new disk; {advice}"
         );
-        return Err(ApiError::conflict("quorum_not_lost", message));
+        return Err(ApiError::conflict(ErrorCode::QuorumNotLost, message));
     }
 
     let planned = plan_quorum(state).await?;
@@ -114,7 +114,7 @@ pub async fn recover(state: &SharedState) -> Result<Vec<Recovered>, ApiError> {
             if catalog.next_generation().0 != planned.quorum.generation.0 + 1 {
                 let message = "the safekeepers were changed from another control plane meanwhile: \
                                'varve safekeeper list' shows them";
-                return Err(ApiError::conflict("quorum_changed", message));
+                return Err(ApiError::conflict(ErrorCode::QuorumChanged, message));
             }
             catalog.quorum = planned.quorum.clone();
             for (id, term) in &terms {
@@ -195,7 +195,7 @@ async fn recover_branch(
             "not all safekeepers have got '{}': repeat the command once they answer",
             branch.name
         );
-        return Err(ApiError::unavailable("no_quorum", message));
+        return Err(ApiError::unavailable(ErrorCode::NoQuorum, message));
     }
     Ok((made.commit_lsn, reports.iter().map(|report| report.term).max().unwrap_or_default()))
 }

@@ -7,6 +7,7 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use wire::compute;
+use wire::problems::ProblemCode;
 
 use crate::api_client::{ApiClient, CallError};
 use crate::catalog::Catalog;
@@ -40,14 +41,14 @@ pub async fn collect(state: &SharedState) -> MachineStatus {
 
     if let Some(reason) = state.catalog.trouble().await {
         let message = format!("{reason}. Until then no endpoint starts, and no branch is made");
-        findings.add(CONTROL_PLANE, "catalog-unreadable", "", message);
+        findings.add(CONTROL_PLANE, ProblemCode::CatalogUnreadable, "", message);
     }
     if let Some(change) = state.catalog.unsettled_change() {
         let message = format!(
             "{change} is not confirmed by the object store, and may still be carried out when \
              that can be used again"
         );
-        findings.add(CONTROL_PLANE, "change-pending", "", message);
+        findings.add(CONTROL_PLANE, ProblemCode::ChangePending, "", message);
     }
     findings.add_all(CONTROL_PLANE, state.problems.list());
 
@@ -125,7 +126,7 @@ fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
             if !is_compute {
                 findings.add(
                     id,
-                    "process-stopped",
+                    ProblemCode::ProcessStopped,
                     "",
                     format!(
                         "it was stopped on purpose: {}",
@@ -136,11 +137,11 @@ fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Fi
             continue;
         }
         match restarts::problem(process.running, &state.processes.failures(id), Timestamp::now()) {
-            Some(message) => findings.add(id, "process-ended", "", message),
+            Some(message) => findings.add(id, ProblemCode::ProcessEnded, "", message),
             None if !process.running && !is_compute => {
                 findings.add(
                     id,
-                    "process-ended",
+                    ProblemCode::ProcessEnded,
                     "",
                     "it is not running, and is being started again",
                 );
@@ -159,12 +160,12 @@ fn check_disk(state: &SharedState, findings: &mut Findings) {
                  Make room",
                 free >> 20
             );
-            findings.add(CONTROL_PLANE, "disk-nearly-full", "", message);
+            findings.add(CONTROL_PLANE, ProblemCode::DiskNearlyFull, "", message);
         }
         Ok(_) => {}
         Err(error) => findings.add(
             CONTROL_PLANE,
-            "disk-unknown",
+            ProblemCode::DiskUnknown,
             "",
             format!("the free space of {dir} cannot be told: {error}"),
         ),
@@ -185,15 +186,15 @@ fn check_computes(
         };
 
         if let Some(reason) = status.reason {
-            findings.add(&id, "waiting", "", reason);
+            findings.add(&id, ProblemCode::Waiting, "", reason);
         }
         // Computes list lost slots among their problems. Earlier versions had them only in a
         // separate list.
-        if !status.problems.iter().any(|problem| problem.code == "slot-lost") {
+        if !status.problems.iter().any(|problem| problem.code == ProblemCode::SlotLost) {
             for slot in status.lost_slots {
                 findings.add(
                     &id,
-                    "slot-lost",
+                    ProblemCode::SlotLost,
                     &slot.name,
                     format!("the replication slot '{}' is lost: {}", slot.name, slot.reason),
                 );
@@ -216,7 +217,7 @@ fn check_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings
                 "another program has its port {assigned}, so it listens on {port} for now: free \
                  {assigned} and start the endpoint again"
             );
-            findings.add(&record.id, "port-taken", "", message);
+            findings.add(&record.id, ProblemCode::PortTaken, "", message);
         }
     }
 }

@@ -147,12 +147,22 @@ struct Arguments {
 enum Command {
     /// Start a cluster on this machine, making it first if there is none; also restarts whatever of
     /// it has died.
+    ///
+    /// It returns when 'main' accepts connections, and every endpoint that ran before 'varve down'
+    /// has been started.
     Up(cli::up::Up),
     /// Stop everything, or some processes; all data stays, unless told otherwise.
+    ///
+    /// Processes that are named stay stopped until the next 'varve up'; an endpoint until 'varve
+    /// endpoint start'.
     Down(cli::down::Down),
     /// Show what runs, and how far each branch's WAL has come.
     Status,
     /// Look for trouble and say what to do about it.
+    ///
+    /// It checks Postgres, FUSE, isolation, disk space, the object store and the cluster; before
+    /// the first 'varve up', only Postgres and FUSE. The exit code is 1 if a line says TROUBLE. A
+    /// note names something that this machine lacks and Varve can do without.
     Doctor,
     /// Make, list, restore and delete branches.
     #[command(subcommand)]
@@ -161,12 +171,20 @@ enum Command {
     #[command(subcommand)]
     Endpoint(cli::endpoint::Endpoint),
     /// Print how to connect to a branch, starting its endpoint if needed.
+    ///
+    /// The password is the generated one. It is left out if it was changed since, and in a cluster
+    /// of several hosts.
     ConnectionString(cli::endpoint::ConnectionString),
     /// Open psql on a branch, or on its past.
+    ///
+    /// It needs no password. Everything after -- goes to psql as it is.
     Psql(cli::psql::Psql),
     /// Print the end of a branch's WAL, or where it was at a time.
     Lsn(cli::branch::Lsn),
     /// Read one page from the pageserver.
+    ///
+    /// SELECT pg_relation_filepath('TABLE') helps to find the numbers: base/ is the
+    /// tablespace 1663.
     Page(cli::branch::Page),
     /// Show or set how far back branches without a retention period of their own can be read and
     /// restored.
@@ -201,6 +219,12 @@ enum Command {
         /// The role.
         role: roles::Role,
     },
+    /// Print a generated page of the manual.
+    #[command(hide = true)]
+    Reference {
+        /// The page.
+        page: cli::reference::Page,
+    },
 }
 
 /// Earlier versions offered this with the commands about the quorum.
@@ -231,6 +255,7 @@ fn main() -> ExitCode {
         Command::Archive(archive) => return archive.run(&options),
         Command::Role(role) => return role.run(&options),
         Command::Openapi { role } => cli::print(cli::role::openapi(role)),
+        Command::Reference { page } => cli::print(page.render(&Arguments::command())),
         Command::Completion { shell } => completion(shell),
         Command::History(history) => history.run(&options),
         Command::Init(init) => init.run(&options),
@@ -262,6 +287,20 @@ mod tests {
     use clap::ValueEnum as _;
 
     use super::*;
+
+    #[test]
+    fn generated_pages_are_checked_in() {
+        for page in cli::reference::Page::value_variants() {
+            let name = page.to_possible_value().unwrap().get_name().to_owned();
+            let file = format!("{}/../docs/{name}.md", env!("CARGO_MANIFEST_DIR"));
+            let checked_in = std::fs::read_to_string(file).unwrap();
+
+            assert!(
+                checked_in.trim_end() == page.render(&Arguments::command()),
+                "the page is outdated: varve reference {name} > docs/{name}.md"
+            );
+        }
+    }
 
     #[test]
     fn other_spellings_of_a_command_mean_the_same() {

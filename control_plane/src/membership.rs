@@ -16,9 +16,10 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use types::{Incarnation, NodeId, Term};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::nodes::Node;
 use wire::pageserver::Applied;
+use wire::problems::ProblemCode;
 use wire::safekeeper::TimelineState;
 
 use crate::blocking::{self, internal};
@@ -46,6 +47,19 @@ pub const MEMBERS_MIN: usize = 3;
 /// Branches that are changed at the same time.
 const PARALLEL: usize = 16;
 
+/// Whether a safekeeper counts in the quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SafekeeperState {
+    /// It answers, with the disk that the quorum knows.
+    Member,
+    /// It answers, with another disk.
+    #[serde(rename = "stranger")]
+    NotAdmitted,
+    /// It does not answer.
+    Unreachable,
+}
+
 /// One safekeeper and its part in the quorum.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Safekeeper {
@@ -56,7 +70,8 @@ pub struct Safekeeper {
     #[schema(value_type = Option<String>)]
     pub incarnation: Option<Incarnation>,
     /// `member`, `stranger` (its disk is not the one that was admitted) or `unreachable`.
-    pub state: String,
+    #[schema(value_type = String)]
+    pub state: SafekeeperState,
 }
 
 /// All safekeepers.
@@ -66,13 +81,13 @@ pub async fn list(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
         let node_id = safekeeper.node.node_id;
         let incarnation = safekeeper.status().await.ok().map(|status| status.incarnation);
         let standing = match incarnation {
-            None => "unreachable",
+            None => SafekeeperState::Unreachable,
             Some(incarnation) if catalog.quorum.contains(Member { node_id, incarnation }) => {
-                "member"
+                SafekeeperState::Member
             }
-            Some(_) => "stranger",
+            Some(_) => SafekeeperState::NotAdmitted,
         };
-        Safekeeper { node_id, incarnation, state: standing.into() }
+        Safekeeper { node_id, incarnation, state: standing }
     });
     Ok(join_all(all).await)
 }
@@ -90,7 +105,7 @@ pub async fn replace(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekee
                 "safekeeper {node_id} still has the disk that the quorum knows: there is nothing \
                  to replace"
             );
-            return Err(ApiError::conflict("safekeeper_is_member", message));
+            return Err(ApiError::conflict(ErrorCode::SafekeeperIsMember, message));
         }
         members.retain(|member| member.node_id != node_id);
         members.push(new);
@@ -151,7 +166,7 @@ pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeep
                  next that fails: add one first, with 'varve safekeeper add'",
                 members.len()
             );
-            return Err(ApiError::conflict("too_few_safekeepers", message));
+            return Err(ApiError::conflict(ErrorCode::TooFewSafekeepers, message));
         }
         Ok(())
     })
@@ -164,7 +179,7 @@ fn check_one_machine(state: &SharedState) -> Result<(), ApiError> {
     if state.node.is_none() {
         Ok(())
     } else {
-        Err(ApiError::conflict("cluster_has_nodes", message))
+        Err(ApiError::conflict(ErrorCode::ClusterHasNodes, message))
     }
 }
 
@@ -187,7 +202,7 @@ pub async fn change_to(
 
 fn changed_elsewhere() -> ApiError {
     ApiError::unavailable(
-        "safekeepers_changing",
+        ErrorCode::SafekeepersChanging,
         "another control plane has changed the quorum or its branches meanwhile: try again",
     )
 }
@@ -212,8 +227,8 @@ async fn change_members(
             let mut successors = catalog.quorum.members.clone();
             change(&mut successors)?;
             let joint = catalog.quorum.joint(successors);
-            let joint =
-                joint.map_err(|error| ApiError::conflict("quorum_invalid", error.to_string()))?;
+            let joint = joint
+                .map_err(|error| ApiError::conflict(ErrorCode::QuorumInvalid, error.to_string()))?;
             catalog.quorum = Configuration { generation: catalog.next_generation(), ..joint };
             Ok(())
         })
@@ -251,7 +266,7 @@ pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
                         "too few safekeepers know of the new quorum: {}",
                         state.cluster.deployment().retry_repair()
                     );
-                    return Err(ApiError::unavailable("no_quorum", message));
+                    return Err(ApiError::unavailable(ErrorCode::NoQuorum, message));
                 }
             }
         }
@@ -352,7 +367,7 @@ async fn await_handover(
                 branch.name,
                 state.cluster.deployment().retry_repair()
             );
-            break Err(ApiError::unavailable("safekeepers_changing", message));
+            break Err(ApiError::unavailable(ErrorCode::SafekeepersChanging, message));
         }
 
         let has_leader = endpoints::is_running(state, branch, EndpointKind::Primary);
@@ -524,7 +539,7 @@ async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Resul
         let is_disposable = state.processes.is_disposable(&id);
 
         if is_member || is_disposable {
-            state.problems.clear("safekeeper-unknown", &id);
+            state.problems.clear(ProblemCode::SafekeeperUnknown, &id);
         } else {
             let message = format!(
                 "the catalog does not know {id}, which may have the newest WAL: if the object \
@@ -532,7 +547,7 @@ async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Resul
                  needed, 'varve safekeeper remove {}' deletes it",
                 node.node_id
             );
-            state.problems.set("safekeeper-unknown", &id, message);
+            state.problems.set(ProblemCode::SafekeeperUnknown, &id, message);
         }
 
         if is_member && is_disposable {

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use wire::nodes::Nodes;
-use wire::problems::Problem;
+use wire::problems::{Problem, ProblemCode};
 use wire::text_file::good_copy;
 
 use crate::cluster::Cluster;
@@ -24,7 +24,7 @@ pub fn find(cluster: &Cluster) -> Vec<Problem> {
             );
         }
         let subject = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        found.push(Problem { code: "configuration-invalid".into(), subject, message });
+        found.push(Problem { code: ProblemCode::ConfigurationInvalid.into(), subject, message });
     };
 
     let file = cluster.dir.join(SETTINGS_FILE);

@@ -20,7 +20,7 @@ use axum::http::StatusCode;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::safekeeper::Boundary;
 
 use crate::branch::{Branch, Position, Stage};
@@ -92,7 +92,7 @@ pub async fn reset(state: &SharedState, name: &str, reset: &Reset) -> Result<Swi
             "'{name}' cannot be reset, since {reason}: 'varve branch restore' puts it back to a \
              moment of its own"
         );
-        ApiError::conflict("branch_has_no_parent", message)
+        ApiError::conflict(ErrorCode::BranchHasNoParent, message)
     })?;
 
     replace_timeline(state, &branch, &parent, None, reset.keep_as.as_deref()).await
@@ -107,7 +107,7 @@ async fn find(state: &SharedState, name: &str) -> Result<Branch, ApiError> {
             "'{name}' is only a look at the past: 'varve branch create NAME --from {name}' makes \
              a branch that stays"
         );
-        return Err(ApiError::conflict("branch_is_ephemeral", message));
+        return Err(ApiError::conflict(ErrorCode::BranchIsEphemeral, message));
     }
     Ok(branch)
 }

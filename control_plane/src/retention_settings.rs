@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::History;
 
 use crate::blocking::{self, internal};
@@ -41,7 +41,7 @@ pub fn check_seconds(seconds: Option<u64>) -> Result<(), ApiError> {
         return Ok(());
     };
     Err(ApiError::bad_request(
-        "duration_invalid",
+        ErrorCode::DurationInvalid,
         format!("{seconds} seconds cannot be used: give between one second and a hundred years"),
     ))
 }
@@ -95,7 +95,7 @@ async fn set_in_roster(node: &Node, seconds: u64) -> Result<(), ApiError> {
     });
     let late = |_| {
         ApiError::unavailable(
-            "storage_unreachable",
+            ErrorCode::StorageUnreachable,
             "the new window is noted, and counts once a pageserver runs",
         )
     };

@@ -13,7 +13,7 @@ use bucket::BucketError;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use types::TimelineId;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::{History, Space};
 
 use self::usage::{ClusterBytes, StoredBytes, Usage};
@@ -100,7 +100,7 @@ async fn of_branch(state: &SharedState, name: &str) -> Result<Vec<BranchSpace>, 
 }
 
 fn unknown(error: BucketError) -> ApiError {
-    ApiError::unavailable("object_store", format!("the space cannot be measured: {error}"))
+    ApiError::unavailable(ErrorCode::ObjectStore, format!("the space cannot be measured: {error}"))
 }
 
 /// Counts all objects in these folders below the cluster's own.
@@ -149,7 +149,7 @@ async fn describe(
     let (space, trouble) = match state.storage.space(timeline_id).await {
         Ok(space) => (Some(space), None),
         Err(error) if branch.deleting && error.status == StatusCode::NOT_FOUND => return Ok(None),
-        Err(error) if error.code == "storage_unreachable" => return Err(error),
+        Err(error) if error.code == ErrorCode::StorageUnreachable => return Err(error),
         Err(error) => (None, Some(error.message)),
     };
 

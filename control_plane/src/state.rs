@@ -7,7 +7,7 @@ use std::time::Duration;
 use bucket::{Bucket, BucketError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::problems::Problems;
 
 use crate::catalog_store::CatalogStore;
@@ -118,7 +118,7 @@ impl SharedState {
              upgrade it, or use up to 63 of the characters A-Z a-z 0-9 - _ .",
             old.name
         );
-        Err(ApiError::conflict("node_outdated", message))
+        Err(ApiError::conflict(ErrorCode::NodeOutdated, message))
     }
 
     /// When branches expire.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 use types::{Lsn, Major, TimelineId};
 use wire::http::ApiError;
-use wire::problems::Problem;
+use wire::problems::{Problem, ProblemCode};
 use wire::{pageserver, safekeeper};
 
 use crate::advice::Deployment;
@@ -137,7 +137,7 @@ pub async fn collect_with_store(state: &SharedState) -> Result<ClusterStatus, Ap
         && let Err(error) = state.check_store().await
     {
         let process = state.node.as_ref().map_or("cluster", |node| &node.entry.name);
-        findings.add(process, store_outage::STORE_AWAY, "", error.to_string());
+        findings.add(process, ProblemCode::StoreAway, "", error.to_string());
     }
 
     collect_with(state, findings).await
@@ -367,7 +367,7 @@ fn check_safekeepers(
     // If too many disks are lost, a new one cannot simply be admitted.
     let can_replace = loss.is_none();
     if let Some(message) = loss {
-        findings.add(CONTROL_PLANE, "quorum-lost", "", message);
+        findings.add(CONTROL_PLANE, ProblemCode::QuorumLost, "", message);
     }
 
     for SafekeeperReport { node_id, status, .. } in reports {
@@ -383,7 +383,7 @@ fn check_safekeepers(
                          {node_id}' admits the new disk",
                         status.incarnation
                     );
-                    findings.add(&id, "disk-lost", "", message);
+                    findings.add(&id, ProblemCode::DiskLost, "", message);
                 }
 
                 for timeline in status.quarantined {
@@ -393,7 +393,12 @@ fn check_safekeepers(
                         timeline.reason,
                         state.cluster.deployment().wipe_safekeeper(node_id, &state.cluster.dir)
                     );
-                    findings.add(&id, "quarantined", &timeline.timeline_id.to_string(), message);
+                    findings.add(
+                        &id,
+                        ProblemCode::Quarantined,
+                        &timeline.timeline_id.to_string(),
+                        message,
+                    );
                 }
                 findings.add_all(&id, status.problems);
             }
@@ -405,7 +410,7 @@ fn check_safekeepers(
     if !catalog.quorum.successors.is_empty() {
         findings.add(
             CONTROL_PLANE,
-            "safekeepers-changing",
+            ProblemCode::SafekeepersChanging,
             "",
             format!(
                 "a change of the safekeepers has not ended: {}",
@@ -433,7 +438,7 @@ fn check_missing_wal(
                  takes it away",
                 deployment.retry_repair()
             );
-            findings.add(CONTROL_PLANE, "branch-incomplete", name, message);
+            findings.add(CONTROL_PLANE, ProblemCode::BranchIncomplete, name, message);
         }
     }
 }
@@ -444,13 +449,13 @@ fn check_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
         if let Some(reason) =
             timeline.pageserver.as_ref().and_then(|pageserver| pageserver.unreadable.clone())
         {
-            findings.add(PAGESERVER, "unreadable", &subject, reason);
+            findings.add(PAGESERVER, ProblemCode::Unreadable, &subject, reason);
         }
 
         if let Some(reason) =
             timeline.pageserver.as_ref().and_then(|pageserver| pageserver.trouble.clone())
         {
-            findings.add(PAGESERVER, "timeline-trouble", &subject, reason);
+            findings.add(PAGESERVER, ProblemCode::TimelineTrouble, &subject, reason);
         }
 
         let trouble = timeline
@@ -460,7 +465,7 @@ fn check_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
         if let Some((node_id, reason)) = trouble {
             findings.add(
                 &safekeeper_id(node_id),
-                "archive-trouble",
+                ProblemCode::ArchiveTrouble,
                 &subject,
                 format!("it cannot archive WAL: {reason}"),
             );
@@ -473,7 +478,7 @@ fn check_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
         if let Some((node_id, reason)) = refusal {
             findings.add(
                 &safekeeper_id(node_id),
-                "refusing-wal",
+                ProblemCode::RefusingWal,
                 &subject,
                 format!("it takes no more WAL: {reason}"),
             );

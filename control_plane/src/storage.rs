@@ -9,7 +9,7 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use serde::de::IgnoredAny;
 use types::{Lsn, NodeId, Term, TimelineId};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::nodes::{Node, Nodes};
 use wire::pageserver::{self, Applied, AtLsn, History, Imported, SetHistory, Space, TimelineIds};
 use wire::problems::Problem;
@@ -97,9 +97,11 @@ pub struct Storage {
 /// Turns a failed call to a storage role into the control plane's own answer.
 fn relay(error: CallError) -> ApiError {
     match error {
-        CallError::Refused { status, body } => ApiError::new(status, "storage", body.message),
+        CallError::Refused { status, body } => {
+            ApiError::new(status, ErrorCode::Storage, body.message)
+        }
         unreachable => ApiError::unavailable(
-            "storage_unreachable",
+            ErrorCode::StorageUnreachable,
             format!("{unreachable}. 'varve status' shows what is down, and how to start it"),
         ),
     }
@@ -170,7 +172,10 @@ impl Storage {
         let found =
             self.safekeepers().into_iter().find(|safekeeper| safekeeper.node.node_id == node_id);
         found.ok_or_else(|| {
-            ApiError::not_found("safekeeper_not_found", format!("there is no safekeeper {node_id}"))
+            ApiError::not_found(
+                ErrorCode::SafekeeperNotFound,
+                format!("there is no safekeeper {node_id}"),
+            )
         })
     }
 
@@ -223,7 +228,7 @@ impl Storage {
                 states.len(),
                 quorum.voters().len()
             );
-            return Err(ApiError::unavailable("no_quorum", message));
+            return Err(ApiError::unavailable(ErrorCode::NoQuorum, message));
         }
 
         Ok(committed_end(&states, quorum))
@@ -231,7 +236,7 @@ impl Storage {
 
     /// The last record boundary at or below `lsn`, read from whichever safekeeper has it.
     pub async fn boundary(&self, id: TimelineId, lsn: Lsn) -> Result<Boundary, ApiError> {
-        let mut failure = ApiError::unavailable("no_quorum", "no safekeeper answers");
+        let mut failure = ApiError::unavailable(ErrorCode::NoQuorum, "no safekeeper answers");
         for safekeeper in self.safekeepers() {
             match safekeeper
                 .api

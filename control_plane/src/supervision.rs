@@ -17,6 +17,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use wire::problems::ProblemCode;
 
 use crate::catalog::Catalog;
 use crate::processes::Process;
@@ -123,8 +124,8 @@ impl Supervisor {
             None => storage.iter().any(|role| role.id() == id),
         };
         for problem in self.state.problems.list() {
-            if problem.code == "start-failed" && !is_missing(&problem.subject) {
-                self.state.problems.clear("start-failed", &problem.subject);
+            if problem.code == ProblemCode::StartFailed && !is_missing(&problem.subject) {
+                self.state.problems.clear(ProblemCode::StartFailed, &problem.subject);
             }
         }
     }
@@ -165,11 +166,11 @@ impl Supervisor {
         };
 
         match outcome {
-            Ok(()) => self.state.problems.clear("start-failed", &id),
+            Ok(()) => self.state.problems.clear(ProblemCode::StartFailed, &id),
             Err(reason) => {
                 tracing::error!("{id} does not start: {reason}");
                 self.state.problems.set(
-                    "start-failed",
+                    ProblemCode::StartFailed,
                     &id,
                     format!("{id} does not start, and is tried again: {reason}"),
                 );

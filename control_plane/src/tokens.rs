@@ -19,6 +19,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use tokio::time::{Instant, sleep};
 use wire::auth::{Issuer, read_token};
+use wire::problems::ProblemCode;
 
 use crate::blocking;
 use crate::cluster::{CONFIG_FILE, Cluster, KEY_FILE, role_token_ttl_secs};
@@ -35,7 +36,6 @@ pub const TOKEN_FILE: &str = "token";
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How often to check whether `auth.keys` was deleted. Without that file no token is accepted.
 const KEYS_INTERVAL: Duration = Duration::from_millis(500);
-const PROBLEM: &str = "tokens-not-renewed";
 
 /// Keeps other threads and processes from changing keys and tokens, until it is dropped.
 pub fn lock(cluster: &Cluster) -> anyhow::Result<File> {
@@ -154,10 +154,10 @@ pub async fn keep_renewing(state: Arc<SharedState>) {
         })
         .await
         {
-            Ok(()) => state.problems.clear(PROBLEM, ""),
+            Ok(()) => state.problems.clear(ProblemCode::TokensNotRenewed, ""),
             Err(error) => {
                 _ = state.problems.set(
-                    PROBLEM,
+                    ProblemCode::TokensNotRenewed,
                     "",
                     format!("tokens are not renewed, and run out within days: {error}"),
                 )

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
+use wire::problems::ProblemCode;
 
 use crate::branch::{Branch, Stage};
 use crate::catalog::{Catalog, MAIN};
@@ -55,14 +56,14 @@ pub async fn up(state: &SharedState) -> Result<(), ApiError> {
 /// as a problem, and stops nothing.
 pub fn protect_objects(state: &SharedState) {
     match state.cluster.protect_objects() {
-        Ok(()) => state.problems.clear("objects-readable", ""),
+        Ok(()) => state.problems.clear(ProblemCode::ObjectsReadable, ""),
         Err(error) => {
             let message = format!(
                 "other users of this machine may be able to read all data in {}: {error:#}. Take \
                  their rights to that folder away",
                 state.cluster.settings.object_store
             );
-            state.problems.set("objects-readable", "", message);
+            state.problems.set(ProblemCode::ObjectsReadable, "", message);
         }
     }
 }
@@ -95,7 +96,7 @@ pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
         let message = "the branch 'main' was deleted, and this cluster cannot start without it: \
                        'varve down --delete' deletes what is left, and the next 'varve up' makes \
                        a new cluster";
-        return Err(ApiError::not_found("branch_not_found", message));
+        return Err(ApiError::not_found(ErrorCode::BranchNotFound, message));
     }
 
     lost_quorum::check(state, &catalog.quorum).await?;
@@ -133,7 +134,7 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
             if has_pages { Ok(()) } else { state.storage.create_on_pageserver(branch).await };
 
         match pages.and(created) {
-            Ok(()) => state.problems.clear("branch-incomplete", name),
+            Ok(()) => state.problems.clear(ProblemCode::BranchIncomplete, name),
             Err(error) => {
                 tracing::error!(
                     branch = name,
@@ -145,7 +146,7 @@ async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
                     error.message,
                     state.cluster.deployment().retry_repair()
                 );
-                state.problems.set("branch-incomplete", name, message);
+                state.problems.set(ProblemCode::BranchIncomplete, name, message);
                 if name == MAIN {
                     main = Err(error);
                 }

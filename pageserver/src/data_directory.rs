@@ -16,7 +16,7 @@ use pgformat::segment;
 use pgformat::wal::StreamDecoder;
 use tokio::sync::mpsc;
 use types::{BLOCK_SIZE, BlockNumber, FileTag, Fork, Key, Lsn};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::Imported;
 
 use crate::timeline::Attributes;
@@ -52,7 +52,7 @@ pub enum DataDirectoryError {
 
 impl From<DataDirectoryError> for ApiError {
     fn from(error: DataDirectoryError) -> ApiError {
-        ApiError::bad_request("data_directory_refused", error.to_string())
+        ApiError::bad_request(ErrorCode::DataDirectoryRefused, error.to_string())
     }
 }
 

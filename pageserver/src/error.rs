@@ -5,7 +5,7 @@ use archive::ArchiveError;
 use axum::http::StatusCode;
 use bucket::BucketError;
 use layers::StorageError;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pages::Reason;
 
 /// A read that failed.
@@ -78,7 +78,7 @@ impl From<ArchiveError> for ReadError {
 /// The HTTP answer to a change of storage (create, import, delete) that failed.
 pub fn change_failed(error: StorageError) -> ApiError {
     match error {
-        StorageError::Conflict(message) => ApiError::conflict("conflict", message),
+        StorageError::Conflict(message) => ApiError::conflict(ErrorCode::Conflict, message),
         error => ReadError::from(error).into(),
     }
 }
@@ -86,12 +86,12 @@ pub fn change_failed(error: StorageError) -> ApiError {
 impl From<ReadError> for ApiError {
     fn from(error: ReadError) -> ApiError {
         let (status, code) = match error.reason {
-            Reason::Fenced => (StatusCode::CONFLICT, "fenced"),
-            Reason::Expired => (StatusCode::GONE, "lsn_expired"),
-            Reason::NotFound => (StatusCode::NOT_FOUND, "not_found"),
-            Reason::Unreadable => (StatusCode::INTERNAL_SERVER_ERROR, "unreadable"),
-            Reason::Busy => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
-            Reason::Invalid => (StatusCode::BAD_REQUEST, "invalid"),
+            Reason::Fenced => (StatusCode::CONFLICT, ErrorCode::Fenced),
+            Reason::Expired => (StatusCode::GONE, ErrorCode::LsnExpired),
+            Reason::NotFound => (StatusCode::NOT_FOUND, ErrorCode::NotFound),
+            Reason::Unreadable => (StatusCode::INTERNAL_SERVER_ERROR, ErrorCode::Unreadable),
+            Reason::Busy => (StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Busy),
+            Reason::Invalid => (StatusCode::BAD_REQUEST, ErrorCode::Invalid),
         };
         ApiError::new(status, code, error.message)
     }

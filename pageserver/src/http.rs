@@ -16,8 +16,8 @@ use types::{BlockNumber, FileTag, Lsn, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
 use wire::http::{
-    Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes,
-    with_errors,
+    Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Path, Query,
+    common_routes, with_errors,
 };
 use wire::pageserver::{
     Applied, AtLsn, History, Imported, NewTimeline, SetHistory, Space, Status, TimelineIds,
@@ -316,7 +316,7 @@ async fn put_history(
                 "timeline {id} has its window from version {newest} of the catalog, and this \
                  request is older: try again"
             );
-            return Err(ApiError::conflict("old_catalog", message));
+            return Err(ApiError::conflict(ErrorCode::OldCatalog, message));
         }
         Ok(Json(point_in_time::history(&lineage, context).await?))
     })

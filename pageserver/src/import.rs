@@ -17,7 +17,7 @@ use futures::Stream;
 use layers::{Origin, Value};
 use tokio::sync::mpsc;
 use types::{Term, TimelineId};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::Imported;
 
 use crate::context::Context;
@@ -45,7 +45,7 @@ where
     if let Err(error) = tokio::fs::create_dir(&dir).await {
         return Err(match error.kind() {
             io::ErrorKind::AlreadyExists => ApiError::conflict(
-                "timeline_exists",
+                ErrorCode::TimelineExists,
                 format!("timeline {id} is being imported already"),
             ),
             _ => ApiError::internal(format!("{}: {error}", dir.display())),
@@ -87,7 +87,7 @@ async fn create(
 
     if !Attributes::of(&store)?.unfinished {
         return Err(ApiError::conflict(
-            "timeline_exists",
+            ErrorCode::TimelineExists,
             format!("timeline {id} exists already: import into a new one"),
         ));
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use types::{Lsn, TimelineId};
-use wire::problems::Problems;
+use wire::problems::{ProblemCode, Problems};
 
 use crate::entry::{Entry, EntryState};
 use crate::timeline::{CopyProgress, StopReason};
@@ -90,7 +90,7 @@ impl Observation {
 /// Something that is wrong at the moment.
 struct Symptom {
     /// The problem's code, which programs know.
-    code: &'static str,
+    code: ProblemCode,
     /// How long it may last before it is a problem.
     tolerance: Duration,
     /// What is wrong and what to do about it.
@@ -128,7 +128,7 @@ impl Target {
 #[derive(Debug, Default)]
 pub struct Monitor {
     /// Since when each symptom lasts, by code and timeline.
-    since: BTreeMap<(&'static str, String), Instant>,
+    since: BTreeMap<(ProblemCode, String), Instant>,
     lag_targets: BTreeMap<TimelineId, LagTargets>,
 }
 
@@ -153,14 +153,14 @@ impl Monitor {
                 let key = (code, id.to_string());
                 let since = self.since.get(&key).copied().unwrap_or(now);
                 if now.duration_since(since) >= tolerance && problems.set(code, &key.1, &message) {
-                    tracing::warn!(timeline = %id, code, "{message}");
+                    tracing::warn!(timeline = %id, code = code.as_str(), "{message}");
                 }
                 lasting.insert(key, since);
             }
         }
 
         for (code, subject) in self.since.keys().filter(|key| !lasting.contains_key(key)) {
-            problems.clear(code, subject);
+            problems.clear(*code, subject);
         }
         self.since = lasting;
     }
@@ -174,7 +174,11 @@ impl Monitor {
         if let Some(reason) = &observation.cannot_open {
             let message =
                 format!("the pageserver cannot open the timeline and keeps trying: {reason}");
-            return vec![Symptom { code: "timeline-not-open", tolerance: TIMEOUT, message }];
+            return vec![Symptom {
+                code: ProblemCode::TimelineNotOpen,
+                tolerance: TIMEOUT,
+                message,
+            }];
         }
 
         let mut found = match &observation.stop_reason {
@@ -184,28 +188,36 @@ impl Monitor {
 
         for (work, error) in &observation.failing_work {
             let message = format!("{work} fails and is tried again: {error}");
-            found.push(Symptom { code: "storage-work-failing", tolerance: TIMEOUT, message });
+            found.push(Symptom {
+                code: ProblemCode::StorageWorkFailing,
+                tolerance: TIMEOUT,
+                message,
+            });
         }
         if let Some(why) = &observation.slowed {
             let message = format!(
                 "WAL is applied more slowly on purpose: {why}. Check the object store, or give \
                  the pageserver more CPU"
             );
-            found.push(Symptom { code: "ingest-slowed", tolerance: INGEST_LAG_MAX, message });
+            found.push(Symptom {
+                code: ProblemCode::IngestSlowed,
+                tolerance: INGEST_LAG_MAX,
+                message,
+            });
         }
         if !observation.held_by.is_empty() {
             let message = format!(
                 "more history is kept than the window asks for: {}",
                 observation.held_by.join("; ")
             );
-            found.push(Symptom { code: "history-held", tolerance: HOLD_MAX, message });
+            found.push(Symptom { code: ProblemCode::HistoryHeld, tolerance: HOLD_MAX, message });
         }
         if let Some(error) = &observation.upkeep_trouble {
             let message = format!(
                 "no space is given back: {error}. It is tried again: check that the object store \
                  answers"
             );
-            found.push(Symptom { code: "history-stuck", tolerance: HOLD_MAX, message });
+            found.push(Symptom { code: ProblemCode::HistoryStuck, tolerance: HOLD_MAX, message });
         }
         if let Some(damage) = observation.damaged_layers.first() {
             let count = observation.damaged_layers.len();
@@ -213,13 +225,21 @@ impl Monitor {
                 "{damage}. Reads that need these bytes fail: put a copy of the object in its \
                  place ({count} are damaged)"
             );
-            found.push(Symptom { code: "layer-damaged", tolerance: Duration::ZERO, message });
+            found.push(Symptom {
+                code: ProblemCode::LayerDamaged,
+                tolerance: Duration::ZERO,
+                message,
+            });
         }
         if let Some(unreadable) = &observation.unreadable_pages {
             let message = format!(
                 "{unreadable}: drop what the extension made of its own kind, or do without it"
             );
-            found.push(Symptom { code: "pages-unreadable", tolerance: Duration::ZERO, message });
+            found.push(Symptom {
+                code: ProblemCode::PagesUnreadable,
+                tolerance: Duration::ZERO,
+                message,
+            });
         }
         found
     }
@@ -243,7 +263,7 @@ impl Monitor {
                 "the pageserver applies no WAL after {ingest_lsn}: {reason}. Start safekeepers \
                  that are down, and check that the object store answers"
             );
-            found.push(Symptom { code: "ingest-waiting", tolerance: TIMEOUT, message });
+            found.push(Symptom { code: ProblemCode::IngestWaiting, tolerance: TIMEOUT, message });
         } else if ingest_lags {
             let why = observation.copy_progress.map_or_else(
                 || "it is busy: it needs more CPU, or fewer writes".to_owned(),
@@ -259,7 +279,11 @@ impl Monitor {
                 "the pageserver is {lag_mib} MiB of WAL behind, and computes start only when it \
                  is not. {why}"
             );
-            found.push(Symptom { code: "ingest-behind", tolerance: Duration::ZERO, message });
+            found.push(Symptom {
+                code: ProblemCode::IngestBehind,
+                tolerance: Duration::ZERO,
+                message,
+            });
         }
 
         if upload_lags {
@@ -268,7 +292,11 @@ impl Monitor {
                  {ingest_lsn} was ingested: safekeepers must keep the WAL in between. Check that \
                  the object store answers"
             );
-            found.push(Symptom { code: "upload-behind", tolerance: Duration::ZERO, message });
+            found.push(Symptom {
+                code: ProblemCode::UploadBehind,
+                tolerance: Duration::ZERO,
+                message,
+            });
         }
         found
     }
@@ -277,7 +305,7 @@ impl Monitor {
 fn stopped(reason: &StopReason, ingest_lsn: Lsn) -> Symptom {
     match reason {
         StopReason::Stuck(reason) => Symptom {
-            code: "ingest-stuck",
+            code: ProblemCode::IngestStuck,
             tolerance: Duration::ZERO,
             message: format!(
                 "WAL after {ingest_lsn} cannot be applied: {reason}. What is before it can be \
@@ -285,7 +313,7 @@ fn stopped(reason: &StopReason, ingest_lsn: Lsn) -> Symptom {
             ),
         },
         StopReason::Quarantined(reason) => Symptom {
-            code: "timeline-quarantined",
+            code: ProblemCode::TimelineQuarantined,
             tolerance: Duration::ZERO,
             message: format!(
                 "{reason}. Nothing is read from it until you have decided which history is right: \
@@ -293,7 +321,7 @@ fn stopped(reason: &StopReason, ingest_lsn: Lsn) -> Symptom {
             ),
         },
         StopReason::Moved(reason) => Symptom {
-            code: "timeline-moved",
+            code: ProblemCode::TimelineMoved,
             tolerance: TIMEOUT,
             message: format!(
                 "{reason}. Two pageservers must not work for one cluster: stop one, then restart \

@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use keyspace::{ClockSteps, CommitIndex, Searched};
 use layers::{Value, Version};
 use types::{Key, Lsn};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::History;
 
 use crate::context::Context;
@@ -42,7 +42,7 @@ pub async fn lsn_at(
         let message = format!(
             "{time} is in the future: transactions may still commit before it. It is {now} now"
         );
-        return Err(ApiError::bad_request("time_in_future", message));
+        return Err(ApiError::bad_request(ErrorCode::TimeInFuture, message));
     }
 
     timeline.wait_for(timeline.ask_for_commit_lsn(safekeepers).await?).await?;
@@ -76,7 +76,7 @@ fn check_is_kept(time: Timestamp, oldest: Edge, now: Timestamp) -> Result<(), Ap
         ),
         None => format!("it is not known when this history begins: name an LSN from {lsn} on"),
     };
-    Err(ApiError::bad_request("time_before_history", message))
+    Err(ApiError::bad_request(ErrorCode::TimeBeforeHistory, message))
 }
 
 /// How far back the first timeline of `lineage` can be read.

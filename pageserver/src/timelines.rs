@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 use types::{Lsn, TimelineId};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pages::Reason;
 use wire::pageserver::{Imported, NewTimeline, State, Status, TimelineStatus};
 
@@ -91,7 +91,7 @@ impl Timelines {
             };
             if timeline.attributes.pg_timeline_id != pg_timeline_id || !begins_there {
                 return Err(ApiError::conflict(
-                    "timeline_exists",
+                    ErrorCode::TimelineExists,
                     format!("timeline {id} exists already and began elsewhere"),
                 ));
             }
@@ -100,7 +100,7 @@ impl Timelines {
 
         let Some(at) = ancestor else {
             return Err(ApiError::conflict(
-                "timeline_empty",
+                ErrorCode::TimelineEmpty,
                 format!(
                     "a timeline without ancestor comes from a data directory: PUT \
                      /v1/timelines/{id}/import"
@@ -136,7 +136,7 @@ impl Timelines {
     {
         let exists = || {
             ApiError::conflict(
-                "timeline_exists",
+                ErrorCode::TimelineExists,
                 format!("timeline {id} exists already: import into a new one"),
             )
         };

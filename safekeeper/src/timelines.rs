@@ -22,7 +22,7 @@ use axum::http::StatusCode;
 use consensus::{Configuration, Event, Member, Refusal, Standing};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use types::{Generation, TimelineId};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::safekeeper::{NewTimeline, Quarantined, TimelineState};
 
 use crate::config::Config;
@@ -271,7 +271,7 @@ impl Timelines {
                 Err(error) if is_damage(&error) => error.to_string(),
                 Err(error) => {
                     return Err(ApiError::unavailable(
-                        "timeline_stopped",
+                        ErrorCode::TimelineStopped,
                         format!("cannot open timeline {id} now: {error}"),
                     ));
                 }
@@ -319,17 +319,17 @@ impl Timelines {
                 );
                 Err(ApiError::new(
                     StatusCode::INTERNAL_SERVER_ERROR,
-                    "timeline_quarantined",
+                    ErrorCode::TimelineQuarantined,
                     message,
                 ))
             }
             Some(Entry::Deleted) => Err(ApiError::new(
                 StatusCode::GONE,
-                "timeline_deleted",
+                ErrorCode::TimelineDeleted,
                 format!("timeline {id} has been deleted"),
             )),
             None | Some(Entry::Retired(_)) => Err(ApiError::not_found(
-                "timeline_not_found",
+                ErrorCode::TimelineNotFound,
                 format!("safekeeper {} has no timeline {id}", self.member().node_id),
             )),
         }
@@ -362,7 +362,7 @@ impl Timelines {
                     self.member().node_id,
                     configuration.generation
                 );
-                Err(ApiError::conflict("old_quorum", message))
+                Err(ApiError::conflict(ErrorCode::OldQuorum, message))
             }
             _ => Ok(()),
         }
@@ -372,7 +372,7 @@ impl Timelines {
     pub fn create(&self, id: TimelineId, new: NewTimeline) -> Result<Arc<Timeline>, ApiError> {
         let lock = self.lock_for_change(id);
         let control = ControlFile::for_new_timeline(new)
-            .map_err(|message| ApiError::bad_request("invalid_timeline", message))?;
+            .map_err(|message| ApiError::bad_request(ErrorCode::InvalidTimeline, message))?;
         let member = self.member();
         if !control.configuration.contains(member) {
             let message = format!(
@@ -380,7 +380,7 @@ impl Timelines {
                  data, or the request is old. Replace the member instead",
                 member.node_id, member.incarnation
             );
-            return Err(ApiError::conflict("not_a_member", message));
+            return Err(ApiError::conflict(ErrorCode::NotAMember, message));
         }
         self.refuse_old_quorum(id, &control.configuration)?;
 
@@ -392,7 +392,7 @@ impl Timelines {
             }
             Ok(_) => {
                 return Err(ApiError::conflict(
-                    "timeline_differs",
+                    ErrorCode::TimelineDiffers,
                     format!("timeline {id} exists with another beginning"),
                 ));
             }
@@ -456,7 +456,7 @@ impl Timelines {
         let deleted = archive.delete(id);
         deleted.map_err(|error| {
             ApiError::unavailable(
-                "object_store",
+                ErrorCode::ObjectStore,
                 format!("the archived WAL of timeline {id} is still there: {error}"),
             )
         })
@@ -532,6 +532,7 @@ pub async fn on_disk<T: Send + 'static>(
 /// it changes is on disk.
 pub async fn step_on_disk(timeline: &Arc<Timeline>, event: Event) -> Result<(), ApiError> {
     let timeline = timeline.clone();
-    let stopped = |error: Stopped| ApiError::unavailable("timeline_stopped", error.to_string());
+    let stopped =
+        |error: Stopped| ApiError::unavailable(ErrorCode::TimelineStopped, error.to_string());
     on_disk(move || timeline.step(event).map(drop).map_err(stopped)).await
 }

@@ -16,7 +16,7 @@ use parking_lot::MutexGuard;
 use pgformat::slot;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
-use wire::problems::Problems;
+use wire::problems::{ProblemCode, Problems};
 
 use super::files::Files as MountedFiles;
 use super::health::Health;
@@ -29,8 +29,6 @@ use crate::slots::{self, Files, MAPPINGS_DIRECTORY, SLOTS_DIRECTORY};
 /// Delay before the pageserver is asked again to keep something. The process that changed a slot
 /// waits meanwhile.
 const DELAY: Duration = Duration::from_secs(1);
-/// Problem: the pageserver keeps nothing at the moment.
-const WAITING: &str = "slots-wait";
 /// How long the pageserver may take for one answer before that problem is reported.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Requests to the guard that may wait; each has a backend that waits for it.
@@ -129,7 +127,7 @@ impl KeptFiles {
             .problems
             .list()
             .into_iter()
-            .filter(|problem| problem.code == slot_guard::UNPROTECTED)
+            .filter(|problem| problem.code == ProblemCode::SlotUnprotected)
         {
             if self
                 .files
@@ -137,7 +135,7 @@ impl KeptFiles {
                 .resolve(&format!("{SLOTS_DIRECTORY}/{}", problem.subject))
                 .is_none()
             {
-                self.problems.clear(slot_guard::UNPROTECTED, &problem.subject);
+                self.problems.clear(ProblemCode::SlotUnprotected, &problem.subject);
             }
         }
     }
@@ -205,7 +203,7 @@ impl KeptFiles {
             sleep(DELAY).await;
         }
 
-        self.problems.clear(WAITING, "");
+        self.problems.clear(ProblemCode::SlotsWait, "");
         *kept = packed;
     }
 
@@ -215,7 +213,7 @@ impl KeptFiles {
              the pageserver, and so do checkpoints: {reason}. See that it runs and reaches the \
              object store"
         );
-        if self.problems.set(WAITING, "", &message) {
+        if self.problems.set(ProblemCode::SlotsWait, "", &message) {
             tracing::warn!("{message}");
         }
     }

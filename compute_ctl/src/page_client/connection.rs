@@ -23,7 +23,7 @@ use wire::frame::WireError;
 use wire::pages::{
     BLOCKS_PER_REQUEST_MAX, Reason, Request, RequestBody, Response, ResponseBody, Snapshot,
 };
-use wire::problems::Problems;
+use wire::problems::{ProblemCode, Problems};
 
 /// A connection on which a question has waited this long is taken for dead.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -35,9 +35,6 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 const QUEUE_MAX: usize = 256;
 /// How often to check whether the lease can advance.
 const LEASE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Problem: there is no connection to the pageserver.
-const AWAY: &str = "pageserver-away";
 
 /// The pageserver, and the state that all connections to it share.
 pub struct Destination {
@@ -221,7 +218,7 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
             Ok(Ok((reader, writer))) => {
                 backoff.reset();
                 *pageserver.lost_at() = None;
-                pageserver.problems.clear(AWAY, "");
+                pageserver.problems.clear(ProblemCode::PageserverAway, "");
                 let pending = Pending::default();
                 // When this ends, the callers still in `pending` see their channels close and ask
                 // again.
@@ -247,7 +244,7 @@ async fn serve(pageserver: Arc<Destination>, mut calls: mpsc::Receiver<Call>) {
                  at {}: {error}",
                 pageserver.address
             );
-            pageserver.problems.set(AWAY, "", message);
+            pageserver.problems.set(ProblemCode::PageserverAway, "", message);
         }
 
         sleep(backoff.next_delay()).await;

@@ -16,7 +16,7 @@ use futures::FutureExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use types::{Lsn, NodeId, Term};
-use wire::problems::Problems;
+use wire::problems::{ProblemCode, Problems};
 use wire::proposer::FromSafekeeper;
 
 use super::background::{Background, Report};
@@ -513,12 +513,12 @@ impl Driver {
         match reason {
             Some(reason) => {
                 self.problems.set(
-                    "no-quorum",
+                    ProblemCode::NoQuorum,
                     "",
                     format!("commits wait: {reason}. {}", self.safekeepers.next_step()),
                 );
             }
-            None => self.problems.clear("no-quorum", ""),
+            None => self.problems.clear(ProblemCode::NoQuorum, ""),
         }
     }
 }

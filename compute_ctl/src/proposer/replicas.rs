@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use types::{Lsn, NodeId};
-use wire::problems::Problems;
+use wire::problems::{ProblemCode, Problems};
 use wire::proposer::Replica;
 
 /// Enough for a change of safekeepers: a replica tries the next one after 200 ms, and gives up on
@@ -85,7 +85,7 @@ impl Replicas {
         for (name, apply_lsn) in self.stuck(now, commit_lsn) {
             let endpoint = name.split('/').next().unwrap_or_default().to_owned();
             problems.set(
-                "replica-stuck",
+                ProblemCode::ReplicaStuck,
                 &endpoint,
                 format!(
                     "it shows the past: it has applied WAL up to {apply_lsn}, and {commit_lsn} is \
@@ -96,7 +96,7 @@ impl Replicas {
             self.reported.insert(endpoint);
         }
 
-        recovered.iter().for_each(|endpoint| problems.clear("replica-stuck", endpoint));
+        recovered.iter().for_each(|endpoint| problems.clear(ProblemCode::ReplicaStuck, endpoint));
     }
 }
 

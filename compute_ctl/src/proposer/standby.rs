@@ -20,7 +20,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use types::{Lsn, NodeId};
 use wire::frame::WireError;
-use wire::problems::Problems;
+use wire::problems::{ProblemCode, Problems};
 use wire::proposer::{Feedback, Replica};
 use wire::replication::{FromSender, HotStandbyFeedback};
 
@@ -43,8 +43,6 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// The same after an attempt that failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Problem: Postgres's WAL cannot be read.
-const NO_STREAM: &str = "postgres-stream";
 /// SQLSTATE with which Postgres says that a segment of its WAL is missing.
 const UNDEFINED_FILE: &str = "58P01";
 
@@ -192,7 +190,7 @@ impl Standby {
         let Some(stream) = &mut self.stream else { return };
         match outcome {
             Ok(source) => {
-                self.problems.clear(NO_STREAM, "");
+                self.problems.clear(ProblemCode::PostgresStream, "");
                 stream.source = Some(source);
                 stream.repeats = REPEATS;
                 stream.feedback = None;
@@ -215,7 +213,7 @@ impl Standby {
                     "commits wait: the WAL cannot be read from Postgres: {error}. It is tried \
                      again; Postgres's log may say more"
                 );
-                if self.problems.set(NO_STREAM, "", &message) {
+                if self.problems.set(ProblemCode::PostgresStream, "", &message) {
                     tracing::warn!("{message}");
                 }
                 self.connect(RETRY_DELAY);

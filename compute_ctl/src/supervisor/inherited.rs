@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use types::Oid;
 use wire::pages::Snapshot;
+use wire::problems::ProblemCode;
 
 use crate::launch::Launch;
 use crate::page_client::PageSource;
@@ -29,7 +30,7 @@ pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>
                      set it active or unschedule it"
                 );
                 tracing::warn!("{message}");
-                board.problems.set("cron-job-off", job.to_string(), message);
+                board.problems.set(ProblemCode::CronJobOff, job.to_string(), message);
             }
         }
         // Without their database there are no jobs.
@@ -43,7 +44,7 @@ pub async fn secure_jobs(config: &Config, board: &Board, launch: &mut Launch<'_>
                  Remove the cause, and restart the endpoint"
             );
             tracing::error!("{message}");
-            board.problems.set("cron-jobs-held", "", message);
+            board.problems.set(ProblemCode::CronJobsHeld, "", message);
         }
     }
 
@@ -112,6 +113,6 @@ pub async fn report_foreign_servers(
              change that one: use ALTER SERVER, or drop their user mappings"
         );
         tracing::warn!("{message}");
-        board.problems.set("foreign-server-inherited", database, message);
+        board.problems.set(ProblemCode::ForeignServerInherited, database, message);
     }
 }

@@ -3,19 +3,17 @@
 use std::collections::BTreeMap;
 
 use wire::compute::LostSlot;
+use wire::problems::ProblemCode;
 
 use crate::settings::{self, LeftOut, Source, UserSetting};
 use crate::single_user::Locked;
 use crate::status::Board;
 
-const LEFT_OUT: &str = "setting-left-out";
-const UNSAFE_SUBSCRIPTIONS: &str = "subscriptions-unsafe";
-
 /// Reports the settings that Postgres runs without, replacing the reports of an earlier start. Each
 /// name is one problem.
 pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
     for earlier in board.problems.list() {
-        board.problems.clear(LEFT_OUT, &earlier.subject);
+        board.problems.clear(ProblemCode::SettingLeftOut, &earlier.subject);
     }
 
     let mut messages: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -26,7 +24,7 @@ pub fn left_out_settings(board: &Board, left_out: Vec<LeftOut>) {
     }
 
     for (name, messages) in messages {
-        board.problems.set(LEFT_OUT, name, messages.join(". Also, "));
+        board.problems.set(ProblemCode::SettingLeftOut, name, messages.join(". Also, "));
     }
 }
 
@@ -76,7 +74,7 @@ pub fn lost_slots(board: &Board, lost: &[LostSlot]) {
              consumer begin anew"
         );
         tracing::warn!("{message}");
-        board.problems.set("slot-lost", name, message);
+        board.problems.set(ProblemCode::SlotLost, name, message);
     }
 
     board.update(|status| status.lost_slots = lost.to_vec());
@@ -91,7 +89,7 @@ pub fn held_subscriptions(board: &Board) {
                    which disables all subscriptions. Drop none of them before: that would drop \
                    the parent's slot";
     tracing::error!("{message}");
-    board.problems.set(UNSAFE_SUBSCRIPTIONS, "", message);
+    board.problems.set(ProblemCode::SubscriptionsUnsafe, "", message);
 }
 
 /// The branch's own subscriptions could not be given `synchronous_commit = on`.
@@ -106,7 +104,7 @@ pub fn unsafe_subscriptions(board: &Board, error: &anyhow::Error) {
          ALTER SUBSCRIPTION ... SET (synchronous_commit = on)"
     );
     tracing::error!("{message}");
-    board.problems.set(UNSAFE_SUBSCRIPTIONS, "", message);
+    board.problems.set(ProblemCode::SubscriptionsUnsafe, "", message);
 }
 
 /// Postgres refuses sessions with these words, because the machine lacks the cluster's locale.
@@ -116,7 +114,7 @@ pub fn missing_locale(board: &Board, refusal: &str) {
          the endpoint"
     );
     tracing::error!("{message}");
-    board.problems.set("locale-missing", "", message);
+    board.problems.set(ProblemCode::LocaleMissing, "", message);
 }
 
 /// The search for what the last compute left half done has failed.
@@ -126,7 +124,7 @@ pub fn repairs_unknown(board: &Board, error: &anyhow::Error) {
          for them failed: {error:#}. Restart the endpoint to try again"
     );
     tracing::error!("{message}");
-    board.problems.set("not-mended", "", message);
+    board.problems.set(ProblemCode::NotMended, "", message);
 }
 
 /// What the last compute left half done in `database` could not be repaired.
@@ -136,7 +134,7 @@ pub fn not_repaired(board: &Board, database: &str, error: &anyhow::Error) {
          tables be unusable: {error:#}. Restart the endpoint to have it mended"
     );
     tracing::error!("{message}");
-    board.problems.set("not-mended", database, message);
+    board.problems.set(ProblemCode::NotMended, database, message);
 }
 
 /// An index on an unlogged table cannot be used.
@@ -145,7 +143,7 @@ pub fn unusable_index(board: &Board, database: &str, index: &str) {
         "the index {index} in database '{database}' is unusable, and building it anew failed: see \
          the log, then REINDEX INDEX {index}"
     );
-    board.problems.set("index-unusable", format!("{database}.{index}"), message);
+    board.problems.set(ProblemCode::IndexUnusable, format!("{database}.{index}"), message);
 }
 
 #[cfg(test)]

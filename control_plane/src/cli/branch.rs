@@ -98,6 +98,9 @@ pub enum Branch {
         new: String,
     },
     /// Delete a branch and its data; branches that were made from it stay.
+    ///
+    /// The branch 'main' cannot be deleted. Large amounts of data are deleted in the background,
+    /// and 'varve status' names the branch until they are gone.
     Delete {
         /// The branch.
         #[arg(value_name = "BRANCH")]

@@ -9,7 +9,7 @@ use serde_json::json;
 use wire::problems::Problem;
 
 use crate::branch_name::in_url;
-use crate::cli::{Options, Session, print, print_json, print_table, warn};
+use crate::cli::{Options, Session, print, print_json, print_table, warn, word};
 use crate::endpoints::Endpoint as EndpointRecord;
 use crate::roles::EndpointKind;
 
@@ -35,6 +35,8 @@ pub struct EndpointName {
 #[derive(Subcommand)]
 pub enum Endpoint {
     /// Start a branch's Postgres; returns once it accepts connections.
+    ///
+    /// Like 'restart', it prints the endpoint's problems, such as settings that were left out.
     Start(EndpointName),
     /// Stop it until it is started again; all data stays.
     Stop(EndpointName),
@@ -91,7 +93,7 @@ impl Endpoint {
         };
         let address = endpoint.connection_string.unwrap_or_default();
         print(
-            format!("The {kind} of '{}' is {}. {address}", endpoint.branch, endpoint.state)
+            format!("The {kind} of '{}' is {}. {address}", endpoint.branch, word(endpoint.state))
                 .trim_end(),
         )
     }
@@ -134,7 +136,7 @@ fn list(session: &Session, json: bool) -> anyhow::Result<()> {
         let state = match endpoint.node {
             Some(node) if endpoint.connection_string.is_some() => format!("running on {node}"),
             Some(node) => format!("starting on {node}"),
-            None => endpoint.state,
+            None => word(endpoint.state),
         };
         vec![endpoint.branch, kind.into(), state, endpoint.connection_string.unwrap_or_default()]
     });

@@ -13,6 +13,7 @@ pub mod key;
 mod moment;
 pub mod node;
 pub mod psql;
+pub mod reference;
 pub mod role;
 pub mod safekeeper;
 mod space;
@@ -176,6 +177,12 @@ pub fn warn(line: impl Display) {
 /// Waits for work that needs no running cluster.
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
+}
+
+/// The word that JSON has for a state, so that tables and JSON agree.
+fn word(state: impl Serialize) -> String {
+    let json = serde_json::to_value(state).unwrap_or_default();
+    json.as_str().unwrap_or_default().to_owned()
 }
 
 /// Prints a value as JSON.

@@ -14,7 +14,7 @@ use types::NodeId;
 
 use crate::catalog_store::CatalogStore;
 use crate::cli::{
-    DEFAULT_DIR, Options, block_on, exit_with, print, print_json, print_table, role, warn,
+    DEFAULT_DIR, Options, block_on, exit_with, print, print_json, print_table, role, warn, word,
 };
 use crate::cluster::{Cluster, object_store_url};
 use crate::hosts::config::ticket_hash;
@@ -221,7 +221,7 @@ impl Add {
 }
 
 fn names(node: &NodeInfo) -> String {
-    node.roles.iter().map(|role| format!("{role:?}").to_lowercase()).collect::<Vec<_>>().join(",")
+    node.roles.iter().map(word).collect::<Vec<_>>().join(",")
 }
 
 async fn list(store: &Store, options: &Options) -> anyhow::Result<()> {
@@ -234,14 +234,7 @@ async fn list(store: &Store, options: &Options) -> anyhow::Result<()> {
     let rows = nodes.iter().map(|node| {
         let zone = node.zone.clone().unwrap_or_default();
         let version = node.version.clone().unwrap_or_else(|| "never started".into());
-        vec![
-            node.name.clone(),
-            node.address.clone(),
-            zone,
-            names(node),
-            format!("{:?}", node.state).to_lowercase(),
-            version,
-        ]
+        vec![node.name.clone(), node.address.clone(), zone, names(node), word(node.state), version]
     });
     print_table(
         &["NODE", "ADDRESS", "ZONE", "ROLES", "STATE", "VERSION"],

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use types::NodeId;
 
-use crate::cli::{Options, Session, confirm, print, print_json, print_table};
+use crate::cli::{Options, Session, confirm, print, print_json, print_table, word};
 use crate::lost_quorum::Recovered;
 use crate::membership::{MEMBERS_MIN, Safekeeper as SafekeeperRecord};
 
@@ -109,7 +109,7 @@ fn print_all(all: &[SafekeeperRecord], outcome: Option<String>, json: bool) -> a
         let incarnation = safekeeper
             .incarnation
             .map_or_else(|| "-".into(), |incarnation| incarnation.to_string());
-        vec![safekeeper.node_id.to_string(), safekeeper.state.clone(), incarnation]
+        vec![safekeeper.node_id.to_string(), word(safekeeper.state), incarnation]
     });
     print_table(&["SAFEKEEPER", "STATE", "DISK"], &rows.collect::<Vec<_>>())
 }

@@ -8,30 +8,30 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use bucket::outage::{self, Cause};
-use wire::problems::Problem;
+use wire::problems::{Problem, ProblemCode};
 
 use crate::findings::ClusterProblem;
 
-/// The code of the one problem, and of a node's own report.
-pub const STORE_AWAY: &str = "store-away";
 /// Problems whose jobs try again all the time, so that their messages are about the present. Others
 /// may quote an outage that is over.
-const WITNESSES: [&str; 10] = [
-    STORE_AWAY,
-    "not-registered",
-    "archive-behind",
-    "archive-trouble",
-    "catalog-unreadable",
-    "storage-work-failing",
-    "history-stuck",
-    "timeline-not-open",
-    "history-pending",
-    "deletion",
+const WITNESSES: [ProblemCode; 10] = [
+    ProblemCode::StoreAway,
+    ProblemCode::NotRegistered,
+    ProblemCode::ArchiveBehind,
+    ProblemCode::ArchiveTrouble,
+    ProblemCode::CatalogUnreadable,
+    ProblemCode::StorageWorkFailing,
+    ProblemCode::HistoryStuck,
+    ProblemCode::TimelineNotOpen,
+    ProblemCode::HistoryPending,
+    ProblemCode::Deletion,
 ];
 /// Problems that follow from any outage, and do not name their cause.
-const CONSEQUENCES: [&str; 3] = ["no-control", "upload-behind", "ingest-slowed"];
+const CONSEQUENCES: [ProblemCode; 3] =
+    [ProblemCode::NoControl, ProblemCode::UploadBehind, ProblemCode::IngestSlowed];
 /// Problems that make commits wait. People must see them, whatever the cause.
-const NEVER_MERGED: [&str; 3] = ["no-quorum", "waiting", "refusing-wal"];
+const NEVER_MERGED: [ProblemCode; 3] =
+    [ProblemCode::NoQuorum, ProblemCode::Waiting, ProblemCode::RefusingWal];
 
 /// The problems to show, with the outage first if there is one, and those that it stands for.
 pub fn merge(problems: Vec<ClusterProblem>) -> (Vec<ClusterProblem>, Vec<ClusterProblem>) {
@@ -40,7 +40,7 @@ pub fn merge(problems: Vec<ClusterProblem>) -> (Vec<ClusterProblem>, Vec<Cluster
 
     let nodes: BTreeSet<&str> = merged
         .iter()
-        .filter(|found| found.problem.code == STORE_AWAY)
+        .filter(|found| found.problem.code == ProblemCode::StoreAway)
         .map(|found| found.process.as_str())
         .collect();
     let (process, message) = match Vec::from_iter(nodes)[..] {
@@ -51,7 +51,7 @@ pub fn merge(problems: Vec<ClusterProblem>) -> (Vec<ClusterProblem>, Vec<Cluster
 
     let outage = ClusterProblem {
         process,
-        problem: Problem { code: STORE_AWAY.into(), subject: String::new(), message },
+        problem: Problem { code: ProblemCode::StoreAway.into(), subject: String::new(), message },
     };
     ([vec![outage], others].concat(), merged)
 }
@@ -60,7 +60,7 @@ pub fn merge(problems: Vec<ClusterProblem>) -> (Vec<ClusterProblem>, Vec<Cluster
 /// the real cause.
 fn best_sentence(problems: &[ClusterProblem]) -> Option<String> {
     let witnesses =
-        problems.iter().filter(|found| WITNESSES.contains(&found.problem.code.as_str()));
+        problems.iter().filter(|found| WITNESSES.iter().any(|code| found.problem.code == *code));
     let said: Vec<(Cause, &str)> =
         witnesses.filter_map(|found| outage::find(&found.problem.message)).collect();
     let votes = |cause: Cause| said.iter().filter(|(other, _)| *other == cause).count();
@@ -75,20 +75,20 @@ fn best_sentence(problems: &[ClusterProblem]) -> Option<String> {
     // The store went back in time, or the node is of an earlier version.
     problems
         .iter()
-        .find(|found| found.problem.code == STORE_AWAY)
+        .find(|found| found.problem.code == ProblemCode::StoreAway)
         .map(|found| found.problem.message.clone())
 }
 
 fn belongs_to_outage(found: &ClusterProblem) -> bool {
     let Problem { code, message, .. } = &found.problem;
-    match code.as_str() {
-        code if NEVER_MERGED.contains(&code) => false,
-        code if code == STORE_AWAY || CONSEQUENCES.contains(&code) => true,
+    match ProblemCode::parse(code) {
+        Some(code) if NEVER_MERGED.contains(&code) => false,
+        Some(code) if code == ProblemCode::StoreAway || CONSEQUENCES.contains(&code) => true,
         // The archive makes no progress, as seen from outside. A single safekeeper's problem says
         // why.
-        "archive-behind" if found.process == "safekeepers" => true,
+        Some(ProblemCode::ArchiveBehind) if found.process == "safekeepers" => true,
         // An attempt is under way, and has not failed yet.
-        "deletion" if message.ends_with("is being deleted") => true,
+        Some(ProblemCode::Deletion) if message.ends_with("is being deleted") => true,
         // The last two are the words of earlier versions.
         _ => {
             outage::find(message).is_some()
@@ -103,10 +103,10 @@ mod tests {
     use super::*;
     use crate::findings::Findings;
 
-    fn merged(problems: &[(&str, &str, &str)]) -> Vec<(String, String, String)> {
+    fn merged(problems: &[(&str, ProblemCode, &str)]) -> Vec<(String, String, String)> {
         let mut findings = Findings::default();
         for (process, code, message) in problems {
-            findings.add(process, code, "", *message);
+            findings.add(process, *code, "", *message);
         }
         let (shown, hidden) = merge(findings.0);
         assert_eq!(
@@ -126,30 +126,36 @@ mod tests {
         let late = Cause::Timeout.sentence("s3://b at http://s:1", "");
         let quoted = format!("uploading fails and is tried again: {refused}. Make room");
         let mut problems = vec![
-            ("safekeeper-1", "not-registered", late.as_str()),
-            ("safekeeper-2", "not-registered", &late),
+            ("safekeeper-1", ProblemCode::NotRegistered, late.as_str()),
+            ("safekeeper-2", ProblemCode::NotRegistered, &late),
             (
                 "safekeeper-3",
-                "archive-behind",
+                ProblemCode::ArchiveBehind,
                 "the object store does not answer: DispatchFailure { source: … }",
             ),
-            ("pageserver", "storage-work-failing", &quoted),
-            ("pageserver", "upload-behind", "it has not moved"),
-            ("safekeepers", "archive-behind", "it has not moved"),
+            ("pageserver", ProblemCode::StorageWorkFailing, &quoted),
+            ("pageserver", ProblemCode::UploadBehind, "it has not moved"),
+            ("safekeepers", ProblemCode::ArchiveBehind, "it has not moved"),
         ];
 
-        assert_eq!(merged(&problems), [("cluster".into(), STORE_AWAY.into(), refused.clone())]);
+        assert_eq!(
+            merged(&problems),
+            [("cluster".into(), ProblemCode::StoreAway.into(), refused.clone())]
+        );
 
-        problems.push(("n2", STORE_AWAY, &quoted));
-        assert_eq!(merged(&problems), [("n2".into(), STORE_AWAY.into(), refused.clone())]);
+        problems.push(("n2", ProblemCode::StoreAway, &quoted));
+        assert_eq!(
+            merged(&problems),
+            [("n2".into(), ProblemCode::StoreAway.into(), refused.clone())]
+        );
 
         problems.extend([
-            ("n1", STORE_AWAY, late.as_str()),
-            ("nodes", "no-control", "nothing is moved"),
+            ("n1", ProblemCode::StoreAway, late.as_str()),
+            ("nodes", ProblemCode::NoControl, "nothing is moved"),
         ]);
         assert_eq!(
             merged(&problems),
-            [("nodes".into(), STORE_AWAY.into(), format!("on n1, n2, {refused}"))]
+            [("nodes".into(), ProblemCode::StoreAway.into(), format!("on n1, n2, {refused}"))]
         );
     }
 
@@ -158,24 +164,36 @@ mod tests {
     fn an_outage_hides_neither_damage_nor_waiting_commits() {
         let full = Cause::Full.sentence("/objects", "");
         let shown = merged(&[
-            ("safekeeper-1", "archive-behind", "a copy is damaged"),
-            ("safekeeper-2", "archive-behind", &full),
-            ("safekeeper-2", "refusing-wal", &full),
-            ("control-plane", "change-pending", "deleting the branch 'dev' may still happen"),
+            ("safekeeper-1", ProblemCode::ArchiveBehind, "a copy is damaged"),
+            ("safekeeper-2", ProblemCode::ArchiveBehind, &full),
+            ("safekeeper-2", ProblemCode::RefusingWal, &full),
+            (
+                "control-plane",
+                ProblemCode::ChangePending,
+                "deleting the branch 'dev' may still happen",
+            ),
         ]);
-        let codes: Vec<&str> = shown.iter().map(|(_, code, _)| code.as_str()).collect();
-        assert_eq!(codes, [STORE_AWAY, "archive-behind", "refusing-wal", "change-pending"]);
+        let codes: Vec<String> = shown.into_iter().map(|(_, code, _)| code).collect();
+        assert_eq!(
+            codes,
+            [
+                ProblemCode::StoreAway,
+                ProblemCode::ArchiveBehind,
+                ProblemCode::RefusingWal,
+                ProblemCode::ChangePending
+            ]
+        );
     }
 
     #[test]
     fn an_old_log_is_no_outage() {
         let log = format!("it ended: {}", Cause::Denied.sentence("s3://b", ""));
         let shown = merged(&[
-            ("pageserver", "process-ended", &log),
-            ("pageserver", "upload-behind", "it has not moved"),
+            ("pageserver", ProblemCode::ProcessEnded, &log),
+            ("pageserver", ProblemCode::UploadBehind, "it has not moved"),
         ]);
         assert!(
-            shown.iter().all(|(_, code, _)| code != STORE_AWAY) && shown.len() == 2,
+            shown.iter().all(|(_, code, _)| *code != ProblemCode::StoreAway) && shown.len() == 2,
             "{shown:?}"
         );
     }

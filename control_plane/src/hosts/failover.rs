@@ -11,7 +11,8 @@ use std::time::Duration;
 use tokio::task::{Id, JoinSet};
 use tokio::time::{Instant, timeout};
 use types::NodeId;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
+use wire::problems::ProblemCode;
 
 use crate::blocking::internal;
 use crate::branch::Branch;
@@ -199,13 +200,13 @@ async fn attempt(state: &SharedState, node: &Node, due: &Due) {
         None => move_pageserver(node, due).await,
     };
     match moved {
-        Ok(()) => state.problems.clear("move-failed", &due.id),
+        Ok(()) => state.problems.clear(ProblemCode::MoveFailed, &due.id),
         Err(error) => {
             tracing::warn!("{} is not moved: {error}", due.id);
             // `branch_changed` is no problem: a concurrent change has already moved the endpoint.
-            if error.code != "branch_changed" {
+            if error.code != ErrorCode::BranchChanged {
                 state.problems.set(
-                    "move-failed",
+                    ProblemCode::MoveFailed,
                     &due.id,
                     format!("{} cannot be moved, and that is tried again: {error}", due.id),
                 );

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use tokio::time::{Instant, sleep, timeout};
+use wire::problems::ProblemCode;
 
-use crate::findings::store_outage::STORE_AWAY;
 use crate::hosts::node::Node;
 use crate::hosts::polling::{Polls, Read, SHORT_INTERVAL, Situation};
 use crate::hosts::view::View;
@@ -80,9 +80,9 @@ async fn read_and_report(state: &SharedState, node: &Node, view: &View, what: Re
 
     node.report(|report| report.reaches_store = outcome.is_ok());
     match &outcome {
-        Ok(()) => node.problems.clear(STORE_AWAY, ""),
+        Ok(()) => node.problems.clear(ProblemCode::StoreAway, ""),
         Err(error) => {
-            if node.problems.set(STORE_AWAY, "", format!("{error:#}")) {
+            if node.problems.set(ProblemCode::StoreAway, "", format!("{error:#}")) {
                 tracing::warn!("nothing starts here, and nothing moves here: {error:#}");
             }
         }
@@ -129,7 +129,7 @@ pub async fn keep_viewing(state: Arc<SharedState>, node: Arc<Node>) {
 
         if let Err(error) = accepted {
             node.problems.set(
-                "keys-outdated",
+                ProblemCode::KeysOutdated,
                 "",
                 format!("its roles do not hear of new and retired keys: {error:#}"),
             );
@@ -137,7 +137,7 @@ pub async fn keep_viewing(state: Arc<SharedState>, node: Arc<Node>) {
             continue;
         }
 
-        node.problems.clear("keys-outdated", "");
+        node.problems.clear(ProblemCode::KeysOutdated, "");
         node.report(|report| report.roster_version = roster.version);
         tokio::select! { _ = rosters.changed() => {}, _ = catalogs.changed() => {} }
     }

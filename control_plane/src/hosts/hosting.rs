@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use wire::problems::ProblemCode;
 
 use crate::hosts::node::Node;
 use crate::hosts::view::{EndpointReport, View};
@@ -122,7 +123,7 @@ impl Hosted {
             tracing::error!("{} was not stopped: {error}", self.id);
         }
 
-        self.node.problems.clear("start-failed", &self.id);
+        self.node.problems.clear(ProblemCode::StartFailed, &self.id);
         self.node.report(|report| drop(report.endpoints.remove(&self.id)));
     }
 
@@ -135,14 +136,14 @@ impl Hosted {
             if let Err(error) = started {
                 tracing::error!("{} does not start: {error}", self.id);
                 self.node.problems.set(
-                    "start-failed",
+                    ProblemCode::StartFailed,
                     &self.id,
                     format!("{} does not start, and is tried again: {error}", self.id),
                 );
                 self.report(|report| report.failure = Some(error.message));
             } else {
                 tracing::info!("{} accepts connections", self.id);
-                self.node.problems.clear("start-failed", &self.id);
+                self.node.problems.clear(ProblemCode::StartFailed, &self.id);
                 self.report(|report| {
                     *report = EndpointReport {
                         boot_id: Some(rand::random()),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 use types::NodeId;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 
 use crate::branch::{Branch, Placement};
 use crate::catalog::{Catalog, CatalogError, MAIN};
@@ -56,7 +56,7 @@ pub async fn start(
     if branch.placement(kind).node_id.is_none() {
         let target = node.view().node_for_endpoint(&branch, kind).ok_or_else(|| {
             ApiError::unavailable(
-                "no_node",
+                ErrorCode::NoNode,
                 format!(
                     "no node can run the endpoint of '{name}' now: 'varve status' shows what they \
                      lack"
@@ -82,7 +82,7 @@ pub async fn start(
     let outcome = outcome.unwrap_or_else(|_| {
         Err(format!("the endpoint of '{name}' does not start: 'varve status' tells why"))
     });
-    outcome.map_err(|reason| ApiError::unavailable("endpoint_start_failed", reason))?;
+    outcome.map_err(|reason| ApiError::unavailable(ErrorCode::EndpointStartFailed, reason))?;
 
     let has_spread = |view: &View| {
         view.reports.values().all(|report| report.catalog_version >= version).then_some(())
@@ -123,7 +123,7 @@ pub async fn stop(
             "{} has not stopped {id} yet: 'varve status' tells why",
             node.roster.get().name_of(node_id)
         );
-        ApiError::unavailable("endpoint_stop_failed", message)
+        ApiError::unavailable(ErrorCode::EndpointStopFailed, message)
     })?;
     Ok(branch)
 }
@@ -170,6 +170,9 @@ fn free_port(catalog: &Catalog) -> Result<u16, ApiError> {
         catalog.live_branches().flat_map(|branch| [branch.port, branch.replica_port]).collect();
     let free = (FIRST_BRANCH_PORT..32_768).find(|port| !taken.contains(port));
     free.ok_or_else(|| {
-        ApiError::conflict("no_port", "all ports for endpoints belong to branches: delete some")
+        ApiError::conflict(
+            ErrorCode::NoPort,
+            "all ports for endpoints belong to branches: delete some",
+        )
     })
 }

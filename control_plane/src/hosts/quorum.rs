@@ -11,6 +11,7 @@ use consensus::Member;
 use tokio::time::sleep;
 use types::NodeId;
 use wire::http::ApiError;
+use wire::problems::ProblemCode;
 
 use crate::blocking::internal;
 use crate::hosts::node::Node;
@@ -22,7 +23,6 @@ use crate::{bootstrap, membership, up};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after an error.
 const ERROR_DELAY: Duration = Duration::from_secs(2);
-const PROBLEM: &str = "quorum-unfinished";
 
 /// Reconciles the quorum with the roster for as long as this node is in control, and lists failures
 /// as a problem.
@@ -30,11 +30,11 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
     let mut repaired_with = None;
     loop {
         match step(&state, &node, &mut repaired_with).await {
-            Ok(()) => state.problems.clear(PROBLEM, ""),
+            Ok(()) => state.problems.clear(ProblemCode::QuorumUnfinished, ""),
             Err(error) => {
                 tracing::warn!("the quorum is not what it should be: {error}");
                 state.problems.set(
-                    PROBLEM,
+                    ProblemCode::QuorumUnfinished,
                     "",
                     format!(
                         "the quorum is not what it should be, and that is tried again: {error}"

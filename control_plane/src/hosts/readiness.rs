@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use consensus::Standing;
 use tokio::time::sleep;
+use wire::problems::ProblemCode;
 
 use crate::catalog::MAIN;
 use crate::hosts::node::Node;
@@ -17,7 +18,6 @@ use crate::state::SharedState;
 /// The intervals between checks, while the node is not ready and while it is.
 const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 const LONG_INTERVAL: Duration = Duration::from_secs(1);
-const PROBLEM: &str = "not-ready";
 
 /// Keeps the readiness in the node's report up to date. When the node is ready for the first time,
 /// this tells the service manager and prints `ready`.
@@ -27,8 +27,10 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
         let lack = check(&state, &node).await.err();
         node.report(|report| report.is_ready = lack.is_none() && !report.is_stopping);
         match &lack {
-            Some(lack) => _ = node.problems.set(PROBLEM, "", format!("it is not ready: {lack}")),
-            None => node.problems.clear(PROBLEM, ""),
+            Some(lack) => {
+                _ = node.problems.set(ProblemCode::NotReady, "", format!("it is not ready: {lack}"))
+            }
+            None => node.problems.clear(ProblemCode::NotReady, ""),
         }
 
         if said.as_ref() != Some(&lack) {
@@ -72,7 +74,7 @@ async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
         "the endpoint of 'main' accepts no connections",
     )?;
     require(
-        !node.problems.list().iter().any(|problem| problem.code == "port-taken"),
+        !node.problems.list().iter().any(|problem| problem.code == ProblemCode::PortTaken),
         "another program has one of its ports",
     )?;
 

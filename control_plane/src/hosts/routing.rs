@@ -13,6 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use types::NodeId;
 use wire::client::Address;
 use wire::listener::Listener;
+use wire::problems::ProblemCode;
 use wire::sockets::Sockets;
 
 use crate::catalog::MAIN;
@@ -36,7 +37,6 @@ const PAGESERVER_TIMEOUT: Duration = Duration::from_secs(1);
 const ALONE_MAX: Duration = Duration::from_secs(10);
 /// The delay between two attempts to get a port that another program has.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const PORT_TAKEN: &str = "port-taken";
 
 /// Where all services are. `computes` has the records of this node's endpoints that may be used.
 fn routes(
@@ -203,10 +203,10 @@ impl Routing {
         loop {
             let view = changes.borrow_and_update().clone();
             match self.follow(&view).await {
-                Ok(()) => self.node.problems.clear("routes-outdated", ""),
+                Ok(()) => self.node.problems.clear(ProblemCode::RoutesOutdated, ""),
                 Err(error) => {
                     _ = self.node.problems.set(
-                        "routes-outdated",
+                        ProblemCode::RoutesOutdated,
                         "",
                         format!("its roles do not hear of new nodes: {error:#}"),
                     )
@@ -266,7 +266,7 @@ impl Routing {
                         "it {error}. End the program that has the port, which is for {}",
                         port.service
                     );
-                    self.node.problems.set(PORT_TAKEN, &port.address, message);
+                    self.node.problems.set(ProblemCode::PortTaken, &port.address, message);
                     self.taken.insert(port.address);
                 }
             }
@@ -274,7 +274,7 @@ impl Routing {
 
         was_taken
             .difference(&self.taken)
-            .for_each(|address| self.node.problems.clear(PORT_TAKEN, address));
+            .for_each(|address| self.node.problems.clear(ProblemCode::PortTaken, address));
     }
 
     /// Tells the node's roles which ports lead to the other safekeepers, and the node itself which

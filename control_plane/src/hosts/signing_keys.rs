@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use wire::auth::Issuer;
+use wire::problems::ProblemCode;
 
 use crate::cluster::{Cluster, KEY_FILE};
 use crate::hosts::node::Node;
@@ -37,14 +38,14 @@ pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
         rosters.mark_unchanged();
         if let Err(error) = exchange(&state.cluster, &node).await {
             node.problems.set(
-                "key-not-exchanged",
+                ProblemCode::KeyNotExchanged,
                 "",
                 format!("its signing key is not exchanged, and that is tried again: {error:#}"),
             );
             tokio::time::sleep(ERROR_DELAY).await;
             continue;
         }
-        node.problems.clear("key-not-exchanged", "");
+        node.problems.clear(ProblemCode::KeyNotExchanged, "");
         // The sender lives as long as the node.
         let _ = rosters.changed().await;
     }

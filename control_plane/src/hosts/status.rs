@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use types::NodeId;
+use wire::problems::ProblemCode;
 
 use crate::findings::Findings;
 use crate::hosts::failover;
@@ -69,7 +70,7 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
                     )
                 }
             };
-            findings.add(name, "node-missing", "", message);
+            findings.add(name, ProblemCode::NodeMissing, "", message);
             continue;
         };
 
@@ -77,7 +78,7 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
             let other = view.roster.name_of(*target);
             findings.add(
                 name,
-                "node-cut-off",
+                ProblemCode::NodeCutOff,
                 &other,
                 format!(
                     "it does not reach {other}, which is running: look at the network between them"
@@ -87,7 +88,7 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
         if node.state == NodeState::Leaving {
             findings.add(
                 name,
-                "node-leaving",
+                ProblemCode::NodeLeaving,
                 "",
                 "it is being removed: its work goes to the others first",
             );
@@ -97,11 +98,11 @@ pub fn check_nodes(view: &View, findings: &mut Findings) -> Vec<NodeStatus> {
     if view.controller().is_none() {
         let message = "no node with the role control has a majority and the object store: nothing \
                        is moved until one has";
-        findings.add("nodes", "no-control", "", message);
+        findings.add("nodes", ProblemCode::NoControl, "", message);
     } else {
         failover::stranded(view)
             .into_iter()
-            .for_each(|(id, message)| findings.add(&id, "no-node", "", message));
+            .for_each(|(id, message)| findings.add(&id, ProblemCode::NoNode, "", message));
     }
 
     let describe = |entry: &NodeEntry| {

@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use types::TimelineId;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
+use wire::problems::ProblemCode;
 
 use super::Updates;
 use crate::blocking::internal;
@@ -29,10 +30,6 @@ use crate::process_start;
 use crate::roles::PAGESERVER;
 use crate::state::SharedState;
 
-/// The problem code for a branch whose retention the pageserver has not accepted.
-const PROBLEM: &str = "history-pending";
-/// The code of the error when the pageserver does not answer.
-const UNREACHABLE: &str = "storage_unreachable";
 /// Longest wait for the newest catalog.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,7 +64,7 @@ impl Backend for SharedState {
 
     async fn refresh_catalog(&self) -> Result<(), ApiError> {
         let read = bucket::within(&*self.bucket, STORE_TIMEOUT, self.catalog.catch_up()).await;
-        read.map_err(|error| ApiError::unavailable("object_store", error.to_string()))?
+        read.map_err(|error| ApiError::unavailable(ErrorCode::ObjectStore, error.to_string()))?
     }
 
     async fn update_catalog<T>(
@@ -167,7 +164,8 @@ pub async fn extend_for_cluster(
     let failures = apply(backend, |catalog| super::extensions(catalog, catalog, longer))
         .await
         .map_err(not_changed)?;
-    if let Some(error) = failures.values().find(|error| error.code == UNREACHABLE) {
+    if let Some(error) = failures.values().find(|error| error.code == ErrorCode::StorageUnreachable)
+    {
         return Err(not_changed(error.clone()));
     }
 
@@ -194,7 +192,7 @@ pub async fn extend_for_cluster(
 /// merely keeps too much history, so it is reported as a problem and not as an error.
 pub async fn finish_for_cluster(state: &SharedState) -> Result<(), ApiError> {
     match reconcile_and_report(state).await {
-        Err(error) if error.code == UNREACHABLE => Err(only_noted(error)),
+        Err(error) if error.code == ErrorCode::StorageUnreachable => Err(only_noted(error)),
         _ => Ok(()),
     }
 }
@@ -213,14 +211,15 @@ pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
         let message = format!(
             "the new window of history of '{name}' does not count yet. It is tried again: {error}"
         );
-        if state.problems.set(PROBLEM, name, &message) {
+        if state.problems.set(ProblemCode::HistoryPending, name, &message) {
             tracing::warn!("{message}");
         }
         names.insert(name);
     }
     for problem in state.problems.list() {
-        if problem.code == PROBLEM && !names.contains(problem.subject.as_str()) {
-            state.problems.clear(PROBLEM, &problem.subject);
+        if problem.code == ProblemCode::HistoryPending && !names.contains(problem.subject.as_str())
+        {
+            state.problems.clear(ProblemCode::HistoryPending, &problem.subject);
         }
     }
     all_done(Ok(failures))
@@ -229,7 +228,8 @@ pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
 /// As [`reconcile_and_report`], for a caller without the change lock. It takes that lock only if
 /// there is something to do.
 pub async fn reconcile_in_background(state: &SharedState) -> Result<(), ApiError> {
-    let has_problem = state.problems.list().iter().any(|problem| problem.code == PROBLEM);
+    let has_problem =
+        state.problems.list().iter().any(|problem| problem.code == ProblemCode::HistoryPending);
     if !has_problem
         && super::updates(&*state.catalog.get().await?, cluster_seconds(state)?).is_empty()
     {
@@ -293,7 +293,7 @@ async fn apply(
         let Err(error) = backend.set_retention(*id, *retention, catalog_version).await else {
             continue;
         };
-        if error.code == UNREACHABLE {
+        if error.code == ErrorCode::StorageUnreachable {
             // Each further request would wait as long, and all commands with it: the caller holds
             // the change lock.
             failures.extend(updates.range(*id..).map(|(id, _)| (*id, error.clone())));

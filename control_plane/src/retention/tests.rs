@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use types::{Lsn, TimelineId};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::safekeeper::Boundary;
 
 use super::reconciler::{self, Backend};
@@ -81,10 +81,10 @@ impl Backend for World {
         }
         if let Some(count) = self.unanswered.get() {
             self.unanswered.set(Some(count + 1));
-            return Err(ApiError::unavailable("storage_unreachable", "no answer"));
+            return Err(ApiError::unavailable(ErrorCode::StorageUnreachable, "no answer"));
         }
         if self.versions.borrow().get(&id).is_some_and(|newest| *newest > catalog_version) {
-            return Err(ApiError::conflict("old_catalog", "too late"));
+            return Err(ApiError::conflict(ErrorCode::OldCatalog, "too late"));
         }
 
         self.versions.borrow_mut().insert(id, catalog_version);
@@ -461,7 +461,7 @@ fn a_short_window_that_arrives_after_a_long_one_is_refused() {
         Retention { seconds: Some(1) },
         late_version,
     );
-    assert_eq!(run(late).unwrap_err().code, "old_catalog");
+    assert_eq!(run(late).unwrap_err().code, ErrorCode::OldCatalog);
 }
 
 /// H-S57

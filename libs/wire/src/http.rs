@@ -20,6 +20,7 @@ use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
 
 use crate::auth::{AuthError, Claims, Verifier};
+pub use crate::error_code::ErrorCode;
 use crate::http_server::{Caller, REQUEST_TIMEOUT};
 
 /// The body of every answer that is not a success.
@@ -38,39 +39,39 @@ pub struct ApiError {
     /// HTTP status.
     pub status: StatusCode,
     /// See [`ErrorBody::code`].
-    pub code: &'static str,
+    pub code: ErrorCode,
     /// See [`ErrorBody::message`].
     pub message: String,
 }
 
 impl ApiError {
     /// An error with any status.
-    pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> ApiError {
+    pub fn new(status: StatusCode, code: ErrorCode, message: impl Into<String>) -> ApiError {
         ApiError { status, code, message: message.into() }
     }
 
     /// 400: the request itself is wrong.
-    pub fn bad_request(code: &'static str, message: impl Into<String>) -> ApiError {
+    pub fn bad_request(code: ErrorCode, message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::BAD_REQUEST, code, message)
     }
 
     /// 404: there is no such thing.
-    pub fn not_found(code: &'static str, message: impl Into<String>) -> ApiError {
+    pub fn not_found(code: ErrorCode, message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::NOT_FOUND, code, message)
     }
 
     /// 409: the resource exists, but its state does not allow the request.
-    pub fn conflict(code: &'static str, message: impl Into<String>) -> ApiError {
+    pub fn conflict(code: ErrorCode, message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::CONFLICT, code, message)
     }
 
     /// 500: our fault.
     pub fn internal(message: impl Into<String>) -> ApiError {
-        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", message)
+        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, ErrorCode::Internal, message)
     }
 
     /// 503: try again later.
-    pub fn unavailable(code: &'static str, message: impl Into<String>) -> ApiError {
+    pub fn unavailable(code: ErrorCode, message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, code, message)
     }
 }
@@ -82,13 +83,13 @@ impl From<AuthError> for ApiError {
         } else {
             StatusCode::UNAUTHORIZED
         };
-        ApiError::new(status, "authentication", error.to_string())
+        ApiError::new(status, ErrorCode::Authentication, error.to_string())
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        (self.status, Json(ErrorBody { code: self.code.into(), message: self.message }))
+        (self.status, Json(ErrorBody { code: self.code.as_str().into(), message: self.message }))
             .into_response()
     }
 }
@@ -110,7 +111,11 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
                 "the request's body has not arrived after {} seconds",
                 REQUEST_TIMEOUT.as_secs()
             );
-            return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "request_timeout", message));
+            return Err(ApiError::new(
+                StatusCode::REQUEST_TIMEOUT,
+                ErrorCode::RequestTimeout,
+                message,
+            ));
         };
         let axum::Json(fields) = read?;
 
@@ -137,24 +142,21 @@ pub struct Path<T>(pub T);
 #[from_request(via(axum::extract::Query), rejection(ApiError))]
 pub struct Query<T>(pub T);
 
-/// The code of requests that no handler could make sense of.
-const MALFORMED: &str = "request_malformed";
-
 impl From<JsonRejection> for ApiError {
     fn from(rejection: JsonRejection) -> ApiError {
-        ApiError::bad_request(MALFORMED, rejection.body_text())
+        ApiError::bad_request(ErrorCode::RequestMalformed, rejection.body_text())
     }
 }
 
 impl From<PathRejection> for ApiError {
     fn from(rejection: PathRejection) -> ApiError {
-        ApiError::bad_request(MALFORMED, rejection.body_text())
+        ApiError::bad_request(ErrorCode::RequestMalformed, rejection.body_text())
     }
 }
 
 impl From<QueryRejection> for ApiError {
     fn from(rejection: QueryRejection) -> ApiError {
-        ApiError::bad_request(MALFORMED, rejection.body_text())
+        ApiError::bad_request(ErrorCode::RequestMalformed, rejection.body_text())
     }
 }
 
@@ -162,14 +164,14 @@ impl From<QueryRejection> for ApiError {
 pub fn with_errors<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Router<S> {
     let no_path = async |uri: Uri| {
         ApiError::not_found(
-            "path_not_found",
+            ErrorCode::PathNotFound,
             format!("there is no {}: see /v1/openapi.json", uri.path()),
         )
     };
     let no_method = async |method: Method, uri: Uri| {
         ApiError::new(
             StatusCode::METHOD_NOT_ALLOWED,
-            "method_not_allowed",
+            ErrorCode::MethodNotAllowed,
             format!("{} takes no {method}: see /v1/openapi.json", uri.path()),
         )
     };

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
+pub use crate::problem_code::ProblemCode;
+
 /// The maximum number of problems kept, so that ten thousand failing timelines do not fill memory
 /// and responses.
 const PROBLEMS_MAX: usize = 1000;
@@ -40,11 +42,11 @@ impl Problems {
     /// caller logs it once.
     pub fn set(
         &self,
-        code: &'static str,
+        code: ProblemCode,
         subject: impl Into<String>,
         message: impl Into<String>,
     ) -> bool {
-        let key = (code, subject.into());
+        let key = (code.as_str(), subject.into());
         let mut all = self.all();
         let is_new = !all.contains_key(&key);
 
@@ -55,8 +57,8 @@ impl Problems {
     }
 
     /// Says that a problem is over. Nothing happens if there was none.
-    pub fn clear(&self, code: &'static str, subject: &str) {
-        self.all().remove(&(code, subject.to_owned()));
+    pub fn clear(&self, code: ProblemCode, subject: &str) {
+        self.all().remove(&(code.as_str(), subject.to_owned()));
     }
 
     /// Drops everything about a timeline, slot or setting that is gone.
@@ -113,8 +115,8 @@ mod tests {
     #[test]
     fn a_problem_is_news_once_and_ends() {
         let problems = Problems::default();
-        assert!(problems.set("slot-lost", "a\"b", "gone"));
-        assert!(!problems.clone().set("slot-lost", "a\"b", "still gone"));
+        assert!(problems.set(ProblemCode::SlotLost, "a\"b", "gone"));
+        assert!(!problems.clone().set(ProblemCode::SlotLost, "a\"b", "still gone"));
 
         assert_eq!(
             problems.list(),
@@ -132,10 +134,10 @@ mod tests {
             problems.metrics()
         );
 
-        problems.clear("slot-lost", "another");
+        problems.clear(ProblemCode::SlotLost, "another");
         assert_eq!(problems.list().len(), 1);
-        problems.clear("slot-lost", "a\"b");
-        assert!(problems.list().is_empty() && problems.set("slot-lost", "a\"b", "again"));
+        problems.clear(ProblemCode::SlotLost, "a\"b");
+        assert!(problems.list().is_empty() && problems.set(ProblemCode::SlotLost, "a\"b", "again"));
 
         problems.clear_subject("a\"b");
         assert!(problems.list().is_empty());
@@ -145,7 +147,7 @@ mod tests {
     fn the_list_is_bounded() {
         let problems = Problems::default();
         for number in 0..2 * PROBLEMS_MAX {
-            problems.set("x", number.to_string(), "");
+            problems.set(ProblemCode::Waiting, number.to_string(), "");
         }
         assert_eq!(problems.list().len(), PROBLEMS_MAX);
     }

@@ -23,6 +23,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use types::{Lsn, TimelineId};
+use wire::problems::ProblemCode;
 
 use crate::config::Config;
 use crate::jobs::archive_steps::{Due, Progress, Steps, local_error};
@@ -38,8 +39,6 @@ const TURN: Duration = Duration::from_secs(30);
 /// A segment that is not archived this long after it was committed is late, and is reported as a
 /// problem. Enough for the turns of nine members.
 const LATE: Duration = Duration::from_secs(300);
-/// The code of this job's entry among [problems](wire::problems).
-const PROBLEM: &str = "archive-behind";
 /// Tasks that work with the object store at a time; each may hold a segment in memory.
 const SLOTS: usize = 4;
 /// A task that takes longer than this is slow, and makes way for the next one.
@@ -198,7 +197,7 @@ fn update_watched(timelines: &Timelines, watched: &mut BTreeMap<TimelineId, Watc
     watched.retain(|id, watched| {
         let is_same = busy.get(id).is_some_and(|timeline| Arc::ptr_eq(timeline, &watched.timeline));
         if !is_same {
-            timelines.context.problems.clear(PROBLEM, &id.to_string());
+            timelines.context.problems.clear(ProblemCode::ArchiveBehind, &id.to_string());
             watched.timeline.set_archive_trouble(None);
         }
         is_same
@@ -283,7 +282,7 @@ impl Watched {
             Some(reason) => {
                 tracing::error!(timeline = %subject, "WAL is not archived: {reason}");
                 problems.set(
-                    PROBLEM,
+                    ProblemCode::ArchiveBehind,
                     subject,
                     format!(
                         "{reason}. WAL stays on this disk until the object store has it: see to \
@@ -293,7 +292,7 @@ impl Watched {
             }
             None => {
                 tracing::info!(timeline = %subject, "WAL is archived again");
-                problems.clear(PROBLEM, &subject);
+                problems.clear(ProblemCode::ArchiveBehind, &subject);
             }
         }
 

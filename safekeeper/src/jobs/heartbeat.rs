@@ -12,6 +12,7 @@ use std::time::Duration;
 use consensus::{Event, Standing};
 use tokio_util::sync::CancellationToken;
 use types::{Generation, Lsn, Term, TimelineId};
+use wire::problems::ProblemCode;
 
 use crate::context::Context;
 use crate::storage::registration::{RENEWAL_INTERVAL, Registration, Verdict};
@@ -23,8 +24,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// After this many confirmations even an unchanged disk registers a new number, which shows that
 /// the store still accepts writes.
 const CONFIRMATIONS_MAX: u32 = 59;
-/// The code of this job's entry among [problems](wire::problems).
-const PROBLEM: &str = "not-registered";
 
 /// Differs whenever the disk has got something that it must not forget: WAL, a vote, a
 /// configuration, a timeline or the deletion of one.
@@ -141,7 +140,7 @@ pub async fn run(
 /// Reports a problem if the object store does not confirm that this disk is in its newest state.
 fn report(context: &Context, verdict: &Verdict) {
     let (Verdict::StoreOutdated(reason) | Verdict::Unknown(reason)) = verdict else {
-        return context.problems.clear(PROBLEM, "");
+        return context.problems.clear(ProblemCode::NotRegistered, "");
     };
 
     let consequence = if context.is_listed.load(Ordering::Acquire) {
@@ -154,7 +153,7 @@ fn report(context: &Context, verdict: &Verdict) {
         "the object store cannot tell whether this disk is the newest ({reason}): {consequence}"
     );
 
-    if context.problems.set(PROBLEM, "", message.as_str()) {
+    if context.problems.set(ProblemCode::NotRegistered, "", message.as_str()) {
         tracing::warn!("{message}");
     }
 }

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use consensus::{Event, HISTORY_LEN_MAX, History, HistoryError, TermStart};
 use types::{Lsn, Term, TimelineId};
 use wire::durable_file;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::Applied;
 use wire::safekeeper::LostTimeline;
 
@@ -185,10 +185,10 @@ pub async fn recover(
     }
 
     let control = ControlFile::for_new_timeline(lost.timeline)
-        .map_err(|message| ApiError::bad_request("invalid_timeline", message))?;
+        .map_err(|message| ApiError::bad_request(ErrorCode::InvalidTimeline, message))?;
     if !control.configuration.contains(timelines.member()) {
         return Err(ApiError::conflict(
-            "not_a_member",
+            ErrorCode::NotAMember,
             format!("safekeeper {} is not to be a member", timelines.member().node_id),
         ));
     }
@@ -228,7 +228,7 @@ async fn keep_survivor(
             "safekeeper {node_id} has less of timeline {} than the page store has applied",
             survivor.id
         );
-        return Err(ApiError::conflict("wal_behind", message));
+        return Err(ApiError::conflict(ErrorCode::WalBehind, message));
     }
 
     // The others copy only what is committed, and can win an election without this member. So all

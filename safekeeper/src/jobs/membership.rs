@@ -19,7 +19,7 @@ use consensus::{Configuration, Event, History};
 use pgformat::segment;
 use serde::{Deserialize, Serialize};
 use types::{Lsn, NodeId, Term, TimelineId};
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::pageserver::Applied;
 use wire::safekeeper::Membership;
 
@@ -130,7 +130,7 @@ pub async fn reconfigure(
     new: Membership,
 ) -> Result<Arc<Timeline>, ApiError> {
     let invalid = |error: consensus::ConfigurationError| {
-        ApiError::bad_request("invalid_membership", error.to_string())
+        ApiError::bad_request(ErrorCode::InvalidMembership, error.to_string())
     };
     let configuration = new.configuration.checked().map_err(invalid)?;
     let member = timelines.member();
@@ -139,7 +139,7 @@ pub async fn reconfigure(
             "safekeeper {} is disk {} now, which is no member of this quorum",
             member.node_id, member.incarnation
         );
-        return Err(ApiError::conflict("not_a_member", message));
+        return Err(ApiError::conflict(ErrorCode::NotAMember, message));
     }
     timelines.refuse_old_quorum(id, &configuration)?;
 
@@ -154,7 +154,7 @@ pub async fn reconfigure(
                 "safekeeper {} needs a new copy of timeline {id}: from whom?",
                 member.node_id
             );
-            return Err(ApiError::not_found("wal_behind", message));
+            return Err(ApiError::not_found(ErrorCode::WalBehind, message));
         }
         let timelines = timelines.clone();
         on_disk(move || timelines.retire(id)).await?;

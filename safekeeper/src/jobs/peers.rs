@@ -9,7 +9,7 @@ use futures::future::join_all;
 use reqwest::Method;
 use types::{NodeId, TimelineId};
 use wire::auth::read_token;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::nodes::Nodes;
 use wire::safekeeper::TimelineState;
 use wire::sockets::{Sockets, request};
@@ -74,14 +74,17 @@ impl Peers {
     pub async fn get(&self, donor: NodeId, id: TimelineId, path: &str) -> Result<Bytes, ApiError> {
         let peer = self.nodes.find(donor).filter(|_| donor != self.own_id);
         let peer = peer.ok_or_else(|| {
-            ApiError::bad_request("unknown_donor", format!("there is no other safekeeper {donor}"))
+            ApiError::bad_request(
+                ErrorCode::UnknownDonor,
+                format!("there is no other safekeeper {donor}"),
+            )
         })?;
         let token = read_token(&self.token_file)
             .map_err(|error| ApiError::internal(format!("cannot read the own token: {error}")))?;
 
         let failed = |error: reqwest::Error| {
             ApiError::unavailable(
-                "donor",
+                ErrorCode::Donor,
                 format!("safekeeper {donor} does not give its copy: {error}"),
             )
         };

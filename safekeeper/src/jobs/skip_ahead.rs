@@ -19,7 +19,8 @@ use std::{fs, io};
 
 use tokio_util::sync::CancellationToken;
 use types::TimelineId;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
+use wire::problems::ProblemCode;
 
 use crate::jobs::membership::{Snapshot, write_copy};
 use crate::jobs::peers::Peers;
@@ -31,8 +32,6 @@ use crate::timelines::Timelines;
 /// How often timelines are polled. A leader that finds no WAL for this member comes back every
 /// two seconds.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The code of this job's entry among [problems](wire::problems).
-const PROBLEM: &str = "member-behind";
 /// The problem is cleared if the failure has not recurred in this time: no leader is waiting any
 /// more.
 const PROBLEM_LIFETIME: Duration = Duration::from_secs(10);
@@ -66,7 +65,7 @@ pub async fn run(
                          copy newer WAL: {}. See that safekeepers reach each other and have room",
                         error.message
                     );
-                    if problems.set(PROBLEM, id.to_string(), message.as_str()) {
+                    if problems.set(ProblemCode::MemberBehind, id.to_string(), message.as_str()) {
                         tracing::warn!(timeline = %id, "{message}");
                     }
                     failed_at.insert(id, Instant::now());
@@ -74,7 +73,7 @@ pub async fn run(
             }
 
             for (id, _) in failed_at.extract_if(.., |_, at| at.elapsed() > PROBLEM_LIFETIME) {
-                problems.clear(PROBLEM, &id.to_string());
+                problems.clear(ProblemCode::MemberBehind, &id.to_string());
             }
         }
     };
@@ -99,7 +98,10 @@ async fn skip(
     let donor = followers.max_by_key(|other| other.commit_lsn);
     let donor = donor
         .ok_or_else(|| {
-            ApiError::unavailable("donor", "no member that follows the same compute answers")
+            ApiError::unavailable(
+                ErrorCode::Donor,
+                "no member that follows the same compute answers",
+            )
         })?
         .node_id;
 
@@ -115,7 +117,7 @@ async fn skip(
     if snapshot.commit_lsn.bytes_since(snapshot.wal_lsn)
         > timelines.disk_free_bytes().saturating_sub(timelines.context.disk_reserve_bytes)
     {
-        return Err(ApiError::unavailable("disk_full", "its disk is too full"));
+        return Err(ApiError::unavailable(ErrorCode::DiskFull, "its disk is too full"));
     }
 
     let outcome = snapshot.copy_wal(peers, donor, id, &copied).await;

@@ -14,8 +14,8 @@ use types::{Lsn, Term, TimelineId};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 use wire::auth::Verifier;
 use wire::http::{
-    Admin, ApiError, Authenticated, Conventions, ErrorBody, Json, Path, Query, common_routes,
-    with_errors,
+    Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Path, Query,
+    common_routes, with_errors,
 };
 use wire::safekeeper::{
     Boundary, ForgetTombstones, LostTimeline, Membership, NewTimeline, Status, TimelineState,
@@ -154,7 +154,7 @@ fn unreadable(lsn: Lsn, error: &std::io::Error) -> ApiError {
     match expired_before(error) {
         Some(_) => ApiError::new(
             StatusCode::GONE,
-            "lsn_expired",
+            ErrorCode::LsnExpired,
             format!("{lsn} is older than the branch's history: choose a later moment"),
         ),
         None => ApiError::internal(format!("cannot read WAL before {lsn}: {error}")),
@@ -162,7 +162,7 @@ fn unreadable(lsn: Lsn, error: &std::io::Error) -> ApiError {
 }
 
 fn store_failed(error: ArchiveError) -> ApiError {
-    ApiError::unavailable("object_store", error.to_string())
+    ApiError::unavailable(ErrorCode::ObjectStore, error.to_string())
 }
 
 async fn open_archive(state: &AppState) -> Result<&Archive, ApiError> {
@@ -171,7 +171,7 @@ async fn open_archive(state: &AppState) -> Result<&Archive, ApiError> {
         .context
         .archive
         .as_ref()
-        .ok_or_else(|| ApiError::not_found("no_archive", "WAL is not archived"))?;
+        .ok_or_else(|| ApiError::not_found(ErrorCode::NoArchive, "WAL is not archived"))?;
     archive.open().await.map_err(store_failed)
 }
 
@@ -315,7 +315,7 @@ async fn get_boundary(
     let start_lsn = timeline.identity.start_lsn;
     if at.lsn < start_lsn {
         return Err(ApiError::not_found(
-            "lsn_before_start",
+            ErrorCode::LsnBeforeStart,
             format!("{} lies before this timeline, which begins at {start_lsn}", at.lsn),
         ));
     }
@@ -330,7 +330,7 @@ async fn get_boundary(
             state.timelines.member().node_id,
             at.lsn
         );
-        return Err(ApiError::not_found("lsn_not_committed", message));
+        return Err(ApiError::not_found(ErrorCode::LsnNotCommitted, message));
     }
 
     let found = on_disk(move || {
@@ -427,7 +427,7 @@ async fn get_wal(
             "{} to {} is no part of one segment of WAL that ends at {commit_lsn}",
             part.from, part.to
         );
-        return Err(ApiError::bad_request("invalid_part", message));
+        return Err(ApiError::bad_request(ErrorCode::InvalidPart, message));
     }
 
     on_disk(move || {
@@ -504,7 +504,7 @@ async fn get_archived(
     let writer = terms.iter().rev().find(|(_, start_lsn)| *start_lsn < lsn);
     let (term, _) = writer.ok_or_else(|| {
         ApiError::not_found(
-            "not_archived",
+            ErrorCode::NotArchived,
             "no WAL is archived, as far as anybody noted who wrote it",
         )
     })?;

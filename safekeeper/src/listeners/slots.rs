@@ -13,6 +13,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 use types::Lsn;
 use wire::frame::WireError;
+use wire::problems::ProblemCode;
 use wire::server::{ColumnType, Server};
 
 use crate::listeners::replication_command::SlotCommand;
@@ -31,9 +32,6 @@ const MOVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest backoff while a slot is missing or cannot be moved. A standby may name a missing slot
 /// for years.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(600);
-
-/// Problem: a reader streams with a slot that does not exist.
-const SLOT_MISSING: &str = "slot-missing";
 
 /// Why a command failed, as Postgres would say it.
 pub struct SlotError {
@@ -250,8 +248,8 @@ async fn follow(
         .await;
 
         match &moved {
-            Ok(true) => problems.clear(SLOT_MISSING, &name),
-            Ok(false) => _ = problems.set(SLOT_MISSING, &name, &missing),
+            Ok(true) => problems.clear(ProblemCode::SlotMissing, &name),
+            Ok(false) => _ = problems.set(ProblemCode::SlotMissing, &name, &missing),
             Err(error) => {
                 tracing::warn!(
                     timeline = %timeline.id,
@@ -268,7 +266,7 @@ async fn follow(
         }
 
         if is_last {
-            return problems.clear(SLOT_MISSING, &name);
+            return problems.clear(ProblemCode::SlotMissing, &name);
         }
 
         backoff = if matches!(moved, Ok(true)) { None } else { Some(next_backoff(backoff)) };

@@ -17,6 +17,7 @@ use tokio_util::task::TaskTracker;
 use types::{Lsn, PgTimelineId};
 use wire::auth::Verifier;
 use wire::frame::WireError;
+use wire::http::ErrorCode;
 use wire::listener::{Accepted, Listener};
 use wire::server::{ClientMessage, ColumnType, Server, Startup};
 
@@ -152,7 +153,10 @@ fn find_timeline(
 ) -> Result<Arc<Timeline>, (&'static str, String)> {
     let id = startup.timeline_id().map_err(|error| ("28000", error.to_string()))?;
     timelines.get(id).map_err(|error| {
-        (if error.code == "timeline_quarantined" { "XX001" } else { "42704" }, error.message)
+        (
+            if error.code == ErrorCode::TimelineQuarantined { "XX001" } else { "42704" },
+            error.message,
+        )
     })
 }
 

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use types::TimelineId;
-use wire::http::ApiError;
+use wire::http::{ApiError, ErrorCode};
 use wire::safekeeper::{ForgetTombstones, NewTimeline, Tombstones};
 
 use super::{Entry, Timelines};
@@ -35,7 +35,7 @@ impl Timelines {
         let mut version_min = self.catalog_version_min.write();
         if *version_min != request.replaces {
             return Err(ApiError::conflict(
-                "tombstones_changed",
+                ErrorCode::TombstonesChanged,
                 "another request has removed tombstones meanwhile: list them again",
             ));
         }
@@ -72,7 +72,7 @@ impl Timelines {
                 "timeline {id} comes from version {version} of the catalog, and may have been \
                  deleted by version {version_min}: try again"
             );
-            return Err(ApiError::conflict("old_catalog", message));
+            return Err(ApiError::conflict(ErrorCode::OldCatalog, message));
         }
 
         self.create(id, new)
@@ -108,7 +108,7 @@ mod tests {
         timelines: &Timelines,
         id: TimelineId,
         catalog_version: u64,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), ErrorCode> {
         let new = NewTimeline {
             start_lsn: Lsn(0x100_0100),
             prev_record_lsn: Lsn(0x100_0028),
@@ -135,13 +135,13 @@ mod tests {
         create(&timelines, deleted, 5).unwrap();
         create(&timelines, live, 5).unwrap();
         timelines.delete(deleted).unwrap();
-        assert_eq!(create(&timelines, deleted, 5), Err("timeline_deleted"));
+        assert_eq!(create(&timelines, deleted, 5), Err(ErrorCode::TimelineDeleted));
 
         let request =
             ForgetTombstones { timeline_ids: vec![deleted, live], catalog_version: 9, replaces: 0 };
         timelines.forget(&request).unwrap();
         let late = ForgetTombstones { catalog_version: 3, ..request };
-        assert_eq!(timelines.forget(&late).unwrap_err().code, "tombstones_changed");
+        assert_eq!(timelines.forget(&late).unwrap_err().code, ErrorCode::TombstonesChanged);
         drop(timelines);
 
         let timelines = open(dir.path());
@@ -149,7 +149,7 @@ mod tests {
             timelines.tombstones(),
             Tombstones { timeline_ids: vec![], catalog_version_min: 9 }
         );
-        assert_eq!(create(&timelines, deleted, 5), Err("old_catalog"));
+        assert_eq!(create(&timelines, deleted, 5), Err(ErrorCode::OldCatalog));
         assert_eq!((create(&timelines, live, 5), create(&timelines, new, 9)), (Ok(()), Ok(())));
     }
 }

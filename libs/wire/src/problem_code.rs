@@ -1,0 +1,319 @@
+//! All kinds of problems, each with what it means and what to do about it. `docs/problems.md` is
+//! generated from this table.
+//!
+//! Programs and alerts rely on the codes, so none is ever renamed. Between processes a code travels
+//! as text, because the other side may be of a newer version.
+
+macro_rules! problem_codes {
+    ($($group:literal { $($name:ident = $code:literal: $meaning:literal, $remedy:literal;)* })*) => {
+        /// The kind of a [problem](crate::problems::Problem).
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum ProblemCode {
+            $($(#[doc = $meaning] $name,)*)*
+        }
+
+        impl ProblemCode {
+            /// All codes, under the headings of the manual.
+            pub const GROUPS: &[(&str, &[ProblemCode])] =
+                &[$(($group, &[$(ProblemCode::$name),*])),*];
+
+            /// The code as JSON and metrics have it.
+            pub const fn as_str(self) -> &'static str {
+                match self {
+                    $($(ProblemCode::$name => $code,)*)*
+                }
+            }
+
+            /// What is wrong, and what to do about it, in Markdown.
+            pub const fn explanation(self) -> (&'static str, &'static str) {
+                match self {
+                    $($(ProblemCode::$name => ($meaning, $remedy),)*)*
+                }
+            }
+        }
+    };
+}
+
+problem_codes! {
+    "Commits" {
+        NoQuorum = "no-quorum":
+            "commits wait for a majority of safekeepers",
+            "`varve up`; free space if their disks are full";
+        Waiting = "waiting":
+            "an endpoint's start or its commits wait; the message says for what",
+            "do what the message says";
+        RefusingWal = "refusing-wal":
+            "a safekeeper accepts no more WAL",
+            "[free space](operate.md#the-disk-is-full)";
+        PostgresStream = "postgres-stream":
+            "commits wait: the WAL cannot be read from Postgres",
+            "see the endpoint's log; restart the endpoint";
+        ReplicaStuck = "replica-stuck":
+            "a replica serves stale data, and blocks `remote_apply`",
+            "see its log; restart it";
+    }
+
+    "Processes" {
+        ProcessEnded = "process-ended":
+            "a process died, and is being restarted",
+            "read the end of its log, which comes with the message";
+        ProcessStopped = "process-stopped":
+            "a process was stopped with `varve down`",
+            "`varve up`";
+        ConfigurationInvalid = "configuration-invalid":
+            "a configuration file has a mistake, so [its last good \
+             version](configure.md#mistakes-in-the-files) is used",
+            "correct the line that is named";
+        StartFailed = "start-failed":
+            "a process fails to start; Varve keeps retrying",
+            "fix the cause that the message names";
+        NoAnswer = "no-answer":
+            "a process is running but does not answer",
+            "see its log; stop it with `varve down PROCESS`, then `varve up`";
+        TokensNotRenewed = "tokens-not-renewed":
+            "the processes' tokens expire within days",
+            "check `auth.key`, and the free space in the cluster's directory";
+        PortTaken = "port-taken":
+            "another program has an endpoint's port, so the endpoint listens elsewhere; or it \
+             has one of a node's ports",
+            "end that program; on one machine, also restart the endpoint";
+    }
+
+    "Safekeepers" {
+        DiskLost = "disk-lost":
+            "a safekeeper has a different disk, or an old copy of its disk",
+            "[`varve safekeeper replace`](operate.md#a-safekeepers-disk-is-lost)";
+        QuorumLost = "quorum-lost":
+            "too few of the disks are left to tell what was committed",
+            "[bring them back, or recover](operate.md#most-safekeepers-disks-are-lost)";
+        Quarantined = "quarantined":
+            "a safekeeper's files for one branch are damaged; the other safekeepers continue",
+            "treat its disk as [lost](operate.md#a-safekeepers-disk-is-lost)";
+        SafekeepersChanging = "safekeepers-changing":
+            "adding, removing or replacing a safekeeper was interrupted",
+            "`varve up`";
+        SafekeeperUnknown = "safekeeper-unknown":
+            "the catalog does not know this safekeeper: the object store may be an old copy",
+            "bring the right store back, or `varve safekeeper remove`";
+        NotRegistered = "not-registered":
+            "the object store cannot confirm that this disk is not an old copy",
+            "check the object store; restart no safekeeper meanwhile";
+    }
+
+    "Disk and object store" {
+        DiskNearlyFull = "disk-nearly-full":
+            "less than 2 GiB are free",
+            "[free space](operate.md#the-disk-is-full)";
+        DiskUnknown = "disk-unknown":
+            "the free space cannot be determined",
+            "check the file system";
+        StoreAway = "store-away":
+            "the object store cannot be used, from the nodes that are named, or it went back in \
+             time. This code stands for all problems that follow from that",
+            "do what the message says; see [the \
+             outage](operate.md#the-object-store-is-unreachable)";
+        ChangePending = "change-pending":
+            "a command has failed, and its change may still be carried out",
+            "bring the store back, then check `varve branch list`";
+        CatalogUnreadable = "catalog-unreadable":
+            "the catalog cannot be read, so no endpoint starts and no branch can be created",
+            "check the [object store](operate.md#the-object-store-is-unreachable)";
+        ArchiveBehind = "archive-behind":
+            "committed WAL is not in the object store yet",
+            "check the object store, and its speed";
+        ArchiveTrouble = "archive-trouble":
+            "committed WAL is not in the object store yet",
+            "check the object store, and its speed";
+        MemberBehind = "member-behind":
+            "a safekeeper was offline for longer than a branch's retention period, and cannot \
+             copy newer WAL",
+            "check that the safekeepers can reach each other and have free space";
+        UploadBehind = "upload-behind":
+            "pages are not in the object store yet",
+            "check the object store";
+        StorageWorkFailing = "storage-work-failing":
+            "uploads or other work in the store fail and are being retried",
+            "check the object store";
+        ObjectsReadable = "objects-readable":
+            "other users of the machine may be able to read all data",
+            "revoke their access to the folder";
+    }
+
+    "Pageserver" {
+        IngestBehind = "ingest-behind":
+            "the pageserver has not applied all committed WAL; starting endpoints wait",
+            "start missing safekeepers; give the pageserver more CPU, or wait";
+        IngestWaiting = "ingest-waiting":
+            "the pageserver has not applied all committed WAL; starting endpoints wait",
+            "start missing safekeepers; give the pageserver more CPU, or wait";
+        IngestSlowed = "ingest-slowed":
+            "backpressure: WAL is applied more slowly, so that compaction or uploads catch up",
+            "check the object store; give the pageserver more CPU";
+        HistoryHeld = "history-held":
+            "a replica or a replication slot holds back garbage collection beyond the retention \
+             period, so the object store grows",
+            "let it catch up; restart the replica, or drop the slot";
+        HistoryStuck = "history-stuck":
+            "garbage collection of old pages and WAL fails, and is being retried",
+            "check the object store";
+        PageserverAway = "pageserver-away":
+            "the pageserver is unreachable, so pages that are not on the endpoint's disk cannot \
+             be read",
+            "`varve up`; see the pageserver's log";
+        TimelineNotOpen = "timeline-not-open":
+            "a branch cannot be opened; Varve keeps retrying",
+            "fix the cause that the message names";
+        IngestStuck = "ingest-stuck":
+            "a WAL record cannot be applied. Everything before it can still be read",
+            "upgrade Varve, then `varve down pageserver` and `varve up`";
+        TimelineQuarantined = "timeline-quarantined":
+            "WAL contradicts what was applied before; the branch cannot be read",
+            "find out what the safekeepers' disks were restored from";
+        TimelineMoved = "timeline-moved":
+            "another pageserver has taken over",
+            "stop one of the two, restart the other";
+        LayerDamaged = "layer-damaged":
+            "bytes of an object are lost; reads that need them fail",
+            "replace the object with a backup copy";
+        PagesUnreadable = "pages-unreadable":
+            "an extension writes its own kind of WAL",
+            "drop the objects that it created, or do without the extension";
+        Unreadable = "unreadable":
+            "an extension writes its own kind of WAL",
+            "drop the objects that it created, or do without the extension";
+        TimelineTrouble = "timeline-trouble":
+            "the pageserver's reason for another problem of the same branch",
+            "do what the message says";
+    }
+
+    "Branches and endpoints" {
+        BranchIncomplete = "branch-incomplete":
+            "a new branch's storage is not complete; Varve keeps retrying",
+            "`varve up`, or delete the branch";
+        HistoryPending = "history-pending":
+            "the pageserver does not have a branch's new retention period yet",
+            "`varve up`";
+        BranchExpired = "branch-expired":
+            "a branch is past its expiry time, and will be deleted",
+            "check the clock; `varve branch set NAME --expires never` keeps it";
+        Deletion = "deletion":
+            "data of a deleted branch is still there",
+            "wait; a reason is named if something is wrong";
+        GarbageCollection = "garbage-collection":
+            "WAL or tombstones of deleted branches cannot be removed, and take space",
+            "fix the cause that the message names";
+        SettingLeftOut = "setting-left-out":
+            "Postgres runs without a setting",
+            "[correct it](configure.md#settings-that-cannot-work)";
+        LocaleMissing = "locale-missing":
+            "the machine lacks the cluster's [locale](postgres-versions.md#locale), so no client \
+             can connect",
+            "install it, restart the endpoint";
+        MountRefused = "mount-refused":
+            "FUSE is forbidden: each start copies the whole database",
+            "[allow it](install.md#fuse), or set `hydrate = \"eager\"`";
+        CronJobOff = "cron-job-off":
+            "an inherited job of `pg_cron` would act on another server, and was switched off",
+            "[switch it on, or unschedule it](extensions.md#pg_cron); restart the endpoint";
+        CronJobsHeld = "cron-jobs-held":
+            "no job of `pg_cron` runs, since they might act on another branch",
+            "fix the cause that the message names, and restart the endpoint";
+        ForeignServerInherited = "foreign-server-inherited":
+            "a new branch has a foreign server on this machine, perhaps its parent",
+            "[change it, or drop its user mappings](extensions.md#connections-to-other-servers); \
+             restart the endpoint";
+        LogsNotKept = "logs-not-kept":
+            "Postgres logs to a place that the next start deletes, or cannot replace a deleted \
+             log file",
+            "[change `log_directory`](extensions.md#logs), or do what the message asks for";
+        LogsTooLarge = "logs-too-large":
+            "the log files in use take more than 1 GiB",
+            "set `log_rotation_size`";
+        NotMended = "not-mended":
+            "the repair at startup failed: after a crash, sequences may return the same values \
+             again",
+            "restart the endpoint";
+        IndexUnusable = "index-unusable":
+            "an index on an unlogged table could not be rebuilt",
+            "`REINDEX INDEX`";
+    }
+
+    "Replication slots and subscriptions" {
+        SlotLost = "slot-lost":
+            "a logical slot could not be restored on the new compute",
+            "create it again, and resynchronize its consumer";
+        SlotMissing = "slot-missing":
+            "a stock standby names a slot that the safekeepers do not have, so no WAL is kept \
+             for it",
+            "[create the slot](replicas.md#slots), or remove `primary_slot_name`";
+        SlotUnprotected = "slot-unprotected":
+            "a logical slot would be lost in a crash",
+            "create it again with `failover = true`";
+        SlotsWait = "slots-wait":
+            "creating, dropping or advancing a slot waits for the pageserver",
+            "check the pageserver and the object store";
+        OldWalMissing = "old-wal-missing":
+            "slots that are behind lack the WAL that they need to continue",
+            "restart the endpoint";
+        SubscriptionsUnsafe = "subscriptions-unsafe":
+            "a start could not [make the subscriptions \
+             safe](logical-replication.md#subscriptions); the message says why",
+            "remove the cause, restart the endpoint";
+    }
+
+    "Nodes" {
+        NodeMissing = "node-missing":
+            "a node does not answer, or has never started",
+            "start it, or remove it";
+        NodeCutOff = "node-cut-off":
+            "two running nodes cannot reach each other",
+            "check the network, port 7432";
+        NotReady = "not-ready":
+            "the message says what the node lacks",
+            "do what the message says";
+        NodeLeaving = "node-leaving":
+            "the node is being removed",
+            "wait";
+        NoControl = "no-control":
+            "no node with the role `control` can reach both a majority and the object store",
+            "start one";
+        NoNode = "no-node":
+            "an endpoint or the pageserver has to move, and cannot",
+            "start or resume a node with that role; check the object store";
+        MoveFailed = "move-failed":
+            "an endpoint or the pageserver has to move, and cannot",
+            "start or resume a node with that role; check the object store";
+        QuorumUnfinished = "quorum-unfinished":
+            "a safekeeper cannot be admitted or dropped yet",
+            "fix the cause that the message names";
+        KeyNotExchanged = "key-not-exchanged":
+            "a node cannot write to its folder or to the store",
+            "free disk space; check the object store";
+        KeysOutdated = "keys-outdated":
+            "a node cannot write to its folder or to the store",
+            "free disk space; check the object store";
+        RoutesOutdated = "routes-outdated":
+            "a node cannot write to its folder or to the store",
+            "free disk space; check the object store";
+    }
+}
+
+impl ProblemCode {
+    /// The code that is written as `text`, unless only a newer version knows it.
+    pub fn parse(text: &str) -> Option<ProblemCode> {
+        let mut all = ProblemCode::GROUPS.iter().flat_map(|(_, codes)| *codes);
+        all.find(|code| code.as_str() == text).copied()
+    }
+}
+
+impl From<ProblemCode> for String {
+    fn from(code: ProblemCode) -> String {
+        code.as_str().to_owned()
+    }
+}
+
+impl PartialEq<ProblemCode> for String {
+    fn eq(&self, code: &ProblemCode) -> bool {
+        self == code.as_str()
+    }
+}
