@@ -30,7 +30,7 @@ use wire::problems::Problems;
 
 use self::connection::{Answer, Connection, Destination, Question};
 use crate::Config;
-use crate::standstill::sleep_awake;
+use crate::endpoint::standstill::sleep_awake;
 
 /// How long one question may take, including retries. A backend that waits for a page cannot be
 /// cancelled, so there must be a limit. This one is long enough for a restart of the pageserver.
@@ -84,7 +84,8 @@ pub trait PageSource: Send + Sync {
         not_modified_since: Lsn,
     ) -> Result<Bytes, PageClientError>;
 
-    /// Stores the files of all replication slots for the next compute; see `crate::slots`.
+    /// Stores the files of all replication slots for the next compute; see
+    /// `crate::replication::slots`.
     async fn keep_slots(&self, files: Bytes) -> Result<(), PageClientError>;
 }
 

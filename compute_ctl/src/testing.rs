@@ -18,14 +18,15 @@ use types::{
 use wire::client::Client;
 use wire::pages::Snapshot;
 
-use crate::boot::Boot;
 use crate::config::{Config, Hydrate, Pageserver};
-use crate::data_directory::DataDirectory;
+use crate::configuration::settings;
+use crate::files::boot::Boot;
+use crate::files::data_directory::DataDirectory;
+use crate::files::eager;
 use crate::launch::Launch;
-use crate::local_dir::LocalDir;
-use crate::owner::Owner;
 use crate::page_client::{PageClientError, PageSource};
-use crate::{eager, settings};
+use crate::postgres::local_dir::LocalDir;
+use crate::postgres::owner::Owner;
 
 /// Part of the name of the socket on which the tests' Postgres listens.
 pub const SOCKET_PORT: u16 = 5432;

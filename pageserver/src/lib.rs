@@ -4,73 +4,45 @@
 //! local byte is disposable, and one timeline's trouble never stops another.
 //!
 //! # A page read
-//! 1. [`page_service`]: a compute connects, shows its token and sends `pagestream TIMELINE_ID`
-//! 2. [`page_stream`]: its requests for pages arrive, and those that came together are answered
-//!    together
-//! 3. [`interval`]: at which LSN each of them is answered
-//! 4. [`reading`]: which stored versions of the page count at that LSN; [`page_cache`] may have the
-//!    page already
-//! 5. [`page_builder`]: WAL records are applied to the newest whole version
+//! 1. [`listeners::page_service`]: a compute connects, shows its token and sends
+//!    `pagestream TIMELINE_ID`
+//! 2. [`listeners::page_stream`]: its requests for pages arrive, and those that came together are
+//!    answered together
+//! 3. [`rules::interval`]: at which LSN each of them is answered
+//! 4. [`timeline::reading`]: which stored versions of the page count at that LSN;
+//!    [`shared::page_cache`] may have the page already
+//! 5. [`shared::page_builder`]: WAL records are applied to the newest whole version
 //!
 //! # A WAL record
-//! 1. [`receiver`]: a safekeeper sends the record once it is committed
-//! 2. [`ingester`]: the record becomes new versions of pages and other values, and `layers` stores
-//!    them
+//! 1. [`ingest::receiver`]: a safekeeper sends the record once it is committed
+//! 2. [`ingest::ingester`]: the record becomes new versions of pages and other values, and `layers`
+//!    stores them
 //! 3. [`timeline`]: readers who wait for that LSN are woken
 //!
 //! # The end of history
-//! 1. [`watcher`]: a timeline is awake, or the [`agenda`] says that it has work due
-//! 2. [`upkeep`]: each second its retention period advances, until it falls asleep
-//! 3. [`retention`]: where the cutoff is, by the [`cluster_age`] and by [`leases`]
-//! 4. [`garbage_collection`]: storage and the WAL archive drop what is before it
-//!
-//! # All files, from the bottom up
-//! A file uses only files of its own line and of lines above it in this list.
-//! - basics: [`error`], [`config`], [`retention`], [`leases`]
-//! - shared by all timelines: [`metrics`], [`safekeepers`], [`replication_slots`], [`page_cache`],
-//!   [`page_builder`], [`cluster_age`], [`agenda`]. All of it is in the [`context`]
-//! - one timeline: [`timeline`] is its state, [`entry`] who uses it, and [`reading`] its content at
-//!   an LSN. [`resume_point`] says where its WAL continues, [`snapshot`] what a starting compute
-//!   gets, [`garbage_collection`] what it keeps, and [`point_in_time`] which LSN a moment means
-//! - ingest: [`ingester`], [`receiver`]
-//! - all timelines: [`data_directory`], [`import`], [`status`], [`monitor`]. [`timelines`] opens,
-//!   creates and deletes them
-//! - in the background: [`upkeep`], [`watcher`]
-//! - listeners: [`interval`], [`page_stream`] and [`page_service`] for computes, [`http`] for
-//!   management. [`run`] starts them
+//! 1. [`jobs::watcher`]: a timeline is awake, or the [`shared::agenda`] says that it has work due
+//! 2. [`jobs::upkeep`]: each second its retention period advances, until it falls asleep
+//! 3. [`rules::retention`]: where the cutoff is, by the [`shared::cluster_age`] and by
+//!    [`rules::leases`]
+//! 4. [`timeline::garbage_collection`]: storage and the WAL archive drop what is before it
 
-mod agenda;
-mod cluster_age;
+// From the bottom up: a module uses only those in its own paragraph and above it.
 mod config;
-mod context;
-mod data_directory;
-mod entry;
 mod error;
-mod garbage_collection;
-mod http;
-mod import;
-mod ingester;
-mod interval;
-mod leases;
-mod metrics;
-mod monitor;
-mod page_builder;
-mod page_cache;
-mod page_service;
-mod page_stream;
-mod point_in_time;
-mod reading;
-mod receiver;
-mod replication_slots;
-mod resume_point;
-mod retention;
-mod safekeepers;
-mod snapshot;
-mod status;
+
+mod rules;
+
+mod shared;
+
 mod timeline;
+
+mod ingest;
+
 mod timelines;
-mod upkeep;
-mod watcher;
+
+mod jobs;
+
+mod listeners;
 
 use std::time::Duration;
 
@@ -78,9 +50,11 @@ use tokio_util::sync::CancellationToken;
 use wire::listener::Listener;
 
 pub use config::{Config, Limits};
-pub use http::openapi;
+pub use listeners::http::openapi;
 
-use context::Context;
+use jobs::watcher;
+use listeners::{http, page_service};
+use shared::context::Context;
 use timelines::Timelines;
 
 /// How long a stop waits for connections and tasks. What still runs then ends with the process:

@@ -6,29 +6,21 @@
 //! calls fdatasync, and only then returns the answer. The answer is chosen by the
 //! `consensus` crate, which does no IO. The compute counts the commit when a majority of the
 //! safekeepers has answered.
-//!
-//! # Layers
-//! From the bottom up. Each uses only those before it in this list:
-//!
-//! 1. `config`: the settings
-//! 2. `storage`: the files of the data directory, and the WAL archive in the object store
-//! 3. `context`: what all timelines share, such as counters and the list of problems
-//! 4. `timeline`: one timeline, a state machine with its disk
-//! 5. `timelines`: all timelines, awake or asleep, and what became of lost and deleted ones
-//! 6. `jobs`: what is done with them in the background or for the control plane: archiving, changes
-//!    of the quorum, recovery after its loss
-//! 7. `listeners`: the WAL server, for proposers and readers, and the management API
-//! 8. [`run`], here: starts all of it and stops it again
-//!
-//! Nothing here knows of pages, or of what a compute does besides sending WAL.
 
+// From the bottom up: a module uses only those in its own paragraph and above it.
 mod config;
-mod context;
-mod jobs;
-mod listeners;
+
 mod storage;
+
+mod context;
+
 mod timeline;
+
 mod timelines;
+
+mod jobs;
+
+mod listeners;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,11 +9,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The modules of a crate, by path below `src`: `""` is the root, `"fuse::store"` the file
 /// `fuse/store.rs`.
-type Modules = BTreeMap<String, BTreeSet<String>>;
+pub type Modules = BTreeMap<String, BTreeSet<String>>;
 
 /// Circles among the files of one crate, given as paths below `src` with their texts. Each begins
 /// and ends with the same module.
 pub fn find(files: &[(String, String)]) -> Vec<String> {
+    let modules = uses(files);
+
+    let mut circles: Vec<String> = Vec::new();
+    let mut seen = BTreeSet::new();
+    for name in modules.keys() {
+        if let Some(circle) = shortest_circle(&modules, name)
+            .filter(|circle| !circle.iter().any(|module| seen.contains(module)))
+        {
+            circles.push(circle.join(" -> "));
+            seen.extend(circle);
+        }
+    }
+    circles
+}
+
+/// For each module of a crate, the other modules that it uses.
+pub fn uses(files: &[(String, String)]) -> Modules {
     let sources: Vec<(String, &str)> = files
         .iter()
         .filter_map(|(file, text)| Some((module_name(file)?, text.split("#[cfg(test)]").next()?)))
@@ -29,18 +46,7 @@ pub fn find(files: &[(String, String)]) -> Vec<String> {
         let foreign = used.filter(|other| !is_inside(name, other));
         modules.entry(name.clone()).or_default().extend(foreign);
     }
-
-    let mut circles: Vec<String> = Vec::new();
-    let mut seen = BTreeSet::new();
-    for name in modules.keys() {
-        if let Some(circle) = shortest_circle(&modules, name)
-            .filter(|circle| !circle.iter().any(|module| seen.contains(module)))
-        {
-            circles.push(circle.join(" -> "));
-            seen.extend(circle);
-        }
-    }
-    circles
+    modules
 }
 
 /// `fuse/store.rs` is `fuse::store`; tests and programs beside a library are none.

@@ -2,6 +2,7 @@
 
 mod circles;
 mod deps;
+mod layers;
 mod redo_check;
 mod references;
 mod tidy;

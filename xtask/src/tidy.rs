@@ -6,19 +6,21 @@ use std::process::Command;
 
 use anyhow::{Context as _, bail};
 
-use crate::{circles, references};
+use crate::{circles, layers, references};
 
 /// Most lines of a file without its tests.
 const PRODUCTION_LINES_MAX: usize = 1000;
 /// Inline tests longer than this go into a file of their own.
 const INLINE_TEST_LINES_MAX: usize = 300;
+/// The width that rustfmt keeps to, but not in comments, strings and most macros.
+const COLUMNS_MAX: usize = 100;
 
 /// Fails with every breach of a rule.
 pub fn check(root: &Path) -> anyhow::Result<()> {
     let files = files_matching(root, &["*.rs"])?;
     let mut broken: Vec<String> =
         files.iter().flat_map(|(file, text)| check_file(file, text)).collect();
-    broken.extend(check_circles(&files));
+    broken.extend(check_modules(&files));
 
     let documents = files_matching(root, &["*.md"])?;
     // What a build or `./run` has left is no part of the project, and must not change the outcome.
@@ -47,22 +49,26 @@ fn files_matching(root: &Path, patterns: &[&str]) -> anyhow::Result<Vec<(String,
     Ok(String::from_utf8(output.stdout)?.lines().filter_map(read).collect())
 }
 
-/// Files of one crate that use each other in a circle.
-fn check_circles(files: &[(String, String)]) -> Vec<String> {
+/// Files of one crate that use each other in a circle, or against the order of its folders.
+fn check_modules(files: &[(String, String)]) -> Vec<String> {
     let mut crates: BTreeMap<&str, Vec<(String, String)>> = BTreeMap::new();
     for (file, text) in files {
         if let Some((directory, below)) = file.split_once("/src/") {
             crates.entry(directory).or_default().push((below.to_owned(), text.clone()));
         }
     }
-    let found = crates.into_iter().flat_map(|(directory, files)| {
-        circles::find(&files).into_iter().map(move |circle| (directory, circle))
-    });
-    found
-        .map(|(directory, circle)| {
-            format!("{directory}/src: these files use each other in a circle: {circle}")
-        })
-        .collect()
+
+    let mut broken = Vec::new();
+    for (directory, files) in crates {
+        for circle in circles::find(&files) {
+            broken
+                .push(format!("{directory}/src: these files use each other in a circle: {circle}"));
+        }
+        for upward in layers::find_upward_uses(&files) {
+            broken.push(format!("{directory}/src: {upward}, which the crate declares later"));
+        }
+    }
+    broken
 }
 
 /// Lets shellcheck read all scripts.
@@ -111,6 +117,10 @@ fn check_file(file: &str, text: &str) -> Vec<String> {
     }
 
     for (index, line) in text.lines().enumerate() {
+        if line.chars().count() > COLUMNS_MAX {
+            broken.push(format!("{file}:{}: wider than {COLUMNS_MAX} columns", index + 1));
+        }
+
         let leftover =
             ["FIXME", "XXX"].into_iter().find(|word| line.contains(&format!("// {word}")));
         if let Some(word) = leftover {
@@ -127,6 +137,7 @@ mod tests {
     #[test]
     fn each_rule_finds_its_breach() {
         assert!(check_file("a.rs", "//! Good.\n").is_empty());
+        assert_eq!(check_file("a.rs", &format!("//! {}\n", "x".repeat(97))).len(), 1);
         assert_eq!(check_file("a.rs", "fn main() {}\n").len(), 1);
         assert_eq!(check_file("a.rs", &format!("//! Long.\n{}", "\n".repeat(1001))).len(), 1);
         assert_eq!(

@@ -7,10 +7,11 @@
 use tokio::task::spawn_blocking;
 
 use super::{KEEP_ALL_WAL, Launch};
-use crate::repair::{self, Repairs};
-use crate::settings::{AUTO_CONF, SHARED_LIBRARIES, UserSetting};
-use crate::single_user::{self, Locked};
-use crate::{parameters, program};
+use crate::configuration::parameters;
+use crate::configuration::settings::{AUTO_CONF, SHARED_LIBRARIES, UserSetting};
+use crate::launch::repair::{self, Repairs};
+use crate::postgres::program;
+use crate::postgres::single_user::{self, Locked};
 
 /// The cumulative statistics, as of the last clean stop.
 const STATISTICS: &str = "pg_stat/pgstat.stat";

@@ -17,10 +17,12 @@ use anyhow::{Context as _, bail};
 use tokio::time::timeout;
 
 use super::{Audience, EARLY_CRASH, Launch, Launched, stop};
-use crate::culprits::{self, Outcome, Step};
-use crate::postmaster::Postmaster;
-use crate::settings::{self, LeftOut, SESSION_LIBRARIES, SHARED_LIBRARIES, UserSetting};
-use crate::{access, parameters};
+use crate::configuration::settings::{
+    self, LeftOut, SESSION_LIBRARIES, SHARED_LIBRARIES, UserSetting,
+};
+use crate::configuration::{access, parameters};
+use crate::launch::culprits::{self, Outcome, Step};
+use crate::postgres::postmaster::Postmaster;
 
 /// How long a probe must last to show that Postgres does not crash early.
 const OBSERVATION: Duration = EARLY_CRASH.saturating_add(Duration::from_secs(1));

@@ -21,9 +21,9 @@ use tokio::task::spawn_blocking;
 use types::Xid;
 
 use super::Launch;
-use crate::boot::Subscriptions;
-use crate::pg_catalog::{self, PG_SUBSCRIPTION};
-use crate::single_user::{self, Locked};
+use crate::files::boot::Subscriptions;
+use crate::postgres::pg_catalog::{self, PG_SUBSCRIPTION};
+use crate::postgres::single_user::{self, Locked};
 
 const SYNCHRONOUS: &str =
     "UPDATE pg_subscription SET subsynccommit = 'on' WHERE subsynccommit <> 'on';\n";

@@ -6,9 +6,9 @@ use wire::client::Client;
 use wire::pages::Snapshot;
 
 use super::*;
-use crate::boot::{self, Subscriptions};
-use crate::repair::Repairs;
-use crate::single_user::Locked;
+use crate::files::boot::{self, Subscriptions};
+use crate::launch::repair::Repairs;
+use crate::postgres::single_user::Locked;
 use crate::testing::{Stock, major};
 
 async fn value(client: &mut Client, sql: &str) -> String {
@@ -561,7 +561,7 @@ async fn a_start_depends_on_nothing_that_an_owner_may_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_logs_on_after_its_log_directory_was_deleted() {
     let stock = Stock::prepare(PgTimelineId(1)).await;
-    let logs = crate::postgres_log::directory(stock.local.data().parent().unwrap());
+    let logs = crate::postgres::postgres_log::directory(stock.local.data().parent().unwrap());
     std::os::unix::fs::symlink(&logs, stock.local.data().join("log")).unwrap();
     let mut postmaster = None;
     relaunch(&stock, "logging_collector = 'on'\n").start(&mut postmaster).await.unwrap();

@@ -24,7 +24,7 @@ use super::postgres::StreamRequest;
 use super::safekeepers::{SILENCE_MAX, Safekeepers};
 use super::standby::{FromPostgres, Standby};
 use super::{Config, ProposerError};
-use crate::standstill::StandstillDetector;
+use crate::endpoint::standstill::StandstillDetector;
 
 /// Longest that safekeepers go without hearing of a commit, when no WAL follows to carry the news.
 const ANNOUNCE_DELAY: Duration = Duration::from_millis(5);

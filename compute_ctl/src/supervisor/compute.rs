@@ -12,10 +12,10 @@ use types::Major;
 use wire::pages::Snapshot;
 
 use crate::Config;
-use crate::access::Socket;
-use crate::fuse::Mounted;
-use crate::postmaster::Postmaster;
-use crate::status::Board;
+use crate::configuration::access::Socket;
+use crate::endpoint::status::Board;
+use crate::files::fuse::Mounted;
+use crate::postgres::postmaster::Postmaster;
 
 /// How often the number of fetched pages is published.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);

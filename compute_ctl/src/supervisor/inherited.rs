@@ -7,10 +7,10 @@ use types::Oid;
 use wire::pages::Snapshot;
 use wire::problems::ProblemCode;
 
-use crate::launch::Launch;
+use crate::Config;
+use crate::endpoint::status::Board;
+use crate::launch::{Launch, cron, repair};
 use crate::page_client::PageSource;
-use crate::status::Board;
-use crate::{Config, cron, repair};
 
 /// Oid of `pg_foreign_server` (catalog/pg_foreign_server.h).
 const PG_FOREIGN_SERVER: Oid = 1417;

@@ -16,10 +16,10 @@ use tokio::time::{sleep, timeout};
 use types::Lsn;
 use wire::client::Client;
 
-use crate::access::{self, Socket};
-use crate::local_dir::LocalDir;
+use crate::configuration::access::{self, Socket};
 use crate::page_client::PageClient;
-use crate::slots::SLOTS_DIRECTORY;
+use crate::postgres::local_dir::LocalDir;
+use crate::replication::slots::SLOTS_DIRECTORY;
 
 /// How often to poll.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -22,6 +22,8 @@
 //! The `notes` are the only local state that is read again, so a crash is harmless at any point.
 
 mod compute;
+pub mod epilogue;
+pub mod http;
 mod inherited;
 mod lease;
 mod outcome;
@@ -40,10 +42,12 @@ use wire::compute::State;
 use wire::listener::Listener;
 
 use self::compute::Compute;
-use crate::owner::Owner;
-use crate::status::Board;
-use crate::version::check_postgres;
-use crate::{Config, handover, http, program};
+use crate::Config;
+use crate::endpoint::status::Board;
+use crate::files::handover;
+use crate::postgres::owner::Owner;
+use crate::postgres::program;
+use crate::postgres::version::check_postgres;
 
 pub use outcome::{EXIT_FENCED, Fenced, exit_code};
 

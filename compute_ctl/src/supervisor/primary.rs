@@ -20,14 +20,16 @@ use super::compute::Compute;
 use super::outcome::Fenced;
 use super::start::{Started, start};
 use super::{lease, report};
+use crate::Config;
+use crate::configuration::locale;
+use crate::endpoint::notes::Notes;
+use crate::endpoint::status::Board;
 use crate::launch::EARLY_CRASH;
-use crate::local_dir::LocalDir;
-use crate::notes::Notes;
-use crate::owner::Owner;
-use crate::postmaster::Postmaster;
+use crate::postgres::local_dir::LocalDir;
+use crate::postgres::owner::Owner;
+use crate::postgres::postmaster::Postmaster;
 use crate::proposer::{self, Leader, ProposerError};
-use crate::status::Board;
-use crate::{Config, epilogue, locale};
+use crate::supervisor::epilogue;
 
 /// Time allowed for a fast shutdown, whose checkpoint writes all of shared buffers. After that
 /// Postgres is killed, which loses nothing that was committed.

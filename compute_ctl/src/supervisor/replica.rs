@@ -29,17 +29,19 @@ use wire::nodes::Nodes;
 use super::compute::Compute;
 use super::start::auto_conf;
 use super::{lease, report};
-use crate::access::{self, Socket};
-use crate::data_directory::DataDirectory;
-use crate::handover::{self, Asked, Requests};
-use crate::hydrate::hydrate;
+use crate::Config;
+use crate::configuration::access::{self, Socket};
+use crate::configuration::parameters::{Requirements, Settings};
+use crate::configuration::settings;
+use crate::files::boot;
+use crate::files::data_directory::DataDirectory;
+use crate::files::handover::{self, Asked, Requests};
+use crate::files::hydrate::hydrate;
 use crate::launch::Launch;
-use crate::local_dir::LocalDir;
-use crate::owner::Owner;
 use crate::page_client::{PageClient, PageSource};
-use crate::parameters::{Requirements, Settings};
-use crate::wal_relay::{self, WalRelay};
-use crate::{Config, boot, settings};
+use crate::postgres::local_dir::LocalDir;
+use crate::postgres::owner::Owner;
+use crate::replication::wal_relay::{self, WalRelay};
 
 /// How often the primary's settings are checked.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use wire::compute::LostSlot;
 use wire::problems::ProblemCode;
 
-use crate::settings::{self, LeftOut, Source, UserSetting};
-use crate::single_user::Locked;
-use crate::status::Board;
+use crate::configuration::settings::{self, LeftOut, Source, UserSetting};
+use crate::endpoint::status::Board;
+use crate::postgres::single_user::Locked;
 
 /// Reports the settings that Postgres runs without, replacing the reports of an earlier start. Each
 /// name is one problem.

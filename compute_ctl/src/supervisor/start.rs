@@ -27,23 +27,25 @@ use wire::pages::Snapshot;
 
 use super::compute::Compute;
 use super::{inherited, report};
-use crate::access::Socket;
-use crate::boot::{self, Boot, Subscriptions};
-use crate::command_line::allows_logical_slots;
-use crate::data_directory::DataDirectory;
-use crate::fuse::Mounted;
-use crate::hydrate::hydrate;
+use crate::configuration::access::Socket;
+use crate::configuration::command_line::allows_logical_slots;
+use crate::configuration::settings::{self, AUTO_CONF};
+use crate::endpoint::notes::Notes;
+use crate::endpoint::status::Board;
+use crate::files::boot::{self, Boot, Subscriptions};
+use crate::files::data_directory::DataDirectory;
+use crate::files::fuse::Mounted;
+use crate::files::hydrate::hydrate;
+use crate::files::{eager, handover};
 use crate::launch::Launch;
-use crate::local_dir::LocalDir;
-use crate::notes::Notes;
+use crate::launch::repair::{self, Repairs};
 use crate::page_client::{PageClient, PageSource};
+use crate::postgres::local_dir::LocalDir;
+use crate::postgres::single_user::Locked;
 use crate::proposer::Leader;
-use crate::repair::{self, Repairs};
-use crate::settings::{self, AUTO_CONF};
-use crate::single_user::Locked;
-use crate::slots::{self, Restored};
-use crate::status::Board;
-use crate::{Config, Hydrate, eager, handover, old_wal};
+use crate::replication::old_wal;
+use crate::replication::slots::{self, Restored};
+use crate::{Config, Hydrate};
 
 /// After this many early crashes in a row, a start finds out whether one of the user's libraries is
 /// the cause.

@@ -6,7 +6,7 @@
 //! numbers *in hand* (`log_cnt`), which Postgres goes on to give out without a record. Stock
 //! Postgres is safe again from its next checkpoint on, since that writes the page itself. We have
 //! nothing but the log, so we remember how many numbers were in hand; a compute that starts here
-//! uses them up first (`compute_ctl/src/repair.rs`).
+//! uses them up first (`compute_ctl/src/launch/repair.rs`).
 //!
 //! The pages that a compute logs when it stops cleanly are exact: they have nothing in hand that
 //! was given out.

@@ -4,8 +4,8 @@
 //! writes no record, and stock Postgres keeps its files for ever. So ingest remembers which
 //! transaction created each file, until that transaction commits, aborts or is prepared. A snapshot
 //! lists these files, and the primary that starts from it writes the missing abort records
-//! (`compute_ctl/src/data_directory/uncommitted.rs`). Nothing is deleted here: the page store,
-//! replicas and stock standbys all lose the files by replaying those records.
+//! (`compute_ctl/src/files/data_directory/uncommitted.rs`). Nothing is deleted here: the page
+//! store, replicas and stock standbys all lose the files by replaying those records.
 //!
 //! A file that is not on the list is kept, so in case of doubt a file is taken off the list.
 //!

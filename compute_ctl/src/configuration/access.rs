@@ -1,0 +1,211 @@
+//! Who may connect to Postgres, and how compute_ctl itself does, whatever the cluster's owner did
+//! to roles and settings.
+//!
+//! Everybody else needs a password. compute_ctl connects through the socket, where Postgres knows
+//! it by its user id, as the cluster's first superuser. If that role was renamed or may not log in
+//! any more, a role of Varve's own takes its place: [`OWN_ROLE`]. It is made in single-user mode,
+//! which no setting, role or database can lock out.
+
+use types::Major;
+use wire::client::{Address, Client};
+use wire::frame::WireError;
+
+use crate::configuration::parameters;
+
+/// A superuser without a password, for compute_ctl's user id alone. It exists only in clusters that
+/// needed it.
+pub const OWN_ROLE: &str = "varve_compute";
+
+/// Makes that role, in single-user mode: one statement a line. The first fails if the role exists.
+/// In that case the second restores any attributes that were taken from it.
+pub const MAKE_OWN_ROLE: &str = "\
+CREATE ROLE varve_compute;
+ALTER ROLE varve_compute SUPERUSER LOGIN REPLICATION CONNECTION LIMIT -1;
+";
+
+/// Where compute_ctl reaches its own Postgres.
+#[derive(Clone, Debug)]
+pub struct Socket {
+    /// The socket file.
+    pub address: Address,
+    /// Postgres's port, which is in the file's name.
+    pub port: u16,
+    /// The major that listens there. It refuses a connection with an option that it does not know.
+    pub major: Major,
+}
+
+impl Socket {
+    /// Options of compute_ctl's own connections: nothing that `ALTER SYSTEM` or `ALTER ROLE` says
+    /// may end them or stand in their way.
+    pub fn options(&self) -> String {
+        parameters::session_options(self.major)
+    }
+}
+
+/// Databases in which compute_ctl runs SQL. Any will do, and these exist unless a user dropped
+/// them.
+const DATABASES: [&str; 2] = ["postgres", "template1"];
+
+/// SQLSTATE of a database that does not exist.
+const NO_SUCH_DATABASE: &str = "3D000";
+/// The class of SQLSTATEs with which a Postgres that is going down answers.
+const GOING_DOWN: &str = "57";
+
+/// SQLSTATEs of a role that does not exist, may not log in, or may not replicate.
+const LOCKED_OUT: [&str; 3] = ["28000", "28P01", "42501"];
+
+/// `pg_hba.conf` and `pg_ident.conf`. `login` is the name of the system's user that runs
+/// compute_ctl, if that user has one.
+pub fn configuration(superuser: &str, login: Option<&str>) -> [(String, String); 2] {
+    // Only root and Postgres's own user can reach the socket. If our user id has no name, peer
+    // authentication cannot work, and that protection has to suffice.
+    let method = if login.is_some() { "peer map=varve" } else { "trust" };
+    let hba = format!(
+        "# Written anew at every start.\nlocal all \"{superuser}\",{OWN_ROLE} {method}\nlocal \
+         replication \"{superuser}\",{OWN_ROLE} {method}\nhost all {OWN_ROLE} all reject\nhost \
+         replication {OWN_ROLE} all reject\nlocal all all scram-sha-256\nlocal replication all \
+         scram-sha-256\nhost all all all scram-sha-256\nhost replication all all scram-sha-256\n"
+    );
+
+    let ident = login
+        .map(|login| format!("varve \"{login}\" \"{superuser}\"\nvarve \"{login}\" {OWN_ROLE}\n"));
+    [("pg_hba.conf".into(), hba), ("pg_ident.conf".into(), ident.unwrap_or_default())]
+}
+
+/// The name of the user that runs this process, as Postgres will find it.
+pub fn own_login() -> Option<String> {
+    Some(nix::unistd::User::from_uid(nix::unistd::geteuid()).ok()??.name)
+}
+
+/// Connects for physical replication, which needs no database: nothing that users do to theirs
+/// matters.
+pub async fn connect(socket: &Socket, role: &str) -> Result<Client, WireError> {
+    let options = socket.options();
+    let parameters = [
+        ("user", role),
+        ("replication", "true"),
+        ("application_name", "compute_ctl"),
+        ("options", &options),
+    ];
+    Client::connect(&socket.address, &parameters, "").await
+}
+
+/// Connects to some database, with further `options`.
+pub async fn connect_for_sql(
+    socket: &Socket,
+    role: &str,
+    options: &str,
+) -> Result<Client, WireError> {
+    // Libraries that users attach to every connection do not belong here.
+    open_session(
+        socket,
+        role,
+        &format!("{options} -c session_preload_libraries= -c local_preload_libraries="),
+    )
+    .await
+}
+
+/// The error with which the libraries that every session loads keep sessions from starting. `None`
+/// if sessions do start, or if they fail without those libraries too.
+pub async fn library_error(socket: &Socket, role: &str) -> Option<WireError> {
+    let error = open_session(socket, role, "").await.err()?;
+    // A library that crashes its session ends Postgres: then the second connection is not answered.
+    let is_refused_anyway = matches!(
+        connect_for_sql(socket, role, "").await,
+        Err(WireError::Server { code, .. }) if !code.starts_with(GOING_DOWN)
+    );
+    if is_refused_anyway { None } else { Some(error) }
+}
+
+/// Those among the settings `names` that a session does not have, although it has loaded all the
+/// libraries that users' sessions load.
+///
+/// The names must hold nothing that SQL would need quoted.
+pub async fn unknown_settings<'a>(
+    socket: &Socket,
+    role: &str,
+    names: &[&'a str],
+) -> Result<Vec<&'a str>, WireError> {
+    let mut client = open_session(socket, role, "-c log_statement=none").await?;
+
+    let mut unknown = Vec::new();
+    for name in names {
+        if client.query(&format!("SELECT pg_catalog.current_setting('{name}', true)")).await?
+            == [[None]]
+        {
+            unknown.push(*name);
+        }
+    }
+    Ok(unknown)
+}
+
+async fn open_session(socket: &Socket, role: &str, options: &str) -> Result<Client, WireError> {
+    let options = format!("{} {options}", socket.options());
+    let mut errors = Vec::new();
+    for database in DATABASES {
+        let parameters = [
+            ("user", role),
+            ("database", database),
+            ("application_name", "compute_ctl"),
+            ("options", options.as_str()),
+        ];
+        match Client::connect(&socket.address, &parameters, "").await {
+            Ok(client) => return Ok(client),
+            Err(error) => errors.push(error),
+        }
+    }
+
+    // A dropped database is the least informative error, so any other is reported first.
+    let is_dropped = |error: &WireError| match error {
+        WireError::Server { code, .. } => code == NO_SUCH_DATABASE,
+        _ => false,
+    };
+    Err(errors
+        .into_iter()
+        .min_by_key(is_dropped)
+        .unwrap_or_else(|| WireError::Protocol("there is no database".into())))
+}
+
+/// The role as which compute_ctl can connect, or `None` if the cluster's owner has locked it out.
+pub async fn find_role(socket: &Socket, superuser: &str) -> Result<Option<String>, WireError> {
+    for role in [superuser, OWN_ROLE] {
+        match connect(socket, role).await {
+            Ok(mut client) => {
+                if client.query("SHOW is_superuser").await? == [[Some("on".to_owned())]] {
+                    return Ok(Some(role.to_owned()));
+                }
+                // Another role has the name that the first superuser once had.
+                tracing::info!("'{role}' is no superuser");
+            }
+            Err(WireError::Server { code, message }) if LOCKED_OUT.contains(&code.as_str()) => {
+                tracing::info!("'{role}' cannot connect: {message}");
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// H-N5: a client without our user id needs a password.
+    #[test]
+    fn only_we_need_no_password() {
+        let [(_, hba), (_, ident)] = configuration("postgres", Some("root"));
+        let free = hba.lines().filter(|line| {
+            !line.starts_with('#') && !line.ends_with("scram-sha-256") && !line.ends_with("reject")
+        });
+
+        assert!(
+            free.clone().count() == 2
+                && free
+                    .clone()
+                    .all(|line| line.starts_with("local") && line.ends_with("peer map=varve")),
+            "{hba}"
+        );
+        assert_eq!(ident.lines().count(), 2);
+        assert!(own_login().is_none_or(|name| !name.is_empty()));
+    }
+}

@@ -1,0 +1,295 @@
+//! Files that the next compute must find as they are now: replication slots, and `ALTER SYSTEM`'s
+//! settings. `crate::replication::slots` describes these files.
+//!
+//! Postgres changes them by creating, renaming and removing files. [`KeptFiles::keep`] returns when
+//! the pageserver has the files as they are after such a change, and the kernel is answered only
+//! then. So no process, Postgres included, acts on a change that a crash could undo.
+
+use std::ffi::OsStr;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use pagefs::{Inode, ROOT};
+use parking_lot::MutexGuard;
+use pgformat::slot;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use wire::problems::{ProblemCode, Problems};
+
+use super::files::Files as MountedFiles;
+use super::health::Health;
+use crate::configuration::access::Socket;
+use crate::configuration::settings::AUTO_CONF;
+use crate::page_client::{PageClientError, PageSource};
+use crate::replication::slot_guard::{self, Request};
+use crate::replication::slots::{self, Files, MAPPINGS_DIRECTORY, SLOTS_DIRECTORY};
+
+/// Delay before the pageserver is asked again to keep something. The process that changed a slot
+/// waits meanwhile.
+const DELAY: Duration = Duration::from_secs(1);
+/// How long the pageserver may take for one answer before that problem is reported.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Requests to the guard that may wait; each has a backend that waits for it.
+const REQUESTS_MAX: usize = 16;
+
+/// Stores slots and settings in the pageserver whenever Postgres changes their files.
+pub struct KeptFiles {
+    files: Arc<MountedFiles>,
+    health: Arc<Health>,
+    pages: Arc<dyn PageSource>,
+    /// What the pageserver keeps, as `slots::pack` made it.
+    kept: Mutex<Bytes>,
+    settings: parking_lot::Mutex<Settings>,
+    problems: Problems,
+    /// Requests to protect new slots.
+    requests: mpsc::Sender<Request>,
+    /// The receiving end of `requests`. The task that holds this lock answers them.
+    guard: Mutex<mpsc::Receiver<Request>>,
+}
+
+/// `ALTER SYSTEM`'s file.
+struct Settings {
+    /// As this compute found it.
+    found: Bytes,
+    /// What is kept of it; `None` as long as it has not changed since the last clean stop, which
+    /// stores it elsewhere.
+    kept: Option<Bytes>,
+    /// Users may connect. Before that, a start writes settings of its own into the file for a
+    /// moment, which must not be kept.
+    may_be_users: bool,
+}
+
+impl KeptFiles {
+    /// `kept` is what the pageserver keeps at the moment, `settings` is `ALTER SYSTEM`'s file.
+    pub fn new(
+        files: Arc<MountedFiles>,
+        health: Arc<Health>,
+        pages: Arc<dyn PageSource>,
+        kept: Bytes,
+        settings: Bytes,
+        problems: Problems,
+    ) -> KeptFiles {
+        let (requests, guard) = mpsc::channel(REQUESTS_MAX);
+        let settings =
+            Settings { found: settings, kept: slots::settings(&kept), may_be_users: false };
+        KeptFiles {
+            files,
+            health,
+            pages,
+            kept: Mutex::new(kept),
+            settings: parking_lot::Mutex::new(settings),
+            problems,
+            requests,
+            guard: Mutex::new(guard),
+        }
+    }
+
+    fn settings(&self) -> MutexGuard<'_, Settings> {
+        self.settings.lock()
+    }
+
+    /// Whether `name` in `parent` is a slot, a part of one, a mapping, or the file of settings.
+    pub fn has(&self, parent: Inode, name: &OsStr) -> bool {
+        if parent == ROOT {
+            return name == AUTO_CONF;
+        }
+
+        let is = |path| self.files.read().resolve(path) == Some(parent);
+        is(SLOTS_DIRECTORY) || is(MAPPINGS_DIRECTORY) || self.slot_at(parent).is_some()
+    }
+
+    /// The slot whose directory `inode` is. While a slot is being made or dropped, its directory's
+    /// name ends in `.tmp`: then it is none.
+    fn slot_at(&self, inode: Inode) -> Option<String> {
+        let tree = self.files.read();
+        let mut entries = tree.entries(tree.resolve(SLOTS_DIRECTORY)?, 0).ok()?;
+        entries
+            .find(|entry| entry.inode == inode && !entry.name.contains('.'))
+            .map(|entry| entry.name.to_owned())
+    }
+
+    /// Has the pageserver keep everything after a name in `parent` has changed. Returns when it
+    /// does, or when the mount has ended. There is no error: Postgres would go on without.
+    pub async fn keep(&self, parent: Inode) {
+        if parent == ROOT {
+            return self.keep_settings().await;
+        }
+        if let Some(slot) = self.slot_at(parent) {
+            self.protect_slot(&slot).await;
+        }
+
+        self.keep_all(|files| files).await;
+
+        // A slot that was dropped is no problem any more.
+        for problem in self
+            .problems
+            .list()
+            .into_iter()
+            .filter(|problem| problem.code == ProblemCode::SlotUnprotected)
+        {
+            if self
+                .files
+                .read()
+                .resolve(&format!("{SLOTS_DIRECTORY}/{}", problem.subject))
+                .is_none()
+            {
+                self.problems.clear(ProblemCode::SlotUnprotected, &problem.subject);
+            }
+        }
+    }
+
+    async fn keep_settings(&self) {
+        let content = match self.files.read_small_file(AUTO_CONF) {
+            Ok(content) => content.unwrap_or_default(),
+            Err(error) => return self.health.fail(format!("{AUTO_CONF} cannot be read: {error}")),
+        };
+
+        {
+            let mut settings = self.settings();
+            let is_unchanged = settings.kept.is_none() && content == settings.found;
+            if !settings.may_be_users || is_unchanged {
+                return;
+            }
+            settings.kept = Some(content);
+        }
+
+        self.keep_all(|files| files).await;
+    }
+
+    /// Protects new slots for as long as Postgres runs, and keeps settings from now on: users may
+    /// connect.
+    pub async fn guard_slots(&self, socket: &Socket, superuser: &str) {
+        let mut requests = self.guard.lock().await;
+        self.settings().may_be_users = true;
+        self.keep_settings().await;
+        slot_guard::run(&mut requests, socket, superuser, &self.problems).await;
+    }
+
+    /// Has the pageserver keep everything as it is after a clean stop, when all WAL is committed.
+    pub async fn keep_stopped(&self) {
+        self.keep_settings().await;
+        self.keep_all(slots::stopped).await;
+    }
+
+    async fn keep_all(&self, finish: impl FnOnce(Files) -> Files) {
+        // A task that changed another slot meanwhile waits here, and then finds its change kept.
+        let mut kept = self.kept.lock().await;
+        let packed = match self.collect().and_then(|files| slots::pack(&finish(files))) {
+            Ok(packed) if packed == *kept => return,
+            Ok(packed) => packed,
+            Err(error) => {
+                return self.health.fail(format!("the replication slots cannot be read: {error}"));
+            }
+        };
+
+        loop {
+            let mut keeping = std::pin::pin!(self.pages.keep_slots(packed.clone()));
+            let outcome = loop {
+                tokio::select! {
+                    () = self.health.stopped() => return,
+                    outcome = &mut keeping => break outcome,
+                    () = sleep(TIMEOUT) => self.report_waiting("it does not answer"),
+                }
+            };
+            match outcome {
+                Ok(()) => break,
+                Err(error @ PageClientError::Fenced(_)) => {
+                    return self.health.fail(error.to_string());
+                }
+                Err(error) => self.report_waiting(&error.to_string()),
+            }
+            sleep(DELAY).await;
+        }
+
+        self.problems.clear(ProblemCode::SlotsWait, "");
+        *kept = packed;
+    }
+
+    fn report_waiting(&self, reason: &str) {
+        let message = format!(
+            "whoever makes, drops or advances a replication slot, or uses ALTER SYSTEM, waits for \
+             the pageserver, and so do checkpoints: {reason}. See that it runs and reaches the \
+             object store"
+        );
+        if self.problems.set(ProblemCode::SlotsWait, "", &message) {
+            tracing::warn!("{message}");
+        }
+    }
+
+    fn collect(&self) -> io::Result<Files> {
+        let list = |directory: &str| {
+            let tree = self.files.read();
+            let entries = tree.resolve(directory).and_then(|inode| tree.entries(inode, 0).ok());
+            entries.into_iter().flatten().map(|entry| entry.name.to_owned()).collect()
+        };
+
+        let mut files = slots::collect(list, |path| self.files.read_small_file(path))?;
+        files.extend(self.settings().kept.clone().map(|settings| (AUTO_CONF.to_owned(), settings)));
+        Ok(files)
+    }
+
+    /// Sets `failover` for a logical slot that has none. That happens when Postgres is about to
+    /// write the slot's state for the second time: then the slot exists, and the backend that
+    /// creates it still holds it.
+    async fn protect_slot(&self, slot: &str) {
+        let Some(file) = self.files.find(&format!("{SLOTS_DIRECTORY}/{slot}/state")) else {
+            return;
+        };
+        // A state that cannot be read is for the next compute to report.
+        let Ok(state) = file.read_whole() else { return };
+
+        if slot::decode(&state)
+            .is_ok_and(|slot| slot.database != 0 && !slot.failover && !slot.is_invalidated)
+            && self.ask_guard(slot).await
+            && let Ok(state) = slot::with_failover(&state)
+            && let Err(error) = file.write(0, &state)
+        {
+            self.health.fail(format!("the replication slot '{slot}' cannot be written: {error}"));
+        }
+    }
+
+    /// Has the guard protect `slot` in Postgres's memory; `false` if that does not succeed in time.
+    async fn ask_guard(&self, slot: &str) -> bool {
+        // The guard's lock is held from before users come until Postgres is stopped. After that
+        // no request is answered, and each slot would wait for the whole timeout.
+        let is_guard_gone = self.settings().may_be_users && self.guard.try_lock().is_ok();
+        if is_guard_gone {
+            return false;
+        }
+
+        let (done, is_protected) = oneshot::channel();
+        let asking = async {
+            // The receiver is in `self`: it cannot be gone.
+            let _ = self.requests.send(Request { slot: slot.into(), done }).await;
+            is_protected.await.unwrap_or(false)
+        };
+        timeout(slot_guard::TIMEOUT, asking).await.unwrap_or(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::StockFiles;
+
+    #[tokio::test(start_paused = true)]
+    async fn nobody_waits_for_a_guard_that_has_gone() {
+        let files = Arc::new(MountedFiles::new(types::Major::V17));
+        let health = Arc::new(Health::new("/nonexistent".into()));
+        let pages = Arc::new(StockFiles("/".into()));
+        let kept =
+            KeptFiles::new(files, health, pages, Bytes::new(), Bytes::new(), Problems::default());
+        let waited = async || {
+            let start = tokio::time::Instant::now();
+            assert!(!kept.ask_guard("one").await);
+            start.elapsed()
+        };
+
+        assert!(waited().await >= slot_guard::TIMEOUT, "it may still come");
+
+        kept.settings().may_be_users = true;
+        assert_eq!(waited().await, Duration::ZERO);
+    }
+}

@@ -1,0 +1,94 @@
+//! Creates a data directory from its description, in one of two ways: as a FUSE mount whose pages
+//! are fetched when Postgres reads them (lazy), or as plain files that are all fetched first
+//! (eager).
+
+use std::sync::Arc;
+
+use anyhow::anyhow;
+use bytes::Bytes;
+use wire::problems::ProblemCode;
+
+use crate::endpoint::status::Board;
+use crate::files::data_directory::DataDirectory;
+use crate::files::eager;
+use crate::files::fuse::{self, MountError, Mounted};
+use crate::page_client::PageSource;
+use crate::postgres::local_dir::LocalDir;
+use crate::{Config, Hydrate};
+
+/// Creates `directory` at `local`'s PGDATA, in the way that `config` asks for. Returns the mount,
+/// if there is one.
+///
+/// `kept_slots` is the state of the replication slots that the pageserver currently stores, or
+/// `None` if changes to the slots are not to be stored.
+pub async fn hydrate(
+    config: &Config,
+    board: &Board,
+    local: &LocalDir,
+    directory: DataDirectory,
+    pages: &Arc<dyn PageSource>,
+    kept_slots: Option<Bytes>,
+) -> anyhow::Result<Option<Mounted>> {
+    let mounted = if config.hydrate == Hydrate::Eager {
+        None
+    } else {
+        mount(config, board, local, &directory, pages, kept_slots).await?
+    };
+    board.update(|status| {
+        status.hydrate = Some(if mounted.is_some() { "lazy" } else { "eager" }.into())
+    });
+
+    if mounted.is_none() {
+        tracing::info!("without FUSE, replication slots outlive a clean stop only");
+        eager::write(&local.data(), &directory, pages, local.owner()).await?;
+    }
+    Ok(mounted)
+}
+
+/// Mounts `directory`. `None` if the system does not allow that, and `config` does not insist on a
+/// mount.
+async fn mount(
+    config: &Config,
+    board: &Board,
+    local: &LocalDir,
+    directory: &DataDirectory,
+    pages: &Arc<dyn PageSource>,
+    kept_slots: Option<Bytes>,
+) -> anyhow::Result<Option<Mounted>> {
+    let do_without = |reason: String| {
+        if config.hydrate == Hydrate::Lazy {
+            return Err(anyhow!("hydrate = 'lazy' needs FUSE: {reason}"));
+        }
+        tracing::info!(reason, "no FUSE here: the whole database is fetched first");
+        Ok(None)
+    };
+
+    if let Err(reason) = fuse::available() {
+        return do_without(reason);
+    }
+
+    let options = fuse::Options {
+        mountpoint: local.data(),
+        cache_dir: local.join("cache"),
+        uid: local.owner().uid,
+        gid: local.owner().gid,
+        kept_slots,
+        problems: board.problems.clone(),
+    };
+
+    match fuse::mount(options, directory.clone(), pages.clone()).await {
+        Ok(mounted) => Ok(Some(mounted)),
+        // Containers may show the device and forbid its use, and AppArmor keeps fusermount3 out of
+        // most folders on some systems.
+        Err(error @ MountError::System { .. }) => {
+            let advice = "allow the mount, or set hydrate = \"eager\" if this is wanted";
+            let message = format!(
+                "{}: every start copies the whole database first; {advice}",
+                error.to_string().trim()
+            );
+            board.problems.set(ProblemCode::MountRefused, "", message);
+            do_without(error.to_string())
+        }
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,13 @@
+//! Postgres as a program on this machine: which builds can be used, the user and the sandbox in
+//! which it runs, its processes, its directory and its logs. Its catalogs can be read here without
+//! a running server.
+
+pub mod isolation;
+pub mod local_dir;
+pub mod owner;
+pub mod pg_catalog;
+pub mod postgres_log;
+pub mod postmaster;
+pub mod program;
+pub mod single_user;
+pub mod version;

@@ -1,0 +1,180 @@
+//! The user that runs Postgres, and what this process does in that user's directories.
+//!
+//! Started by root, all computes of a machine run Postgres as the same user, each in a group of its
+//! own. Started by another user, Postgres runs as that user.
+
+use std::fs;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io::Write as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, bail};
+
+use crate::postgres::isolation;
+
+/// User and group id under which Postgres runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Owner {
+    /// User id.
+    pub uid: u32,
+    /// Group id. A compute that root started has one of its own, which separates it from the
+    /// others.
+    pub gid: u32,
+    /// The user's group in `/etc/passwd`, if `gid` is another one.
+    pub usual_gid: Option<u32>,
+    /// Whether this is another user than the one that runs this process: only root can start
+    /// processes as others.
+    pub is_other_user: bool,
+}
+
+/// First of the group ids that are given to individual computes. No distribution, container or
+/// directory service assigns this range of 28 bits by default.
+const OWN_GIDS: u32 = 0x7000_0000;
+
+impl Owner {
+    /// The user of one compute: `name` if this process is root's, in a group that is derived from
+    /// the compute's `identity`, else this process's user.
+    ///
+    /// The group keeps a superuser of one branch out of another (hazard H-D14): only that group may
+    /// traverse the compute's directory, and the kernel forbids inspecting a process of another
+    /// group. The user is the same for all computes, so that files which the machine's owner gave
+    /// to Postgres work everywhere: keys, tablespaces, exports.
+    pub fn of_compute(name: &str, identity: &str) -> anyhow::Result<Owner> {
+        let owner = Owner::find(name)?;
+        if !owner.is_other_user {
+            return Ok(owner);
+        }
+
+        let mut hasher = DefaultHasher::new();
+        identity.hash(&mut hasher);
+        let gid = OWN_GIDS | hasher.finish() as u32 & 0x0fff_ffff;
+        if !is_mapped(&fs::read_to_string("/proc/self/gid_map").unwrap_or_default(), gid) {
+            tracing::warn!(
+                "this container has no group ids to spare: a superuser of one branch can enter \
+                 the others"
+            );
+            return Ok(owner);
+        }
+
+        Ok(Owner { gid, usual_gid: Some(owner.gid), ..owner })
+    }
+
+    /// The user `name` with its usual group if this process is root's, else this process's user.
+    pub fn find(name: &str) -> anyhow::Result<Owner> {
+        let own = fs::metadata("/proc/self")?;
+        if own.uid() != 0 {
+            return Ok(Owner {
+                uid: own.uid(),
+                gid: own.gid(),
+                usual_gid: None,
+                is_other_user: false,
+            });
+        }
+
+        let user = nix::unistd::User::from_name(name)
+            .with_context(|| format!("cannot look up the user '{name}'"))?;
+        match user.map(|user| (user.uid.as_raw(), user.gid.as_raw())) {
+            Some((0, _)) => {
+                bail!("postgres_user = '{name}' is root, and Postgres refuses to run as root")
+            }
+            Some((uid, gid)) => Ok(Owner { uid, gid, usual_gid: None, is_other_user: true }),
+            None => bail!(
+                "Postgres does not run as root, and there is no user '{name}': make one, or set \
+                 postgres_user"
+            ),
+        }
+    }
+
+    /// Makes `command` run as this user.
+    pub fn apply_to(self, command: &mut Command) {
+        let Owner { uid, gid, .. } = self;
+        if !self.is_other_user {
+            return;
+        }
+        let Some(usual_gid) = self.usual_gid else {
+            // Also leaves root's other groups (std clears them when the user changes).
+            command.uid(uid).gid(gid);
+            return;
+        };
+
+        let check = |result: libc::c_int| {
+            if result == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
+        };
+        // SAFETY: system calls alone, which touch nothing of the parent's.
+        unsafe {
+            command.pre_exec(move || {
+                isolation::separate();
+                check(libc::setgroups(1, &usual_gid))?;
+                check(libc::setgid(gid))?;
+                check(libc::setuid(uid))
+            });
+        }
+    }
+
+    /// Does `work`, blocking, with no more rights to files than Postgres has.
+    ///
+    /// Use it for everything in Postgres's directories. A program that a user's SQL has started can
+    /// put a symbolic link there that leads to what only root may read or write.
+    pub fn impersonate<T: Send>(self, work: impl FnOnce() -> T + Send) -> T {
+        if !self.is_other_user {
+            return work();
+        }
+
+        let impersonating = || {
+            // SAFETY: both calls change this thread alone, which ends below, and cannot fail for
+            // root. They leave user and group ids as they are, so that the tenant's processes can
+            // send no signals here.
+            unsafe {
+                libc::setfsgid(self.gid);
+                libc::setfsuid(self.uid);
+            }
+            work()
+        };
+        std::thread::scope(|scope| scope.spawn(impersonating).join())
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}
+
+/// Whether a user namespace has this id, by its `gid_map`: lines of first id inside, first id
+/// outside, count.
+fn is_mapped(gid_map: &str, gid: u32) -> bool {
+    gid_map.lines().any(|line| {
+        let numbers: Vec<u64> =
+            line.split_whitespace().filter_map(|number| number.parse().ok()).collect();
+        matches!(numbers[..], [first, _, count] if (first..first + count).contains(&u64::from(gid)))
+    })
+}
+
+/// Puts a file into a directory of Postgres's, whole or not at all. To be called within
+/// [`Owner::impersonate`].
+pub fn replace_file(directory: &Path, name: &str, content: &[u8]) -> anyhow::Result<()> {
+    let temporary = directory.join(format!("{name}.new"));
+    let path = directory.join(name);
+    let _ = fs::remove_file(&temporary);
+    let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary);
+    file.and_then(|mut file| file.write_all(content))
+        .and_then(|()| fs::rename(&temporary, &path))
+        .with_context(|| format!("cannot write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn computes_have_groups_of_their_own_where_there_are_enough() {
+        assert!(is_mapped("         0          0 4294967295\n", OWN_GIDS));
+        assert!(
+            !is_mapped("0 100000 65536\n", OWN_GIDS)
+                && is_mapped("0 1000 1\n1 100000 65536\n", 65_536)
+        );
+
+        let owners =
+            ["one", "one", "two"].map(|identity| Owner::of_compute("postgres", identity).unwrap());
+        assert_eq!(owners[0], owners[1]);
+        assert_eq!(owners[0].gid != owners[2].gid, owners[0].usual_gid.is_some());
+    }
+}

@@ -1,0 +1,173 @@
+//! Connects a replica's WAL receiver to a safekeeper, and logs in for it.
+//!
+//! Stock Postgres would send its token to any program that has a safekeeper's port (hazard H-V1),
+//! and it cannot reach the cluster's private sockets. So it connects to a socket in its own `run/`
+//! directory, without a password. Its `primary_conninfo` then never changes, however safekeepers
+//! come and go and tokens are renewed.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional_with_sizes};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use wire::auth::read_token;
+use wire::client::{Address, Stream};
+use wire::nodes::Nodes;
+use wire::sockets::Sockets;
+
+use crate::Config;
+use crate::postgres::local_dir::LocalDir;
+
+/// The number in the name of the socket. Postgres's own socket is named after its port, which is
+/// never this one.
+const PORT: u16 = 1;
+/// For the WAL receiver to send its start-up packet, and for one safekeeper to ask for the
+/// password.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// If a connection ends sooner than this, the next one tries another safekeeper first, since this
+/// one may lack the branch.
+const CONNECTION_AGE_MIN: Duration = Duration::from_secs(10);
+/// How often to check that the socket is still there.
+const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Postgres has one WAL receiver, and starts the next when that has ended. Further connections are
+/// a superuser's.
+const CONNECTIONS_MAX: usize = 4;
+/// `MAX_STARTUP_PACKET_LENGTH`, libpq/pqcomm.h.
+const STARTUP_BYTES_MAX: usize = 10_000;
+/// What is copied in one go towards Postgres: the longest message of a WAL sender.
+const BUFFER_BYTES: usize = 128 << 10;
+/// AuthenticationCleartextPassword.
+const PASSWORD_REQUEST: &[u8; 9] = b"R\0\0\0\x08\0\0\0\x03";
+
+/// The value of `primary_conninfo` that leads to the relay. The path is short however long that of
+/// PGDATA is, which is Postgres's working directory.
+pub fn conninfo(config: &Config) -> String {
+    format!(
+        "host=/proc/self/cwd/../run port={PORT} user={} options=timeline_id={}",
+        config.endpoint_id, config.timeline_id
+    )
+}
+
+/// The socket for one replica's WAL receiver.
+pub struct WalRelay {
+    listener: UnixListener,
+    path: PathBuf,
+    safekeepers: Safekeepers,
+}
+
+#[derive(Clone)]
+struct Safekeepers {
+    nodes: Nodes,
+    sockets: Sockets,
+    token_file: PathBuf,
+}
+
+impl WalRelay {
+    /// Makes the socket in `local`.
+    pub fn bind(config: &Config, nodes: &Nodes, local: &LocalDir) -> anyhow::Result<WalRelay> {
+        let Address::Unix(path) = local.socket(PORT) else {
+            unreachable!("Postgres's sockets are files")
+        };
+        let bound = local.owner().impersonate(|| std::os::unix::net::UnixListener::bind(&path));
+        let listener = bound.context("cannot make the socket for the WAL receiver")?;
+        listener.set_nonblocking(true)?;
+        let listener = UnixListener::from_std(listener)?;
+
+        let safekeepers = Safekeepers {
+            nodes: nodes.clone(),
+            sockets: config.sockets(),
+            token_file: config.token_file.clone(),
+        };
+        Ok(WalRelay { listener, path, safekeepers })
+    }
+
+    /// Relays connections until the future is dropped, or until no further connection is possible.
+    /// In that case it returns the reason.
+    pub async fn run(self) -> anyhow::Error {
+        let mut connections = JoinSet::new();
+        let mut first = 0;
+        loop {
+            tokio::select! {
+                accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+                    match accepted {
+                        Ok((postgres, _)) => {
+                            _ = connections.spawn(self.safekeepers.clone().relay(postgres, first));
+                        }
+                        Err(error) => return anyhow!("the WAL receiver cannot connect: {error}"),
+                    }
+                }
+                Some(Ok(outcome)) = connections.join_next() => match outcome {
+                    Ok(next) => first = next,
+                    Err(error) => {
+                        tracing::info!("the WAL receiver reaches no safekeeper: {error:#}");
+                    }
+                },
+                () = sleep(SOCKET_CHECK_INTERVAL) => {
+                    if !self.path.try_exists().unwrap_or(true) {
+                        return anyhow!("the socket for the WAL receiver was deleted");
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Safekeepers {
+    /// Relays one connection to the first safekeeper that answers, counted from number `first` in
+    /// the list. Returns where the next connection should begin.
+    async fn relay(self, mut postgres: UnixStream, first: usize) -> anyhow::Result<usize> {
+        let startup = timeout(LOGIN_TIMEOUT, read_startup(&mut postgres)).await??;
+        let nodes = self.nodes.all();
+        let mut errors = Vec::new();
+
+        for (number, node) in nodes.iter().enumerate().cycle().skip(first).take(nodes.len()) {
+            match timeout(LOGIN_TIMEOUT, self.log_in(&node.listen_pg, &startup)).await {
+                Ok(Ok(mut safekeeper)) => {
+                    let started = Instant::now();
+                    // Postgres logs why its stream has ended.
+                    let _ = copy_bidirectional_with_sizes(
+                        &mut postgres,
+                        &mut safekeeper,
+                        8 << 10,
+                        BUFFER_BYTES,
+                    )
+                    .await;
+                    return Ok(if started.elapsed() < CONNECTION_AGE_MIN { number + 1 } else { 0 });
+                }
+                Ok(Err(error)) => errors.push(format!("safekeeper {}: {error:#}", node.node_id)),
+                Err(_) => errors.push(format!("safekeeper {} is silent", node.node_id)),
+            }
+        }
+        Err(anyhow!(errors.join("; ")))
+    }
+
+    /// Sends Postgres's start-up packet and the token. The safekeeper's answer to that is left for
+    /// Postgres to read.
+    async fn log_in(&self, address: &str, startup: &[u8]) -> anyhow::Result<Box<dyn Stream>> {
+        let mut safekeeper = self.sockets.address(address).connect().await?;
+        safekeeper.write_all(startup).await?;
+        let mut request = [0; PASSWORD_REQUEST.len()];
+        safekeeper.read_exact(&mut request).await?;
+        ensure!(&request == PASSWORD_REQUEST, "it asks for no token");
+
+        let token = read_token(&self.token_file)
+            .with_context(|| format!("cannot read {}", self.token_file.display()))?;
+        let len = u32::try_from(token.len() + 5)?.to_be_bytes();
+        safekeeper.write_all(&[b"p", &len[..], token.as_bytes(), b"\0"].concat()).await?;
+        Ok(safekeeper)
+    }
+}
+
+/// The start-up packet, with its length. On a Unix socket libpq asks for no encryption before it.
+async fn read_startup(postgres: &mut UnixStream) -> anyhow::Result<Vec<u8>> {
+    let len = postgres.read_u32().await?;
+    ensure!((8..=STARTUP_BYTES_MAX).contains(&(len as usize)), "a start-up packet of {len} bytes");
+
+    let mut packet = len.to_be_bytes().to_vec();
+    packet.resize(len as usize, 0);
+    postgres.read_exact(&mut packet[4..]).await?;
+    Ok(packet)
+}

@@ -1,0 +1,149 @@
+//! The management API of one compute, `/v1/...`, and its metrics.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{FromRef, State};
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+use serde::Deserialize;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+use utoipa::{IntoParams, OpenApi};
+use wire::auth::Verifier;
+use wire::compute::{self, Handover, HandoverRequest, Status};
+use wire::http::{
+    Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Query, common_routes,
+    with_errors,
+};
+use wire::listener::Listener;
+
+use crate::endpoint::status::Board;
+use crate::files::handover::Asked;
+
+/// See [`StatusQuery::wait`].
+const START_WAIT: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+struct AppState {
+    board: Arc<Board>,
+    verifier: Verifier,
+    stop: CancellationToken,
+    /// Passes handover requests to the replica. `None` in a primary.
+    handovers: Option<mpsc::Sender<Asked>>,
+}
+
+impl FromRef<AppState> for Verifier {
+    fn from_ref(state: &AppState) -> Verifier {
+        state.verifier.clone()
+    }
+}
+
+/// Query of `get_status`.
+#[derive(Deserialize, IntoParams)]
+struct StatusQuery {
+    /// If the compute is starting, wait up to a second for the start to end before answering.
+    wait: Option<bool>,
+}
+
+#[derive(OpenApi)]
+#[openapi(
+    info(title = "Varve compute", description = "One Postgres on Varve's storage."),
+    paths(get_status, stop, hand_over),
+    modifiers(&Conventions)
+)]
+struct ApiDoc;
+
+/// The API's description, as JSON.
+pub fn openapi() -> String {
+    ApiDoc::openapi()
+        .to_pretty_json()
+        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+}
+
+/// Serves the API until dropped.
+pub async fn serve(
+    listener: Listener,
+    board: Arc<Board>,
+    verifier: Verifier,
+    stop: CancellationToken,
+    handovers: Option<mpsc::Sender<Asked>>,
+) {
+    let routes = common_routes(openapi, metrics)
+        .route("/v1/status", get(get_status))
+        .route("/v1/stop", post(self::stop));
+    let routes = routes.route("/v1/handover", post(hand_over));
+
+    wire::http_server::serve(
+        listener,
+        with_errors(routes).with_state(AppState { board, verifier, stop, handovers }),
+        CancellationToken::new(),
+    )
+    .await;
+}
+
+async fn metrics(state: AppState) -> Result<String, ApiError> {
+    state.board.metrics().map_err(|error| ApiError::internal(error.to_string()))
+}
+
+/// What this compute is doing and, if it is waiting, why.
+#[utoipa::path(
+    get,
+    path = "/v1/status",
+    params(StatusQuery),
+    responses((status = 200, body = Status), (status = 401, body = ErrorBody))
+)]
+async fn get_status(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+    Query(query): Query<StatusQuery>,
+) -> Result<Json<Status>, ApiError> {
+    claims.require_timeline(state.board.status().timeline_id)?;
+
+    if query.wait == Some(true) {
+        let _ = tokio::time::timeout(START_WAIT, state.board.started()).await;
+    }
+    Ok(Json(state.board.status()))
+}
+
+/// Stops Postgres cleanly, and then this process. Answers at once. The API disappears when the stop
+/// is complete.
+#[utoipa::path(
+    post,
+    path = "/v1/stop",
+    responses((status = 202, body = Status), (status = 401, body = ErrorBody))
+)]
+async fn stop(_: Admin, State(state): State<AppState>) -> (StatusCode, Json<Status>) {
+    state.stop.cancel();
+    (StatusCode::ACCEPTED, Json(state.board.status()))
+}
+
+/// For a new primary on this machine: the replica replays the whole log, hands over its pages, and
+/// starts again.
+#[utoipa::path(post, path = "/v1/handover", request_body = HandoverRequest,
+    responses((status = 200, body = Handover), (status = 409, body = ErrorBody)))]
+async fn hand_over(
+    Authenticated(claims): Authenticated,
+    State(state): State<AppState>,
+    Json(request): Json<HandoverRequest>,
+) -> Result<Json<Handover>, ApiError> {
+    let status = state.board.status();
+    claims.require_timeline(status.timeline_id)?;
+    if !claims.can_write() {
+        claims.require_admin()?;
+    }
+
+    let refused = |reason: String| ApiError::conflict(ErrorCode::NoHandover, reason);
+    let (sender, answer) = oneshot::channel();
+    let replica = state.handovers.filter(|_| status.state == compute::State::Running);
+    replica
+        .and_then(|replica| replica.try_send((request, sender)).ok())
+        .ok_or_else(|| refused("this is no running replica".into()))?;
+
+    answer
+        .await
+        .map_err(anyhow::Error::from)
+        .flatten()
+        .map(Json)
+        .map_err(|error| refused(format!("{error:#}")))
+}

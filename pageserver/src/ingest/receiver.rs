@@ -1,0 +1,382 @@
+//! Receives a timeline's committed WAL from a safekeeper, for as long as the timeline is following.
+//! The ingester makes it readable.
+//!
+//! One task per timeline. While no WAL comes it waits on its socket; a reader that waits for WAL
+//! makes it look for a safekeeper that has more. Safekeepers are interchangeable: after any trouble
+//! another one is taken, and the stream resumes from the end of what storage has.
+//!
+//! Histories are never mixed (hazard H-D15). WAL is ingested only if its first record names the
+//! last ingested one as its predecessor, and if the safekeeper names the same term for the WAL
+//! before it. Otherwise the timeline is put into quarantine, and an operator decides.
+//!
+//! A crash at any moment is harmless: storage takes WAL up to some record or not at all, and the
+//! next start continues from there.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use layers::StorageError;
+use tokio::time::{Instant, timeout};
+use types::{Backoff, Lsn, NodeId};
+use wire::client::{CopyReader, CopyWriter};
+use wire::frame::WireError;
+use wire::replication::{FromSender, StandbyStatus};
+
+use crate::error::ReadError;
+use crate::ingest::ingester::{Failure, Ingester};
+use crate::shared::context::Context;
+use crate::shared::safekeepers::{ANSWER_TIMEOUT, AskError, Candidate};
+use crate::timeline::resume_point::ResumePoint;
+use crate::timeline::{ReceiverStatus, StopReason, Timeline};
+
+/// A safekeeper sends a keepalive at least every ten seconds; this allows for three of them.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Delays between attempts that bring no WAL. A reader that waits for WAL cuts them short.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
+/// A stream that has brought no WAL for this long may come from a safekeeper that has lost its
+/// leader: then a waiting reader ends it.
+const QUIET_AFTER: Duration = Duration::from_millis(400);
+/// Most WAL that is ingested at a time: what a safekeeper sends in a few milliseconds. More only
+/// delays readers.
+const BATCH_BYTES_MAX: usize = 2 << 20;
+
+/// Why a stream has ended.
+enum StreamEnd {
+    /// Try again. If a safekeeper is named, it is to blame: prefer another one.
+    Retry { safekeeper: Option<NodeId>, message: String },
+    /// Do not try again.
+    Stop(StopReason),
+}
+
+impl StreamEnd {
+    fn retry(message: impl Into<String>) -> StreamEnd {
+        StreamEnd::Retry { safekeeper: None, message: message.into() }
+    }
+}
+
+impl From<WireError> for StreamEnd {
+    fn from(error: WireError) -> StreamEnd {
+        StreamEnd::retry(error.to_string())
+    }
+}
+
+/// Starts the task of `timeline`. A defect that makes it panic ends this timeline's ingest and
+/// nothing else.
+pub fn start(context: Arc<Context>, timeline: Arc<Timeline>) {
+    let task = tokio::spawn(run(context.clone(), timeline.clone()));
+    context.tasks.spawn(async move {
+        if let Err(error) = task.await {
+            timeline.stop_ingest(StopReason::Stuck(format!(
+                "the WAL receiver broke: {error}. This is a defect: please report it"
+            )));
+        }
+    });
+}
+
+async fn run(context: Arc<Context>, timeline: Arc<Timeline>) {
+    while timeline.stop_reason().is_none() {
+        tokio::select! {
+            biased;
+            () = timeline.closing.cancelled() => return,
+            () = following_becomes(&timeline, true) => {}
+        }
+
+        let _receiving = timeline.receiving.lock().await;
+        // Boxed, so that a timeline which does not follow takes little memory.
+        Box::pin(follow(&context, &timeline)).await;
+        timeline.set_receiver_status(ReceiverStatus::default());
+    }
+}
+
+async fn following_becomes(timeline: &Timeline, wanted: bool) {
+    // This fails only if the sender is gone, and the timeline owns the sender.
+    let _ = timeline.following.subscribe().wait_for(|is_following| *is_following == wanted).await;
+}
+
+/// Receives one stream after the other, until the timeline stops following, is closed, or its
+/// ingest stops for good.
+async fn follow(context: &Context, timeline: &Arc<Timeline>) {
+    let mut backoff = RETRY_BACKOFF;
+    let mut avoid = None;
+    while *timeline.following.borrow() {
+        let ingest_lsn_before = timeline.ingest_lsn();
+        let end = tokio::select! {
+            () = timeline.closing.cancelled() => return,
+            end = receive(context, timeline, avoid) => end,
+        };
+
+        match end {
+            // Storage has refused the WAL that came after the timeline was hidden.
+            _ if timeline.store.is_hidden() => return timeline.set_following(false),
+            Err(StreamEnd::Stop(reason)) => return timeline.stop_ingest(reason),
+            Err(StreamEnd::Retry { safekeeper, message }) => {
+                tracing::info!(timeline = %timeline.id, %message, "WAL stream ended");
+                avoid = safekeeper.or(timeline.receiver_status().safekeeper);
+                timeline.set_receiver_status(ReceiverStatus {
+                    safekeeper: None,
+                    trouble: Some(message),
+                });
+            }
+            Ok(()) => avoid = None,
+        }
+
+        if timeline.ingest_lsn() > ingest_lsn_before {
+            backoff.reset();
+        }
+        tokio::select! {
+            () = timeline.closing.cancelled() => return,
+            () = following_becomes(timeline, false) => return,
+            () = timeline.wal_wanted.notified() => {}
+            () = tokio::time::sleep(backoff.next_delay()) => {}
+        }
+    }
+}
+
+/// Ingests the WAL of one safekeeper until it ends the stream, fails, or a reader waits for WAL
+/// that it does not have.
+async fn receive(
+    context: &Context,
+    timeline: &Arc<Timeline>,
+    avoid: Option<NodeId>,
+) -> Result<(), StreamEnd> {
+    let storage_failed = |error: ReadError| StreamEnd::retry(format!("storage: {error}"));
+    let from = timeline.ingest_lsn();
+    let resume_point = ResumePoint::load(timeline, from).await.map_err(storage_failed)?;
+
+    let Candidate { node, status, client } =
+        choose_safekeeper(context, timeline, from, avoid).await?;
+    timeline.learn_term(status.newest_term());
+    resume_point
+        .check_history(from, &status.history)
+        .map_err(|message| StreamEnd::Stop(StopReason::Quarantined(message)))?;
+
+    let ingester = Ingester::load(timeline.clone(), from, resume_point, status.history)
+        .await
+        .map_err(storage_failed)?;
+
+    let command = format!(
+        "START_REPLICATION PHYSICAL {from} TIMELINE {}",
+        timeline.attributes.pg_timeline_id
+    );
+    let (reader, writer) =
+        timeout(ANSWER_TIMEOUT, client.copy_both(&command)).await.map_err(|_| {
+            StreamEnd::Retry {
+                safekeeper: Some(node.node_id),
+                message: format!("safekeeper {} does not begin to send WAL", node.node_id),
+            }
+        })??;
+    timeline.set_receiver_status(ReceiverStatus { safekeeper: Some(node.node_id), trouble: None });
+
+    let mut stream = WalStream {
+        context,
+        timeline,
+        reader,
+        writer,
+        ingester: Some(ingester),
+        acknowledged: Default::default(),
+    };
+    stream.follow().await
+}
+
+/// The safekeeper that has the most committed WAL, and at least all that was ingested. Among equals
+/// it is not the one to `avoid`.
+async fn choose_safekeeper(
+    context: &Context,
+    timeline: &Timeline,
+    from: Lsn,
+    avoid: Option<NodeId>,
+) -> Result<Candidate, StreamEnd> {
+    let mut best: Option<Candidate> = None;
+    let mut troubles: Vec<String> = Vec::new();
+
+    // Different timelines prefer different safekeepers, so that the work is spread.
+    let mut answers = context.safekeepers.ask_all(timeline.id).await;
+    let preferred = usize::from(timeline.id.0[0]) % answers.len().max(1);
+    answers.rotate_left(preferred);
+
+    for answer in answers {
+        match answer {
+            Ok(Candidate { node, status, .. }) if status.commit_lsn < from => {
+                troubles.push(format!(
+                    "safekeeper {} has committed WAL only up to {}",
+                    node.node_id, status.commit_lsn
+                ));
+            }
+            Ok(candidate) => {
+                let rank = |candidate: &Candidate| {
+                    (candidate.status.commit_lsn, Some(candidate.node.node_id) != avoid)
+                };
+                if best.as_ref().is_none_or(|best| rank(&candidate) > rank(best)) {
+                    best = Some(candidate);
+                }
+            }
+            Err((node, AskError::NoTimeline)) => {
+                troubles.push(format!("safekeeper {} does not have the timeline", node.node_id))
+            }
+            Err((node, error)) => troubles.push(format!("safekeeper {}: {error}", node.node_id)),
+        }
+    }
+    best.ok_or_else(|| StreamEnd::retry(troubles.join("; ")))
+}
+
+/// A connection over which a safekeeper sends WAL.
+struct WalStream<'a> {
+    context: &'a Context,
+    timeline: &'a Arc<Timeline>,
+    reader: CopyReader,
+    writer: CopyWriter,
+    /// Always there, except while a thread works with it.
+    ingester: Option<Ingester>,
+    /// `ingest_lsn` and `remote_consistent_lsn` as the safekeeper was told last.
+    acknowledged: (Lsn, Lsn),
+}
+
+/// Messages that have arrived together.
+#[derive(Default)]
+struct Batch {
+    /// WAL, each piece with the LSN of its first byte.
+    pieces: Vec<(Lsn, Bytes)>,
+    wal_bytes: usize,
+    /// The safekeeper wants to hear how far ingest has come.
+    wants_reply: bool,
+}
+
+impl WalStream<'_> {
+    async fn follow(&mut self) -> Result<(), StreamEnd> {
+        let mut last_wal_at = Instant::now();
+        let mut awaited_lsn = self.timeline.awaited_lsn.subscribe();
+        loop {
+            let message = tokio::select! {
+                message = timeout(SILENCE_MAX, self.reader.next()) => {
+                    message.map_err(|_| {
+                        WireError::Protocol(format!(
+                            "the safekeeper was silent for {} seconds",
+                            SILENCE_MAX.as_secs()
+                        ))
+                    })??
+                }
+                () = following_becomes(self.timeline, false) => return Ok(()),
+                Ok(()) = awaited_lsn.changed() => {
+                    self.acknowledge(true).await?;
+                    continue;
+                }
+                // While WAL is coming, no other safekeeper would serve the waiting reader faster.
+                () = self.timeline.wal_wanted.notified() => {
+                    if last_wal_at.elapsed() < QUIET_AFTER { continue } else { return Ok(()) }
+                }
+            };
+
+            let Some(message) = message else { return Ok(()) };
+            let batch = self.gather(message)?;
+            if !batch.pieces.is_empty() {
+                last_wal_at = Instant::now();
+                self.ingest(batch.pieces).await?;
+                self.context.metrics.wal_bytes.inc_by(batch.wal_bytes as u64);
+            }
+
+            self.acknowledge(batch.wants_reply).await?;
+        }
+    }
+
+    /// Takes `first` and what has arrived behind it, up to [`BATCH_BYTES_MAX`].
+    fn gather(&mut self, first: Bytes) -> Result<Batch, WireError> {
+        let mut batch = Batch::default();
+        let mut next = Some(first);
+        while let Some(message) = next.take() {
+            match FromSender::decode(message)? {
+                FromSender::Wal { start, end_lsn, wal } => {
+                    self.timeline.learn_commit_lsn(end_lsn);
+                    batch.wal_bytes += wal.len();
+                    batch.pieces.push((start, wal));
+                }
+                FromSender::Keepalive { end_lsn, reply } => {
+                    self.timeline.learn_commit_lsn(end_lsn);
+                    batch.wants_reply |= reply;
+                }
+            }
+
+            if batch.wal_bytes < BATCH_BYTES_MAX
+                && let Some(arrived) = self.reader.next().now_or_never()
+            {
+                // `None` is the end of the stream. The next round finds it again.
+                next = arrived?;
+            }
+        }
+        Ok(batch)
+    }
+
+    /// Makes the records that `pieces` complete readable. Records before a failure are kept.
+    async fn ingest(&mut self, pieces: Vec<(Lsn, Bytes)>) -> Result<(), StreamEnd> {
+        let is_behind = pieces.last().is_some_and(|(start, wal)| {
+            start.0 + (wal.len() as u64) < self.timeline.commit_lsn().0
+        });
+
+        let mut ingester = self
+            .ingester
+            .take()
+            .unwrap_or_else(|| unreachable!("it was put back after the last batch"));
+        let mut work = tokio::task::spawn_blocking(move || {
+            let outcome = ingester.feed(pieces);
+            (ingester, outcome)
+        });
+
+        // The next batch arrives meanwhile.
+        let ended = tokio::select! {
+            ended = &mut work => ended,
+            () = self.reader.read_ahead(if is_behind { BATCH_BYTES_MAX } else { 0 }) => work.await,
+        };
+        let (ingester, outcome) = ended.map_err(|error| {
+            StreamEnd::Stop(StopReason::Stuck(format!(
+                "WAL after {} breaks ingest: {error}. This is a defect: please report it",
+                self.timeline.ingest_lsn()
+            )))
+        })?;
+        self.ingester = Some(ingester);
+
+        match outcome {
+            Ok(record_count) => {
+                self.context.metrics.wal_records.inc_by(record_count);
+                Ok(())
+            }
+            Err(Failure::Diverged(message)) => {
+                Err(StreamEnd::Stop(StopReason::Quarantined(message)))
+            }
+            Err(Failure::Unsupported(message)) => Err(StreamEnd::Stop(StopReason::Stuck(message))),
+            Err(Failure::Storage(error @ StorageError::Fenced { .. })) => {
+                Err(StreamEnd::Stop(StopReason::Moved(error.to_string())))
+            }
+            Err(Failure::Storage(error @ StorageError::Invalid(_))) => Err(StreamEnd::Stop(
+                StopReason::Stuck(format!("{error}. This is a defect: please report it")),
+            )),
+            Err(Failure::Storage(error)) => Err(StreamEnd::retry(error.to_string())),
+            Err(Failure::Temporary(message)) => Err(StreamEnd::retry(message)),
+        }
+    }
+
+    /// Sends a standby status update: what is ingested counts as written, what is in the object
+    /// store as flushed. Nothing counts as applied, or commits would take the pageserver for a
+    /// replica. Sends the same LSNs twice only if `is_due`.
+    async fn acknowledge(&mut self, is_due: bool) -> Result<(), StreamEnd> {
+        let ingest_lsn = self.timeline.ingest_lsn();
+        let remote_consistent_lsn = self.timeline.store.lsns().remote_consistent_lsn;
+        if !is_due && self.acknowledged == (ingest_lsn, remote_consistent_lsn) {
+            return Ok(());
+        }
+
+        self.acknowledged = (ingest_lsn, remote_consistent_lsn);
+        // A safekeeper gathers WAL for a while before it sends it, unless it is asked for an
+        // answer.
+        let reply = *self.timeline.awaited_lsn.borrow() > ingest_lsn;
+        let status = StandbyStatus {
+            written_lsn: ingest_lsn,
+            flushed_lsn: remote_consistent_lsn,
+            applied_lsn: Lsn::INVALID,
+            reply,
+        };
+
+        self.writer.put(b'd', |out| status.encode(out));
+        Ok(self.writer.flush().await.map_err(WireError::from)?)
+    }
+}

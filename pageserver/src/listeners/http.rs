@@ -1,0 +1,477 @@
+//! The management API, `/v1/...`, and the metrics for monitoring.
+//!
+//! Doc comments of handlers, parameters and answers appear in `docs/openapi/pageserver.json`.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{DefaultBodyLimit, FromRef, State};
+use axum::http::{HeaderMap, HeaderValue, header};
+use axum::routing::{get, post, put};
+use bytes::Bytes;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use types::{BlockNumber, FileTag, Lsn, TimelineId};
+use utoipa::{IntoParams, OpenApi, ToSchema};
+use wire::auth::Verifier;
+use wire::http::{
+    Admin, ApiError, Authenticated, Conventions, ErrorBody, ErrorCode, Json, Path, Query,
+    common_routes, with_errors,
+};
+use wire::pageserver::{
+    Applied, AtLsn, History, Imported, NewTimeline, SetHistory, Space, Status, TimelineIds,
+    TimelineStatus,
+};
+
+use crate::error::{ReadError, change_failed};
+use crate::timeline::point_in_time;
+use crate::timeline::resume_point::ResumePoint;
+use crate::timeline::status::status_of;
+use crate::timelines::Timelines;
+
+#[derive(Clone)]
+struct AppState(Arc<Timelines>);
+
+impl FromRef<AppState> for Verifier {
+    fn from_ref(state: &AppState) -> Verifier {
+        state.0.context.verifier.clone()
+    }
+}
+
+type Answer<T> = Result<Json<T>, ApiError>;
+
+/// Query of `lsn_at`.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct AtTime {
+    /// RFC 3339, for example `2026-11-22T10:00:00Z`.
+    #[param(value_type = String)]
+    at: Timestamp,
+}
+
+/// Query of `put_history`.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct FromCatalog {
+    /// The version of the catalog from which the caller has computed the retention period.
+    catalog_version: Option<u64>,
+}
+
+/// Query of `page`.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct PageQuery {
+    /// `TABLESPACE/DATABASE/RELFILENODE`, with `/fsm`, `/vm` or `/init` for those forks.
+    file: String,
+    /// Block number.
+    block: BlockNumber,
+    /// The LSN at which to read; the newest that is ingested if absent.
+    #[param(value_type = Option<String>)]
+    lsn: Option<Lsn>,
+}
+
+/// Query of `files`.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct LsnQuery {
+    /// The LSN at which to read; the newest that is ingested if absent.
+    #[param(value_type = Option<String>)]
+    lsn: Option<Lsn>,
+}
+
+/// A file of pages.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct FileEntry {
+    /// `TABLESPACE/DATABASE/RELFILENODE`, with `/fsm`, `/vm` or `/init` for those forks.
+    pub file: String,
+    /// Its size in blocks of 8192 bytes.
+    pub blocks: BlockNumber,
+}
+
+#[derive(OpenApi)]
+#[openapi(
+    info(
+        title = "Varve pageserver",
+        description = "Timelines and their pages at any LSN. Every call under /v1 needs a token: \
+                       `Authorization: Bearer ...`."
+    ),
+    paths(
+        status,
+        get_timeline,
+        put_timeline,
+        delete_timeline,
+        deleted_timelines,
+        import,
+        lsn_at,
+        page,
+        files,
+        position,
+        get_history,
+        put_history,
+        hide,
+        space
+    ),
+    components(schemas(ErrorBody)),
+    modifiers(&Conventions)
+)]
+struct ApiDoc;
+
+/// The API's description, as `docs/openapi/pageserver.json` has it.
+pub fn openapi() -> String {
+    ApiDoc::openapi()
+        .to_pretty_json()
+        .unwrap_or_else(|error| unreachable!("a description is plain data: {error}"))
+}
+
+/// The API for `timelines`.
+pub fn router(timelines: Arc<Timelines>) -> Router {
+    let routes = common_routes(openapi, metrics)
+        .route("/v1/status", get(status))
+        .route("/v1/deleted_timelines", post(deleted_timelines))
+        .route("/v1/timelines/{id}", get(get_timeline).put(put_timeline).delete(delete_timeline))
+        .route("/v1/timelines/{id}/import", put(import).layer(DefaultBodyLimit::disable()))
+        .route("/v1/timelines/{id}/history", get(get_history).put(put_history))
+        .route("/v1/timelines/{id}/hidden", put(hide))
+        .route("/v1/timelines/{id}/space", get(space))
+        .route("/v1/timelines/{id}/lsn", get(lsn_at))
+        .route("/v1/timelines/{id}/page", get(page))
+        .route("/v1/timelines/{id}/files", get(files))
+        .route("/v1/timelines/{id}/position", get(position));
+    with_errors(routes).with_state(AppState(timelines))
+}
+
+async fn metrics(AppState(timelines): AppState) -> Result<String, ApiError> {
+    let awake = timelines.awake();
+    let stores: Vec<&layers::Timeline> =
+        awake.iter().filter_map(|entry| Some(&*entry.timeline.get()?.store)).collect();
+    timelines
+        .context
+        .metrics
+        .render(&timelines.status(), &stores)
+        .map_err(|error| ApiError::internal(error.to_string()))
+}
+
+/// The timelines that are awake, the progress of each, and the problems that need attention. Wakes
+/// no timeline.
+#[utoipa::path(
+    get,
+    path = "/v1/status",
+    responses((status = 200, body = Status), (status = 401, body = ErrorBody))
+)]
+async fn status(_: Admin, State(AppState(timelines)): State<AppState>) -> Json<Status> {
+    Json(timelines.status())
+}
+
+/// One timeline. Wakes it if it sleeps.
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}",
+    params(("id" = String, Path)),
+    responses((status = 200, body = TimelineStatus), (status = 404, body = ErrorBody))
+)]
+async fn get_timeline(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<TimelineStatus> {
+    let timeline = timelines.follow(id).await?;
+    Ok(Json(status_of(&timeline)))
+}
+
+/// Makes a branch. Waits until its ancestor has ingested the WAL that it begins with. Repeating it
+/// changes nothing.
+#[utoipa::path(
+    put,
+    path = "/v1/timelines/{id}",
+    params(("id" = String, Path)),
+    request_body = NewTimeline,
+    responses(
+        (status = 200, body = TimelineStatus),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody),
+        (status = 410, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
+async fn put_timeline(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+    Json(new): Json<NewTimeline>,
+) -> Answer<TimelineStatus> {
+    let timeline = run_to_the_end(async move { timelines.create(id, new).await }).await?;
+    Ok(Json(status_of(&timeline)))
+}
+
+/// Deletes a timeline and its data. Succeeds if it is deleted already.
+#[utoipa::path(
+    delete,
+    path = "/v1/timelines/{id}",
+    params(("id" = String, Path)),
+    responses((status = 200), (status = 409, body = ErrorBody))
+)]
+async fn delete_timeline(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<serde_json::Value> {
+    run_to_the_end(async move { timelines.delete(id).await }).await?;
+    Ok(Json(serde_json::json!({ "deleted": id })))
+}
+
+/// Which of these timelines were deleted. A hidden timeline is deleted once no branch depends on
+/// it. Wakes no timeline.
+#[utoipa::path(
+    post,
+    path = "/v1/deleted_timelines",
+    request_body = TimelineIds,
+    responses((status = 200, body = TimelineIds), (status = 503, body = ErrorBody))
+)]
+async fn deleted_timelines(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Json(asked): Json<TimelineIds>,
+) -> Answer<TimelineIds> {
+    run_to_the_end(async move {
+        let mut timeline_ids = Vec::new();
+        for id in asked.timeline_ids {
+            if timelines.is_deleted(id).await? {
+                timeline_ids.push(id);
+            }
+        }
+        Ok(Json(TimelineIds { timeline_ids }))
+    })
+    .await
+}
+
+/// Takes a timeline away from its users. It keeps what its branches need, and is deleted once it
+/// has none. Succeeds if it is gone.
+#[utoipa::path(
+    put,
+    path = "/v1/timelines/{id}/hidden",
+    params(("id" = String, Path)),
+    responses((status = 200), (status = 503, body = ErrorBody))
+)]
+async fn hide(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<serde_json::Value> {
+    run_to_the_end(async move { timelines.hide(id).await }).await?;
+    Ok(Json(serde_json::json!({ "hidden": id })))
+}
+
+/// The retention period, and the oldest moment that can be read.
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/history",
+    params(("id" = String, Path)),
+    responses((status = 200, body = History), (status = 404, body = ErrorBody))
+)]
+async fn get_history(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<History> {
+    Ok(Json(point_in_time::history(&timelines.lineage(id).await?, &timelines.context).await?))
+}
+
+/// Sets the retention period. A shorter one drops history at once, and a longer one brings none
+/// back. Refused (`old_catalog`) if the timeline has its retention period from a newer catalog.
+#[utoipa::path(
+    put,
+    path = "/v1/timelines/{id}/history",
+    params(("id" = String, Path), FromCatalog),
+    request_body = SetHistory,
+    responses(
+        (status = 200, body = History),
+        (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn put_history(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+    Query(FromCatalog { catalog_version }): Query<FromCatalog>,
+    Json(SetHistory { seconds }): Json<SetHistory>,
+) -> Answer<History> {
+    run_to_the_end(async move {
+        let lineage = timelines.lineage(id).await?;
+        let context = &timelines.context;
+
+        let mut outcome = Ok(());
+        let changed = lineage[0].change_retention(context, |retention| {
+            outcome = retention.set_seconds(seconds, catalog_version);
+            retention.move_to(
+                context.age.seconds(),
+                retention.seconds.unwrap_or(context.history_seconds),
+            );
+        });
+        changed.await.map_err(change_failed)?;
+
+        if let Err(newest) = outcome {
+            let message = format!(
+                "timeline {id} has its window from version {newest} of the catalog, and this \
+                 request is older: try again"
+            );
+            return Err(ApiError::conflict(ErrorCode::OldCatalog, message));
+        }
+        Ok(Json(point_in_time::history(&lineage, context).await?))
+    })
+    .await
+}
+
+/// What a timeline holds in the object store, and why.
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/space",
+    params(("id" = String, Path)),
+    responses((status = 200, body = Space), (status = 404, body = ErrorBody))
+)]
+async fn space(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<Space> {
+    Ok(Json(timelines.get(id).await?.space(&timelines.context).await?))
+}
+
+/// Makes a timeline from a cleanly stopped data directory, given as a tar archive. Answers once
+/// everything is in the object store.
+#[utoipa::path(
+    put,
+    path = "/v1/timelines/{id}/import",
+    params(("id" = String, Path)),
+    request_body(content = Vec<u8>, content_type = "application/x-tar"),
+    responses(
+        (status = 200, body = Imported),
+        (status = 400, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn import(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+    body: Body,
+) -> Answer<Imported> {
+    run_to_the_end(async move { timelines.import(id, body.into_data_stream()).await })
+        .await
+        .map(Json)
+}
+
+/// The LSN that a moment means. In the order of the WAL, find the first commit that is newer than
+/// `at`: the answer is the end of the last commit before that one. Refuses a moment in the future
+/// (`time_in_future`) and one before the history begins (`time_before_history`).
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/lsn",
+    params(("id" = String, Path), AtTime),
+    responses((status = 200, body = AtLsn), (status = 404, body = ErrorBody))
+)]
+async fn lsn_at(
+    _: Admin,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+    Query(AtTime { at }): Query<AtTime>,
+) -> Answer<AtLsn> {
+    let lineage = timelines.lineage(id).await?;
+    Ok(Json(AtLsn {
+        lsn: point_in_time::lsn_at(&lineage, at, &timelines.context.safekeepers).await?,
+    }))
+}
+
+/// One page: 8192 bytes. The header `x-varve-lsn` names the LSN at which it was read.
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/page",
+    params(("id" = String, Path), PageQuery),
+    responses(
+        (status = 200, content_type = "application/octet-stream"),
+        (status = 404, body = ErrorBody),
+        (status = 410, body = ErrorBody)
+    )
+)]
+async fn page(
+    Authenticated(claims): Authenticated,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+    Query(query): Query<PageQuery>,
+) -> Result<(HeaderMap, Bytes), ApiError> {
+    claims.require_timeline(id)?;
+    let file: FileTag = query
+        .file
+        .parse()
+        .map_err(|error: types::FileTagError| ReadError::invalid(error.to_string()))?;
+
+    let timeline = timelines.follow(id).await?;
+    let lsn = timeline.wait_for_or_newest(query.lsn).await?;
+    let _lease = timeline.leases.take(lsn);
+    let mut pages =
+        timeline.pages(&[(file, query.block)], lsn, Some(&timelines.context.page_cache)).await?;
+    let page = pages.pop().unwrap_or_else(|| Err(ReadError::busy("no answer")))?;
+
+    let mut headers = HeaderMap::new();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    if let Ok(lsn) = HeaderValue::from_str(&lsn.to_string()) {
+        headers.insert("x-varve-lsn", lsn);
+    }
+    Ok((headers, page))
+}
+
+/// Every relation fork and SLRU segment with its size.
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/files",
+    params(("id" = String, Path), LsnQuery),
+    responses((status = 200, body = Vec<FileEntry>), (status = 404, body = ErrorBody))
+)]
+async fn files(
+    Authenticated(claims): Authenticated,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+    Query(query): Query<LsnQuery>,
+) -> Answer<Vec<FileEntry>> {
+    claims.require_timeline(id)?;
+    let timeline = timelines.follow(id).await?;
+    let lsn = timeline.wait_for_or_newest(query.lsn).await?;
+    let _lease = timeline.leases.take(lsn);
+
+    let files = timeline.files(lsn).await?;
+    Ok(Json(
+        files
+            .into_iter()
+            .map(|(file, blocks)| FileEntry { file: file.to_string(), blocks })
+            .collect(),
+    ))
+}
+
+/// The end of the WAL that is applied, and the term that wrote it. The log of a new compute must
+/// hold both.
+#[utoipa::path(
+    get,
+    path = "/v1/timelines/{id}/position",
+    params(("id" = String, Path)),
+    responses((status = 200, body = Applied), (status = 404, body = ErrorBody))
+)]
+async fn position(
+    Authenticated(claims): Authenticated,
+    State(AppState(timelines)): State<AppState>,
+    Path(id): Path<TimelineId>,
+) -> Answer<Applied> {
+    claims.require_timeline(id)?;
+    let timeline = timelines.follow(id).await?;
+    timeline.check_visible()?;
+    let lsn = timeline.ingest_lsn();
+    let ResumePoint { prev_record_lsn, term } = ResumePoint::load(&timeline, lsn).await?;
+    Ok(Json(Applied { lsn, prev_record_lsn, term }))
+}
+
+/// Carries a change through even if its client disconnects midway.
+async fn run_to_the_end<T: Send + 'static>(
+    work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::spawn(work).await.map_err(|error| ApiError::internal(error.to_string()))?
+}

@@ -1,0 +1,444 @@
+//! Answers the requests of one compute: pages, snapshots, and replication slots that are to be
+//! kept.
+//!
+//! The path of a request for pages, which [`crate::listeners::page_service`] has let in:
+//! 1. [`serve`] takes all requests that have arrived. While they are answered, the next ones gather
+//!    in the socket
+//! 2. [`Session::begin`] checks them. Those that can be answered at once become a batch; those that
+//!    must wait for WAL continue alone ([`answer_late`])
+//! 3. [`answer_batch`] lets [`crate::rules::interval`] choose as few LSNs as possible, since
+//!    storage is searched once for each
+//! 4. [`answer_at`] reads the pages ([`Timeline::pages`])
+//!
+//! A request that waits holds up no other: it has no thread and no memory for pages meanwhile
+//! (hazard H-D21). All of a connection's work lives in one task and ends with it.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use tokio::io::{AsyncRead, AsyncWrite, WriteHalf};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use types::{BlockNumber, FileTag, Lsn, Term};
+use wire::auth::Claims;
+use wire::frame::{MessageWriter, WireError};
+use wire::pages::{Request, RequestBody, Response, ResponseBody};
+use wire::server::{ClientMessage, CopyReader};
+
+use crate::error::ReadError;
+use crate::rules::interval::{Interval, group_by_lsn};
+use crate::rules::leases::Lease;
+use crate::shared::context::Context;
+use crate::timeline::Timeline;
+
+/// Most requests that are answered together. FUSE sends at most 256 at a time; more would only
+/// delay the first.
+const BATCH_REQUESTS_MAX: usize = 256;
+/// A batch accepts no further request once it asks for this many pages, so that they are sent while
+/// the processor's cache has them.
+const BATCH_PAGES_MAX: usize = 128;
+/// Batches of one connection that are answered at the same time: one waits for a cold layer while
+/// the next reads memory.
+const BATCHES_MAX: usize = PAGES_MAX / BATCH_PAGES_MAX;
+/// Requests of one connection that wait for something; more are told to come back. Four times what
+/// a compute keeps outstanding.
+const WAITING_MAX: usize = 1024;
+/// While this many requests wait, files of replication slots are refused: they can be large, and a
+/// compute sends one set at a time.
+const WAITING_WITH_FILES_MAX: usize = 4;
+/// Answers wait in memory until the peer takes them; above this, nothing new is read from it.
+const UNSENT_BYTES_MAX: usize = 16 << 20;
+
+/// Pages that one connection may have in memory, from their lookup until they are sent: 64 MiB.
+/// Work beyond that waits and holds nothing.
+const PAGES_MAX: usize = 8192;
+/// A snapshot counts as this many pages: it lists every file.
+const SNAPSHOT_PAGES: usize = 1024;
+/// Longest that a new connection waits for its timeline to get onto the agenda. Without the object
+/// store computes must still read.
+const AGENDA_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Serves `reader` until the peer is gone, or the timeline is closed here. `claims` are those of
+/// the peer's token.
+pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
+    context: Arc<Context>,
+    timeline: Arc<Timeline>,
+    claims: &Claims,
+    mut reader: CopyReader<S>,
+    mut writer: MessageWriter<WriteHalf<S>>,
+) -> Result<(), WireError> {
+    let closing = timeline.closing.clone();
+    let lease = timeline.leases.take_for_compute(claims.sub.clone());
+    // After a crash the next start must check for this compute's WAL, and to wait for its lease. If
+    // this fails, upkeep repeats it.
+    let _ = tokio::time::timeout(AGENDA_TIMEOUT, context.agenda.begin_work(timeline.id)).await;
+
+    let mut session = Session {
+        context,
+        timeline,
+        lease,
+        can_write: claims.can_write(),
+        page_memory: Arc::new(Semaphore::new(PAGES_MAX)),
+        unsent: Vec::new(),
+        running: FuturesUnordered::new(),
+        batches: 0,
+        waiting: 0,
+    };
+
+    loop {
+        if writer.queued() < UNSENT_BYTES_MAX {
+            session.unsent.clear();
+        }
+
+        // Work that is closest to completion has priority.
+        tokio::select! {
+            biased;
+            () = closing.cancelled() => return Ok(()),
+            sent = writer.flush(), if writer.queued() > 0 => sent?,
+            Some(finished) = session.running.next() => {
+                queue(&mut writer, session.finish(finished));
+                // What else has finished by now goes out in the same packet.
+                while let Some(Some(finished)) = session.running.next().now_or_never() {
+                    queue(&mut writer, session.finish(finished));
+                }
+            }
+            message = reader.next(),
+                if session.batches < BATCHES_MAX && writer.queued() < UNSENT_BYTES_MAX =>
+            {
+                let Some(requests) = gather(&mut reader, message?)? else { return Ok(()) };
+                queue(&mut writer, session.begin(requests));
+            }
+        }
+    }
+}
+
+/// The request in `first`, and those that have arrived behind it; `None` if the peer has ended the
+/// stream.
+fn gather<S: AsyncRead + AsyncWrite + Unpin>(
+    reader: &mut CopyReader<S>,
+    first: Option<ClientMessage>,
+) -> Result<Option<Vec<Request>>, WireError> {
+    let Some(first) = decode(first)? else { return Ok(None) };
+    let mut page_count = first.body.pages();
+    let mut requests = vec![first];
+
+    while requests.len() < BATCH_REQUESTS_MAX
+        && page_count < BATCH_PAGES_MAX
+        && let Some(message) = reader.next().now_or_never()
+    {
+        let Some(request) = decode(message?)? else { return Ok(None) };
+        page_count += request.body.pages();
+        requests.push(request);
+    }
+    Ok(Some(requests))
+}
+
+/// The request in a message; `None` if the peer has ended the stream.
+fn decode(message: Option<ClientMessage>) -> Result<Option<Request>, WireError> {
+    match message {
+        Some(ClientMessage::CopyData(body)) => {
+            Request::decode(body).map(Some).map_err(|error| WireError::Protocol(error.to_string()))
+        }
+        None | Some(ClientMessage::CopyDone | ClientMessage::Terminate) => Ok(None),
+        Some(ClientMessage::CopyFail(reason)) => {
+            Err(WireError::Protocol(format!("the client gave up: {reason}")))
+        }
+        Some(ClientMessage::Query(_)) => {
+            Err(WireError::Protocol("a query inside of a page stream".into()))
+        }
+    }
+}
+
+fn queue<S: AsyncWrite + Unpin>(writer: &mut MessageWriter<S>, answers: Vec<Answer>) {
+    for answer in answers {
+        writer.put(b'd', |out| match answer {
+            Answer::Pages { id, lsn, pages } => Response::encode_pages(id, lsn, &pages, out),
+            Answer::Other(response) => response.encode(out),
+        });
+    }
+}
+
+/// A [`Response`] that is to be sent. Pages stay where they are until they are copied into the
+/// connection's buffer.
+enum Answer {
+    Pages { id: u64, lsn: Lsn, pages: Vec<Bytes> },
+    Other(Response),
+}
+
+fn refusal(id: u64, error: ReadError) -> Answer {
+    Answer::Other(Response {
+        id,
+        body: ResponseBody::Error { reason: error.reason, message: error.message },
+    })
+}
+
+/// A request for pages that has passed all checks.
+struct PageRequest {
+    id: u64,
+    interval: Interval,
+    file: FileTag,
+    blocks: Vec<BlockNumber>,
+}
+
+/// A share of the connection's [`PAGES_MAX`] pages; `None` for answers without pages.
+type PageMemory = Option<OwnedSemaphorePermit>;
+
+/// Answers that can be sent, with the memory that they take.
+enum Finished {
+    Batch(Vec<Answer>, PageMemory),
+    /// A request that had to wait for something.
+    Single(Answer, PageMemory),
+}
+
+/// What one connection is doing.
+struct Session {
+    context: Arc<Context>,
+    timeline: Arc<Timeline>,
+    /// Follows the `read_lsn` of the requests.
+    lease: Lease,
+    /// The peer's token is that of the timeline's compute.
+    can_write: bool,
+    /// One permit for each of [`PAGES_MAX`] pages.
+    page_memory: Arc<Semaphore>,
+    /// The memory of answers that may not have been sent yet.
+    unsent: Vec<PageMemory>,
+    running: FuturesUnordered<Pin<Box<dyn Future<Output = Finished> + Send>>>,
+    /// How many of `running` are batches.
+    batches: usize,
+    /// How many of `running` are single requests.
+    waiting: usize,
+}
+
+impl Session {
+    fn finish(&mut self, finished: Finished) -> Vec<Answer> {
+        let (responses, memory) = match finished {
+            Finished::Batch(responses, memory) => {
+                self.batches -= 1;
+                (responses, memory)
+            }
+            Finished::Single(response, memory) => {
+                self.waiting -= 1;
+                (vec![response], memory)
+            }
+        };
+        self.unsent.push(memory);
+        responses
+    }
+
+    /// Starts to answer `requests`, and returns the answers that need no work.
+    fn begin(&mut self, requests: Vec<Request>) -> Vec<Answer> {
+        let mut answers = Vec::new();
+        let mut batch = Vec::new();
+        let newest_term = self.timeline.newest_term();
+        let ingest_lsn = self.timeline.ingest_lsn();
+        let oldest_read =
+            requests.iter().map(|request| request.read_lsn).fold(ingest_lsn, Lsn::min);
+        let lease = Arc::new(self.timeline.leases.take(oldest_read));
+
+        for Request { id, term, not_modified_since, read_lsn, body } in requests {
+            let Some(interval) = Interval::new(not_modified_since, read_lsn) else {
+                let message =
+                    format!("not_modified_since {not_modified_since} is after read_lsn {read_lsn}");
+                answers.push(refusal(id, ReadError::invalid(message)));
+                continue;
+            };
+
+            // Any other term is one that safekeepers have to be asked about. Zero is a reader that
+            // is no compute.
+            let is_term_known = term == Term(0) || term == newest_term;
+            self.lease.move_to(read_lsn);
+            match body {
+                RequestBody::GetPages { blocks, .. } if blocks.is_empty() => {
+                    if self.can_write && term > Term(0) && term >= newest_term {
+                        self.timeline.slots_lsn.send_replace(not_modified_since);
+                    }
+                    // A primary that comes back reads at the end of the log, which is always kept.
+                    self.lease.set_lingering(term == Term(0));
+                    answers.push(Answer::Pages { id, lsn: read_lsn, pages: Vec::new() });
+                }
+                RequestBody::GetPages { file, blocks }
+                    if is_term_known && interval.is_answerable(ingest_lsn) =>
+                {
+                    batch.push(PageRequest { id, interval, file, blocks });
+                }
+                body => match self.check_waiting(term, &body) {
+                    Ok(()) => self.begin_single(id, term, interval, body, lease.clone()),
+                    Err(error) => answers.push(refusal(id, error)),
+                },
+            }
+        }
+
+        if !batch.is_empty() {
+            self.begin_batch(batch, lease);
+        }
+        answers
+    }
+
+    /// Refuses a request that may have to wait if too many of this connection do already, or if it
+    /// may not keep files.
+    fn check_waiting(&self, term: Term, body: &RequestBody) -> Result<(), ReadError> {
+        let is_with_files = matches!(body, RequestBody::KeepSlots(_));
+        if is_with_files && (!self.can_write || term == Term(0)) {
+            return Err(ReadError::invalid("only the timeline's compute has replication slots"));
+        }
+        if self.waiting >= if is_with_files { WAITING_WITH_FILES_MAX } else { WAITING_MAX } {
+            return Err(ReadError::busy("too many requests of this connection wait"));
+        }
+        Ok(())
+    }
+
+    fn begin_single(
+        &mut self,
+        id: u64,
+        term: Term,
+        interval: Interval,
+        body: RequestBody,
+        lease: Arc<Lease>,
+    ) {
+        self.waiting += 1;
+        let context = self.context.clone();
+        let timeline = self.timeline.clone();
+        let page_memory = self.page_memory.clone();
+
+        self.running.push(Box::pin(async move {
+            let _lease = lease;
+            let answer =
+                answer_late(&context, &timeline, id, term, interval, body, page_memory).await;
+            let (response, memory) = answer.unwrap_or_else(|error| (refusal(id, error), None));
+            Finished::Single(response, memory)
+        }));
+    }
+
+    fn begin_batch(&mut self, requests: Vec<PageRequest>, lease: Arc<Lease>) {
+        self.batches += 1;
+        let context = self.context.clone();
+        let timeline = self.timeline.clone();
+        let page_memory = self.page_memory.clone();
+
+        self.running.push(Box::pin(async move {
+            let _lease = lease;
+            let memory =
+                reserve(page_memory, requests.iter().map(|request| request.blocks.len()).sum())
+                    .await;
+            Finished::Batch(answer_batch(&context, &timeline, requests).await, memory)
+        }));
+    }
+}
+
+/// Waits until `pages` more pages may be in memory.
+async fn reserve(page_memory: Arc<Semaphore>, pages: usize) -> PageMemory {
+    // The semaphore is never closed.
+    page_memory.acquire_many_owned(pages.min(PAGES_MAX) as u32).await.ok()
+}
+
+/// Answers a request that may have to wait: for WAL, or for the safekeepers to confirm its term.
+async fn answer_late(
+    context: &Context,
+    timeline: &Timeline,
+    id: u64,
+    term: Term,
+    interval: Interval,
+    body: RequestBody,
+    page_memory: Arc<Semaphore>,
+) -> Result<(Answer, PageMemory), ReadError> {
+    if let RequestBody::KeepSlots(files) = body {
+        timeline.check_term(term, &context.safekeepers).await?;
+        context.replication_slots.keep(timeline.id, term, files).await?;
+        return Ok((Answer::Other(Response { id, body: ResponseBody::Kept }), None));
+    }
+
+    timeline.check_readable()?;
+    timeline.check_term(term, &context.safekeepers).await?;
+    timeline.wait_for(interval.not_modified_since()).await?;
+
+    let memory = reserve(
+        page_memory,
+        if body == RequestBody::GetSnapshot { SNAPSHOT_PAGES } else { body.pages() },
+    )
+    .await;
+
+    let lsn = interval.newest(timeline.ingest_lsn());
+    let response = match body {
+        RequestBody::KeepSlots(_) => unreachable!("answered above"),
+        RequestBody::GetSnapshot => {
+            let mut snapshot = timeline.snapshot(lsn, &context.safekeepers).await?;
+            // Only a compute needs the replication slots.
+            if term > Term(0) {
+                snapshot.slots = context.replication_slots.newest(timeline.id).await?;
+            }
+            Answer::Other(Response { id, body: ResponseBody::Snapshot(Box::new(snapshot)) })
+        }
+        RequestBody::GetPages { file, blocks } => {
+            let request = PageRequest { id, interval, file, blocks };
+            answer_at(context, timeline, lsn, &[&request]).await?.remove(0)
+        }
+    };
+    Ok((response, memory))
+}
+
+/// Answers requests that need no more WAL than is ingested.
+async fn answer_batch(
+    context: &Context,
+    timeline: &Timeline,
+    requests: Vec<PageRequest>,
+) -> Vec<Answer> {
+    let _timer = context.metrics.batch_seconds.start_timer();
+    let intervals: Vec<Interval> = requests.iter().map(|request| request.interval).collect();
+    let answers =
+        group_by_lsn(&intervals, timeline.ingest_lsn()).into_iter().map(async |(lsn, members)| {
+            let members: Vec<&PageRequest> =
+                members.into_iter().map(|index| &requests[index]).collect();
+            match answer_at(context, timeline, lsn, &members).await {
+                Ok(responses) => responses,
+                // One damaged layer must not fail the others' reads.
+                Err(_) if members.len() > 1 => {
+                    join_all(members.iter().map(async |member| {
+                        match answer_at(context, timeline, lsn, &[member]).await {
+                            Ok(mut responses) => responses.remove(0),
+                            Err(error) => refusal(member.id, error),
+                        }
+                    }))
+                    .await
+                }
+                Err(error) => {
+                    members.iter().map(|member| refusal(member.id, error.clone())).collect()
+                }
+            }
+        });
+    join_all(answers).await.into_iter().flatten().collect()
+}
+
+/// One response for each of `requests`, as of `lsn`. An error is storage's, and says nothing about
+/// any single request.
+async fn answer_at(
+    context: &Context,
+    timeline: &Timeline,
+    lsn: Lsn,
+    requests: &[&PageRequest],
+) -> Result<Vec<Answer>, ReadError> {
+    timeline.check_readable()?;
+
+    let wanted: Vec<(FileTag, BlockNumber)> = requests
+        .iter()
+        .flat_map(|request| request.blocks.iter().map(|block| (request.file, *block)))
+        .collect();
+    let mut pages = timeline.pages(&wanted, lsn, Some(&context.page_cache)).await?.into_iter();
+    context.metrics.pages_sent.inc_by(wanted.len() as u64);
+
+    let answer = |request: &&PageRequest| {
+        // In two steps: with an error among them, the rest must still be taken, or the next request
+        // would get it.
+        let own: Vec<Result<Bytes, ReadError>> =
+            pages.by_ref().take(request.blocks.len()).collect();
+        match own.into_iter().collect::<Result<Vec<Bytes>, ReadError>>() {
+            Ok(pages) => Answer::Pages { id: request.id, lsn, pages },
+            Err(error) => refusal(request.id, error),
+        }
+    };
+    Ok(requests.iter().map(answer).collect())
+}

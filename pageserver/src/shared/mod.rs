@@ -1,0 +1,10 @@
+//! What all timelines share. [`context`] holds all of it.
+
+pub mod agenda;
+pub mod cluster_age;
+pub mod context;
+pub mod metrics;
+pub mod page_builder;
+pub mod page_cache;
+pub mod replication_slots;
+pub mod safekeepers;
