@@ -3,129 +3,14 @@
 //! Exit codes: 0 done; 1 failed; 2 wrong usage; 3 no such branch or page; 4 the cluster, or a part
 //! that was needed, is not running.
 //!
-//! # Layers
-//! From the bottom up: each file uses only files that stand before it here.
-//!
-//! ```text
-//! a cluster on disk
-//!   branch_name            which names branches may have, and how they are encoded (pure)
-//!   roles                  what processes there are, and what they are called
-//!   advice                 next steps that differ between one machine and nodes (pure)
-//!   postgres               finds a stock Postgres on this machine
-//!   private_files          files that only their owner can read
-//!   config_file, settings  files that people edit, and their last good copies
-//!   cluster                keys and places
-//!   local_dirs             where Postgres's disposable files lie
-//!   cluster_deletion       deletes a cluster, and nothing else
-//! processes
-//!   restarts               when a process that died is started again (pure)
-//!   role_log               keeps a running role's log within bounds
-//!   background             starts this program as a role in the background
-//!   processes              which processes run, and which were stopped on purpose
-//!   own_files              a role writes its token and configuration again if they are deleted
-//!   api_client             calls a management API
-//!   control_plane_process  starts the control plane, and starts it again
-//! the catalog
-//!   branch, branch_tree    one branch, and how all descend from each other (pure)
-//!   catalog                branches and the quorum's members (pure)
-//!   catalog_file           snapshots and edits of the catalog as bytes
-//!   catalog_store          the catalog in the object store
-//! shared by all operations
-//!   storage                clients of the safekeepers and the pageserver
-//!   lag                    positions in WAL that stand still (pure)
-//!   deadlines              when branches expire (pure)
-//!   state                  everything that operations share
-//!   blocking               work that waits for disks and processes
-//! operations
-//!   tokens                 renews tokens, and exchanges the signing key
-//!   process_start          starts one process with its configuration
-//!   storage_roles          starts safekeepers and the pageserver
-//!   endpoint_files         what endpoints keep under their branch's name
-//!   computes               starts and stops computes on this machine
-//!   endpoints              the same, on whichever host
-//!   history                finds the position in WAL of a moment
-//!   membership             changes the members of the quorum
-//!   retention              how much history each timeline keeps (pure), and its reconciler
-//!   garbage                removes what deleted timelines leave behind
-//!   chores                 brings storage in line with the catalog's branches
-//!   window, space          how far back history reaches, and what it holds
-//!   expiry                 deletes branches whose time is over
-//!   branches               makes and deletes branches
-//!   fence                  deposes a branch's computes
-//!   restore                restores, resets and renames branches
-//!   lost_quorum            goes on after a majority of the safekeepers was lost
-//!   first_data             makes the branch main
-//!   up                     starts and repairs what a cluster needs
-//!   supervision            starts whatever should run and does not
-//!   mistakes               what is wrong in the files that people edit
-//!   findings               problems, with who has them
-//!   machine_status, status what runs and what is wrong: on this machine, and everywhere
-//! served and called
-//!   api                    the management API
-//!   server                 the control plane as a process
-//!   cli                    the commands
-//! ```
-//! [`hosts`] has what a cluster of several hosts adds to each of these layers.
+//! The control plane itself is in the crates beside this one: `catalog` says what should be,
+//! `planner` decides, `node` runs one host, and `control` acts on the whole cluster.
 
-mod advice;
-mod api;
-mod api_client;
-mod background;
-mod blocking;
-mod bootstrap;
-mod branch;
-mod branch_name;
-mod branch_reconciler;
-mod branch_tree;
-mod branches;
-mod catalog;
-mod catalog_file;
-mod catalog_store;
 mod cli;
-mod cluster;
-mod cluster_deletion;
-mod computes;
-mod config_file;
-mod control_plane_process;
-mod deadlines;
-mod endpoint_files;
-mod endpoints;
-mod expiry;
-mod fence;
-mod findings;
-mod garbage;
-mod history;
-mod hosts;
-mod lag;
-mod local_dirs;
-mod lost_quorum;
-mod machine_status;
-mod membership;
-mod mistakes;
-mod own_files;
-mod postgres;
-mod private_files;
-mod process_start;
-mod processes;
-mod restarts;
-mod restore;
-mod retention;
-mod retention_settings;
-mod role_log;
-mod roles;
-mod server;
-mod settings;
-mod space;
-mod state;
-mod status;
-mod storage;
-mod storage_roles;
-mod supervision;
-mod tokens;
-mod up;
 
 use std::process::ExitCode;
 
+use catalog::roles;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 /// Postgres with branches, time travel and storage without end, on your own machines.

@@ -8,9 +8,13 @@ use serde_json::Value;
 
 /// Crates without IO, clock or randomness. They may use each other and the libraries below, nothing
 /// else.
-const CORE: &[&str] = &["types", "pgformat", "redo", "consensus", "pagefs", "keyspace"];
+const CORE: &[&str] = &["types", "pgformat", "redo", "consensus", "pagefs", "keyspace", "planner"];
 /// Libraries that only compute.
 const PURE_LIBRARIES: &[&str] = &["bytes", "crc32c", "lz4_flex", "serde", "thiserror", "zstd"];
+/// What the planner may use besides. The catalog's crate also has its stores, but they are async,
+/// and the planner has no runtime. It takes dates from jiff, and `core-clippy.toml` forbids reading
+/// the clock.
+const FOR_PLANNER: &[&str] = &["catalog", "jiff"];
 /// Processes of their own: they meet in `wire`, not in each other.
 const DRIVERS: &[&str] = &["compute_ctl", "safekeeper", "pageserver"];
 
@@ -34,6 +38,7 @@ pub fn check(root: &Path) -> anyhow::Result<()> {
             if CORE.contains(&name)
                 && !CORE.contains(&dependency)
                 && !PURE_LIBRARIES.contains(&dependency)
+                && !(name == "planner" && FOR_PLANNER.contains(&dependency))
             {
                 broken.push(format!("{name} is a core crate and must not depend on {dependency}"));
             }

@@ -1,5 +1,7 @@
 //! Tells the parent process how a compute ended. A fenced one must not be started again.
 
+pub use types::EXIT_FENCED;
+
 use crate::page_client::PageClientError;
 use crate::proposer::ProposerError;
 
@@ -8,9 +10,6 @@ use crate::proposer::ProposerError;
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("another compute has taken over: {0}")]
 pub struct Fenced(pub String);
-
-/// Exit code of a process whose compute was fenced.
-pub const EXIT_FENCED: u8 = 75;
 
 /// The exit code that says why a compute ended: [`EXIT_FENCED`], or 1 for every other error.
 pub fn exit_code(error: &anyhow::Error) -> u8 {

@@ -8,15 +8,15 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow, ensure};
 use archive::{Lineage, Stretch};
+use catalog::store::catalog_store::CatalogStore;
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
+use node::directory::settings::StoreLocation;
 use pgformat::segment;
 use serde::Serialize;
 use types::Lsn;
 
-use crate::catalog_store::CatalogStore;
 use crate::cli::{Options, block_on, exit_with, print, print_json, print_table, warn};
-use crate::settings::StoreLocation;
 
 /// The file is not archived. For Postgres that is the end of the WAL.
 const EXIT_NOT_ARCHIVED: u8 = 3;

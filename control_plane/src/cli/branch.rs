@@ -7,22 +7,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use base64::Engine as _;
+use catalog::MAIN;
+use catalog::branch::Branch as BranchRecord;
+use catalog::branch_name::in_url;
 use clap::{ArgGroup, Args, Subcommand};
+use control::api::BranchLsn;
+use control::branches::restore::{Rename, Reset, Restore, Switched};
+use control::branches::retention_settings::Period;
+use control::branches::{Deleted, Expiry, NewBranch};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 use wire::pageserver::{History, SetHistory};
 
-use crate::api::BranchLsn;
-use crate::branch::Branch as BranchRecord;
-use crate::branch_name::in_url;
-use crate::branches::{Deleted, Expiry, NewBranch};
-use crate::catalog::MAIN;
 use crate::cli::duration::{self, Choice};
 use crate::cli::moment::{self, At};
 use crate::cli::{Options, Session, confirm, print, print_json, print_table, space, warn};
-use crate::restore::{Rename, Reset, Restore, Switched};
-use crate::retention_settings::Period;
 
 /// The end of the questions before a restore and a reset.
 const KEEP_AS_HINT: &str = "The branch also loses its replication slots, and passwords and ALTER \

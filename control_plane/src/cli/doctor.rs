@@ -3,14 +3,15 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+use control::status::ClusterStatus;
+use node::directory::advice::Deployment;
+use node::directory::cluster::{Cluster, FREE_BYTES_MIN, POSTGRES_USER};
+use node::directory::{local_dirs, mistakes, postgres, settings};
+use node::processes::{CLUSTER, Processes};
+use planner::restarts;
 use serde::Serialize;
 
-use crate::advice::Deployment;
 use crate::cli::{Options, Session, print, print_json};
-use crate::cluster::{Cluster, FREE_BYTES_MIN, POSTGRES_USER};
-use crate::processes::{CLUSTER, Processes};
-use crate::status::ClusterStatus;
-use crate::{local_dirs, mistakes, postgres, restarts, settings};
 
 /// With fewer free inodes, Postgres's next data directory may have no room.
 const FREE_FILES_MIN: u64 = 5000;

@@ -4,15 +4,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use catalog::roles::{CONTROL_PLANE, EndpointKind, Role};
 use clap::Args;
+use node::directory::cluster::{Cluster, OBJECTS_DIR};
+use node::directory::{local_dirs, mistakes};
+use node::peers::joining::NODE_KEY_FILE;
+use node::processes::{CLUSTER, Processes};
+use node::supervisor::cluster_deletion;
 use serde_json::json;
 
 use crate::cli::{Options, confirm, print, print_json, warn};
-use crate::cluster::{Cluster, OBJECTS_DIR};
-use crate::hosts::joining::NODE_KEY_FILE;
-use crate::processes::{CLUSTER, Processes};
-use crate::roles::{CONTROL_PLANE, EndpointKind, Role};
-use crate::{cluster_deletion, local_dirs, mistakes};
 
 /// Longest that a process may take to stop before it is killed.
 const TIMEOUT: Duration = Duration::from_secs(60);

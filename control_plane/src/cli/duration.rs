@@ -1,8 +1,7 @@
 //! Lengths of time as people and Postgres write them. No IO.
 
+use control::branches::retention_settings::SECONDS_MAX;
 use jiff::{SignedDuration, Span, SpanRelativeTo};
-
-use crate::retention_settings::SECONDS_MAX;
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;

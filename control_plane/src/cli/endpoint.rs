@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use catalog::branch_name::in_url;
+use catalog::roles::EndpointKind;
 use clap::{Args, Subcommand};
+use control::endpoints::Endpoint as EndpointRecord;
 use serde::Serialize;
 use serde_json::json;
 use wire::problems::Problem;
 
-use crate::branch_name::in_url;
 use crate::cli::{Options, Session, print, print_json, print_table, warn, word};
-use crate::endpoints::Endpoint as EndpointRecord;
-use crate::roles::EndpointKind;
 
 /// Longest that `varve connection-string` tries to log in. A Postgres that waits for pages or for a
 /// quorum answers later, and its address is good all the same.

@@ -1,9 +1,9 @@
 //! `varve history`
 
 use clap::Args;
+use control::branches::retention_settings::Period;
 
 use crate::cli::{Options, Session, confirm, duration, print, print_json, warn};
-use crate::retention_settings::Period;
 
 /// Options of `varve history`.
 #[derive(Args)]

@@ -3,16 +3,16 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use catalog::roster::{Roster, SAFEKEEPERS_MIN};
+use catalog::store::roster_store::RosterStore;
 use clap::Args;
+use control::startup::bootstrap::new_password;
+use node::directory::cluster::object_store_url;
 use serde_json::json;
 use types::TenantId;
 use wire::pageserver::HISTORY_SECONDS_DEFAULT;
 
-use crate::bootstrap::new_password;
 use crate::cli::{Options, block_on, duration, print, print_json};
-use crate::cluster::object_store_url;
-use crate::hosts::roster::{Roster, SAFEKEEPERS_MIN};
-use crate::hosts::roster_store::RosterStore;
 
 /// Options of `varve init`.
 #[derive(Args)]

@@ -4,17 +4,17 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use catalog::branch::Branch;
+use catalog::roster::Roster;
+use catalog::store::roster_store::RosterStore;
 use clap::{Args, Subcommand, ValueEnum};
+use node::directory::cluster::Cluster;
+use node::supervisor::tokens;
 use serde_json::json;
 use wire::auth::Scope;
 
-use crate::branch::Branch;
 use crate::cli::node::{Store, await_nodes};
 use crate::cli::{Options, Session, block_on, branch, duration, moment, print, print_json, warn};
-use crate::cluster::Cluster;
-use crate::hosts::roster::Roster;
-use crate::hosts::roster_store::RosterStore;
-use crate::tokens;
 
 /// A node that has no new key after this time is taken to be down. It makes one before anything
 /// else when it starts.
@@ -141,7 +141,7 @@ impl Token {
 
         let token = if self.holder == Holder::Replica {
             let session = Session::open(options)?;
-            let name = self.branch.as_deref().unwrap_or(crate::catalog::MAIN);
+            let name = self.branch.as_deref().unwrap_or(catalog::MAIN);
             let branch: Branch = session.wait(session.api.get(&branch::path_of(name)?, &[]))?;
             let seconds = self.valid.unwrap_or(365 * 24 * 3600);
             cluster.issuer()?.issue(

@@ -29,14 +29,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use catalog::roles::CONTROL_PLANE;
 use clap::Args;
+use node::directory::cluster::Cluster;
+use node::directory::mistakes;
+use node::processes::Processes;
+use node::processes::api_client::{ApiClient, CallError};
 use serde::Serialize;
-
-use crate::api_client::{ApiClient, CallError};
-use crate::cluster::Cluster;
-use crate::mistakes;
-use crate::processes::Processes;
-use crate::roles::CONTROL_PLANE;
 
 /// Starting a cluster or an endpoint may take a while; a command never waits longer than this.
 const TIMEOUT: Duration = Duration::from_secs(300);

@@ -5,13 +5,13 @@ use std::fmt;
 use std::io::IsTerminal as _;
 
 use anyhow::bail;
+use control::branches::retention_settings::SECONDS_MAX;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use types::Lsn;
 
 use crate::cli::timestamp::{self, Refusal};
 use crate::cli::{duration, warn};
-use crate::retention_settings::SECONDS_MAX;
 
 /// A moment of a branch's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,21 +7,21 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use catalog::roles::EndpointKind;
+use catalog::roster::{NewNode, NodeRole, NodeState};
+use catalog::store::catalog_store::CatalogStore;
+use catalog::store::roster_store::RosterStore;
 use clap::{Args, Subcommand, ValueEnum as _};
+use control::status::nodes::NodeInfo;
 use indicatif::ProgressBar;
+use node::directory::cluster::{Cluster, object_store_url};
+use node::directory::config::ticket_hash;
 use serde::Serialize;
 use types::NodeId;
 
-use crate::catalog_store::CatalogStore;
 use crate::cli::{
     DEFAULT_DIR, Options, block_on, exit_with, print, print_json, print_table, role, warn, word,
 };
-use crate::cluster::{Cluster, object_store_url};
-use crate::hosts::config::ticket_hash;
-use crate::hosts::roster::{NewNode, NodeRole, NodeState};
-use crate::hosts::roster_store::RosterStore;
-use crate::hosts::status::NodeInfo;
-use crate::roles::EndpointKind;
 
 /// Longest that a command waits for the nodes to do what it has asked. They continue after the
 /// command has given up.

@@ -10,20 +10,20 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use catalog::addresses::socket_service;
+use catalog::branch::Branch;
+use catalog::roles::EndpointKind;
+use catalog::store::roster_store;
 use clap::Args;
+use control::branches::NewBranch;
+use control::branches::retention_settings::Period;
+use node::directory::cluster::Cluster;
+use node::peers::joining::NODE_KEY_FILE;
+use node::processes::Processes;
 use relay::{Identity, Relay, Routes, Target};
 
-use crate::branch::Branch;
-use crate::branches::NewBranch;
 use crate::cli::moment::At;
 use crate::cli::{Options, Session, endpoint};
-use crate::cluster::Cluster;
-use crate::hosts::addresses::socket_service;
-use crate::hosts::joining::NODE_KEY_FILE;
-use crate::hosts::roster_store;
-use crate::processes::Processes;
-use crate::retention_settings::Period;
-use crate::roles::EndpointKind;
 
 /// Longest path of a socket that the kernel takes (`sun_path`, with its final zero).
 const SOCKET_PATH_MAX: usize = 107;

@@ -6,7 +6,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow, ensure};
+use catalog::roles::{CONTROL_PLANE, Role};
 use clap::{Args, Subcommand};
+use control::{agent, api, server};
+use node::directory::cluster::{Cluster, LOG_FILE, SOCKETS_DIR};
+use node::directory::config::{NodeConfig, keep_good_copy};
+use node::directory::settings;
+use node::processes::{
+    CLUSTER, ProcessRecord, Processes, Registration, control_plane_process, own_files, role_log,
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::de::DeserializeOwned;
 use tokio::signal::unix::{SignalKind, signal};
@@ -14,12 +22,6 @@ use tokio_util::sync::CancellationToken;
 use wire::text_file::Toml;
 
 use crate::cli::{Options, exit_with};
-use crate::cluster::{Cluster, LOG_FILE, SOCKETS_DIR};
-use crate::hosts::agent;
-use crate::hosts::config::{NodeConfig, keep_good_copy};
-use crate::processes::{CLUSTER, ProcessRecord, Processes, Registration};
-use crate::roles::{CONTROL_PLANE, Role};
-use crate::{api, control_plane_process, own_files, role_log, server, settings};
 
 /// Descriptors that a node and a pageserver ask for.
 const OPEN_FILES: u64 = 65_536;

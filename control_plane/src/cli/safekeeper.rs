@@ -1,11 +1,11 @@
 //! `varve safekeeper`: the members of the WAL quorum.
 
 use clap::Subcommand;
+use control::safekeepers::lost_quorum::Recovered;
+use control::safekeepers::membership::{MEMBERS_MIN, Safekeeper as SafekeeperRecord};
 use types::NodeId;
 
 use crate::cli::{Options, Session, confirm, print, print_json, print_table, word};
-use crate::lost_quorum::Recovered;
-use crate::membership::{MEMBERS_MIN, Safekeeper as SafekeeperRecord};
 
 /// Subcommands of `varve safekeeper`.
 #[derive(Subcommand)]

@@ -1,12 +1,12 @@
 //! `varve branch space`
 
+use control::branches::space::BranchSpace;
+use control::branches::space::usage::{ClusterBytes, StoredBytes};
 use indicatif::BinaryBytes;
 use jiff::Timestamp;
 use wire::pageserver::{History, Space};
 
 use crate::cli::{Session, duration, print, print_json, print_table};
-use crate::space::BranchSpace;
-use crate::space::usage::{ClusterBytes, StoredBytes};
 
 /// Prints what all branches hold, or one.
 pub fn run(session: &Session, name: Option<&str>, json: bool) -> anyhow::Result<()> {

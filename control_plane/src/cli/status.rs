@@ -1,11 +1,11 @@
 //! `varve status`
 
+use catalog::roster::NodeState;
+use control::status::nodes::NodeStatus;
+use control::status::{BranchStatus, ClusterStatus};
 use types::Lsn;
 
 use crate::cli::{Options, Session, print, print_json, print_table};
-use crate::hosts::roster::NodeState;
-use crate::hosts::status::NodeStatus;
-use crate::status::{BranchStatus, ClusterStatus};
 
 /// Prints processes, timelines and problems.
 pub fn run(options: &Options) -> anyhow::Result<()> {

@@ -4,20 +4,21 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use catalog::roles::{PAGESERVER, Role};
+use catalog::{MAIN, branch_name};
 use clap::Args;
+use control::endpoints::Endpoint;
+use control::status::ClusterStatus;
 use futures::StreamExt as _;
 use indicatif::ProgressBar;
+use node::directory::cluster::{Cluster, NewCluster, history_in};
+use node::directory::postgres;
+use node::processes::{Process, Processes, control_plane_process};
+use node::supervisor::process_start;
 use serde::Serialize;
 use types::Major;
 
-use crate::catalog::MAIN;
 use crate::cli::{Options, Session, confirm, duration, print, print_json, waiting, warn};
-use crate::cluster::{Cluster, NewCluster, history_in};
-use crate::endpoints::Endpoint;
-use crate::processes::{Process, Processes};
-use crate::roles::{PAGESERVER, Role};
-use crate::status::ClusterStatus;
-use crate::{branch_name, control_plane_process, postgres, process_start};
 
 /// Endpoints that start at the same time.
 const PARALLEL: usize = 8;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use crate::api_client::ApiClient;
-use crate::status::ClusterStatus;
+use control::status::ClusterStatus;
+use node::processes::api_client::ApiClient;
 
 /// A healthy cluster does nearly everything faster than this.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);

@@ -22,3 +22,7 @@ pub use relation::{
     Xid,
 };
 pub use value::{Value, Version};
+
+/// The exit code of a compute whose timeline another compute has taken over. Such a one must not be
+/// started again as it was.
+pub const EXIT_FENCED: u8 = 75;

@@ -1,0 +1,413 @@
+//! What the cluster consists of, as a value: branches, their endpoints, the quorum's members. No
+//! IO: `catalog_store` keeps it in the object store.
+
+use axum::http::StatusCode;
+use consensus::Configuration;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use types::{Generation, Major, PgTimelineId, TenantId, TimelineId};
+use wire::http::{ApiError, ErrorCode};
+use wire::safekeeper::Boundary;
+
+use crate::branch::{Branch, Placement, Position, Stage};
+use crate::branch_name;
+use crate::branch_tree::BranchTree;
+use crate::roles::EndpointKind;
+
+/// The first branch, which `varve up` starts, and which commands take when no other is named. It is
+/// there for as long as the cluster.
+pub const MAIN: &str = "main";
+
+/// What the cluster consists of. Cheap to copy.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Catalog {
+    /// Counts the changes; also the object's number in the bucket.
+    pub version: u64,
+    /// Grows each time another control plane begins to write it, see `catalog_store`.
+    pub epoch: u64,
+    /// The first version with this `epoch`.
+    pub epoch_start: u64,
+    /// Random, so that a writer can tell its own object from another one's with the same version
+    /// (hazard H-D10).
+    pub nonce: u64,
+    /// The tenant whose data the cluster holds.
+    pub tenant_id: TenantId,
+    /// Postgres's identifier of the database cluster.
+    pub system_id: u64,
+    /// Bytes in a WAL segment.
+    pub wal_segment_size: u32,
+    /// The major version of Postgres that bootstrapped the cluster, and therefore that of every
+    /// branch.
+    #[serde(default, skip_serializing_if = "Major::is_implied")]
+    pub postgres_version: Major,
+    /// The first superuser's password as generated; a user may have changed it since. Empty in a
+    /// cluster of nodes.
+    pub password: String,
+    /// The WAL quorum of every timeline. Deciding a change of it is putting the next catalog.
+    pub quorum: Configuration,
+    /// Generation of the last quorum that a recovery started to form. Safekeepers may have seen
+    /// this generation even if the recovery never finished.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_generation: Option<Generation>,
+    /// The highest number that a branch ever got, so that none is used twice.
+    pub pg_timeline_id_last: PgTimelineId,
+    /// All branches. `catalog_file` stores those that changed.
+    #[serde(skip)]
+    pub branches: BranchTree,
+}
+
+/// Why a change of the catalog is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CatalogError {
+    /// No branch has that name.
+    #[error("there is no branch '{0}': 'varve branch list' shows all")]
+    NoBranch(String),
+    /// The name is taken.
+    #[error("there is a branch '{0}' already")]
+    BranchExists(String),
+    /// The name breaks the rule for branch names.
+    #[error("'{0}' cannot be a branch's name: {rule}", rule = branch_name::RULE)]
+    BadName(String),
+    /// `main` cannot be deleted. Without it, `varve up` could never start the cluster again.
+    #[error(
+        "the branch 'main' stays for as long as the cluster. For a fresh start beside it, make \
+         another branch with 'varve branch create'. On one machine, 'varve down --delete' deletes \
+         the whole cluster"
+    )]
+    MainStays,
+    /// A concurrent request changed the branch first.
+    #[error(
+        "somebody else has restored, replaced or started the branch '{0}' meanwhile: look at it, \
+         and repeat the command if it is still right"
+    )]
+    Changed(String),
+    /// Other branches were made from it.
+    #[error(
+        "the branch '{name}' has children: delete {} first, or delete it alone with \
+         keep_children=true",
+        children.join(", ")
+    )]
+    HasChildren {
+        /// The name of the branch.
+        name: String,
+        /// The names of those branches.
+        children: Vec<String>,
+    },
+}
+
+impl CatalogError {
+    /// The code of the answer, see [`ApiError::code`].
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            CatalogError::NoBranch(_) => ErrorCode::BranchNotFound,
+            CatalogError::BranchExists(_) => ErrorCode::BranchExists,
+            CatalogError::BadName(_) => ErrorCode::BranchNameInvalid,
+            CatalogError::Changed(_) => ErrorCode::BranchChanged,
+            CatalogError::MainStays => ErrorCode::BranchIsMain,
+            CatalogError::HasChildren { .. } => ErrorCode::BranchHasChildren,
+        }
+    }
+}
+
+impl From<CatalogError> for ApiError {
+    fn from(error: CatalogError) -> ApiError {
+        let status = match error {
+            CatalogError::NoBranch(_) => StatusCode::NOT_FOUND,
+            CatalogError::BranchExists(_)
+            | CatalogError::Changed(_)
+            | CatalogError::MainStays
+            | CatalogError::HasChildren { .. } => StatusCode::CONFLICT,
+            CatalogError::BadName(_) => StatusCode::BAD_REQUEST,
+        };
+        ApiError::new(status, error.code(), error.to_string())
+    }
+}
+
+impl Catalog {
+    /// A generation for the next quorum that no safekeeper can have seen. Two quorums with the same
+    /// generation could make conflicting decisions.
+    pub fn next_generation(&self) -> Generation {
+        let highest = self
+            .recovery_generation
+            .map_or(self.quorum.generation, |started| started.max(self.quorum.generation));
+        Generation(highest.0 + 1)
+    }
+
+    /// The branch `name`.
+    pub fn branch(&self, name: &str) -> Result<&Branch, CatalogError> {
+        self.branches.named(name).ok_or_else(|| CatalogError::NoBranch(name.into()))
+    }
+
+    /// All branches that are not being deleted.
+    pub fn live_branches(&self) -> impl Iterator<Item = &Branch> {
+        self.branches.all().filter(|branch| !branch.deleting)
+    }
+
+    /// The branch `name`, unless it is being deleted.
+    pub fn live_branch(&self, name: &str) -> Result<&Branch, CatalogError> {
+        self.branch(name)
+            .ok()
+            .filter(|branch| !branch.deleting)
+            .ok_or_else(|| CatalogError::NoBranch(name.into()))
+    }
+
+    /// A branch that was `seen` in an earlier catalog, as it is now, if its name still means the
+    /// same timeline.
+    pub fn same_branch(&self, seen: &Branch) -> Result<&Branch, CatalogError> {
+        let branch = self.live_branch(&seen.name)?;
+        if branch.timeline_id == seen.timeline_id {
+            Ok(branch)
+        } else {
+            Err(CatalogError::Changed(seen.name.clone()))
+        }
+    }
+
+    /// Changes [that branch](Catalog::same_branch), and returns it.
+    pub fn change_branch(
+        &mut self,
+        seen: &Branch,
+        change: impl FnOnce(&mut Branch),
+    ) -> Result<Branch, CatalogError> {
+        let mut branch = self.same_branch(seen)?.clone();
+        change(&mut branch);
+        self.branches.put(branch.clone());
+        Ok(branch)
+    }
+
+    /// Whether storage has to keep a branch's timeline: for its users, or for its descendants
+    /// (hazard H-S8).
+    pub fn is_needed(&self, branch: &Branch) -> bool {
+        !branch.deleting
+            || (branch.stage != Stage::Gone
+                && self.branches.children(branch.timeline_id).next().is_some())
+    }
+
+    /// All branches that [are needed](Catalog::is_needed).
+    pub fn needed_branches(&self) -> impl Iterator<Item = &Branch> {
+        self.branches.all().filter(|branch| self.is_needed(branch))
+    }
+
+    /// Refuses a branch that others stand on, or were made from.
+    pub fn check_childless(&self, branch: &Branch) -> Result<(), CatalogError> {
+        let mut children = self.branches.descendant_names(branch.timeline_id);
+        if children.is_empty() && branch.was_switched() {
+            // They stand on an earlier timeline of it.
+            children.extend(
+                self.live_branches()
+                    .find(|child| child.parent_id == Some(branch.branch_id))
+                    .map(|child| child.name.clone()),
+            );
+        }
+
+        if children.is_empty() {
+            Ok(())
+        } else {
+            Err(CatalogError::HasChildren { name: branch.name.clone(), children })
+        }
+    }
+
+    /// Whether a new branch may have this name.
+    pub fn check_new_name(&self, name: &str) -> Result<(), CatalogError> {
+        if !branch_name::is_valid(name) {
+            return Err(CatalogError::BadName(name.into()));
+        }
+
+        if self.branches.named(name).is_some() {
+            Err(CatalogError::BranchExists(name.into()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// A branch with the next number, whose timeline `id` leaves `ancestor` at `start`. It is not
+    /// in the catalog yet.
+    pub fn next_branch(
+        &mut self,
+        name: &str,
+        id: TimelineId,
+        ancestor: TimelineId,
+        start: Boundary,
+        now: Timestamp,
+    ) -> Branch {
+        self.pg_timeline_id_last = PgTimelineId(self.pg_timeline_id_last.0 + 1);
+        Branch {
+            ancestor: Some(Position { timeline_id: ancestor, lsn: start.lsn }),
+            stage: Stage::Incomplete,
+            ..Branch::new(name.into(), id, self.pg_timeline_id_last, start, now)
+        }
+    }
+
+    /// Gives the branch `seen` the timeline of a draft, whose storage is complete, and returns it.
+    /// Its old timeline becomes the branch `keep_as`, or is deleted. Refused if its endpoint was
+    /// started since it was seen, because the endpoint may be writing.
+    pub fn switch_timeline(
+        &mut self,
+        seen: &Branch,
+        draft: TimelineId,
+        keep_as: Option<&str>,
+    ) -> Result<Branch, CatalogError> {
+        let mut old = self.same_branch(seen)?.clone();
+        let draft = self
+            .branches
+            .get(draft)
+            .filter(|draft| draft.stage == Stage::Draft && old.generation == seen.generation);
+        let draft = draft.ok_or_else(|| CatalogError::Changed(seen.name.clone()))?;
+
+        let mut new = Branch {
+            timeline_id: draft.timeline_id,
+            pg_timeline_id: draft.pg_timeline_id,
+            ancestor: draft.ancestor,
+            start_lsn: draft.start_lsn,
+            prev_record_lsn: draft.prev_record_lsn,
+            generation: draft.generation,
+            quorum_term: draft.quorum_term,
+            stage: Stage::Complete,
+            former_ids: vec![],
+            ..old.clone()
+        };
+        new.note_retention(draft.known_retention());
+
+        EndpointKind::ALL
+            .into_iter()
+            .for_each(|kind| old.set_placement(kind, Placement::default()));
+        match keep_as {
+            Some(name) => {
+                self.check_new_name(name)?;
+                old.former_ids.push(old.branch_id);
+                old = Branch {
+                    name: name.into(),
+                    branch_id: draft.branch_id,
+                    port: 0,
+                    replica_port: 0,
+                    has_standby: false,
+                    expires_at: None,
+                    ..old
+                };
+            }
+            None => old.hide(),
+        }
+
+        self.branches.put(old);
+        self.branches.put(new.clone());
+        Ok(new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use types::Lsn;
+    use wire::safekeeper::Ancestor;
+
+    use super::*;
+    use crate::testing::{add_draft, catalog};
+
+    #[test]
+    fn no_quorum_gets_the_number_of_an_unfinished_recovery() {
+        let mut catalog = catalog();
+        assert_eq!(catalog.next_generation(), Generation(2));
+        catalog.recovery_generation = Some(Generation(4));
+        assert_eq!(catalog.next_generation(), Generation(5));
+        catalog.quorum.generation = Generation(7);
+        assert_eq!(catalog.next_generation(), Generation(8));
+    }
+
+    #[test]
+    fn the_past_of_a_branch_belongs_to_its_ancestors() {
+        let catalog = catalog();
+        let test = catalog.branch("test").unwrap();
+        for (lsn, owner) in [(301, 3), (300, 3), (299, 2), (200, 2), (150, 1), (50, 1)] {
+            assert_eq!(
+                catalog.branches.owner_of(test, Lsn(lsn)),
+                TimelineId([owner; 16]),
+                "at {lsn}"
+            );
+        }
+    }
+
+    #[test]
+    fn history_files_name_every_ancestor() {
+        let catalog = catalog();
+        let entry = |id, lsn| Ancestor { pg_timeline_id: PgTimelineId(id), lsn: Lsn(lsn) };
+        assert_eq!(
+            catalog.branches.history(catalog.branch("test").unwrap()),
+            [entry(1, 200), entry(2, 300)]
+        );
+        assert_eq!(catalog.branches.history(catalog.branch("main").unwrap()), []);
+    }
+
+    #[test]
+    fn a_deleted_parent_frees_its_name_and_stays_an_ancestor() {
+        let mut catalog = catalog();
+        catalog.branches.change(TimelineId([2; 16]), Branch::hide);
+
+        assert_eq!(catalog.check_new_name("dev"), Ok(()));
+        let test = catalog.branch("test").unwrap();
+        assert_eq!(
+            (catalog.branches.history(test).len(), catalog.branches.parent(test)),
+            (2, None)
+        );
+        assert_eq!(catalog.branches.descendant_names(TimelineId([1; 16])), ["test"]);
+        assert_eq!((catalog.live_branches().count(), catalog.needed_branches().count()), (2, 3));
+
+        catalog.branches.remove(TimelineId([3; 16]));
+        assert_eq!(catalog.needed_branches().count(), 1);
+    }
+
+    #[test]
+    fn of_two_restores_one_wins_and_none_passes_a_start() {
+        let mut catalog = catalog();
+        let before_start = catalog.branch(MAIN).unwrap().clone();
+        let seen = catalog
+            .change_branch(&before_start, |main| {
+                (main.generation, main.port) = (Generation(1), 5432)
+            })
+            .unwrap();
+        let [first, second, given_up] = [4, 5, 6].map(|id| add_draft(&mut catalog, id));
+        catalog.branches.change(given_up, |draft| draft.stage = Stage::Incomplete);
+
+        let changed = Err(CatalogError::Changed(MAIN.into()));
+        assert_eq!(catalog.switch_timeline(&before_start, first, None), changed);
+        assert_eq!(catalog.switch_timeline(&seen, given_up, None), changed);
+        assert_eq!(
+            catalog.switch_timeline(&seen, first, Some("dev")),
+            Err(CatalogError::BranchExists("dev".into()))
+        );
+
+        let main = catalog.switch_timeline(&seen, first, Some("old")).unwrap();
+        assert_eq!(catalog.switch_timeline(&seen, second, None), changed);
+
+        let old = catalog.live_branch("old").unwrap();
+        assert_eq!(
+            (main.timeline_id, main.port, old.timeline_id, old.port),
+            (first, 5432, seen.timeline_id, 0)
+        );
+        assert_eq!(catalog.branches.parent(catalog.branch("dev").unwrap()), Some(&main));
+    }
+
+    #[test]
+    fn a_restored_branch_keeps_its_children() {
+        let mut catalog = catalog();
+        let seen = catalog.branch(MAIN).unwrap().clone();
+        let draft = add_draft(&mut catalog, 4);
+
+        let main = catalog.switch_timeline(&seen, draft, Some("old")).unwrap();
+        assert!(matches!(
+            catalog.check_childless(&main),
+            Err(CatalogError::HasChildren { children, .. }) if children == ["dev"]
+        ));
+    }
+
+    #[test]
+    fn names_are_safe_in_paths() {
+        let catalog = catalog();
+        for name in ["", "../x", "a/../b", "-x", ".x", "a b", &"x".repeat(201)] {
+            assert_eq!(
+                catalog.check_new_name(name),
+                Err(CatalogError::BadName(name.into())),
+                "{name:?}"
+            );
+        }
+        assert_eq!(catalog.check_new_name("main"), Err(CatalogError::BranchExists("main".into())));
+        assert_eq!(catalog.check_new_name("feature-1.2_x"), Ok(()));
+    }
+}

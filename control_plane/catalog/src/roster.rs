@@ -1,0 +1,450 @@
+//! Which nodes a cluster has, as a value. No IO: `roster_store` keeps it in the object store.
+//!
+//! It holds no secret: only public keys, and hashes of the password and of tickets.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, bail, ensure};
+use relay::{Peer, PublicKey};
+use serde::{Deserialize, Serialize};
+use types::{NodeId, TenantId};
+
+use crate::addresses::{self, FIRST_BRANCH_PORT, NODE_PORT, PORTS_PER_NODE};
+use crate::branch_name;
+
+/// Fewer safekeepers do not survive the loss of one.
+pub const SAFEKEEPERS_MIN: usize = 3;
+/// Every node talks to every other one several times a second.
+const NODES_MAX: usize = 100;
+
+/// Something that a node does.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    clap::ValueEnum,
+    utoipa::ToSchema,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeRole {
+    /// It is a member of the WAL quorum.
+    Safekeeper,
+    /// It may be the one that serves pages.
+    Pageserver,
+    /// It may run endpoints.
+    #[value(alias = "computes")]
+    Compute,
+    /// It may be the one that answers the management API, and moves what was on a lost host.
+    Control,
+    /// It leads clients to the endpoints.
+    Proxy,
+}
+
+/// What its owner wants of a node.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum NodeState {
+    /// It does all that its roles say.
+    Active,
+    /// Endpoints and the pageserver leave it. Its safekeeper stays.
+    Drained,
+    /// Its safekeeper leaves too, and then it is forgotten.
+    Leaving,
+}
+
+/// One node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeEntry {
+    /// Its number, which is also its safekeeper's. None is used twice.
+    pub node_id: NodeId,
+    /// Its owner's name for it.
+    pub name: String,
+    /// The name or IP address at which clients and other nodes reach its host.
+    pub address: String,
+    /// The port at which other nodes reach it.
+    pub port: u16,
+    /// Hosts that may fail together are in one zone.
+    pub zone: Option<String>,
+    /// What it does.
+    pub roles: BTreeSet<NodeRole>,
+    /// What its owner wants of it.
+    pub state: NodeState,
+    /// SHA-256 of the ticket in its configuration file.
+    pub ticket_hash: String,
+    /// Its key for TLS; absent until its first start.
+    pub key: Option<PublicKey>,
+    /// Whether its computes can use FUSE, as of its last start.
+    pub has_fuse: bool,
+    /// Whether it can serve branches whose names must be encoded, like `feature/x`. Earlier
+    /// versions cannot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encodes_names: bool,
+    /// The version of Varve that it started last.
+    pub version: Option<String>,
+    /// The public halves of the keys with which it signs tokens, by their generation.
+    pub token_keys: BTreeMap<u32, String>,
+    /// The generation of the key with which the tokens of all its processes are signed.
+    pub signs_with: u32,
+    /// Fields that only a newer program knows (hazard H-N18).
+    #[serde(flatten)]
+    pub unknown: serde_json::Map<String, serde_json::Value>,
+}
+
+impl NodeEntry {
+    /// Whether it has this role.
+    pub fn is(&self, role: NodeRole) -> bool {
+        self.roles.contains(&role)
+    }
+
+    /// How to call it, once it has started.
+    pub fn peer(&self) -> Option<Peer> {
+        Some(Peer {
+            address: addresses::with_port(&self.address, self.port),
+            key: self.key.clone()?,
+        })
+    }
+
+    /// Whether it is to be a member of the quorum.
+    pub fn should_vote(&self) -> bool {
+        self.is(NodeRole::Safekeeper) && self.state != NodeState::Leaving
+    }
+}
+
+/// What `varve node add` is told.
+#[derive(Clone, Debug)]
+pub struct NewNode {
+    /// See [`NodeEntry::name`].
+    pub name: String,
+    /// See [`NodeEntry::address`].
+    pub address: String,
+    /// See [`NodeEntry::zone`].
+    pub zone: Option<String>,
+    /// See [`NodeEntry::roles`].
+    pub roles: BTreeSet<NodeRole>,
+    /// See [`NodeEntry::ticket_hash`].
+    pub ticket_hash: String,
+    /// Whether it may share its host or zone with another member of the quorum.
+    pub force: bool,
+    /// Whether it takes the place of the node with its name: another host, or the same with another
+    /// file.
+    pub replace: bool,
+}
+
+/// All nodes, and what they must agree on before there is a catalog.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Roster {
+    /// Counts the changes; also the object's number in the bucket.
+    pub version: u64,
+    /// Random, so that two objects with the same version can be told apart (hazards H-D10, H-N4).
+    pub nonce: u64,
+    /// The tenant whose data the cluster holds.
+    pub tenant_id: TenantId,
+    /// What Postgres keeps of the first superuser's password (SCRAM-SHA-256).
+    pub password_verifier: String,
+    /// The cluster's retention period.
+    pub history_seconds: u64,
+    /// By rising number.
+    pub nodes: Vec<NodeEntry>,
+    /// The highest number that a node ever got.
+    pub node_id_last: NodeId,
+    /// The node whose pageserver serves the branches. They all descend from `main`, and a tree has
+    /// one owner.
+    pub pageserver: Option<NodeId>,
+    /// The generation of keys with which all nodes are to sign tokens.
+    pub key_generation: u32,
+    /// Keys of lower generations are no longer accepted.
+    pub key_generation_min: u32,
+    /// Fields that only a newer program knows (hazard H-N18).
+    #[serde(flatten)]
+    pub unknown: serde_json::Map<String, serde_json::Value>,
+}
+
+impl Roster {
+    /// The roster of a cluster without nodes.
+    pub fn new(tenant_id: TenantId, password_verifier: String, history_seconds: u64) -> Roster {
+        Roster {
+            version: 1,
+            nonce: 0,
+            tenant_id,
+            password_verifier,
+            history_seconds,
+            nodes: vec![],
+            node_id_last: NodeId(0),
+            pageserver: None,
+            key_generation: 1,
+            key_generation_min: 1,
+            unknown: serde_json::Map::new(),
+        }
+    }
+
+    /// The node with this number.
+    pub fn node(&self, id: NodeId) -> Option<&NodeEntry> {
+        self.nodes.iter().find(|node| node.node_id == id)
+    }
+
+    /// The node with this number, to be changed.
+    pub fn node_mut(&mut self, id: NodeId) -> anyhow::Result<&mut NodeEntry> {
+        self.nodes
+            .iter_mut()
+            .find(|node| node.node_id == id)
+            .context("the node was removed from the cluster")
+    }
+
+    /// The node with this name.
+    pub fn named(&self, name: &str) -> anyhow::Result<&NodeEntry> {
+        self.nodes
+            .iter()
+            .find(|node| node.name == name)
+            .with_context(|| format!("there is no node '{name}': 'varve node list' shows all"))
+    }
+
+    /// What people call the node with this number.
+    pub fn name_of(&self, id: NodeId) -> String {
+        self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
+    }
+
+    /// A node that last started with a version which cannot serve a branch with this name.
+    pub fn too_old_for(&self, branch: &str) -> Option<&NodeEntry> {
+        if branch_name::is_plain(branch) {
+            return None;
+        }
+        self.nodes.iter().find(|node| node.key.is_some() && !node.encodes_names)
+    }
+
+    /// The public keys whose tokens count.
+    pub fn token_keys(&self) -> Vec<String> {
+        self.nodes
+            .iter()
+            .flat_map(|node| node.token_keys.range(self.key_generation_min..))
+            .map(|(_, key)| key.clone())
+            .collect()
+    }
+
+    /// Adds a node that has not started yet. One that replaces another gets its number, and so its
+    /// seat in the quorum, but none of its keys.
+    pub fn add(&mut self, new: &NewNode) -> anyhow::Result<NodeEntry> {
+        let NewNode { name, address, zone, mut roles, ticket_hash, force, replace } = new.clone();
+        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
+        ensure!(
+            name.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+                && name.len() <= 63
+                && name.chars().all(is_plain),
+            "'{name}' cannot be a node's name: use up to 63 letters, digits, '-', '_' and '.', \
+             beginning with a letter or digit"
+        );
+
+        let former = if replace { Some(self.named(&name)?.clone()) } else { None };
+        if let Some(former) = &former {
+            let keeps_vote =
+                former.is(NodeRole::Safekeeper) == roles.contains(&NodeRole::Safekeeper);
+            ensure!(
+                keeps_vote,
+                "a node with a safekeeper is replaced by one with a safekeeper, and one without \
+                 by one without"
+            );
+            self.nodes.retain(|node| node.name != name);
+        }
+
+        ensure!(
+            self.named(&name).is_err(),
+            "there is a node '{name}' already: to give it another file or host, say --replace"
+        );
+        ensure!(self.nodes.len() < NODES_MAX, "a cluster has at most {NODES_MAX} nodes");
+
+        let address = addresses::check_host(&address)?;
+        let neighbours: Vec<&NodeEntry> =
+            self.nodes.iter().filter(|node| node.address == address).collect();
+
+        let is_full =
+            self.nodes.iter().filter(|node| node.should_vote()).count() >= consensus::MEMBERS_MAX;
+        ensure!(
+            !is_full || !roles.contains(&NodeRole::Safekeeper),
+            "the quorum has all the members that it can have: leave the safekeeper out of --roles"
+        );
+        if roles.contains(&NodeRole::Safekeeper) && !force {
+            self.check_apart(&address, zone.as_deref())?;
+        }
+
+        // One host has one port 5432.
+        if neighbours.iter().any(|node| node.is(NodeRole::Proxy)) {
+            roles.remove(&NodeRole::Proxy);
+        }
+
+        let mut ports =
+            (NODE_PORT..FIRST_BRANCH_PORT - PORTS_PER_NODE).step_by(PORTS_PER_NODE.into());
+        let port = ports
+            .find(|port| neighbours.iter().all(|node| node.port != *port))
+            .context("that host has too many nodes")?;
+
+        self.node_id_last = NodeId(self.node_id_last.0 + u32::from(former.is_none()));
+        let node = NodeEntry {
+            node_id: former.as_ref().map_or(self.node_id_last, |former| former.node_id),
+            name,
+            address,
+            port,
+            zone,
+            roles,
+            state: NodeState::Active,
+            ticket_hash,
+            key: None,
+            has_fuse: false,
+            encodes_names: false,
+            version: former.and_then(|former| former.version),
+            token_keys: BTreeMap::new(),
+            signs_with: 0,
+            unknown: serde_json::Map::new(),
+        };
+
+        self.nodes.push(node.clone());
+        self.nodes.sort_by_key(|node| node.node_id);
+        Ok(node)
+    }
+
+    /// Refuses a host or zone that already has a member of the quorum.
+    fn check_apart(&self, address: &str, zone: Option<&str>) -> anyhow::Result<()> {
+        for other in self.nodes.iter().filter(|node| node.should_vote()) {
+            let place = match zone {
+                _ if other.address == address => format!("on the host {address}"),
+                Some(zone) if other.zone.as_deref() == Some(zone) => {
+                    format!("in the zone '{zone}'")
+                }
+                _ => continue,
+            };
+            bail!(
+                "the safekeeper of '{}' is {place} already, and two votes would be lost together. \
+                 Choose another place, leave the safekeeper out of --roles, or say --force",
+                other.name
+            );
+        }
+        Ok(())
+    }
+
+    /// Sets the desired state of a node. Refused if the others could not do its work.
+    pub fn set_state(&mut self, name: &str, state: NodeState) -> anyhow::Result<NodeId> {
+        let node = self.named(name)?.clone();
+        let others = || {
+            self.nodes.iter().filter(|other| other.node_id != node.node_id && other.key.is_some())
+        };
+
+        let has_started = node.version.is_some();
+        let needed: &[NodeRole] = match state {
+            NodeState::Active => &[],
+            NodeState::Drained => &[NodeRole::Pageserver, NodeRole::Compute],
+            NodeState::Leaving => &[NodeRole::Pageserver, NodeRole::Compute, NodeRole::Control],
+        };
+        for role in needed.iter().filter(|role| has_started && node.is(**role)) {
+            ensure!(
+                others().any(|other| other.is(*role) && other.state == NodeState::Active),
+                "no other node can take over the role {} of '{name}': add one first, or resume one",
+                format!("{role:?}").to_lowercase()
+            );
+        }
+
+        if state == NodeState::Leaving && has_started && node.should_vote() {
+            let left = others().filter(|other| other.should_vote()).count();
+            ensure!(
+                left >= SAFEKEEPERS_MIN,
+                "without '{name}' the quorum would have {left} members and stop with the next \
+                 that fails: add a node and start it first. To shut out a stolen host at once, \
+                 give its name to another one with 'varve node add {name} --replace'"
+            );
+        }
+
+        self.node_mut(node.node_id)?.state = state;
+        // A node that never started has nothing that could leave.
+        self.nodes.retain(|node| node.version.is_some() || node.state != NodeState::Leaving);
+        Ok(node.node_id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::testing::{new_node, roster_of};
+
+    #[test]
+    fn two_votes_in_one_place_need_force() {
+        let mut roster = roster_of(1);
+        assert!(
+            roster
+                .add(&new_node("b", "HOST1"))
+                .unwrap_err()
+                .to_string()
+                .contains("on the host host1")
+        );
+        let forced = roster.add(&NewNode { force: true, ..new_node("b", "host1") }).unwrap();
+        assert!(forced.port != NODE_PORT && !forced.is(NodeRole::Proxy));
+
+        let in_zone = |name: &str| NewNode { zone: Some("rack".into()), ..new_node(name, name) };
+        roster.add(&in_zone("c")).unwrap();
+        assert!(roster.add(&in_zone("d")).unwrap_err().to_string().contains("in the zone 'rack'"));
+        roster.add(&NewNode { roles: [NodeRole::Compute].into(), ..in_zone("d") }).unwrap();
+    }
+
+    #[test]
+    fn a_replacement_has_the_number_and_none_of_the_keys() {
+        let mut roster = roster_of(3);
+        roster.nodes[1].token_keys.insert(1, "old".into());
+        assert!(
+            roster.add(&new_node("n2", "host2")).unwrap_err().to_string().contains("--replace")
+        );
+
+        let new = roster.add(&NewNode { replace: true, ..new_node("n2", "host2") }).unwrap();
+        assert_eq!(
+            (new.node_id, new.key, roster.token_keys().len(), roster.nodes.len()),
+            (NodeId(2), None, 0, 3)
+        );
+    }
+
+    #[test]
+    fn a_name_with_a_slash_waits_until_all_nodes_are_upgraded() {
+        let mut roster = roster_of(2);
+        roster.add(&new_node("never-started", "host3")).unwrap();
+        roster.nodes[0].encodes_names = true;
+        assert_eq!(roster.too_old_for("feature/x").map(|node| node.node_id), Some(NodeId(2)));
+        assert_eq!(roster.too_old_for("feature-x"), None);
+
+        roster.nodes[1].encodes_names = true;
+        assert_eq!(roster.too_old_for("feature/x"), None);
+    }
+
+    #[test]
+    fn a_node_leaves_only_if_the_others_can_do_without_it() {
+        let mut roster = roster_of(4);
+        roster.set_state("n1", NodeState::Leaving).unwrap();
+        assert!(
+            roster
+                .set_state("n2", NodeState::Leaving)
+                .unwrap_err()
+                .to_string()
+                .contains("2 members")
+        );
+
+        roster.set_state("n2", NodeState::Drained).unwrap();
+        roster.set_state("n3", NodeState::Drained).unwrap();
+        assert!(
+            roster
+                .set_state("n4", NodeState::Drained)
+                .unwrap_err()
+                .to_string()
+                .contains("no other node")
+        );
+    }
+
+    #[test]
+    fn a_node_that_never_started_is_gone_at_once_and_its_number_with_it() {
+        let mut roster = roster_of(0);
+        roster.add(&new_node("a", "a")).unwrap();
+        roster.set_state("a", NodeState::Leaving).unwrap();
+        assert_eq!(roster.add(&new_node("a", "a")).unwrap().node_id, NodeId(2));
+    }
+}

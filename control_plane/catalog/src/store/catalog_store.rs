@@ -1,0 +1,834 @@
+//! Keeps the catalog in the object store: one new object for each change, created only if no other
+//! writer has taken its version number.
+//!
+//! Keys are `TENANT/catalog/` + the version counted down from the largest number, in 16 hexadecimal
+//! digits, so the newest sorts first.
+//!
+//! # Two control planes
+//! A control plane starts a new *epoch* with its first change, and again after another control
+//! plane wrote in between. In that case it finds its next version number taken, reads the newest
+//! catalog, and applies the change again to that catalog.
+//!
+//! A control plane that slept for long may try to put its next version once more, and must find
+//! that number taken (hazard H-D1). So the first version of each epoch is never deleted, nor is the
+//! last one before it. All others are deleted when a later snapshot is there.
+//!
+//! A control plane that starts an epoch may have read a stale version, and find the next number
+//! free because that version was written and deleted meanwhile. So the first put of an epoch counts
+//! only if nothing newer is there after it, or if the next version starts another epoch on top of
+//! it.
+//!
+//! # An older format
+//! The first thing that a control plane does with such a catalog is to put the next version, a
+//! snapshot in today's format. That begins an epoch, so it stays: older programs find their next
+//! number taken, or a newest object that they refuse (hazard H-S6).
+//!
+//! # An unreachable or outdated bucket
+//! The control plane also runs without a catalog, and still supervises the storage roles. A bucket
+//! whose newest catalog is older than one that this machine has seen is not mounted, or was
+//! restored from a copy (hazard H-N4). Nothing is written there, and above all no new cluster is
+//! bootstrapped, until an operator has decided what to do.
+//!
+//! # Crash story
+//! A crash before the put changes nothing. After a crash between the put and its answer the change
+//! is stored, and a repeated request finds it already made. If this process lives and the answer is
+//! lost, the outcome is open: the same object is put again before anything else, which settles
+//! whether the change counts (hazard H-D10). Versions before a snapshot that a crash leaves behind
+//! are deleted when the next epoch begins.
+//!
+//! So a put that failed may still count, long after its command has ended. To make that rare, each
+//! change first reads from the store: if that fails, nothing is put, and nothing happens later. If
+//! the put itself fails, the error says that the change may still be carried out, and
+//! [`CatalogStore::unsettled_change`] names it until that is decided (hazard H-S70).
+
+mod difference;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use bucket::{Bucket, BucketError};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use parking_lot::MutexGuard;
+use tokio::sync::{Mutex, RwLock, watch};
+use types::{TenantId, TimelineId};
+use wire::http::{ApiError, ErrorCode};
+
+use crate::branch::Branch;
+use crate::catalog::Catalog;
+use crate::store::catalog_file::{CatalogFile, CatalogFileError, Object};
+
+/// How often a change is retried because other writers were faster, before its caller gets an
+/// error.
+const ATTEMPTS: usize = 20;
+/// Edits that are fetched at the same time.
+const PARALLEL: usize = 32;
+/// Longest wait for the read before a change.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// A put that is under way for longer is reported as unsettled.
+const SLOW_PUT: Duration = Duration::from_secs(5);
+
+/// The newest catalog, and the only way to change it.
+pub struct CatalogStore {
+    bucket: Arc<dyn Bucket>,
+    tenant_id: TenantId,
+    /// A file on this machine with the number of the newest version that was seen. It may be
+    /// behind.
+    version_file: PathBuf,
+    /// The newest catalog that was read or written, `None` before the cluster has data, or why it
+    /// cannot be read.
+    current: RwLock<Result<Option<Arc<CatalogFile>>, String>>,
+    /// Signals each change of `current`.
+    changed: watch::Sender<()>,
+    writer: Mutex<Writer>,
+    /// What [`Writer::pending`] would change. Kept outside the writer, which stays locked while a
+    /// put hangs.
+    unsettled: parking_lot::Mutex<Option<Unsettled>>,
+}
+
+#[derive(Clone)]
+struct Unsettled {
+    before: Arc<Catalog>,
+    after: Arc<Catalog>,
+    /// When to start reporting the change.
+    named_from: Instant,
+}
+
+#[derive(Default)]
+struct Writer {
+    /// The nonce of the last version that this process wrote. The process's epoch continues for as
+    /// long as that version is the newest.
+    last_nonce: Option<u64>,
+    /// A put whose outcome is unknown.
+    pending: Option<(Arc<CatalogFile>, Bytes)>,
+}
+
+fn key(tenant_id: TenantId, version: u64) -> String {
+    format!("{tenant_id}/catalog/{:016x}", u64::MAX - version)
+}
+
+fn not_written(error: &BucketError) -> ApiError {
+    ApiError::unavailable(ErrorCode::ObjectStore, error.to_string())
+}
+
+impl CatalogStore {
+    /// Reads the newest catalog, if there is any yet, and writes nothing there. If it cannot be
+    /// read, [`CatalogStore::get`] says so.
+    pub async fn open(
+        bucket: Arc<dyn Bucket>,
+        tenant_id: TenantId,
+        version_file: PathBuf,
+    ) -> CatalogStore {
+        let store = CatalogStore::unread(bucket, tenant_id, version_file);
+        if let Err(error) = store.reload().await {
+            tracing::error!("{}", error.message);
+            *store.current.write().await = Err(error.message);
+        }
+        store
+    }
+
+    /// As [`CatalogStore::open`], without waiting for the object store: there is no catalog until
+    /// [`CatalogStore::refresh`].
+    pub fn unread(
+        bucket: Arc<dyn Bucket>,
+        tenant_id: TenantId,
+        version_file: PathBuf,
+    ) -> CatalogStore {
+        let current = RwLock::new(Err("the catalog has not been read yet".into()));
+        CatalogStore {
+            bucket,
+            tenant_id,
+            version_file,
+            current,
+            changed: watch::Sender::default(),
+            writer: Mutex::default(),
+            unsettled: parking_lot::Mutex::default(),
+        }
+    }
+
+    /// Reads the catalog again: another control plane may have changed it (hazard H-N17).
+    pub async fn refresh(&self) -> Result<(), ApiError> {
+        let mut writer = self.writer.lock().await;
+        // First, so that nothing is put into a bucket that went back.
+        self.reload().await?;
+        if writer.pending.is_some() {
+            self.settle_pending(&mut writer).await?;
+            self.reload().await?;
+        }
+
+        drop(writer);
+        self.migrate().await
+    }
+
+    /// Reads what other control planes have written, and writes nothing.
+    pub async fn catch_up(&self) -> Result<(), ApiError> {
+        let _writer = self.writer.lock().await;
+        self.reload().await
+    }
+
+    /// Fails if the store has gone back to before the known catalog. That takes one request while
+    /// all is well.
+    pub async fn confirm(&self) -> Result<(), ApiError> {
+        let _writer = self.writer.lock().await;
+        self.check_store().await
+    }
+
+    /// Signals whenever [`CatalogStore::get`] may have something newer.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Decides a change whose outcome is open, if there is one. Otherwise it would take effect only
+    /// with the next change, which may be days away.
+    pub async fn settle(&self) -> Result<(), ApiError> {
+        let is_open = self.writer.lock().await.pending.is_some();
+        if is_open { self.refresh().await } else { Ok(()) }
+    }
+
+    fn unsettled(&self) -> MutexGuard<'_, Option<Unsettled>> {
+        self.unsettled.lock()
+    }
+
+    /// Whether a put has failed or hangs, so that [`CatalogStore::settle`] has work.
+    pub fn has_unsettled_change(&self) -> bool {
+        self.unsettled().as_ref().is_some_and(|change| Instant::now() >= change.named_from)
+    }
+
+    /// Describes what a failed or hanging put would change; `None` if users would notice nothing.
+    pub fn unsettled_change(&self) -> Option<String> {
+        let change =
+            self.unsettled().clone().filter(|change| Instant::now() >= change.named_from)?;
+        difference::describe(&change.before, &change.after)
+    }
+
+    /// The timelines that have a folder beside the catalog, from one listing.
+    pub async fn stored_timelines(&self) -> Result<BTreeSet<TimelineId>, ApiError> {
+        let folders = self.bucket.folders(&format!("{}/timelines/", self.tenant_id)).await;
+        let folders = folders
+            .map_err(|error| ApiError::unavailable(ErrorCode::ObjectStore, error.to_string()))?;
+        Ok(folders.iter().filter_map(|name| name.parse().ok()).collect())
+    }
+
+    /// Brings the catalog, if there is one, and the bucket's mark to today's format.
+    pub async fn migrate(&self) -> Result<(), ApiError> {
+        let Ok(file) = self.file().await else { return Ok(()) };
+        if file.has_old_format() {
+            self.update(|_| Ok(())).await?;
+        }
+        bucket::format::mark(&*self.bucket, &self.tenant_id.to_string())
+            .await
+            .map_err(|error| not_written(&error))
+    }
+
+    async fn newest_key(&self) -> Result<Option<String>, BucketError> {
+        Ok(self.bucket.list(&format!("{}/catalog/", self.tenant_id), 1).await?.pop())
+    }
+
+    async fn read_newest(&self) -> anyhow::Result<Option<Arc<CatalogFile>>> {
+        bucket::format::check(&*self.bucket, &self.tenant_id.to_string()).await?;
+        for _ in 0..ATTEMPTS {
+            let Some(key) = self.newest_key().await? else { return Ok(None) };
+            let read = self.read_up_to(key.clone()).await;
+            // Since the listing, another control plane may have written a snapshot, and deleted
+            // what that replaces.
+            if read.is_ok() || self.newest_key().await? == Some(key) {
+                return read.map(Some);
+            }
+        }
+
+        anyhow::bail!("other control planes change it all the time: try again, or stop them")
+    }
+
+    /// Reads an object, and the snapshot and edits that it builds on.
+    async fn read_up_to(&self, last_key: String) -> anyhow::Result<Arc<CatalogFile>> {
+        let last = self.read_object(last_key).await?;
+        let known = self.file().await.ok();
+        if let Some(known) = known.clone().filter(|known| last.is_last_of(known)) {
+            return Ok(known);
+        }
+
+        // Nodes follow each change: they read the edits since their last poll, not all since the
+        // snapshot.
+        let mut versions = last.builds_on();
+        let mut file = None;
+        if let Some(known) = known.filter(|known| versions.contains(&known.catalog.version))
+            && self
+                .read_object(key(self.tenant_id, known.catalog.version))
+                .await?
+                .is_last_of(&known)
+        {
+            versions.start = known.catalog.version + 1;
+            file = Some(CatalogFile::clone(&known));
+        }
+
+        let mut earlier = futures::stream::iter(versions)
+            .map(|version| self.read_object(key(self.tenant_id, version)))
+            .buffered(PARALLEL);
+        while let Some(object) = earlier.next().await {
+            file = Some(CatalogFile::read(file, object?)?);
+        }
+        Ok(Arc::new(CatalogFile::read(file, last)?))
+    }
+
+    async fn read_object(&self, key: String) -> anyhow::Result<Object> {
+        match self.bucket.get(&key).await {
+            Err(BucketError::NotFound(_)) => {
+                Err(CatalogFileError::Damaged(format!("{key} is missing")).into())
+            }
+            found => Object::decode(&found?).context(key),
+        }
+    }
+
+    /// Reads the newest catalog. If that fails, the one that was read before stays.
+    async fn reload(&self) -> Result<(), ApiError> {
+        let newest = self.read_newest().await;
+        let newest = newest.map_err(|error| {
+            ApiError::unavailable(
+                ErrorCode::ObjectStore,
+                format!("the catalog cannot be read: {error:#}"),
+            )
+        })?;
+
+        let found = newest.as_ref().map_or(0, |file| file.catalog.version);
+        let seen = self.version_seen();
+        if found < seen {
+            let message = format!(
+                "the object store has version {found} of the cluster's catalog, and {seen} was \
+                 there before: it is not mounted, or was restored from a copy. Bring the right \
+                 one back; to go on with this one and without what is missing, delete {}",
+                self.version_file.display()
+            );
+            return Err(ApiError::unavailable(ErrorCode::ObjectStoreOlder, message));
+        }
+
+        if found > seen {
+            self.remember_version(found);
+        }
+        *self.current.write().await = Ok(newest);
+        self.changed.send_replace(());
+        Ok(())
+    }
+
+    fn remember_version(&self, version: u64) {
+        if let Err(error) = std::fs::write(&self.version_file, version.to_string()) {
+            tracing::warn!(%error, "cannot remember the catalog's version");
+        }
+    }
+
+    fn version_seen(&self) -> u64 {
+        std::fs::read_to_string(&self.version_file)
+            .ok()
+            .and_then(|text| text.trim().parse().ok())
+            .unwrap_or_default()
+    }
+
+    async fn file(&self) -> Result<Arc<CatalogFile>, ApiError> {
+        let current = self
+            .current
+            .read()
+            .await
+            .clone()
+            .map_err(|reason| ApiError::unavailable(ErrorCode::ObjectStore, reason))?;
+        current.ok_or_else(|| {
+            ApiError::unavailable(
+                ErrorCode::NotInitialised,
+                "the cluster has no data yet, since its first start has not finished: 'varve \
+                 status' shows what it waits for",
+            )
+        })
+    }
+
+    /// Why there is no catalog, if it cannot be read.
+    pub async fn trouble(&self) -> Option<String> {
+        self.current.read().await.as_ref().err().cloned()
+    }
+
+    /// The catalog as of now; an error before the cluster has data.
+    pub async fn get(&self) -> Result<Arc<Catalog>, ApiError> {
+        Ok(self.file().await?.catalog.clone())
+    }
+
+    /// Whether the cluster has data.
+    pub async fn exists(&self) -> bool {
+        matches!(&*self.current.read().await, Ok(Some(_)))
+    }
+
+    /// Stores the first catalog.
+    pub async fn create(&self, catalog: Catalog) -> Result<(), ApiError> {
+        let mut writer = self.writer.lock().await;
+        if self.put(&mut writer, None, Catalog { version: 1, ..catalog }).await? {
+            drop(writer);
+            return self.migrate().await;
+        }
+
+        Err(ApiError::conflict(
+            ErrorCode::CatalogExists,
+            "another control plane has just made this cluster's first data: try again",
+        ))
+    }
+
+    /// Changes the catalog: `change` works on a copy, which counts once it is stored. `change` is
+    /// called again if another control plane was faster.
+    pub async fn update<T>(
+        &self,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        let mut writer = self.writer.lock().await;
+        let ready = async {
+            self.check_store().await?;
+            self.settle_pending(&mut writer).await
+        };
+        ready.await.map_err(|error| ApiError {
+            message: format!("the change was not made: {error}"),
+            ..error
+        })?;
+        self.apply(&mut writer, change).await
+    }
+
+    /// Makes sure that the store answers, and still has the version that the next one would build
+    /// on (hazard H-N4).
+    async fn check_store(&self) -> Result<(), ApiError> {
+        let key = key(self.tenant_id, self.file().await?.catalog.version);
+        match bucket::within(&*self.bucket, CHECK_TIMEOUT, self.bucket.get_range(&key, 0..1))
+            .await
+            .flatten()
+        {
+            Ok(_) => Ok(()),
+            // Another control plane's snapshot has replaced it, or the store went back in time.
+            Err(BucketError::NotFound(_)) => self.reload().await,
+            Err(error) => Err(not_written(&error)),
+        }
+    }
+
+    async fn apply<T>(
+        &self,
+        writer: &mut Writer,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        for _ in 0..ATTEMPTS {
+            let current = self.file().await?;
+            let mut next = Catalog::clone(&current.catalog);
+            let result = change(&mut next)?;
+            next.version += 1;
+            if self.put(writer, Some(&current), next).await? {
+                return Ok(result);
+            }
+        }
+        Err(ApiError::unavailable(
+            ErrorCode::CatalogContended,
+            "other control planes change this cluster's catalog all the time: try again, or stop \
+             them",
+        ))
+    }
+
+    /// Changes the branch with this timeline, if it is still there.
+    pub async fn update_branch(
+        &self,
+        id: TimelineId,
+        change: impl Fn(&mut Branch),
+    ) -> Result<(), ApiError> {
+        self.update(|catalog| {
+            catalog.branches.change(id, &change);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Stores `catalog`, and returns whether it has become part of the catalog's history. If not,
+    /// another control plane was faster, and its catalog was read.
+    async fn put(
+        &self,
+        writer: &mut Writer,
+        before: Option<&CatalogFile>,
+        mut catalog: Catalog,
+    ) -> Result<bool, ApiError> {
+        if writer.last_nonce != Some(catalog.nonce) {
+            catalog.epoch += 1;
+            catalog.epoch_start = catalog.version;
+        }
+
+        catalog.nonce = rand::random();
+        let (file, bytes) = CatalogFile::write(before, catalog);
+        let named_from = Instant::now() + SLOW_PUT;
+        *self.unsettled() = before.map(|before| Unsettled {
+            before: before.catalog.clone(),
+            after: file.catalog.clone(),
+            named_from,
+        });
+        writer.pending = Some((Arc::new(file), bytes));
+
+        let error = match self.settle_pending(writer).await {
+            Ok(counts) => return Ok(counts),
+            Err(error) => error,
+        };
+
+        if let Some(change) = self.unsettled().as_mut() {
+            change.named_from = Instant::now();
+        }
+        let Some(change) = self.unsettled_change() else { return Err(error) };
+        let message = format!(
+            "{change} may still be carried out, and 'varve status' names it until that is \
+             decided: {error}"
+        );
+        Err(ApiError { message, ..error })
+    }
+
+    /// Repeats the last put if its outcome is unknown. Returns whether that change counts; without
+    /// an open put, `true`.
+    async fn settle_pending(&self, writer: &mut Writer) -> Result<bool, ApiError> {
+        let Some((file, bytes)) = writer.pending.clone() else { return Ok(true) };
+
+        let version = file.catalog.version;
+        let key = key(self.tenant_id, version);
+        let mut counts = bucket::put_once(&*self.bucket, &key, bytes)
+            .await
+            .map_err(|error| not_written(&error))?;
+        let mut is_newest = counts;
+        let begins_epoch = file.catalog.epoch_start == version;
+        if counts && begins_epoch {
+            is_newest = self.newest_key().await.map_err(|error| not_written(&error))? == Some(key);
+            counts = is_newest || self.has_successor(&file).await?;
+        }
+
+        writer.pending = None;
+        *self.unsettled() = None;
+        writer.last_nonce = is_newest.then_some(file.catalog.nonce);
+        if !counts {
+            tracing::info!(version, "another control plane has changed the catalog");
+            self.reload().await?;
+            return Ok(false);
+        }
+
+        if self.file().await.is_ok_and(|current| current.catalog.version > version) {
+            // The put had landed long ago, and later versions were read since.
+            return Ok(true);
+        }
+
+        *self.current.write().await = Ok(Some(file.clone()));
+        self.changed.send_replace(());
+        if is_newest {
+            if begins_epoch || file.is_snapshot() {
+                self.delete(&file.replaced).await;
+            }
+            self.remember_version(version);
+        } else if let Err(error) = self.reload().await {
+            // The change is made, whatever can be read now. The next one finds its number taken,
+            // and reads again.
+            tracing::warn!("{}", error.message);
+        }
+        Ok(true)
+    }
+
+    /// Deletes versions that a snapshot has replaced. Any that an error leaves behind are never
+    /// read.
+    async fn delete(&self, versions: &[u64]) {
+        let keys: Vec<String> =
+            versions.iter().map(|version| key(self.tenant_id, *version)).collect();
+        if let Err(error) = self.bucket.delete_all(&keys).await {
+            tracing::warn!(%error, "cannot delete old versions of the catalog");
+        }
+    }
+
+    /// Whether another control plane has built on `first`, the first version of an epoch.
+    ///
+    /// If so, the next version begins the next epoch, and is never deleted. If `first` took a
+    /// number that was free only because its object had been deleted, the next version names that
+    /// object's checksum, or was deleted too.
+    async fn has_successor(&self, first: &CatalogFile) -> Result<bool, ApiError> {
+        let next = match self.bucket.get(&key(self.tenant_id, first.catalog.version + 1)).await {
+            Ok(bytes) => {
+                Object::decode(&bytes).map_err(|error| ApiError::internal(format!("{error:#}")))?
+            }
+            Err(BucketError::NotFound(_)) => return Ok(false),
+            Err(error) => return Err(not_written(&error)),
+        };
+        Ok(next.follows(first))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::catalog_file::EDITS_MIN;
+    use crate::store::catalog_file::tests::FIRST;
+    use crate::testing::catalog;
+
+    const TENANT: TenantId = TenantId([7; 16]);
+
+    /// Opens the store as a machine would that remembers no version.
+    async fn open(bucket: &Arc<dyn Bucket>) -> CatalogStore {
+        CatalogStore::open(bucket.clone(), TENANT, PathBuf::from("/dev/null")).await
+    }
+
+    async fn change(store: &CatalogStore) -> Result<u64, ApiError> {
+        store.update(|catalog| Ok(catalog.version + 1)).await
+    }
+
+    /// H-D1: old versions are deleted, and still a control plane that slept overwrites nothing: its
+    /// change is made again on the newest one.
+    #[tokio::test]
+    async fn a_control_plane_that_slept_goes_on_from_the_newest_catalog() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        let first = open(&bucket).await;
+        first.create(catalog()).await.unwrap();
+
+        for version in 2..10 {
+            assert_eq!(change(&first).await.unwrap(), version);
+        }
+
+        let second = open(&bucket).await;
+        for version in 10..68 {
+            assert_eq!(change(&second).await.unwrap(), version);
+        }
+
+        let kept = bucket.list(&format!("{TENANT}/catalog/"), usize::MAX).await.unwrap();
+        assert_eq!(kept, [67, 66, 10, 9, 1].map(|version| key(TENANT, version)));
+
+        for version in [68, 70, 72] {
+            assert_eq!(
+                (change(&first).await.unwrap(), change(&second).await.unwrap()),
+                (version, version + 1)
+            );
+        }
+        assert_eq!(open(&bucket).await.get().await.unwrap().version, 73);
+    }
+
+    /// The version after the one that a control plane read was written and deleted before that
+    /// control plane's first change. The number is free, but a put there must not count.
+    #[tokio::test]
+    async fn a_change_in_a_place_that_was_deleted_does_not_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        let first = open(&bucket).await;
+        first.create(catalog()).await.unwrap();
+        change(&first).await.unwrap();
+
+        let second = open(&bucket).await;
+        for _ in 0..EDITS_MIN {
+            change(&first).await.unwrap();
+        }
+        assert!(bucket.get(&key(TENANT, 3)).await.is_err(), "version 3 came and went");
+
+        // As if that had happened right after the read with which a change begins.
+        let made =
+            second.apply(&mut *second.writer.lock().await, |catalog| Ok(catalog.version + 1)).await;
+        assert_eq!(made.unwrap(), EDITS_MIN + 3);
+        assert_eq!(change(&first).await.unwrap(), EDITS_MIN + 4);
+    }
+
+    /// If the change were redone, it would find its own branch, and fail.
+    #[tokio::test]
+    async fn a_first_change_that_another_one_built_on_is_not_redone() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        open(&bucket).await.create(catalog()).await.unwrap();
+        let store = open(&bucket).await;
+        let before = store.get().await.unwrap();
+
+        let first = Catalog {
+            version: 2,
+            epoch: before.epoch + 1,
+            epoch_start: 2,
+            nonce: 99,
+            ..Catalog::clone(&before)
+        };
+        let (first, bytes) = CatalogFile::write(Some(&store.file().await.unwrap()), first);
+        assert!(bucket::put_once(&*bucket, &key(TENANT, 2), bytes.clone()).await.unwrap());
+        assert_eq!(change(&open(&bucket).await).await.unwrap(), 3);
+
+        let mut writer = store.writer.lock().await;
+        writer.pending = Some((Arc::new(first), bytes));
+        assert!(store.settle_pending(&mut writer).await.unwrap());
+        drop(writer);
+
+        assert_eq!(store.get().await.unwrap().version, 3);
+        assert_eq!(change(&store).await.unwrap(), 4);
+    }
+
+    /// H-D10: the answer to a put got lost, and it had landed.
+    #[tokio::test]
+    async fn a_change_with_an_open_outcome_is_settled_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        let store = open(&bucket).await;
+        store.create(catalog()).await.unwrap();
+
+        let newest = store.get().await.unwrap();
+        let (next, bytes) = CatalogFile::write(
+            Some(&store.file().await.unwrap()),
+            Catalog { version: 2, nonce: 99, ..Catalog::clone(&newest) },
+        );
+        assert!(bucket::put_once(&*bucket, &key(TENANT, 2), bytes.clone()).await.unwrap());
+        store.writer.lock().await.pending = Some((Arc::new(next), bytes));
+
+        assert_eq!(change(&store).await.unwrap(), 3);
+    }
+
+    /// If it continued the other writer's epoch, a control plane would later delete the version
+    /// that fences that writer.
+    #[tokio::test]
+    async fn who_reads_another_ones_change_begins_a_new_epoch() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        let first = open(&bucket).await;
+        first.create(catalog()).await.unwrap();
+
+        change(&open(&bucket).await).await.unwrap();
+        first.refresh().await.unwrap();
+        change(&first).await.unwrap();
+
+        assert_eq!(first.get().await.unwrap().epoch_start, 3);
+    }
+
+    async fn delete_dev(store: &CatalogStore) -> Result<(), ApiError> {
+        store.update_branch(TimelineId([2; 16]), |dev| dev.deleting = true).await
+    }
+
+    /// H-S70
+    #[tokio::test]
+    async fn a_change_that_fails_in_an_outage_does_not_happen_later() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, away) = (dir.path().join("objects"), dir.path().join("away"));
+        let store = open(&bucket::open(&path.display().to_string()).await.unwrap()).await;
+        store.create(catalog()).await.unwrap();
+
+        std::fs::rename(&path, &away).unwrap();
+        assert_eq!(delete_dev(&store).await.unwrap_err().code, ErrorCode::ObjectStore);
+        assert_eq!(store.unsettled_change(), None);
+
+        std::fs::rename(&away, &path).unwrap();
+        store.settle().await.unwrap();
+        assert_eq!(store.get().await.unwrap().version, 1);
+    }
+
+    /// H-S70
+    #[tokio::test]
+    async fn an_open_outcome_is_named_and_does_not_wait_for_the_next_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(&bucket::open(&dir.path().display().to_string()).await.unwrap()).await;
+        store.create(catalog()).await.unwrap();
+
+        // Reads work, and the put of the next version fails.
+        let obstacle = dir.path().join(key(TENANT, 2));
+        std::fs::create_dir(&obstacle).unwrap();
+
+        assert!(
+            delete_dev(&store)
+                .await
+                .unwrap_err()
+                .message
+                .starts_with("deleting the branch 'dev' may still")
+        );
+        assert!(change(&store).await.unwrap_err().message.starts_with("the change was not made"));
+        assert_eq!(store.unsettled_change().unwrap(), "deleting the branch 'dev'");
+
+        std::fs::remove_dir(&obstacle).unwrap();
+        store.settle().await.unwrap();
+        assert_eq!((store.get().await.unwrap().version, store.unsettled_change()), (2, None));
+    }
+
+    /// H-N4: the change itself detects this, without an earlier poll.
+    #[tokio::test]
+    async fn a_bucket_that_goes_back_under_a_running_control_plane_gets_no_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let memory = tempfile::NamedTempFile::new().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        let store = CatalogStore::open(bucket.clone(), TENANT, memory.path().into()).await;
+        store.create(catalog()).await.unwrap();
+
+        change(&store).await.unwrap();
+        bucket.delete(&key(TENANT, 2)).await.unwrap();
+
+        assert_eq!(change(&store).await.unwrap_err().code, ErrorCode::ObjectStoreOlder);
+        assert_eq!(store.newest_key().await.unwrap(), Some(key(TENANT, 1)));
+    }
+
+    /// H-S12
+    #[tokio::test]
+    async fn a_catalog_that_lacks_an_edit_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        let store = open(&bucket).await;
+        store.create(catalog()).await.unwrap();
+        while change(&store).await.unwrap() < 5 {}
+
+        for lost in (1..5).map(|version| key(TENANT, version)) {
+            let bytes = bucket.get(&lost).await.unwrap();
+            bucket.delete(&lost).await.unwrap();
+            assert!(
+                open(&bucket)
+                    .await
+                    .trouble()
+                    .await
+                    .unwrap()
+                    .contains(&format!("{lost} is missing"))
+            );
+            bucket.put_if_absent(&lost, bytes).await.unwrap();
+        }
+
+        assert_eq!(open(&bucket).await.get().await.unwrap().version, 5);
+    }
+
+    /// H-S6
+    #[tokio::test]
+    async fn the_first_start_shuts_the_first_release_out_for_good() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = bucket::open(&dir.path().display().to_string()).await.unwrap();
+        bucket.put_if_absent(&key(TENANT, 16), FIRST.into()).await.unwrap();
+        let store = open(&bucket).await;
+
+        store.migrate().await.unwrap();
+        store.refresh().await.unwrap();
+        assert_eq!(store.get().await.unwrap().version, 17);
+        assert!(bucket.get(&format!("{TENANT}/format/2")).await.is_ok());
+
+        while change(&store).await.unwrap() < 100 {}
+        for version in [17, 100] {
+            // That release parses the whole object as a catalog, and passes over what it does not
+            // know.
+            let error = serde_json::from_slice::<Catalog>(
+                &bucket.get(&key(TENANT, version)).await.unwrap(),
+            )
+            .unwrap_err();
+            assert!(error.to_string().contains("needs a newer Varve"), "{error}");
+        }
+    }
+
+    /// H-N4: an unmounted folder looks like a new cluster's.
+    #[tokio::test]
+    async fn a_bucket_that_went_back_gets_no_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, memory) = (dir.path().join("objects"), dir.path().join("catalog.version"));
+        let bucket = bucket::open(&path.display().to_string()).await.unwrap();
+        let store = CatalogStore::open(bucket.clone(), TENANT, memory.clone()).await;
+        store.create(catalog()).await.unwrap();
+        change(&store).await.unwrap();
+        assert_eq!(
+            CatalogStore::open(bucket, TENANT, memory.clone()).await.get().await.unwrap().version,
+            2
+        );
+
+        std::fs::rename(&path, dir.path().join("away")).unwrap();
+        let empty = bucket::open(&path.display().to_string()).await.unwrap();
+        let store = CatalogStore::open(empty, TENANT, memory.clone()).await;
+        assert!(
+            !store.exists().await
+                && store
+                    .trouble()
+                    .await
+                    .is_some_and(|reason| reason.contains("2 was there before"))
+        );
+        assert_eq!(
+            (store.refresh().await.unwrap_err().code, store.get().await.unwrap_err().code),
+            (ErrorCode::ObjectStoreOlder, ErrorCode::ObjectStore)
+        );
+
+        std::fs::remove_file(memory).unwrap();
+        store.refresh().await.unwrap();
+        assert!(store.trouble().await.is_none());
+    }
+}

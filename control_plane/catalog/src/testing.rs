@@ -1,0 +1,96 @@
+//! Small catalogs and rosters for the tests of this crate, and of those that use it.
+#![expect(clippy::unwrap_used, reason = "only tests call this")]
+
+use clap::ValueEnum as _;
+use consensus::Configuration;
+use jiff::Timestamp;
+use types::{Generation, Lsn, Major, NodeId, PgTimelineId, TenantId, TimelineId};
+use wire::safekeeper::Boundary;
+
+use crate::branch::{Branch, BranchId, Position, Stage};
+use crate::branch_tree::BranchTree;
+use crate::catalog::{Catalog, MAIN};
+use crate::roster::{NewNode, NodeRole, Roster};
+
+/// A complete branch whose timeline id consists of the byte `id`. `ancestor` is such a byte and an
+/// LSN.
+fn branch(name: &str, id: u8, start_lsn: u64, ancestor: Option<(u8, u64)>) -> Branch {
+    let start = Boundary { lsn: Lsn(start_lsn), prev_record_lsn: Lsn(start_lsn - 8) };
+    let parent_id = ancestor.map(|(id, _)| BranchId(id.into()));
+    let ancestor =
+        ancestor.map(|(id, lsn)| Position { timeline_id: TimelineId([id; 16]), lsn: Lsn(lsn) });
+    let branch = Branch::new(
+        name.into(),
+        TimelineId([id; 16]),
+        PgTimelineId(id.into()),
+        start,
+        Timestamp::UNIX_EPOCH,
+    );
+    Branch { ancestor, parent_id, ..branch }
+}
+
+/// `main` with its child `dev`, and that one's child `test`. Their timelines are 0101…, 0202…
+/// and 0303….
+pub fn catalog() -> Catalog {
+    let mut branches = BranchTree::default();
+    branches.put(branch("main", 1, 100, None));
+    branches.put(branch("dev", 2, 200, Some((1, 200))));
+    branches.put(branch("test", 3, 300, Some((2, 300))));
+
+    Catalog {
+        version: 1,
+        epoch: 1,
+        epoch_start: 1,
+        nonce: 0,
+        tenant_id: TenantId([9; 16]),
+        system_id: 5,
+        wal_segment_size: 16 << 20,
+        postgres_version: Major::V17,
+        password: String::new(),
+        quorum: Configuration { generation: Generation(1), members: vec![], successors: vec![] },
+        recovery_generation: None,
+        pg_timeline_id_last: PgTimelineId(3),
+        branches,
+    }
+}
+
+/// Adds a draft for a restore, whose timeline id consists of the byte `id`.
+pub fn add_draft(catalog: &mut Catalog, id: u8) -> TimelineId {
+    let start = Boundary { lsn: Lsn(150), prev_record_lsn: Lsn(142) };
+    let mut draft = catalog.next_branch(
+        MAIN,
+        TimelineId([id; 16]),
+        TimelineId([1; 16]),
+        start,
+        Timestamp::UNIX_EPOCH,
+    );
+    draft.hide();
+    catalog.branches.put(Branch { stage: Stage::Draft, ..draft });
+    TimelineId([id; 16])
+}
+
+/// A request for a node with all roles.
+pub fn new_node(name: &str, address: &str) -> NewNode {
+    let roles = NodeRole::value_variants().iter().copied().collect();
+    NewNode {
+        name: name.into(),
+        address: address.into(),
+        zone: None,
+        roles,
+        ticket_hash: String::new(),
+        force: false,
+        replace: false,
+    }
+}
+
+/// Nodes `n1`, `n2`... with all roles, which have started.
+pub fn roster_of(count: u32) -> Roster {
+    let mut roster = Roster::new(TenantId([1; 16]), String::new(), 60);
+    for number in 1..=count {
+        roster.add(&new_node(&format!("n{number}"), &format!("host{number}"))).unwrap();
+        let node = roster.node_mut(NodeId(number)).unwrap();
+        node.key = serde_json::from_value(number.to_string().into()).unwrap();
+        (node.has_fuse, node.version) = (true, Some("1".into()));
+    }
+    roster
+}

@@ -1,0 +1,230 @@
+//! Reconciles storage with the branches in the catalog, and retries until the two agree.
+//!
+//! The catalog alone says what is left to do, so a branch at rest costs no request. Each step is
+//! idempotent and is recorded in the catalog after it has been done. After a crash, the next
+//! control plane repeats it.
+//!
+//! # Deleted parents (hazard H-S8)
+//! A deleted branch with children is reduced on the pageserver to what they need, once all of them
+//! exist there. Its WAL goes with its last child, or earlier if the pageserver has handed all its
+//! pages down and deleted it: `garbage` notices that.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::Catalog;
+use catalog::branch::{Branch, Stage};
+use futures::StreamExt as _;
+use node::shared::state::SharedState;
+use planner::steps::{Step, due};
+use tokio::time::{Instant, sleep};
+use types::TimelineId;
+use wire::http::ApiError;
+use wire::problems::ProblemCode;
+
+use crate::branches::retention_reconciler;
+use crate::endpoints;
+use crate::safekeepers::membership;
+
+/// How long a request to delete a branch waits for the branch's data to be gone.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay between two attempts.
+const DELAY: Duration = Duration::from_secs(10);
+/// The number of steps that run at the same time.
+const PARALLEL: usize = 16;
+
+/// Runs the steps that are due, until the control plane exits.
+///
+/// The loop also polls without being woken: a change whose put seemed to have failed may appear in
+/// the catalog later.
+pub async fn keep_reconciling(state: Arc<SharedState>) {
+    loop {
+        if let Err(error) = state.catalog.settle().await {
+            tracing::warn!("a change of the catalog is still open: {error}");
+        }
+
+        let due = state.catalog.get().await.map(|catalog| due(&catalog)).unwrap_or_default();
+        let attempts =
+            futures::stream::iter(due).map(|(id, step)| attempt_in_background(&state, id, step));
+        let succeeded: Vec<bool> = attempts.buffer_unordered(PARALLEL).collect().await;
+
+        if let Err(error) = retention_reconciler::reconcile_in_background(&state).await {
+            // The failure is already listed as a problem of the branch or of the object store.
+            tracing::debug!("retention is reconciled later: {error}");
+        }
+
+        // One step may unblock the next: a parent is deleted after its children.
+        let delay = if succeeded.contains(&true) { Duration::ZERO } else { DELAY };
+        tokio::select! {
+            () = state.reconciler_wakeup.notified() => {}
+            () = sleep(delay) => {}
+        }
+    }
+}
+
+async fn attempt_in_background(state: &SharedState, id: TimelineId, step: Step) -> bool {
+    // These two may take long, and concern nothing that users can still change.
+    let _changing = if matches!(step, Step::Delete | Step::Reduce) {
+        None
+    } else {
+        Some(state.change_lock.lock().await)
+    };
+    attempt(state, id, step).await.is_ok()
+}
+
+/// Creates what storage lacks of a branch. Needs the change lock.
+pub async fn complete(state: &SharedState, id: TimelineId) -> Result<(), ApiError> {
+    attempt(state, id, Step::Complete).await
+}
+
+/// As [`complete`], for all branches that need it, and gives all timelines their retention. What
+/// fails stays a problem of the cluster.
+pub async fn complete_all(state: &SharedState, catalog: &Catalog) {
+    for (id, _) in due(catalog) {
+        let _ = complete(state, id).await;
+    }
+    let _ = retention_reconciler::reconcile_and_report(state).await;
+}
+
+/// Deletes a branch for its users, and leaves its data to [`keep_reconciling`]. Needs the change
+/// lock.
+///
+/// The branch is marked first, and loses its name when no process of it is left.
+pub async fn begin_deletion(state: &SharedState, branch: &Branch) -> Result<(), ApiError> {
+    let mark =
+        |catalog: &mut Catalog| Ok(catalog.change_branch(branch, |branch| branch.deleting = true)?);
+    state.catalog.update(mark).await?;
+    state.problems.clear_subject(&branch.name);
+    let freed = attempt(state, branch.timeline_id, Step::FreeName).await;
+    state.reconciler_wakeup.notify_one();
+    freed
+}
+
+/// Waits briefly until no step is left for a branch and its ancestors. Returns whether that
+/// happened in time.
+pub async fn await_done(state: &SharedState, branch: &Branch) -> Result<bool, ApiError> {
+    let ids: Vec<TimelineId> = state
+        .catalog
+        .get()
+        .await?
+        .branches
+        .lineage(branch)
+        .map(|branch| branch.timeline_id)
+        .collect();
+
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let catalog = state.catalog.get().await?;
+        let is_done = ids
+            .iter()
+            .filter_map(|id| catalog.branches.get(*id))
+            .all(|branch| Step::of(&catalog, branch).is_none());
+        if is_done || Instant::now() > deadline {
+            return Ok(is_done);
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Runs a step if it is still the branch's next one. A failure is listed as a problem of the
+/// cluster until the step succeeds.
+async fn attempt(state: &SharedState, id: TimelineId, step: Step) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let Some(branch) =
+        catalog.branches.get(id).filter(|branch| Step::of(&catalog, branch) == Some(step))
+    else {
+        return Ok(());
+    };
+
+    let name = branch.name_for_users();
+    let (code, meaning) = problem_of(step, name);
+    if matches!(step, Step::Delete | Step::Reduce) {
+        state.problems.set(code, name, format!("{meaning}, and is being deleted"));
+    }
+
+    let outcome = perform(state, &catalog, branch, step).await;
+    match &outcome {
+        Ok(()) => state.problems.clear(code, name),
+        Err(error) => {
+            tracing::warn!("{meaning}: {error}");
+            state.problems.set(code, name, format!("{meaning}. It is tried again: {error}"));
+        }
+    }
+
+    outcome
+}
+
+async fn perform(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+    step: Step,
+) -> Result<(), ApiError> {
+    let id = branch.timeline_id;
+    match step {
+        Step::GiveUp => advance(state, id, Stage::Draft, Stage::Incomplete).await,
+        Step::FreeName => {
+            endpoints::remove(state, &branch.name).await?;
+            state.catalog.update_branch(id, Branch::hide).await
+        }
+        Step::Delete => {
+            state.storage.delete_timeline(id).await?;
+            let forget = |catalog: &mut Catalog| {
+                catalog.branches.remove(id);
+                Ok(())
+            };
+            state.catalog.update(forget).await
+        }
+        Step::Complete => {
+            state.storage.create_on_pageserver(branch).await?;
+            membership::create_missing_timelines(state, catalog, branch).await?;
+            // Answers only if a majority has the timeline.
+            state.storage.commit_lsn(id, &catalog.quorum).await?;
+            advance(state, id, Stage::Incomplete, Stage::Complete).await
+        }
+        Step::Reduce => {
+            state.storage.hide(id).await?;
+            advance(state, id, Stage::Complete, Stage::Reduced).await
+        }
+        Step::MergeGone => {
+            let merge = |catalog: &mut Catalog| {
+                catalog.branches.merge_gone_ancestors(id);
+                Ok(())
+            };
+            state.catalog.update(merge).await
+        }
+    }
+}
+
+/// Records a branch's next stage, unless another control plane has already advanced the branch.
+pub async fn advance(
+    state: &SharedState,
+    id: TimelineId,
+    from: Stage,
+    to: Stage,
+) -> Result<(), ApiError> {
+    state
+        .catalog
+        .update_branch(id, |branch| {
+            branch.stage = if branch.stage == from { to } else { branch.stage }
+        })
+        .await
+}
+
+/// The code of the problem while this step fails, and what the failure means for the branch
+/// `name`.
+fn problem_of(step: Step, name: &str) -> (ProblemCode, String) {
+    match step {
+        Step::Complete => (
+            ProblemCode::BranchIncomplete,
+            format!("the storage of '{name}' is not complete ('varve branch delete' gives it up)"),
+        ),
+        Step::GiveUp | Step::FreeName | Step::Delete | Step::Reduce | Step::MergeGone => (
+            ProblemCode::Deletion,
+            format!(
+                "data of the deleted branch '{name}', or from before it was restored, is still \
+                 there"
+            ),
+        ),
+    }
+}

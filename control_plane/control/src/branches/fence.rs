@@ -1,0 +1,106 @@
+//! Makes sure that no compute of a branch gets another commit acknowledged, wherever it runs
+//! (hazard H-S45).
+//!
+//! To the safekeepers this is a start of the endpoint that wins its election and dies: they have
+//! promised a higher term than any earlier start can have. The next start has a higher one again,
+//! so a fence needs no undoing, whether it finished or was interrupted.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use bytes::BytesMut;
+use catalog::branch::Branch;
+use catalog::roles::CONTROL_PLANE;
+use consensus::{Member, Reply, Request};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use node::shared::blocking::internal;
+use node::shared::state::SharedState;
+use types::{Generation, Term, TimelineId};
+use wire::client::{Address, Client};
+use wire::http::{ApiError, ErrorCode};
+use wire::proposer::{FromSafekeeper, STANDING_PARAMETER, ToSafekeeper};
+
+/// Longest that a safekeeper may take to vote.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Deposes every compute of a branch that was started so far. Returns the branch with the
+/// generation that this took.
+pub async fn depose_computes(state: &SharedState, branch: &Branch) -> Result<Branch, ApiError> {
+    let next_start = |branch: &mut Branch| branch.generation = Generation(branch.generation.0 + 1);
+    let branch =
+        state.catalog.update(|catalog| Ok(catalog.change_branch(branch, next_start)?)).await?;
+
+    let quorum = state.catalog.get().await?.quorum.clone();
+    let token = state.cluster.admin_token().map_err(internal)?;
+    let term = Term(Term::before(branch.generation).0 + 1);
+
+    let mut votes = FuturesUnordered::new();
+    for node in state.cluster.safekeepers.all() {
+        let request = Request::Vote { generation: quorum.generation, term };
+        votes.push(tokio::time::timeout(
+            TIMEOUT,
+            ask_for_vote(
+                state.cluster.sockets().address(&node.listen_pg),
+                &token,
+                branch.timeline_id,
+                request,
+            ),
+        ));
+    }
+
+    let mut voters = Vec::new();
+    let mut reason = String::from("they do not answer");
+    while let Some(vote) = votes.next().await {
+        match vote {
+            Ok(Ok(member)) => voters.push(member),
+            Ok(Err(error)) => reason = format!("{error:#}"),
+            Err(_) => {}
+        }
+        if quorum.has_majority(|member| voters.contains(&member)) {
+            return Ok(branch);
+        }
+    }
+
+    let advice = state.cluster.deployment().start_storage();
+    let message =
+        format!("too few safekeepers stop taking commits of '{}': {reason}. {advice}", branch.name);
+    Err(ApiError::unavailable(ErrorCode::NoQuorum, message))
+}
+
+/// Returns the member that has voted.
+async fn ask_for_vote(
+    address: Address,
+    token: &str,
+    id: TimelineId,
+    request: Request,
+) -> anyhow::Result<Member> {
+    let options = format!("timeline_id={id}");
+    let parameters = [
+        ("user", CONTROL_PLANE),
+        ("replication", "true"),
+        ("options", options.as_str()),
+        (STANDING_PARAMETER, "on"),
+    ];
+    let client = Client::connect(&address, &parameters, token).await?;
+    let (mut reader, mut writer) = client.copy_both("START_PROPOSER").await?;
+
+    let mut message = BytesMut::new();
+    ToSafekeeper::Request { request, wal: bytes::Bytes::new() }.encode(&mut message);
+    writer.copy_data(&message);
+    writer.flush().await?;
+
+    let mut speaker = None;
+    loop {
+        match FromSafekeeper::decode(
+            reader.next().await?.context("a safekeeper has closed the connection")?,
+        )? {
+            FromSafekeeper::Hello { member, .. } => speaker = Some(member),
+            FromSafekeeper::Reply(Reply::Vote { .. }) => {
+                return speaker.context("a safekeeper has not said who it is");
+            }
+            FromSafekeeper::Reply(Reply::Refused(refusal)) => bail!(refusal),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Finds the position in WAL that belongs to a moment of a branch's history.
+
+use std::str::FromStr;
+
+use axum::http::StatusCode;
+use catalog::branch::{Branch, Position};
+use jiff::Timestamp;
+use node::shared::state::SharedState;
+use types::{Lsn, TimelineId};
+use wire::http::{ApiError, ErrorCode};
+use wire::pageserver::History;
+use wire::safekeeper::Boundary;
+
+/// A moment as users write it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Moment {
+    /// A position in WAL.
+    Lsn(Lsn),
+    /// A date with a time of day.
+    Time(Timestamp),
+}
+
+impl FromStr for Moment {
+    type Err = ApiError;
+
+    fn from_str(text: &str) -> Result<Moment, ApiError> {
+        let lsn = text.parse().map(Moment::Lsn).ok();
+        lsn.or_else(|| text.parse().map(Moment::Time).ok()).ok_or_else(|| {
+            ApiError::bad_request(
+                ErrorCode::MomentInvalid,
+                format!(
+                    "'{text}' is neither an LSN like 0/16B3748 nor a time like \
+                     2026-11-22T10:00:00Z"
+                ),
+            )
+        })
+    }
+}
+
+/// The end of a branch's history as it was at `at`, or as it is now: a position in the timeline
+/// that holds it.
+pub async fn position_at(
+    state: &SharedState,
+    branch: &Branch,
+    at: Option<Moment>,
+) -> Result<Position, ApiError> {
+    let catalog = state.catalog.get().await?;
+    state.deadlines().renew(branch);
+    let end =
+        state.storage.commit_lsn(branch.timeline_id, &catalog.quorum).await?.max(branch.start_lsn);
+
+    let lsn = match at {
+        None => end,
+        Some(Moment::Lsn(lsn)) if lsn > end => {
+            let message =
+                format!("{lsn} has not been written yet: '{}' ends at {end}", branch.name);
+            return Err(ApiError::bad_request(ErrorCode::LsnInFuture, message));
+        }
+        Some(Moment::Lsn(lsn)) => {
+            let history = state.storage.history(branch.timeline_id).await?;
+            if lsn < history.oldest_lsn {
+                return Err(ApiError::new(
+                    StatusCode::GONE,
+                    ErrorCode::LsnExpired,
+                    too_old(lsn, branch, &history),
+                ));
+            }
+            lsn
+        }
+        Some(Moment::Time(time)) => {
+            let beginning = catalog.branches.lineage(branch).last().unwrap_or(branch).created_at;
+            lsn_at(state, branch, time, beginning).await?.min(end)
+        }
+    };
+
+    Ok(Position { timeline_id: catalog.branches.owner_of(branch, lsn), lsn })
+}
+
+/// The branch point for a new timeline that is to be what `source` was `at` a moment: the ancestor
+/// timeline, and the record boundary in it.
+pub async fn branch_point(
+    state: &SharedState,
+    source: &Branch,
+    at: Option<Moment>,
+) -> Result<(TimelineId, Boundary), ApiError> {
+    let Position { timeline_id, lsn } = position_at(state, source, at).await?;
+    Ok((timeline_id, state.storage.boundary(timeline_id, lsn).await?))
+}
+
+/// `beginning` is when the cluster was made. If the time is too early, the pageserver's answer
+/// names the oldest moment.
+async fn lsn_at(
+    state: &SharedState,
+    branch: &Branch,
+    time: Timestamp,
+    beginning: Timestamp,
+) -> Result<Lsn, ApiError> {
+    let Err(mut error) = check_time(time, beginning, Timestamp::now()) else {
+        return state.storage.lsn_at(branch.timeline_id, time).await;
+    };
+    if time < beginning
+        && let Ok(history) = state.storage.history(branch.timeline_id).await
+    {
+        error.message = format!("{error}, and {}", oldest_moment(branch, &history));
+    }
+    Err(error)
+}
+
+fn too_old(lsn: Lsn, branch: &Branch, history: &History) -> String {
+    format!(
+        "{lsn} is too long ago: {}. 'varve branch set {} --history' keeps more from now on",
+        oldest_moment(branch, history),
+        branch.name
+    )
+}
+
+fn oldest_moment(branch: &Branch, history: &History) -> String {
+    let time = history.oldest_time.as_ref().map(|time| format!("{time}, at ")).unwrap_or_default();
+    format!("the oldest moment of '{}' is {time}{}", branch.name, history.oldest_lsn)
+}
+
+/// Refuses a time before the cluster's bootstrap or in the future, which must be a mistake.
+fn check_time(time: Timestamp, beginning: Timestamp, now: Timestamp) -> Result<(), ApiError> {
+    if time > now {
+        return Err(ApiError::bad_request(
+            ErrorCode::MomentInFuture,
+            format!("{time} is still to come: it is {now:.0} now"),
+        ));
+    }
+    // People type whole seconds.
+    if time.as_second() < beginning.as_second() {
+        return Err(ApiError::bad_request(
+            ErrorCode::MomentTooEarly,
+            format!("there was nothing at {time}: the cluster was made at {beginning:.3}"),
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moments_are_lsns_or_times() {
+        assert_eq!("0/16B3748".parse::<Moment>().unwrap(), Moment::Lsn(Lsn(0x16B_3748)));
+        assert!(matches!("2026-11-22T10:00:00Z".parse::<Moment>().unwrap(), Moment::Time(_)));
+        assert!(matches!("2026-11-22T10:00:00+02:00".parse::<Moment>().unwrap(), Moment::Time(_)));
+        for text in ["", "yesterday", "0/", "2026-11-22"] {
+            assert!(text.parse::<Moment>().is_err(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn times_without_history_are_refused() {
+        let time = |text: &str| text.parse::<Timestamp>().unwrap();
+        let (beginning, now) = (time("2026-11-22T10:00:00Z"), time("2026-11-23T10:00:00Z"));
+        assert!(
+            check_time(beginning, beginning, now).is_ok()
+                && check_time(now, beginning, now).is_ok()
+        );
+        assert!(check_time(beginning, time("2026-11-22T10:00:00.7Z"), now).is_ok());
+        assert_eq!(
+            check_time(time("2026-11-22T09:59:59Z"), beginning, now).unwrap_err().code,
+            ErrorCode::MomentTooEarly
+        );
+        assert_eq!(
+            check_time(time("2090-01-01T00:00:00Z"), beginning, now).unwrap_err().code,
+            ErrorCode::MomentInFuture
+        );
+    }
+}

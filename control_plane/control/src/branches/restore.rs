@@ -1,0 +1,250 @@
+//! Changes what a branch's name stands for: restores it to a moment, resets it to its parent, or
+//! renames it.
+//!
+//! # Crash story
+//! Each operation takes effect with one change of the catalog. A restore first makes its new
+//! timeline, as a draft that users do not see. Then it stops the endpoints, deposes any other
+//! compute, and switches. A crash before the switch leaves the branch as it was, and a draft, which
+//! `branch_reconciler` deletes. After the switch, `branch_reconciler` deletes the parts of the old
+//! timeline that are no longer needed.
+//!
+//! Endpoints are stopped without being marked as stopped on purpose, so after a crash supervision
+//! starts them again. Each start is a change of the catalog. So a switch whose put is still in
+//! flight takes effect either before that start or never.
+//!
+//! An endpoint's files carry the name of its branch. They are copied to the new name before the
+//! catalog has that name, and deleted under the old name afterwards. Files that a crash leaves
+//! behind belong to no branch, and `varve up` deletes them.
+
+use axum::http::StatusCode;
+use catalog::branch::{Branch, Position, Stage};
+use catalog::{Catalog, CatalogError, MAIN};
+use jiff::Timestamp;
+use node::shared::state::SharedState;
+use node::supervisor::endpoint_files;
+use serde::{Deserialize, Serialize};
+use types::TimelineId;
+use wire::http::{ApiError, ErrorCode};
+use wire::safekeeper::Boundary;
+
+use crate::branches::history::{self, Moment};
+use crate::branches::{branch_reconciler, fence};
+use crate::endpoints::Paused;
+
+/// Where a branch is to go back to.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Restore {
+    /// An LSN or an RFC 3339 time of its history.
+    pub at: String,
+    /// The name of a new branch that keeps the current state. Without it, everything after `at` is
+    /// deleted.
+    #[serde(default)]
+    pub keep_as: Option<String>,
+}
+
+/// How a branch is to be reset.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Reset {
+    /// The name of a new branch that keeps the current state. Without it, the branch's own changes
+    /// are deleted.
+    #[serde(default)]
+    pub keep_as: Option<String>,
+}
+
+/// What a branch is to be called.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Rename {
+    /// Its new name.
+    pub name: String,
+}
+
+/// A branch that was restored, reset or renamed.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Switched {
+    /// The branch as it is now.
+    #[serde(flatten)]
+    pub branch: Branch,
+    /// Why endpoints that ran before are not running yet. Their starts are retried, and the change
+    /// has taken effect regardless.
+    pub warnings: Vec<String>,
+}
+
+/// Puts a branch back to a moment of its history.
+pub async fn restore(
+    state: &SharedState,
+    name: &str,
+    restore: &Restore,
+) -> Result<Switched, ApiError> {
+    let branch = find(state, name).await?;
+    replace_timeline(state, &branch, &branch, Some(restore.at.parse()?), restore.keep_as.as_deref())
+        .await
+}
+
+/// Makes a branch what its parent is now.
+pub async fn reset(state: &SharedState, name: &str, reset: &Reset) -> Result<Switched, ApiError> {
+    let branch = find(state, name).await?;
+    let parent = state.catalog.get().await?.branches.parent(&branch).cloned().ok_or_else(|| {
+        let reason =
+            if branch.parent_id.is_some() { "its parent was deleted" } else { "it has no parent" };
+        let message = format!(
+            "'{name}' cannot be reset, since {reason}: 'varve branch restore' puts it back to a \
+             moment of its own"
+        );
+        ApiError::conflict(ErrorCode::BranchHasNoParent, message)
+    })?;
+
+    replace_timeline(state, &branch, &parent, None, reset.keep_as.as_deref()).await
+}
+
+/// The branch as its user sees it now. Call this before waiting for anything: after a concurrent
+/// restore, the same moment means other data.
+async fn find(state: &SharedState, name: &str) -> Result<Branch, ApiError> {
+    let branch = state.catalog.get().await?.live_branch(name)?.clone();
+    if branch.ephemeral {
+        let message = format!(
+            "'{name}' is only a look at the past: 'varve branch create NAME --from {name}' makes \
+             a branch that stays"
+        );
+        return Err(ApiError::conflict(ErrorCode::BranchIsEphemeral, message));
+    }
+    Ok(branch)
+}
+
+/// Gives `branch` a new timeline that starts from the state of `source` at the moment `at`, or from
+/// its current state.
+async fn replace_timeline(
+    state: &SharedState,
+    branch: &Branch,
+    source: &Branch,
+    at: Option<Moment>,
+    keep_as: Option<&str>,
+) -> Result<Switched, ApiError> {
+    let changing = state.change_lock.lock().await;
+    let catalog = state.catalog.get().await?;
+    catalog.same_branch(branch)?;
+    catalog.same_branch(source)?;
+    if let Some(name) = keep_as {
+        catalog.check_new_name(name)?;
+        state.check_nodes_take(name)?;
+    }
+
+    branch_reconciler::complete(state, branch.timeline_id).await?;
+    let draft = make_draft(state, branch, source, at).await;
+    // The reconciler gets the lock after this operation, and finds the draft if it has failed.
+    state.reconciler_wakeup.notify_one();
+    let draft = draft?;
+
+    let paused = Paused::stop(state, &branch.name).await?;
+    let switched = switch(state, branch, draft, keep_as).await;
+    drop(changing);
+    state.reconciler_wakeup.notify_one();
+
+    let warnings = paused.start_as(state, &branch.name).await;
+    let switched = switched?;
+    branch_reconciler::await_done(state, branch).await?;
+    Ok(Switched { branch: switched, warnings })
+}
+
+async fn make_draft(
+    state: &SharedState,
+    branch: &Branch,
+    source: &Branch,
+    at: Option<Moment>,
+) -> Result<TimelineId, ApiError> {
+    branch_reconciler::complete(state, source.timeline_id).await?;
+    let (owner, start) = history::branch_point(state, source, at).await?;
+    let ancestors = state
+        .catalog
+        .get()
+        .await?
+        .branches
+        .ancestors_for_switch(branch, Position { timeline_id: owner, lsn: start.lsn });
+
+    for ancestor in ancestors.into_iter().filter(|ancestor| *ancestor != owner) {
+        match make_draft_on(state, branch, source, ancestor, start).await {
+            // The pageserver has moved this ancestor's pages into the next timeline. The draft that
+            // failed is deleted later.
+            Err(error) if matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE) => {}
+            outcome => return outcome,
+        }
+    }
+
+    make_draft_on(state, branch, source, owner, start).await
+}
+
+async fn make_draft_on(
+    state: &SharedState,
+    branch: &Branch,
+    source: &Branch,
+    ancestor: TimelineId,
+    start: Boundary,
+) -> Result<TimelineId, ApiError> {
+    let add = |catalog: &mut Catalog| {
+        catalog.same_branch(source)?;
+        let mut draft = catalog.next_branch(
+            &branch.name,
+            TimelineId(rand::random()),
+            ancestor,
+            start,
+            Timestamp::now(),
+        );
+        draft.hide();
+        draft.stage = Stage::Draft;
+        draft.history_seconds = catalog.same_branch(branch)?.history_seconds;
+        catalog.branches.put(draft.clone());
+        Ok(draft)
+    };
+
+    let draft = state.catalog.update(add).await?;
+    state.storage.create_timeline(&*state.catalog.get().await?, &draft).await?;
+    Ok(draft.timeline_id)
+}
+
+async fn switch(
+    state: &SharedState,
+    branch: &Branch,
+    draft: TimelineId,
+    keep_as: Option<&str>,
+) -> Result<Branch, ApiError> {
+    if let Some(kept) = keep_as {
+        endpoint_files::copy_notes(state, &branch.name, kept).await?;
+    }
+
+    let fenced = fence::depose_computes(state, branch).await?;
+    state.catalog.update(|catalog| Ok(catalog.switch_timeline(&fenced, draft, keep_as)?)).await
+}
+
+/// Gives a branch another name. Its endpoints are restarted on the same ports.
+pub async fn rename(state: &SharedState, name: &str, new_name: &str) -> Result<Switched, ApiError> {
+    if name == MAIN {
+        return Err(CatalogError::MainStays.into());
+    }
+
+    let branch = find(state, name).await?;
+    let _changing = state.change_lock.lock().await;
+    state.check_nodes_take(new_name)?;
+    let check = |catalog: &mut Catalog| {
+        Ok(catalog.same_branch(&branch).and_then(|_| catalog.check_new_name(new_name))?)
+    };
+
+    // This write changes nothing. It fails early if the object store is unreachable, before any
+    // endpoint is stopped.
+    state.catalog.update(check).await?;
+    let paused = Paused::stop(state, name).await?;
+    endpoint_files::copy_all(state, name, new_name).await?;
+
+    let change = |catalog: &mut Catalog| {
+        catalog.check_new_name(new_name)?;
+        Ok(catalog.change_branch(&branch, |branch| branch.name = new_name.into())?)
+    };
+    let branch = state.catalog.update(change).await?;
+
+    state.problems.clear_subject(name);
+    let left = endpoint_files::delete(state, name).await.err();
+    let mut warnings = paused.start_as(state, new_name).await;
+    warnings.extend(left.map(|error| error.message));
+    Ok(Switched { branch, warnings })
+}

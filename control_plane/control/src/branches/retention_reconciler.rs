@@ -1,0 +1,346 @@
+//! Makes the pageserver keep what [`retention`] computes. Callers hold the change lock.
+//!
+//! The catalog notes each timeline's retention once the pageserver has it, so timelines that are
+//! right cost no request and stay asleep.
+//!
+//! # Crash story
+//! An update has three steps: the catalog marks the retention as unknown, the pageserver receives
+//! the new value, and the catalog records it. After a crash in between, the retention is unknown
+//! and is sent again.
+//!
+//! A retention period is extended on the pageserver before the catalog promises it, and shortened
+//! there only after the catalog has the shorter one (hazard H-S56). A crash therefore leaves too
+//! much history, never too little, and the next [`reconcile`] corrects that.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use catalog::Catalog;
+use catalog::branch::Retention;
+use catalog::roles::PAGESERVER;
+use node::directory::cluster::history_in;
+use node::shared::blocking::internal;
+use node::shared::state::SharedState;
+use node::supervisor::process_start;
+use planner::retention::{self, Updates};
+use types::TimelineId;
+use wire::http::{ApiError, ErrorCode};
+use wire::problems::ProblemCode;
+
+/// Longest wait for the newest catalog.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why updates have failed, by timeline.
+type Failures = BTreeMap<TimelineId, ApiError>;
+
+/// What the reconciler acts on. Tests put a model in the place of the cluster.
+pub trait Backend {
+    /// The catalog as of now.
+    async fn catalog(&self) -> Result<Arc<Catalog>, ApiError>;
+    /// Reads what other control planes have written.
+    async fn refresh_catalog(&self) -> Result<(), ApiError>;
+    /// Changes the catalog durably. `change` may be called again on a newer catalog.
+    async fn update_catalog<T>(
+        &self,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError>;
+    /// Gives the pageserver a timeline's retention, durably, unless it has one from a newer
+    /// catalog.
+    async fn set_retention(
+        &self,
+        id: TimelineId,
+        retention: Retention,
+        catalog_version: u64,
+    ) -> Result<(), ApiError>;
+}
+
+impl Backend for SharedState {
+    async fn catalog(&self) -> Result<Arc<Catalog>, ApiError> {
+        self.catalog.get().await
+    }
+
+    async fn refresh_catalog(&self) -> Result<(), ApiError> {
+        let read = bucket::within(&*self.bucket, STORE_TIMEOUT, self.catalog.catch_up()).await;
+        read.map_err(|error| ApiError::unavailable(ErrorCode::ObjectStore, error.to_string()))?
+    }
+
+    async fn update_catalog<T>(
+        &self,
+        change: impl Fn(&mut Catalog) -> Result<T, ApiError>,
+    ) -> Result<T, ApiError> {
+        self.catalog.update(change).await
+    }
+
+    async fn set_retention(
+        &self,
+        id: TimelineId,
+        retention: Retention,
+        catalog_version: u64,
+    ) -> Result<(), ApiError> {
+        let outcome = self.storage.set_history(id, retention.seconds, Some(catalog_version)).await;
+        if !outcome.as_ref().is_err_and(|error| error.status == StatusCode::CONFLICT) {
+            return outcome;
+        }
+
+        self.refresh_catalog().await?;
+        if self.catalog.get().await?.version > catalog_version {
+            return outcome;
+        }
+
+        // There is no newer catalog: it was restored from a copy.
+        self.storage.set_history(id, retention.seconds, None).await
+    }
+}
+
+/// The cluster's retention period, in seconds. While `cluster.toml` and the running pageserver
+/// disagree, the longer of their two periods counts.
+pub fn cluster_seconds(state: &SharedState) -> Result<u64, ApiError> {
+    let configured = state.history_seconds().map_err(internal);
+    if state.node.is_some() {
+        return configured;
+    }
+    match process_start::last_configuration(&state.cluster, PAGESERVER).map_err(internal)? {
+        Some(running) => Ok(history_in(&running).max(configured.unwrap_or_default())),
+        None => configured,
+    }
+}
+
+/// Gives all timelines the retention that the catalog asks for, as far as the pageserver takes it.
+pub async fn reconcile(backend: &impl Backend, cluster_seconds: u64) -> Result<Failures, ApiError> {
+    apply(backend, |catalog| retention::updates(catalog, cluster_seconds)).await
+}
+
+/// Sets the retention period of the branch `name`, and returns once it is in effect. Failures on
+/// timelines outside the branch's lineage are not errors.
+pub async fn set_period(
+    backend: &impl Backend,
+    name: &str,
+    seconds: Option<u64>,
+    cluster_seconds: u64,
+) -> Result<(), ApiError> {
+    let catalog = backend.catalog().await?;
+    let branch = catalog.live_branch(name)?;
+    let lineage: BTreeSet<TimelineId> =
+        catalog.branches.lineage(branch).map(|timeline| timeline.timeline_id).collect();
+    let in_lineage = |mut updates: Updates| {
+        updates.retain(|id, _| lineage.contains(id));
+        updates
+    };
+
+    let extensions = |now: &Catalog| {
+        let mut next = now.clone();
+        next.branches.change(branch.timeline_id, |branch| branch.set_history(seconds));
+        in_lineage(retention::extensions(now, &next, cluster_seconds))
+    };
+    let extended: Vec<TimelineId> = extensions(&catalog).into_keys().collect();
+    all_done(apply(backend, extensions).await).map_err(not_changed)?;
+
+    // Requests for the old period may still be on their way, also from other control planes. So
+    // what was extended is sent once more, with the version that has the promise, and the
+    // pageserver refuses all older ones from then on (hazard H-S81).
+    let promise = |catalog: &mut Catalog| {
+        for id in &extended {
+            catalog.branches.change(*id, |timeline| timeline.note_retention(None));
+        }
+        Ok(catalog.change_branch(branch, |branch| branch.set_history(seconds))?)
+    };
+    backend.update_catalog(promise).await?;
+
+    all_done(
+        apply(backend, |catalog| in_lineage(retention::updates(catalog, cluster_seconds))).await,
+    )
+    .map_err(only_noted)
+}
+
+/// The first step of changing the cluster's retention period: timelines that hold it as an explicit
+/// number get the longer of the old and the new period.
+pub async fn extend_for_cluster(
+    backend: &impl Backend,
+    seconds_now: u64,
+    seconds_next: u64,
+) -> Result<(), ApiError> {
+    let longer = seconds_now.max(seconds_next);
+    let failures = apply(backend, |catalog| retention::extensions(catalog, catalog, longer))
+        .await
+        .map_err(not_changed)?;
+    if let Some(error) = failures.values().find(|error| error.code == ErrorCode::StorageUnreachable)
+    {
+        return Err(not_changed(error.clone()));
+    }
+
+    // A timeline that follows only the cluster's period needs no update for a shorter one. If such
+    // a timeline is damaged, it must not prevent freeing space in a full store.
+    let catalog = backend.catalog().await?;
+    let needed = retention::extensions(&catalog, &catalog, longer);
+    let is_harmless = |id: &TimelineId| {
+        seconds_next <= seconds_now && needed.get(id).is_none_or(|wanted| wanted.seconds.is_none())
+    };
+    let Some((id, error)) = failures.into_iter().find(|(id, _)| !is_harmless(id)) else {
+        return Ok(());
+    };
+
+    let name = catalog.branches.get(id).map_or("", |timeline| timeline.name_for_users());
+    let message = format!(
+        "the branch '{name}' cannot be prepared for the new one, and has to be repaired or \
+         deleted first: {error}"
+    );
+    Err(not_changed(ApiError { message, ..error }))
+}
+
+/// The last step of changing the cluster's retention period. A timeline that the pageserver refuses
+/// merely keeps too much history, so it is reported as a problem and not as an error.
+pub async fn finish_for_cluster(state: &SharedState) -> Result<(), ApiError> {
+    match reconcile_and_report(state).await {
+        Err(error) if error.code == ErrorCode::StorageUnreachable => Err(only_noted(error)),
+        _ => Ok(()),
+    }
+}
+
+/// As [`reconcile`]. Each failure is reported as a problem of the cluster until a later call
+/// succeeds.
+pub async fn reconcile_and_report(state: &SharedState) -> Result<(), ApiError> {
+    let failures = reconcile(state, cluster_seconds(state)?).await?;
+    let catalog = state.catalog.get().await?;
+
+    let mut names = BTreeSet::new();
+    for (id, error) in &failures {
+        let Some(name) = catalog.branches.get(*id).map(|timeline| timeline.name_for_users()) else {
+            continue;
+        };
+        let message = format!(
+            "the new window of history of '{name}' does not count yet. It is tried again: {error}"
+        );
+        if state.problems.set(ProblemCode::HistoryPending, name, &message) {
+            tracing::warn!("{message}");
+        }
+        names.insert(name);
+    }
+    for problem in state.problems.list() {
+        if problem.code == ProblemCode::HistoryPending && !names.contains(problem.subject.as_str())
+        {
+            state.problems.clear(ProblemCode::HistoryPending, &problem.subject);
+        }
+    }
+    all_done(Ok(failures))
+}
+
+/// As [`reconcile_and_report`], for a caller without the change lock. It takes that lock only if
+/// there is something to do.
+pub async fn reconcile_in_background(state: &SharedState) -> Result<(), ApiError> {
+    let has_problem =
+        state.problems.list().iter().any(|problem| problem.code == ProblemCode::HistoryPending);
+    if !has_problem
+        && retention::updates(&*state.catalog.get().await?, cluster_seconds(state)?).is_empty()
+    {
+        return Ok(());
+    }
+
+    let _changing = state.change_lock.lock().await;
+    reconcile_and_report(state).await
+}
+
+/// Marks the retention as unknown in the catalog wherever `plan` has an update. Returns these
+/// updates and the catalog's version.
+///
+/// The updates come from the newest catalog: an outdated one could shorten what another control
+/// plane has promised since.
+async fn begin(
+    backend: &impl Backend,
+    plan: impl Fn(&Catalog) -> Updates,
+) -> Result<(Updates, u64), ApiError> {
+    let marked_updates = |catalog: &Catalog| {
+        let updates = plan(catalog);
+        let is_marked = updates
+            .keys()
+            .filter_map(|id| catalog.branches.get(*id))
+            .all(|timeline| timeline.history_pending);
+        is_marked.then_some((updates, catalog.version))
+    };
+
+    // An update that keeps failing must not write a version of the catalog for each attempt.
+    if marked_updates(&*backend.catalog().await?).is_some() {
+        backend.refresh_catalog().await?;
+        if let Some(updates) = marked_updates(&*backend.catalog().await?) {
+            return Ok(updates);
+        }
+    }
+
+    let mark = |catalog: &mut Catalog| {
+        let updates = plan(catalog);
+        for id in updates.keys() {
+            catalog.branches.change(*id, |timeline| timeline.note_retention(None));
+        }
+        Ok((updates, catalog.version + 1))
+    };
+    backend.update_catalog(mark).await
+}
+
+/// Does the updates that `plan` finds in the catalog. One that the pageserver refuses does not stop
+/// the others.
+async fn apply(
+    backend: &impl Backend,
+    plan: impl Fn(&Catalog) -> Updates,
+) -> Result<Failures, ApiError> {
+    if plan(&*backend.catalog().await?).is_empty() {
+        return Ok(Failures::new());
+    }
+    let (mut updates, catalog_version) = begin(backend, plan).await?;
+
+    let catalog = backend.catalog().await?;
+    let mut failures = Failures::new();
+    for (id, retention) in &updates {
+        let Err(error) = backend.set_retention(*id, *retention, catalog_version).await else {
+            continue;
+        };
+        if error.code == ErrorCode::StorageUnreachable {
+            // Each further request would wait as long, and all commands with it: the caller holds
+            // the change lock.
+            failures.extend(updates.range(*id..).map(|(id, _)| (*id, error.clone())));
+            break;
+        }
+
+        // The pageserver deletes a hidden timeline by itself once nothing stands on it.
+        let is_hidden = catalog.branches.get(*id).is_none_or(|timeline| timeline.deleting);
+        if !(is_hidden && matches!(error.status, StatusCode::NOT_FOUND | StatusCode::GONE)) {
+            failures.insert(*id, error);
+        }
+    }
+
+    updates.retain(|id, _| !failures.contains_key(id));
+    let finish = |catalog: &mut Catalog| {
+        for (id, retention) in &updates {
+            catalog.branches.change(*id, |timeline| timeline.note_retention(Some(*retention)));
+        }
+        Ok(())
+    };
+    if !updates.is_empty() {
+        backend.update_catalog(finish).await?;
+    }
+
+    Ok(failures)
+}
+
+/// The first failure, if there is one.
+fn all_done(outcome: Result<Failures, ApiError>) -> Result<(), ApiError> {
+    outcome?.into_values().next().map_or(Ok(()), Err)
+}
+
+fn not_changed(error: ApiError) -> ApiError {
+    ApiError { message: format!("the window stays as it was: {error}"), ..error }
+}
+
+/// Adds to an error that the catalog, or the cluster's configuration, has the new retention period
+/// nevertheless.
+fn only_noted(error: ApiError) -> ApiError {
+    ApiError {
+        message: format!(
+            "the new window is noted, and counts only once the pageserver has it: {error}"
+        ),
+        ..error
+    }
+}

@@ -1,0 +1,174 @@
+//! Reports what takes up how much space in the object store, and why. A request wakes the timelines
+//! that it covers.
+//!
+//! The exact bytes come from a listing of the store. The pageserver says what its layers are kept
+//! for.
+
+pub mod usage;
+
+use std::collections::BTreeSet;
+
+use axum::http::StatusCode;
+use bucket::BucketError;
+use catalog::branch::{Branch, Stage};
+use catalog::{Catalog, MAIN};
+use futures::future::join_all;
+use node::shared::state::SharedState;
+use serde::{Deserialize, Serialize};
+use types::TimelineId;
+use wire::http::{ApiError, ErrorCode};
+use wire::pageserver::{History, Space};
+
+use self::usage::{ClusterBytes, StoredBytes, Usage};
+
+/// How many timelines are queried at the same time.
+const PARALLEL: usize = 8;
+
+/// What one branch holds, without its ancestors.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BranchSpace {
+    /// Its name; `NAME~TIMELINE` if it is deleted.
+    pub name: String,
+    /// Its timeline.
+    #[schema(value_type = String)]
+    pub timeline_id: TimelineId,
+    /// Whether it was deleted, or replaced by a restore, and stays only for other branches.
+    pub deleted: bool,
+    /// Up to ten of the branches that stand on it.
+    pub kept_for: Vec<String>,
+    /// Its bytes; absent if there is `trouble`.
+    #[serde(flatten)]
+    pub space: Option<Space>,
+    /// Its retention period and its oldest moment, unless it is deleted.
+    pub history: Option<History>,
+    /// Why its bytes cannot be determined.
+    pub trouble: Option<String>,
+    /// Its objects in the store, to the byte. Also there if it has `trouble`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored: Option<StoredBytes>,
+    /// The whole cluster's objects. Only the entry of `main` has this, and only if all branches
+    /// were asked for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterBytes>,
+}
+
+/// The space of all branches, deleted parents included, or that of one branch followed by its
+/// deleted ancestors.
+pub async fn collect(
+    state: &SharedState,
+    name: Option<&str>,
+) -> Result<Vec<BranchSpace>, ApiError> {
+    state.check_store().await.map_err(unknown)?;
+    match name {
+        None => of_cluster(state).await,
+        Some(name) => of_branch(state, name).await,
+    }
+}
+
+async fn of_cluster(state: &SharedState) -> Result<Vec<BranchSpace>, ApiError> {
+    // The listing comes first: a branch is in the catalog before it has objects.
+    let usage = list(state, &[String::new()]).await?;
+    let catalog = state.catalog.get().await?;
+    let mut all =
+        describe_all(state, &catalog, &usage, &catalog.needed_branches().collect::<Vec<_>>())
+            .await?;
+
+    let shown: BTreeSet<TimelineId> = all.iter().map(|branch| branch.timeline_id).collect();
+    // Only tombstones are left of a timeline that is gone, and they stay for as long as its entry
+    // does.
+    let has_data =
+        |id| catalog.branches.get(id).is_some_and(|timeline| timeline.stage != Stage::Gone);
+    if let Some(main) = all.iter_mut().find(|branch| branch.name == MAIN) {
+        main.cluster = Some(usage.of_cluster(|id| shown.contains(&id), has_data));
+    }
+
+    Ok(all)
+}
+
+async fn of_branch(state: &SharedState, name: &str) -> Result<Vec<BranchSpace>, ApiError> {
+    let catalog = state.catalog.get().await?;
+    let lineage = catalog.branches.lineage(catalog.live_branch(name)?);
+    let branches: Vec<&Branch> = lineage
+        .filter(|branch| branch.name == name || (branch.deleting && branch.stage != Stage::Gone))
+        .collect();
+
+    let folders_of = |branch: &&Branch| {
+        ["timelines", "wal", "slots"].map(|kind| format!("{kind}/{}/", branch.timeline_id))
+    };
+    let usage = list(state, &branches.iter().flat_map(folders_of).collect::<Vec<_>>()).await?;
+    describe_all(state, &catalog, &usage, &branches).await
+}
+
+fn unknown(error: BucketError) -> ApiError {
+    ApiError::unavailable(ErrorCode::ObjectStore, format!("the space cannot be measured: {error}"))
+}
+
+/// Counts all objects in these folders below the cluster's own.
+async fn list(state: &SharedState, folders: &[String]) -> Result<Usage, ApiError> {
+    let root = format!("{}/", state.cluster.settings.tenant_id);
+    let mut usage = Usage::default();
+    for some in folders.chunks(PARALLEL) {
+        let listings =
+            some.iter().map(async |folder| state.bucket.sizes(&format!("{root}{folder}")).await);
+        for listing in join_all(listings).await {
+            for (key, bytes) in listing.map_err(unknown)? {
+                usage.add(key.strip_prefix(&root).unwrap_or(&key), bytes);
+            }
+        }
+    }
+
+    Ok(usage)
+}
+
+async fn describe_all(
+    state: &SharedState,
+    catalog: &Catalog,
+    usage: &Usage,
+    branches: &[&Branch],
+) -> Result<Vec<BranchSpace>, ApiError> {
+    let mut all = Vec::new();
+    for some in branches.chunks(PARALLEL) {
+        for found in
+            join_all(some.iter().map(|branch| describe(state, catalog, usage, branch))).await
+        {
+            all.extend(found?);
+        }
+    }
+    Ok(all)
+}
+
+/// The space of one branch; `None` if the branch is deleted and has nothing left. Trouble with one
+/// branch is not an error, so that the other branches are still reported.
+async fn describe(
+    state: &SharedState,
+    catalog: &Catalog,
+    usage: &Usage,
+    branch: &Branch,
+) -> Result<Option<BranchSpace>, ApiError> {
+    let timeline_id = branch.timeline_id;
+    let (space, trouble) = match state.storage.space(timeline_id).await {
+        Ok(space) => (Some(space), None),
+        Err(error) if branch.deleting && error.status == StatusCode::NOT_FOUND => return Ok(None),
+        Err(error) if error.code == ErrorCode::StorageUnreachable => return Err(error),
+        Err(error) => (None, Some(error.message)),
+    };
+
+    let history = if branch.deleting || space.is_none() {
+        None
+    } else {
+        state.storage.history(timeline_id).await.ok()
+    };
+
+    let kept_for = catalog.branches.descendant_names(timeline_id);
+    Ok(Some(BranchSpace {
+        name: branch.name.clone(),
+        timeline_id,
+        deleted: branch.deleting,
+        kept_for,
+        space,
+        history,
+        trouble,
+        stored: Some(usage.of_timeline(timeline_id)),
+        cluster: None,
+    }))
+}

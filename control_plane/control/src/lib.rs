@@ -1,0 +1,30 @@
+//! What is done for the whole cluster: operations on branches, endpoints and the quorum, the
+//! status, and the management API.
+//!
+//! [`server`] runs all of it on one machine, and [`agent`] on each of several hosts
+//! (`docs/rfcs/0007-hosts.md`).
+//!
+//! # A host is lost
+//! 1. Its reports stop, and the other nodes say so in theirs (`node::peers::reports`).
+//! 2. When a majority cannot reach it, its endpoints and its pageserver have to move
+//!    ([`planner::moves`]). The node in control writes their new places (`endpoints::failover`).
+//! 3. The chosen nodes read that in the catalog and the roster, and start them
+//!    (`node::supervisor`).
+//! 4. Every node's ports lead to the new places (`node::peers::routing`). Clients that connected
+//!    meanwhile were held, and go on.
+
+// From the bottom up: a module uses only those in its own paragraph and above it.
+pub mod endpoints;
+
+pub mod safekeepers;
+
+pub mod branches;
+
+pub mod startup;
+
+pub mod status;
+
+pub mod api;
+
+pub mod agent;
+pub mod server;

@@ -1,0 +1,596 @@
+//! Changes of the WAL quorum's members (`docs/rfcs/0002-membership.md`).
+//!
+//! The catalog decides: first a joint quorum, then, once every branch can do without the old
+//! members, the settled one. A crash at any point is harmless: the next `varve up` asks all
+//! safekeepers again and goes on from the catalog.
+//!
+//! A safekeeper that was removed, or not admitted yet, is noted as disposable on this machine, and
+//! is deleted. Any other that the catalog does not know stays, and is a problem: the catalog may be
+//! an old one, from a restored object store, and the newest WAL be on that safekeeper.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catalog::Catalog;
+use catalog::branch::{Branch, Stage};
+use catalog::roles::{EndpointKind, safekeeper_id};
+use consensus::{Configuration, Member, NotYet, Report, check_handover};
+use futures::future::join_all;
+use node::directory::cluster::new_nodes;
+use node::shared::blocking::{self, internal};
+use node::shared::state::SharedState;
+use node::shared::storage::SafekeeperReport;
+use node::supervisor::storage_roles::{self, StorageRole};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+use types::{Incarnation, NodeId, Term};
+use wire::http::{ApiError, ErrorCode};
+use wire::nodes::Node;
+use wire::pageserver::Applied;
+use wire::problems::ProblemCode;
+use wire::safekeeper::TimelineState;
+
+use crate::endpoints;
+
+/// Longest that one branch may take until its new members have its WAL.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(120);
+/// The interval between checks of the new members' progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Only a leader can settle where some logs end. If there is none after this time, the branch's
+/// compute is started for that.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A removed safekeeper holds nothing that is needed: if it does not end by itself in this time, it
+/// is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Fewer members do not survive the loss of one.
+pub const MEMBERS_MIN: usize = 3;
+/// Branches that are changed at the same time.
+const PARALLEL: usize = 16;
+
+/// Whether a safekeeper counts in the quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SafekeeperState {
+    /// It answers, with the disk that the quorum knows.
+    Member,
+    /// It answers, with another disk.
+    #[serde(rename = "stranger")]
+    NotAdmitted,
+    /// It does not answer.
+    Unreachable,
+}
+
+/// One safekeeper and its part in the quorum.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct Safekeeper {
+    /// Its number.
+    #[schema(value_type = u32)]
+    pub node_id: NodeId,
+    /// The disk that it has; absent if it does not answer.
+    #[schema(value_type = Option<String>)]
+    pub incarnation: Option<Incarnation>,
+    /// `member`, `stranger` (its disk is not the one that was admitted) or `unreachable`.
+    #[schema(value_type = String)]
+    pub state: SafekeeperState,
+}
+
+/// All safekeepers.
+pub async fn list(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
+    let catalog = state.catalog.get().await?;
+    let all = state.storage.safekeepers().into_iter().map(async |safekeeper| {
+        let node_id = safekeeper.node.node_id;
+        let incarnation = safekeeper.status().await.ok().map(|status| status.incarnation);
+        let standing = match incarnation {
+            None => SafekeeperState::Unreachable,
+            Some(incarnation) if catalog.quorum.contains(Member { node_id, incarnation }) => {
+                SafekeeperState::Member
+            }
+            Some(_) => SafekeeperState::NotAdmitted,
+        };
+        Safekeeper { node_id, incarnation, state: standing }
+    });
+    Ok(join_all(all).await)
+}
+
+/// Admits the disk that a safekeeper has now in place of the one that it lost. Branches can be
+/// written all the time.
+pub async fn replace(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
+    let _changing = state.change_lock.lock().await;
+    complete_change(state).await?;
+
+    let new = state.storage.safekeeper(node_id)?.member().await?;
+    change_members(state, |members| {
+        if members.contains(&new) {
+            let message = format!(
+                "safekeeper {node_id} still has the disk that the quorum knows: there is nothing \
+                 to replace"
+            );
+            return Err(ApiError::conflict(ErrorCode::SafekeeperIsMember, message));
+        }
+        members.retain(|member| member.node_id != node_id);
+        members.push(new);
+        Ok(())
+    })
+    .await
+}
+
+/// Starts one more safekeeper on this machine and admits it. Branches can be written all the time.
+pub async fn add(state: &SharedState) -> Result<Vec<Safekeeper>, ApiError> {
+    check_one_machine(state)?;
+    let _changing = state.change_lock.lock().await;
+    complete_change(state).await?;
+
+    let mut nodes = state.cluster.safekeepers.all();
+    let highest = nodes.iter().map(|node| node.node_id.0).max().unwrap_or_default();
+    let node_id = NodeId(highest + 1);
+    let new = new_nodes([node_id.0].into_iter()).map_err(internal)?;
+    nodes.extend(new.clone());
+
+    let id = safekeeper_id(node_id);
+    state.processes.set_disposable(&id, true).map_err(internal)?;
+    state.cluster.set_safekeepers(&nodes).map_err(internal)?;
+    let new: Vec<StorageRole> = new.into_iter().map(StorageRole::Safekeeper).collect();
+    storage_roles::start_all(state, &new).await?;
+
+    let member = state.storage.safekeeper(node_id)?.member().await?;
+    state.processes.set_disposable(&id, false).map_err(internal)?;
+    change_members(state, |members| {
+        members.push(member);
+        Ok(())
+    })
+    .await
+}
+
+/// Goes on without a safekeeper, dead or alive, and deletes what it has. Branches can be written
+/// all the time.
+pub async fn remove(state: &SharedState, node_id: NodeId) -> Result<Vec<Safekeeper>, ApiError> {
+    check_one_machine(state)?;
+    let _changing = state.change_lock.lock().await;
+    complete_change(state).await?;
+    state.storage.safekeeper(node_id)?;
+    let quorum = state.catalog.get().await?.quorum.clone();
+
+    if !has_node(&quorum, node_id) {
+        // The catalog does not know this safekeeper: by removing it, the user has decided that
+        // nothing there is needed.
+        state.processes.set_disposable(&safekeeper_id(node_id), true).map_err(internal)?;
+        delete_disposable(state, &quorum).await?;
+        return list(state).await;
+    }
+
+    change_members(state, |members| {
+        members.retain(|member| member.node_id != node_id);
+        if members.len() < MEMBERS_MIN {
+            let message = format!(
+                "without safekeeper {node_id} the quorum would have {} members and stop with the \
+                 next that fails: add one first, with 'varve safekeeper add'",
+                members.len()
+            );
+            return Err(ApiError::conflict(ErrorCode::TooFewSafekeepers, message));
+        }
+        Ok(())
+    })
+    .await
+}
+
+fn check_one_machine(state: &SharedState) -> Result<(), ApiError> {
+    let message = "in this cluster each node has one safekeeper: 'varve node add' and 'varve node \
+                   remove' change the quorum";
+    if state.node.is_none() {
+        Ok(())
+    } else {
+        Err(ApiError::conflict(ErrorCode::ClusterHasNodes, message))
+    }
+}
+
+/// Changes the quorum to these members, unless it has changed since it was `seen`. Needs the
+/// change lock.
+pub async fn change_to(
+    state: &SharedState,
+    seen: &Configuration,
+    wanted: &[Member],
+) -> Result<(), ApiError> {
+    let change = |members: &mut Vec<Member>| {
+        if *members != seen.members {
+            return Err(changed_elsewhere());
+        }
+        *members = wanted.to_vec();
+        Ok(())
+    };
+    change_members(state, change).await.map(drop)
+}
+
+fn changed_elsewhere() -> ApiError {
+    ApiError::unavailable(
+        ErrorCode::SafekeepersChanging,
+        "another control plane has changed the quorum or its branches meanwhile: try again",
+    )
+}
+
+/// Whether a safekeeper is a member of the quorum, even if with another disk than it has now.
+fn has_node(quorum: &Configuration, node_id: NodeId) -> bool {
+    quorum.members.iter().any(|member| member.node_id == node_id)
+}
+
+/// Decides on a joint quorum, whose successors are what `change` makes of the present members, and
+/// brings that change to its end.
+async fn change_members(
+    state: &SharedState,
+    change: impl Fn(&mut Vec<Member>) -> Result<(), ApiError>,
+) -> Result<Vec<Safekeeper>, ApiError> {
+    state
+        .catalog
+        .update(|catalog| {
+            if !catalog.quorum.successors.is_empty() {
+                return Err(changed_elsewhere());
+            }
+            let mut successors = catalog.quorum.members.clone();
+            change(&mut successors)?;
+            let joint = catalog.quorum.joint(successors);
+            let joint = joint
+                .map_err(|error| ApiError::conflict(ErrorCode::QuorumInvalid, error.to_string()))?;
+            catalog.quorum = Configuration { generation: catalog.next_generation(), ..joint };
+            Ok(())
+        })
+        .await?;
+
+    complete_change(state).await?;
+    list(state).await
+}
+
+/// Finishes a decided change if there is one, and announces the quorum to members that have not
+/// learned of it. Needs the change lock.
+pub async fn complete_change(state: &SharedState) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    if !catalog.quorum.successors.is_empty() {
+        settle(state, &catalog).await?;
+    }
+
+    let catalog = state.catalog.get().await?;
+    let quorum = &catalog.quorum;
+    // Every timeline was made with the first generation.
+    if quorum.generation.0 > 1 {
+        let safekeepers = state.storage.safekeeper_reports().await;
+        let branches: Vec<&Branch> = catalog
+            .needed_branches()
+            .filter(|branch| !is_known(&safekeepers, quorum, branch))
+            .collect();
+        for some in branches.chunks(PARALLEL) {
+            let answers =
+                join_all(some.iter().map(|branch| announce(state, quorum, branch, None))).await;
+            for (branch, reports) in some.iter().zip(answers) {
+                if !branch.deleting
+                    && !quorum.has_majority(|member| knows_quorum(&reports, member, quorum))
+                {
+                    let message = format!(
+                        "too few safekeepers know of the new quorum: {}",
+                        state.cluster.deployment().retry_repair()
+                    );
+                    return Err(ApiError::unavailable(ErrorCode::NoQuorum, message));
+                }
+            }
+        }
+    }
+
+    // The safekeeper of a node comes and goes with that node.
+    if state.node.is_none() { delete_disposable(state, quorum).await } else { Ok(()) }
+}
+
+/// Whether a majority of the members has a branch's timeline with this quorum, and so have all
+/// others that answer.
+pub fn is_known(safekeepers: &[SafekeeperReport], quorum: &Configuration, branch: &Branch) -> bool {
+    let knows = |member: Member| {
+        let report = safekeepers.iter().find(|report| report.member() == Some(member))?;
+        Some(
+            report
+                .timelines
+                .get(&branch.timeline_id)
+                .is_some_and(|timeline| timeline.generation == quorum.generation),
+        )
+    };
+    quorum.has_majority(|member| knows(member) == Some(true))
+        && quorum.members.iter().all(|member| knows(*member) != Some(false))
+}
+
+/// Whether a member has reported that it has this quorum on disk.
+pub fn knows_quorum(reports: &[Report], member: Member, quorum: &Configuration) -> bool {
+    reports.iter().any(|report| report.member == member && report.generation == quorum.generation)
+}
+
+/// Waits until every branch can do without the old members of the joint quorum, and decides that
+/// the successors go on alone.
+async fn settle(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
+    let joint = &catalog.quorum;
+    let branches: Vec<&Branch> = catalog.needed_branches().collect();
+    let mut terms = BTreeMap::new();
+    for some in branches.chunks(PARALLEL) {
+        let outcomes =
+            join_all(some.iter().map(|branch| await_handover(state, catalog, branch))).await;
+        for (branch, term) in some.iter().zip(outcomes) {
+            terms.insert(branch.timeline_id, term?);
+        }
+    }
+
+    let stays = |old: &Member| joint.successors.iter().any(|new| new.node_id == old.node_id);
+    for removed in joint.members.iter().filter(|old| !stays(old) && state.node.is_none()) {
+        state.processes.set_disposable(&safekeeper_id(removed.node_id), true).map_err(internal)?;
+    }
+
+    state
+        .catalog
+        .update(|catalog| {
+            // What was checked holds for this joint quorum and these branches, and for no others
+            // (hazard H-N17).
+            if catalog.quorum != *joint
+                || catalog.needed_branches().any(|branch| !terms.contains_key(&branch.timeline_id))
+            {
+                return Err(changed_elsewhere());
+            }
+            catalog.quorum = catalog.quorum.settled();
+            for (id, term) in &terms {
+                catalog.branches.change(*id, |branch| branch.quorum_term = *term);
+            }
+            Ok(())
+        })
+        .await
+}
+
+/// Waits until a branch can do without its old members, and returns the term that the settled
+/// quorum must come with.
+async fn await_handover(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+) -> Result<Term, ApiError> {
+    let joint = &catalog.quorum;
+    let started = Instant::now();
+    let mut has_started_compute = false;
+    let outcome = loop {
+        let reports = announce(state, joint, branch, None).await;
+        let missing = match check_handover(joint, &reports) {
+            Ok(term) => break Ok(term),
+            Err(missing) => missing,
+        };
+
+        // A deleted parent never has a leader again. Once it is reduced, its children's pages are
+        // safe without its WAL.
+        if branch.deleting
+            && (has_wal_for_children(catalog, branch, &reports)
+                || (branch.stage == Stage::Reduced && started.elapsed() > LEADER_TIMEOUT))
+        {
+            break Ok(reports.iter().map(|report| report.term).fold(branch.quorum_term, Term::max));
+        }
+
+        if started.elapsed() > HANDOVER_TIMEOUT {
+            let message = format!(
+                "the safekeepers of '{}' cannot change yet: {missing}; {}",
+                branch.name,
+                state.cluster.deployment().retry_repair()
+            );
+            break Err(ApiError::unavailable(ErrorCode::SafekeepersChanging, message));
+        }
+
+        let has_leader = endpoints::is_running(state, branch, EndpointKind::Primary);
+        if matches!(missing, NotYet::Successors { .. })
+            && !has_leader
+            && !branch.deleting
+            && started.elapsed() > LEADER_TIMEOUT
+        {
+            // Its compute died before a majority had the last WAL. Whether that counts is the next
+            // leader's decision.
+            let should_run =
+                endpoints::describe(state, branch, EndpointKind::Primary).await?.should_run;
+            endpoints::start(state, &branch.name, EndpointKind::Primary).await?;
+            has_started_compute = !should_run;
+        }
+
+        sleep(POLL_INTERVAL).await;
+    };
+
+    if has_started_compute {
+        endpoints::stop(state, &branch.name, EndpointKind::Primary).await?;
+    }
+    outcome
+}
+
+/// Whether a majority of the quorum's successors has a branch's WAL up to where its last child
+/// leaves.
+fn has_wal_for_children(catalog: &Catalog, branch: &Branch, reports: &[Report]) -> bool {
+    let needed = catalog
+        .branches
+        .children(branch.timeline_id)
+        .map(|child| child.start_lsn)
+        .max()
+        .unwrap_or_default();
+    let newest_term = reports.iter().map(|report| report.log_position.0).max().unwrap_or_default();
+    let has_it = |member| {
+        reports
+            .iter()
+            .any(|report| report.member == member && report.log_position >= (newest_term, needed))
+    };
+    catalog.quorum.settled().has_majority(has_it)
+}
+
+/// Announces `quorum` to all its members, for one branch. A member that lacks the branch's timeline
+/// copies it from the member with the newest commits. Returns the answers of the members that could
+/// be reached.
+///
+/// `applied` is for the time after the loss of a quorum: then a member whose WAL ends before that
+/// copies the timeline, too.
+pub async fn announce(
+    state: &SharedState,
+    quorum: &Configuration,
+    branch: &Branch,
+    applied: Option<Applied>,
+) -> Vec<Report> {
+    let tell = |members: Vec<Member>, donor: Option<NodeId>| async move {
+        let answers = members.into_iter().map(|member| async move {
+            let answer =
+                state.storage.set_membership(member.node_id, branch, quorum, donor, applied).await;
+            if let Err(error) = &answer {
+                tracing::debug!(
+                    branch = branch.name,
+                    safekeeper = %member.node_id,
+                    "not told of generation {}: {}",
+                    quorum.generation,
+                    error.message
+                );
+            }
+            (member, answer)
+        });
+        join_all(answers).await
+    };
+
+    let answers = tell(quorum.voters(), None).await;
+    let donor = answers
+        .iter()
+        .filter_map(|(member, answer)| Some((answer.as_ref().ok()?.commit_lsn, member.node_id)))
+        .max();
+
+    let lacks_timeline = |answer: &Result<TimelineState, ApiError>| {
+        answer.as_ref().is_err_and(|error| error.status.as_u16() == 404)
+    };
+    let lacking: Vec<Member> = answers
+        .iter()
+        .filter(|(_, answer)| lacks_timeline(answer))
+        .map(|(member, _)| *member)
+        .collect();
+    let later_answers = match donor {
+        Some((_, donor)) if !lacking.is_empty() => tell(lacking, Some(donor)).await,
+        _ => vec![],
+    };
+
+    answers
+        .into_iter()
+        .chain(later_answers)
+        .filter_map(|(_, answer)| Some(answer.ok()?.report()))
+        .collect()
+}
+
+/// Makes a branch's timeline on members that were down when it was made.
+///
+/// Members that came to the quorum later copy it instead, even if it seems to be missing on all
+/// members but one: an empty log with a vote would forget commits. So an empty one is made only
+/// among the first members, or if a majority answers that it never had the timeline.
+pub async fn create_missing_timelines(
+    state: &SharedState,
+    catalog: &Catalog,
+    branch: &Branch,
+) -> Result<(), ApiError> {
+    let members = &catalog.quorum.members;
+    if catalog.quorum.generation.0 > 1 {
+        let answers = join_all(
+            members
+                .iter()
+                .map(|member| state.storage.lacks_timeline(member.node_id, branch.timeline_id)),
+        )
+        .await;
+        let lacking = answers.into_iter().filter(|lacks_it| *lacks_it).count();
+        if lacking <= members.len() / 2 {
+            return Ok(());
+        }
+    }
+
+    state.storage.create_on_safekeepers(catalog, branch, members).await
+}
+
+/// Gives members the timelines that a majority has, and that were made while they were down.
+pub async fn fill_gaps(state: &SharedState) -> Result<(), ApiError> {
+    let safekeepers = state.storage.safekeeper_reports().await;
+    let catalog = state.catalog.get().await?;
+    let quorum = &catalog.quorum;
+    let report = |member| safekeepers.iter().find(|report| report.member() == Some(member));
+    let has_gap = |branch: &&Branch| {
+        quorum
+            .members
+            .iter()
+            .filter_map(|member| report(*member))
+            .any(|report| report.lacks(branch.timeline_id))
+            && quorum.has_majority(|member| {
+                report(member)
+                    .is_some_and(|report| report.timelines.contains_key(&branch.timeline_id))
+            })
+    };
+    let branches: Vec<&Branch> = catalog.live_branches().filter(has_gap).collect();
+
+    for branch in branches {
+        let _changing = state.change_lock.lock().await;
+        // Hazard H-N17.
+        state.catalog.refresh().await?;
+        let now = state.catalog.get().await?;
+
+        if now.quorum == *quorum && quorum.successors.is_empty() && now.same_branch(branch).is_ok()
+        {
+            create_missing_timelines(state, &now, branch).await?;
+            announce(state, quorum, branch, None).await;
+        }
+    }
+    Ok(())
+}
+
+/// Ends disposable safekeepers that are in no quorum, not even with another disk, and deletes what
+/// they have. Others that are in no quorum are named as problems.
+async fn delete_disposable(state: &SharedState, quorum: &Configuration) -> Result<(), ApiError> {
+    let mut kept = Vec::new();
+    let mut disposable = Vec::new();
+    for node in state.cluster.safekeepers.all() {
+        let id = safekeeper_id(node.node_id);
+        let is_member = has_node(quorum, node.node_id);
+        let is_disposable = state.processes.is_disposable(&id);
+
+        if is_member || is_disposable {
+            state.problems.clear(ProblemCode::SafekeeperUnknown, &id);
+        } else {
+            let message = format!(
+                "the catalog does not know {id}, which may have the newest WAL: if the object \
+                 store was restored from a copy, bring the right one back. If nothing there is \
+                 needed, 'varve safekeeper remove {}' deletes it",
+                node.node_id
+            );
+            state.problems.set(ProblemCode::SafekeeperUnknown, &id, message);
+        }
+
+        if is_member && is_disposable {
+            state.processes.set_disposable(&id, false).map_err(internal)?;
+        }
+        if is_disposable && !is_member { disposable.push(id) } else { kept.push(node) }
+    }
+
+    if disposable.is_empty() { Ok(()) } else { delete_safekeepers(state, disposable, kept).await }
+}
+
+/// Ends the safekeepers `ids` and deletes what they have. They are taken off the list last, leaving
+/// only `kept`, so after a crash they are found again.
+async fn delete_safekeepers(
+    state: &SharedState,
+    ids: Vec<String>,
+    kept: Vec<Node>,
+) -> Result<(), ApiError> {
+    // Wait for starts that are under way: a process that is forgotten in the middle of its start
+    // would live on.
+    let mut stopping = Vec::new();
+    for id in &ids {
+        stopping.push(state.process_lock(id).lock_owned().await);
+    }
+
+    let processes = state.processes.clone();
+    let cluster = state.cluster.clone();
+    let delete = move || {
+        for id in &ids {
+            // Prevent a restart while it is still on the list.
+            processes.keep_stopped(id)?;
+            processes.stop(id, STOP_TIMEOUT)?;
+            match std::fs::remove_dir_all(cluster.process_dir(id)) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(error.into());
+                }
+                _ => tracing::info!("{id} is gone"),
+            }
+        }
+
+        cluster.set_safekeepers(&kept)?;
+        ids.iter().for_each(|id| processes.forget(id));
+        Ok(())
+    };
+    blocking::run(delete).await
+}

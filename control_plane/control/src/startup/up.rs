@@ -1,0 +1,205 @@
+//! What `varve up` does in the control plane: it starts the storage roles, bootstraps the cluster
+//! if it has no data, and finishes interrupted operations.
+
+use catalog::branch::{Branch, Stage};
+use catalog::roles::EndpointKind;
+use catalog::{Catalog, MAIN};
+use jiff::{SignedDuration, Timestamp};
+use node::processes::Process;
+use node::shared::state::SharedState;
+use node::supervisor::{endpoint_files, storage_roles};
+use wire::http::{ApiError, ErrorCode};
+use wire::problems::ProblemCode;
+
+use crate::branches::{branch_reconciler, retention_settings};
+use crate::safekeepers::{lost_quorum, membership};
+use crate::startup::bootstrap;
+
+/// Longest that an ephemeral branch may wait for the first start of its endpoint.
+const FIRST_START_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
+
+/// Starts what is not running, bootstraps the cluster if it has no data, and finishes interrupted
+/// operations. Safe to repeat.
+pub async fn up(state: &SharedState) -> Result<(), ApiError> {
+    let _changing = state.change_lock.lock().await;
+    if state.node.is_some() {
+        // Each node starts its own roles.
+        state.catalog.refresh().await?;
+        return repair(state).await;
+    }
+
+    let storage = storage_roles::all(state);
+    storage_roles::start_all(state, &storage).await?;
+    if storage_roles::refresh_catalog(state).await? {
+        storage_roles::start_all(state, &storage).await?;
+    }
+
+    retention_settings::apply_to_pageserver(state).await?;
+    state.reconciler_wakeup.notify_one();
+    if state.catalog.exists().await {
+        return repair(state).await;
+    }
+
+    // Bootstrap writes the catalog, which holds the password, last. By then other users are locked
+    // out.
+    protect_objects(state);
+    bootstrap::create(state, state.storage.members().await?).await?;
+    protect_objects(state);
+    Ok(())
+}
+
+/// Keeps the machine's other users out of an object store that is a folder. A failure is reported
+/// as a problem, and stops nothing.
+pub fn protect_objects(state: &SharedState) {
+    match state.cluster.protect_objects() {
+        Ok(()) => state.problems.clear(ProblemCode::ObjectsReadable, ""),
+        Err(error) => {
+            let message = format!(
+                "other users of this machine may be able to read all data in {}: {error:#}. Take \
+                 their rights to that folder away",
+                state.cluster.settings.object_store
+            );
+            state.problems.set(ProblemCode::ObjectsReadable, "", message);
+        }
+    }
+}
+
+/// Brings storage in line with the catalog. Only the branch `main` must succeed; what is wrong with
+/// another one stays a problem of the cluster. Needs the change lock.
+pub async fn repair(state: &SharedState) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    if catalog.live_branch(MAIN).is_err() {
+        // Earlier versions deleted it when they were asked to, and every other branch had to be
+        // gone by then.
+        let message = "the branch 'main' was deleted, and this cluster cannot start without it: \
+                       'varve down --delete' deletes what is left, and the next 'varve up' makes \
+                       a new cluster";
+        return Err(ApiError::not_found(ErrorCode::BranchNotFound, message));
+    }
+
+    lost_quorum::check(state, &catalog.quorum).await?;
+    if state.node.is_none() {
+        delete_abandoned(state, &catalog).await?;
+    }
+
+    branch_reconciler::complete_all(state, &catalog).await;
+    create_missing_timelines(state).await?;
+    membership::complete_change(state).await
+}
+
+/// Makes timelines on safekeepers that were down when their branches were made, and those that a
+/// copy of the object store lacks. One list from each safekeeper and one from the store tell which
+/// those are.
+async fn create_missing_timelines(state: &SharedState) -> Result<(), ApiError> {
+    let catalog = state.catalog.get().await?;
+    let safekeepers = state.storage.safekeeper_reports().await;
+    let stored = state.catalog.stored_timelines().await?;
+    let complete: Vec<&Branch> =
+        catalog.live_branches().filter(|branch| branch.stage == Stage::Complete).collect();
+
+    let mut main = Ok(());
+    for branch in complete {
+        let name = &branch.name;
+        let is_known = membership::is_known(&safekeepers, &catalog.quorum, branch);
+        let created = if is_known {
+            Ok(())
+        } else {
+            membership::create_missing_timelines(state, &catalog, branch).await
+        };
+
+        let has_pages = branch.ancestor.is_none() || stored.contains(&branch.timeline_id);
+        let pages =
+            if has_pages { Ok(()) } else { state.storage.create_on_pageserver(branch).await };
+
+        match pages.and(created) {
+            Ok(()) => state.problems.clear(ProblemCode::BranchIncomplete, name),
+            Err(error) => {
+                tracing::error!(
+                    branch = name,
+                    "its storage cannot be completed: {}",
+                    error.message
+                );
+                let message = format!(
+                    "the storage of '{name}' cannot be completed: {}; {}",
+                    error.message,
+                    state.cluster.deployment().retry_repair()
+                );
+                state.problems.set(ProblemCode::BranchIncomplete, name, message);
+                if name == MAIN {
+                    main = Err(error);
+                }
+            }
+        }
+    }
+    main
+}
+
+/// Deletes ephemeral branches that are no longer used, and the files of endpoints that have no
+/// branch.
+async fn delete_abandoned(state: &SharedState, catalog: &Catalog) -> Result<(), ApiError> {
+    let ephemeral: Vec<&Branch> =
+        catalog.branches.watched().filter(|branch| branch.ephemeral && !branch.deleting).collect();
+    for branch in ephemeral {
+        let endpoint = state.processes.find(&EndpointKind::Primary.process_id(&branch.name));
+        if is_abandoned(branch, endpoint.as_ref(), Timestamp::now())
+            && let Err(error) = branch_reconciler::begin_deletion(state, branch).await
+        {
+            tracing::warn!(branch = branch.name, "it stays until it expires: {error}");
+        }
+    }
+
+    let catalog = state.catalog.get().await?;
+    for process in state.processes.list() {
+        if let Some((_, name)) = EndpointKind::of_process(&process.record.id)
+            && catalog.branch(&name).is_err()
+        {
+            endpoint_files::delete_leftovers(state, &name).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether an ephemeral branch is no longer used. The endpoint of a new one may be about to start.
+fn is_abandoned(branch: &Branch, endpoint: Option<&Process>, now: Timestamp) -> bool {
+    match endpoint {
+        Some(process) => !process.running,
+        // The age may be negative if the clock was set back, which must not keep the branch for
+        // long.
+        None => now.duration_since(branch.created_at).abs() > FIRST_START_TIMEOUT,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use types::{Lsn, PgTimelineId, TimelineId};
+    use wire::safekeeper::Boundary;
+
+    use catalog::roles::Role;
+    use node::processes::ProcessRecord;
+
+    use super::*;
+
+    #[test]
+    fn a_new_look_at_the_past_has_time_to_begin() {
+        let created_at = Timestamp::from_second(1_000_000).unwrap();
+        let start = Boundary { lsn: Lsn(0), prev_record_lsn: Lsn(0) };
+        let branch =
+            Branch::new("past-1".into(), TimelineId([1; 16]), PgTimelineId(2), start, created_at);
+        let after = |seconds| created_at + SignedDuration::from_secs(seconds);
+
+        assert!(!is_abandoned(&branch, None, after(1)));
+        assert!(
+            is_abandoned(&branch, None, after(1000)) && is_abandoned(&branch, None, after(-1000))
+        );
+
+        let endpoint = |running| Process {
+            record: ProcessRecord::own("endpoint-past-1", Role::Compute, "", "", Path::new("/x")),
+            running,
+            node: None,
+        };
+        assert!(!is_abandoned(&branch, Some(&endpoint(true)), after(1000)));
+        assert!(is_abandoned(&branch, Some(&endpoint(false)), after(1)));
+    }
+}

@@ -1,0 +1,118 @@
+//! What is wrong in a cluster: problems with the process that each was noticed in, for programs and
+//! for people.
+
+pub mod store_outage;
+
+use std::collections::BTreeMap;
+
+use node::processes::api_client::CallError;
+use serde::{Deserialize, Serialize};
+use wire::problems::{Problem, ProblemCode};
+
+/// One thing that is wrong, and who says so.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ClusterProblem {
+    /// The process that it was noticed in, or that it is about.
+    pub process: String,
+    /// What is wrong.
+    #[serde(flatten)]
+    pub problem: Problem,
+}
+
+/// Collects problems during one check of the cluster.
+#[derive(Default)]
+pub struct Findings(pub Vec<ClusterProblem>);
+
+impl Findings {
+    /// Adds one problem. `subject` is empty if the whole process is concerned.
+    pub fn add(
+        &mut self,
+        process: &str,
+        code: ProblemCode,
+        subject: &str,
+        message: impl Into<String>,
+    ) {
+        let problem =
+            Problem { code: code.into(), subject: subject.into(), message: message.into() };
+        self.0.push(ClusterProblem { process: process.into(), problem });
+    }
+
+    /// Adds what a process reports itself.
+    pub fn add_all(&mut self, process: &str, problems: Vec<Problem>) {
+        self.0.extend(
+            problems.into_iter().map(|problem| ClusterProblem { process: process.into(), problem }),
+        );
+    }
+
+    /// Adds that a running process did not answer in time.
+    pub fn add_no_answer(&mut self, process: &str, error: &CallError) {
+        self.add(
+            process,
+            ProblemCode::NoAnswer,
+            "",
+            format!("it runs and does not answer: {error}. Its log may tell why"),
+        );
+    }
+
+    /// The problems for people: with names of branches instead of timeline ids, and once for all
+    /// processes that say the same. `branches` has the names by timeline id.
+    ///
+    /// A message that begins with "it" refers to the process, whose name replaces that word.
+    pub fn in_words(&self, branches: &BTreeMap<String, &str>) -> Vec<String> {
+        let mut texts: Vec<(String, Vec<&str>)> = Vec::new();
+        let mut indexes = BTreeMap::new();
+        for ClusterProblem { process, problem } in &self.0 {
+            let message = &problem.message;
+            let text = match branches.get(&problem.subject) {
+                Some(branch) if !message.contains(&format!("'{branch}'")) => {
+                    format!(" ('{branch}'): {message}")
+                }
+                _ => message
+                    .strip_prefix("it ")
+                    .map_or_else(|| format!(": {message}"), |predicate| format!(" {predicate}")),
+            };
+
+            let index = *indexes.entry(text.clone()).or_insert(texts.len());
+            match texts.get_mut(index) {
+                Some((_, processes)) => processes.push(process),
+                None => texts.push((text, vec![process])),
+            }
+        }
+
+        let sentence = |(text, processes): (String, Vec<&str>)| {
+            let needs_singular =
+                processes.len() > 1 && text.starts_with(' ') && !text.starts_with(" (");
+            format!(
+                "{}{}{text}",
+                if needs_singular { "each of " } else { "" },
+                processes.join(", ")
+            )
+        };
+        texts.into_iter().map(sentence).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn people_read_names_and_each_thing_once() {
+        let mut findings = Findings::default();
+        for node in ["safekeeper-1", "safekeeper-2"] {
+            findings.add(node, ProblemCode::Waiting, "abc", "no room");
+        }
+        findings.add("pageserver", ProblemCode::Waiting, "", "it lags");
+        findings.add("safekeeper-1", ProblemCode::Waiting, "", "it lags");
+        findings.add("pageserver", ProblemCode::Waiting, "abc", "'main' is stuck");
+        let words = findings.in_words(&[("abc".to_owned(), "main")].into());
+        assert_eq!(
+            words,
+            [
+                "safekeeper-1, safekeeper-2 ('main'): no room",
+                "each of pageserver, safekeeper-1 lags",
+                "pageserver: 'main' is stuck"
+            ]
+        );
+    }
+}

@@ -1,0 +1,200 @@
+//! Merges all problems caused by an outage of the object store into one. No IO.
+//!
+//! Each job that needs the store reports its own failure, with the store's sentence
+//! (`bucket::outage`) in the message. That sentence, and not the code, tells which problems belong
+//! to the outage: the same codes also stand for damage, which must stay visible.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use bucket::outage::{self, Cause};
+use wire::problems::{Problem, ProblemCode};
+
+use crate::status::findings::ClusterProblem;
+
+/// Problems whose jobs try again all the time, so that their messages are about the present. Others
+/// may quote an outage that is over.
+const WITNESSES: [ProblemCode; 10] = [
+    ProblemCode::StoreAway,
+    ProblemCode::NotRegistered,
+    ProblemCode::ArchiveBehind,
+    ProblemCode::ArchiveTrouble,
+    ProblemCode::CatalogUnreadable,
+    ProblemCode::StorageWorkFailing,
+    ProblemCode::HistoryStuck,
+    ProblemCode::TimelineNotOpen,
+    ProblemCode::HistoryPending,
+    ProblemCode::Deletion,
+];
+/// Problems that follow from any outage, and do not name their cause.
+const CONSEQUENCES: [ProblemCode; 3] =
+    [ProblemCode::NoControl, ProblemCode::UploadBehind, ProblemCode::IngestSlowed];
+/// Problems that make commits wait. People must see them, whatever the cause.
+const NEVER_MERGED: [ProblemCode; 3] =
+    [ProblemCode::NoQuorum, ProblemCode::Waiting, ProblemCode::RefusingWal];
+
+/// The problems to show, with the outage first if there is one, and those that it stands for.
+pub fn merge(problems: Vec<ClusterProblem>) -> (Vec<ClusterProblem>, Vec<ClusterProblem>) {
+    let Some(sentence) = best_sentence(&problems) else { return (problems, Vec::new()) };
+    let (merged, others): (Vec<_>, Vec<_>) = problems.into_iter().partition(belongs_to_outage);
+
+    let nodes: BTreeSet<&str> = merged
+        .iter()
+        .filter(|found| found.problem.code == ProblemCode::StoreAway)
+        .map(|found| found.process.as_str())
+        .collect();
+    let (process, message) = match Vec::from_iter(nodes)[..] {
+        [] => ("cluster".to_owned(), sentence),
+        [node] => (node.to_owned(), sentence),
+        ref nodes => ("nodes".to_owned(), format!("on {}, {sentence}", nodes.join(", "))),
+    };
+
+    let outage = ClusterProblem {
+        process,
+        problem: Problem { code: ProblemCode::StoreAway.into(), subject: String::new(), message },
+    };
+    ([vec![outage], others].concat(), merged)
+}
+
+/// The cause that most witnesses name. A timeout ranks last: a job that gave up early never learned
+/// the real cause.
+fn best_sentence(problems: &[ClusterProblem]) -> Option<String> {
+    let witnesses =
+        problems.iter().filter(|found| WITNESSES.iter().any(|code| found.problem.code == *code));
+    let said: Vec<(Cause, &str)> =
+        witnesses.filter_map(|found| outage::find(&found.problem.message)).collect();
+    let votes = |cause: Cause| said.iter().filter(|(other, _)| *other == cause).count();
+    let best = Cause::ALL
+        .iter()
+        .filter(|cause| votes(**cause) > 0)
+        .min_by_key(|cause| (**cause == Cause::Timeout, Reverse(votes(**cause))));
+    if let Some((_, sentence)) = said.iter().find(|(cause, _)| Some(cause) == best) {
+        return Some((*sentence).to_owned());
+    }
+
+    // The store went back in time, or the node is of an earlier version.
+    problems
+        .iter()
+        .find(|found| found.problem.code == ProblemCode::StoreAway)
+        .map(|found| found.problem.message.clone())
+}
+
+fn belongs_to_outage(found: &ClusterProblem) -> bool {
+    let Problem { code, message, .. } = &found.problem;
+    match ProblemCode::parse(code) {
+        Some(code) if NEVER_MERGED.contains(&code) => false,
+        Some(code) if code == ProblemCode::StoreAway || CONSEQUENCES.contains(&code) => true,
+        // The archive makes no progress, as seen from outside. A single safekeeper's problem says
+        // why.
+        Some(ProblemCode::ArchiveBehind) if found.process == "safekeepers" => true,
+        // An attempt is under way, and has not failed yet.
+        Some(ProblemCode::Deletion) if message.ends_with("is being deleted") => true,
+        // The last two are the words of earlier versions.
+        _ => {
+            outage::find(message).is_some()
+                || message.contains("object store does not answer")
+                || message.contains("store refuses:")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::findings::Findings;
+
+    fn merged(problems: &[(&str, ProblemCode, &str)]) -> Vec<(String, String, String)> {
+        let mut findings = Findings::default();
+        for (process, code, message) in problems {
+            findings.add(process, *code, "", *message);
+        }
+        let (shown, hidden) = merge(findings.0);
+        assert_eq!(
+            shown.len() + hidden.len(),
+            problems.len() + usize::from(!hidden.is_empty()),
+            "nothing is lost"
+        );
+        shown
+            .into_iter()
+            .map(|found| (found.process, found.problem.code, found.problem.message))
+            .collect()
+    }
+
+    #[test]
+    fn one_outage_is_one_problem() {
+        let refused = Cause::ConnectionRefused.sentence("s3://b at http://s:1", "");
+        let late = Cause::Timeout.sentence("s3://b at http://s:1", "");
+        let quoted = format!("uploading fails and is tried again: {refused}. Make room");
+        let mut problems = vec![
+            ("safekeeper-1", ProblemCode::NotRegistered, late.as_str()),
+            ("safekeeper-2", ProblemCode::NotRegistered, &late),
+            (
+                "safekeeper-3",
+                ProblemCode::ArchiveBehind,
+                "the object store does not answer: DispatchFailure { source: … }",
+            ),
+            ("pageserver", ProblemCode::StorageWorkFailing, &quoted),
+            ("pageserver", ProblemCode::UploadBehind, "it has not moved"),
+            ("safekeepers", ProblemCode::ArchiveBehind, "it has not moved"),
+        ];
+
+        assert_eq!(
+            merged(&problems),
+            [("cluster".into(), ProblemCode::StoreAway.into(), refused.clone())]
+        );
+
+        problems.push(("n2", ProblemCode::StoreAway, &quoted));
+        assert_eq!(
+            merged(&problems),
+            [("n2".into(), ProblemCode::StoreAway.into(), refused.clone())]
+        );
+
+        problems.extend([
+            ("n1", ProblemCode::StoreAway, late.as_str()),
+            ("nodes", ProblemCode::NoControl, "nothing is moved"),
+        ]);
+        assert_eq!(
+            merged(&problems),
+            [("nodes".into(), ProblemCode::StoreAway.into(), format!("on n1, n2, {refused}"))]
+        );
+    }
+
+    /// Hazard H-S71.
+    #[test]
+    fn an_outage_hides_neither_damage_nor_waiting_commits() {
+        let full = Cause::Full.sentence("/objects", "");
+        let shown = merged(&[
+            ("safekeeper-1", ProblemCode::ArchiveBehind, "a copy is damaged"),
+            ("safekeeper-2", ProblemCode::ArchiveBehind, &full),
+            ("safekeeper-2", ProblemCode::RefusingWal, &full),
+            (
+                "control-plane",
+                ProblemCode::ChangePending,
+                "deleting the branch 'dev' may still happen",
+            ),
+        ]);
+        let codes: Vec<String> = shown.into_iter().map(|(_, code, _)| code).collect();
+        assert_eq!(
+            codes,
+            [
+                ProblemCode::StoreAway,
+                ProblemCode::ArchiveBehind,
+                ProblemCode::RefusingWal,
+                ProblemCode::ChangePending
+            ]
+        );
+    }
+
+    #[test]
+    fn an_old_log_is_no_outage() {
+        let log = format!("it ended: {}", Cause::Denied.sentence("s3://b", ""));
+        let shown = merged(&[
+            ("pageserver", ProblemCode::ProcessEnded, &log),
+            ("pageserver", ProblemCode::UploadBehind, "it has not moved"),
+        ]);
+        assert!(
+            shown.iter().all(|(_, code, _)| *code != ProblemCode::StoreAway) && shown.len() == 2,
+            "{shown:?}"
+        );
+    }
+}

@@ -1,0 +1,224 @@
+//! What a control plane knows of its own machine: its processes, its disk and its computes, and
+//! what is wrong with them.
+
+use std::time::Duration;
+
+use catalog::Catalog;
+use catalog::roles::{CONTROL_PLANE, EndpointKind, Role};
+use futures::future::join_all;
+use jiff::Timestamp;
+use node::directory::cluster::FREE_BYTES_MIN;
+use node::directory::mistakes;
+use node::processes::Process;
+use node::processes::api_client::{ApiClient, CallError};
+use node::shared::state::SharedState;
+use planner::restarts;
+use serde::{Deserialize, Serialize};
+use wire::compute;
+use wire::problems::ProblemCode;
+
+use crate::status::findings::{ClusterProblem, Findings};
+
+/// Longest that another node may take for its answer. It waits two seconds for its computes.
+const NODE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// `GET /v1/machine`
+#[derive(Clone, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct MachineStatus {
+    /// Every process that should run there or did.
+    pub processes: Vec<Process>,
+    /// What is wrong there.
+    pub problems: Vec<ClusterProblem>,
+}
+
+/// The status of this machine.
+pub async fn collect(state: &SharedState) -> MachineStatus {
+    let mut processes = state.processes.list();
+    let mut findings = Findings::default();
+    check_processes(state, &processes, &mut findings);
+    check_disk(state, &mut findings);
+    findings.add_all(CONTROL_PLANE, mistakes::find(&state.cluster));
+    check_computes(ask_computes(state, &processes).await, &mut findings);
+
+    if let Some(reason) = state.catalog.trouble().await {
+        let message = format!("{reason}. Until then no endpoint starts, and no branch is made");
+        findings.add(CONTROL_PLANE, ProblemCode::CatalogUnreadable, "", message);
+    }
+    if let Some(change) = state.catalog.unsettled_change() {
+        let message = format!(
+            "{change} is not confirmed by the object store, and may still be carried out when \
+             that can be used again"
+        );
+        findings.add(CONTROL_PLANE, ProblemCode::ChangePending, "", message);
+    }
+    findings.add_all(CONTROL_PLANE, state.problems.list());
+
+    if let Some(node) = &state.node {
+        let name = &node.entry.name;
+        for found in &mut findings.0 {
+            found.process = if found.process == CONTROL_PLANE {
+                name.clone()
+            } else {
+                format!("{} on {name}", found.process)
+            };
+        }
+        findings.add_all(name, node.problems.list());
+        for process in &mut processes {
+            process.node = Some(name.clone());
+            if process.record.id == CONTROL_PLANE {
+                // The node registered its process before it knew its number.
+                process.record.listen_http = node.loopback.api();
+            }
+        }
+    } else if let Ok(catalog) = state.catalog.get().await {
+        check_ports(&catalog, &processes, &mut findings);
+    }
+    MachineStatus { processes, problems: findings.0 }
+}
+
+/// The combined status of this machine and of all nodes that it can reach.
+pub async fn collect_all(state: &SharedState) -> MachineStatus {
+    let Some(node) = &state.node else { return collect(state).await };
+    let view = node.view();
+    let routes = node.ways_to_apis().clone();
+
+    let asked = view.reports.keys().map(async |id| {
+        let Some(address) = routes.get(id) else {
+            return if *id == node.id() { collect(state).await } else { MachineStatus::default() };
+        };
+        ApiClient::new(address, &state.cluster, NODE_TIMEOUT)
+            .get("/v1/machine", &[])
+            .await
+            .unwrap_or_else(|error| {
+                let mut findings = Findings::default();
+                findings.add_no_answer(&view.roster.name_of(*id), &error);
+                MachineStatus { processes: vec![], problems: findings.0 }
+            })
+    });
+
+    let mut all = MachineStatus::default();
+    for machine in join_all(asked).await {
+        all.processes.extend(machine.processes);
+        all.problems.extend(machine.problems);
+    }
+    all
+}
+
+/// What running computes report, by the ids of their processes.
+async fn ask_computes(
+    state: &SharedState,
+    processes: &[Process],
+) -> Vec<(String, Result<compute::Status, CallError>)> {
+    let running =
+        processes.iter().filter(|process| process.running && process.record.role == Role::Compute);
+    let reports = running.map(async |process| {
+        let api =
+            ApiClient::new(&process.record.listen_http, &state.cluster, Duration::from_secs(5));
+        (process.record.id.clone(), api.get_quickly("/v1/status").await)
+    });
+    join_all(reports).await
+}
+
+fn check_processes(state: &SharedState, processes: &[Process], findings: &mut Findings) {
+    for process in processes {
+        let id = &process.record.id;
+        let is_compute = process.record.role == Role::Compute;
+        if state.processes.is_stopped(id) {
+            if !is_compute {
+                findings.add(
+                    id,
+                    ProblemCode::ProcessStopped,
+                    "",
+                    format!(
+                        "it was stopped on purpose: {}",
+                        state.cluster.deployment().start_process()
+                    ),
+                );
+            }
+            continue;
+        }
+        match restarts::problem(process.running, &state.processes.failures(id), Timestamp::now()) {
+            Some(message) => findings.add(id, ProblemCode::ProcessEnded, "", message),
+            None if !process.running && !is_compute => {
+                findings.add(
+                    id,
+                    ProblemCode::ProcessEnded,
+                    "",
+                    "it is not running, and is being started again",
+                );
+            }
+            None => {}
+        }
+    }
+}
+
+fn check_disk(state: &SharedState, findings: &mut Findings) {
+    let dir = state.cluster.dir.display();
+    match state.cluster.free_bytes() {
+        Ok(free) if free < FREE_BYTES_MIN => {
+            let message = format!(
+                "only {} MiB are free on the disk of {dir}: writes stop when it is nearly full. \
+                 Make room",
+                free >> 20
+            );
+            findings.add(CONTROL_PLANE, ProblemCode::DiskNearlyFull, "", message);
+        }
+        Ok(_) => {}
+        Err(error) => findings.add(
+            CONTROL_PLANE,
+            ProblemCode::DiskUnknown,
+            "",
+            format!("the free space of {dir} cannot be told: {error}"),
+        ),
+    }
+}
+
+fn check_computes(
+    reports: Vec<(String, Result<compute::Status, CallError>)>,
+    findings: &mut Findings,
+) {
+    for (id, status) in reports {
+        let status = match status {
+            Ok(status) => status,
+            Err(error) => {
+                findings.add_no_answer(&id, &error);
+                continue;
+            }
+        };
+
+        if let Some(reason) = status.reason {
+            findings.add(&id, ProblemCode::Waiting, "", reason);
+        }
+        // Computes list lost slots among their problems. Earlier versions had them only in a
+        // separate list.
+        if !status.problems.iter().any(|problem| problem.code == ProblemCode::SlotLost) {
+            for slot in status.lost_slots {
+                findings.add(
+                    &id,
+                    ProblemCode::SlotLost,
+                    &slot.name,
+                    format!("the replication slot '{}' is lost: {}", slot.name, slot.reason),
+                );
+            }
+        }
+
+        findings.add_all(&id, status.problems);
+    }
+}
+
+/// Reports endpoints whose port is taken by another program. They listen on another port until
+/// their next start.
+fn check_ports(catalog: &Catalog, processes: &[Process], findings: &mut Findings) {
+    for Process { record, .. } in processes.iter().filter(|process| process.running) {
+        let Some((kind, name)) = EndpointKind::of_process(&record.id) else { continue };
+        let assigned = catalog.branch(&name).map_or(0, |branch| branch.port_of(kind));
+        let port = record.listen_pg.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
+        if let Some(port) = port.filter(|port| assigned != 0 && *port != assigned) {
+            let message = format!(
+                "another program has its port {assigned}, so it listens on {port} for now: free \
+                 {assigned} and start the endpoint again"
+            );
+            findings.add(&record.id, ProblemCode::PortTaken, "", message);
+        }
+    }
+}

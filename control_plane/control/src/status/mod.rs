@@ -1,0 +1,593 @@
+//! One picture of the whole cluster, and everything that is wrong in it.
+
+pub(crate) mod findings;
+pub(crate) mod machine_status;
+pub mod nodes;
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use catalog::Catalog;
+use catalog::branch::{Branch, Stage};
+use catalog::roles::{CONTROL_PLANE, PAGESERVER, Role, safekeeper_id};
+use consensus::Member;
+use node::directory::advice::Deployment;
+use node::processes::Process;
+use node::shared::lag::Follower;
+use node::shared::state::SharedState;
+use node::shared::storage::{PageserverReport, SafekeeperReport};
+use node::supervisor::storage_roles::refresh_catalog;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, json};
+use types::{Lsn, Major, TimelineId};
+use wire::http::ApiError;
+use wire::problems::{Problem, ProblemCode};
+use wire::{pageserver, safekeeper};
+
+use crate::safekeepers::lost_quorum::describe_loss;
+use crate::safekeepers::membership;
+use crate::status::findings::{ClusterProblem, Findings, store_outage};
+use crate::status::machine_status::MachineStatus;
+use crate::status::nodes::{NodeStatus, check_nodes};
+
+/// Delay between two polls of the WAL positions that should advance.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Added to that delay for each branch, because the safekeepers' answers grow with their number.
+const POLL_INTERVAL_PER_BRANCH: Duration = Duration::from_millis(10);
+
+/// `GET /v1/status`
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ClusterStatus {
+    /// The management API, `http://host:port`.
+    pub api: String,
+    /// Bytes in a WAL segment; zero before the cluster has data.
+    pub wal_segment_size: u32,
+    /// All nodes, if the cluster has several hosts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<NodeStatus>,
+    /// Every process that should run or did.
+    pub processes: Vec<Process>,
+    /// Every branch's history.
+    #[serde(deserialize_with = "read_timelines")]
+    pub timelines: Vec<BranchStatus>,
+    /// What needs attention, with the next step; empty when all is well.
+    pub problems: Vec<String>,
+    /// The same problems for programs.
+    #[serde(default)]
+    pub problem_details: Vec<ClusterProblem>,
+    /// While the object store cannot be used: what each process says of it. The one problem
+    /// `store-away` stands for all of these.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outage_details: Vec<ClusterProblem>,
+}
+
+/// A branch's history as the storage roles see it.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BranchStatus {
+    /// The branch's name.
+    pub branch: String,
+    /// Its timeline.
+    #[schema(value_type = String)]
+    pub timeline_id: TimelineId,
+    /// The major of Postgres whose data it has.
+    #[serde(default)]
+    #[schema(value_type = u32)]
+    pub postgres_version: Major,
+    /// Each safekeeper that answers.
+    pub safekeepers: Vec<safekeeper::TimelineState>,
+    /// The pageserver, if it answers and is not just opening the timeline.
+    pub pageserver: Option<pageserver::TimelineStatus>,
+    /// The pageserver answers, and does not have the timeline open.
+    #[serde(default)]
+    pub asleep: bool,
+}
+
+impl BranchStatus {
+    /// How far the pageserver is, if it answers.
+    pub fn positions(&self) -> Option<pageserver::Positions> {
+        self.pageserver.as_ref()?.positions
+    }
+
+    /// The highest position that a safekeeper knows to be committed, if one answers.
+    pub fn commit_lsn(&self) -> Option<Lsn> {
+        self.safekeepers.iter().map(|timeline| timeline.commit_lsn).max()
+    }
+}
+
+/// Reads timelines, also from the control plane of an earlier version, which keeps running when
+/// only the program was replaced. That version omits some fields of each safekeeper and of the
+/// pageserver, so they are filled in.
+fn read_timelines<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<BranchStatus>, D::Error> {
+    let mut timelines: Vec<Value> = Vec::deserialize(input)?;
+    for timeline in &mut timelines {
+        let id = timeline.get("timeline_id").cloned();
+        for member in
+            timeline.get_mut("safekeepers").and_then(Value::as_array_mut).into_iter().flatten()
+        {
+            fill_in(member, json!({ "timeline_id": id, "pg_timeline_id": 0, "start_lsn": "0/0" }));
+        }
+        if let Some(pages) = timeline.get_mut("pageserver") {
+            fill_in(pages, json!({ "timeline_id": id, "state": "active" }));
+        }
+    }
+
+    let timelines: Result<Vec<BranchStatus>, serde_json::Error> =
+        timelines.into_iter().map(serde_json::from_value).collect();
+    timelines.map_err(D::Error::custom)
+}
+
+/// Adds those of the `defaults` that an object lacks.
+fn fill_in(object: &mut Value, defaults: Value) {
+    let (Value::Object(fields), Value::Object(defaults)) = (object, defaults) else { return };
+    for (name, value) in defaults {
+        fields.entry(name).or_insert(value);
+    }
+}
+
+/// Asks all processes at the same time. A process that does not answer is a problem in the list,
+/// not an error.
+pub async fn collect(state: &SharedState) -> Result<ClusterStatus, ApiError> {
+    collect_with(state, Findings::default()).await
+}
+
+/// As [`collect`], after a request to the object store. An idle cluster makes few requests of its
+/// own, and would learn late that the store is unreachable.
+pub async fn collect_with_store(state: &SharedState) -> Result<ClusterStatus, ApiError> {
+    let mut findings = Findings::default();
+    if state.catalog.exists().await
+        && let Err(error) = state.check_store().await
+    {
+        let process = state.node.as_ref().map_or("cluster", |node| &node.entry.name);
+        findings.add(process, ProblemCode::StoreAway, "", error.to_string());
+    }
+
+    collect_with(state, findings).await
+}
+
+async fn collect_with(
+    state: &SharedState,
+    mut findings: Findings,
+) -> Result<ClusterStatus, ApiError> {
+    let catalog = state.catalog.get().await.ok();
+    let asking_storage = async {
+        catalog.as_ref()?;
+        Some(tokio::join!(state.storage.safekeeper_reports(), state.storage.pageserver_report()))
+    };
+    let (MachineStatus { processes, problems }, storage) =
+        tokio::join!(machine_status::collect_all(state), asking_storage);
+    findings.0.extend(problems);
+
+    let nodes = state
+        .node
+        .as_ref()
+        .map(|node| check_nodes(&node.view(), &mut findings))
+        .unwrap_or_default();
+
+    let mut timelines = Vec::new();
+    let wal_segment_size = catalog.as_ref().map_or(0, |catalog| catalog.wal_segment_size);
+    if let (Some(catalog), Some((safekeepers, pageserver))) = (&catalog, storage) {
+        timelines = describe_timelines(catalog, &safekeepers, pageserver.as_ref().ok());
+        check_missing_wal(
+            state.cluster.deployment(),
+            catalog,
+            &*state.catalog.get().await?,
+            &safekeepers,
+            &mut findings,
+        );
+        check_safekeepers(state, catalog, safekeepers, &processes, &mut findings);
+
+        match pageserver {
+            Ok(report) => findings.add_all(PAGESERVER, report.problems),
+            Err(error) if is_running(&processes, PAGESERVER) => {
+                findings.add_no_answer(PAGESERVER, &error)
+            }
+            Err(_) => {}
+        }
+
+        check_timelines(&timelines, &mut findings);
+        check_lags(state, &timelines, wal_segment_size, &mut findings);
+    }
+
+    let (shown, outage_details) = store_outage::merge(findings.0);
+    let findings = Findings(shown);
+    let branches = timelines
+        .iter()
+        .map(|timeline| (timeline.timeline_id.to_string(), timeline.branch.as_str()))
+        .collect();
+
+    Ok(ClusterStatus {
+        api: state.cluster.api_url(),
+        wal_segment_size,
+        problems: findings.in_words(&branches),
+        problem_details: findings.0,
+        outage_details,
+        nodes,
+        processes,
+        timelines,
+    })
+}
+
+fn is_running(processes: &[Process], id: &str) -> bool {
+    processes.iter().any(|process| process.running && process.record.id == id)
+}
+
+/// Polls the cluster's status, because it takes two observations to see that a position makes no
+/// progress. Later status requests report what was found. A safekeeper that lacks a branch is given
+/// it.
+pub async fn keep_polling(state: Arc<SharedState>) {
+    loop {
+        if state.catalog.trouble().await.is_some() {
+            // If it still cannot be read, that stays a problem.
+            let _ = refresh_catalog(&state).await;
+        }
+
+        let (processes, timelines) = collect(&state)
+            .await
+            .map(|status| (status.processes, status.timelines))
+            .unwrap_or_default();
+
+        let branches = timelines.len();
+        let fewest_copies = timelines.into_iter().map(|timeline| timeline.safekeepers.len()).min();
+        let running = processes
+            .iter()
+            .filter(|process| process.running && process.record.role == Role::Safekeeper)
+            .count();
+        if fewest_copies.is_some_and(|copies| copies < running)
+            && let Err(error) = membership::fill_gaps(&state).await
+        {
+            tracing::warn!("a safekeeper still lacks branches: {error}");
+        }
+
+        tokio::time::sleep(POLL_INTERVAL + POLL_INTERVAL_PER_BRANCH * branches as u32).await;
+    }
+}
+
+/// Metrics for monitoring: the problems that no other process can report, and the state of the
+/// processes.
+pub async fn metrics(state: &SharedState) -> Result<String, ApiError> {
+    let status = collect(state).await?;
+    // Alerts may name any of the codes that an outage stands for. With one node affected, its own
+    // problem is the outage.
+    let details = status.outage_details.into_iter().filter(|detail| {
+        let is_same = |shown: &ClusterProblem| {
+            shown.process == detail.process && shown.problem.code == detail.problem.code
+        };
+        !status.problem_details.first().is_some_and(is_same)
+    });
+    let problems = status.problem_details.iter().cloned().chain(details).map(
+        |ClusterProblem { process, problem }| {
+            let subject = if problem.subject.is_empty() {
+                process
+            } else {
+                format!("{process} {}", problem.subject)
+            };
+            Problem { subject, ..problem }
+        },
+    );
+
+    let mut text =
+        wire::problems::metrics(&problems.collect::<Vec<_>>()) + &bucket::requests::metrics();
+
+    // A node reports only its own processes: monitoring reads every node, and none knows the
+    // failures of the others.
+    let processes = state.processes.list();
+    text += "# HELP varve_process_running 1 while a process of this machine lives\n# TYPE \
+             varve_process_running gauge\n";
+    for process in &processes {
+        // Writing into a string cannot fail.
+        let _ = writeln!(
+            text,
+            "varve_process_running{{id=\"{}\"}} {}",
+            process.record.id,
+            u8::from(process.running)
+        );
+    }
+
+    text += "# HELP varve_process_failures Ends within the last hour that nobody had asked for\n# \
+             TYPE varve_process_failures gauge\n";
+    for process in &processes {
+        let mut failures = state.processes.failures(&process.record.id);
+        planner::restarts::forget_old(&mut failures, jiff::Timestamp::now());
+        let failures = failures.len();
+        let _ = writeln!(text, "varve_process_failures{{id=\"{}\"}} {failures}", process.record.id);
+    }
+
+    if !status.nodes.is_empty() {
+        text += "# HELP varve_node_ready 1 while a node is heard and does all that it should\n# \
+                 TYPE varve_node_ready gauge\n";
+    }
+    for node in &status.nodes {
+        let _ = writeln!(
+            text,
+            "varve_node_ready{{node=\"{}\"}} {}",
+            node.node.name,
+            u8::from(node.ready)
+        );
+    }
+
+    Ok(text)
+}
+
+fn describe_timelines(
+    catalog: &Catalog,
+    safekeepers: &[SafekeeperReport],
+    pageserver: Option<&PageserverReport>,
+) -> Vec<BranchStatus> {
+    let timelines = catalog.live_branches().map(|branch| {
+        let id = branch.timeline_id;
+        let mut timeline = BranchStatus {
+            branch: branch.name.clone(),
+            timeline_id: id,
+            postgres_version: catalog.postgres_version,
+            safekeepers: safekeepers
+                .iter()
+                .filter_map(|report| report.timelines.get(&id).cloned())
+                .collect(),
+            asleep: pageserver.is_some_and(|report| !report.timelines.contains_key(&id)),
+            // One that is being opened has no positions yet.
+            pageserver: pageserver.and_then(|report| {
+                report.timelines.get(&id).filter(|timeline| timeline.positions.is_some()).cloned()
+            }),
+        };
+
+        if timeline.asleep && branch.stage == Stage::Complete {
+            timeline.pageserver = timeline.commit_lsn().map(|lsn| describe_sleeper(branch, lsn));
+        }
+        timeline
+    });
+    timelines.collect()
+}
+
+/// A timeline falls asleep only when all its committed WAL is in the object store as pages, and a
+/// compute wakes it before it writes.
+fn describe_sleeper(branch: &Branch, commit_lsn: Lsn) -> pageserver::TimelineStatus {
+    pageserver::TimelineStatus {
+        timeline_id: branch.timeline_id,
+        state: pageserver::State::Active,
+        pg_timeline_id: Some(branch.pg_timeline_id),
+        positions: Some(pageserver::Positions {
+            ingest_lsn: commit_lsn,
+            disk_consistent_lsn: commit_lsn,
+            remote_consistent_lsn: commit_lsn,
+        }),
+        safekeeper: None,
+        trouble: None,
+        unreadable: None,
+    }
+}
+
+fn check_safekeepers(
+    state: &SharedState,
+    catalog: &Catalog,
+    reports: Vec<SafekeeperReport>,
+    processes: &[Process],
+    findings: &mut Findings,
+) {
+    let disks = reports.iter().filter_map(SafekeeperReport::member);
+    let loss = describe_loss(&catalog.quorum, &disks.collect::<Vec<_>>());
+    // If too many disks are lost, a new one cannot simply be admitted.
+    let can_replace = loss.is_none();
+    if let Some(message) = loss {
+        findings.add(CONTROL_PLANE, ProblemCode::QuorumLost, "", message);
+    }
+
+    for SafekeeperReport { node_id, status, .. } in reports {
+        let id = safekeeper_id(node_id);
+        match status {
+            Ok(status) => {
+                if can_replace
+                    && !catalog.quorum.contains(Member { node_id, incarnation: status.incarnation })
+                {
+                    let message = format!(
+                        "it lost its disk, or has an old copy of it (disk {} now): it has no \
+                         vote, so that it cannot forget commits. 'varve safekeeper replace \
+                         {node_id}' admits the new disk",
+                        status.incarnation
+                    );
+                    findings.add(&id, ProblemCode::DiskLost, "", message);
+                }
+
+                for timeline in status.quarantined {
+                    let message = format!(
+                        "files of this branch are damaged here, and the other safekeepers go on \
+                         without them: {}. Treat the disk as lost: {}",
+                        timeline.reason,
+                        state.cluster.deployment().wipe_safekeeper(node_id, &state.cluster.dir)
+                    );
+                    findings.add(
+                        &id,
+                        ProblemCode::Quarantined,
+                        &timeline.timeline_id.to_string(),
+                        message,
+                    );
+                }
+                findings.add_all(&id, status.problems);
+            }
+            Err(error) if is_running(processes, &id) => findings.add_no_answer(&id, &error),
+            Err(_) => {}
+        }
+    }
+
+    if !catalog.quorum.successors.is_empty() {
+        findings.add(
+            CONTROL_PLANE,
+            ProblemCode::SafekeepersChanging,
+            "",
+            format!(
+                "a change of the safekeepers has not ended: {}",
+                state.cluster.deployment().retry_repair()
+            ),
+        );
+    }
+}
+
+/// Reports branches that most safekeepers lack, if they were complete `before` the safekeepers were
+/// asked and still exist `after` that.
+fn check_missing_wal(
+    deployment: Deployment,
+    before: &Catalog,
+    after: &Catalog,
+    safekeepers: &[SafekeeperReport],
+    findings: &mut Findings,
+) {
+    for branch in before.live_branches().filter(|branch| branch.stage == Stage::Complete) {
+        let lacking = safekeepers.iter().filter(|report| report.lacks(branch.timeline_id)).count();
+        if 2 * lacking > safekeepers.len() && after.same_branch(branch).is_ok() {
+            let name = &branch.name;
+            let message = format!(
+                "most safekeepers lack the branch '{name}': {}, and 'varve branch delete {name}' \
+                 takes it away",
+                deployment.retry_repair()
+            );
+            findings.add(CONTROL_PLANE, ProblemCode::BranchIncomplete, name, message);
+        }
+    }
+}
+
+fn check_timelines(timelines: &[BranchStatus], findings: &mut Findings) {
+    for timeline in timelines {
+        let subject = timeline.timeline_id.to_string();
+        if let Some(reason) =
+            timeline.pageserver.as_ref().and_then(|pageserver| pageserver.unreadable.clone())
+        {
+            findings.add(PAGESERVER, ProblemCode::Unreadable, &subject, reason);
+        }
+
+        if let Some(reason) =
+            timeline.pageserver.as_ref().and_then(|pageserver| pageserver.trouble.clone())
+        {
+            findings.add(PAGESERVER, ProblemCode::TimelineTrouble, &subject, reason);
+        }
+
+        let trouble = timeline
+            .safekeepers
+            .iter()
+            .find_map(|member| Some((member.node_id, member.archive_trouble.as_ref()?)));
+        if let Some((node_id, reason)) = trouble {
+            findings.add(
+                &safekeeper_id(node_id),
+                ProblemCode::ArchiveTrouble,
+                &subject,
+                format!("it cannot archive WAL: {reason}"),
+            );
+        }
+
+        let refusal = timeline
+            .safekeepers
+            .iter()
+            .find_map(|member| Some((member.node_id, member.refusing.as_ref()?)));
+        if let Some((node_id, reason)) = refusal {
+            findings.add(
+                &safekeeper_id(node_id),
+                ProblemCode::RefusingWal,
+                &subject,
+                format!("it takes no more WAL: {reason}"),
+            );
+        }
+    }
+}
+
+fn check_lags(
+    state: &SharedState,
+    timelines: &[BranchStatus],
+    wal_segment_size: u32,
+    findings: &mut Findings,
+) {
+    let mut lags = state.lags.lock();
+    let names: BTreeSet<&str> = timelines.iter().map(|timeline| timeline.branch.as_str()).collect();
+    lags.keep(|branch| names.contains(branch));
+
+    for timeline in timelines {
+        let commit_lsn = timeline.commit_lsn().unwrap_or_default();
+        let mut check_lag =
+            |follower: Follower, process: &str, position: Lsn, target: Lsn, consequence: &str| {
+                let Some(stalled_for) = lags.observe(
+                    follower,
+                    &timeline.branch,
+                    position,
+                    target,
+                    wal_segment_size,
+                    Instant::now(),
+                ) else {
+                    return;
+                };
+                let message = format!(
+                    "it is at {position}, {} MiB of WAL behind {target}, and has not moved for {} \
+                     s: {consequence}",
+                    target.0.saturating_sub(position.0) >> 20,
+                    stalled_for.as_secs()
+                );
+                findings.add(process, follower.code(), &timeline.timeline_id.to_string(), message);
+            };
+
+        if let Some(pages) = timeline.positions() {
+            let consequence = "endpoints and branches that start now wait for it. Its log tells \
+                               why it stands still";
+            check_lag(Follower::Ingest, PAGESERVER, pages.ingest_lsn, commit_lsn, consequence);
+            let consequence = "the object store may not answer; until it does, what is missing \
+                               there exists only here and in the WAL";
+            check_lag(
+                Follower::Upload,
+                PAGESERVER,
+                pages.remote_consistent_lsn,
+                pages.ingest_lsn,
+                consequence,
+            );
+        }
+
+        // Zero is a position that is not known yet.
+        if let Some(archived_lsn) = timeline
+            .safekeepers
+            .iter()
+            .map(|member| member.archived_lsn)
+            .max()
+            .filter(|lsn| lsn.0 != 0)
+        {
+            let consequence = "commits that are not in the archive are lost if a majority of \
+                               safekeepers is, and their disks fill. See whether the object store \
+                               answers";
+            check_lag(Follower::Archive, "safekeepers", archived_lsn, commit_lsn, consequence);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_the_first_release_says_of_timelines_is_understood() {
+        let timelines = r#"[{
+            "branch": "main", "timeline_id": "01010101010101010101010101010101",
+            "safekeepers": [{
+                "node_id": 1, "incarnation": "02020202020202020202020202020202",
+                "generation": 1, "term": 1, "last_log_term": 1, "history_term": 1,
+                "flush_lsn": "0/5", "commit_lsn": "0/4", "archived_lsn": "0/0",
+                "archive_trouble": null, "refusing": null
+            }],
+            "pageserver": {
+                "ingest_lsn": "0/4", "disk_consistent_lsn": "0/3", "remote_consistent_lsn": "0/2"
+            }
+        }, {
+            "branch": "dev", "timeline_id": "03030303030303030303030303030303",
+            "safekeepers": [], "pageserver": null
+        }]"#;
+        let status = format!(
+            r#"{{
+                "api": "", "wal_segment_size": 0, "processes": [],
+                "timelines": {timelines}, "problems": []
+            }}"#
+        );
+
+        let status: ClusterStatus = serde_json::from_str(&status).unwrap();
+        let (main, dev) = (&status.timelines[0], &status.timelines[1]);
+        assert_eq!(
+            (main.commit_lsn(), main.positions().map(|positions| positions.ingest_lsn)),
+            (Some(Lsn(4)), Some(Lsn(4)))
+        );
+        assert!(dev.commit_lsn().is_none() && dev.positions().is_none());
+    }
+}

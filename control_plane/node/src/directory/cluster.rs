@@ -1,0 +1,502 @@
+//! A cluster on this machine: where its directory is, what it contains, and the settings that stay
+//! the same between starts.
+//!
+//! ```text
+//! DIR/cluster.toml       settings; written once, atomically, as the last step of making a cluster
+//! DIR/safekeepers.toml   where the safekeepers are; replaced atomically when one comes or goes,
+//!                        read by all roles
+//! DIR/*.toml.good        the last version of each of these that had no mistake (see `settings`)
+//! DIR/store.toml         where the objects are, for all users to read
+//! DIR/auth.key           the signing key of all tokens (mode 0600)
+//! DIR/auth.keys          the public keys whose tokens count, read by all roles (see `tokens`)
+//! DIR/catalog.version    the newest version of the catalog that was seen in the object store
+//! DIR/run/ID.json        one running process each, locked by it for as long as it lives
+//!                        (see `processes`)
+//! DIR/sockets/           the Unix socket of each listener, for this user alone
+//!                        (see `wire::sockets`)
+//! DIR/ID/                configuration, token, log and data of one process: safekeeper-1,
+//!                        pageserver, endpoint-main...
+//! DIR/objects/           the object store, unless another one was given
+//! ```
+//! A directory without `cluster.toml` or its copy is not a cluster yet: whatever an interrupted
+//! start left there is created again.
+
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail};
+use types::{Major, NodeId, TenantId, TimelineId};
+use wire::auth::{Issuer, Scope, Verifier};
+use wire::nodes::{Node, Nodes};
+use wire::pageserver::HISTORY_SECONDS_DEFAULT;
+use wire::port::free_ports;
+use wire::sockets::Sockets;
+use wire::text_file::{self, Toml, good_copy};
+
+use crate::directory::advice::Deployment;
+use crate::directory::private_files::write_private;
+pub use crate::directory::settings::SETTINGS_FILE;
+use crate::directory::settings::{self, Configuration, Settings, user_ids};
+use crate::directory::{config_file, postgres};
+
+/// `safekeepers.toml`, below DIR.
+pub const SAFEKEEPERS_FILE: &str = "safekeepers.toml";
+/// `auth.key`, below DIR.
+pub const KEY_FILE: &str = "auth.key";
+/// `auth.keys`, below DIR.
+pub const PUBLIC_KEYS_FILE: &str = "auth.keys";
+/// A process's configuration, in its directory.
+pub const CONFIG_FILE: &str = "config.toml";
+/// A process's log, in its directory.
+pub const LOG_FILE: &str = "log";
+/// The user that runs Postgres unless the settings name another.
+pub const POSTGRES_USER: &str = "postgres";
+/// The folder below DIR that is the object store of a cluster without another one.
+pub const OBJECTS_DIR: &str = "objects";
+/// The folder below DIR with the Unix sockets.
+pub const SOCKETS_DIR: &str = "sockets";
+/// The key of `[configuration.pageserver]` with the cluster's retention period.
+pub const HISTORY_KEY: &str = "history_seconds";
+/// With less free space, there will soon be no room for WAL.
+pub const FREE_BYTES_MIN: u64 = 2 << 30;
+
+/// How many safekeepers a new cluster has.
+const SAFEKEEPERS: u32 = 3;
+/// For tokens that the command line makes for one call.
+const CALL_TOKEN_TTL_SECS: u64 = 3600;
+
+/// What `varve up` may be given for a cluster that does not exist yet.
+#[derive(Clone, Debug, Default)]
+pub struct NewCluster {
+    /// See [`Settings::object_store`]; a plain path is a folder.
+    pub object_store: Option<String>,
+    /// See [`Settings::postgres_dir`].
+    pub postgres_dir: Option<PathBuf>,
+    /// See [`Settings::postgres_version`].
+    pub postgres_version: Option<Major>,
+    /// See [`Settings::data_checksums`].
+    pub data_checksums: bool,
+    /// See [`Settings::hydrate`].
+    pub hydrate: Option<String>,
+}
+
+/// An opened cluster directory.
+#[derive(Clone)]
+pub struct Cluster {
+    /// Absolute path.
+    pub dir: PathBuf,
+    /// `cluster.toml` as it was when the cluster was opened.
+    pub settings: Settings,
+    /// `safekeepers.toml`.
+    pub safekeepers: Nodes,
+}
+
+impl Cluster {
+    /// Opens the cluster in `dir`.
+    pub fn open(dir: &Path) -> anyhow::Result<Cluster> {
+        Cluster::with_settings(dir, settings::read(dir)?)
+    }
+
+    /// As [`Cluster::open`], but a mistake in a file is an error, and no good copy takes its place.
+    pub fn open_as_edited(dir: &Path) -> anyhow::Result<Cluster> {
+        let settings = settings::read_as_edited(dir)?;
+        Nodes::check(&dir.join(SAFEKEEPERS_FILE))?;
+        Cluster::with_settings(dir, settings)
+    }
+
+    /// Adopts the files as they are now, for a start of the whole cluster or node, and opens the
+    /// cluster.
+    pub fn adopt_edits(dir: &Path) -> anyhow::Result<Cluster> {
+        let cluster = Cluster::open_as_edited(dir)?;
+        settings::adopt(dir)?;
+        cluster.keep_safekeepers(&cluster.safekeepers.last_read())?;
+        Ok(cluster)
+    }
+
+    fn with_settings(dir: &Path, settings: Settings) -> anyhow::Result<Cluster> {
+        let dir = dir.canonicalize()?;
+        Ok(Cluster { safekeepers: Nodes::open(&dir.join(SAFEKEEPERS_FILE))?, dir, settings })
+    }
+
+    /// `cluster.toml` as it is now: people change it while the cluster runs, and each process
+    /// begins with what it then says.
+    pub fn current_settings(&self) -> anyhow::Result<Settings> {
+        settings::read_and_keep(&self.dir)
+    }
+
+    /// Fails if `cluster.toml` has a mistake, so that its good copy counts instead.
+    pub fn check_edits(&self) -> anyhow::Result<()> {
+        settings::check(&self.dir)
+    }
+
+    /// How this directory's processes are run.
+    pub fn deployment(&self) -> Deployment {
+        if self.settings.node.is_some() { Deployment::Node } else { Deployment::OneMachine }
+    }
+
+    /// Whether `dir` holds a cluster.
+    pub fn exists(dir: &Path) -> bool {
+        settings::exist(dir)
+    }
+
+    /// Makes a new cluster's settings. Nothing is running and no data exists afterwards.
+    pub fn create(dir: &Path, new: &NewCluster) -> anyhow::Result<Cluster> {
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        let dir = dir.canonicalize()?;
+
+        let object_store = match &new.object_store {
+            None => format!("file://{}", dir.join(OBJECTS_DIR).display()),
+            Some(given) => object_store_url(given)?,
+        };
+        let postgres_user = POSTGRES_USER.to_owned();
+        let postgres_ids = user_ids(&postgres_user)?;
+        let postgres =
+            postgres::choose(new.postgres_dir.as_deref(), postgres_ids, new.postgres_version)?;
+
+        // The control plane (which is no node, and only needs an address), the pageserver and the
+        // safekeepers: all at once, so that no two of them get the same port.
+        let mut nodes = new_nodes([0, 1].into_iter().chain(1..=SAFEKEEPERS))?;
+        let api = nodes.remove(0).listen_http;
+        let pageserver = nodes.remove(0);
+        let safekeepers = nodes;
+
+        let settings = Settings {
+            tenant_id: TenantId(rand::random()),
+            object_store,
+            postgres_dir: postgres.dir,
+            postgres_version: postgres.version.major,
+            data_checksums: new.data_checksums,
+            postgres_user,
+            hydrate: new.hydrate.clone().unwrap_or_else(|| "auto".into()),
+            api,
+            node: None,
+            pageserver,
+            configuration: Configuration::default(),
+        };
+
+        write_private(&dir.join(KEY_FILE), &Issuer::generate().to_hex())?;
+        write_private(&dir.join(SAFEKEEPERS_FILE), &Nodes::to_toml(&safekeepers))?;
+        write_private(&dir.join(SETTINGS_FILE), &toml::to_string(&settings)?)?;
+        // Make the directory entries durable before any data depends on them.
+        std::fs::File::open(&dir)?.sync_all()?;
+        Cluster::adopt_edits(&dir)
+    }
+
+    /// Changes one line of `cluster.toml`, and leaves the others as they are.
+    pub fn change_setting(&self, name: &str, value: &str) -> anyhow::Result<()> {
+        let file = self.dir.join(SETTINGS_FILE);
+        let text = Toml::read(&file)?.text;
+        let text = with_setting(&text, name, value)
+            .with_context(|| format!("{} has no line for {name}", file.display()))?;
+        write_private(&file, &text)
+    }
+
+    /// Puts the cluster's retention period into `cluster.toml`.
+    pub fn set_history(&self, seconds: u64) -> anyhow::Result<()> {
+        self.check_edits()?;
+        let file = self.dir.join(SETTINGS_FILE);
+        let text = with_history(&Toml::read(&file)?.text, seconds);
+        toml::from_str::<Settings>(&text).ok().with_context(|| {
+            format!(
+                "set {HISTORY_KEY} under [configuration.pageserver] in {} by hand",
+                file.display()
+            )
+        })?;
+
+        // Neither a power failure nor a later typo may bring a shorter retention period back.
+        config_file::update(&file, &text)?;
+        config_file::update(&good_copy(&file), &text)
+    }
+
+    /// Deletes the files that are made from the settings, as the first step of deleting the
+    /// cluster.
+    pub fn delete_copies(&self) -> anyhow::Result<()> {
+        let files = [
+            good_copy(&self.dir.join(SETTINGS_FILE)),
+            good_copy(&self.safekeepers_file()),
+            self.dir.join(settings::STORE_FILE),
+        ];
+        for file in files
+            .into_iter()
+            .flat_map(|file| [file.with_added_extension("new"), file])
+            .filter(|file| file.exists())
+        {
+            std::fs::remove_file(&file)
+                .with_context(|| format!("cannot delete {}", file.display()))?;
+        }
+        Ok(())
+    }
+
+    /// The path of `safekeepers.toml`.
+    pub fn safekeepers_file(&self) -> PathBuf {
+        self.dir.join(SAFEKEEPERS_FILE)
+    }
+
+    /// The path of `sockets/`.
+    pub fn socket_dir(&self) -> PathBuf {
+        self.dir.join(SOCKETS_DIR)
+    }
+
+    /// How the cluster's processes listen, and are reached.
+    pub fn sockets(&self) -> Sockets {
+        Sockets::new(Some(self.socket_dir()))
+    }
+
+    /// The path of `auth.keys`.
+    pub fn public_keys_file(&self) -> PathBuf {
+        self.dir.join(PUBLIC_KEYS_FILE)
+    }
+
+    /// Changes where the safekeepers are. All roles see it at their next poll.
+    pub fn set_safekeepers(&self, nodes: &[Node]) -> anyhow::Result<()> {
+        // The copy comes first, so that no crash leaves it older than the file.
+        self.keep_safekeepers(nodes)?;
+        write_private(&self.safekeepers_file(), &Nodes::to_toml(nodes))
+    }
+
+    fn keep_safekeepers(&self, nodes: &[Node]) -> anyhow::Result<()> {
+        config_file::update(&good_copy(&self.safekeepers_file()), &Nodes::to_toml(nodes))
+    }
+
+    /// The directory of the process `id`.
+    pub fn process_dir(&self, id: &str) -> PathBuf {
+        self.dir.join(id)
+    }
+
+    /// The log of the process `id`, which is not the control plane.
+    pub fn process_log(&self, id: &str) -> PathBuf {
+        self.process_dir(id).join(LOG_FILE)
+    }
+
+    /// The management API's address for clients.
+    pub fn api_url(&self) -> String {
+        format!("http://{}", self.settings.api)
+    }
+
+    /// Free space, in bytes, on the disk that holds the cluster's directory.
+    pub fn free_bytes(&self) -> std::io::Result<u64> {
+        let disk = rustix::fs::statvfs(&self.dir)?;
+        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    /// Refuses the directory of a node, for commands that start and stop a whole cluster on one
+    /// machine.
+    pub fn check_local(&self) -> anyhow::Result<()> {
+        let Some(name) = &self.settings.node else { return Ok(()) };
+        bail!(
+            "{} belongs to the node '{name}': 'varve node --config FILE' starts it, and SIGTERM \
+             stops it",
+            self.dir.display()
+        )
+    }
+
+    /// The key that signs tokens now.
+    pub fn issuer(&self) -> anyhow::Result<Issuer> {
+        let file = self.dir.join(KEY_FILE);
+        let text =
+            text_file::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
+        Issuer::from_hex(&text).ok().with_context(|| format!("{} is damaged", file.display()))
+    }
+
+    /// Checks this cluster's tokens.
+    pub fn verifier(&self) -> anyhow::Result<Verifier> {
+        Ok(self
+            .issuer()?
+            .verifier(self.settings.tenant_id)
+            .with_keys_file(Some(self.public_keys_file())))
+    }
+
+    /// A token for the process `id`. `tokens` renews it.
+    pub fn role_token(
+        &self,
+        id: &str,
+        scope: Scope,
+        timeline: Option<TimelineId>,
+    ) -> anyhow::Result<String> {
+        Ok(self.issuer()?.issue(
+            id,
+            scope,
+            self.settings.tenant_id,
+            timeline,
+            role_token_ttl_secs(scope),
+        ))
+    }
+
+    /// An administrator's token for one call.
+    pub fn admin_token(&self) -> anyhow::Result<String> {
+        Ok(self.issuer()?.issue(
+            "varve",
+            Scope::Admin,
+            self.settings.tenant_id,
+            None,
+            CALL_TOKEN_TTL_SECS,
+        ))
+    }
+
+    /// User and group under which Postgres runs, if not our own.
+    pub fn postgres_ids(&self) -> anyhow::Result<Option<(u32, u32)>> {
+        user_ids(&self.settings.postgres_user)
+    }
+
+    /// Shuts out the machine's other users, and the superusers of its branches, from an object
+    /// store that is a folder: all data is there, and the catalog has the first superuser's
+    /// password. What its owner grants to single users stays granted. Safe to repeat.
+    pub fn protect_objects(&self) -> anyhow::Result<()> {
+        let Some(folder) = self.settings.object_folder() else { return Ok(()) };
+        let objects = folder.join(self.settings.tenant_id.to_string());
+        let Ok(metadata) = std::fs::metadata(&objects) else { return Ok(()) };
+        if metadata.mode() & 0o007 != 0 {
+            std::fs::set_permissions(
+                &objects,
+                std::fs::Permissions::from_mode(metadata.mode() & 0o770),
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// How long a process's token is valid. It is renewed after half that time, so the control plane
+/// may be down for a weekend. A read replica's token lasts longer: people copy it for their stock
+/// standbys, where it is never renewed.
+pub fn role_token_ttl_secs(scope: Scope) -> u64 {
+    24 * 3600 * if scope == Scope::Replica { 365 } else { 7 }
+}
+
+/// The URL of an object store that a user has named; a plain path is a folder.
+pub fn object_store_url(given: &str) -> anyhow::Result<String> {
+    Ok(if given.contains("://") {
+        given.to_owned()
+    } else {
+        format!("file://{}", std::path::absolute(given)?.display())
+    })
+}
+
+/// Addresses on this machine for new safekeepers or pageservers with these numbers.
+pub fn new_nodes(node_ids: impl Iterator<Item = u32>) -> anyhow::Result<Vec<Node>> {
+    let node_ids: Vec<u32> = node_ids.collect();
+    let ports = free_ports(2 * node_ids.len())?;
+    let address = |port: u16| format!("127.0.0.1:{port}");
+    let nodes = node_ids.into_iter().zip(ports.chunks_exact(2)).map(|(node_id, ports)| Node {
+        node_id: NodeId(node_id),
+        listen_pg: address(ports[0]),
+        listen_http: address(ports[1]),
+    });
+    Ok(nodes.collect())
+}
+
+/// `text` (TOML) with another value for the top-level key `name`, and everything else, comments
+/// too, as it was.
+fn with_setting(text: &str, name: &str, value: &str) -> Option<String> {
+    let sets_it = |line: &str| {
+        line.trim_start()
+            .strip_prefix(name)
+            .is_some_and(|after| after.trim_start().starts_with('='))
+    };
+    let mut top_level = text.lines().take_while(|line| !line.trim_start().starts_with('['));
+    let line_number = top_level.position(sets_it)?;
+
+    let new_line = format!("{name} = {}", toml::Value::from(value));
+    let mut lines: Vec<&str> = text.lines().collect();
+    lines[line_number] = &new_line;
+    Some(lines.join("\n") + "\n")
+}
+
+/// The cluster's retention period, in seconds, in a pageserver's configuration.
+pub fn history_in(configuration: &toml::Table) -> u64 {
+    configuration
+        .get(HISTORY_KEY)
+        .and_then(|seconds| seconds.clone().try_into().ok())
+        .unwrap_or(HISTORY_SECONDS_DEFAULT)
+}
+
+/// `text` (TOML) with this retention period, and everything else as it was.
+fn with_history(text: &str, seconds: u64) -> String {
+    const SECTION: &str = "[configuration.pageserver]";
+    let new_line = format!("{HISTORY_KEY} = {seconds}");
+    let mut lines: Vec<&str> = text
+        .lines()
+        .filter(|line| line.split('=').next().map(str::trim) != Some(HISTORY_KEY))
+        .collect();
+
+    match lines.iter().position(|line| line.trim_start().starts_with(SECTION)) {
+        Some(header) => lines.insert(header + 1, &new_line),
+        None => lines.extend(["", SECTION, &new_line]),
+    }
+    lines.join("\n") + "\n"
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    fn settings(object_store: &str) -> String {
+        let node = "node_id = 1\nlisten_pg = 'a'\nlisten_http = 'b'";
+        format!(
+            "tenant_id = '{}'\nobject_store = '{object_store}'\npostgres_dir = \
+             '/p'\npostgres_user = 'postgres'\nhydrate = 'auto'\napi = 'c'\n[pageserver]\n{node}",
+            TenantId([1; 16])
+        )
+    }
+
+    /// A cluster of the tenant `0101...` in `dir`, with these files besides those that each cluster
+    /// has.
+    pub fn cluster_with(dir: &Path, files: &[&str]) -> Cluster {
+        for file in files {
+            let file = dir.join(file);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, "x").unwrap();
+        }
+
+        std::fs::write(
+            dir.join(SETTINGS_FILE),
+            settings(&format!("file://{}/objects", dir.display())),
+        )
+        .unwrap();
+        std::fs::write(dir.join(KEY_FILE), "x").unwrap();
+        std::fs::write(dir.join(SAFEKEEPERS_FILE), Nodes::to_toml(&[])).unwrap();
+        Cluster::open(dir).unwrap()
+    }
+
+    #[test]
+    fn new_nodes_listen_on_different_ports() {
+        let nodes = new_nodes([0, 1].into_iter().chain(1..=SAFEKEEPERS)).unwrap();
+        let mut addresses: Vec<String> =
+            nodes.into_iter().flat_map(|node| [node.listen_pg, node.listen_http]).collect();
+        addresses.sort();
+        addresses.dedup();
+        assert_eq!(addresses.len(), 10);
+    }
+
+    #[test]
+    fn unknown_keys_in_the_settings_are_refused() {
+        let good = settings("file:///x");
+        assert!(toml::from_str::<Settings>(&good).is_ok());
+        let error =
+            toml::from_str::<Settings>(&format!("port = 5\n{good}")).unwrap_err().to_string();
+        assert!(error.contains("port"), "{error}");
+    }
+
+    #[test]
+    fn the_window_is_added_once() {
+        let text = with_history(&with_history("a = 1 # one", 5), 6);
+        assert_eq!(text, "a = 1 # one\n\n[configuration.pageserver]\nhistory_seconds = 6\n");
+    }
+
+    #[test]
+    fn one_setting_changes_and_the_rest_stays() {
+        let text = "a = 1 # one\n  postgres_dir='/old'\nhydrate = \"auto\"\n[pageserver]\nhydrate \
+                    = \"x\"\n";
+        let changed = with_setting(text, "postgres_dir", "/with \"quotes\"").unwrap();
+        assert_eq!(
+            changed,
+            "a = 1 # one\npostgres_dir = '/with \"quotes\"'\nhydrate = \
+             \"auto\"\n[pageserver]\nhydrate = \"x\"\n"
+        );
+        assert_eq!(
+            changed.parse::<toml::Table>().unwrap()["postgres_dir"].as_str(),
+            Some("/with \"quotes\"")
+        );
+        assert_eq!(with_setting(text, "postgres", "x"), None);
+        assert_eq!(with_setting("[t]\nhydrate = 1", "hydrate", "x"), None);
+    }
+}

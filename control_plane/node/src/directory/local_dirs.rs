@@ -1,0 +1,165 @@
+//! Where Postgres's working files are: data directories of computes, and that of `initdb`. All of
+//! them are disposable, except for the logs that Postgres collects beside them.
+//!
+//! They are in the cluster's directory if Postgres's own user can get there, and otherwise below
+//! `/var/tmp`: for example if the cluster is in root's home.
+//!
+//! A copied cluster has the process records of the original, with the directories that computes of
+//! the original may be using. So each directory below `/var/tmp` has a checksum of its cluster's
+//! directory in its name, and [`is_own`] tells them apart.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+
+use crate::directory::cluster::Cluster;
+use crate::directory::postgres;
+
+/// A directory for the files of the process `id` that Postgres can reach.
+pub fn reachable_by_postgres(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
+    let is_reachable = postgres::is_reachable(&cluster.dir, cluster.postgres_ids()?);
+    Ok(if is_reachable { cluster.process_dir(id) } else { outside_dir(cluster).join(id) })
+}
+
+/// The directory for all local files of the compute `id`.
+pub fn of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
+    Ok(reachable_by_postgres(cluster, id)?.join("local"))
+}
+
+/// The directory with the logs that the Postgres of the compute `id` collects.
+pub fn logs_of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<PathBuf> {
+    Ok(reachable_by_postgres(cluster, id)?.join(compute_ctl::LOG_DIRECTORY))
+}
+
+/// Deletes the local files of the compute `id`, which does not run.
+pub fn delete_of_compute(cluster: &Cluster, id: &str) -> anyhow::Result<()> {
+    let dir = of_compute(cluster, id)?;
+    if !dir.exists() {
+        return Ok(());
+    }
+    compute_ctl::clean_up_after(&dir)?;
+    std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))
+}
+
+/// For files that Postgres cannot reach in the cluster's own directory. A copy of the cluster has
+/// the same tenant, and another directory.
+fn outside_dir(cluster: &Cluster) -> PathBuf {
+    let checksum = crc32c::crc32c(cluster.dir.as_os_str().as_encoded_bytes());
+    PathBuf::from(format!("/var/tmp/varve-{}-{checksum:08x}", cluster.settings.tenant_id))
+}
+
+/// Where earlier versions had [`outside_dir`]: copies of a cluster share it.
+fn shared_outside_dir(cluster: &Cluster) -> PathBuf {
+    PathBuf::from(format!("/var/tmp/varve-{}", cluster.settings.tenant_id))
+}
+
+/// Whether what lies in `dir` is this cluster's, and not that of another one of which it is a copy.
+pub fn is_own(cluster: &Cluster, dir: &Path) -> bool {
+    let shared = shared_outside_dir(cluster);
+    dir.starts_with(&cluster.dir)
+        || dir.starts_with(outside_dir(cluster))
+        || (dir.starts_with(&shared) && !is_in_use(&shared))
+}
+
+/// Deletes what lies outside of the cluster's directory, but for collected logs. No compute may be
+/// running.
+pub fn delete_outside(cluster: &Cluster) -> anyhow::Result<()> {
+    let shared = Some(shared_outside_dir(cluster)).filter(|dir| dir.exists() && !is_in_use(dir));
+    for dir in [Some(outside_dir(cluster)), shared].into_iter().flatten().filter(|dir| dir.exists())
+    {
+        compute_ctl::unmount_below(&dir)?;
+        delete_all_but_logs(&dir).with_context(|| format!("cannot delete {}", dir.display()))?;
+    }
+    Ok(())
+}
+
+/// Deletes the logs that [`delete_outside`] has left.
+pub fn delete_outside_logs(cluster: &Cluster) -> anyhow::Result<()> {
+    let dir = outside_dir(cluster);
+    if !dir.exists() {
+        return Ok(());
+    }
+    compute_ctl::unmount_below(&dir)?;
+    std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display()))
+}
+
+/// `dir` has a directory for each process, and stays only if one of them has collected logs.
+fn delete_all_but_logs(dir: &Path) -> std::io::Result<()> {
+    let mut has_logs = false;
+    for process in std::fs::read_dir(dir)? {
+        let process = process?.path();
+        if std::fs::read_dir(process.join(compute_ctl::LOG_DIRECTORY))
+            .is_ok_and(|mut logs| logs.next().is_some())
+        {
+            has_logs = true;
+            let local = process.join("local");
+            if local.exists() {
+                std::fs::remove_dir_all(local)?;
+            }
+        } else if process.is_dir() {
+            std::fs::remove_dir_all(process)?;
+        }
+    }
+    if has_logs { Ok(()) } else { std::fs::remove_dir_all(dir) }
+}
+
+/// Whether a process works below `dir`, as each Postgres does in its data directory. If that cannot
+/// be found out, the answer is yes.
+fn is_in_use(dir: &Path) -> bool {
+    let Ok(processes) = std::fs::read_dir("/proc") else { return true };
+    processes.flatten().any(|process| {
+        std::fs::read_link(process.path().join("cwd")).is_ok_and(|cwd| cwd.starts_with(dir))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::directory::cluster::tests::cluster_with;
+
+    /// H-D46
+    #[test]
+    fn only_collected_logs_stay_outside() {
+        let scratch = tempfile::tempdir().unwrap();
+        let dir = scratch.path().join("outside");
+        for path in [
+            "endpoint-a/local/wal",
+            "endpoint-a/postgres-log",
+            "endpoint-b/local",
+            "endpoint-b/postgres-log",
+        ] {
+            std::fs::create_dir_all(dir.join(path)).unwrap();
+        }
+        let log = dir.join("endpoint-a/postgres-log/monday.csv");
+        std::fs::write(&log, "").unwrap();
+
+        delete_all_but_logs(&dir).unwrap();
+        assert!(
+            log.exists()
+                && !dir.join("endpoint-a/local").exists()
+                && !dir.join("endpoint-b").exists()
+        );
+
+        std::fs::remove_file(log).unwrap();
+        delete_all_but_logs(&dir).unwrap();
+        assert!(!dir.exists());
+    }
+
+    #[test]
+    fn a_copy_leaves_the_files_of_the_original_alone() {
+        let scratch = tempfile::tempdir().unwrap();
+        let [original, copy] = ["original", "copy"]
+            .map(|name| cluster_with(&scratch.path().join(name), &["endpoint-main/log"]));
+        assert_eq!(original.settings.tenant_id, copy.settings.tenant_id);
+        for dir in
+            [original.process_dir("endpoint-main"), outside_dir(&original).join("endpoint-main")]
+        {
+            assert!(is_own(&original, &dir) && !is_own(&copy, &dir), "{}", dir.display());
+        }
+        assert!(
+            is_own(&copy, &shared_outside_dir(&original).join("endpoint-main")),
+            "nobody uses it"
+        );
+        assert!(is_in_use(&std::env::current_dir().unwrap()) && !is_in_use(scratch.path()));
+    }
+}

@@ -1,0 +1,12 @@
+//! A node's directory: the files that people edit, the files that Varve writes there, and the
+//! Postgres that it uses.
+
+pub mod advice;
+pub mod cluster;
+pub mod config;
+pub(crate) mod config_file;
+pub mod local_dirs;
+pub mod mistakes;
+pub mod postgres;
+pub mod private_files;
+pub mod settings;

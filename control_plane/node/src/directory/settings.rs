@@ -1,0 +1,333 @@
+//! `cluster.toml`: what it holds, and which version of it counts.
+//!
+//! People edit the file while the cluster runs. As long as it has a mistake, commands and restarts
+//! use its last good copy (hazard H-N66). Only the commands that are meant to apply an edit fail:
+//! `varve up`, `varve endpoint restart` and `varve history`.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail};
+use catalog::roles::Role;
+use serde::{Deserialize, Serialize};
+use types::{Major, TenantId};
+use wire::nodes::Node;
+use wire::text_file::{Toml, good_copy};
+
+use crate::directory::{config_file, postgres};
+
+/// `cluster.toml`, below the cluster's directory.
+pub const SETTINGS_FILE: &str = "cluster.toml";
+/// The file with the [`StoreLocation`], below the cluster's directory.
+pub const STORE_FILE: &str = "store.toml";
+
+/// Further keys for the roles' configuration files, for example `[configuration.compute.settings]`
+/// with `shared_buffers = "1GB"`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Configuration {
+    /// For every safekeeper.
+    pub safekeeper: toml::Table,
+    /// For the pageserver.
+    pub pageserver: toml::Table,
+    /// For every compute.
+    pub compute: toml::Table,
+}
+
+impl Configuration {
+    /// The keys for processes of this role.
+    pub fn of(self, role: Role) -> toml::Table {
+        match role {
+            Role::Safekeeper => self.safekeeper,
+            Role::Pageserver => self.pageserver,
+            Role::Compute => self.compute,
+            // The control plane has no configuration file: it reads `cluster.toml`.
+            Role::ControlPlane => toml::Table::new(),
+        }
+    }
+}
+
+/// `cluster.toml`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Settings {
+    /// The tenant whose data this cluster holds.
+    pub tenant_id: TenantId,
+    /// `file:///...` or `s3://bucket/prefix`.
+    pub object_store: String,
+    /// Installation directory of Postgres.
+    pub postgres_dir: PathBuf,
+    /// The major that is installed there. A cluster keeps the one that it was made with.
+    #[serde(default, skip_serializing_if = "Major::is_implied")]
+    pub postgres_version: Major,
+    /// Whether bootstrap enables page checksums. After bootstrap the data itself records this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub data_checksums: bool,
+    /// The user that runs Postgres when Varve runs as root.
+    pub postgres_user: String,
+    /// `lazy`, `eager` or `auto`: how computes get their pages.
+    pub hydrate: String,
+    /// Where the control plane's management API listens, `host:port`.
+    pub api: String,
+    /// The name of the node whose directory this is; absent if `varve up` runs the whole cluster
+    /// here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Where the pageserver listens.
+    pub pageserver: Node,
+    /// What the cluster's owner adds to the configuration of the roles.
+    #[serde(default)]
+    pub configuration: Configuration,
+}
+
+impl Settings {
+    /// The object store, if it is a folder.
+    pub fn object_folder(&self) -> Option<&Path> {
+        self.object_store.strip_prefix("file://").map(Path::new)
+    }
+}
+
+/// Where a cluster's objects are. This is no secret and is all that `varve archive` needs, so other
+/// users may read it.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub struct StoreLocation {
+    /// See [`Settings::tenant_id`].
+    pub tenant_id: TenantId,
+    /// See [`Settings::object_store`].
+    pub object_store: String,
+}
+
+impl StoreLocation {
+    /// From `cluster.toml` in `dir`, or else from `store.toml` there.
+    pub fn read(dir: &Path) -> anyhow::Result<StoreLocation> {
+        match read_text(dir).and_then(|toml| Ok(toml.parse()?)) {
+            Err(_) if dir.join(STORE_FILE).exists() => {
+                Ok(Toml::read(&dir.join(STORE_FILE))?.parse()?)
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn write(&self, dir: &Path) -> anyhow::Result<()> {
+        let file = dir.join(STORE_FILE);
+        config_file::update(
+            &file,
+            &format!(
+                "# For 'varve archive'. Varve writes this file anew at each start.\n{}",
+                toml::to_string(self)?
+            ),
+        )?;
+        Ok(std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o644))?)
+    }
+}
+
+/// Whether `dir` holds a cluster. One whose `cluster.toml` was moved away is still there: a new one
+/// would overwrite its key.
+pub fn exist(dir: &Path) -> bool {
+    dir.join(SETTINGS_FILE).exists() || copy_in(dir).exists()
+}
+
+/// The settings that count: those in the file, or its good copy while the file has a mistake.
+pub fn read(dir: &Path) -> anyhow::Result<Settings> {
+    match read_for_running_cluster(dir) {
+        Ok((settings, _)) => Ok(settings),
+        // Earlier versions kept no copy. Then use the file itself, provided that its mistake is one
+        // that only a role would refuse.
+        Err(mistake) => read_copy(dir).or_else(|| read_text(dir).ok()?.parse().ok()).ok_or(mistake),
+    }
+}
+
+/// As [`read`], for a process that is about to start: an edit without a mistake becomes the good
+/// copy.
+pub fn read_and_keep(dir: &Path) -> anyhow::Result<Settings> {
+    let Ok((settings, toml)) = read_for_running_cluster(dir) else { return read(dir) };
+
+    // A full disk is no reason not to start.
+    if let Err(error) = config_file::update(&copy_in(dir), &toml.text) {
+        tracing::warn!("cannot keep a copy of {SETTINGS_FILE}: {error:#}");
+    }
+    Ok(settings)
+}
+
+/// Fails if a running cluster cannot use the file as it is.
+pub fn check(dir: &Path) -> anyhow::Result<()> {
+    read_for_running_cluster(dir).map(drop)
+}
+
+/// The settings in the file, for a start of the whole cluster.
+pub fn read_as_edited(dir: &Path) -> anyhow::Result<Settings> {
+    config_file::parse(&read_text(dir)?)
+}
+
+/// Puts the file into effect as it is, including keys that cannot change while the cluster runs.
+/// Safe to repeat after a crash.
+pub fn adopt(dir: &Path) -> anyhow::Result<()> {
+    let toml = read_text(dir)?;
+    let Settings { tenant_id, object_store, .. } = config_file::parse(&toml)?;
+    config_file::update(&copy_in(dir), &toml.text)?;
+    StoreLocation { tenant_id, object_store }.write(dir)
+}
+
+fn copy_in(dir: &Path) -> PathBuf {
+    good_copy(&dir.join(SETTINGS_FILE))
+}
+
+fn read_copy(dir: &Path) -> Option<Settings> {
+    Toml::read(&copy_in(dir)).ok()?.parse().ok()
+}
+
+fn read_text(dir: &Path) -> anyhow::Result<Toml> {
+    let file = dir.join(SETTINGS_FILE);
+    match Toml::read(&file) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
+        Err(_) if copy_in(dir).exists() => {
+            bail!("{} is missing: copy {} there", file.display(), copy_in(dir).display())
+        }
+        Err(_) => bail!(
+            "there is no cluster in {}: name the directory of a cluster or a node with --dir, or \
+             make a new cluster with 'varve up'",
+            dir.display()
+        ),
+        Ok(toml) => Ok(toml),
+    }
+}
+
+/// The file, if it has no mistake, and differs from its good copy only in what the next start of a
+/// single process can use.
+fn read_for_running_cluster(dir: &Path) -> anyhow::Result<(Settings, Toml)> {
+    let toml = read_text(dir)?;
+    let new: Settings = config_file::parse(&toml)?;
+    let Some(old) = read_copy(dir) else { return Ok((new, toml)) };
+
+    if let Some(key) = changed_fixed_key(&old, &new) {
+        let start = if old.node.is_some() {
+            "change node.toml instead"
+        } else {
+            "it counts after 'varve down' and 'varve up'"
+        };
+        return Err(config_file::mistake_at(
+            &toml,
+            key,
+            &format!("{key} has changed since the cluster started: undo that, or {start}"),
+        ));
+    }
+
+    if new.postgres_dir != old.postgres_dir
+        && let Err(error) = postgres::check(&new.postgres_dir, Some(new.postgres_version))
+    {
+        return Err(config_file::mistake_at(&toml, "postgres_dir", &format!("{error:#}")));
+    }
+    if new.postgres_user != old.postgres_user
+        && let Err(error) = user_ids(&new.postgres_user)
+    {
+        return Err(config_file::mistake_at(&toml, "postgres_user", &format!("{error:#}")));
+    }
+
+    Ok((new, toml))
+}
+
+/// A key on which all processes must agree, and which differs.
+fn changed_fixed_key(old: &Settings, new: &Settings) -> Option<&'static str> {
+    let keys = [
+        ("tenant_id", old.tenant_id != new.tenant_id),
+        ("object_store", old.object_store != new.object_store),
+        ("postgres_version", old.postgres_version != new.postgres_version),
+        ("api", old.api != new.api),
+        ("node", old.node != new.node),
+        ("pageserver", old.pageserver != new.pageserver),
+    ];
+    keys.into_iter().find(|(_, has_changed)| *has_changed).map(|(key, _)| key)
+}
+
+/// User and group of `user`, if we are root and can run programs as another user.
+pub fn user_ids(user: &str) -> anyhow::Result<Option<(u32, u32)>> {
+    if std::fs::metadata("/proc/self")?.uid() != 0 {
+        return Ok(None);
+    }
+
+    let found = nix::unistd::User::from_name(user)
+        .with_context(|| format!("cannot look up the user '{user}'"))?;
+    let ids = found.map(|found| (found.uid.as_raw(), found.gid.as_raw()));
+    ids.map(Some).with_context(|| {
+        format!(
+            "Postgres does not run as root and there is no user '{user}': make one with 'useradd \
+             --system {user}', or run varve as another user"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = "tenant_id = '01010101010101010101010101010101'\nobject_store = 'file:///o'\npostgres_dir \
+         = '/p'\npostgres_user = 'postgres'\nhydrate = 'auto'\napi = 'c'\n[pageserver]\nnode_id = \
+         1\nlisten_pg = 'a'\nlisten_http = 'b'\n[configuration.pageserver]\nhistory_seconds = 99\n";
+
+    fn started_cluster() -> (tempfile::TempDir, PathBuf) {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(SETTINGS_FILE);
+        std::fs::write(&file, GOOD).unwrap();
+        adopt(dir.path()).unwrap();
+        (dir, file)
+    }
+
+    #[test]
+    fn a_mistake_is_named_by_its_line_and_the_good_copy_counts() {
+        let (dir, file) = started_cluster();
+        let good = read(dir.path()).unwrap();
+
+        for (line, text) in [
+            (14, format!("{GOOD}[configuration.compute.settings]\nshared_buffers = 1GB\n")),
+            (14, format!("{GOOD}[configuration.compute]\nshared_buffers = '1GB'\n")),
+            (14, format!("{GOOD}[configuration.pageserver.limits]\nblocks_mib = 'many'\n")),
+            (13, format!("{GOOD}[configuration.pageserver]\n")),
+            (13, format!("{GOOD}[configuration.safekeepers]\n")),
+            (12, GOOD.replace("history_seconds", "history_second")),
+            (5, GOOD.replace("auto", "lazzy")),
+            (3, GOOD.replace("/p", "/nowhere")),
+            (2, GOOD.replace("///o", "///other")),
+            (1, GOOD.replace("'0101", "'0102")),
+        ] {
+            std::fs::write(&file, &text).unwrap();
+            let message = check(dir.path()).unwrap_err().to_string();
+            assert!(message.contains(&format!("cluster.toml, line {line}: ")), "{message}");
+            assert_eq!(read_and_keep(dir.path()).unwrap(), good, "{text}");
+        }
+
+        std::fs::remove_file(&file).unwrap();
+        assert!(exist(dir.path()) && read_as_edited(dir.path()).is_err());
+        assert_eq!(read(dir.path()).unwrap(), good);
+    }
+
+    #[test]
+    fn the_good_copy_follows_edits_that_were_used() {
+        let (dir, file) = started_cluster();
+        let edited = format!("\u{feff}{GOOD}[configuration.compute.settings]\nwork_mem = '7MB'\n")
+            .replace('\n', "\r\n");
+        std::fs::write(&file, edited).unwrap();
+        let used = read_and_keep(dir.path()).unwrap();
+        assert!(used.configuration.compute.contains_key("settings"));
+
+        std::fs::write(&file, "").unwrap();
+        assert_eq!(read(dir.path()).unwrap(), used);
+
+        std::fs::write(&file, GOOD.replace("///o", "///moved")).unwrap();
+        adopt(dir.path()).unwrap();
+        assert_eq!(read(dir.path()).unwrap().object_store, "file:///moved");
+    }
+
+    #[test]
+    fn the_store_is_found_with_a_file_that_all_may_read() {
+        let (dir, _) = started_cluster();
+        let file = dir.path().join(STORE_FILE);
+        let elsewhere = tempfile::tempdir().unwrap();
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o644);
+
+        std::fs::copy(file, elsewhere.path().join(STORE_FILE)).unwrap();
+        let location =
+            StoreLocation { tenant_id: TenantId([1; 16]), object_store: "file:///o".into() };
+        assert_eq!(StoreLocation::read(elsewhere.path()).unwrap(), location);
+    }
+}

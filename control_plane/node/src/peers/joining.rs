@@ -1,0 +1,273 @@
+//! The start of a node, before anything runs: it finds its entry, makes sure that no copy of it is
+//! running, and registers its key.
+//!
+//! # Start numbers (hazard H-N2)
+//! A node takes the next number of `TENANT/nodes/node-ID/` at its start and then every 18 seconds,
+//! as its safekeeper does for its own disk. A folder that lacks the newest number, or is not where
+//! it was at its last start, is a copy or a new one. Before such a node writes anything, it watches
+//! the numbers for longer than that interval. If they advance, the original is alive, and the copy
+//! exits.
+//!
+//! # Crash story
+//! A key is on the disk before the roster names it. After a crash in between, the next start
+//! registers the same key.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use bucket::{Bucket, BucketError};
+use catalog::addresses::with_port;
+use catalog::roster::{NodeEntry, NodeRole, Roster};
+use catalog::store::roster_store::{self, RosterStore};
+use relay::{Identity, Relay};
+use safekeeper::{Registration, Verdict};
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+
+use crate::directory::cluster::{self, Cluster, SAFEKEEPERS_FILE};
+use crate::directory::config::{NodeConfig, ticket_hash};
+use crate::directory::private_files::{sync_dir, write_private};
+use crate::directory::settings::{SETTINGS_FILE, Settings, user_ids};
+use crate::directory::{local_dirs, postgres};
+use crate::peers::polling::WATCH_TIME;
+use crate::shared::node::Node;
+
+/// The node's key for TLS, below its directory.
+pub const NODE_KEY_FILE: &str = "node.key";
+/// Records where the directory was at the last start.
+const PLACE_FILE: &str = "place";
+/// Records which object store has passed the probe.
+const PROBED_FILE: &str = "probed";
+/// A node that has started before waits no longer for the object store (hazard H-N13).
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A node that may run.
+pub struct Joined {
+    /// What its parts share.
+    pub node: Node,
+    /// Its directory.
+    pub cluster: Cluster,
+    /// For the other nodes.
+    pub listener: TcpListener,
+    /// Its registration, and the object store's verdict on it.
+    pub numbers: (Registration, Verdict),
+}
+
+/// Joins the cluster: finds the node's entry in the roster, makes sure that no copy of the node
+/// runs, and registers its key. `dir` exists, and no other process uses it.
+pub async fn join(config: &NodeConfig, dir: &Path) -> anyhow::Result<Joined> {
+    let (store, has_store) = open_roster(config, dir).await?;
+    let roster = store.get();
+    let entry = roster
+        .named(&config.name)
+        .ok()
+        .filter(|entry| entry.ticket_hash == ticket_hash(&config.ticket));
+    let entry = entry.with_context(|| {
+        format!(
+            "this file is that of no node: '{}' was removed or replaced. 'varve node add' makes a \
+             new one",
+            config.name
+        )
+    })?;
+
+    let listen = config.listen.clone().unwrap_or_else(|| entry.address.clone());
+    let address = with_port(&listen, entry.port);
+    let listener = TcpListener::bind(&address).await.with_context(|| {
+        format!(
+            "cannot listen on {address}; if that address is not this host's own, set listen = \
+             \"0.0.0.0\" in the node's file"
+        )
+    })?;
+
+    let numbers = Registration::of_node(&config.object_store, roster.tenant_id, entry.node_id, dir);
+    probe_once(&**store.bucket(), config, dir).await?;
+    let verdict = register_start(&numbers, dir, &config.name).await?;
+
+    let node = Node::new(entry.clone(), listen, store, Relay::new(open_identity(dir)?));
+    let cluster = prepare_dir(config, dir, &node, &roster)?;
+    if has_store {
+        let has_fuse = has_fuse(&cluster)?;
+        let key = Some(node.relay.public_key().clone());
+        let version = Some(env!("CARGO_PKG_VERSION").to_owned());
+        let register = |entry: &mut NodeEntry| {
+            (entry.key, entry.version, entry.has_fuse) = (key.clone(), version.clone(), has_fuse);
+            entry.encodes_names = true;
+        };
+        node.roster.update(|roster| node.own_entry(roster).map(register)).await?;
+    }
+
+    Ok(Joined { node, cluster, listener, numbers: (numbers, verdict) })
+}
+
+/// The roster, and whether it is the object store's newest. Without an answer from there it is the
+/// copy of the last start.
+async fn open_roster(config: &NodeConfig, dir: &Path) -> anyhow::Result<(RosterStore, bool)> {
+    let bucket = bucket::open(&config.object_store).await?;
+    if let Some(copy) = roster_store::read_copy(dir)? {
+        let store = RosterStore::resume(bucket, copy, Some(dir));
+        let refreshed = bucket::within(&**store.bucket(), STORE_TIMEOUT, store.refresh())
+            .await
+            .map_err(Into::into)
+            .flatten();
+        let refreshed = refreshed
+            .inspect_err(|error| tracing::warn!("going on with the nodes known before: {error:#}"));
+        return Ok((store, refreshed.is_ok()));
+    }
+
+    loop {
+        match RosterStore::find(bucket.clone()).await {
+            Ok(found) => {
+                return Ok((
+                    RosterStore::resume(bucket, Roster::clone(&found.get()), Some(dir)),
+                    true,
+                ));
+            }
+            Err(error) if matches!(error.downcast_ref(), Some(BucketError::Unavailable(_))) => {
+                tracing::warn!("waiting: {error:#}")
+            }
+            Err(error) => return Err(error),
+        }
+        sleep(STORE_TIMEOUT).await;
+    }
+}
+
+/// A fingerprint that distinguishes one folder on one machine from a copy of it.
+fn fingerprint_of(dir: &Path) -> std::io::Result<String> {
+    let machine = ["/etc/machine-id", "/sys/class/dmi/id/product_uuid"]
+        .map(|file| std::fs::read_to_string(file).unwrap_or_default());
+    Ok(format!("{}{} {}\n", machine.concat(), dir.display(), std::fs::metadata(dir)?.ino()))
+}
+
+/// Refuses an object store that does not honour conditional puts (hazard H-D11). The probe runs
+/// whenever the route to the store has changed.
+async fn probe_once(bucket: &dyn Bucket, config: &NodeConfig, dir: &Path) -> anyhow::Result<()> {
+    let endpoints = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_PROFILE"]
+        .map(|name| std::env::var(name).unwrap_or_default());
+    let file = dir.join(PROBED_FILE);
+    let route = format!("{} {}\n", config.object_store, endpoints.join(" "));
+    if std::fs::read_to_string(&file).is_ok_and(|probed| probed == route) {
+        return Ok(());
+    }
+
+    bucket::probe(bucket).await?;
+    write_private(&file, &route)
+}
+
+async fn register_start(numbers: &Registration, dir: &Path, name: &str) -> anyhow::Result<Verdict> {
+    let fingerprint = fingerprint_of(dir)?;
+    let has_moved =
+        std::fs::read_to_string(dir.join(PLACE_FILE)).map_or(true, |last| last != fingerprint);
+    if has_moved {
+        await_silence(numbers, name).await?;
+    }
+
+    let mut verdict = numbers.check().await?;
+    if let Verdict::Superseded { newest } = verdict {
+        if !has_moved {
+            await_silence(numbers, name).await?;
+        }
+        verdict = numbers.begin_after(newest).await?;
+    }
+
+    ensure!(
+        !matches!(verdict, Verdict::Superseded { .. }),
+        "another copy of the node '{name}' has just started: this one ends"
+    );
+    write_private(&dir.join(PLACE_FILE), &fingerprint)?;
+    Ok(verdict)
+}
+
+/// Watches this node's registration for [`WATCH_TIME`], and fails if another copy renews it.
+async fn await_silence(numbers: &Registration, name: &str) -> anyhow::Result<()> {
+    let Some(newest) = numbers.newest_number().await? else { return Ok(()) };
+    let timeout = WATCH_TIME.as_secs();
+    tracing::warn!(
+        "this folder is new, or a copy: looking for {timeout} s whether '{name}' runs elsewhere"
+    );
+
+    for _ in 0..timeout {
+        sleep(Duration::from_secs(1)).await;
+        if numbers.newest_number().await? != Some(newest) {
+            bail!(
+                "the node '{name}' is running elsewhere, and this is a copy of it: stop that one \
+                 first, or use 'varve node add'"
+            );
+        }
+    }
+    Ok(())
+}
+
+fn has_fuse(cluster: &Cluster) -> anyhow::Result<bool> {
+    let dir = local_dirs::reachable_by_postgres(cluster, "fuse-trial")?;
+    let has_fuse = cluster.settings.hydrate != "eager" && compute_ctl::try_fuse_mount(&dir).is_ok();
+    let _ = std::fs::remove_dir(&dir);
+    Ok(has_fuse)
+}
+
+fn open_identity(dir: &Path) -> anyhow::Result<Identity> {
+    let file = dir.join(NODE_KEY_FILE);
+    if !file.exists() {
+        write_private(&file, &Identity::new_secret()?)?;
+        sync_dir(dir)?;
+    }
+    let identity = wire::text_file::read(&file).and_then(|secret| Identity::from_secret(&secret));
+    identity.with_context(|| {
+        format!("{} cannot be used: delete it, and the node makes a new key", file.display())
+    })
+}
+
+/// Writes the files from which roles and commands learn where they are. The files are rewritten at
+/// each start.
+fn prepare_dir(
+    config: &NodeConfig,
+    dir: &Path,
+    node: &Node,
+    roster: &Roster,
+) -> anyhow::Result<Cluster> {
+    let postgres_user =
+        config.postgres_user.as_deref().unwrap_or(cluster::POSTGRES_USER).to_owned();
+
+    // The node in control bootstraps the cluster, which needs Postgres too.
+    let needs_postgres = config.postgres_dir.is_some()
+        || node.entry.is(NodeRole::Compute)
+        || node.entry.is(NodeRole::Control);
+    let choose = || {
+        postgres::choose(
+            config.postgres_dir.as_deref(),
+            user_ids(&postgres_user)?,
+            config.postgres_version,
+        )
+    };
+    let (postgres_dir, postgres_version) = needs_postgres
+        .then(choose)
+        .transpose()?
+        .map(|found| (found.dir, found.version.major))
+        .unwrap_or_default();
+
+    let hydrate = config.hydrate.clone().unwrap_or_else(|| "auto".into());
+    let settings = Settings {
+        tenant_id: roster.tenant_id,
+        object_store: config.object_store.clone(),
+        postgres_dir,
+        postgres_version,
+        data_checksums: false,
+        postgres_user,
+        hydrate,
+        api: node.loopback.way_to_api(),
+        node: Some(config.name.clone()),
+        pageserver: node.loopback.way_to_pageserver(),
+        configuration: config.configuration.clone(),
+    };
+
+    write_private(&dir.join(SAFEKEEPERS_FILE), &wire::nodes::Nodes::to_toml(&[]))?;
+    write_private(
+        &dir.join(SETTINGS_FILE),
+        &format!(
+            "# Made anew from the node's file at each start.\n{}",
+            toml::to_string(&settings)?
+        ),
+    )?;
+    Cluster::adopt_edits(dir)
+}

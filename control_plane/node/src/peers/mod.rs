@@ -1,0 +1,10 @@
+//! This node among the others: how it joins the cluster, exchanges reports, follows the roster and
+//! the catalog, and routes connections.
+
+pub mod following;
+pub mod joining;
+pub mod polling;
+pub mod readiness;
+pub mod reports;
+pub mod routing;
+pub mod signing_keys;

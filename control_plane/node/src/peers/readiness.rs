@@ -1,0 +1,109 @@
+//! Says when a node is ready: when the next host may be taken down (hazard H-N21).
+
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::sync::Arc;
+use std::time::Duration;
+
+use catalog::MAIN;
+use catalog::roles::EndpointKind;
+use catalog::roster::SAFEKEEPERS_MIN;
+use consensus::Standing;
+use tokio::time::sleep;
+use wire::problems::ProblemCode;
+
+use crate::shared::node::Node;
+use crate::shared::state::SharedState;
+
+/// The intervals between checks, while the node is not ready and while it is.
+const SHORT_INTERVAL: Duration = Duration::from_millis(100);
+const LONG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps the readiness in the node's report up to date. When the node is ready for the first time,
+/// this tells the service manager and prints `ready`.
+pub async fn run(state: Arc<SharedState>, node: Arc<Node>) {
+    let (mut was_ready, mut said) = (false, None);
+    loop {
+        let lack = check(&state, &node).await.err();
+        node.report(|report| report.is_ready = lack.is_none() && !report.is_stopping);
+        match &lack {
+            Some(lack) => {
+                _ = node.problems.set(ProblemCode::NotReady, "", format!("it is not ready: {lack}"))
+            }
+            None => node.problems.clear(ProblemCode::NotReady, ""),
+        }
+
+        if said.as_ref() != Some(&lack) {
+            // The log line avoids the word "ready", because scripts search for it.
+            lack.iter().for_each(|lack| tracing::info!("waiting: {lack}"));
+            notify(&format!("STATUS={}", lack.as_deref().unwrap_or("ready")));
+        }
+        if lack.is_none() && !std::mem::replace(&mut was_ready, true) {
+            notify("READY=1");
+            // Standard output may be closed.
+            let _ = std::io::Write::write_all(&mut std::io::stdout(), b"ready\n");
+        }
+
+        sleep(if lack.is_some() { SHORT_INTERVAL } else { LONG_INTERVAL }).await;
+        said = Some(lack);
+    }
+}
+
+/// Fails with the first thing that the node lacks.
+async fn check(state: &SharedState, node: &Node) -> Result<(), String> {
+    let view = node.view();
+    let require = |holds: bool, lack: &str| if holds { Ok(()) } else { Err(lack.to_owned()) };
+    require(!view.own().is_stopping, "it is stopping")?;
+    require(
+        view.has_majority(),
+        "it hears no majority of the safekeepers' nodes, so nothing can be committed here",
+    )?;
+
+    let Some(catalog) = &view.catalog else {
+        require(!state.catalog.exists().await, "it is reading the catalog")?;
+        let new = format!(
+            "the first data is made once {SAFEKEEPERS_MIN} nodes with a safekeeper are running"
+        );
+        return Err(state.catalog.trouble().await.unwrap_or(new));
+    };
+
+    let main = catalog.branch(MAIN).map_err(|error| error.to_string())?;
+    let should_serve = main.placement(EndpointKind::Primary).should_run;
+    require(
+        !should_serve || view.is_serving(main, EndpointKind::Primary),
+        "the endpoint of 'main' accepts no connections",
+    )?;
+    require(
+        !node.problems.list().iter().any(|problem| problem.code == ProblemCode::PortTaken),
+        "another program has one of its ports",
+    )?;
+
+    if !view.roster.node(node.id()).is_some_and(|entry| entry.should_vote()) {
+        return Ok(());
+    }
+
+    let safekeeper = state.storage.safekeeper(node.id()).map_err(|error| error.message)?;
+    let member = safekeeper.member().await.map_err(|_| "its safekeeper does not answer")?;
+    require(
+        catalog.quorum.members.contains(&member),
+        "its safekeeper is being admitted to the quorum",
+    )?;
+    let is_in_step = safekeeper
+        .timeline(main.timeline_id)
+        .await
+        .is_ok_and(|timeline| timeline.standing == Standing::InStep);
+    require(is_in_step || !should_serve, "its safekeeper is catching up with 'main'")
+}
+
+/// Tells systemd, if that has started the node with `Type=notify`.
+fn notify(message: &str) {
+    let Ok(name) = std::env::var("NOTIFY_SOCKET") else { return };
+    let address = name
+        .strip_prefix('@')
+        .map_or_else(|| SocketAddr::from_pathname(&name), SocketAddr::from_abstract_name);
+    if let Err(error) = address
+        .and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address))
+    {
+        tracing::warn!(%error, "the service manager is not told");
+    }
+}

@@ -1,0 +1,211 @@
+//! Calls a management API: JSON, a token, and errors that keep the server's own words.
+
+use std::time::Duration;
+
+use catalog::roles::CONTROL_PLANE;
+use reqwest::{Method, RequestBuilder, StatusCode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use wire::http::ErrorBody;
+use wire::sockets::{self, Sockets};
+
+use crate::directory::cluster::Cluster;
+use crate::processes::Processes;
+
+/// Longest that [`ApiClient::get_quickly`] waits.
+const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest that [`ApiClient::delete_data`] waits.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Why a call failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    /// The server did not answer, or not in time.
+    #[error("{address} does not answer: {}", root_cause(source))]
+    Unreachable {
+        /// The server's address, `host:port`.
+        address: String,
+        /// What the network said.
+        source: reqwest::Error,
+    },
+    /// The server refused.
+    #[error("{}", body.message)]
+    Refused {
+        /// HTTP status.
+        status: StatusCode,
+        /// The server's reason.
+        body: ErrorBody,
+    },
+}
+
+impl CallError {
+    /// Whether the server answered 404.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, CallError::Refused { status: StatusCode::NOT_FOUND, .. })
+    }
+}
+
+/// The innermost error: those around it only say that something failed.
+fn root_cause(error: &reqwest::Error) -> String {
+    let mut cause: &dyn std::error::Error = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+
+    match cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
+        Some(std::io::ErrorKind::NotFound | std::io::ErrorKind::ConnectionRefused) => {
+            "it is not running".into()
+        }
+        _ => cause.to_string(),
+    }
+}
+
+/// One server's API.
+#[derive(Clone)]
+pub struct ApiClient {
+    sockets: Sockets,
+    address: String,
+    timeout: Duration,
+    /// Gives the token for the next call.
+    token: std::sync::Arc<dyn Fn() -> String + Send + Sync>,
+}
+
+impl ApiClient {
+    /// The API at `address` (`host:port`), for an administrator of `cluster`. A call may take
+    /// `timeout`, unless its method says otherwise.
+    pub fn new(address: &str, cluster: &Cluster, timeout: Duration) -> ApiClient {
+        let sockets = cluster.sockets();
+        let cluster = cluster.clone();
+        // Issue a new token for each call, since the key may have been replaced. If that fails, the
+        // token is empty and the server refuses the call.
+        let token = std::sync::Arc::new(move || {
+            cluster
+                .admin_token()
+                .inspect_err(|error| tracing::error!("{error:#}"))
+                .unwrap_or_default()
+        });
+        ApiClient { sockets, address: address.into(), timeout, token }
+    }
+
+    /// The API of the control plane of `cluster`.
+    ///
+    /// The program may have been upgraded while the cluster runs. A control plane from before there
+    /// were sockets is called at its port, which no other program can have while it lives.
+    pub fn of_control_plane(cluster: &Cluster, timeout: Duration) -> ApiClient {
+        let api = ApiClient::new(&cluster.settings.api, cluster, timeout);
+        if Processes::new(&cluster.dir)
+            .find(CONTROL_PLANE)
+            .is_some_and(|process| process.runs_without_sockets())
+        {
+            return ApiClient { sockets: Sockets::default(), ..api };
+        }
+        api
+    }
+
+    /// The API of another server that takes the same token.
+    pub fn at(&self, address: &str) -> ApiClient {
+        ApiClient { address: address.into(), ..self.clone() }
+    }
+
+    fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        sockets::request(method, &self.address, path)
+            .timeout(self.timeout)
+            .bearer_auth((self.token)())
+    }
+
+    async fn send(&self, request: RequestBuilder) -> Result<reqwest::Response, CallError> {
+        let unreachable = |source| CallError::Unreachable { address: self.address.clone(), source };
+        let response = self.sockets.send(&self.address, request).await.map_err(unreachable)?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+
+        let text = response.text().await.map_err(unreachable)?;
+        let body = serde_json::from_str(&text).unwrap_or_else(|_| ErrorBody {
+            code: "http".into(),
+            message: format!("{} answers {status}: {text}", self.address),
+        });
+        Err(CallError::Refused { status, body })
+    }
+
+    async fn json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, CallError> {
+        let response = self.send(request).await?;
+        response
+            .json()
+            .await
+            .map_err(|source| CallError::Unreachable { address: self.address.clone(), source })
+    }
+
+    /// `GET`, with query parameters.
+    pub async fn get<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        query: &[(&str, String)],
+    ) -> Result<T, CallError> {
+        self.json(self.request(Method::GET, path).query(query)).await
+    }
+
+    /// `GET` of something that a healthy server has at hand: after two seconds without an answer
+    /// this is an error.
+    pub async fn get_quickly<T: DeserializeOwned>(&self, path: &str) -> Result<T, CallError> {
+        self.json(self.request(Method::GET, path).timeout(QUICK_TIMEOUT)).await
+    }
+
+    /// `GET` of something that is not JSON.
+    pub async fn get_bytes(
+        &self,
+        path: &str,
+        query: &[(&str, String)],
+    ) -> Result<Vec<u8>, CallError> {
+        let response = self.send(self.request(Method::GET, path).query(query)).await?;
+        let body = response
+            .bytes()
+            .await
+            .map_err(|source| CallError::Unreachable { address: self.address.clone(), source })?;
+        Ok(body.into())
+    }
+
+    /// `PUT` of a JSON body.
+    pub async fn put<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, CallError> {
+        self.json(self.request(Method::PUT, path).json(body)).await
+    }
+
+    /// `PUT` of bytes.
+    pub async fn put_bytes<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: reqwest::Body,
+    ) -> Result<T, CallError> {
+        self.json(self.request(Method::PUT, path).body(body)).await
+    }
+
+    /// `POST` of a JSON body.
+    pub async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, CallError> {
+        self.json(self.request(Method::POST, path).json(body)).await
+    }
+
+    /// `DELETE` whose answer is JSON.
+    pub async fn delete_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, CallError> {
+        self.json(self.request(Method::DELETE, path)).await
+    }
+
+    /// `DELETE` of data, whose duration grows with the amount. The server continues even after this
+    /// call has timed out.
+    pub async fn delete_data(&self, path: &str) -> Result<(), CallError> {
+        self.send(self.request(Method::DELETE, path).timeout(DELETION_TIMEOUT)).await.map(drop)
+    }
+
+    /// `DELETE` whose answer does not matter.
+    pub async fn delete(&self, path: &str) -> Result<(), CallError> {
+        self.send(self.request(Method::DELETE, path)).await.map(drop)
+    }
+}

@@ -1,0 +1,138 @@
+//! Starts this program as a role in the background, and reads the log that the role writes.
+
+use std::fs::{File, OpenOptions};
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::Context as _;
+use catalog::roles::Role;
+
+use crate::processes::role_log;
+
+/// How much of a log's end is read for [`log_tail`], and how many lines of that are shown.
+const TAIL_BYTES: u64 = 8 << 10;
+const TAIL_LINES: usize = 8;
+
+/// `varve role ROLE ARGUMENTS...` in the background: with its own session, without a terminal, its
+/// output appended to `log`. It goes on when this process ends.
+pub fn role_command(role: Role, arguments: &[&str], log: &Path) -> anyhow::Result<Command> {
+    // Not by its path: the file there may have been replaced since, and a cluster's roles should be
+    // of one version.
+    let mut command = Command::new("/proc/self/exe");
+    let log_file = open_log(log)?;
+    command.arg0("varve").args(["role", role.name()]).args(arguments).current_dir("/");
+    command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file);
+
+    if role == Role::Compute {
+        // SQL can start programs that could read the object store's keys from the environment, and
+        // a compute needs none of those keys.
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_"))
+        {
+            command.env_remove(name);
+        }
+    }
+
+    // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
+    unsafe {
+        command.pre_exec(|| {
+            if libc::setsid() == -1 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
+        });
+    }
+    Ok(command)
+}
+
+/// Starts [`role_command`]. While this process lives, its runtime collects the child's exit status.
+pub fn spawn_role(
+    role: Role,
+    arguments: &[&str],
+    log: &Path,
+) -> anyhow::Result<tokio::process::Child> {
+    tokio::process::Command::from(role_command(role, arguments, log)?)
+        .spawn()
+        .context("cannot start a process")
+}
+
+fn open_log(log: &Path) -> anyhow::Result<File> {
+    if std::fs::metadata(log).is_ok_and(|metadata| metadata.len() > role_log::BYTES_MAX) {
+        std::fs::rename(log, log.with_extension("old"))
+            .with_context(|| format!("cannot move {} away", log.display()))?;
+    }
+
+    let file = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(log)
+        .with_context(|| format!("cannot write {}", log.display()))?;
+
+    // The log may quote statements with passwords, and other users can pass through an endpoint's
+    // directory. A link to /dev/null is left as it is.
+    if file.metadata()?.is_file() {
+        file.set_permissions(std::fs::Permissions::from_mode(0o600))?;
+    }
+    Ok(file)
+}
+
+/// Why a role did not start: the last lines of its log, and what to do about the commonest reasons.
+pub fn start_failure(log: &Path) -> String {
+    let tail = log_tail(log);
+
+    // A role that waits for the object store logs the same sentence repeatedly.
+    if let Some((_, sentence)) = tail.lines().next_back().and_then(bucket::outage::find) {
+        return sentence.to_owned();
+    }
+
+    if tail.lines().next_back().is_some_and(|line| line.contains("Address already in use")) {
+        return format!(
+            "{tail}\nAnother program has that port: end it, or change the port in cluster.toml \
+             (of a safekeeper in safekeepers.toml)"
+        );
+    }
+    tail
+}
+
+/// The last lines of a log, for an error message. Read errors are ignored, since the message is
+/// useful without these lines.
+pub fn log_tail(log: &Path) -> String {
+    let mut end = Vec::new();
+    if let Ok(mut file) = File::open(log) {
+        let len = file.metadata().map_or(0, |metadata| metadata.len());
+        let start = SeekFrom::Start(len.saturating_sub(TAIL_BYTES));
+        let _ = file.seek(start).and_then(|_| file.take(TAIL_BYTES).read_to_end(&mut end));
+    }
+
+    let text = String::from_utf8_lossy(&end);
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_that_fails_for_the_object_store_is_told_in_one_sentence() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let sentence = bucket::outage::Cause::Denied.sentence("s3://b", "");
+        std::fs::write(&log, format!("WARN waiting error={sentence}\n").repeat(3)).unwrap();
+        assert_eq!(start_failure(log.path()), sentence);
+
+        std::fs::write(&log, format!("WARN waiting error={sentence}\nERROR another reason"))
+            .unwrap();
+        assert!(start_failure(log.path()).ends_with("another reason"));
+    }
+
+    #[test]
+    fn only_its_owner_reads_a_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("log");
+        std::fs::write(&log, "an older version's").unwrap();
+        std::fs::set_permissions(&log, std::fs::Permissions::from_mode(0o644)).unwrap();
+
+        role_command(Role::Compute, &[], &log).unwrap();
+        assert_eq!(std::fs::metadata(&log).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+}

@@ -1,0 +1,12 @@
+//! Starts and stops the safekeepers, the pageserver and the computes of this host, and starts them
+//! again when they fail.
+
+pub mod cluster_deletion;
+pub mod computes;
+pub mod endpoint_files;
+pub mod hosting;
+pub mod pages;
+pub mod process_start;
+pub mod storage_roles;
+pub mod supervision;
+pub mod tokens;

@@ -1,0 +1,240 @@
+//! Starts the storage roles: the safekeepers and the pageserver.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::bail;
+use catalog::roles::{PAGESERVER, Role, safekeeper_id};
+use catalog::roster::NodeRole;
+use futures::future::join_all;
+use planner::view::View;
+use tokio::time::{Instant, sleep};
+use wire::auth::Scope;
+use wire::http::ApiError;
+use wire::nodes::Node;
+
+use crate::directory::cluster::Cluster;
+use crate::processes::api_client::ApiClient;
+use crate::processes::background::start_failure;
+use crate::shared::blocking::{self, internal};
+use crate::shared::state::SharedState;
+use crate::supervisor::process_start;
+
+/// Longest that a storage role may take until its API answers. It replays what it has on disk
+/// first.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest that the pageserver may take to stop before it is killed; killing it loses nothing.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A storage role, with its number and its addresses.
+#[derive(Clone, Debug)]
+pub enum StorageRole {
+    /// A safekeeper.
+    Safekeeper(Node),
+    /// The pageserver.
+    Pageserver(Node),
+}
+
+impl StorageRole {
+    /// The id of its process.
+    pub fn id(&self) -> String {
+        match self {
+            StorageRole::Safekeeper(node) => safekeeper_id(node.node_id),
+            StorageRole::Pageserver(_) => PAGESERVER.into(),
+        }
+    }
+
+    fn is_safekeeper(&self) -> bool {
+        matches!(self, StorageRole::Safekeeper(_))
+    }
+
+    fn listen_http(&self) -> &str {
+        let (StorageRole::Safekeeper(node) | StorageRole::Pageserver(node)) = self;
+        &node.listen_http
+    }
+}
+
+/// All storage roles that should run on this machine now. The pageserver comes last.
+pub fn all(state: &SharedState) -> Vec<StorageRole> {
+    if let Some(node) = &state.node {
+        let safekeeper = node
+            .entry
+            .is(NodeRole::Safekeeper)
+            .then(|| StorageRole::Safekeeper(node.loopback.safekeeper()));
+        let pageserver = has_pageserver(&node.view())
+            .then(|| StorageRole::Pageserver(node.loopback.pageserver()));
+        return safekeeper.into_iter().chain(pageserver).collect();
+    }
+
+    let safekeepers = state.cluster.safekeepers.all().into_iter().map(StorageRole::Safekeeper);
+    safekeepers
+        .chain([StorageRole::Pageserver(state.cluster.settings.pageserver.clone())])
+        .collect()
+}
+
+/// Whether a node may start the pageserver. A remembered roster is not enough, so the node must
+/// reach the object store: a start based on an outdated roster would fence a successor.
+pub fn has_pageserver(view: &View) -> bool {
+    view.roster.pageserver == Some(view.own_id) && view.own().reaches_store
+}
+
+/// Starts those of `roles` that are not running, all at once, and waits for them.
+///
+/// A cluster with data goes on without a minority of its safekeepers: one broken disk must not keep
+/// it down. Supervision keeps trying to start them.
+pub async fn start_all(state: &SharedState, roles: &[StorageRole]) -> Result<(), ApiError> {
+    let outcomes = join_all(roles.iter().map(|role| start_and_await(state, role))).await;
+    let failures: Vec<(&StorageRole, anyhow::Error)> = roles
+        .iter()
+        .zip(outcomes)
+        .filter_map(|(role, outcome)| Some((role, outcome.err()?)))
+        .collect();
+
+    let safekeepers = roles.iter().filter(|role| role.is_safekeeper()).count();
+    let is_minority =
+        2 * failures.len() < safekeepers && failures.iter().all(|(role, _)| role.is_safekeeper());
+    if is_minority && state.catalog.exists().await {
+        failures.iter().for_each(|(_, error)| tracing::error!("{error:#}"));
+        return Ok(());
+    }
+
+    // The pageserver's failure is the last one, and the one to name: nothing works without it.
+    failures.into_iter().next_back().map_or(Ok(()), |(_, error)| Err(internal(error)))
+}
+
+async fn start_and_await(state: &SharedState, role: &StorageRole) -> anyhow::Result<()> {
+    state.processes.allow_start(&role.id())?;
+    start(state, role).await?;
+    await_answer(state, role).await
+}
+
+/// Starts a role unless it is running or was stopped on purpose. Returns when it has registered.
+pub async fn start(state: &SharedState, role: &StorageRole) -> anyhow::Result<()> {
+    let id = role.id();
+    let lock = state.process_lock(&id);
+    let _starting = lock.lock().await;
+    if state.processes.is_running(&id) || state.processes.is_stopped(&id) {
+        return Ok(());
+    }
+
+    let cluster = &state.cluster;
+    if let StorageRole::Safekeeper(node) = role
+        && cluster.safekeepers.find(node.node_id).is_none()
+    {
+        // It was removed since this start was decided: a safekeeper is taken off the list before
+        // its process is forgotten.
+        return Ok(());
+    }
+
+    let token_file = process_start::write_token(cluster, &id, Scope::Storage, None)?;
+    match role.clone() {
+        StorageRole::Safekeeper(node) => {
+            process_start::start(
+                state,
+                Role::Safekeeper,
+                &id,
+                &safekeeper_config(cluster, node, token_file)?,
+            )
+            .await
+        }
+        StorageRole::Pageserver(node) => {
+            process_start::start(
+                state,
+                Role::Pageserver,
+                &id,
+                &pageserver_config(state, node, token_file)?,
+            )
+            .await
+        }
+    }
+}
+
+fn safekeeper_config(
+    cluster: &Cluster,
+    node: Node,
+    token_file: PathBuf,
+) -> anyhow::Result<safekeeper::Config> {
+    Ok(safekeeper::Config {
+        node_id: node.node_id,
+        listen_pg: node.listen_pg,
+        listen_http: node.listen_http,
+        socket_dir: Some(cluster.socket_dir()),
+        tenant_id: cluster.settings.tenant_id,
+        auth_public_key: cluster.issuer()?.public_key(),
+        auth_keys_file: Some(cluster.public_keys_file()),
+        token_file,
+        data_dir: cluster.process_dir(&safekeeper_id(node.node_id)).join("data"),
+        safekeepers_file: cluster.safekeepers_file(),
+        object_store: Some(cluster.settings.object_store.clone()),
+        wal_keep_bytes: safekeeper::Config::default_wal_keep_bytes(),
+        disk_reserve_bytes: safekeeper::Config::default_disk_reserve_bytes(),
+        idle_seconds: safekeeper::Config::default_idle_seconds(),
+    })
+}
+
+fn pageserver_config(
+    state: &SharedState,
+    node: Node,
+    token_file: PathBuf,
+) -> anyhow::Result<pageserver::Config> {
+    let cluster = &state.cluster;
+    Ok(pageserver::Config {
+        node_id: node.node_id,
+        listen_pg: node.listen_pg,
+        listen_http: node.listen_http,
+        socket_dir: Some(cluster.socket_dir()),
+        tenant_id: cluster.settings.tenant_id,
+        auth_public_key: cluster.issuer()?.public_key(),
+        auth_keys_file: Some(cluster.public_keys_file()),
+        token_file,
+        data_dir: cluster.process_dir(PAGESERVER).join("data"),
+        safekeepers_file: cluster.safekeepers_file(),
+        object_store: cluster.settings.object_store.clone(),
+        object_store_is_probed: state.node.is_some(),
+        history_seconds: state.history_seconds()?,
+        limits: pageserver::Limits::default(),
+    })
+}
+
+async fn await_answer(state: &SharedState, role: &StorageRole) -> anyhow::Result<()> {
+    let id = role.id();
+    let api = ApiClient::new(role.listen_http(), &state.cluster, Duration::from_secs(2));
+    let deadline = Instant::now() + START_TIMEOUT;
+    let mut tried_again = false;
+    loop {
+        if api.get_bytes("/healthz", &[]).await.is_ok() {
+            return Ok(());
+        }
+
+        let is_running = state.processes.is_running(&id);
+        if Instant::now() > deadline || (!is_running && tried_again) {
+            bail!("{id} does not start:\n{}", start_failure(&state.cluster.process_log(&id)));
+        }
+        if !is_running {
+            // The old process was still exiting when `start` checked: a killed process keeps its
+            // lock until its last thread is gone.
+            tried_again = true;
+            start(state, role).await?;
+        }
+
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Reads the catalog again.
+///
+/// If the catalog could not be read before, the object store was unreachable or was the wrong one,
+/// and the pageserver found none of its timelines there. Then the pageserver is stopped, so that it
+/// starts afresh, and the result is `true`.
+pub async fn refresh_catalog(state: &SharedState) -> Result<bool, ApiError> {
+    let was_unreadable = state.catalog.trouble().await.is_some();
+    state.catalog.refresh().await?;
+
+    if was_unreadable {
+        // Deletions that a predecessor had started could not be seen until now.
+        state.reconciler_wakeup.notify_one();
+        let processes = state.processes.clone();
+        blocking::run(move || processes.stop(PAGESERVER, STOP_TIMEOUT)).await?;
+    }
+    Ok(was_unreadable)
+}
