@@ -11,52 +11,40 @@
 //! [`ClusterState`], which is itself among the versions: after a crash, or on a branch, it is
 //! loaded as of the LSN where ingest goes on, and the same records give the same versions.
 //!
-//! # The files, from the bottom up
-//!
-//! Each uses only files above it in this list. Functions called `.._redo` do the work of Postgres's
-//! functions with these names.
-//!
-//! - `keys`: the keys of things that are not pages.
-//! - `size`: how long a file is, and which stored pages of it still count.
-//! - `commit_times`, `clock_steps`: from a time to an LSN, also after a clock was wrong.
-//! - `view`, `error`: what may be read of the store; why a record cannot be ingested.
-//! - `free_space_map`, `slru_layout`: the layout of pages that recovery changes without naming
-//!   them.
-//! - `page`: what is stored for a page, **and the page made from it**.
-//! - `changes`: what one record changes, collected.
-//! - `sequences`, `epilogue`: sequences that could give a number twice; files saved by a clean
-//!   stop.
-//! - `relations`, `databases`: files made, truncated, copied, dropped.
-//! - `uncommitted_files`: files of transactions that have not ended.
-//! - `block_references`: the pages that a record names.
-//! - `state`: the cluster's counters and settings.
-//! - `slru`, `transactions`, `checkpoints`: records that change those, too.
-//! - `ingest`: **from a record to versions**.
-//! - `files`: small files of a data directory, into the store at an import and out of it for a
-//!   compute.
+//! `ingest.rs` leads from a record to versions, and `page.rs` from versions to a page. Functions
+//! called `.._redo` do the work of Postgres's functions with these names.
 
-mod block_references;
-mod changes;
-mod checkpoints;
+// From the bottom up: a module uses only those in its own paragraph and above it.
 mod clock_steps;
 mod commit_times;
+mod keys;
+mod size;
+
+mod error;
+mod view;
+
+mod free_space_map;
+mod page;
+mod slru_layout;
+
+mod changes;
+
+mod block_references;
 mod databases;
 mod epilogue;
-mod error;
-mod files;
-mod free_space_map;
-mod ingest;
-mod keys;
-mod page;
 mod relations;
 mod sequences;
-mod size;
-mod slru;
-mod slru_layout;
-mod state;
-mod transactions;
 mod uncommitted_files;
-mod view;
+
+mod state;
+
+mod checkpoints;
+mod slru;
+mod transactions;
+
+mod files;
+mod ingest;
+
 
 pub use changes::FileCopy;
 pub use clock_steps::{ClockSteps, CommitIndex, Searched};

@@ -4,65 +4,46 @@
 //! It knows nothing of Postgres. A value is *whole*, or a *delta* that changes the version before
 //! it, and the user of this crate says how a whole value is built from deltas ([`Materialize`]).
 //!
-//! # The files, from the bottom up
-//!
-//! Each uses only files that come before it in this list.
-//!
-//! - `config`, `error`, `materialize`: settings; errors; what storage must know about values
-//! - `backoff`, `backpressure`: delays between retries; delays of ingest while merges are behind
-//! - `key_lsn`, `search`, `retention`: the order of entries; the versions that a read needs; the
-//!   LSNs that must stay readable
-//! - `layer_meta`, `tree`: what is known of a file; **how files are stacked**
-//! - `manifest`: what a manifest says
-//! - `manifest/rules`: **who writes what first, and what may be deleted when**
-//! - `manifest/format_1`, `stored`, `sequence`: the encoding of manifests; one timeline's manifests
-//!   in the object store
-//! - `format`, `cache`: the encoding of a layer file; parts of such files in memory
-//! - `context`: what all timelines share
-//! - `layer`, `files`: one file, local or remote; all files of a timeline
-//! - `memory`: versions that are in no file yet
-//! - `timeline/state`, `timeline`: the mutable state of a timeline; waiting for changes
-//! - `timeline/publish`: makes the state durable
-//! - `timeline/lookup`, `timeline/whole`: finds versions, in ancestors too; builds whole values
-//!   from deltas
-//! - `timeline/read`, `put`, `space`: the calls for readers, for ingest and for reports on space
-//! - `write`, `upload`: memory to files; files to the object store
-//! - `compaction/plan`: what to merge next
-//! - `compaction/merge`, `prune`, `rewrite`: several runs as one stream; **what is dropped**; from
-//!   runs to new layers
-//! - `compaction/unsent`: merges without the object store
-//! - `compaction/inherit/plan`, `estimate`: **when a timeline copies from its ancestor**; what it
-//!   needs there
-//! - `compaction/inherit`: copies that, and moves the timeline's pin
-//! - `compaction`: takes one step after the other
-//! - `workers`: does all this in the background, and retries what fails
-//! - `storage/restore`, `storage/budget`: a timeline from its newest manifest; shares of memory and
-//!   disk
-//! - `storage`, `storage/delete`, `sleep`: all timelines of a tenant
+//! # Where to begin
+//! - How files are stacked: `tree.rs`.
+//! - Who writes what first, and what may be deleted when: `manifest/rules.rs`.
+//! - What a merge drops: `compaction/prune.rs`.
+//! - When a timeline copies from its ancestor: `compaction/inherit/plan.rs`.
+
+// From the bottom up: a module uses only those in its own paragraph and above it.
+mod config;
+mod error;
+mod materialize;
 
 mod backoff;
 mod backpressure;
-mod cache;
-mod compaction;
-mod config;
-mod context;
-mod error;
-mod files;
-mod format;
 mod key_lsn;
-mod layer;
-mod layer_meta;
-mod manifest;
-mod materialize;
-mod memory;
 mod retention;
 mod search;
-mod storage;
-mod timeline;
+
+mod layer_meta;
 mod tree;
+mod manifest;
+
+mod cache;
+mod format;
+mod context;
+
+mod layer;
+mod files;
+mod memory;
+
+mod timeline;
+
 mod upload;
-mod workers;
 mod write;
+
+mod compaction;
+
+mod workers;
+
+mod storage;
+
 
 pub use config::StorageConfig;
 pub use error::StorageError;
